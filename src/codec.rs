@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::entry::{ConfState, SnapshotMetadata};
-use crate::ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
+use crate::entry::{ConfState, ConfStep, SnapshotMetadata};
+use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
 
 /// The error for a value that cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -281,6 +281,7 @@ impl_encode_as! {
     u16: number => u64::from(*number), Self::try_from(number).ok();
     usize: number => u64::try_from(*number).unwrap_or(u64::MAX), Self::try_from(number).ok();
     bool: flag => u64::from(*flag), (flag < 2).then_some(flag == 1);
+    BootId: id => id.get(), Some(Self::new(id));
     ClusterId: id => id.get(), Some(Self::new(id));
     Incarnation: id => id.get(), Some(Self::new(id));
     Index: id => id.get(), Some(Self::new(id));
@@ -315,6 +316,16 @@ impl<T: Encode> Encode for Option<T> {
 
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
         bool::decode_from(reader, what)?.then(|| T::decode_from(reader, what)).transpose()
+    }
+}
+
+impl<T: Encode> Encode for Box<T> {
+    fn encode_to(&self, out: &mut BytesMut) {
+        T::encode_to(self, out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        T::decode_from(reader, what).map(Self::new)
     }
 }
 
@@ -387,6 +398,7 @@ impl Encode for ConfState {
 }
 
 impl_encode!(struct SnapshotMetadata { index, term, conf });
+impl_encode!(enum ConfStep { 1: Voter(id), 2: Learner(id), 3: Remove(id) });
 
 #[cfg(test)]
 mod tests {

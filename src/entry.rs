@@ -52,6 +52,28 @@ pub struct ConfState {
     pub auto_leave: bool,
 }
 
+impl ConfState {
+    /// Returns the members in all roles. In a joint configuration, some appear twice.
+    pub fn members(&self) -> impl Iterator<Item = NodeId> {
+        self.voters.iter().chain(&self.learners).chain(&self.voters_outgoing).copied()
+    }
+
+    /// Returns whether a member votes. The outgoing voters of a joint configuration still do.
+    pub fn is_voter(&self, id: NodeId) -> bool {
+        self.voters.contains(&id) || self.voters_outgoing.contains(&id)
+    }
+}
+
+/// One step of a configuration change. Several steps go through a joint configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConfStep {
+    /// Promotes a learner.
+    Voter(NodeId),
+    /// Adds a learner, or demotes a voter.
+    Learner(NodeId),
+    Remove(NodeId),
+}
+
 /// The position of a snapshot in the log. The snapshot covers all entries up to `index`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotMetadata {

@@ -34,8 +34,9 @@ macro_rules! id {
 id! {
     /// The id of a cluster member, which is never 0.
     ///
-    /// It is computed from the member's address and the cluster token, so every member derives the
-    /// same ids from the same configuration.
+    /// The id of a founding member is computed from its first address and the cluster token, so
+    /// every founder derives the same ids. A member that joins later gets its id from the cluster.
+    /// No id is used twice.
     NodeId
 }
 id! {
@@ -75,6 +76,40 @@ id! {
     ///
     /// A member that restarts with a different incarnation has lost its disk.
     Incarnation
+}
+
+/// Identifies one opening of a data directory.
+///
+/// A directory that went back in time, such as a restored image of a machine, repeats a count. The
+/// random number reveals this.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BootId {
+    /// How many times the directory has been opened.
+    pub count: u32,
+    pub random: u32,
+}
+
+impl BootId {
+    /// Unpacks the number that [`get`](Self::get) returns. A small number is only a count.
+    pub const fn new(packed: u64) -> Self {
+        let [a, b, c, d, e, f, g, h] = packed.to_le_bytes();
+        Self { count: u32::from_le_bytes([a, b, c, d]), random: u32::from_le_bytes([e, f, g, h]) }
+    }
+
+    pub fn get(self) -> u64 {
+        u64::from(self.random) << 32 | u64::from(self.count)
+    }
+
+    /// Returns whether the directory went back in time, if it runs this boot after `earlier`.
+    pub fn contradicts(self, earlier: Self) -> bool {
+        self.count <= earlier.count && self != earlier
+    }
+}
+
+impl fmt::Display for BootId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.count, f)
+    }
 }
 
 impl Index {

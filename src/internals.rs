@@ -4,9 +4,13 @@
 
 pub use crate::codec::{ByteReader, checksum, put_bytes};
 pub use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, TICKS_PER_HEARTBEAT};
-pub use crate::entry::{ConfState, Entry, EntryKind, HardState, Section, SnapshotMetadata};
+pub use crate::entry::{
+    ConfState, ConfStep, Entry, EntryKind, HardState, Section, SnapshotMetadata,
+};
 pub use crate::error::ErrorKind;
+pub use crate::ids::BootId;
 pub use crate::managed_lease::{ManagedLease, ManagedLeaseId, PendingDeletion, deadline};
+pub use crate::membership::ClusterView;
 pub use crate::mvcc::{
     GcLimits, MvccReader, Query, RangePage, Record, RevisionBounds, RevisionPin,
 };
@@ -20,6 +24,7 @@ pub use crate::node::node_api::{
 pub use crate::replication::consensus::{Consensus, ConsensusInit, RaftRole, Ticket};
 pub use crate::replication::envelope::{
     Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, TransferStage, decode_if_rare,
+    is_about_members,
 };
 pub use crate::replication::inspect::{BoundedSize, ReplicaCounters, ReplicaView, RetainedLog};
 pub use crate::replication::io::{Input, LogWrite, Output, RequestId, SnapshotFile};
@@ -33,7 +38,8 @@ pub use crate::state_machine::txn::{
     PutCommand, TxnCommand, TxnCommandResponse,
 };
 pub use crate::state_machine::{
-    Command, CommandResponse, Genesis, MAX_CHANGES, Member, Origin, StateMachine, StateSnapshot,
+    Command, CommandResponse, Genesis, InviteCommand, MAX_CHANGES, Member, MemberChange,
+    MemberRejection, Membership, Origin, PendingChange, StateMachine, StateSnapshot,
     decode_command, set_origin,
 };
 pub use crate::storage::{
@@ -150,6 +156,10 @@ impl SessionInternals for Session {
 
 pub fn transfer_leader(node: &Arc<dyn NodeApi>, to: NodeId) -> Call<()> {
     crate::api::transfer_leader(&Store::new(Arc::clone(node)), to)
+}
+
+pub fn members(node: &Arc<dyn NodeApi>) -> crate::members::Members {
+    crate::members::Members::new(Store::new(Arc::clone(node)))
 }
 
 /// Ends the sessions of a node, as [`Node::close`](crate::Node::close) does, without waiting.

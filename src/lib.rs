@@ -228,6 +228,7 @@ mod ids;
 #[doc(hidden)]
 pub mod internals;
 mod managed_lease;
+mod membership;
 mod mvcc;
 mod node;
 /// The simulated disk of `quorate-sim`, for the unit tests.
@@ -345,6 +346,25 @@ pub mod lease {
 /// ```
 pub mod lock {
     pub use crate::coordination::{Lock, LockGuard, RwLock, Semaphore};
+}
+
+/// The members of a cluster, which can join, move and leave while it runs.
+///
+/// ```no_run
+/// # async fn example(node: quorate::Node) -> quorate::Result<()> {
+/// let members = node.members();
+/// if let Some(dead) = members.list().await?.named("c") {
+///     let invitation = members.replace(dead.id, "c", "10.0.0.7:7000").await?;
+///     println!("start the new machine with the invitation {invitation}");
+/// }
+/// # Ok(())
+/// # }
+/// ```
+pub mod members {
+    pub use crate::api::{MemberWatcher, Members};
+    pub use crate::membership::{
+        Invitation, MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay,
+    };
 }
 
 /// Queues whose items are taken by one consumer each.

@@ -1,6 +1,7 @@
 //! The transport of messages between members, which the application implements.
 
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -27,9 +28,9 @@ pub enum Lane {
 pub struct Peer {
     /// The id that the node passes to [`Transport::send`].
     pub id: NodeId,
-    /// The name from the configuration.
+    /// The name of the member.
     pub name: String,
-    /// The address from the configuration. Only the transport interprets it.
+    /// The current address of the member. Only the transport interprets it.
     pub address: String,
 }
 
@@ -62,6 +63,10 @@ impl Peer {
 /// cluster stays correct. Envelopes must not be forged: authenticate the peers and protect the
 /// connections as your network requires.
 ///
+/// Also deliver the envelopes of authenticated nodes that are not in the list of peers. A member
+/// that was down does not know the members that have joined meanwhile, and learns of them in this
+/// way. The node ignores everything else that such a sender says.
+///
 /// When the node is [closed](crate::Node::close), it drops the transport after the last `send`.
 /// Implement `Drop` to close connections and ports.
 ///
@@ -77,7 +82,7 @@ impl Peer {
 /// use quorate::{Inbox, Lane, NodeId, Peer, Transport};
 ///
 /// struct Queues {
-///     open: Mutex<BTreeMap<(NodeId, Lane), SyncSender<Bytes>>>,
+///     open: Mutex<BTreeMap<(NodeId, Lane), (Peer, SyncSender<Bytes>)>>,
 ///     listen: fn(Inbox),
 ///     connect: fn(&Peer, Receiver<Bytes>),
 /// }
@@ -89,20 +94,20 @@ impl Peer {
 ///
 ///     fn members_changed(&self, peers: &[Peer]) {
 ///         let mut open = self.open.lock().unwrap();
-///         open.retain(|(to, _), _| peers.iter().any(|peer| peer.id == *to));
+///         open.retain(|_, (connected, _)| peers.contains(connected));
 ///         for peer in peers {
 ///             for lane in [Lane::Urgent, Lane::Bulk] {
 ///                 open.entry((peer.id, lane)).or_insert_with(|| {
 ///                     let (queue, envelopes) = sync_channel(1_000);
 ///                     (self.connect)(peer, envelopes);
-///                     queue
+///                     (peer.clone(), queue)
 ///                 });
 ///             }
 ///         }
 ///     }
 ///
 ///     fn send(&self, to: NodeId, lane: Lane, envelope: Bytes) {
-///         if let Some(queue) = self.open.lock().unwrap().get(&(to, lane)) {
+///         if let Some((_, queue)) = self.open.lock().unwrap().get(&(to, lane)) {
 ///             // An envelope that does not fit is dropped, which the cluster tolerates.
 ///             let _ = queue.try_send(envelope);
 ///         }
@@ -118,7 +123,10 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Replaces the list of the other members with `peers`.
     ///
-    /// The node calls this once before the first `send`, and after every change of the membership.
+    /// The node calls this once before the first `send`, and whenever the list changes. If the
+    /// address of a peer has changed, later envelopes must go to the new address. While one member
+    /// replaces another, two peers can have the same name and address. A removed member returns to
+    /// the list for a short time, so that the node can tell it about its removal.
     fn members_changed(&self, peers: &[Peer]);
 
     /// Sends an envelope to the member `to` without blocking, or drops it if its queue is full.
@@ -143,6 +151,27 @@ pub(crate) trait EnvelopeReceiver: Send + Sync {
     fn report_unreachable(&self, peer: NodeId);
 }
 
+/// The id of a node, which its inboxes share.
+#[derive(Clone, Debug)]
+pub(crate) struct SharedId(Arc<AtomicU64>);
+
+impl SharedId {
+    pub(crate) fn new(id: NodeId) -> Self {
+        Self(Arc::new(AtomicU64::new(id.get())))
+    }
+
+    pub(crate) fn get(&self) -> NodeId {
+        NodeId::new(self.0.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn set(&self, id: NodeId) {
+        // A store in every iteration would take the cache line away from all readers.
+        if self.get() != id {
+            self.0.store(id.get(), Ordering::Release);
+        }
+    }
+}
+
 /// The handle with which a transport delivers envelopes to its node.
 ///
 /// The node passes it to [`Transport::start`]. It is cheap to clone and does not keep the node
@@ -150,7 +179,7 @@ pub(crate) trait EnvelopeReceiver: Send + Sync {
 #[derive(Clone)]
 pub struct Inbox {
     pub(crate) cluster: ClusterId,
-    pub(crate) id: NodeId,
+    pub(crate) id: SharedId,
     pub(crate) name: Arc<str>,
     pub(crate) max_message_bytes: usize,
     pub(crate) receiver: Weak<dyn EnvelopeReceiver>,
@@ -158,8 +187,11 @@ pub struct Inbox {
 
 impl Inbox {
     /// Returns the id of the member that receives the envelopes.
+    ///
+    /// The id changes only if [`rejoin`](crate::Config::rejoin) is set and the member has lost its
+    /// data. The node then calls [`Transport::members_changed`] before it sends as the new member.
     pub fn id(&self) -> NodeId {
-        self.id
+        self.id.get()
     }
 
     /// Returns the id of the cluster.
@@ -230,6 +262,6 @@ impl Inbox {
 
 impl fmt::Debug for Inbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Inbox").field("id", &self.id).finish_non_exhaustive()
+        f.debug_struct("Inbox").field("id", &self.id()).finish_non_exhaustive()
     }
 }

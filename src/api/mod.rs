@@ -32,6 +32,7 @@ mod cluster;
 pub(crate) mod kv;
 pub(crate) mod lease;
 mod maintenance;
+mod members;
 #[expect(private_bounds, reason = "no user implements these traits")]
 pub(crate) mod operation;
 mod quota;
@@ -56,6 +57,7 @@ pub use kv::{Delete, DeleteMethod, Put, PutMethod};
 pub use lease::{Grant, GrantMethod, TimeToLive, TimeToLiveMethod};
 pub(crate) use lease::{keep_alive, leases, revoke};
 pub use maintenance::{Compact, CompactMethod, HashMethod, HashRead};
+pub use members::{MemberWatcher, Members};
 pub use operation::Operation;
 pub use read::{Get, GetQuery, RangeRead};
 pub use response::{

@@ -34,27 +34,27 @@ impl_plain_values!(u64, usize, bool);
 
 /// The names and addresses of the members, in a list, so that validation can detect duplicates.
 #[derive(Default)]
-pub(super) struct MemberList(pub(super) Vec<(String, String)>);
+pub(super) struct FounderList(pub(super) Vec<(String, String)>);
 
-impl<'de> Deserialize<'de> for MemberList {
+impl<'de> Deserialize<'de> for FounderList {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct MemberListVisitor;
-        impl<'de> Visitor<'de> for MemberListVisitor {
-            type Value = MemberList;
+        struct FounderListVisitor;
+        impl<'de> Visitor<'de> for FounderListVisitor {
+            type Value = FounderList;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a table of member names and addresses")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<MemberList, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<FounderList, A::Error> {
                 let mut members = Vec::new();
                 while let Some(member) = map.next_entry()? {
                     members.push(member);
                 }
-                Ok(MemberList(members))
+                Ok(FounderList(members))
             }
         }
-        deserializer.deserialize_map(MemberListVisitor)
+        deserializer.deserialize_map(FounderListVisitor)
     }
 }
 

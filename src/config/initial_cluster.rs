@@ -5,14 +5,11 @@ use std::collections::BTreeMap;
 use sha1_smol::Sha1;
 
 use super::Config;
-use super::validation::{MAX_NAME_BYTES, check_range, check_text};
+use super::validation::{check_range, check_text};
 use crate::error::{Error, Result};
 use crate::ids::{ClusterId, NodeId};
+use crate::membership::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES};
 use crate::transport::Peer;
-
-/// The maximum number of members. More voters slow down every write and do not add safety.
-const MAX_MEMBERS: usize = 32;
-const MAX_ADDRESS_BYTES: usize = 1_024;
 
 /// The ids and members of a new cluster.
 ///

@@ -18,11 +18,12 @@ use std::time::Duration;
 
 use crate::error::Result;
 use crate::ids::{ClusterId, NodeId};
+use crate::membership::Invitation;
 use crate::storage::vfs::{ContainedVfs, Vfs};
 
 pub(crate) use self::initial_cluster::InitialCluster;
 pub use self::settings::Config;
-pub use self::validation::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES};
+pub use self::validation::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, check_text};
 
 /// The number of Raft ticks in a heartbeat interval.
 pub const TICKS_PER_HEARTBEAT: u32 = 2;
@@ -34,11 +35,11 @@ const DEFAULT_RETAIN_BYTES: u64 = 64 << 20;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "lowercase"))]
 pub enum InitialState {
-    /// The member creates the cluster, together with the other members in the configuration.
+    /// The member founds the cluster, together with all other members in the configuration.
     #[default]
     New,
-    /// The node fails to open. Use this after the cluster has been created, so that a member that
-    /// lost its disk cannot start again without its data.
+    /// The node fails to open, unless it has an invitation or may [rejoin](Config::rejoin). Use this
+    /// after the cluster has been founded, so that it is not founded again if all disks are missing.
     Existing,
 }
 
@@ -63,12 +64,13 @@ impl Config {
 
     /// Sets the names and addresses of the founding members, which include this member.
     ///
-    /// All members need the same list, in any order. It has 1 to 32 members. A second call replaces
-    /// the list.
+    /// All founders need the same list, in any order. It has 1 to 32 members. A second call
+    /// replaces the list. An address has 1 to 1,024 bytes, and only the
+    /// [`Transport`](crate::Transport) interprets it.
     ///
-    /// An address has 1 to 1,024 bytes, and only the [`Transport`](crate::Transport) interprets it.
-    /// The ids of the members are computed from the addresses. An address can therefore never
-    /// change: a node does not open a data directory that belongs to another id.
+    /// The cluster begins when all founders are running at the same time, with empty directories.
+    /// From then on it needs only a majority, each member reads the members from its own directory,
+    /// and the list is ignored. Leave it as it is: [`rejoin`](Self::rejoin) needs it.
     #[must_use]
     pub fn initial_cluster<N, A>(mut self, members: impl IntoIterator<Item = (N, A)>) -> Self
     where
@@ -77,6 +79,29 @@ impl Config {
     {
         self.initial_cluster =
             members.into_iter().map(|(name, address)| (name.into(), address.into())).collect();
+        self
+    }
+
+    /// Sets the invitation with which this member joins a running cluster.
+    ///
+    /// The directory must be empty, or contain the data of this member from an earlier start. If
+    /// the process stops while it joins, start it again with the same settings. After that, the
+    /// invitation may stay in the configuration, but is not needed. The settings that begin with
+    /// `initial_`, and `cluster_token`, are ignored.
+    #[must_use]
+    pub fn invitation(mut self, invitation: Invitation) -> Self {
+        self.invitation = Some(invitation);
+        self
+    }
+
+    /// Sets the address at which the other members reach this one. It has 1 to 1,024 bytes.
+    ///
+    /// Use this to move a member: it tells the others its address at each start, and the cluster
+    /// records the address once the member has responded there. The id stays the same. If another
+    /// member has the address, the node halts. Default: the address that the cluster has recorded.
+    #[must_use]
+    pub fn address(mut self, address: impl Into<String>) -> Self {
+        self.address = Some(address.into());
         self
     }
 
@@ -89,7 +114,8 @@ impl Config {
     }
 
     /// Sets a string that distinguishes clusters whose members have the same addresses.
-    /// All ids are computed from it, so it can never change. 1 to 255 bytes. Default: "quorate".
+    /// The id of the cluster depends on it, so it never changes.
+    /// 1 to 255 bytes. Default: "quorate".
     #[must_use]
     pub fn cluster_token(mut self, token: impl Into<String>) -> Self {
         self.cluster_token = token.into();
@@ -101,10 +127,6 @@ impl Config {
     /// A member reads the file only when it opens without data. All founding members need identical
     /// copies. Members that start from different files ignore each other, and also ignore members
     /// of the old cluster that still run.
-    ///
-    /// After the cluster has been created, set
-    /// [`InitialState::Existing`](crate::InitialState::Existing), as for every cluster. Otherwise a
-    /// member that lost its disk could start from the backup again.
     ///
     /// [`Node::backup`](crate::Node::backup) describes the data of the new cluster. Default: none,
     /// so the new cluster is empty.
@@ -139,19 +161,25 @@ impl Config {
     /// the first invalid setting, its value and the limit.
     pub fn validate(&self) -> Result<()> {
         self.check_settings()?;
+        if self.invitation.is_some() || self.initial_cluster.is_empty() {
+            return Ok(());
+        }
         self.resolve_initial_cluster().map(drop)
     }
 
-    /// Returns the id of this member. The transport may need it before the node opens.
+    /// Returns the id with which this member starts in an empty directory.
     ///
     /// # Errors
     ///
     /// [`is_config`](crate::Error::is_config) if the name or the list of members is invalid.
     pub fn node_id(&self) -> Result<NodeId> {
-        Ok(self.resolve_initial_cluster()?.node)
+        match &self.invitation {
+            Some(invitation) => Ok(invitation.id()),
+            None => Ok(self.resolve_initial_cluster()?.node),
+        }
     }
 
-    /// Returns the id of a new cluster with these settings.
+    /// Returns the id of the cluster that this member founds or is invited to.
     ///
     /// A cluster that started from a [backup](Self::initial_backup) has another id, which
     /// [`Status::cluster`](crate::Status::cluster) contains.
@@ -160,7 +188,10 @@ impl Config {
     ///
     /// Fails in the same cases as [`node_id`](Self::node_id).
     pub fn cluster_id(&self) -> Result<ClusterId> {
-        Ok(self.resolve_initial_cluster()?.cluster)
+        match &self.invitation {
+            Some(invitation) => Ok(invitation.cluster()),
+            None => Ok(self.resolve_initial_cluster()?.cluster),
+        }
     }
 
     /// Returns the length of a Raft tick.

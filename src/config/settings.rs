@@ -8,12 +8,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 #[cfg(feature = "serde")]
-use super::file::{FileValue, MemberList};
+use super::file::{FileValue, FounderList};
 #[cfg(feature = "serde")]
 use super::validation::is_size;
 use super::validation::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, check_range};
 use super::{InitialState, VfsSetting};
 use crate::error::Result;
+use crate::membership::Invitation;
 
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -26,8 +27,9 @@ macro_rules! define_config {
     )*) => {
         /// The settings of a node.
         ///
-        /// A name, a directory and the list of members are required. The defaults of all other
-        /// settings suit a cluster of three members in one data center.
+        /// A name and a directory are required. While the directory is empty, the member also needs
+        /// the [list of founders](Self::initial_cluster) or an [invitation](Self::invitation). The
+        /// defaults of all other settings suit a cluster of three members in one data center.
         ///
         /// ```
         /// use std::time::Duration;
@@ -50,7 +52,7 @@ macro_rules! define_config {
         /// With the feature `serde`, a `Config` can be read from a file. The fields have the names
         /// of the methods below. Durations are written as `"100ms"`, `"5s"`, `"2m"` or `"1h"`, and
         /// sizes as a number of bytes or as `"64KiB"`, `"1MiB"` or `"1GiB"`. `initial_cluster` is a
-        /// table of names and addresses.
+        /// table of names and addresses, and `invitation` is the text form of an invitation.
         #[derive(Clone, Debug)]
         #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(from = "ConfigFile"))]
         pub struct Config {
@@ -63,6 +65,8 @@ macro_rules! define_config {
             pub(crate) initial_state: InitialState,
             pub(crate) initial_backup: Option<PathBuf>,
             pub(crate) cluster_token: String,
+            pub(crate) invitation: Option<Invitation>,
+            pub(crate) address: Option<String>,
             pub(crate) vfs: VfsSetting,
             $(pub(crate) $name: $field,)*
         }
@@ -71,7 +75,7 @@ macro_rules! define_config {
             /// Creates the default settings for the member `name` with its data in `data_dir`.
             ///
             /// - `name` has 1 to 255 bytes. It identifies this member in the list
-            ///   [`initial_cluster`](Self::initial_cluster).
+            ///   [`initial_cluster`](Self::initial_cluster), and never changes.
             /// - `data_dir` is created with mode 0700 if it is missing. Only one node at a time can
             ///   open it. A relative path is resolved from the working directory when the node
             ///   opens.
@@ -85,6 +89,8 @@ macro_rules! define_config {
                     initial_state: InitialState::New,
                     initial_backup: None,
                     cluster_token: "quorate".into(),
+                    invitation: None,
+                    address: None,
                     vfs: VfsSetting::default(),
                     $($name: $default,)*
                 }
@@ -118,10 +124,12 @@ macro_rules! define_config {
             data_dir: PathBuf,
             wal_dir: Option<PathBuf>,
             #[serde(default)]
-            initial_cluster: MemberList,
+            initial_cluster: FounderList,
             initial_state: Option<InitialState>,
             initial_backup: Option<PathBuf>,
             cluster_token: Option<String>,
+            invitation: Option<Invitation>,
+            address: Option<String>,
             $($name: Option<FileValue<$parameter, { is_size(stringify!($name)) }>>,)*
         }
 
@@ -133,6 +141,8 @@ macro_rules! define_config {
                     initial_cluster: file.initial_cluster.0,
                     initial_state: file.initial_state.unwrap_or_default(),
                     initial_backup: file.initial_backup,
+                    invitation: file.invitation,
+                    address: file.address,
                     ..Self::new(file.name, file.data_dir)
                 };
                 if let Some(token) = file.cluster_token {
@@ -173,6 +183,32 @@ define_config! {
     /// While the disk hangs, a blocking call without its own timeout can take longer than this.
     request_timeout(Duration): Option<Duration> = None,
         range (ms(1), Duration::MAX);
+
+    /// Sets how long a new member must keep up with the leader before it becomes a voter.
+    ///
+    /// The delay keeps a member that fails soon after its start out of the quorum. Only the setting
+    /// of the leader counts, so use the same value on all members. Default: 10 s.
+    promotion_delay(Duration): Duration = ms(10_000);
+
+    /// Sets the time after which the leader withdraws an [`Invitation`] that no node has used.
+    ///
+    /// If the leader has restarted, the time counts from its start. Use the same value on all
+    /// members. Default: 10 minutes. Minimum: 1 s.
+    invitation_ttl(Duration): Duration = ms(600_000), range (ms(1_000), Duration::MAX);
+
+    /// Sets whether a member that has lost its data comes back by itself, as a new member.
+    ///
+    /// If the other members report that the directory is empty or an old copy, the node normally
+    /// halts with [`is_data_lost`](crate::Error::is_data_lost). With `true`, it asks the leader to
+    /// [replace](crate::members::Members::replace) the member that has its name and its address.
+    /// It then continues with a new [id](crate::Node::id), and overwrites the old data. A member
+    /// that was removed never rejoins.
+    ///
+    /// The other members must have a quorum. An empty directory knows only the members in
+    /// [`initial_cluster`](Self::initial_cluster) or in the [invitation](Self::invitation), so one
+    /// of these must still exist. The only founder of a new cluster starts four election timeouts
+    /// later, because it first listens for a cluster that it has founded before. Default: `false`.
+    rejoin(bool): bool = false;
 
     /// Sets the number of applied log entries after which the member takes a snapshot.
     ///

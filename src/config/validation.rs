@@ -5,9 +5,8 @@ use std::path::{Component, Path, PathBuf};
 
 use super::Config;
 use crate::error::{Error, Result};
+use crate::membership::{Invitation, MAX_ADDRESS_BYTES, MAX_NAME_BYTES};
 
-/// The maximum length of names and tokens, in bytes.
-pub(super) const MAX_NAME_BYTES: usize = 255;
 /// The size of the largest write that any valid configuration allows, in bytes.
 pub const MAX_REQUEST_BYTES: usize = 64 << 20;
 /// The minimum of `max_message_bytes`. Every member accepts envelopes of this size.
@@ -48,6 +47,15 @@ impl Config {
     fn check_paths(&self) -> Result<()> {
         check_text("name", &self.name, MAX_NAME_BYTES)?;
         check_text("cluster_token", &self.cluster_token, MAX_NAME_BYTES)?;
+        if let Some(address) = &self.address {
+            check_text("address", address, MAX_ADDRESS_BYTES)?;
+        }
+        if let Some(invited) =
+            self.invitation.as_ref().map(Invitation::name).filter(|it| *it != self.name)
+        {
+            let text = format!("name is {:?}: the invitation is for {invited:?}", self.name);
+            return Err(Error::config(text));
+        }
         if self.data_dir.as_os_str().is_empty() {
             return Err(Error::config("data_dir is empty: it must name a directory"));
         }
@@ -75,7 +83,7 @@ fn normalize(path: &Path) -> PathBuf {
 }
 
 /// Checks that a text is neither empty nor too long.
-pub(super) fn check_text(setting: &str, value: &str, max_bytes: usize) -> Result<()> {
+pub fn check_text(setting: &str, value: &str, max_bytes: usize) -> Result<()> {
     if value.is_empty() {
         let text = format!("{setting} is empty: it must have 1 to {max_bytes} bytes");
         return Err(Error::config(text));

@@ -62,6 +62,16 @@ pub enum ErrorKind {
     Timeout,
     /// No leader is known, or the leader has changed.
     Unavailable,
+    /// No member has this id.
+    MemberNotFound,
+    /// Another member has this name or address.
+    MemberExists,
+    /// A change of the members would leave the cluster without a quorum.
+    NoQuorum,
+    /// The member was removed from its cluster.
+    Removed,
+    /// The data directory is not the one that the cluster knows, or is an old copy of it.
+    DataLost,
     /// The node is closed or closing.
     Closed,
     /// The node stopped itself after a failure.
@@ -302,6 +312,43 @@ impl Error {
         self.0.kind == ErrorKind::Unavailable
     }
 
+    /// Returns whether no member has the id that the caller has passed.
+    pub fn is_member_not_found(&self) -> bool {
+        self.0.kind == ErrorKind::MemberNotFound
+    }
+
+    /// Returns whether another member has the name or the address that the caller has passed.
+    pub fn is_member_exists(&self) -> bool {
+        self.0.kind == ErrorKind::MemberExists
+    }
+
+    /// Returns whether a change of the members was refused because the voters that respond would
+    /// have no quorum after it. The text names the missing members.
+    pub fn is_no_quorum(&self) -> bool {
+        self.0.kind == ErrorKind::NoQuorum
+    }
+
+    /// Returns whether the node has halted because its member was removed from the cluster.
+    ///
+    /// Delete its data directory. To use the machine again, invite it as a new member.
+    pub fn is_removed(&self) -> bool {
+        self.root_kind() == ErrorKind::Removed
+    }
+
+    /// Returns whether the data directory is not the one that the cluster knows, or is an old copy.
+    ///
+    /// The member may have forgotten votes and entries, so its node halts or does not open.
+    /// [Replace](crate::members::Members::replace) it, or set [`rejoin`](crate::Config::rejoin).
+    pub fn is_data_lost(&self) -> bool {
+        self.root_kind() == ErrorKind::DataLost
+    }
+
+    /// Returns the kind of the error that has halted the node, or else the kind of this error.
+    fn root_kind(&self) -> ErrorKind {
+        let cause = self.0.cause.as_deref().and_then(|cause| cause.downcast_ref::<Arc<Self>>());
+        cause.filter(|_| self.is_halted()).map_or(self.0.kind, |cause| cause.kind())
+    }
+
     /// Returns whether the node is closed.
     pub fn is_closed(&self) -> bool {
         self.0.kind == ErrorKind::Closed
@@ -310,6 +357,8 @@ impl Error {
     /// Returns whether the node stopped itself after a disk error or an internal error.
     ///
     /// The text contains the cause. Close the node and open it again: this verifies the directory.
+    /// That does not help if [`is_removed`](Self::is_removed) or
+    /// [`is_data_lost`](Self::is_data_lost) is true as well.
     pub fn is_halted(&self) -> bool {
         self.0.kind == ErrorKind::Halted
     }

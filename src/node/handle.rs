@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::{Call, Store, transfer_leader, wait_ready};
+use crate::api::{Call, Members, Store, transfer_leader, wait_ready};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
@@ -65,7 +65,8 @@ impl Node {
     /// Opens a member and starts it.
     ///
     /// This recovers the data in the directory, or creates a new member if the directory is empty.
-    /// It does not wait for other members. The node owns the transport from now on.
+    /// It does not wait for other members: [`Status::state`] tells whether the node takes part in the
+    /// cluster yet. The node owns the transport from now on.
     ///
     /// When the call completes, reads see all data that is known from the member's disk to be
     /// committed. If the member was [closed](Self::close), this is at least the data that was
@@ -76,8 +77,9 @@ impl Node {
     ///
     /// - [`is_config`](Error::is_config) if a setting is invalid. No file is touched in this case.
     /// - [`is_locked`](Error::is_locked) if another process or node uses the directory.
-    /// - [`is_foreign`](Error::is_foreign), [`is_newer_format`](Error::is_newer_format) or
-    ///   [`is_corrupt`](Error::is_corrupt) if the data in the directory cannot be used.
+    /// - [`is_foreign`](Error::is_foreign), [`is_newer_format`](Error::is_newer_format),
+    ///   [`is_corrupt`](Error::is_corrupt) or [`is_data_lost`](Error::is_data_lost) if the data in
+    ///   the directory cannot be used.
     /// - [`is_io`](Error::is_io) if the operating system returns an error.
     pub fn open(config: Config, transport: impl Transport) -> BlockingCall<Self> {
         let transport = Box::new(transport);
@@ -95,9 +97,14 @@ impl Node {
         started.map(|()| node)
     }
 
-    /// Returns the id of this member.
+    /// Returns the id of this member. It changes only if the member [rejoins](Config::rejoin).
     pub fn id(&self) -> NodeId {
-        self.shared.address.node
+        self.shared.id.get()
+    }
+
+    /// Returns a handle that lists and changes the members of the cluster.
+    pub fn members(&self) -> Members {
+        Members::new(self.store())
     }
 
     /// Returns a handle to the data.
@@ -220,7 +227,8 @@ impl Node {
     ///
     /// - [`is_timeout`](Error::is_timeout) if the disk or the transport still blocked a thread at
     ///   the deadline. The directory stays locked until that thread ends.
-    /// - [`is_halted`](Error::is_halted) if the node had halted before. It is closed nevertheless.
+    /// - [`is_halted`](Error::is_halted) if the node had halted before, for another reason than the
+    ///   removal of the member. It is closed nevertheless.
     pub fn close(&self, timeout: Duration) -> BlockingCall<()> {
         let shared = Arc::clone(&self.shared);
         BlockingCall::new(move || shared.close(timeout))
@@ -283,8 +291,8 @@ impl NodeShared {
         self.request(timeout / 4, |response| Request::EndSessions { response });
         self.shut_down(until)?;
         match self.halted.get() {
-            Some(_) => Err(self.shutdown_error()),
-            None => Ok(()),
+            Some(cause) if !cause.is_removed() => Err(self.shutdown_error()),
+            _ => Ok(()),
         }
     }
 

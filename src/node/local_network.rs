@@ -206,8 +206,12 @@ impl Transport for LocalEndpoint {
         let _ = self.inbox.set(inbox);
     }
 
-    /// Does nothing, because the receiver is looked up for each envelope.
-    fn members_changed(&self, _peers: &[Peer]) {}
+    /// Registers the node again, because its id may have changed. Addresses are not used.
+    fn members_changed(&self, _peers: &[Peer]) {
+        if let Some(inbox) = self.inbox.get() {
+            self.network.routes.lock().inboxes.insert(inbox.id(), inbox.clone());
+        }
+    }
 
     /// Sends an envelope. The lane is ignored, because envelopes do not wait in a queue.
     fn send(&self, to: NodeId, _lane: Lane, envelope: Bytes) {

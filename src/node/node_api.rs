@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
-use crate::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
+use crate::ids::{ClusterId, Index, LeaseId, NodeId, Revision, Term};
 use crate::managed_lease::{LeaseInfo, LeaseOpened, LeaseOpening};
+use crate::membership::{ClusterView, MemberList};
 use crate::mvcc::{MvccReader, PinnedHistory};
 use crate::state_machine::CommandResponse;
 use crate::sync::atomic::{AtomicU64, Ordering};
@@ -52,6 +53,11 @@ pub enum Request {
     },
     /// Returns the leases in `scope` (a key prefix) that this member knows, in order of expiry.
     ListLeases { scope: Bytes, response: ResponseSender<(Revision, Vec<LeaseId>)> },
+    /// Returns the members that this member knows.
+    ListMembers { response: ResponseSender<(MemberList, ClusterView)> },
+    /// The response is sent when the version of the members is higher than `after`. Dropping the
+    /// receiver cancels the request.
+    MembersChanged { after: Index, response: ResponseSender<()> },
     /// A timer. The response is sent when the timeout expires. Dropping the receiver cancels it.
     Timer { timeout: Duration, response: ResponseSender<()> },
     /// Ends the sessions of this node before it closes. The response is sent when their leases are

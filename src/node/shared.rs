@@ -25,7 +25,7 @@ use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::channel::{self, Sender, TrySendError};
 use crate::sync::{Mutex, MutexGuard, OnceLock, Parker, Unparker, thread};
 use crate::time::Instant;
-use crate::transport::{EnvelopeReceiver, Inbox, Lane, Peer, Transport};
+use crate::transport::{EnvelopeReceiver, Inbox, Lane, Peer, SharedId, Transport};
 use crate::watch_hub::{NotifyBudget, WatchHub};
 
 use super::clock::NodeClock;
@@ -47,7 +47,10 @@ const TRANSPORT: &str = "the transport";
 
 /// The shared state of a node.
 pub(super) struct NodeShared {
+    /// Its `node` is the id at the time of opening.
     pub(super) address: EnvelopeAddress,
+    /// The current id of the member. It changes when the member rejoins.
+    pub(super) id: SharedId,
     /// The name from the configuration.
     pub(super) name: String,
     pub(super) clock: NodeClock,
@@ -146,6 +149,7 @@ impl NodeShared {
         let replica = &opened.driver.replica;
         let node = Arc::new(Self {
             address: opened.address,
+            id: SharedId::new(opened.address.node),
             name: config.name,
             clock,
             limits: opened.limits,
@@ -197,7 +201,8 @@ impl NodeShared {
 
     pub(super) fn inbox(self: &Arc<Self>) -> Inbox {
         let receiver = Arc::downgrade(self) as Weak<dyn EnvelopeReceiver>;
-        let EnvelopeAddress { cluster, node: id, max_message_bytes, .. } = self.address;
+        let EnvelopeAddress { cluster, max_message_bytes, .. } = self.address;
+        let id = self.id.clone();
         Inbox { cluster, id, name: self.name.as_str().into(), max_message_bytes, receiver }
     }
 
@@ -308,6 +313,7 @@ impl NodeShared {
         self.leads_alone.store(replica.leads_alone(), Ordering::Release);
         self.current_as_of.store(replica.current_as_of().nanos(), Ordering::Release);
         self.term.store(replica.term().get(), Ordering::Release);
+        self.id.set(replica.address().node);
     }
 
     /// Calls `read` with the replica, under the driver lock.
@@ -345,7 +351,13 @@ impl NodeShared {
         if let (true, Some(cause)) = (is_first_cause, self.halted.get()) {
             let (cluster, member) = (self.address.cluster, self.name.clone());
             let cause = Arc::clone(cause);
-            log_event(move || tracing::error!(%cluster, member, %cause, "the node has halted"));
+            log_event(move || {
+                if cause.is_removed() {
+                    tracing::warn!(%cluster, member, %cause, "the member was removed");
+                } else {
+                    tracing::error!(%cluster, member, %cause, "the node has halted");
+                }
+            });
         }
     }
 
@@ -399,7 +411,8 @@ impl EnvelopeReceiver for NodeShared {
             return Err(self.shutdown_error());
         }
         let size = bytes.len();
-        match Envelope::open(&self.address, from, bytes) {
+        match Envelope::open(&EnvelopeAddress { node: self.id.get(), ..self.address }, from, bytes)
+        {
             Ok(envelope) => {
                 self.mailbox.push_envelope(envelope, size);
                 self.run_event_loop();
@@ -539,7 +552,7 @@ impl NodeApi for NodeShared {
     fn node_info(&self) -> NodeInfo {
         NodeInfo {
             cluster: self.address.cluster,
-            member: self.address.node,
+            member: self.id.get(),
             term: Term::new(self.term.load(Ordering::Acquire)),
         }
     }

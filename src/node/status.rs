@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::ids::{ClusterId, Index, NodeId, Revision, Term};
+use crate::membership::MemberState;
 use crate::replication::{Replica, consensus};
 use crate::sync::atomic::Ordering;
 
@@ -40,6 +41,8 @@ pub struct Status {
     pub id: NodeId,
     /// The id of the cluster.
     pub cluster: ClusterId,
+    /// Whether the node takes part in the cluster, and if not, why.
+    pub state: MemberState,
     /// The Raft role of the member.
     pub role: Role,
     /// The leader, as far as this member knows; `None` if there is none.
@@ -103,9 +106,11 @@ pub struct Status {
     /// The number of envelopes dropped because too many were waiting
     /// ([`max_pending_bytes`](crate::Config::max_pending_bytes)).
     pub dropped_overload: u64,
-    /// The number of envelopes dropped because of an unexpected [incarnation](crate::Incarnation).
+    /// The number of envelopes dropped because of an unexpected sender or
+    /// [incarnation](crate::Incarnation).
     ///
-    /// This happens after the sender or this member has lost its disk and restarted.
+    /// This happens if the sender or this member has lost its disk, and shortly after a change of
+    /// the members.
     pub dropped_identities: u64,
     /// Whether the disk of the log is full, so that this member takes no new entries.
     ///
@@ -140,8 +145,9 @@ impl Status {
         let dropped = replica.dropped;
         Self {
             name: shared.name.clone(),
-            id: shared.address.node,
+            id: shared.id.get(),
             cluster: shared.address.cluster,
+            state: replica.state,
             role: match replica.role {
                 consensus::RaftRole::Leader => Role::Leader,
                 consensus::RaftRole::Follower => Role::Follower,

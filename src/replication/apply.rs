@@ -26,7 +26,6 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, Revision, Term};
 use crate::state_machine::CommandResponse;
 use crate::time::Instant;
-use crate::transport::Peer;
 
 /// The committed entries that are not applied yet, and the progress of this iteration.
 #[derive(Debug, Default)]
@@ -37,6 +36,12 @@ pub struct ApplyQueue {
     pub work_done: usize,
     /// Some applied changes are not visible to readers yet.
     has_unpublished: bool,
+}
+
+impl ApplyQueue {
+    pub fn clear(&mut self) {
+        self.committed.clear();
+    }
 }
 
 /// The leaders that this member has known.
@@ -169,7 +174,13 @@ impl Replica {
             return Err(Error::new(ErrorKind::Halted, text));
         }
         let previous = self.machine.mvcc().revision();
+        let version = self.machine.members().version();
         let applied = self.machine.apply(entry)?;
+        if applied.response == CommandResponse::Announced
+            || self.machine.members().version() != version
+        {
+            self.on_members_changed();
+        }
         self.on_response(entry.term, previous, &applied.response);
         let Some(origin) = applied.origin else { return Ok(()) };
         if let Some((owner, response)) = self.writes.on_applied(&self.cx, &origin, applied.response)
@@ -184,7 +195,6 @@ impl Replica {
     /// `previous` is the revision before the entry.
     fn on_response(&mut self, term: Term, previous: Revision, response: &CommandResponse) {
         match response {
-            CommandResponse::Announced => self.cx.peers.update(self.machine.members()),
             CommandResponse::Ticked { .. } | CommandResponse::Revoked { .. } => {
                 self.leases.on_applied(&mut self.cx, self.machine.leases(), (term, response));
             }
@@ -201,10 +211,8 @@ impl Replica {
     pub(super) fn complete_write(&mut self, owner: WriteOwner, response: Response) {
         match owner {
             WriteOwner::Internal => {}
-            // If the registration failed, it is made again.
-            WriteOwner::Registration => {
-                self.writes.is_registering = matches!(response, Response::Applied(_));
-            }
+            WriteOwner::Announcement => self.on_announced(response),
+            WriteOwner::MemberChange => self.changes.is_requesting = false,
             WriteOwner::Caller(request_id) => self.cx.respond(request_id, response),
             WriteOwner::Lease(write) => {
                 let leases = self.machine.leases();
@@ -217,7 +225,7 @@ impl Replica {
     fn install_snapshot(&mut self, metadata: &SnapshotMetadata) -> Result<()> {
         let machine = self.snapshots.install(&mut self.cx, &mut self.consensus, metadata)?;
         // The snapshot already includes these entries.
-        self.apply_queue.committed.clear();
+        self.apply_queue.clear();
         self.apply_queue.has_unpublished = true;
         self.cx.counters.installed_snapshots += 1;
         let old = Box::new(self.machine.replace(machine));
@@ -241,6 +249,7 @@ impl Replica {
             self.writes.on_leader_changed();
             self.reads.requeue_round(&mut self.cx);
             self.leases.clock.stop();
+            self.on_leader_changed();
         }
         if !self.cx.is_leader() {
             self.reads.drop_peer_requests();
@@ -257,16 +266,5 @@ impl Replica {
             let text = format!("member {leader} became leader, not member {}", transfer.to);
             self.cx.fail(transfer.request_id, ErrorKind::Unavailable, text);
         }
-    }
-
-    /// Adopts the current members, and passes the other ones to the transport.
-    pub(super) fn on_members_changed(&mut self) {
-        let members = self.machine.members();
-        self.cx.peers.update(members);
-        let others = members.iter().filter(|member| member.id != self.cx.identity.node);
-        let peers =
-            others.map(|member| Peer::new(member.id, member.name.clone(), member.address.clone()));
-        let peers = peers.collect();
-        self.cx.push(Output::Members(peers));
     }
 }

@@ -10,7 +10,8 @@ use super::peers::Peers;
 use super::retention::RetentionPolicy;
 use crate::application_code::log_event;
 use crate::error::{Error, ErrorKind};
-use crate::ids::{ClusterId, Incarnation, NodeId};
+use crate::ids::{BootId, ClusterId, Incarnation, NodeId};
+use crate::membership::ClusterView;
 use crate::state_machine::StateMachine;
 use crate::time::Instant;
 
@@ -35,6 +36,12 @@ pub struct ReplicaSettings {
     /// The maximum number of changes that one entry makes. It must be the same on all members. Only
     /// tests use another value than [`MAX_CHANGES`](crate::state_machine::MAX_CHANGES).
     pub max_changes: usize,
+    pub name: String,
+    /// The address of this member, if its configuration sets one.
+    pub address: Option<String>,
+    pub rejoin: bool,
+    pub promotion_delay: Duration,
+    pub invitation_ttl: Duration,
 }
 
 impl ReplicaSettings {
@@ -56,8 +63,18 @@ impl ReplicaSettings {
 pub struct NodeIdentity {
     pub node: NodeId,
     pub incarnation: Incarnation,
-    /// How many times this data directory has been opened. Sequence numbers restart each time.
-    pub boot: u64,
+    /// Sequence numbers restart with each boot.
+    pub boot: BootId,
+}
+
+impl NodeIdentity {
+    /// Returns the seed for the ids of read rounds, which confirm the leader before reads.
+    ///
+    /// The seed differs between members and between boots of one member, so messages of an earlier
+    /// boot's read rounds never match those of the current boot.
+    pub fn read_round_seed(&self) -> u64 {
+        self.incarnation.get().wrapping_add(self.boot.get().wrapping_mul(0x9e37_79b9_7f4a_7c15))
+    }
 }
 
 /// The state restored from a member's disk, or the initial state of a new member.
@@ -69,6 +86,10 @@ pub struct RestoredMember {
     pub saved_snapshot: Option<SnapshotFile>,
     /// The size of the entries between the snapshot and the state of `machine`.
     pub applied_bytes: u64,
+    /// The members that the configuration names, for a member whose state has none.
+    pub view: ClusterView,
+    /// Whether an earlier boot has found that the data directory went back in time.
+    pub is_outdated: bool,
 }
 
 /// The numbers of rare events since the replica was opened, for the simulator.
@@ -107,6 +128,8 @@ pub struct Context {
     /// As last reported by consensus.
     pub role: RoleInfo,
     pub counters: ReplicaCounters,
+    /// Why this member takes no part in the cluster yet, for the errors of expired requests.
+    pub obstacle: Option<String>,
     /// A lower bound of the deadlines of all pending requests and writes. A value that is too low
     /// costs only one extra check.
     earliest_deadline: Instant,
@@ -130,6 +153,7 @@ impl Context {
             now,
             role,
             counters: ReplicaCounters::default(),
+            obstacle: None,
             earliest_deadline: NO_DEADLINE,
             outputs: VecDeque::new(),
         }
@@ -164,13 +188,24 @@ impl Context {
         self.peers.send(to, body, &mut self.outputs);
     }
 
+    /// Passes the list of the other members to the transport, if it has changed.
+    pub fn publish_peers(&mut self) {
+        self.peers.publish(&mut self.outputs);
+    }
+
+    /// Returns the end of a timeout error of a member that knows no leader.
+    pub fn without_leader(&self) -> String {
+        let obstacle = self.obstacle.as_ref().map(|obstacle| format!(": {obstacle}"));
+        format!("while there was no leader{}", obstacle.unwrap_or_default())
+    }
+
     /// Logs an event with the id of the cluster and the name of this member.
     ///
     /// An event reports a change of state, never a single request. `docs/metrics.md` lists them.
     /// Several nodes can run in one process, so each event names its cluster and its member.
     pub fn report(&self, event: impl FnOnce(ClusterId, String) + 'static) {
         let cluster = self.peers.address.cluster;
-        let member = self.peers.name(self.identity.node);
+        let member = self.settings.name.clone();
         log_event(move || event(cluster, member));
     }
 
@@ -264,6 +299,11 @@ pub mod tests {
             retention: RetentionPolicy::default(),
             quota_bytes: 0,
             max_changes: 0,
+            name: String::new(),
+            address: None,
+            rejoin: false,
+            promotion_delay: second,
+            invitation_ttl: second,
         };
         let (node, incarnation) = (NodeId::new(1), Incarnation::new(9));
         let max_message_bytes = settings.max_message_bytes;
@@ -271,8 +311,13 @@ pub mod tests {
             EnvelopeAddress { cluster: ClusterId::new(7), node, incarnation, max_message_bytes };
         let leader = Some(NodeId::new(2));
         let role = RoleInfo { role: RaftRole::Follower, term: Term::new(4), leader };
-        let identity = NodeIdentity { node, incarnation, boot: 3 };
-        Context::new(settings, identity, Peers::new(address), (Instant::default(), role))
+        let identity = NodeIdentity { node, incarnation, boot: BootId::new(3) };
+        Context::new(
+            settings,
+            identity,
+            Peers::new(address, ClusterView::default()),
+            (Instant::default(), role),
+        )
     }
 
     /// Removes all outputs, and returns the ids of the requests among them that have a response.

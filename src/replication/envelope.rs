@@ -16,12 +16,16 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::consensus::Message;
 use super::io::SnapshotFile;
+use super::members::{Hello, ProgressReport};
 use super::peers::MAX_LARGE_MESSAGE_BYTES;
-use crate::codec::{ByteReader, Malformed, checksum, put_bytes, put_conf, read_conf};
+use crate::codec::{
+    ByteReader, Encode, Malformed, checksum, decode_all, put_bytes, put_conf, read_conf,
+};
 use crate::config::MIN_MESSAGE_BYTES;
 use crate::entry::SnapshotMetadata;
 use crate::error::{Error, ErrorKind};
 use crate::ids::{ClusterId, Incarnation, Index, NodeId, Term};
+use crate::membership::MAX_LISTED_MEMBERS;
 use crate::state_machine::encoded_sequence;
 use crate::transport::Lane;
 
@@ -37,6 +41,11 @@ const CHECKSUM_END: usize = 8;
 const KIND_RAFT: u8 = 1;
 const KIND_CHUNK_ACK: u8 = 7;
 const KIND_PIECE: u8 = 8;
+const KIND_HELLO: u8 = 10;
+const KIND_PROGRESS: u8 = 11;
+
+/// The maximum number of items in all lists of a hello or a progress report.
+const MAX_LIST_ITEMS: usize = 4 * MAX_LISTED_MEMBERS;
 
 /// The fields of an envelope header that describe one member.
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +61,7 @@ pub struct EnvelopeAddress {
 #[derive(Clone, Debug)]
 pub struct Envelope {
     pub from: NodeId,
+    pub to: NodeId,
     pub from_incarnation: Incarnation,
     /// The receiver's incarnation as the sender knows it; `Incarnation(0)` if it is unknown.
     pub to_incarnation: Incarnation,
@@ -82,6 +92,10 @@ pub enum EnvelopeBody {
     Piece(MessagePiece),
     /// From a member to its leader: its disk is full. From the leader: no majority has disk space.
     DiskFull,
+    /// Introduces the sender, and responds to an introduction of the receiver.
+    Hello(Box<Hello>),
+    /// From the leader: what it knows about each member.
+    Progress(ProgressReport),
 }
 
 /// The stage of a snapshot transfer, as its receiver reports it.
@@ -144,7 +158,20 @@ impl Envelope {
         }
         let max_message_bytes = (usize::from(max_message_kib) << 10).max(MIN_MESSAGE_BYTES);
         let body = reader.into_rest();
-        Ok(Self { from, from_incarnation, to_incarnation, max_message_bytes, kind, body })
+        Ok(Self {
+            from,
+            to: receiver,
+            from_incarnation,
+            to_incarnation,
+            max_message_bytes,
+            kind,
+            body,
+        })
+    }
+
+    /// Returns whether the body is a hello, which nodes exchange before they trust each other.
+    pub fn is_hello(&self) -> bool {
+        self.kind == KIND_HELLO
     }
 
     /// Replaces the body.
@@ -199,7 +226,31 @@ bodies! {
     KIND_CHUNK_ACK ChunkAck { transfer: transfer, stored_bytes: stored_bytes, stage: stage }
     KIND_PIECE Piece { 0: piece }
     9 DiskFull {}
+    KIND_HELLO Hello { 0: hello }
+    KIND_PROGRESS Progress { 0: report }
 }
+
+/// Implements [`WireField`] for rare messages, with their compact encoding.
+macro_rules! encoded_fields {
+    ($($message:ty),*) => {$(
+        impl WireField for $message {
+            const MIN_BYTES: usize = 1;
+
+            fn put(&self, out: &mut BytesMut) {
+                self.encode_to(out);
+            }
+
+            fn read(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+                let bytes = reader.take(reader.remaining(), what)?;
+                let reader = ByteReader::with_limits(bytes, MAX_LIST_ITEMS, 0);
+                let message: Self = decode_all(reader, what)?;
+                if message.is_valid() { Ok(message) } else { Err(Malformed { what }) }
+            }
+        }
+    )*};
+}
+
+encoded_fields!(Box<Hello>, ProgressReport);
 
 impl WireField for TransferStage {
     const MIN_BYTES: usize = 1;
@@ -315,6 +366,12 @@ pub fn decode_if_rare(sealed: &Bytes) -> Option<EnvelopeBody> {
     if is_rare { EnvelopeBody::decode(kind, sealed.slice(HEADER_BYTES..)).ok() } else { None }
 }
 
+/// Returns whether an encoded envelope is a hello or a progress report.
+#[cfg(any(test, feature = "internals"))]
+pub fn is_about_members(sealed: &[u8]) -> bool {
+    matches!(sealed.get(1), Some(&(KIND_HELLO | KIND_PROGRESS)))
+}
+
 fn invalid_envelope(reason: impl Display) -> Error {
     Error::invalid(format!("envelope rejected: {reason}"))
 }
@@ -333,9 +390,11 @@ impl EnvelopeBody {
     pub fn lane(&self) -> Lane {
         match self {
             Self::Raft(message) => message.lane(),
-            Self::ReadIndex { .. } | Self::ReadIndexResponse { .. } | Self::DiskFull => {
-                Lane::Urgent
-            }
+            Self::ReadIndex { .. }
+            | Self::ReadIndexResponse { .. }
+            | Self::DiskFull
+            | Self::Hello(_)
+            | Self::Progress(_) => Lane::Urgent,
             Self::Forward(_)
             | Self::SnapshotOffer { .. }
             | Self::Chunk { .. }

@@ -4,7 +4,7 @@ use super::Replica;
 use super::consensus::LogInspection;
 pub use super::context::ReplicaCounters;
 use super::managed_leases::MAX_MANAGED_LEASES;
-use super::peers::{MAX_INCOMPLETE_MESSAGES, MAX_LARGE_MESSAGE_BYTES, MAX_STRANGERS};
+use super::peers::{MAX_FORMER_MEMBERS, MAX_INCOMPLETE_MESSAGES, MAX_LARGE_MESSAGE_BYTES};
 use super::pending_deletions::MAX_PROPOSED;
 use super::reads::ReadWaiter;
 use super::retention::TIME_SAMPLES;
@@ -122,7 +122,7 @@ impl Replica {
     ///
     /// The requests of this node's callers are not included: the mailbox limits them.
     pub fn sizes(&self, out: &mut Vec<BoundedSize>) {
-        let members = self.machine.members().len();
+        let members = self.cx.peers.others().len() + 1;
         let (sessions, max_responses) = self.machine.session_stats();
         let peer_reads = |waiters: &[ReadWaiter]| {
             waiters.iter().filter(|waiter| matches!(waiter, ReadWaiter::Peer { .. })).count()
@@ -156,7 +156,7 @@ impl Replica {
             ),
             ("sessions", sessions, members),
             ("stored responses of one member", max_responses, MAX_WINDOW),
-            ("known nodes", self.cx.peers.by_id.len(), MAX_STRANGERS + members),
+            ("known nodes", self.cx.peers.by_id.len(), MAX_FORMER_MEMBERS + members),
             ("unprocessed effects", unprocessed, 0),
         ];
         out.extend(sizes.map(|(name, value, limit)| BoundedSize::new(name, value, limit)));

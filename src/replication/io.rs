@@ -81,6 +81,8 @@ pub enum Input {
     StageReady { hash: u64, machine: Box<StateMachine> },
     /// A staged snapshot is invalid.
     StageFailed { hash: u64, reason: String },
+    /// The mark of a `MarkOutdated` is durable, or the disk could not store it.
+    MarkedOutdated,
 }
 
 /// An action that the event loop executes for the replica.
@@ -115,6 +117,8 @@ pub enum Output {
     /// Release the log segments that have only entries up to this index. Every retained snapshot
     /// covers these entries.
     ReleaseLog(Index),
+    /// Record that the data of this member is an old copy, then pass [`Input::MarkedOutdated`].
+    MarkOutdated(NodeId),
     /// Pass the list of the other members to the transport.
     Members(Vec<Peer>),
 }

@@ -8,6 +8,7 @@
 //!            Write, Read, Deliver, Persisted, Time ...
 //!                              │ handle(now, input)
 //!  ┌───────────────────────────▼──────────────────────────────┐
+//!  │ members     admission of this node, changes of members   │
 //!  │ writes      pending writes of this node                  │
 //!  │ reads       read rounds for linearizable reads           │
 //!  │ leases      lease clock, keep-alives, managed leases     │
@@ -49,6 +50,7 @@ pub mod io;
 mod lease_clock;
 mod leases;
 mod managed_leases;
+pub mod members;
 mod peers;
 mod pending_deletions;
 mod reads;
@@ -68,6 +70,7 @@ use self::disk::DiskState;
 use self::envelope::{Envelope, EnvelopeAddress, EnvelopeBody};
 use self::io::{Input, Output, RequestId, Response};
 use self::leases::NodeLeases;
+use self::members::{Admission, ChangeCoordinator, MemberHealth};
 use self::peers::Peers;
 use self::reads::{PendingReads, ReadWaiter};
 use self::retention::Retention;
@@ -92,6 +95,9 @@ pub struct Replica {
     effects: VecDeque<ConsensusEffect>,
     machine: StateMachine,
     apply_queue: ApplyQueue,
+    admission: Admission,
+    health: MemberHealth,
+    changes: ChangeCoordinator,
     writes: PendingWrites,
     reads: PendingReads,
     leases: NodeLeases,
@@ -129,11 +135,15 @@ impl Replica {
         saved_snapshot.iter().for_each(|it| consensus.snapshot_saved(it.metadata.clone()));
         let NodeIdentity { node, incarnation, boot } = identity;
         let max_message_bytes = settings.max_message_bytes;
-        let peers = Peers::new(EnvelopeAddress { cluster, node, incarnation, max_message_bytes });
+        let address = EnvelopeAddress { cluster, node, incarnation, max_message_bytes };
+        let peers = Peers::new(address, restored.view);
         let role = consensus.role();
         let mut replica = Self {
             effects: VecDeque::new(),
             apply_queue: ApplyQueue::default(),
+            admission: Admission::new(now),
+            health: MemberHealth::default(),
+            changes: ChangeCoordinator::default(),
             writes: PendingWrites::new(),
             reads: PendingReads::new(boot),
             leases: NodeLeases::new(now, settings.election, settings.heartbeat),
@@ -152,9 +162,11 @@ impl Replica {
         };
         replica.snapshots.saved = saved_snapshot;
         replica.snapshots.log_bytes = restored.applied_bytes;
+        if replica.is_founding() {
+            replica.consensus.commit_first_entry();
+        }
         replica.replay()?;
-        replica.consensus.campaign_if_sole_voter();
-        replica.on_members_changed();
+        replica.start_admission(restored.is_outdated)?;
         Ok(replica)
     }
 
@@ -192,6 +204,7 @@ impl Replica {
                 leases.open(cx, writes, request_id, (opening, deadline));
             }
             Input::EndSessions { request_id } => leases.end_sessions(cx, writes, request_id),
+            Input::MarkedOutdated => self.admission.is_marking = false,
             Input::Unreachable(peer) => self.consensus.report_unreachable(peer),
             Input::Persisted(ticket) => self.consensus.persisted(ticket),
             Input::DiskOverdue(is_overdue) => {
@@ -215,7 +228,9 @@ impl Replica {
             }
             Input::Staged { hash, stored_bytes } => snapshots.on_staged(cx, hash, stored_bytes),
             Input::StageReady { hash, machine } => {
-                if let Some((from, message)) = snapshots.on_stage_ready(hash, machine) {
+                if let Some((from, message)) = snapshots.on_stage_ready(hash, machine)
+                    && self.admission.is_admitted()
+                {
                     self.step(from, message)?;
                 }
             }
@@ -296,11 +311,12 @@ impl Replica {
     /// Processes all inputs since the last call, and a limited number of committed entries.
     fn settle(&mut self) -> Result<()> {
         self.dirty = false;
+        self.admission.check_running()?;
         self.apply_queue.work_done = 0;
         self.apply_committed()?;
         let ticks = self.timekeeper.take_due(self.cx.now);
-        for _ in 0..ticks {
-            self.consensus.tick();
+        if self.admission.is_admitted() {
+            (0..ticks).for_each(|_| self.consensus.tick());
         }
         if ticks > 0 {
             self.on_tick();
@@ -311,7 +327,8 @@ impl Replica {
             for (to, sent) in self.snapshots.results.drain(..) {
                 self.consensus.report_snapshot(to, sent);
             }
-            self.register_incarnation();
+            self.advance_admission()?;
+            self.advance_change();
             self.leases.start_clock(&self.cx, &self.machine);
             self.leases.maintain(&mut self.cx, &mut self.writes);
             self.continue_command();
@@ -341,7 +358,7 @@ impl Replica {
     /// Retries lost messages and checks for stalled work. Runs once per tick.
     fn on_tick(&mut self) {
         if self.cx.is_leader() {
-            self.count_silent_ticks();
+            self.watch_members();
             // A leader with a hanging disk applies nothing, but its heartbeats prevent an election.
             if self.disk.is_stalled(&self.cx) {
                 self.hand_over();
@@ -351,34 +368,12 @@ impl Replica {
             self.writes.expire_attempts(&self.cx);
             self.reads.retry_request(&mut self.cx);
         }
+        self.keep_contact();
         self.report_disk();
         self.snapshots.tick(&mut self.cx);
         self.cx.peers.expire_pieces(self.cx.now, self.cx.settings.stall_timeout());
         self.retention.compact_if_due(&mut self.cx, self.machine.mvcc(), &mut self.writes);
         self.retention.report_quota(&self.cx, self.machine.mvcc());
-    }
-
-    /// Counts how long the other members have been silent, and reports changes.
-    fn count_silent_ticks(&mut self) {
-        let settings = &self.cx.settings;
-        let ticks = settings.election.as_nanos() / settings.tick.as_nanos().max(1);
-        let max_silent = u32::try_from(ticks).unwrap_or(u32::MAX);
-        for peer in self.consensus.status().peers {
-            if !self.cx.peers.count_tick(peer.id, peer.is_active, max_silent) {
-                continue;
-            }
-            let is_lost = self.cx.peers.by_id.get(&peer.id).is_some_and(|peer| peer.is_lost);
-            let peer = self.cx.peers.name(peer.id);
-            self.cx.report(move |cluster, member| {
-                if is_lost {
-                    tracing::info!(
-                        %cluster, member, peer, "a member no longer responds to the leader"
-                    );
-                } else {
-                    tracing::info!(%cluster, member, peer, "a member responds to the leader again");
-                }
-            });
-        }
     }
 
     /// Reports full disks, and transfers the leadership if only this leader has no room.
@@ -400,6 +395,7 @@ impl Replica {
         if !self.cx.start_expiry() {
             return;
         }
+        self.cx.obstacle = self.obstacle();
         for (owner, response) in self.writes.expire(&mut self.cx) {
             self.complete_write(owner, response);
         }
@@ -413,9 +409,10 @@ impl Replica {
     }
 
     fn deliver(&mut self, mut envelope: Envelope) -> Result<()> {
-        let sender = self.machine.members().get(envelope.from);
-        let registered = sender.and_then(|member| member.incarnation);
-        if !self.cx.peers.check_sender(&envelope, registered) {
+        // This node may have rejoined with another id since the envelope arrived.
+        let is_expected = envelope.to == self.cx.identity.node
+            && (envelope.is_hello() || self.cx.peers.check_sender(&envelope, self.cx.now));
+        if !is_expected {
             self.dropped.identity += 1;
             return Ok(());
         }
@@ -426,15 +423,16 @@ impl Replica {
         let Self { cx, snapshots, .. } = self;
         let from = envelope.from;
         match body {
+            EnvelopeBody::Hello(hello) => self.on_hello(&envelope, *hello),
+            _ if !self.admission.is_admitted() => {}
+            EnvelopeBody::Progress(report) => self.on_progress(from, report),
             // Drop appends that the disk cannot store now. Their entries would accumulate in
             // memory, and the leader sends them again.
             EnvelopeBody::Raft(message)
                 if message.is_append() && !self.disk.accepts(cx, &message) => {}
             EnvelopeBody::Raft(message) => self.step(from, message)?,
             EnvelopeBody::Forward(writes) => self.accept_forwarded(&envelope, writes),
-            // Accept requests only from members. Each member has at most one waiting request, so
-            // the number of waiting requests is limited.
-            EnvelopeBody::ReadIndex { request } if cx.peers.is_member(from) => {
+            EnvelopeBody::ReadIndex { request } => {
                 if cx.is_leader() {
                     self.reads.push(cx, ReadWaiter::Peer { id: from, request });
                 }
@@ -457,15 +455,12 @@ impl Replica {
             EnvelopeBody::ChunkAck { transfer, stored_bytes, stage } => {
                 snapshots.on_ack(cx, (from, transfer), (stored_bytes, stage));
             }
-            // Accept pieces only from members, because incomplete messages take memory.
-            EnvelopeBody::Piece(piece) if cx.peers.is_member(from) => {
+            EnvelopeBody::Piece(piece) => {
                 if let Some((kind, body)) = cx.peers.add_piece(from, piece, cx.now) {
                     return self.deliver(envelope.with_body(kind, body));
                 }
             }
-            EnvelopeBody::ReadIndex { .. }
-            | EnvelopeBody::SnapshotOffer { .. }
-            | EnvelopeBody::Piece(_) => self.dropped.malformed += 1,
+            EnvelopeBody::SnapshotOffer { .. } => self.dropped.malformed += 1,
         }
         Ok(())
     }
@@ -478,6 +473,10 @@ impl Replica {
                     move || tracing::debug!(%from, reason, "dropped an invalid Raft message"),
                 );
                 self.dropped.invalid += 1;
+                Ok(())
+            }
+            Err(StepError::EntriesLost(_)) => {
+                self.on_outdated();
                 Ok(())
             }
             Err(StepError::Fatal(reason)) => Err(Error::new(ErrorKind::Halted, reason)),

@@ -22,12 +22,14 @@ use twox_hash::XxHash3_64;
 use super::envelope::{Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, MessagePiece};
 use super::io::Output;
 use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES};
-use crate::ids::{Incarnation, NodeId};
+use crate::ids::{BootId, Incarnation, Index, NodeId, Term};
+use crate::membership::ClusterView;
 use crate::state_machine::Membership;
 use crate::time::Instant;
+use crate::transport::Peer;
 
-/// The maximum number of nodes that are not members, but of which the incarnation is remembered.
-pub const MAX_STRANGERS: usize = 1024;
+/// The maximum number of former members to which this member responds at the same time.
+pub const MAX_FORMER_MEMBERS: usize = 8;
 
 /// The size of the largest message that any member sends, in bytes, with space for its headers.
 pub const MAX_LARGE_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + (4 << 10);
@@ -35,13 +37,24 @@ pub const MAX_LARGE_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + (4 << 10);
 /// The maximum number of incomplete messages from one member.
 pub const MAX_INCOMPLETE_MESSAGES: usize = 1_024;
 
-/// Another node, which may be a member of the cluster.
+/// A member, or a former member that must be told about its removal.
 #[derive(Debug, Default)]
 pub struct PeerInfo {
-    /// The name of the member. `None` for a node that is not a member.
-    name: Option<String>,
-    /// The random id of its data directory: the registered one, or else the first that it has sent.
-    incarnation: Option<Incarnation>,
+    pub name: String,
+    pub address: String,
+    /// The data directory that it is bound to.
+    pub incarnation: Option<Incarnation>,
+    /// For a former member, the time at which this member forgets it again.
+    forget_at: Option<Instant>,
+    /// The newest boot that has introduced itself, with its address if its configuration sets one.
+    /// That address is used until the boot is announced in the log.
+    pub unannounced: Option<(BootId, Option<String>)>,
+    /// When its last envelope arrived, not counting hellos.
+    pub last_heard: Option<Instant>,
+    /// The last committed entry that it is known to have acknowledged.
+    pub acknowledged: (Index, Term),
+    /// Whether the last node that spoke as this member did not have its data.
+    pub has_lost_data: bool,
     /// The size of the largest envelope that it accepts, in bytes, from its last envelope.
     max_envelope_bytes: usize,
     /// Its messages of which some pieces have arrived.
@@ -58,64 +71,103 @@ pub struct PeerInfo {
 #[derive(Debug)]
 pub struct Peers {
     pub address: EnvelopeAddress,
+    /// The members in the state of this member and in `view`, and some former members.
     pub by_id: BTreeMap<NodeId, PeerInfo>,
+    /// The newest view that this member has seen. It may be newer than its own state.
+    pub view: ClusterView,
+    /// A member, and the new address at which this leader is trying to reach it.
+    pub trial: Option<(NodeId, String)>,
+    /// The id of this member and the list of the others, as the transport knows them.
+    published: Option<(NodeId, Vec<Peer>)>,
     /// The number of messages that were cut into pieces.
     cut_count: u64,
 }
 
 impl Peers {
-    pub fn new(address: EnvelopeAddress) -> Self {
-        Self { address, by_id: BTreeMap::new(), cut_count: 0 }
+    pub fn new(address: EnvelopeAddress, view: ClusterView) -> Self {
+        Self { address, by_id: BTreeMap::new(), view, trial: None, published: None, cut_count: 0 }
     }
 
-    /// Adopts the members and the registered incarnations of the state machine.
+    /// Adopts the members of the state machine, and those of a newer view.
     pub fn update(&mut self, members: &Membership) {
-        for (id, peer) in &mut self.by_id {
-            if members.get(*id).is_none() {
-                *peer = PeerInfo { incarnation: peer.incarnation, ..PeerInfo::default() };
-            }
+        let own = members.view();
+        if own.version >= self.view.version && !own.members.is_empty() {
+            self.view = own.clone();
         }
-        for member in members.iter() {
+        let view = &self.view;
+        self.by_id.retain(|id, peer| {
+            peer.forget_at.is_some() || own.get(*id).or(view.get(*id)).is_some()
+        });
+        // Members that only the older list contains may still be needed for an election.
+        for member in own.members.iter().chain(&view.members) {
             let peer = self.by_id.entry(member.id).or_default();
-            peer.name = Some(member.name.clone());
-            peer.incarnation = member.incarnation.or(peer.incarnation);
+            peer.name.clone_from(&member.name);
+            peer.address.clone_from(&member.address);
+            (peer.incarnation, peer.forget_at) = (member.incarnation, None);
+            let announced = members.get(member.id).map_or(0, |member| member.boot.count);
+            peer.unannounced.take_if(|(boot, _)| boot.count <= announced);
+        }
+    }
+
+    /// Makes a removed member reachable until `forget_at`, unless there are too many.
+    pub fn add_former_member(&mut self, former: Peer, forget_at: Instant) {
+        let count = self.by_id.values().filter(|peer| peer.forget_at.is_some()).count();
+        if count < MAX_FORMER_MEMBERS || self.by_id.contains_key(&former.id) {
+            let (Peer { id, name, address }, forget_at) = (former, Some(forget_at));
+            self.by_id.insert(id, PeerInfo { name, address, forget_at, ..PeerInfo::default() });
+        }
+    }
+
+    /// Forgets the former members whose time has passed. Returns whether there were any.
+    pub fn forget_former_members(&mut self, now: Instant) -> bool {
+        let before = self.by_id.len();
+        self.by_id.retain(|_, peer| peer.forget_at.is_none_or(|at| now < at));
+        self.by_id.len() < before
+    }
+
+    /// Passes the list of the other nodes to the transport, if it has changed.
+    pub fn publish(&mut self, out: &mut VecDeque<Output>) {
+        let others = self.by_id.iter().filter(|(id, _)| **id != self.address.node);
+        let others = others.map(|(id, peer)| {
+            let trial = self.trial.as_ref().filter(|(tried, _)| tried == id).map(|(_, at)| at);
+            let claimed = peer.unannounced.as_ref().and_then(|(_, address)| address.as_ref());
+            Peer::new(*id, &peer.name, trial.or(claimed).unwrap_or(&peer.address))
+        });
+        let current = (self.address.node, others.collect::<Vec<_>>());
+        if self.published.as_ref() != Some(&current) {
+            out.push_back(Output::Members(current.1.clone()));
+            self.published = Some(current);
         }
     }
 
     pub fn is_member(&self, id: NodeId) -> bool {
-        self.by_id.get(&id).is_some_and(|peer| peer.name.is_some())
+        self.by_id.get(&id).is_some_and(|peer| peer.forget_at.is_none())
     }
 
     /// Returns the name of a member, or an empty string if it has left the cluster.
     pub fn name(&self, id: NodeId) -> String {
-        self.by_id.get(&id).and_then(|peer| peer.name.clone()).unwrap_or_default()
+        self.by_id.get(&id).map(|peer| peer.name.clone()).unwrap_or_default()
     }
 
     /// Returns the ids of the other members.
     pub fn others(&self) -> Vec<NodeId> {
-        let others = self.by_id.iter().filter(|(id, _)| **id != self.address.node);
-        others.filter(|(_, peer)| peer.name.is_some()).map(|(id, _)| *id).collect()
+        let others = self.by_id.keys().filter(|id| **id != self.address.node);
+        others.copied().filter(|id| self.is_member(*id)).collect()
     }
 
-    /// Returns whether the envelope has the expected incarnations of its sender and its receiver.
+    /// Returns whether the envelope is from a member, with the expected incarnations of both sides.
     ///
     /// A member with another incarnation has lost its disk, and could vote twice in one term.
-    /// `registered` is the incarnation of the sender in the replicated state. Until there is one,
-    /// the first incarnation that this member has heard of counts.
-    pub fn check_sender(&mut self, envelope: &Envelope, registered: Option<Incarnation>) -> bool {
-        let has_room = self.by_id.len() < MAX_STRANGERS;
-        if has_room || self.by_id.contains_key(&envelope.from) {
-            let peer = self.by_id.entry(envelope.from).or_default();
-            peer.incarnation = registered.or(peer.incarnation);
-            if *peer.incarnation.get_or_insert(envelope.from_incarnation)
-                != envelope.from_incarnation
-            {
-                return false;
-            }
-            peer.max_envelope_bytes = envelope.max_message_bytes;
+    pub fn check_sender(&mut self, envelope: &Envelope, now: Instant) -> bool {
+        let Some(peer) = self.by_id.get_mut(&envelope.from) else { return false };
+        if peer.incarnation != Some(envelope.from_incarnation)
+            || envelope.to_incarnation != self.address.incarnation
+        {
+            return false;
         }
-        let addressed = envelope.to_incarnation;
-        addressed == Incarnation::default() || addressed == self.address.incarnation
+        peer.max_envelope_bytes = envelope.max_message_bytes;
+        (peer.last_heard, peer.has_lost_data) = (Some(now), false);
+        true
     }
 
     /// Adds a piece from a member. If its message is complete, returns the kind and the body.
@@ -143,7 +195,12 @@ impl Peers {
 
     /// Sends a message, in pieces if it is too large for one envelope.
     pub fn send(&mut self, to: NodeId, body: &EnvelopeBody, out: &mut VecDeque<Output>) {
-        let incarnation = self.by_id.get(&to).and_then(|peer| peer.incarnation).unwrap_or_default();
+        let incarnation = self.by_id.get(&to).and_then(|peer| peer.incarnation);
+        if incarnation.is_none() && !matches!(body, EnvelopeBody::Hello(_)) {
+            // An invited member accepts nothing else before it is bound to its data directory.
+            return;
+        }
+        let incarnation = incarnation.unwrap_or_default();
         let (lane, max_bytes) = (body.lane(), self.max_envelope_bytes(to));
         let envelope = body.seal(&self.address, to, incarnation);
         if envelope.len() <= max_bytes {

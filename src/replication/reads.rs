@@ -23,7 +23,7 @@ use super::context::Context;
 use super::envelope::EnvelopeBody;
 use super::io::{RequestId, Response};
 use crate::error::ErrorKind;
-use crate::ids::{Index, NodeId};
+use crate::ids::{BootId, Index, NodeId};
 use crate::time::Instant;
 
 /// A read that waits for a round, or for its index to be applied.
@@ -89,10 +89,10 @@ pub struct PendingReads {
 }
 
 impl PendingReads {
-    /// `boot` is the number of times that this member's data directory has been opened. It makes
-    /// request numbers unique, so a delayed response to a request from before a restart is ignored.
-    pub fn new(boot: u64) -> Self {
-        Self { last_request: boot << REQUEST_BITS, ..Self::default() }
+    /// `boot` makes request numbers unique, so a delayed response to a request from before a
+    /// restart is ignored.
+    pub fn new(boot: BootId) -> Self {
+        Self { last_request: u64::from(boot.count) << REQUEST_BITS, ..Self::default() }
     }
 
     pub fn push(&mut self, cx: &mut Context, waiter: ReadWaiter) {
@@ -199,9 +199,9 @@ impl PendingReads {
     /// Fails the reads whose deadline has passed.
     pub fn expire(&mut self, cx: &mut Context) {
         let unconfirmed = if cx.role.leader.is_some() {
-            "before a quorum confirmed the leader"
+            "before a quorum confirmed the leader".to_owned()
         } else {
-            "while there was no leader"
+            cx.without_leader()
         };
         let unapplied = "before this member had applied the entries that the leader has committed";
         let mut keep = |waiter: &ReadWaiter, reason: &str| match *waiter {
@@ -211,9 +211,9 @@ impl PendingReads {
             }
             _ => true,
         };
-        self.waiting.retain(|waiter| keep(waiter, unconfirmed));
+        self.waiting.retain(|waiter| keep(waiter, &unconfirmed));
         if let Some(round) = &mut self.round {
-            round.waiters.retain(|waiter| keep(waiter, unconfirmed));
+            round.waiters.retain(|waiter| keep(waiter, &unconfirmed));
         }
         self.confirmed.retain(|_, confirmed| {
             confirmed.waiters.retain(|waiter| keep(waiter, unapplied));

@@ -5,6 +5,7 @@ use super::consensus::{self, RaftRole};
 use super::disk::is_peer_full;
 use crate::entry::HardState;
 use crate::ids::{Index, NodeId, Revision, Term};
+use crate::membership::MemberState;
 #[cfg(feature = "metrics")]
 use crate::replication::duration_histogram::DurationHistogram;
 use crate::time::Instant;
@@ -12,8 +13,8 @@ use crate::time::Instant;
 /// The numbers of dropped envelopes, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DroppedEnvelopes {
-    /// The incarnation (the random id of the data directory) of the sender or the receiver is not
-    /// the expected one.
+    /// The sender is not a member, or the incarnation (the random id of the data directory) of the
+    /// sender or the receiver is not the expected one.
     pub identity: u64,
     /// The body cannot be decoded, or this sender may not send it.
     pub malformed: u64,
@@ -44,6 +45,7 @@ pub struct ReplicaStatus {
     pub dropped: DroppedEnvelopes,
     /// Whether the disk has no room for new entries.
     pub is_disk_full: bool,
+    pub state: MemberState,
 }
 
 impl Replica {
@@ -69,6 +71,7 @@ impl Replica {
             pending_writes: self.writes.len(),
             dropped: self.dropped,
             is_disk_full: self.disk.is_full,
+            state: self.member_state(),
         }
     }
 
@@ -95,9 +98,10 @@ impl Replica {
     /// Returns whether the local state is known to contain every acknowledged write.
     ///
     /// True if this member leads, has committed an entry in its term and is the only voter: no
-    /// other member can then have acknowledged a write that is missing here.
+    /// other member can then have committed a write that is missing here. A learner can acknowledge
+    /// a write before this member has applied it.
     pub fn leads_alone(&self) -> bool {
-        self.consensus.leads_alone()
+        self.consensus.leads_alone() && (self.machine.members().len() == 1 || !self.has_unapplied())
     }
 
     /// Returns how recent the published state is: it has every write acknowledged before this time.

@@ -60,8 +60,10 @@ const MAX_PROPOSAL_BYTES: usize = 4 << 20;
 pub enum WriteOwner {
     /// The node itself, which ignores the response.
     Internal,
-    /// The node itself, which registers its incarnation (the random id of its data directory).
-    Registration,
+    /// The node itself, which announces its boot.
+    Announcement,
+    /// The leader itself, which requests a change of the members.
+    MemberChange,
     Caller(RequestId),
     Lease(LeaseWrite),
 }
@@ -83,8 +85,8 @@ struct PendingWrite {
     sent: Option<(Term, Instant)>,
     /// The number of attempts that may have reached a log. If it is 0, the write was not applied.
     attempts: u32,
-    /// The state machine has postponed the write until a large command is complete. The write must
-    /// then be sent again.
+    /// The state machine has postponed the write until a large command or a change of the
+    /// members is complete. The write must then be sent again.
     is_postponed: bool,
     #[cfg(feature = "metrics")]
     received_at: Instant,
@@ -108,8 +110,6 @@ pub struct PendingWrites {
     /// Whether `window` may contain postponed writes.
     has_postponed: bool,
     pub forwarded: ForwardedWrites,
-    /// The write that registers this node's incarnation is pending or applied.
-    pub is_registering: bool,
     /// Prevents a leader from proposing the same step of a large command twice: the term, and the
     /// index of the entry before that step.
     continued: Option<(Term, Index)>,
@@ -126,7 +126,6 @@ impl PendingWrites {
             next_unsent: 0,
             has_postponed: false,
             forwarded: ForwardedWrites::default(),
-            is_registering: false,
             continued: None,
             #[cfg(feature = "metrics")]
             durations: DurationHistogram::default(),
@@ -265,11 +264,19 @@ impl PendingWrites {
         });
     }
 
-    /// Marks the postponed writes as unsent, because the state machine accepts them again.
-    fn resume_postponed(&mut self) {
-        if std::mem::take(&mut self.has_postponed) {
-            self.resend(|pending| std::mem::take(&mut pending.is_postponed));
+    /// Marks the postponed writes as unsent that the state machine accepts again.
+    fn resume_postponed(&mut self, is_changing_members: bool) {
+        if !self.has_postponed {
+            return;
         }
+        let mut has_postponed = false;
+        self.resend(|pending| {
+            let must_wait =
+                is_changing_members && Command::encoded_changes_members(&pending.payload);
+            has_postponed |= must_wait && pending.is_postponed;
+            !must_wait && std::mem::take(&mut pending.is_postponed)
+        });
+        self.has_postponed = has_postponed;
     }
 
     /// Marks the writes as unsent for which `must_resend` returns true.
@@ -347,15 +354,35 @@ impl PendingWrites {
 
     /// Fails the writes whose deadline has passed.
     pub fn expire(&mut self, cx: &mut Context) -> Vec<(WriteOwner, Response)> {
-        let mut expired = Vec::new();
+        self.fail(|pending| {
+            cx.has_passed(pending.deadline).then(|| timeout_error(cx, pending.attempts > 0))
+        })
+    }
+
+    /// Fails all writes, because this node no longer is the member whose id they contain.
+    pub fn fail_all(&mut self) -> Vec<(WriteOwner, Response)> {
+        self.fail(|_| {
+            let text = "this member has lost its data, and is rejoining the cluster: retry";
+            Some(Error::new(ErrorKind::Unavailable, text))
+        })
+    }
+
+    /// Fails the writes for which `error` returns an error.
+    fn fail(
+        &mut self,
+        mut error: impl FnMut(&PendingWrite) -> Option<Error>,
+    ) -> Vec<(WriteOwner, Response)> {
+        let mut failed = Vec::new();
         for slot in &mut self.window {
-            if let Some(pending) = slot.take_if(|pending| cx.has_passed(pending.deadline)) {
-                let error = timeout_error(pending.attempts > 0, cx.role.leader.is_some());
-                expired.push((pending.owner, Response::Failed(error)));
+            if let Some(error) = slot.as_ref().and_then(&mut error)
+                && let Some(pending) = slot.take()
+            {
+                let error = if pending.attempts > 0 { error.with_unknown_outcome() } else { error };
+                failed.push((pending.owner, Response::Failed(error)));
             }
         }
         self.trim();
-        expired
+        failed
     }
 
     fn slot(&mut self, sequence: u64) -> Option<&mut Option<PendingWrite>> {
@@ -372,16 +399,16 @@ impl PendingWrites {
     }
 }
 
-fn timeout_error(is_sent: bool, has_leader: bool) -> Error {
+fn timeout_error(cx: &Context, is_sent: bool) -> Error {
     if is_sent {
         let text = "the deadline passed before the write was confirmed: it may have been applied, \
                     or may still be applied once";
-        return Error::new(ErrorKind::Timeout, text).with_unknown_outcome();
+        return Error::new(ErrorKind::Timeout, text);
     }
-    let reason = if has_leader {
-        "before the leader accepted it: use a longer timeout"
+    let reason = if cx.role.leader.is_some() {
+        "before the leader accepted it: use a longer timeout".to_owned()
     } else {
-        "while there was no leader"
+        cx.without_leader()
     };
     let text = format!("the write was not applied: its deadline passed {reason}");
     Error::new(ErrorKind::Timeout, text)
@@ -422,21 +449,6 @@ impl Replica {
         }
     }
 
-    /// Registers this node's incarnation (random id of its data directory) once there is a leader.
-    pub fn register_incarnation(&mut self) {
-        let NodeIdentity { node, incarnation, .. } = self.cx.identity;
-        if self.writes.is_registering || self.cx.role.leader.is_none() {
-            return;
-        }
-        let member = self.machine.members().get(node);
-        if member.is_none_or(|member| member.incarnation.is_none()) {
-            let payload = Command::Announce { node, incarnation }.encode();
-            // If the write fails, it is made again.
-            let owner = WriteOwner::Registration;
-            self.writes.is_registering = self.writes.push_internal(&mut self.cx, owner, payload);
-        }
-    }
-
     /// Proposes the next step of a command that takes several log entries, if this member leads.
     pub fn continue_command(&mut self) {
         let step = self.machine.unfinished_since().map(|index| (self.cx.role.term, index));
@@ -455,7 +467,7 @@ impl Replica {
         let RoleInfo { term, leader, .. } = self.cx.role;
         let Some(leader) = leader else { return };
         if self.machine.unfinished_since().is_none() {
-            self.writes.resume_postponed();
+            self.writes.resume_postponed(self.machine.members().pending().is_some());
         }
         if let Some(reason) = self.disk.refusal(&self.cx) {
             for (owner, response) in self.writes.refuse_unsent(term, reason) {
@@ -518,7 +530,7 @@ impl NodeIdentity {
     }
 
     /// Encodes a command that this leader proposes only once, and never retries.
-    fn encode_once(&self, command: &Command) -> Bytes {
+    pub(super) fn encode_once(&self, command: &Command) -> Bytes {
         let mut payload = command.encode();
         set_origin(&mut payload, &self.origin(0, 0));
         payload.freeze()

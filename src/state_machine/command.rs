@@ -17,6 +17,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::command_response::CommandResponse;
 use super::lease::MAX_TTL_MS;
+use super::member::{Member, MemberChange, MemberRejection};
 use super::queue::{EnqueueCommand, TakeCommand, UnclaimCommand};
 use super::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, MAX_DEPTH, MAX_ITEMS,
@@ -24,7 +25,8 @@ use super::txn::{
 };
 use crate::codec::{ByteReader, Encode, Malformed, decode_all, impl_encode};
 use crate::error::{Error, Result};
-use crate::ids::{Incarnation, Index, LeaseId, NodeId, Revision};
+use crate::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
+use crate::membership::{MAX_MEMBERS, fits};
 use crate::mvcc::{KeyRange, Order, Query, RevisionBounds, SortBy};
 
 /// The version of the encoding.
@@ -49,11 +51,24 @@ pub enum Command {
     Compact {
         revision: Revision,
     },
-    /// Permanently binds a member to its data directory.
+    /// Records that the origin has opened its data directory.
     Announce {
-        /// Never 0.
-        node: NodeId,
-        incarnation: Incarnation,
+        /// The address from its configuration, if that sets one.
+        address: Option<String>,
+        /// The version of the library.
+        version: String,
+    },
+    /// Binds the founding members to their data directories. Each founder writes the same command
+    /// into its own log, as the first entry.
+    Found(Vec<Member>),
+    /// Requests a change of the members (`member/change.rs`).
+    ChangeMembers(Box<MemberChange>),
+    /// Ends the pending change of the members. Only the leader proposes it, directly to its own
+    /// log.
+    FinishChange {
+        requested_at: Index,
+        /// Why the leader has not carried out the change.
+        refusal: Option<Box<MemberRejection>>,
     },
     /// Creates a lease.
     Grant {
@@ -100,16 +115,20 @@ impl_encode!(enum Command {
     5: Take(take),
     6: Unclaim(unclaim),
     7: Compact { revision },
-    8: Announce { node, incarnation },
+    8: Announce { address, version },
     9: Grant { lease, ttl, scope },
     10: Revoke { lease, granted_at, scope },
     11: Renew { leases, scope },
     12: Tick { advance },
     13: Continue,
+    14: Found(founders),
+    15: ChangeMembers(change),
+    16: FinishChange { requested_at, refusal },
 });
 
 const GRANT_TAG: u8 = 9;
 const RENEW_TAG: u8 = 11;
+const CHANGE_MEMBERS_TAG: u8 = 15;
 
 /// The node that made a proposal, and the number of the proposal on that node.
 ///
@@ -120,12 +139,14 @@ pub struct Origin {
     pub node: NodeId,
     /// Identifies the data directory of the node.
     pub incarnation: Incarnation,
-    /// The number of times that the data directory has been opened. Each boot restarts `sequence`.
-    pub boot: u64,
+    /// Each boot restarts `sequence`.
+    pub boot: BootId,
     pub sequence: u64,
     /// The lowest sequence that the node still waits for. It is at most `sequence`.
     pub watermark: u64,
 }
+
+impl_encode!(struct Origin { node, incarnation, boot, sequence, watermark });
 
 impl Command {
     /// Rebuilds the response to this command from the part of it that was recorded (`session.rs`).
@@ -170,10 +191,20 @@ impl Command {
             Self::Enqueue(EnqueueCommand { queue, .. })
             | Self::Take(TakeCommand { queue, .. })
             | Self::Unclaim(UnclaimCommand { queue, .. }) => !queue.is_empty(),
-            Self::Announce { node, .. } => node.get() != 0,
+            Self::Announce { address, version } => fits(version, address.as_deref().unwrap_or("")),
+            Self::Found(founders) => {
+                (1..=MAX_MEMBERS).contains(&founders.len())
+                    && founders.is_sorted_by(|a, b| a.id < b.id)
+                    && founders.iter().all(|it| it.id.get() != 0 && fits(&it.name, &it.address))
+            }
+            Self::ChangeMembers(change) => change.is_valid(),
             Self::Grant { ttl, .. } => (1..=MAX_TTL_MS).contains(ttl),
             Self::Renew { leases, .. } => leases.len() <= MAX_RENEWALS,
-            Self::Compact { .. } | Self::Revoke { .. } | Self::Tick { .. } | Self::Continue => true,
+            Self::Compact { .. }
+            | Self::Revoke { .. }
+            | Self::Tick { .. }
+            | Self::Continue
+            | Self::FinishChange { .. } => true,
         };
         if is_valid { Ok(()) } else { Err(Error::invalid("a field is out of range")) }
     }
@@ -190,6 +221,9 @@ impl Command {
             | Self::Compact { .. }
             | Self::Revoke { .. } => true,
             Self::Announce { .. }
+            | Self::Found(_)
+            | Self::ChangeMembers(_)
+            | Self::FinishChange { .. }
             | Self::Grant { .. }
             | Self::Renew { .. }
             | Self::Tick { .. }
@@ -199,7 +233,10 @@ impl Command {
 
     /// Returns whether only the leader may propose the command, directly to its own log.
     pub fn is_from_leader(&self) -> bool {
-        matches!(self, Self::Tick { .. } | Self::Continue)
+        matches!(
+            self,
+            Self::Tick { .. } | Self::Continue | Self::Found(_) | Self::FinishChange { .. }
+        )
     }
 
     /// Returns whether the command starts the TTL of a lease.
@@ -215,6 +252,11 @@ impl Command {
     pub fn encoded_starts_lease_ttl(payload: &[u8]) -> bool {
         matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(GRANT_TAG | RENEW_TAG)))
     }
+
+    /// Returns whether a payload from [`encode`](Self::encode) requests a change of the members.
+    pub fn encoded_changes_members(payload: &[u8]) -> bool {
+        payload.get(COMMAND_HEADER_BYTES) == Some(&CHANGE_MEMBERS_TAG)
+    }
 }
 
 /// Returns the sequence number that [`set_origin`] has written, without decoding the payload.
@@ -229,7 +271,7 @@ pub fn set_origin(payload: &mut BytesMut, origin: &Origin) {
     header.put_u8(VERSION);
     header.put_u64_le(origin.node.get());
     header.put_u64_le(origin.incarnation.get());
-    header.put_u64_le(origin.boot);
+    header.put_u64_le(origin.boot.get());
     header.put_u64_le(origin.sequence);
     header.put_u64_le(origin.watermark);
 }
@@ -244,7 +286,7 @@ pub fn decode_command(payload: Bytes) -> Result<(Origin, Command), Malformed> {
     let origin = Origin {
         node: NodeId::new(reader.u64("origin: node")?),
         incarnation: Incarnation::new(reader.u64("origin: incarnation")?),
-        boot: reader.u64("origin: boot")?,
+        boot: BootId::new(reader.u64("origin: boot")?),
         sequence: reader.u64("origin: sequence")?,
         watermark: reader.u64("origin: watermark")?,
     };

@@ -1,5 +1,6 @@
 //! Responses to applied commands.
 
+use super::member::MemberRejection;
 use super::session::MAX_WINDOW;
 use super::txn::TxnCommandResponse;
 use crate::codec::impl_encode;
@@ -38,6 +39,8 @@ pub enum CommandResponse {
         revision: Revision,
     },
     Announced,
+    /// The requested change of this member is complete.
+    MemberChanged(NodeId),
     /// The lease exists now. `ttl` is in milliseconds.
     Granted {
         lease: LeaseId,
@@ -57,10 +60,10 @@ pub enum CommandResponse {
     },
     /// The command changed nothing, for this reason.
     Rejected(Rejection),
-    /// The command has more changes than one entry can make. A later entry returns its response.
+    /// The command needs more than one entry. A later entry returns its response.
     Unfinished,
-    /// The entry changed nothing, because another command is unfinished. The origin of the entry
-    /// must propose it again when that command has ended.
+    /// The entry changed nothing, because another command or a change of the members is
+    /// unfinished. The origin of the entry must propose it again after that.
     Postponed,
     /// The entry changed nothing, because its origin no longer waits for the proposal or has
     /// restarted. The proposal will not be applied later, but an earlier copy of it may have been
@@ -69,7 +72,7 @@ pub enum CommandResponse {
 }
 
 /// The reason why a command changed nothing. It is the same on all members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rejection {
     /// The lease does not exist, has expired, or is not in the scope of the request.
     LeaseNotFound(LeaseId),
@@ -87,6 +90,10 @@ pub enum Rejection {
     IncarnationMismatch { node: NodeId, bound: Incarnation },
     /// The node has more proposals in flight than the state machine can record responses for.
     WindowFull(NodeId),
+    /// The member has used this boot count before, so its data directory went back in time.
+    BootRepeated(NodeId),
+    /// A change of the members was refused.
+    Members(Box<MemberRejection>),
 }
 
 impl_encode!(enum Rejection {
@@ -98,6 +105,8 @@ impl_encode!(enum Rejection {
     6: NotMember(node),
     7: IncarnationMismatch { node, bound },
     8: WindowFull(node),
+    9: BootRepeated(node),
+    10: Members(rejection),
 });
 
 impl Rejection {
@@ -105,13 +114,20 @@ impl Rejection {
     ///
     /// After `NotMember` and `WindowFull`, another copy can succeed, because the state machine may
     /// not have recorded the rejection. The outcome of the write is therefore unknown.
-    fn is_final(self) -> bool {
+    fn is_final(&self) -> bool {
         !matches!(self, Self::NotMember(_) | Self::WindowFull(_))
+    }
+}
+
+impl From<MemberRejection> for CommandResponse {
+    fn from(rejection: MemberRejection) -> Self {
+        Self::Rejected(Rejection::Members(Box::new(rejection)))
     }
 }
 
 impl From<Rejection> for Error {
     fn from(rejection: Rejection) -> Self {
+        let is_final = rejection.is_final();
         let error = match rejection {
             Rejection::LeaseNotFound(lease) => {
                 Self::new(ErrorKind::LeaseNotFound, format!("lease {lease} does not exist"))
@@ -134,15 +150,20 @@ impl From<Rejection> for Error {
                 ErrorKind::Foreign,
                 format!(
                     "member {node} is bound to another data directory, with incarnation {bound}: \
-                     remove the member and add it again",
+                     replace the member",
                 ),
             ),
             Rejection::WindowFull(node) => Self::new(
                 ErrorKind::Overloaded,
                 format!("too many proposals in flight from node {node} (limit {MAX_WINDOW})"),
             ),
+            Rejection::BootRepeated(node) => Self::new(
+                ErrorKind::DataLost,
+                format!("the data directory of member {node} is an old copy: replace the member"),
+            ),
+            Rejection::Members(rejection) => Self::from(*rejection),
         };
-        if rejection.is_final() { error } else { error.with_unknown_outcome() }
+        if is_final { error } else { error.with_unknown_outcome() }
     }
 }
 

@@ -1,54 +1,95 @@
 //! The members of the cluster, and the data directory that each one is bound to.
+//!
+//! ```text
+//!   founder ──────────────────────────────► voter ──────► removed, for ever
+//!                                           ▲   │            ▲
+//!   invited ── bound to a directory ──► learner ◄┘ ──────────┘
+//! ```
+//!
+//! Consensus decides which members vote, and this list follows it. `change.rs` describes how the
+//! two change together.
+//!
+//! Invariants:
+//! - The list contains every member of the configuration. A member that has left the configuration
+//!   stays in the list until its change is finished.
+//! - No id is used twice: the ids of removed members are part of the state.
+//! - Two members have the same name or address only if one of them replaces the other.
+
+mod apply;
+mod change;
 
 use std::collections::BTreeMap;
 
+pub use self::change::{InviteCommand, MemberChange, MemberRejection, PendingChange};
 use super::command_response::Rejection;
 use crate::codec::impl_encode;
 use crate::entry::ConfState;
-use crate::ids::{Incarnation, NodeId};
+use crate::ids::{BootId, Incarnation, Index, NodeId};
+use crate::membership::{ClusterView, ViewMember};
 
 /// A member of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     /// Never 0.
     pub id: NodeId,
-    /// May be empty.
     pub name: String,
     /// Only the application's transport interprets it.
     pub address: String,
     /// The data directory that this id is bound to. Once set, it never changes: a member with
     /// another directory has lost its disk and the votes on it, so it could vote twice in one term.
     pub incarnation: Option<Incarnation>,
+    /// Whether the member does not vote.
     pub learner: bool,
+    /// The newest boot that the member has announced.
+    pub boot: BootId,
+    /// The version of the library in that boot. Empty before the first announcement.
+    pub version: String,
+    /// The index of its newest invitation. 0 for a founder.
+    pub invited_at: Index,
+    /// Whether the leader must not promote this learner by itself.
+    pub stays_learner: bool,
+    /// The member that leaves when this one becomes a voter.
+    pub replaces: Option<NodeId>,
 }
 
-impl_encode!(struct Member { id, name, address, incarnation, learner });
+impl_encode!(struct Member {
+    id, name, address, incarnation, learner, boot, version, invited_at, stays_learner, replaces
+});
 
 /// The members by id, the same on all members that applied the same entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     by_id: BTreeMap<NodeId, Member>,
+    /// The index of the last entry that changed the list. A snapshot does not change it.
+    version: Index,
+    /// See [`ClusterView::founders`].
+    founders: Vec<Incarnation>,
+    /// The ids of all removed members, in the order of their removal.
+    removed: Vec<NodeId>,
+    /// The change that is in progress. There is at most one.
+    pending: Option<PendingChange>,
 }
 
-impl_encode!(struct Membership { by_id });
+impl_encode!(struct Membership { by_id, version, founders, removed, pending });
 
 impl Membership {
     pub fn new(members: impl IntoIterator<Item = Member>) -> Self {
-        Self { by_id: members.into_iter().map(|member| (member.id, member)).collect() }
+        let by_id = members.into_iter().map(|member| (member.id, member)).collect();
+        Self { by_id, ..Self::default() }
     }
 
-    pub fn get(&self, id: NodeId) -> Option<&Member> {
-        self.by_id.get(&id)
-    }
-
-    /// Returns the members in ascending order of their ids.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Member> {
-        self.by_id.values()
-    }
-
-    #[cfg(any(test, feature = "internals"))]
-    pub fn len(&self) -> usize {
-        self.by_id.len()
+    /// Binds all founding members to their data directories. Only the first call has an effect.
+    pub(super) fn found(&mut self, founders: Vec<Member>, conf: &ConfState, index: Index) {
+        if self.is_founded() {
+            return;
+        }
+        self.founders = founders.iter().filter_map(|founder| founder.incarnation).collect();
+        self.version = index;
+        for founder in founders.into_iter().filter(|it| conf.voters.contains(&it.id)) {
+            let bound = self.get(founder.id).and_then(|member| member.incarnation);
+            let incarnation = bound.or(founder.incarnation);
+            self.by_id.insert(founder.id, Member { incarnation, learner: false, ..founder });
+        }
     }
 
     /// Binds a member to a data directory.
@@ -67,38 +108,96 @@ impl Membership {
         }
     }
 
-    /// Updates the members to a new configuration.
-    ///
-    /// Members that are not in the configuration are removed. New members have only an id at first.
-    /// The outgoing voters of a joint configuration are still members.
-    pub(super) fn apply_conf(&mut self, conf: &ConfState) {
-        self.by_id.retain(|id, _| is_in_conf(conf, *id));
-        for &id in conf.voters.iter().chain(&conf.learners).chain(&conf.voters_outgoing) {
-            let member = self.by_id.entry(id).or_insert_with(|| Member {
-                id,
-                name: String::new(),
-                address: String::new(),
-                incarnation: None,
-                learner: false,
-            });
-            member.learner = conf.learners.contains(&id);
+    /// Records a new boot of a member, with the address that its configuration sets, if any.
+    pub(super) fn announce(
+        &mut self,
+        (id, boot): (NodeId, BootId),
+        address: Option<String>,
+        version: String,
+        index: Index,
+    ) -> Result<(), MemberRejection> {
+        if let Some(address) = &address {
+            self.check_address(id, address)?;
         }
+        let member = self.by_id.get_mut(&id).ok_or(MemberRejection::NotFound(id))?;
+        let address = address.unwrap_or_else(|| member.address.clone());
+        if (&member.address, &member.version) != (&address, &version) {
+            self.version = index;
+        }
+        (member.boot, member.address, member.version) = (boot, address, version);
+        Ok(())
     }
 
-    /// Returns whether the members are exactly those of the configuration.
+    /// Follows a new configuration. Members that are not in it stay until their change is finished.
+    pub(super) fn apply_conf(&mut self, conf: &ConfState, index: Index) {
+        if let Some(pending) = &mut self.pending {
+            pending.steps.clear();
+            pending.is_configured = true;
+            self.by_id.extend(pending.invited.take().map(|member| (member.id, member)));
+        }
+        for id in conf.members() {
+            self.by_id.entry(id).or_insert_with(|| Member { id, ..Member::default() });
+        }
+        for member in self.by_id.values_mut() {
+            member.learner = !conf.is_voter(member.id);
+        }
+        self.version = index;
+    }
+
+    pub fn get(&self, id: NodeId) -> Option<&Member> {
+        self.by_id.get(&id)
+    }
+
+    /// Returns the members in ascending order of their ids.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Member> + Clone {
+        self.by_id.values()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    /// Returns the newest member that is bound to a data directory.
+    ///
+    /// A directory has two members while it rejoins the cluster after it went back in time.
+    pub fn bound_to(&self, incarnation: Incarnation) -> Option<&Member> {
+        let bound = self.iter().filter(|member| member.incarnation == Some(incarnation));
+        bound.max_by_key(|member| member.invited_at)
+    }
+
+    pub fn version(&self) -> Index {
+        self.version
+    }
+
+    pub fn is_founded(&self) -> bool {
+        !self.founders.is_empty()
+    }
+
+    pub fn is_removed(&self, id: NodeId) -> bool {
+        self.removed.contains(&id)
+    }
+
+    pub fn pending(&self) -> Option<&PendingChange> {
+        self.pending.as_ref()
+    }
+
+    pub fn view(&self) -> ClusterView {
+        let members = self.iter().map(|member| ViewMember {
+            id: member.id,
+            name: member.name.clone(),
+            address: member.address.clone(),
+            incarnation: member.incarnation,
+            is_voter: !member.learner,
+        });
+        let founders = self.founders.clone();
+        ClusterView { version: self.version, founders, members: members.collect() }
+    }
+
+    /// Returns whether the list contains all members of the configuration, with their roles.
     pub(super) fn matches(&self, conf: &ConfState) -> bool {
-        let mut listed = conf.voters.iter().chain(&conf.learners).chain(&conf.voters_outgoing);
-        listed.all(|id| self.by_id.contains_key(id))
-            && self.by_id.iter().all(|(id, member)| {
-                *id == member.id
-                    && is_in_conf(conf, *id)
-                    && member.learner == conf.learners.contains(id)
-            })
+        conf.members().all(|id| self.by_id.contains_key(&id))
+            && self.by_id.iter().all(|(id, it)| *id == it.id && it.learner != conf.is_voter(*id))
     }
-}
-
-fn is_in_conf(conf: &ConfState, id: NodeId) -> bool {
-    conf.voters.contains(&id) || conf.learners.contains(&id) || conf.voters_outgoing.contains(&id)
 }
 
 #[cfg(test)]

@@ -60,8 +60,7 @@
 //!
 //! # Limitations
 //!
-//! The ids of removed members are not recorded yet, so they can be used again. The quota is not
-//! replicated; `api/quota.rs` explains why.
+//! The quota is not replicated; `api/quota.rs` explains why.
 
 mod command;
 mod command_response;
@@ -84,7 +83,7 @@ use bytes::Bytes;
 pub use command::COMMAND_HEADER_BYTES;
 pub use command::{Command, MAX_RENEWALS, Origin, decode_command, encoded_sequence, set_origin};
 pub use command_response::{CommandResponse, Rejection};
-pub use member::{Member, Membership};
+pub use member::{InviteCommand, Member, MemberChange, MemberRejection, Membership, PendingChange};
 pub use session::MAX_WINDOW;
 pub use state_snapshot::StateSnapshot;
 pub use unfinished::MAX_CHANGES;
@@ -92,10 +91,10 @@ pub use unfinished::MAX_CHANGES;
 use crate::codec::impl_encode;
 use crate::entry::{ConfState, Entry, EntryKind, Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{ClusterId, Index, LeaseId, NodeId, Revision, Term};
+use crate::ids::{BootId, ClusterId, Index, LeaseId, NodeId, Revision, Term};
 use crate::mvcc::{GcLimits, KeyValue, Mvcc, MvccReader};
 use lease::LeaseTable;
-use session::{Admission, OriginSessions};
+use session::{Execution, OriginSessions};
 use txn::DeleteProgress;
 use unfinished::{ChangeStep, LargeCommand, UnfinishedCommand};
 
@@ -120,7 +119,7 @@ pub struct StateMachine {
     mvcc: Mvcc,
     /// If set, only transactions from this member and boot run their reads and return responses. No
     /// caller on this node waits for other transactions. This affects only what `apply` returns.
-    respond_to: Option<(NodeId, u64)>,
+    respond_to: Option<(NodeId, BootId)>,
     /// A command with too many changes for one entry. The next entries continue it.
     unfinished: Option<UnfinishedCommand>,
     /// The maximum number of changes that one entry makes: [`MAX_CHANGES`], or less in tests.
@@ -135,7 +134,7 @@ struct MachineState {
     cluster: ClusterId,
     /// The position of the last applied entry, and the configuration as of that entry.
     metadata: SnapshotMetadata,
-    /// Exactly the members in the configuration.
+    /// Contains the members of the configuration.
     members: Membership,
     sessions: OriginSessions,
     leases: LeaseTable,
@@ -184,7 +183,7 @@ impl StateMachine {
     }
 
     /// Makes `apply` skip the reads and responses of transactions from all other nodes and boots.
-    pub fn respond_only_to(&mut self, node: NodeId, boot: u64) {
+    pub fn respond_only_to(&mut self, node: NodeId, boot: BootId) {
         self.respond_to = Some((node, boot));
     }
 
@@ -229,6 +228,10 @@ impl StateMachine {
         } else {
             match decode_committed(entry)? {
                 (_, Command::Continue) => self.continue_command(entry.index)?,
+                (_, Command::Found(founders)) => self.found(founders, entry.index),
+                (_, Command::FinishChange { requested_at, refusal }) => {
+                    self.finish_change((requested_at, refusal.map(|it| *it)), entry.index)
+                }
                 (origin, command) => {
                     let response = self.execute_once(&origin, command, entry)?;
                     AppliedEntry { origin: Some(origin), response }
@@ -237,20 +240,6 @@ impl StateMachine {
         };
         self.set_applied(entry.index, entry.term);
         Ok(applied)
-    }
-
-    /// Applies a committed configuration change. `conf` is the configuration that results from it.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the entry is out of order. The node must then halt.
-    pub fn apply_conf(&mut self, entry: &Entry, conf: ConfState) -> Result<()> {
-        self.check_order(entry, EntryKind::ConfChange)?;
-        let MachineState { metadata, members, sessions, .. } = &mut self.state;
-        members.apply_conf(&conf);
-        sessions.retain(|node| members.get(node).is_some());
-        *metadata = SnapshotMetadata { index: entry.index, term: entry.term, conf };
-        Ok(())
     }
 
     /// Makes everything applied so far visible to readers. Called once per batch of entries.
@@ -349,7 +338,7 @@ impl StateMachine {
     pub fn recorded_response(
         &self,
         node: NodeId,
-        boot: u64,
+        boot: BootId,
         sequence: u64,
     ) -> Option<CommandResponse> {
         self.state.sessions.recorded_response(node, boot, sequence)
@@ -422,7 +411,7 @@ impl StateMachine {
                 return Ok(CommandResponse::Rejected(rejection));
             }
         }
-        if let Admission::Skip(response) = self.state.sessions.admit(origin) {
+        if let Execution::Skip(response) = self.state.sessions.admit(origin) {
             return Ok(response);
         }
         if self.unfinished.is_some() && command.changes_store() {
@@ -474,14 +463,17 @@ impl StateMachine {
                 Ok(CommandResponse::Renewed(renewed.collect()))
             }
             // Unreachable: `apply` and `execute_once` handle these commands.
-            Command::Tick { .. } | Command::Continue => Ok(CommandResponse::Empty),
+            Command::Tick { .. }
+            | Command::Continue
+            | Command::Found(_)
+            | Command::FinishChange { .. } => Ok(CommandResponse::Empty),
             Command::Compact { revision } => self.compact(revision),
-            Command::Announce { node, incarnation } => {
-                Ok(match self.state.members.bind(node, incarnation) {
-                    Ok(()) => CommandResponse::Announced,
-                    Err(rejection) => CommandResponse::Rejected(rejection),
-                })
+            Command::Announce { address, version } => {
+                let member = (origin.node, origin.boot);
+                let announced = self.state.members.announce(member, address, version, entry.index);
+                Ok(announced.map_or_else(CommandResponse::from, |()| CommandResponse::Announced))
             }
+            Command::ChangeMembers(change) => Ok(self.request_change(origin, *change, entry.index)),
         }
     }
 

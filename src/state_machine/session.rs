@@ -24,7 +24,9 @@
 //!   was either applied before or never will be.
 //!
 //! Sequences restart with each boot of the origin. The first proposal of a newer boot starts an
-//! empty window, and proposals of older boots are no longer applied.
+//! empty window, and proposals of older boots are no longer applied. A data directory that went back
+//! in time repeats a boot count with another random number. Its proposals are rejected, because
+//! they would get the responses to older ones.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -34,7 +36,7 @@ use super::command::Origin;
 use super::command_response::{CommandResponse, Rejection};
 use super::txn::TxnCommandResponse;
 use crate::codec::{ByteReader, Encode, Malformed, impl_encode};
-use crate::ids::{Incarnation, LeaseId, NodeId, Revision};
+use crate::ids::{BootId, Incarnation, LeaseId, NodeId, Revision};
 
 /// The maximum number of sequences in a window, which begins at the watermark.
 ///
@@ -47,7 +49,7 @@ pub const MAX_WINDOW: usize = 65_536;
 /// It contains no key-value pairs, so that a window is small. The response to a repeat therefore
 /// contains the revision and the branch that a transaction took, but not the previous key-value
 /// pairs or the read results.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RecordedResponse {
     Put { revision: Revision },
     Deleted { revision: Revision, count: u64 },
@@ -55,6 +57,7 @@ pub(super) enum RecordedResponse {
     Taken { revision: Revision },
     Compacted { revision: Revision },
     Announced,
+    MemberChanged(NodeId),
     Granted { lease: LeaseId, ttl: u64 },
     Revoked { lease: LeaseId, revision: Revision },
     Rejected(Rejection),
@@ -76,13 +79,14 @@ impl RecordedResponse {
                 Some(Self::Compacted { revision: *revision })
             }
             CommandResponse::Announced => Some(Self::Announced),
+            CommandResponse::MemberChanged(id) => Some(Self::MemberChanged(*id)),
             CommandResponse::Granted { lease, ttl } => {
                 Some(Self::Granted { lease: *lease, ttl: *ttl })
             }
             CommandResponse::Revoked { lease, revision } => {
                 Some(Self::Revoked { lease: *lease, revision: *revision })
             }
-            CommandResponse::Rejected(rejection) => Some(Self::Rejected(*rejection)),
+            CommandResponse::Rejected(rejection) => Some(Self::Rejected(rejection.clone())),
             // A repeated renewal is harmless, so its response is not recorded.
             CommandResponse::Empty
             | CommandResponse::Superseded
@@ -93,8 +97,8 @@ impl RecordedResponse {
         }
     }
 
-    fn to_response(self) -> CommandResponse {
-        match self {
+    fn to_response(&self) -> CommandResponse {
+        match *self {
             Self::Put { revision } => CommandResponse::Put { revision, prev: None },
             Self::Deleted { revision, count } => {
                 CommandResponse::Deleted { revision, count, prev: Vec::new() }
@@ -107,9 +111,10 @@ impl RecordedResponse {
             Self::Taken { revision } => CommandResponse::Taken { revision, item: None },
             Self::Compacted { revision } => CommandResponse::Compacted { revision },
             Self::Announced => CommandResponse::Announced,
+            Self::MemberChanged(id) => CommandResponse::MemberChanged(id),
             Self::Granted { lease, ttl } => CommandResponse::Granted { lease, ttl },
             Self::Revoked { lease, revision } => CommandResponse::Revoked { lease, revision },
-            Self::Rejected(rejection) => CommandResponse::Rejected(rejection),
+            Self::Rejected(ref rejection) => CommandResponse::Rejected(rejection.clone()),
         }
     }
 }
@@ -124,6 +129,7 @@ impl_encode!(enum RecordedResponse {
     7: Granted { lease, ttl },
     8: Revoked { lease, revision },
     9: Rejected(rejection),
+    10: MemberChanged(id),
 });
 
 /// The recorded responses to the proposals of one node.
@@ -132,7 +138,7 @@ pub(super) struct OriginSession {
     /// The incarnation that the member is bound to.
     pub(super) incarnation: Incarnation,
     /// The newest boot seen.
-    pub(super) boot: u64,
+    pub(super) boot: BootId,
     /// The sequence of the first slot: the highest watermark seen in this boot.
     pub(super) base: u64,
     /// One slot per sequence, up to [`MAX_WINDOW`]. The last slot is never `None`.
@@ -143,7 +149,7 @@ impl_encode!(struct OriginSession { incarnation, boot, base, window });
 
 /// Whether to apply a proposal.
 #[derive(Debug)]
-pub(super) enum Admission {
+pub(super) enum Execution {
     /// The proposal is new: apply it, then call [`OriginSessions::record`].
     Apply,
     /// Do not apply the proposal, and return this response.
@@ -179,22 +185,27 @@ impl OriginSession {
         Some(usize::try_from(index).unwrap_or(usize::MAX))
     }
 
-    fn admit(&mut self, origin: &Origin) -> Admission {
-        if origin.boot < self.boot {
-            return Admission::Skip(CommandResponse::Superseded);
+    fn admit(&mut self, origin: &Origin) -> Execution {
+        if origin.boot.count < self.boot.count {
+            return Execution::Skip(CommandResponse::Superseded);
         }
-        if origin.boot > self.boot {
+        if origin.boot.contradicts(self.boot) {
+            return Execution::Skip(CommandResponse::Rejected(Rejection::BootRepeated(
+                origin.node,
+            )));
+        }
+        if origin.boot != self.boot {
             *self = Self::new(origin);
         }
         self.advance(origin.watermark);
         match self.slot_index(origin.sequence) {
-            None => Admission::Skip(CommandResponse::Superseded),
+            None => Execution::Skip(CommandResponse::Superseded),
             Some(index) if index >= MAX_WINDOW => {
-                Admission::Skip(CommandResponse::Rejected(Rejection::WindowFull(origin.node)))
+                Execution::Skip(CommandResponse::Rejected(Rejection::WindowFull(origin.node)))
             }
             Some(index) => match self.window.get(index) {
-                Some(Some(stored)) => Admission::Skip(stored.to_response()),
-                Some(None) | None => Admission::Apply,
+                Some(Some(stored)) => Execution::Skip(stored.to_response()),
+                Some(None) | None => Execution::Apply,
             },
         }
     }
@@ -234,7 +245,7 @@ impl OriginSessions {
     }
 
     /// Decides whether to apply a proposal. `Membership::bind` must have accepted its origin.
-    pub(super) fn admit(&mut self, origin: &Origin) -> Admission {
+    pub(super) fn admit(&mut self, origin: &Origin) -> Execution {
         let session = self.by_node.entry(origin.node);
         session.or_insert_with(|| OriginSession::new(origin)).admit(origin)
     }
@@ -262,17 +273,17 @@ impl OriginSessions {
     pub(super) fn recorded_response(
         &self,
         node: NodeId,
-        boot: u64,
+        boot: BootId,
         sequence: u64,
     ) -> Option<CommandResponse> {
-        let session = self.by_node.get(&node).filter(|session| session.boot >= boot)?;
-        if session.boot > boot {
+        let session = self.by_node.get(&node).filter(|it| it.boot.count >= boot.count)?;
+        if session.boot != boot {
             return Some(CommandResponse::Superseded);
         }
         let Some(index) = session.slot_index(sequence) else {
             return Some(CommandResponse::Superseded);
         };
-        session.window.get(index).copied().flatten().map(RecordedResponse::to_response)
+        session.window.get(index)?.as_ref().map(RecordedResponse::to_response)
     }
 
     /// Removes the sessions of nodes that are no longer members.

@@ -44,22 +44,34 @@ pub struct Identity {
 
 /// The contents of the identity file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct IdentityFile {
-    pub(super) owner: Identity,
+pub struct IdentityFile {
+    pub owner: Identity,
     /// The cluster id that is computed from the configured initial members. It differs from
     /// `owner.cluster` if the cluster was started from a backup.
-    pub(super) configured_cluster: ClusterId,
+    pub configured_cluster: ClusterId,
     /// Names the member and its cluster in error messages. `None` if the text is missing or
     /// damaged.
-    pub(super) description: Option<String>,
+    pub description: Option<String>,
 }
 
 impl IdentityFile {
     /// Returns whether `description` names another member than the one that owns the directory.
     ///
-    /// The id of a member depends on its address, so a member with another name can have it too.
-    pub(super) fn has_other_name(&self, description: &str) -> bool {
+    /// The id of a founder depends on its address, so a founder with another name can have it too.
+    pub fn has_other_name(&self, description: &str) -> bool {
         self.description.as_deref().is_some_and(|own| member_of(own) != member_of(description))
+    }
+
+    /// Returns the cluster token with which a founder was created. `None` for other members.
+    pub fn token(&self) -> Option<&str> {
+        Some(self.description.as_ref()?.split_once(" with the token ")?.1)
+    }
+
+    /// Returns the text that names the owner in error messages.
+    pub fn describe(&self) -> String {
+        let unknown =
+            || format!("member {} of cluster {}", self.owner.node, self.configured_cluster);
+        self.description.clone().unwrap_or_else(unknown)
     }
 }
 
@@ -81,6 +93,37 @@ pub(super) fn read(vfs: &dyn Vfs, data_dir: &Path) -> Result<Option<IdentityFile
     let read = file.read_at(SECTOR_BYTES as u64, &mut text).map_err(io_context("read", &path))?;
     text.truncate(read);
     decode(header, &text).map(Some).map_err(|error| corrupt_error(&path, 0, error))
+}
+
+/// Returns the identity file of a complete data directory.
+///
+/// `None` if there is none, or if it cannot be used: [`open`](super::open) then reports the reason.
+pub fn stored_identity(vfs: &dyn Vfs, data_dir: &Path) -> Result<Option<IdentityFile>> {
+    match read(vfs, data_dir) {
+        Ok(found) => Ok(found.filter(|found| found.owner.boot > 0)),
+        Err(error) if error.io_error().is_some_and(|it| it.kind() != ErrorKind::NotADirectory) => {
+            Err(error)
+        }
+        Err(_) => Ok(None),
+    }
+}
+
+/// Records durably that the data of the member `id` is an old copy.
+pub fn mark_outdated(vfs: &dyn Vfs, data_dir: &Path, id: NodeId) -> Result<()> {
+    let path = data_dir.join(outdated_file(id));
+    let file = vfs.open(&path, OpenMode::Create).map_err(io_context("create", &path))?;
+    file.sync().map_err(io_context("sync", &path))?;
+    vfs.sync_dir(data_dir).map_err(io_context("sync", data_dir))
+}
+
+/// Returns whether [`mark_outdated`] was called for the member `id`.
+pub fn is_outdated(vfs: &dyn Vfs, data_dir: &Path, id: NodeId) -> Result<bool> {
+    Ok(super::list(vfs, data_dir)?.contains(&outdated_file(id)))
+}
+
+/// The name contains the id, so the mark no longer applies after the directory has rejoined.
+fn outdated_file(id: NodeId) -> String {
+    format!("outdated-{id}")
 }
 
 /// Replaces the identity file durably and atomically.

@@ -8,6 +8,7 @@
 //!   data/identity                       the cluster and member that own the directory
 //!   data/snapshots/<index>-<term>.snap  the state as of one log entry
 //!   data/wal/<sequence>.wal             the log: entries and hard states (term, vote, commit)
+//!   data/outdated-<id>                  exists if the data of this member is an old copy
 //!   data/lock                           locked while a node has the directory open
 //! ```
 //!
@@ -69,8 +70,7 @@ use crate::entry::{Entry, HardState, Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, Incarnation, Index, NodeId, Term};
 use crate::storage::vfs::Vfs;
-pub use identity::Identity;
-use identity::IdentityFile;
+pub use identity::{Identity, IdentityFile, is_outdated, mark_outdated, stored_identity};
 pub use lock::DirLock;
 #[cfg(any(test, feature = "internals"))]
 pub use receiver::read_in_turn;
@@ -130,7 +130,6 @@ pub struct OpenedStorage {
     pub wal: Wal,
     pub snapshots: SnapshotStore,
     /// The position before the first entry, and the cluster configuration at that position.
-    #[cfg(any(test, feature = "internals"))]
     pub metadata: SnapshotMetadata,
     /// The snapshot at `metadata`; `None` if the log starts at the initial state (genesis).
     pub snapshot: Option<SnapshotInfo>,
@@ -338,7 +337,6 @@ impl LockedDirs {
             wal,
             snapshots,
             hard_state: clamp_commit(hard_state, metadata.index, metadata.index),
-            #[cfg(any(test, feature = "internals"))]
             metadata,
             snapshot,
             entries: Vec::new(),
@@ -394,7 +392,6 @@ impl LockedDirs {
             wal,
             snapshots,
             hard_state: clamp_commit(log.hard_state, metadata.index, log.terms.last().0),
-            #[cfg(any(test, feature = "internals"))]
             metadata,
             snapshot,
             entries: log.entries,
@@ -544,8 +541,7 @@ fn foreign_data_error(data_dir: &Path, found: &IdentityFile, own: &Bootstrap<'_>
              directory was created; a new cluster needs an empty directory",
         )
     };
-    let unknown = || format!("member {} of cluster {}", found.owner.node, found.configured_cluster);
-    let found = found.description.clone().unwrap_or_else(unknown);
+    let found = found.describe();
     let (dir, own) = (data_dir.display(), &own.description);
     let text = format!("{dir} belongs to another {what}: it contains the data of {found}");
     Error::new(

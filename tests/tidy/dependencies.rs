@@ -62,6 +62,7 @@ const BASE: &[&str] = &[
     "config",
     "codec",
     "entry",
+    "membership",
     "sync",
     "transport",
     "storage/vfs",

@@ -5,6 +5,7 @@
 //! and stores, verifies and decodes the snapshots that a leader sends. Two threads can use them at
 //! the same time.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::entry::{Entry, HardState};
@@ -14,7 +15,7 @@ use crate::replication::io::{Input, LogWrite, Output, SnapshotFile};
 use crate::state_machine::{StateMachine, StateSnapshot};
 use crate::storage::{
     DirLock, IncomingSnapshot, LogRoom, SnapshotFileId, SnapshotHeader, SnapshotInfo,
-    SnapshotStore, Wal, WalStats, unless_exhausted,
+    SnapshotStore, Wal, WalStats, mark_outdated, unless_exhausted,
 };
 use crate::sync::Mutex;
 
@@ -36,10 +37,14 @@ pub struct LogStorage {
 pub(super) fn disk_io(
     wal: Wal,
     snapshots: &SnapshotStore,
-    lock: &Arc<DirLock>,
+    (data_dir, lock): (&Path, &Arc<DirLock>),
 ) -> (LogStorage, SnapshotWorker) {
     let (staging, lock) = (Staging::default(), Arc::clone(lock));
-    let worker = SnapshotWorker { snapshots: snapshots.clone(), staging: Arc::clone(&staging) };
+    let worker = SnapshotWorker {
+        snapshots: snapshots.clone(),
+        staging: Arc::clone(&staging),
+        data_dir: data_dir.to_owned(),
+    };
     (LogStorage { wal, snapshots: snapshots.clone(), staging, _lock: lock }, worker)
 }
 
@@ -116,6 +121,7 @@ fn max_bytes(write: &LogWrite) -> u64 {
 pub struct SnapshotWorker {
     snapshots: SnapshotStore,
     staging: Staging,
+    data_dir: PathBuf,
 }
 
 impl SnapshotWorker {
@@ -159,6 +165,13 @@ impl SnapshotWorker {
                 let mut slot = self.staging.lock();
                 drop(slot.take_if(|stage| stage.id().hash == hash));
                 Ok(None)
+            }
+            Output::MarkOutdated(id) => {
+                // Without the mark, the other members must recognize the old copy again.
+                if let Err(error) = mark_outdated(self.snapshots.vfs(), &self.data_dir, id) {
+                    tracing::debug!(%error, "cannot mark the data directory as an old copy");
+                }
+                Ok(Some(Input::MarkedOutdated))
             }
             Output::DropState(machine) => {
                 drop(machine);

@@ -11,8 +11,9 @@ use bytes::BytesMut;
 
 use crate::application_code::contain_panics;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{LeaseId, Revision};
+use crate::ids::{Index, LeaseId, Revision};
 use crate::managed_lease::{LeaseInfo, LeaseOpening, ManagedLease};
+use crate::membership::{ClusterView, MemberList};
 use crate::node::node_api::{Request, ResponseSender};
 use crate::replication::Replica;
 #[cfg(any(test, feature = "internals"))]
@@ -39,7 +40,9 @@ pub struct Driver {
     batch: MailboxBatch,
     /// Applied compactions that wait for garbage collection.
     pending_compactions: Vec<PendingCompaction>,
-    timers: Timers,
+    timers: Timers<Instant>,
+    /// Timers that expire at a version of the members instead of a time.
+    member_watchers: Timers<Index>,
     /// To send after the driver lock is released: waking a caller can run its code.
     responses: Responses,
 }
@@ -67,6 +70,7 @@ enum RequestResult {
     Response(Response),
     Lease((Revision, Option<LeaseInfo>)),
     Leases((Revision, Vec<LeaseId>)),
+    Members(Box<(MemberList, ClusterView)>),
 }
 
 /// The pending timers of a node, which end calls with a timeout.
@@ -75,9 +79,9 @@ enum RequestResult {
 /// before it expires, because the event that they wait for has happened. Dropped timers are removed
 /// when there are many timers, and always before a new one is rejected.
 #[derive(Debug, Default)]
-struct Timers {
+struct Timers<Due> {
     /// The senders by deadline. Timers with equal deadlines are in the order of creation.
-    pending: BTreeMap<(Instant, u64), ResponseSender<()>>,
+    pending: BTreeMap<(Due, u64), ResponseSender<()>>,
     last_id: u64,
     /// When there are this many timers, dropped timers are removed.
     ///
@@ -95,6 +99,7 @@ impl Driver {
             batch: MailboxBatch::default(),
             pending_compactions: Vec::new(),
             timers: Timers::default(),
+            member_watchers: Timers::default(),
             responses: Responses::default(),
         }
     }
@@ -137,7 +142,10 @@ impl Driver {
             }
         }
         self.finish_compactions(now);
-        while let Some(timer) = self.timers.take_expired(now) {
+        let version = self.replica.machine().members().version();
+        while let Some(timer) =
+            self.timers.take_expired(now).or_else(|| self.member_watchers.take_expired(version))
+        {
             self.responses.push(PendingRequest::timer(timer), Response::Done);
         }
         Ok(std::mem::take(&mut self.responses))
@@ -181,6 +189,7 @@ impl Driver {
         let Responses { responses, mut lost_leases } = std::mem::take(&mut self.responses);
         let compactions = self.pending_compactions.drain(..).map(|compaction| compaction.request);
         let timers = std::mem::take(&mut self.timers.pending).into_values();
+        let timers = timers.chain(std::mem::take(&mut self.member_watchers.pending).into_values());
         let in_replica = self.pending_requests.drain(..).flatten().chain(compactions);
         let in_replica = in_replica
             .chain(responses.into_iter().map(|(request, _)| request))
@@ -210,6 +219,7 @@ impl Driver {
             BoundedSize::new("registered requests", self.pending_requests.len(), limit),
             BoundedSize::new("compactions waiting for GC", self.pending_compactions.len(), limit),
             BoundedSize::new("pending timers", self.timers.pending.len(), limit),
+            BoundedSize::new("watchers of the members", self.member_watchers.pending.len(), limit),
             BoundedSize::new("unsent responses", self.responses.responses.len(), 0),
         ]);
     }
@@ -239,13 +249,15 @@ impl Driver {
             Request::Read { timeout, .. } | Request::LeaseInfo { timeout, .. } => {
                 Input::Read { request_id, deadline: deadline(timeout) }
             }
-            Request::ListLeases { .. } => Input::Inspect { request_id },
+            Request::ListLeases { .. } | Request::ListMembers { .. } => {
+                Input::Inspect { request_id }
+            }
             Request::Pin { .. } => Input::Pin { request_id },
             Request::EndSessions { .. } => Input::EndSessions { request_id },
             Request::Transfer { to, timeout, .. } => {
                 Input::TransferLeadership { request_id, to: *to, deadline: deadline(timeout) }
             }
-            Request::Timer { .. } => {
+            Request::Timer { .. } | Request::MembersChanged { .. } => {
                 self.add_timer(pending, mailbox);
                 return None;
             }
@@ -260,13 +272,21 @@ impl Driver {
         Some(input)
     }
 
-    /// Starts a timer, or rejects it if there are too many.
+    /// Starts a timer or a wait for other members, or rejects it if there are too many.
     fn add_timer(&mut self, pending: PendingRequest, mailbox: &Mailbox) {
         // Timers have a limit of their own, because the replica has no work for them.
         mailbox.mark_completed(1, 0);
-        let Request::Timer { timeout, response } = pending.request else { return };
-        let (due, limit) = (pending.received_at.after(timeout), mailbox.max_requests());
-        if let Err(response) = self.timers.add(due, response, limit) {
+        let limit = mailbox.max_requests();
+        let added = match pending.request {
+            Request::Timer { timeout, response } => {
+                self.timers.add(pending.received_at.after(timeout), response, limit)
+            }
+            Request::MembersChanged { after, response } => {
+                self.member_watchers.add(after.next(), response, limit)
+            }
+            _ => return,
+        };
+        if let Err(response) = added {
             let text = format!("too many pending timers (limit {limit})");
             let error = Error::new(ErrorKind::Overloaded, text);
             self.responses.push(PendingRequest::timer(response), Response::Failed(error));
@@ -306,6 +326,9 @@ impl Driver {
             }
             (Request::ListLeases { scope, .. }, Response::Done) => {
                 RequestResult::Leases((revision, machine.leases().visible_ids(scope).collect()))
+            }
+            (Request::ListMembers { .. }, Response::Done) => {
+                RequestResult::Members(Box::new(self.replica.member_list()))
             }
             (_, response) => RequestResult::Response(response),
         };
@@ -387,6 +410,9 @@ fn respond(request: Request, result: RequestResult) {
         (Request::ListLeases { response, .. }, RequestResult::Leases(leases)) => {
             drop(response.send(Ok(leases)));
         }
+        (Request::ListMembers { response }, RequestResult::Members(members)) => {
+            drop(response.send(Ok(*members)));
+        }
         // The replica always sends the response that matches the request. If it did not, dropping
         // the sender would report to the caller that the node is gone.
         (request, _) => drop(request),
@@ -402,20 +428,22 @@ fn fail(request: Request, error: Error) {
         Request::Pin { response } => drop(response.send(Err(error))),
         Request::LeaseInfo { response, .. } => drop(response.send(Err(error))),
         Request::ListLeases { response, .. } => drop(response.send(Err(error))),
+        Request::ListMembers { response } => drop(response.send(Err(error))),
         Request::Read { response, .. }
         | Request::Transfer { response, .. }
         | Request::EndSessions { response }
+        | Request::MembersChanged { response, .. }
         | Request::Timer { response, .. } => drop(response.send(Err(error))),
     }
 }
 
-impl Timers {
+impl<Due: Copy + Ord> Timers<Due> {
     /// Adds a timer that expires at `due`.
     ///
     /// Returns the sender if there are already `limit` timers whose callers still wait.
     fn add(
         &mut self,
-        due: Instant,
+        due: Due,
         response: ResponseSender<()>,
         limit: usize,
     ) -> Result<(), ResponseSender<()>> {
@@ -432,7 +460,7 @@ impl Timers {
     }
 
     /// Removes and returns the first timer if it has expired.
-    fn take_expired(&mut self, now: Instant) -> Option<ResponseSender<()>> {
+    fn take_expired(&mut self, now: Due) -> Option<ResponseSender<()>> {
         let first = self.pending.first_entry().filter(|it| it.key().0 <= now)?;
         Some(first.remove())
     }

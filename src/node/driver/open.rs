@@ -1,22 +1,22 @@
 //! Opens a member's directories and builds a node that is ready to run.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::{Config, InitialCluster, InitialState, TICKS_PER_HEARTBEAT};
-use crate::entry::{ConfState, HardState, SnapshotMetadata};
-use crate::error::{Error, Result};
-use crate::ids::{Incarnation, Index, Term};
+use crate::config::{Config, TICKS_PER_HEARTBEAT};
+use crate::entry::{HardState, SnapshotMetadata};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{BootId, Incarnation};
 use crate::node::node_api::Limits;
 use crate::replication::consensus::ConsensusInit;
 use crate::replication::envelope::EnvelopeAddress;
 use crate::replication::{NodeIdentity, Replica, ReplicaSettings, RestoredMember, RetentionPolicy};
-use crate::state_machine::{Genesis, Member, RESTORE_BUMP, StateMachine, StateSnapshot};
+use crate::state_machine::{Genesis, StateMachine, StateSnapshot};
 use crate::storage::vfs::{Disk, Vfs};
-use crate::storage::{self, DirLock, ReadAhead, SnapshotFileId, SnapshotHeader, SnapshotStore};
+use crate::storage::{self, DirLock, OpenedStorage, ReadAhead, SnapshotStore, StorageOptions};
 use crate::time::Instant;
 
+use super::bootstrap::StartPlan;
 use super::disk_io::{LogStorage, SnapshotWorker, disk_io, snapshot_file, snapshot_head};
 use super::event_loop::Driver;
 use super::mailbox::{Mailbox, MailboxLimits};
@@ -52,7 +52,8 @@ pub struct OpenedMember {
 ///
 /// When this returns, the member has applied all entries that its disk proves to be committed.
 ///
-/// `new_incarnation` returns a unique number, which identifies the directory if it is new.
+/// `new_incarnation` returns a random number. It identifies this boot, and the directory if that is
+/// new.
 pub fn open(
     config: &Config,
     now: Instant,
@@ -62,48 +63,23 @@ pub fn open(
 ) -> Result<OpenedMember> {
     // Validate every setting before touching the file system.
     config.validate()?;
-    let initial_cluster = config.resolve_initial_cluster()?;
-    let genesis = genesis(&initial_cluster);
+    let vfs = config.vfs.0.clone().unwrap_or_else(|| Arc::new(Disk::new()));
+    let options = StorageOptions {
+        data_dir: config.data_dir.clone(),
+        wal_dir: config.effective_wal_dir(),
+        segment_bytes: config.segment_bytes,
+        max_snapshots: config.max_snapshots,
+    };
+    let (plan, random) = (StartPlan::new(config, &*vfs, &options)?, new_incarnation()?);
     let max_newest_bytes = config.snapshot_log_bytes / NEWEST_LOG_DIVISOR;
-    let mut recovery = StateRecovery::new(genesis, max_changes, max_newest_bytes);
-    let storage =
-        open_storage(config, &initial_cluster, (&mut recovery, read_ahead), new_incarnation)?;
-    let (node, cluster) = (initial_cluster.node, storage.identity.cluster);
-    let StateRecovery { machine, newest, applied_bytes, .. } = recovery;
-    let (index, term) = machine.applied();
-    let identity = NodeIdentity {
-        node,
-        incarnation: storage.identity.incarnation,
-        boot: storage.identity.boot,
-    };
-    let consensus_init = ConsensusInit {
-        id: node,
-        seed: read_round_seed(&identity),
-        election_ticks: config.election_ticks(),
-        heartbeat_ticks: TICKS_PER_HEARTBEAT as usize,
-        max_append_bytes: config.max_append_bytes() as u64,
-        max_inflight: config.max_inflight_appends,
-        max_uncommitted_bytes: config.max_received_bytes() as u64,
-        max_apply_bytes: MAX_APPLY_BYTES,
-        hard_state: storage.hard_state,
-        applied: index,
-        metadata: SnapshotMetadata { index, term, conf: machine.conf().clone() },
-        entries: newest.into_iter().chain(storage.entries).collect(),
-    };
-    let restored = RestoredMember {
-        identity,
-        cluster,
-        consensus_init,
-        machine,
-        saved_snapshot: storage.snapshot.map(snapshot_file),
-        applied_bytes,
-    };
+    let mut recovery = StateRecovery::new(plan.genesis.clone(), max_changes, max_newest_bytes);
+    let mut storage =
+        open_storage(config, (vfs, options), (&plan, random), (&mut recovery, read_ahead))?;
+    let restored = restore(config, (plan, random), recovery, &mut storage)?;
     let replica = Replica::new(replica_settings(config, max_changes), restored, now)?;
-    let (member, dir) = (&*config.name, config.data_dir.display());
-    let (revision, (applied, _)) = (replica.reader().revision(), replica.machine().applied());
-    tracing::info!(%cluster, member, id = %node, %dir, %revision, %applied, "opened the member");
+    report_open(config, &replica);
     let (snapshots, lock) = (storage.snapshots, Arc::new(storage.lock));
-    let (log, worker) = disk_io(storage.wal, &snapshots, &lock);
+    let (log, worker) = disk_io(storage.wal, &snapshots, (&config.data_dir, &lock));
     Ok(OpenedMember {
         address: *replica.address(),
         limits: Limits {
@@ -133,37 +109,17 @@ pub fn open(
 
 fn open_storage(
     config: &Config,
-    initial_cluster: &InitialCluster,
+    (vfs, options): (Arc<dyn Vfs>, StorageOptions),
+    (plan, incarnation): (&StartPlan, Incarnation),
     (recovery, read_ahead): (&mut StateRecovery, ReadAhead),
-    new_incarnation: impl FnOnce() -> Result<Incarnation>,
-) -> Result<storage::OpenedStorage> {
-    let genesis = recovery.genesis.clone();
-    let vfs = config.vfs.0.clone().unwrap_or_else(|| Arc::new(Disk::new()));
-    let options = storage::StorageOptions {
-        data_dir: config.data_dir.clone(),
-        wal_dir: config.effective_wal_dir(),
-        segment_bytes: config.segment_bytes,
-        max_snapshots: config.max_snapshots,
-    };
-    let is_existing = config.initial_state == InitialState::Existing;
-    let expects_existing = is_existing || config.initial_backup.is_some();
-    let is_new = expects_existing && !storage::has_data(&*vfs, &options)?;
-    if is_existing && is_new {
-        let dir = config.data_dir.display();
-        let text =
-            format!("no member data in {dir}, but initial_state is Existing: check data_dir");
-        return Err(Error::config(text));
-    }
-    let backup = config.initial_backup.as_ref().filter(|_| is_new);
-    let snapshot = backup
-        .map(|path| new_cluster_state(&*vfs, path, initial_cluster, genesis.clone()))
-        .transpose()?;
+) -> Result<OpenedStorage> {
+    let StartPlan { genesis, snapshot, .. } = plan;
     let metadata = snapshot.as_ref().map_or(&genesis.metadata, StateSnapshot::metadata).clone();
     let bootstrap = storage::Bootstrap {
-        cluster: initial_cluster.cluster,
-        node: initial_cluster.node,
-        description: config.describe_member(),
-        incarnation: new_incarnation()?,
+        cluster: genesis.cluster,
+        node: plan.node,
+        description: plan.description.clone(),
+        incarnation,
         hard_state: HardState {
             term: metadata.term,
             commit: metadata.index,
@@ -176,7 +132,10 @@ fn open_storage(
         }),
     };
     let opened = storage::open(vfs, options, bootstrap, (recovery, read_ahead))?;
-    if config.initial_backup.is_some() && opened.identity.cluster == initial_cluster.cluster {
+    if config.initial_backup.is_some()
+        && !genesis.members.is_empty()
+        && opened.identity.cluster == genesis.cluster
+    {
         let (member, dir) = (&*config.name, config.data_dir.display());
         let cluster = opened.identity.cluster;
         tracing::warn!(%cluster, member, %dir, "ignored initial_backup: the directory has data");
@@ -189,54 +148,80 @@ fn open_storage(
     Ok(opened)
 }
 
-/// Returns the initial state of a new cluster, which is the same on every member.
-///
-/// It has index 1 and term 1, and already contains all voters. If the voters came from log entries
-/// instead, a member that has replayed only the first of them could consider itself the only voter
-/// and elect itself.
-fn genesis(initial_cluster: &InitialCluster) -> Genesis {
-    let members = initial_cluster.members.iter().map(|peer| Member {
-        id: peer.id,
-        name: peer.name.clone(),
-        address: peer.address.clone(),
-        incarnation: None,
-        learner: false,
-    });
-    let voters = initial_cluster.members.iter().map(|peer| peer.id).collect();
-    let conf = ConfState { voters, ..ConfState::default() };
-    let metadata = SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf };
-    Genesis { cluster: initial_cluster.cluster, members: members.collect(), metadata }
-}
-
-/// Reads and verifies a backup, which has the format of a snapshot.
-pub fn read_backup(
-    vfs: &dyn Vfs,
-    path: &Path,
-) -> Result<(SnapshotHeader, SnapshotFileId, StateMachine)> {
-    let (head, mut sections) = storage::read(vfs, path)?;
-    let machine = StateMachine::restore(sections.by_ref(), &head.metadata)?;
-    let (digest, metadata) = (sections.verify()?, &head.metadata);
-    let file = SnapshotFileId {
-        index: metadata.index,
-        term: metadata.term,
-        file_bytes: digest.file_bytes,
-        hash: digest.hash,
+/// Combines the recovered state with the rest of the log.
+fn restore(
+    config: &Config,
+    (plan, random): (StartPlan, Incarnation),
+    recovery: StateRecovery,
+    storage: &mut OpenedStorage,
+) -> Result<RestoredMember> {
+    let StateRecovery { mut machine, newest, applied_bytes, .. } = recovery;
+    let entries: Vec<_> = newest.into_iter().chain(std::mem::take(&mut storage.entries)).collect();
+    let (owner, metadata) = (storage.identity, &storage.metadata);
+    let is_at_start = (machine.applied().0, machine.conf()) == (metadata.index, &metadata.conf);
+    if !machine.members().is_founded() && !is_at_start {
+        // The configuration does not list the founders. The first entry does, if there is one.
+        let genesis =
+            Genesis { cluster: owner.cluster, members: Vec::new(), metadata: metadata.clone() };
+        machine = StateMachine::new(genesis);
+    }
+    let is_founder = !machine.members().is_founded() && !metadata.conf.voters.is_empty();
+    if is_founder && entries.is_empty() && plan.genesis.members.is_empty() {
+        let text = format!(
+            "{} belongs to another cluster, which has not started yet: it contains the data of {}: \
+             restore that initial_cluster, or use an empty directory",
+            config.data_dir.display(),
+            plan.description
+        );
+        return Err(Error::new(ErrorKind::Foreign, text));
+    }
+    let node = machine.members().bound_to(owner.incarnation).map_or(owner.node, |it| it.id);
+    let count = u32::try_from(owner.boot).unwrap_or(u32::MAX);
+    let boot = BootId { count, ..BootId::new(random.get()) };
+    let identity = NodeIdentity { node, incarnation: owner.incarnation, boot };
+    let (index, term) = machine.applied();
+    let consensus_init = ConsensusInit {
+        id: node,
+        seed: identity.read_round_seed(),
+        election_ticks: config.election_ticks(),
+        heartbeat_ticks: TICKS_PER_HEARTBEAT as usize,
+        max_append_bytes: config.max_append_bytes() as u64,
+        max_inflight: config.max_inflight_appends,
+        max_uncommitted_bytes: config.max_received_bytes() as u64,
+        max_apply_bytes: MAX_APPLY_BYTES,
+        hard_state: storage.hard_state,
+        applied: index,
+        metadata: SnapshotMetadata { index, term, conf: machine.conf().clone() },
+        entries,
     };
-    Ok((head, file, machine))
+    Ok(RestoredMember {
+        identity,
+        cluster: owner.cluster,
+        consensus_init,
+        machine,
+        saved_snapshot: storage.snapshot.take().map(snapshot_file),
+        applied_bytes,
+        view: plan.view,
+        is_outdated: storage::is_outdated(storage.snapshots.vfs(), &config.data_dir, node)?,
+    })
 }
 
-/// Returns the initial state of a new cluster that starts from a backup.
-///
-/// All members that use the same file get the same state.
-fn new_cluster_state(
-    vfs: &dyn Vfs,
-    path: &Path,
-    initial_cluster: &InitialCluster,
-    genesis: Genesis,
-) -> Result<StateSnapshot> {
-    let (_, file, machine) = read_backup(vfs, path)?;
-    let cluster = initial_cluster.cluster_id_from_backup(file.hash, RESTORE_BUMP);
-    Ok(machine.into_cluster(Genesis { cluster, ..genesis })?.snapshot())
+fn report_open(config: &Config, replica: &Replica) {
+    let EnvelopeAddress { cluster, node: id, .. } = *replica.address();
+    let (member, dir) = (&*config.name, config.data_dir.display());
+    let (revision, (applied, _)) = (replica.reader().revision(), replica.machine().applied());
+    tracing::info!(%cluster, member, %id, %dir, %revision, %applied, "opened the member");
+    let listed = config.initial_cluster.iter().find(|(name, _)| name == member);
+    if let (Some((_, listed)), Some(own), None) =
+        (listed, replica.machine().members().get(id), &config.address)
+        && *listed != own.address
+    {
+        let address = &own.address;
+        tracing::warn!(
+            %cluster, member, listed, address,
+            "ignored the address in initial_cluster: the setting address moves a member"
+        );
+    }
 }
 
 fn replica_settings(config: &Config, max_changes: usize) -> ReplicaSettings {
@@ -257,14 +242,10 @@ fn replica_settings(config: &Config, max_changes: usize) -> ReplicaSettings {
         },
         quota_bytes: config.quota_bytes,
         max_changes,
+        name: config.name.clone(),
+        address: config.address.clone(),
+        rejoin: config.rejoin,
+        promotion_delay: config.promotion_delay,
+        invitation_ttl: config.invitation_ttl,
     }
-}
-
-/// Returns the seed for the ids of read rounds.
-///
-/// A read round is a quorum confirmation for linearizable reads. The seed differs between members
-/// and between boots of one member, so messages of an earlier boot's read rounds never match those
-/// of the current boot.
-fn read_round_seed(me: &NodeIdentity) -> u64 {
-    me.incarnation.get().wrapping_add(me.boot.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use crate::entry::{Entry, EntryKind};
 use crate::error::Result;
-use crate::ids::NodeId;
+use crate::ids::{BootId, NodeId};
 use crate::mvcc::GcLimits;
 use crate::state_machine::{Genesis, StateMachine};
 use crate::storage::{SnapshotHeader, SnapshotReader, StateReceiver};
@@ -57,7 +57,7 @@ impl StateReceiver for StateRecovery {
         }
         self.machine.limit_changes(max_changes);
         // No caller waits for the responses.
-        self.machine.respond_only_to(NodeId::default(), 0);
+        self.machine.respond_only_to(NodeId::default(), BootId::default());
         Ok(())
     }
 

@@ -28,7 +28,10 @@ pub enum StepError {
     /// No correct member sends this message in the current state. Drop and count it.
     #[error("invalid message: {0}")]
     Invalid(&'static str),
-    /// This member must stop: it lost acknowledged entries, or its log differs from the cluster's.
+    /// This member has lost entries that it has acknowledged, up to this index.
+    #[error("acknowledged entries are lost: the leader expects entries up to {0} here")]
+    EntriesLost(u64),
+    /// This member must stop: its log differs from the cluster's.
     #[error("{0}")]
     Fatal(String),
 }
@@ -104,13 +107,8 @@ impl MessageChecker<'_> {
         self.check_sole_leader(m)?;
         // A leader never sends a higher commit index than this member has acknowledged. The `raft`
         // crate panics if the commit index is beyond the log.
-        let last = self.raft.raft_log.last_index();
-        if m.commit > last {
-            return Err(StepError::Fatal(format!(
-                "member {} expects entries up to {} here in term {}, but the log ends at \
-                 {last}: acknowledged entries are lost",
-                m.from, m.commit, m.term
-            )));
+        if m.commit > self.raft.raft_log.last_index() {
+            return Err(StepError::EntriesLost(m.commit));
         }
         require(matches!(m.context.len(), 0 | CONTEXT_BYTES), "an invalid read round")
     }

@@ -4,16 +4,13 @@
 //! the crate decodes each change that the leader proposes. This module decodes those from the
 //! network and the disk. The parser of the crate therefore never reads such data, and all members
 //! treat a malformed change alike.
-//!
-//! No public call changes the members yet. The code that proposes changes is therefore part of the
-//! tests (`tests/conf_proposals.rs`).
 
 use bytes::Bytes;
 use raft::eraftpb::{self, ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use raft::{Changer, ProgressTracker};
 
 use crate::codec::{ByteReader, Malformed};
-use crate::entry::ConfState;
+use crate::entry::{ConfState, ConfStep};
 use crate::ids::NodeId;
 
 /// The maximum number of ids in each list of a configuration. It limits the memory that a message
@@ -93,7 +90,23 @@ fn read_field(reader: &mut ByteReader) -> Result<Bytes, Malformed> {
 
 /// Returns whether `id` is a member in any role.
 pub(super) fn is_member(conf: &ConfState, id: NodeId) -> bool {
-    [&conf.voters, &conf.learners, &conf.voters_outgoing].into_iter().any(|ids| ids.contains(&id))
+    conf.members().any(|member| member == id)
+}
+
+/// Converts the steps of a change.
+pub(super) fn change_to_raft(steps: &[ConfStep]) -> ConfChangeV2 {
+    let mut change = ConfChangeV2::default();
+    for step in steps {
+        let (kind, id) = match step {
+            ConfStep::Voter(id) => (ConfChangeType::AddNode, id),
+            ConfStep::Remove(id) => (ConfChangeType::RemoveNode, id),
+            ConfStep::Learner(id) => (ConfChangeType::AddLearnerNode, id),
+        };
+        let mut single = ConfChangeSingle { node_id: id.get(), ..Default::default() };
+        single.set_change_type(kind);
+        change.mut_changes().push(single);
+    }
+    change
 }
 
 /// Checks that a configuration is consistent. Otherwise the `raft` crate would panic (R13).
@@ -113,8 +126,7 @@ pub fn validate(conf: &ConfState) -> Result<(), &'static str> {
     if lists.iter().any(|ids| !ids.is_sorted_by(|a, b| a < b)) {
         return Err("the member ids are not sorted and unique");
     }
-    let is_voter = |id: &NodeId| conf.voters.contains(id) || conf.voters_outgoing.contains(id);
-    if conf.learners.iter().any(is_voter) {
+    if conf.learners.iter().any(|id| conf.is_voter(*id)) {
         return Err("a learner is also a voter");
     }
     let is_outgoing_only =

@@ -64,8 +64,10 @@ mod conf;
 mod election_timeout;
 mod log;
 mod logger;
+mod members;
 mod read_rounds;
 mod ready;
+mod start;
 mod status;
 mod wire;
 
@@ -76,31 +78,29 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raft::eraftpb::{self, MessageType};
-use raft::{ProgressState, RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
+use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
 
+use self::check::MessageChecker;
 pub use self::check::StepError;
-use self::check::{MessageChecker, TERM_AND_INDEX_LIMIT};
 pub use self::conf::validate as validate_conf;
 use self::election_timeout::{CampaignCounter, election_timeout};
 pub use self::log::EntryBlocks;
 use self::log::LogView;
 use self::read_rounds::ReadRounds;
 use self::ready::DurabilityTracker;
+use self::start::{check_start, proven_commit, raft_config};
 #[cfg(any(test, feature = "internals"))]
 pub use self::status::LogInspection;
 pub use self::status::{RaftRole, RaftStatus, RoleInfo};
 pub use self::wire::Message;
 use super::io::LogWrite;
-use crate::entry::{ConfState, Entry, EntryKind, HardState, SnapshotMetadata};
+use crate::entry::{ConfState, Entry, HardState, SnapshotMetadata};
 use crate::error::{Error, ErrorKind};
 use crate::ids::{Index, NodeId, Term};
 
 /// The maximum lag, in entries, of the target of a leadership transfer. Proposals fail until the
 /// target has caught up.
 const MAX_TRANSFER_LAG: u64 = 1_024;
-
-/// The longest election timeout in ticks. Prevents overflow in tick arithmetic.
-const MAX_ELECTION_TICKS: usize = 1 << 20;
 
 /// The recovered state and the settings that a member starts consensus with.
 #[derive(Clone, Debug)]
@@ -174,13 +174,18 @@ pub enum ProposeError {
     Transferring,
     #[error("the disk is stalled: a log sync has not completed in time")]
     Stalled,
+    #[error("another configuration change is pending")]
+    ChangePending,
+    #[error("the configuration change is invalid, or removes or demotes the leader")]
+    InvalidChange,
 }
 
 /// The consensus state of one member.
 pub struct Consensus {
     raw_node: RawNode<LogView>,
     id: u64,
-    election_ticks: usize,
+    /// The settings, without the log.
+    settings: ConsensusInit,
     campaigns: CampaignCounter,
     read_rounds: ReadRounds,
     durability: DurabilityTracker,
@@ -193,8 +198,6 @@ pub struct Consensus {
     delivered: u64,
     /// Whether a log sync takes longer than allowed.
     is_disk_overdue: bool,
-    #[cfg(any(test, feature = "internals"))]
-    max_uncommitted_bytes: u64,
     /// The content of the last [`ConsensusEffect::RoleChanged`].
     reported_role: RoleInfo,
     effects: VecDeque<ConsensusEffect>,
@@ -208,13 +211,13 @@ impl Consensus {
         check_start(&start)?;
         let config = raft_config(&start);
         let hard_state = HardState { commit: proven_commit(&start), ..start.hard_state };
-        let base_index = start.metadata.index.get();
+        let (base_index, settings) = (start.metadata.index.get(), start.without_log());
         let log = LogView::new(start.metadata, hard_state, start.entries);
         let raw_node = RawNode::new(&config, log, &logger::logger())
             .map_err(|error| Error::config(format!("consensus cannot start: {error}")))?;
         Ok(Self {
             id: start.id.get(),
-            election_ticks: start.election_ticks,
+            settings,
             campaigns: CampaignCounter::default(),
             read_rounds: ReadRounds::new(start.id.get(), start.seed),
             durability: DurabilityTracker::default(),
@@ -222,8 +225,6 @@ impl Consensus {
             hard_state,
             delivered: base_index,
             is_disk_overdue: false,
-            #[cfg(any(test, feature = "internals"))]
-            max_uncommitted_bytes: start.max_uncommitted_bytes,
             reported_role: RoleInfo {
                 role: RaftRole::Follower,
                 term: hard_state.term,
@@ -245,7 +246,7 @@ impl Consensus {
         // Replace the random timeout of the `raft` crate, which reads it only in `tick`.
         let round = (term, self.campaigns.count_in_term(term, has_leader));
         let voters = raft.prs().conf().voters().ids();
-        let timeout = election_timeout(self.id, voters.iter(), round, self.election_ticks);
+        let timeout = election_timeout(self.id, voters.iter(), round, self.settings.election_ticks);
         let raft = &mut self.raw_node.raft;
         raft.set_randomized_election_timeout(timeout);
         if !leads && raft.promotable() && raft.election_elapsed.saturating_add(1) >= timeout {
@@ -296,8 +297,8 @@ impl Consensus {
         self.propose_entries(batch.into_iter().map(entry).collect())
     }
 
-    /// Proposes all entries in one message, so that each follower receives a single append.
-    fn propose_entries(&mut self, entries: Vec<eraftpb::Entry>) -> Result<(), ProposeError> {
+    /// Fails if this member cannot append entries now.
+    fn check_proposal(&self) -> Result<(), ProposeError> {
         let raft = &self.raw_node.raft;
         // On a follower, the `raft` crate would forward the entries to the leader. This member
         // would get no response, and might propose them again.
@@ -310,6 +311,12 @@ impl Consensus {
         if self.is_disk_overdue {
             return Err(ProposeError::Stalled);
         }
+        Ok(())
+    }
+
+    /// Proposes all entries in one message, so that each follower receives a single append.
+    fn propose_entries(&mut self, entries: Vec<eraftpb::Entry>) -> Result<(), ProposeError> {
+        self.check_proposal()?;
         if entries.is_empty() {
             return Ok(());
         }
@@ -489,105 +496,5 @@ impl Consensus {
         let raft = &self.raw_node.raft;
         (raft.term, raft.vote) == (self.hard_state.term.get(), self.hard_state.vote.get())
             && self.durability.is_durable(self.durability.last_vote_change())
-    }
-}
-
-/// Rejects a start state that would make the `raft` crate panic.
-fn check_start(start: &ConsensusInit) -> Result<(), Error> {
-    let ConsensusInit { metadata, hard_state, .. } = start;
-    if start.id.get() == 0 {
-        return Err(Error::config("the member id must not be 0"));
-    }
-    if start.election_ticks > MAX_ELECTION_TICKS {
-        return Err(Error::config(format!(
-            "the election timeout is too long: {} ticks (limit {MAX_ELECTION_TICKS})",
-            start.election_ticks
-        )));
-    }
-    let is_new_member = metadata.conf == ConfState::default();
-    if is_new_member {
-        // R12: a new member that replays a log would become the only voter and elect itself.
-        if metadata.index.get() != 0 || metadata.term.get() != 0 || !start.entries.is_empty() {
-            return Err(Error::corrupt("the log has no cluster configuration"));
-        }
-    } else {
-        // R12: if the log started at index 0, new members would replay it instead of receiving a
-        // snapshot. Term 0 causes a panic in pre-votes.
-        if metadata.index.get() == 0 || metadata.term.get() == 0 {
-            return Err(Error::corrupt("the log must start at index 1 and term 1 or later"));
-        }
-        conf::validate(&metadata.conf).map_err(|why| {
-            Error::corrupt(format!("the cluster configuration is invalid: {why}"))
-        })?;
-    }
-    if start.applied != metadata.index {
-        return Err(Error::corrupt(format!(
-            "the state machine is at index {}, but the log starts after index {}",
-            start.applied, metadata.index
-        )));
-    }
-    let mut previous = (metadata.index, metadata.term);
-    for entry in &start.entries {
-        if entry.index != previous.0.next() || entry.term < previous.1 {
-            return Err(Error::corrupt(format!(
-                "entry {} of term {} does not follow entry {} of term {}",
-                entry.index, entry.term, previous.0, previous.1
-            )));
-        }
-        previous = (entry.index, entry.term);
-    }
-    if hard_state.term < previous.1
-        || previous.0.get().max(hard_state.term.get()) >= TERM_AND_INDEX_LIMIT
-    {
-        return Err(Error::corrupt(format!(
-            "the log ends at index {} of term {}, but the recorded term is {}",
-            previous.0, previous.1, hard_state.term
-        )));
-    }
-    Ok(())
-}
-
-/// Returns the last entry of the recovered log that is known to be committed.
-///
-/// R11: the recorded commit index may be lower than the applied index, or higher than the last
-/// entry of a truncated log. If this member is the only voter, its durable log is a quorum. All
-/// entries are then committed, up to a configuration change, which may add other voters.
-fn proven_commit(start: &ConsensusInit) -> Index {
-    let ConsensusInit { metadata, entries, .. } = start;
-    let last = entries.last().map_or(metadata.index, |entry| entry.index);
-    let is_sole_voter =
-        metadata.conf.voters == [start.id] && metadata.conf.voters_outgoing.is_empty();
-    let commit = if is_sole_voter {
-        let change = entries.iter().find(|entry| entry.kind == EntryKind::ConfChange);
-        change.map_or(last, |entry| entry.index)
-    } else {
-        start.applied
-    };
-    start.hard_state.commit.max(commit).clamp(metadata.index, last)
-}
-
-fn raft_config(start: &ConsensusInit) -> raft::Config {
-    raft::Config {
-        id: start.id.get(),
-        election_tick: start.election_ticks,
-        heartbeat_tick: start.heartbeat_ticks,
-        min_election_tick: start.election_ticks,
-        max_election_tick: start.election_ticks.saturating_mul(2),
-        applied: start.applied.get(),
-        max_size_per_msg: start.max_append_bytes,
-        max_inflight_msgs: start.max_inflight,
-        // Both settings are needed: pre-votes alone do not prevent elections against a healthy
-        // leader.
-        check_quorum: true,
-        pre_vote: true,
-        // R5: lease-based reads of the `raft` crate can be stale even with perfect clocks.
-        read_only_option: ReadOnlyOption::Safe,
-        // Followers learn the commit index at once, so their watchers see events early.
-        skip_bcast_commit: false,
-        // Merged appends can exceed the size limit. Proposals are batched anyway.
-        batch_append: false,
-        priority: 0,
-        max_uncommitted_size: start.max_uncommitted_bytes,
-        max_committed_size_per_ready: start.max_apply_bytes,
     }
 }

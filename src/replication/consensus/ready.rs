@@ -234,8 +234,7 @@ impl Consensus {
         });
         if let Some((change, next)) = valid_change {
             let raft = &mut self.raw_node.raft;
-            let remains_voter = next.voters.contains(&id) || next.voters_outgoing.contains(&id);
-            if raft.state == StateRole::Leader && !remains_voter {
+            if raft.state == StateRole::Leader && !next.is_voter(id) {
                 // R7: a leader that is not a voter would panic at the next acknowledgement, or send
                 // heartbeats forever and drop all proposals.
                 raft.become_follower(raft.term, raft::INVALID_ID);

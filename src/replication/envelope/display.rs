@@ -27,6 +27,11 @@ impl fmt::Display for EnvelopeBody {
                 write!(f, "piece {number} of {count}, {bytes} bytes")
             }
             Self::DiskFull => f.write_str("disk full"),
+            Self::Hello(hello) => {
+                write!(f, "hello of boot {}, view {}", hello.boot, hello.view.version)?;
+                hello.reply.iter().try_for_each(|reply| write!(f, ": {:?}", reply.verdict))
+            }
+            Self::Progress(_) => f.write_str("progress of the members"),
         }
     }
 }

@@ -34,7 +34,7 @@ use self::outgoing::OutgoingTransfer;
 use super::consensus::Consensus;
 use super::context::Context;
 use super::io::{Output, SnapshotFile};
-use crate::ids::{Index, NodeId};
+use crate::ids::{BootId, Index, NodeId};
 use crate::state_machine::StateMachine;
 use crate::time::Instant;
 
@@ -74,9 +74,8 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// `boot` is the number of times that the data directory has been opened. It makes transfer
-    /// numbers unique.
-    pub fn new(boot: u64) -> Self {
+    /// `boot` makes transfer numbers unique.
+    pub fn new(boot: BootId) -> Self {
         Self {
             saved: None,
             writing: None,
@@ -84,7 +83,7 @@ impl Snapshots {
             log_bytes: 0,
             retry_at: Instant::default(),
             retry_delay: Duration::ZERO,
-            last_transfer: boot << 40,
+            last_transfer: u64::from(boot.count) << 40,
             outgoing: BTreeMap::new(),
             incoming: None,
             results: Vec::new(),

@@ -12,8 +12,8 @@ fn put(revision: u64) -> CommandResponse {
 /// Admits a proposal. If it is new, applies it as a put with the next revision.
 fn apply(sessions: &mut OriginSessions, revision: &mut u64, origin: Origin) -> CommandResponse {
     match sessions.admit(&origin) {
-        Admission::Skip(response) => response,
-        Admission::Apply => {
+        Execution::Skip(response) => response,
+        Execution::Apply => {
             *revision += 1;
             let response = put(*revision);
             sessions.record(&origin, &response);

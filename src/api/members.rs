@@ -1,0 +1,286 @@
+//! The public calls that list and change the members.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::call::{Call, CallContext};
+use super::kv::write_error;
+use crate::api::Store;
+use crate::config::check_text;
+use crate::error::{Error, Result};
+use crate::ids::{Index, NodeId};
+use crate::membership::{ClusterView, Invitation, MAX_ADDRESS_BYTES, MAX_NAME_BYTES, MemberList};
+use crate::node::node_api::{Request, SubmitMode};
+use crate::state_machine::{
+    Command, CommandResponse, InviteCommand, MemberChange, MemberRejection,
+};
+use crate::sync::atomic::{AtomicU64, Ordering};
+use crate::sync::oneshot;
+
+/// A handle that lists and changes the members of a cluster: see [`Node::members`].
+///
+/// Every member accepts every call. The cluster carries out one change at a time, and a call
+/// returns when its change is complete. Writes continue meanwhile. `docs/operations.md` in the
+/// repository has a recipe for each task.
+///
+/// ```
+/// use quorate::members::MemberRole;
+/// use quorate::{Config, LocalNetwork, Node};
+/// use std::time::Duration;
+///
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let temporary = tempfile::tempdir()?;
+/// # let dir = temporary.path();
+/// let network = LocalNetwork::new();
+/// let config = Config::new("a", dir.join("a")).initial_cluster([("a", "addr-a")]);
+/// let a = Node::open(config.promotion_delay(Duration::ZERO), network.endpoint()).wait()?;
+///
+/// let invitation = a.members().invite("b", "addr-b").wait()?;
+/// let config = Config::new("b", dir.join("b")).invitation(invitation);
+/// let b = Node::open(config, network.endpoint()).wait()?;
+///
+/// let changes = a.members().watch();
+/// while changes.next().wait()?.get(b.id()).unwrap().role != MemberRole::Voter {}
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+///
+/// A change fails like a [write](crate::kv::Put), and [`Error::outcome`] tells whether it may still
+/// happen. Every call is safe to repeat. With these errors, nothing has changed:
+///
+/// - [`is_member_not_found`](Error::is_member_not_found) if no member has the id.
+/// - [`is_member_exists`](Error::is_member_exists) if another member has the name or the address.
+/// - [`is_no_quorum`](Error::is_no_quorum) if the member is the last voter, or if the voters that
+///   respond within two election timeouts would have no quorum after the change.
+/// - [`is_invalid`](Error::is_invalid) if a name does not have 1 to 255 bytes, or an address 1 to
+///   1,024 bytes, or if the cluster has 32 members already.
+///
+/// [`Node::members`]: crate::Node::members
+#[derive(Clone)]
+pub struct Members {
+    store: Store,
+}
+
+impl Members {
+    pub(crate) fn new(store: Store) -> Self {
+        Self { store }
+    }
+
+    /// Returns the members. The list contains every change that was complete before the call.
+    ///
+    /// Like a linearizable read, this needs a quorum.
+    pub fn list(&self) -> Call<MemberList> {
+        Call::new(&self.store, async move |context| {
+            context.submit(|response, timeout| Request::Read { timeout, response }).await?;
+            Ok(local_list(&context).await?.0)
+        })
+    }
+
+    /// Returns the members as far as this member knows them. It needs no quorum.
+    ///
+    /// The list is empty on a new member until it has received a snapshot.
+    pub fn list_local(&self) -> Call<MemberList> {
+        Call::new(&self.store, async move |context| Ok(local_list(&context).await?.0))
+    }
+
+    /// Returns a watcher of the list of members.
+    pub fn watch(&self) -> MemberWatcher {
+        MemberWatcher { store: self.store.clone(), seen: Arc::new(AtomicU64::new(0)) }
+    }
+
+    /// Adds a member, and returns the invitation with which its node joins.
+    ///
+    /// The new member is a learner: it receives all data, but does not count for the quorum. The
+    /// leader makes it a voter when it has kept up for
+    /// [`promotion_delay`](crate::Config::promotion_delay). A member that never starts therefore
+    /// does no harm.
+    ///
+    /// Until the member has started, the same call returns an invitation for the same id, and
+    /// restarts the time until it expires. At most two members can join at the same time: the call
+    /// for a third one fails with [`is_overloaded`](Error::is_overloaded).
+    pub fn invite(&self, name: impl Into<String>, address: impl Into<String>) -> Call<Invitation> {
+        let (name, address) = (name.into(), address.into());
+        self.invitation(InviteCommand { name, address, ..InviteCommand::default() })
+    }
+
+    /// Like [`invite`](Self::invite), but the member stays a learner until it is
+    /// [promoted](Self::promote).
+    pub fn invite_learner(
+        &self,
+        name: impl Into<String>,
+        address: impl Into<String>,
+    ) -> Call<Invitation> {
+        let (name, address, stays_learner) = (name.into(), address.into(), true);
+        self.invitation(InviteCommand { name, address, stays_learner, ..InviteCommand::default() })
+    }
+
+    /// Adds a member that takes the place of `old`, and returns its invitation.
+    ///
+    /// The new member joins as a learner. One change then makes it a voter and removes `old`, so
+    /// the quorum never grows, and `old` may be down all the time. The new member may have the name
+    /// and the address of the old one. It always has a new id, and needs an empty directory.
+    ///
+    /// A member has one replacement at a time: a later one withdraws the earlier one. If `old` is a
+    /// learner, it is removed at once.
+    pub fn replace(
+        &self,
+        old: NodeId,
+        name: impl Into<String>,
+        address: impl Into<String>,
+    ) -> Call<Invitation> {
+        let (name, address, replaces) = (name.into(), address.into(), Some(old));
+        self.invitation(InviteCommand { name, address, replaces, ..InviteCommand::default() })
+    }
+
+    /// Removes a member for ever, or withdraws its invitation.
+    ///
+    /// A leader transfers its leadership first. The node of the member then halts, and its calls
+    /// fail with [`is_removed`](Error::is_removed). Removing a member again succeeds.
+    pub fn remove(&self, id: NodeId) -> Call<()> {
+        Call::new(&self.store, async move |context| {
+            let is_own = context.store.node().node_info().member == id;
+            match change(&context, MemberChange::Remove { id }).await {
+                // A member learns of its own removal only from the reply that halts it.
+                Err(error) if is_own && error.is_removed() => Ok(()),
+                result => result.map(drop),
+            }
+        })
+    }
+
+    /// Makes a voter a learner, until it is [promoted](Self::promote).
+    ///
+    /// A leader transfers its leadership first. For a learner, this only prevents its promotion.
+    pub fn demote(&self, id: NodeId) -> Call<()> {
+        self.change(MemberChange::Demote { id })
+    }
+
+    /// Makes a learner a voter now. For a voter, this changes nothing.
+    ///
+    /// Fails with [`is_unavailable`](Error::is_unavailable) if the learner does not catch up within
+    /// two election timeouts.
+    pub fn promote(&self, id: NodeId) -> Call<()> {
+        self.change(MemberChange::Promote { id, is_automatic: false })
+    }
+
+    /// Changes the address of a member that is running, and reachable at the new address.
+    ///
+    /// The leader tries the address first. If the member does not respond there within two election
+    /// timeouts, the call fails with [`is_unavailable`](Error::is_unavailable). The other voters
+    /// must have a quorum meanwhile, so this does not work for a voter in a cluster with two.
+    ///
+    /// A member that you restart anyway can name its new address itself: see
+    /// [`Config::address`](crate::Config::address). That setting takes effect at every start.
+    pub fn set_address(&self, id: NodeId, address: impl Into<String>) -> Call<()> {
+        let address = address.into();
+        Call::new(&self.store, async move |context| {
+            check_argument("the address", &address, MAX_ADDRESS_BYTES)?;
+            change(&context, MemberChange::Move { id, address }).await.map(drop)
+        })
+    }
+
+    /// Returns whether a member can stop now without costing the cluster its quorum.
+    ///
+    /// This is true if a quorum of the other voters acknowledges a new log entry, so they are
+    /// running and have caught up. A negative result can take two election timeouts.
+    ///
+    /// The result reserves nothing. If several processes may stop members at the same time, they
+    /// must take turns, for example with a [lock](crate::Store::lock).
+    pub fn may_stop(&self, id: NodeId) -> Call<bool> {
+        Call::new(&self.store, async move |context| {
+            match change(&context, MemberChange::CheckStop { id }).await {
+                Err(error) if error.is_no_quorum() => Ok(false),
+                result => result.map(|_| true),
+            }
+        })
+    }
+
+    fn change(&self, request: MemberChange) -> Call<()> {
+        Call::new(&self.store, async move |context| change(&context, request).await.map(drop))
+    }
+
+    fn invitation(&self, invite: InviteCommand) -> Call<Invitation> {
+        Call::new(&self.store, async move |context| {
+            check_argument("the name", &invite.name, MAX_NAME_BYTES)?;
+            check_argument("the address", &invite.address, MAX_ADDRESS_BYTES)?;
+            let id = change(&context, MemberChange::Invite(invite)).await?;
+            // The member has been added, so no error may say that nothing has changed.
+            let cluster = context.store.node().node_info().cluster;
+            let invitation = local_list(&context).await.and_then(|(_, view)| {
+                Invitation::new(cluster, id, view)
+                    .ok_or_else(|| MemberRejection::NotFound(id).into())
+            });
+            invitation.map_err(Error::with_unknown_outcome)
+        })
+    }
+}
+
+impl fmt::Debug for Members {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Members").finish_non_exhaustive()
+    }
+}
+
+/// A watcher of the list of members: see [`Members::watch`].
+///
+/// ```no_run
+/// # async fn example(node: quorate::Node) -> quorate::Result<()> {
+/// let changes = node.members().watch();
+/// loop {
+///     let list = changes.next().await?;
+///     println!("{} members at version {}", list.members.len(), list.version);
+/// }
+/// # }
+/// ```
+pub struct MemberWatcher {
+    store: Store,
+    /// The version of the list that was returned last.
+    seen: Arc<AtomicU64>,
+}
+
+impl MemberWatcher {
+    /// Waits for a list with a higher [`version`](MemberList::version) than the last one.
+    ///
+    /// The first call returns the current list of this member, as soon as it has one. If several
+    /// changes happen between two calls, the watcher returns only the result. The call has no
+    /// timeout unless you set one. If it is dropped or times out, no change is missed.
+    pub fn next(&self) -> Call<MemberList> {
+        let seen = Arc::clone(&self.seen);
+        let next = Call::new(&self.store, async move |context| {
+            let (node, after) = (context.store.node(), Index::new(seen.load(Ordering::Relaxed)));
+            let (response, changed) = oneshot::channel();
+            node.submit(Request::MembersChanged { after, response }, SubmitMode::Async)?;
+            changed.await.unwrap_or_else(|_| Err(node.shutdown_error()))?;
+            let (list, _) = local_list(&context).await?;
+            seen.store(list.version.get(), Ordering::Relaxed);
+            Ok(list)
+        });
+        next.waits_until("the members changed")
+    }
+}
+
+impl fmt::Debug for MemberWatcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemberWatcher").finish_non_exhaustive()
+    }
+}
+
+/// Requests a change, and returns the member that it concerns.
+async fn change(context: &CallContext, change: MemberChange) -> Result<NodeId> {
+    // The size limit and the quota of the caller's data do not apply.
+    let payload = Command::ChangeMembers(Box::new(change)).encode();
+    let write = |response, timeout| Request::Write { payload, timeout, response };
+    match context.submit_write(write).await? {
+        CommandResponse::MemberChanged(id) => Ok(id),
+        other => Err(write_error("change of the members", other)),
+    }
+}
+
+async fn local_list(context: &CallContext) -> Result<(MemberList, ClusterView)> {
+    context.submit(|response, _| Request::ListMembers { response }).await
+}
+
+fn check_argument(what: &str, value: &str, max_bytes: usize) -> Result<()> {
+    check_text(what, value, max_bytes).map_err(|error| Error::invalid(error.to_string()))
+}

@@ -1,0 +1,156 @@
+//! The list of the members, and the state of one's own member, as callers see them.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::codec::impl_encode;
+use crate::ids::{Index, NodeId};
+
+/// The members of a cluster at one moment: see [`Members::list`](crate::members::Members::list).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberList {
+    /// The index of the last log entry that changed the members, their roles, their addresses or
+    /// their versions. A list with a higher version is newer.
+    pub version: Index,
+    /// The leader, as far as this member knows; `None` if there is none.
+    pub leader: Option<NodeId>,
+    /// The members, in the order of their ids.
+    pub members: Vec<MemberInfo>,
+}
+
+impl MemberList {
+    /// Returns the member with this id.
+    pub fn get(&self, id: NodeId) -> Option<&MemberInfo> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    /// Returns the member with this name.
+    ///
+    /// While a replacement with the same name catches up, this returns the old member.
+    pub fn named(&self, name: &str) -> Option<&MemberInfo> {
+        let named = self.members.iter().filter(|member| member.name == name);
+        named.min_by_key(|member| member.replaces.is_some())
+    }
+}
+
+/// A member in a [`MemberList`].
+///
+/// The leader measures `lag`, `last_heard` and `promotion_delay`, and reports them to the other
+/// members four times in each election timeout.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberInfo {
+    /// The id. No other member of the cluster ever gets it.
+    pub id: NodeId,
+    /// The name.
+    pub name: String,
+    /// The address, which only the [`Transport`](crate::Transport) interprets.
+    pub address: String,
+    /// Whether the member votes.
+    pub role: MemberRole,
+    /// The version of this library that the member has last started with; `None` until then.
+    pub version: Option<String>,
+    /// The member that leaves the cluster when this one becomes a voter.
+    pub replaces: Option<NodeId>,
+    /// The number of committed entries that the member lacks; `None` if the leader does not know.
+    pub lag: Option<u64>,
+    /// The time since the leader last heard from the member; `None` if it never has.
+    pub last_heard: Option<Duration>,
+    /// Why the member is not a voter yet; `None` for a voter.
+    pub promotion_delay: Option<PromotionDelay>,
+    /// Whether a node has started as this member without its data. Replace the member.
+    pub has_lost_data: bool,
+}
+
+/// The role of a member. [`MemberList::leader`] tells which voter leads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum MemberRole {
+    /// Has an invitation, but has not started yet.
+    Invited,
+    /// Receives all data and serves all calls, but does not count for the quorum.
+    Learner,
+    /// Counts for the quorum, and can become the leader.
+    Voter,
+}
+
+impl fmt::Display for MemberRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Invited => "invited",
+            Self::Learner => "learner",
+            Self::Voter => "voter",
+        })
+    }
+}
+
+/// The reason why a member is not a voter yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum PromotionDelay {
+    /// It has not used its invitation.
+    NotStarted,
+    /// It stays a learner until a caller [promotes](crate::members::Members::promote) it.
+    Manual,
+    /// The leader has not heard from it for an election timeout, or there is no leader.
+    Unreachable,
+    /// It is receiving a snapshot, or lacks many entries.
+    CatchingUp,
+    /// It has caught up, but less than [`promotion_delay`](crate::Config::promotion_delay) ago.
+    Stabilizing,
+}
+
+impl_encode!(enum PromotionDelay {
+    1: NotStarted, 2: Manual, 3: Unreachable, 4: CatchingUp, 5: Stabilizing
+});
+
+impl fmt::Display for PromotionDelay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::NotStarted => "has not started",
+            Self::Manual => "waits for a call to promote",
+            Self::Unreachable => "does not respond to the leader",
+            Self::CatchingUp => "is catching up",
+            Self::Stabilizing => "has caught up recently",
+        })
+    }
+}
+
+/// Whether a node takes part in its cluster: see [`Status::state`](crate::Status::state).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MemberState {
+    /// The cluster is new, and needs every founding member once.
+    Founding {
+        /// The names of the founding members that have not responded yet.
+        waiting_for: Vec<String>,
+    },
+    /// The node has opened its data, and waits until other members confirm that it is current.
+    Starting,
+    /// The node has no data yet, and waits for a snapshot from the leader.
+    Joining,
+    /// The node takes part in the cluster.
+    Active,
+    /// The data directory is not the one that the cluster knows, or is an old copy of it. The node
+    /// has halted, unless [`rejoin`](crate::Config::rejoin) is set.
+    DataLost,
+    /// The member was removed from the cluster, and the node has halted.
+    Removed,
+}
+
+impl fmt::Display for MemberState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Founding { waiting_for } if waiting_for.is_empty() => f.pad("founding"),
+            Self::Founding { waiting_for } => {
+                f.pad(&format!("founding, waits for {}", waiting_for.join(", ")))
+            }
+            Self::Starting => f.pad("starting"),
+            Self::Joining => f.pad("joining"),
+            Self::Active => f.pad("active"),
+            Self::DataLost => f.pad("data lost"),
+            Self::Removed => f.pad("removed"),
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Descriptions of the members of a cluster, for callers and for other members.
+//!
+//! These are plain values. The replicated list of the members is in `state_machine/member.rs`, and
+//! the protocols that use it are in `replication/members/`.
+
+mod invitation;
+mod list;
+
+pub use self::invitation::Invitation;
+pub use self::list::{MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay};
+use crate::codec::impl_encode;
+use crate::ids::{Incarnation, Index, NodeId};
+
+/// The maximum number of members. More voters slow down every write and do not add safety.
+pub const MAX_MEMBERS: usize = 32;
+
+/// The maximum number of members together with the replacements that are catching up.
+///
+/// A [`ClusterView`] of this size fits into the smallest envelope.
+pub const MAX_LISTED_MEMBERS: usize = MAX_MEMBERS + 8;
+
+/// The maximum length of names and tokens, in bytes.
+pub const MAX_NAME_BYTES: usize = 255;
+
+/// The maximum length of an address, in bytes.
+pub const MAX_ADDRESS_BYTES: usize = 1_024;
+
+/// What a member must know to reach and recognize the others, as of one log index.
+///
+/// A member that has missed changes, or has no data yet, takes a newer view from another member or
+/// from its invitation. It can then talk to a leader that its own log does not mention.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterView {
+    /// The index of the last entry that changed the members. 0 before the cluster is founded.
+    pub version: Index,
+    /// The incarnations of the founding members, in the order of their ids. They distinguish
+    /// clusters that were founded with the same settings. Empty before the cluster is founded.
+    pub founders: Vec<Incarnation>,
+    pub members: Vec<ViewMember>,
+}
+
+/// A member in a [`ClusterView`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ViewMember {
+    pub id: NodeId,
+    pub name: String,
+    pub address: String,
+    pub incarnation: Option<Incarnation>,
+    pub is_voter: bool,
+}
+
+impl_encode!(struct ClusterView { version, founders, members });
+impl_encode!(struct ViewMember { id, name, address, incarnation, is_voter });
+
+impl ClusterView {
+    pub fn get(&self, id: NodeId) -> Option<&ViewMember> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    /// Returns whether both views are of founded clusters, but not of the same one.
+    pub fn is_foreign_to(&self, other: &Self) -> bool {
+        !self.founders.is_empty() && !other.founders.is_empty() && self.founders != other.founders
+    }
+
+    /// Returns whether a view from outside is within the limits.
+    pub fn is_valid(&self) -> bool {
+        self.founders.len() <= MAX_MEMBERS
+            && self.members.len() <= MAX_LISTED_MEMBERS
+            && self.members.is_sorted_by(|a, b| a.id < b.id)
+            && self.members.iter().all(|it| it.id.get() != 0 && fits(&it.name, &it.address))
+    }
+}
+
+/// Returns whether a name and an address are within their limits.
+pub fn fits(name: &str, address: &str) -> bool {
+    name.len() <= MAX_NAME_BYTES && address.len() <= MAX_ADDRESS_BYTES
+}

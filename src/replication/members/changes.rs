@@ -1,0 +1,198 @@
+//! The leader carries out the pending change of the members, or refuses it.
+//!
+//! `state_machine/member/change.rs` describes the entries of a change. The leader proposes each of
+//! them only after it has applied the one before, and an entry of its own term. It therefore always
+//! decides on the current state.
+//!
+//! A member counts as reachable if it has acknowledged the entry with the request. Older signs of
+//! life would not do: the member may have stopped just before the request.
+
+use super::super::Replica;
+use super::super::writes::WriteOwner;
+use crate::ids::{Index, NodeId};
+use crate::state_machine::{Command, MemberChange, MemberRejection, PendingChange};
+use crate::time::Instant;
+
+/// How many election timeouts the leader waits before it refuses a change.
+const CHANGE_TIMEOUTS: u32 = 2;
+
+/// The leader's work on the pending change.
+#[derive(Debug, Default)]
+pub struct ChangeCoordinator {
+    /// Whether a request of this node itself is pending.
+    pub is_requesting: bool,
+    attempt: Option<ChangeAttempt>,
+}
+
+/// The attempt of one leader in one term to carry out one request.
+#[derive(Debug)]
+struct ChangeAttempt {
+    requested_at: Index,
+    deadline: Instant,
+    /// The index of the last entry that the leader has proposed for the change.
+    proposed: Index,
+    /// The trial of a new address.
+    trial: Option<AddressTrial>,
+}
+
+#[derive(Debug)]
+struct AddressTrial {
+    member: NodeId,
+    /// The first round of hellos that went to the new address.
+    round: u64,
+    last_hello_at: Instant,
+    has_replied: bool,
+}
+
+impl ChangeCoordinator {
+    /// Handles the reply of a member, with its bound incarnation, to a hello of `round`.
+    pub(super) fn on_reply(&mut self, from: NodeId, round: u64) {
+        if let Some(trial) = self.attempt.as_mut().and_then(|attempt| attempt.trial.as_mut()) {
+            trial.has_replied |= trial.member == from && round >= trial.round;
+        }
+    }
+}
+
+/// The next thing that the leader does about a change.
+enum ChangeAction {
+    /// Waits, and refuses the change for this reason at the deadline.
+    Wait(MemberRejection),
+    Refuse(MemberRejection),
+    /// Transfers the leadership to this member, which then continues.
+    HandOver(NodeId),
+    TryAddress(String),
+    Configure,
+    Finish,
+}
+
+impl Replica {
+    /// Requests a change for this leader, unless its last request is still pending.
+    pub(super) fn request_change(&mut self, change: MemberChange) {
+        if !self.changes.is_requesting {
+            let payload = Command::ChangeMembers(Box::new(change)).encode();
+            self.changes.is_requesting =
+                self.writes.push_internal(&mut self.cx, WriteOwner::MemberChange, payload);
+        }
+    }
+
+    /// Takes the next step of the pending change, if this member leads.
+    pub(in crate::replication) fn advance_change(&mut self) {
+        let pending = self.machine.members().pending().filter(|_| self.cx.is_leader());
+        let Some(pending) = pending.cloned() else { return self.end_attempt() };
+        let requested_at = pending.requested_at;
+        if self.changes.attempt.as_ref().is_some_and(|it| it.requested_at != requested_at) {
+            self.end_attempt();
+        }
+        let deadline = self.cx.now.after(self.cx.settings.election * CHANGE_TIMEOUTS);
+        let first = ChangeAttempt { requested_at, deadline, proposed: requested_at, trial: None };
+        let attempt = self.changes.attempt.get_or_insert(first);
+        let (applied, term) = self.machine.applied();
+        // Consensus leaves a joint configuration by itself.
+        let is_joint = !self.machine.conf().voters_outgoing.is_empty();
+        if applied < attempt.proposed || term != self.cx.role.term || is_joint {
+            return;
+        }
+        let is_late = self.cx.now >= attempt.deadline;
+        let refusal = match self.next_action(&pending) {
+            ChangeAction::Finish => None,
+            ChangeAction::Refuse(reason) => Some(reason),
+            ChangeAction::Wait(reason) if is_late => Some(reason),
+            ChangeAction::Wait(_) => return,
+            ChangeAction::TryAddress(address) if is_late => Some(MemberRejection::NoResponse {
+                name: self.cx.peers.name(pending.member),
+                address,
+            }),
+            ChangeAction::TryAddress(address) => return self.try_address(pending.member, address),
+            ChangeAction::HandOver(_) | ChangeAction::Configure if is_late => {
+                Some(MemberRejection::TimedOut)
+            }
+            ChangeAction::HandOver(to) => return drop(self.consensus.transfer_leadership(to)),
+            ChangeAction::Configure => {
+                let is_proposed = self.consensus.propose_conf_change(&pending.steps).is_ok();
+                return self.on_step_proposed(is_proposed);
+            }
+        };
+        let finish = Command::FinishChange { requested_at, refusal: refusal.map(Box::new) };
+        let is_proposed =
+            self.consensus.propose(vec![self.cx.identity.encode_once(&finish)]).is_ok();
+        self.on_step_proposed(is_proposed);
+    }
+
+    /// Records the index of a proposed entry. If the log has rejected it, a later call tries again.
+    fn on_step_proposed(&mut self, is_proposed: bool) {
+        if let Some(attempt) = self.changes.attempt.as_mut().filter(|_| is_proposed) {
+            attempt.proposed = self.consensus.last_index();
+        }
+    }
+
+    fn next_action(&self, pending: &PendingChange) -> ChangeAction {
+        let trial = self.changes.attempt.as_ref().and_then(|attempt| attempt.trial.as_ref());
+        if pending.is_configured || trial.is_some_and(|trial| trial.has_replied) {
+            return ChangeAction::Finish;
+        }
+        let (own, conf, subject) = (self.cx.identity.node, self.machine.conf(), pending.member);
+        let is_reachable = |id: &NodeId| self.consensus.acknowledged(*id).0 >= pending.requested_at;
+        let is_silent = |id: &NodeId| self.cx.peers.by_id.get(id).is_some_and(|peer| peer.is_lost);
+        let mut voters = pending.voters(conf);
+        let quorum = voters.len() / 2 + 1;
+        // While the leader tries a new address, it does not reach the member at the old one.
+        if matches!(pending.change, MemberChange::CheckStop { .. } | MemberChange::Move { .. }) {
+            voters.retain(|id| *id != subject);
+        }
+        if voters.len() < quorum {
+            return ChangeAction::Refuse(MemberRejection::Indispensable(
+                self.cx.peers.name(subject),
+            ));
+        }
+        if matches!(pending.change, MemberChange::Promote { .. }) && !is_reachable(&subject) {
+            return ChangeAction::Wait(MemberRejection::NotCaughtUp(self.cx.peers.name(subject)));
+        }
+        let (reachable, missing): (Vec<_>, Vec<_>) = voters.iter().copied().partition(is_reachable);
+        if reachable.len() < quorum {
+            let hoped_for = missing.iter().filter(|id| !is_silent(id)).count();
+            let names = missing.into_iter().map(|id| self.cx.peers.name(id));
+            let reason = MemberRejection::NoQuorum(names.collect());
+            let is_hopeless = reachable.len() + hoped_for < quorum;
+            return if is_hopeless {
+                ChangeAction::Refuse(reason)
+            } else {
+                ChangeAction::Wait(reason)
+            };
+        }
+        match &pending.change {
+            MemberChange::CheckStop { .. } => ChangeAction::Finish,
+            _ if !voters.contains(&own) => {
+                let successors = reachable.into_iter().filter(|id| conf.voters.contains(id));
+                let best = successors.max_by_key(|id| self.consensus.acknowledged(*id));
+                best.map_or(ChangeAction::Wait(MemberRejection::TimedOut), ChangeAction::HandOver)
+            }
+            MemberChange::Move { address, .. } => ChangeAction::TryAddress(address.clone()),
+            _ => ChangeAction::Configure,
+        }
+    }
+
+    /// Sends all messages for a member to a new address, and asks it for a reply.
+    fn try_address(&mut self, member: NodeId, address: String) {
+        let Some(attempt) = &mut self.changes.attempt else { return };
+        let now = self.cx.now;
+        match &mut attempt.trial {
+            Some(trial) if now.since(trial.last_hello_at) < self.cx.settings.heartbeat => return,
+            Some(trial) => trial.last_hello_at = now,
+            None => {
+                self.admission.round = self.admission.round.saturating_add(1);
+                let round = self.admission.round;
+                attempt.trial =
+                    Some(AddressTrial { member, round, last_hello_at: now, has_replied: false });
+                self.cx.peers.trial = Some((member, address));
+                self.cx.publish_peers();
+            }
+        }
+        self.greet(member);
+    }
+
+    pub(super) fn end_attempt(&mut self) {
+        if self.changes.attempt.take().is_some() && self.cx.peers.trial.take().is_some() {
+            self.cx.publish_peers();
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! What the leader knows about each member, and what it does by itself with this knowledge.
+//!
+//! The leader promotes learners that have caught up, and removes members whose invitations have
+//! expired. It also reports its measurements to all members. They need them to list the members,
+//! and to recognize an old copy of a data directory while the leader is down.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::super::Replica;
+use super::super::envelope::EnvelopeBody;
+use crate::codec::impl_encode;
+use crate::ids::{Index, NodeId, Term};
+use crate::membership::{
+    ClusterView, MAX_LISTED_MEMBERS, MemberInfo, MemberList, MemberRole, PromotionDelay,
+};
+use crate::state_machine::{Member, MemberChange};
+use crate::time::{Instant, nanos};
+
+/// The number of reports in each election timeout.
+const REPORTS_PER_TIMEOUT: u32 = 4;
+
+/// A learner that lacks at most this many entries has caught up.
+const MAX_PROMOTION_LAG: u64 = 1_024;
+
+/// The measurements of the leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProgressReport {
+    members: BTreeMap<NodeId, MemberProgress>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct MemberProgress {
+    /// The last committed entry that the member has acknowledged, to any leader.
+    acknowledged: (Index, Term),
+    lag: Option<u64>,
+    /// The time since its last envelope, in nanoseconds.
+    silence: Option<u64>,
+    promotion_delay: Option<PromotionDelay>,
+    has_lost_data: bool,
+}
+
+impl_encode!(struct ProgressReport { members });
+impl_encode!(struct MemberProgress { acknowledged, lag, silence, promotion_delay, has_lost_data });
+
+impl ProgressReport {
+    pub fn is_valid(&self) -> bool {
+        self.members.len() <= MAX_LISTED_MEMBERS
+    }
+}
+
+/// The health of the members, as far as this one knows it.
+#[derive(Debug, Default)]
+pub struct MemberHealth {
+    /// The last report from a leader, and when it arrived.
+    received: Option<(Instant, ProgressReport)>,
+    next_report_at: Instant,
+    learners: BTreeMap<NodeId, CatchUp>,
+    /// When this member first saw each unused invitation, by member and index.
+    invitations: BTreeMap<(NodeId, Index), Instant>,
+}
+
+/// The progress of a learner, in rounds (Ongaro's dissertation, section 4.2.1).
+///
+/// A round ends when the learner has nearly all entries that were committed at its start. The
+/// learner keeps up if a round takes less than an election timeout. A fixed limit of its lag would
+/// never be met under a high load.
+#[derive(Debug)]
+struct CatchUp {
+    target: Index,
+    began: Instant,
+    /// Since when all rounds have been short.
+    keeps_up_since: Option<Instant>,
+}
+
+impl MemberHealth {
+    pub(super) fn on_leader_changed(&mut self) {
+        self.learners.clear();
+        self.next_report_at = Instant::default();
+    }
+}
+
+impl Replica {
+    /// Returns whether this member leads, or has heard from a leader within an election timeout.
+    pub(super) fn has_contact(&self) -> bool {
+        let is_recent = |(at, _): &(Instant, _)| self.cx.now.since(*at) < self.cx.settings.election;
+        self.cx.is_leader() || self.health.received.as_ref().is_some_and(is_recent)
+    }
+
+    /// Measures the members, acts on the result and reports it. Runs once per tick on the leader.
+    pub(in crate::replication) fn watch_members(&mut self) {
+        self.count_silent_ticks();
+        self.measure_learners();
+        if let Some(change) = self.due_change() {
+            self.request_change(change);
+        }
+        if self.cx.now >= self.health.next_report_at && self.machine.members().len() > 1 {
+            let interval = self.cx.settings.election / REPORTS_PER_TIMEOUT;
+            self.health.next_report_at = self.cx.now.after(interval);
+            self.note_acknowledged();
+            let report = EnvelopeBody::Progress(self.progress_report());
+            self.cx.peers.others().into_iter().for_each(|id| self.cx.send(id, &report));
+        }
+    }
+
+    /// Counts how long the other members have been silent, and reports changes.
+    fn count_silent_ticks(&mut self) {
+        let settings = &self.cx.settings;
+        let ticks = settings.election.as_nanos() / settings.tick.as_nanos().max(1);
+        let max_silent = u32::try_from(ticks).unwrap_or(u32::MAX);
+        for peer in self.consensus.status().peers {
+            if !self.cx.peers.count_tick(peer.id, peer.is_active, max_silent) {
+                continue;
+            }
+            let is_lost = self.cx.peers.by_id.get(&peer.id).is_some_and(|peer| peer.is_lost);
+            let peer = self.cx.peers.name(peer.id);
+            self.cx.report(move |cluster, member| {
+                if is_lost {
+                    tracing::info!(
+                        %cluster, member, peer, "a member no longer responds to the leader"
+                    );
+                } else {
+                    tracing::info!(%cluster, member, peer, "a member responds to the leader again");
+                }
+            });
+        }
+    }
+
+    fn measure_learners(&mut self) {
+        let (now, learners) = (self.cx.now, &self.machine.conf().learners);
+        self.health.learners.retain(|id, _| learners.contains(id));
+        for &id in learners {
+            let (commit, (acknowledged, _)) =
+                (self.machine.applied().0, self.consensus.acknowledged(id));
+            let is_responding = self.is_responding(id);
+            let first = CatchUp { target: commit, began: now, keeps_up_since: None };
+            let round = self.health.learners.entry(id).or_insert(first);
+            let is_short = is_responding && now.since(round.began) < self.cx.settings.election;
+            round.keeps_up_since = round.keeps_up_since.filter(|_| is_short);
+            // A learner without a snapshot has acknowledged nothing.
+            if acknowledged.get() > 0
+                && round.target.get().saturating_sub(acknowledged.get()) <= MAX_PROMOTION_LAG
+            {
+                (round.target, round.began) = (commit, now);
+                round.keeps_up_since = round.keeps_up_since.or(is_short.then_some(now));
+            }
+        }
+    }
+
+    fn is_responding(&self, id: NodeId) -> bool {
+        let last_heard = self.cx.peers.by_id.get(&id).and_then(|peer| peer.last_heard);
+        last_heard.is_some_and(|at| self.cx.now.since(at) < self.cx.settings.election)
+    }
+
+    /// Returns why a member is not a voter yet. `None` for a voter, and if its promotion is due.
+    fn promotion_delay(&self, member: &Member) -> Option<PromotionDelay> {
+        let since = self.health.learners.get(&member.id).and_then(|round| round.keeps_up_since);
+        Some(match since {
+            _ if !member.learner => return None,
+            _ if member.incarnation.is_none() => PromotionDelay::NotStarted,
+            _ if !self.cx.is_leader() || !self.is_responding(member.id) => {
+                PromotionDelay::Unreachable
+            }
+            None => PromotionDelay::CatchingUp,
+            Some(_) if member.stays_learner => PromotionDelay::Manual,
+            Some(since) if self.cx.now.since(since) < self.cx.settings.promotion_delay => {
+                PromotionDelay::Stabilizing
+            }
+            Some(_) => return None,
+        })
+    }
+
+    /// Returns the next change that the leader requests by itself.
+    fn due_change(&mut self) -> Option<MemberChange> {
+        let members = self.machine.members();
+        if members.pending().is_some() || self.changes.is_requesting {
+            return None;
+        }
+        if let Some(id) = members.iter().find_map(|it| it.replaces.filter(|_| !it.learner)) {
+            return Some(MemberChange::Remove { id });
+        }
+        let is_ready = |member: &&Member| member.learner && self.promotion_delay(member).is_none();
+        if let Some(id) = members.iter().find(is_ready).map(|member| member.id) {
+            // If the promotion is refused, the learner must prove itself again.
+            self.health.learners.remove(&id);
+            return Some(MemberChange::Promote { id, is_automatic: true });
+        }
+        let is_expired =
+            |seen: &Instant| self.cx.now.since(*seen) >= self.cx.settings.invitation_ttl;
+        let (&(id, invited_at), _) =
+            self.health.invitations.iter().find(|(_, it)| is_expired(it))?;
+        Some(MemberChange::Expire { id, invited_at })
+    }
+
+    /// Starts the clock of new invitations. All members do, so that a new leader continues it.
+    pub(super) fn note_invitations(&mut self) {
+        let unused = self.machine.members().iter().filter(|member| member.incarnation.is_none());
+        let seen = |member: &Member| {
+            let key = (member.id, member.invited_at);
+            (key, self.health.invitations.get(&key).copied().unwrap_or(self.cx.now))
+        };
+        self.health.invitations = unused.map(seen).collect();
+    }
+
+    /// Records how far each member has acknowledged committed entries, if this member leads.
+    pub(super) fn note_acknowledged(&mut self) {
+        if self.cx.is_leader() {
+            for (id, peer) in &mut self.cx.peers.by_id {
+                peer.acknowledged = peer.acknowledged.max(self.consensus.acknowledged(*id));
+            }
+        }
+    }
+
+    fn progress_report(&self) -> ProgressReport {
+        let commit = self.consensus.status().commit;
+        let progress = |member: &Member| {
+            let peer = self.cx.peers.by_id.get(&member.id)?;
+            let acknowledged = peer.acknowledged.max(self.consensus.acknowledged(member.id));
+            let is_known = acknowledged.0.get() > 0;
+            let is_leader = member.id == self.cx.identity.node;
+            let last_heard = if is_leader { Some(self.cx.now) } else { peer.last_heard };
+            let progress = MemberProgress {
+                acknowledged,
+                lag: is_known.then(|| commit.get().saturating_sub(acknowledged.0.get())),
+                silence: last_heard.map(|at| nanos(self.cx.now.since(at))),
+                promotion_delay: self.promotion_delay(member),
+                has_lost_data: peer.has_lost_data,
+            };
+            Some((member.id, progress))
+        };
+        ProgressReport { members: self.machine.members().iter().filter_map(progress).collect() }
+    }
+
+    pub(in crate::replication) fn on_progress(&mut self, from: NodeId, report: ProgressReport) {
+        if self.cx.role.leader != Some(from) {
+            return;
+        }
+        for (id, progress) in &report.members {
+            if let Some(peer) = self.cx.peers.by_id.get_mut(id) {
+                peer.acknowledged = peer.acknowledged.max(progress.acknowledged);
+            }
+        }
+        let own = report.members.get(&self.cx.identity.node);
+        if own.is_some_and(|own| !self.consensus.reaches(own.acknowledged)) {
+            self.on_outdated();
+        }
+        self.health.received = Some((self.cx.now, report));
+    }
+
+    /// Returns the members in the state of this member, and the view for an invitation.
+    pub fn member_list(&self) -> (MemberList, ClusterView) {
+        let members = self.machine.members();
+        let (measured_at, report) = if self.cx.is_leader() {
+            (self.cx.now, self.progress_report())
+        } else {
+            self.health.received.clone().unwrap_or_default()
+        };
+        let age = self.cx.now.since(measured_at);
+        let info = |member: &Member| {
+            let progress = report.members.get(&member.id);
+            let role = match member.incarnation {
+                _ if !member.learner => MemberRole::Voter,
+                Some(_) => MemberRole::Learner,
+                None => MemberRole::Invited,
+            };
+            let reported = progress.and_then(|it| it.promotion_delay);
+            let promotion_delay = match role {
+                MemberRole::Voter => None,
+                MemberRole::Invited => Some(PromotionDelay::NotStarted),
+                _ if !self.has_contact() => Some(PromotionDelay::Unreachable),
+                // The report may be older than the role.
+                _ if member.stays_learner => reported.or(Some(PromotionDelay::Manual)),
+                _ => reported.or(Some(PromotionDelay::Stabilizing)),
+            };
+            let silence = progress.and_then(|it| it.silence).map(Duration::from_nanos);
+            MemberInfo {
+                id: member.id,
+                name: member.name.clone(),
+                address: member.address.clone(),
+                role,
+                version: Some(member.version.clone()).filter(|version| !version.is_empty()),
+                replaces: member.replaces,
+                lag: progress.and_then(|it| it.lag),
+                last_heard: silence.map(|silence| silence.saturating_add(age)),
+                promotion_delay,
+                has_lost_data: progress.is_some_and(|it| it.has_lost_data),
+            }
+        };
+        let (version, leader) = (members.version(), self.cx.role.leader);
+        (
+            MemberList { version, leader, members: members.iter().map(info).collect() },
+            members.view(),
+        )
+    }
+}

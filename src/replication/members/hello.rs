@@ -1,0 +1,292 @@
+//! Hellos: the only messages that nodes exchange before they trust each other.
+//!
+//! A node sends hellos to all members while it is not admitted, and while it hears nothing from a
+//! leader. The leader sends them to silent members. A healthy cluster therefore sends none.
+//!
+//! ```text
+//!   c ── hello: boot 8, at 10.0.0.9, my view ─────────────────────────────► a
+//!   c ◄─ hello: my view; reply to boot 8: welcome, you acknowledged 4,711 ── a
+//! ```
+//!
+//! Each side adopts the other's view if it is newer, so a member that has missed changes finds the
+//! current leader. The reply goes to the address that the hello names. A member that has moved is
+//! therefore admitted only if it is reachable there.
+
+use super::super::Replica;
+use super::super::envelope::{Envelope, EnvelopeBody};
+use crate::codec::impl_encode;
+use crate::ids::{BootId, Incarnation, Index, NodeId, Term};
+use crate::membership::{ClusterView, fits};
+use crate::state_machine::{InviteCommand, Member, MemberChange};
+use crate::transport::Peer;
+
+/// The introduction of a node. The envelope contains its id and its incarnation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hello {
+    pub name: String,
+    pub address: String,
+    /// Whether `address` is from its configuration, and its boot is not announced yet.
+    pub claims_address: bool,
+    pub boot: BootId,
+    /// A number that the reply repeats. It proves that the reply is not older than the number.
+    pub round: u64,
+    /// Whether it has a state of the cluster.
+    pub has_state: bool,
+    /// Whether it knows that it has lost its data.
+    pub has_lost_data: bool,
+    /// Whether it asks the leader for a new id, because it has lost its data.
+    pub wants_rejoin: bool,
+    pub wants_reply: bool,
+    pub view: ClusterView,
+    pub reply: Option<HelloReply>,
+}
+
+impl_encode!(struct Hello {
+    name, address, claims_address, boot, round, has_state, has_lost_data, wants_rejoin, wants_reply,
+    view, reply
+});
+
+impl Hello {
+    pub fn is_valid(&self) -> bool {
+        fits(&self.name, &self.address) && self.view.is_valid()
+    }
+}
+
+/// The reply to the hello of this boot and round.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HelloReply {
+    pub boot: BootId,
+    pub round: u64,
+    pub verdict: Verdict,
+}
+
+impl_encode!(struct HelloReply { boot, round, verdict });
+
+/// What a member knows about the node that has introduced itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The member cannot tell yet.
+    Unknown,
+    /// The member waits for the founders too. If it has heard all, these are their incarnations.
+    Founding(Vec<Incarnation>),
+    /// The node is the member, if its log contains the entry that the member has acknowledged.
+    Welcome {
+        acknowledged: (Index, Term),
+        is_from_leader: bool,
+    },
+    /// The member is bound to another data directory.
+    OtherDirectory,
+    /// The data directory has been opened more often than the node knows.
+    Outdated,
+    Removed,
+    /// The node has lost its data, and may continue as this new member.
+    Rejoin(NodeId),
+}
+
+impl_encode!(enum Verdict {
+    1: Unknown,
+    2: Founding(founders),
+    3: Welcome { acknowledged, is_from_leader },
+    4: OtherDirectory,
+    5: Outdated,
+    6: Removed,
+    7: Rejoin(id),
+});
+
+impl Replica {
+    /// Sends the hellos that are due, and forgets former members. Runs once per tick.
+    pub(in crate::replication) fn keep_contact(&mut self) {
+        if self.cx.peers.forget_former_members(self.cx.now) {
+            self.cx.publish_peers();
+        }
+        self.note_invitations();
+        self.report_founders();
+        let settings = &self.cx.settings;
+        // A member that has left the configuration learns from a reply when it may stop.
+        let is_leaving = !self.machine.conf().members().any(|id| id == self.cx.identity.node);
+        let is_urgent = is_leaving || !self.admission.is_admitted();
+        let interval = if is_urgent { settings.retry_interval() } else { settings.election };
+        if self.cx.now.since(self.admission.last_hello_at) < interval {
+            return;
+        }
+        if is_urgent || !self.has_contact() {
+            return self.greet_all();
+        }
+        for id in self.cx.peers.others() {
+            if self.cx.peers.by_id.get(&id).is_some_and(|peer| peer.is_lost) {
+                self.admission.last_hello_at = self.cx.now;
+                self.greet(id);
+            }
+        }
+    }
+
+    pub(super) fn greet_all(&mut self) {
+        self.admission.last_hello_at = self.cx.now;
+        self.cx.peers.others().into_iter().for_each(|id| self.greet(id));
+    }
+
+    pub(super) fn greet(&mut self, to: NodeId) {
+        self.send_hello(to, true, None);
+    }
+
+    fn send_hello(&mut self, to: NodeId, wants_reply: bool, reply: Option<HelloReply>) {
+        let (settings, admission) = (&self.cx.settings, &self.admission);
+        let claimed = settings.address.as_ref().filter(|_| !admission.is_announced());
+        let hello = Hello {
+            name: settings.name.clone(),
+            address: claimed.unwrap_or(&admission.address).clone(),
+            claims_address: claimed.is_some(),
+            boot: self.cx.identity.boot,
+            round: admission.round,
+            has_state: self.machine.members().is_founded(),
+            has_lost_data: admission.has_lost_data(),
+            wants_rejoin: admission.wants_rejoin(),
+            wants_reply,
+            view: self.cx.peers.view.clone(),
+            reply,
+        };
+        self.cx.send(to, &EnvelopeBody::Hello(Box::new(hello)));
+    }
+
+    pub(in crate::replication) fn on_hello(&mut self, envelope: &Envelope, mut hello: Hello) {
+        let (from, incarnation) = (envelope.from, envelope.from_incarnation);
+        let reply = hello.reply.take();
+        let is_reply = reply.is_some();
+        let reply = reply.filter(|reply| reply.boot == self.cx.identity.boot);
+        let bound = self.cx.peers.by_id.get(&from).and_then(|peer| peer.incarnation);
+        let is_other_directory = bound.is_some_and(|bound| bound != incarnation);
+        if is_other_directory || hello.has_lost_data {
+            self.report_lost_data(from);
+        }
+        let is_foreign = hello.view.is_foreign_to(&self.cx.peers.view);
+        if is_foreign {
+            self.on_foreign_view(&hello.view);
+        } else if !is_other_directory {
+            self.learn_from(from, &hello);
+            reply.into_iter().for_each(|reply| self.on_reply((from, incarnation), &hello, reply));
+        }
+        if !hello.wants_reply || self.admission.has_lost_data() {
+            return;
+        }
+        let verdict =
+            if is_foreign { Verdict::Unknown } else { self.verdict((from, incarnation), &hello) };
+        if !self.cx.peers.is_member(from) {
+            if verdict == Verdict::Unknown && !is_foreign {
+                return;
+            }
+            let forget_at = self.cx.now.after(self.cx.settings.stall_timeout());
+            self.cx
+                .peers
+                .add_former_member(Peer::new(from, &hello.name, &hello.address), forget_at);
+            self.cx.publish_peers();
+        }
+        if self.cx.is_leader() && !is_foreign {
+            self.let_in((from, incarnation), &hello, &verdict);
+        }
+        // Ask back at once, so that two nodes that start together need no second interval.
+        let wants_reply = !is_reply && !self.admission.is_admitted();
+        let Hello { boot, round, .. } = hello;
+        self.send_hello(from, wants_reply, Some(HelloReply { boot, round, verdict }));
+    }
+
+    /// Adopts the view of a hello if it is newer, and the address that it claims.
+    fn learn_from(&mut self, from: NodeId, hello: &Hello) {
+        // A member that hears its leader learns of all changes from the log, and ignores strangers.
+        let is_trusted = self.cx.peers.is_member(from) || !self.has_contact();
+        if is_trusted && hello.view.version > self.cx.peers.view.version {
+            self.cx.peers.view.clone_from(&hello.view);
+        }
+        self.cx.peers.update(self.machine.members());
+        if self.cx.peers.is_member(from)
+            && let Some(peer) = self.cx.peers.by_id.get_mut(&from)
+            && peer.unannounced.as_ref().is_none_or(|(boot, _)| boot.count <= hello.boot.count)
+        {
+            let address = hello.claims_address.then(|| hello.address.clone());
+            peer.unannounced = Some((hello.boot, address));
+        }
+        self.on_members_changed();
+    }
+
+    fn verdict(&mut self, (id, incarnation): (NodeId, Incarnation), hello: &Hello) -> Verdict {
+        if let Some(founders) = self.admission.heard_founders() {
+            return Verdict::Founding(founders);
+        }
+        let members = self.machine.members();
+        if let Some(newest) = members.bound_to(incarnation)
+            && newest.id != id
+            && newest.boot == hello.boot
+        {
+            return Verdict::Rejoin(newest.id);
+        }
+        if members.is_removed(id) {
+            // An empty directory has only the id from its configuration, and an old copy has an old
+            // id. Both may belong to a member that has replaced that id.
+            let place = self.place_of(hello);
+            return match place.map(|member| member.incarnation == Some(incarnation)) {
+                Some(_) if !hello.has_state => Verdict::OtherDirectory,
+                Some(true) => Verdict::Outdated,
+                Some(false) | None => Verdict::Removed,
+            };
+        }
+        let is_outdated = members.get(id).is_some_and(|it| hello.boot.contradicts(it.boot));
+        self.note_acknowledged();
+        let Some(peer) = self.cx.peers.by_id.get(&id) else { return Verdict::Unknown };
+        match peer.incarnation {
+            None => Verdict::Unknown,
+            Some(bound) if bound != incarnation => Verdict::OtherDirectory,
+            Some(_) if is_outdated => Verdict::Outdated,
+            Some(_) => Verdict::Welcome {
+                acknowledged: peer.acknowledged,
+                is_from_leader: self.cx.is_leader(),
+            },
+        }
+    }
+
+    /// Returns the newest member with the name and the address of a hello.
+    fn place_of(&self, hello: &Hello) -> Option<&Member> {
+        let members = self.machine.members().iter();
+        let same = members.filter(|it| it.name == hello.name && it.address == hello.address);
+        same.max_by_key(|member| member.invited_at)
+    }
+
+    /// Binds an invited node to its id, or invites a node that has lost its data.
+    fn let_in(
+        &mut self,
+        (id, incarnation): (NodeId, Incarnation),
+        hello: &Hello,
+        verdict: &Verdict,
+    ) {
+        if self.machine.members().get(id).is_some_and(|member| member.incarnation.is_none()) {
+            return self.request_change(MemberChange::Bind { id, incarnation });
+        }
+        let is_silent = |id| self.cx.peers.by_id.get(&id).is_some_and(|peer| peer.is_lost);
+        // A stray copy of a member must not push out the one that is running.
+        if hello.wants_rejoin
+            && !matches!(verdict, Verdict::Rejoin(_) | Verdict::Removed)
+            && let Some(place) = self.place_of(hello).filter(|place| is_silent(place.id))
+        {
+            self.request_change(MemberChange::Invite(InviteCommand {
+                name: hello.name.clone(),
+                address: hello.address.clone(),
+                replaces: Some(place.id),
+                stays_learner: false,
+                rejoining: Some((incarnation, hello.boot)),
+            }));
+        }
+    }
+
+    /// Warns once that a node speaks as the member `id` without its data.
+    fn report_lost_data(&mut self, id: NodeId) {
+        if self.cx.peers.is_member(id)
+            && let Some(peer) = self.cx.peers.by_id.get_mut(&id)
+            && !std::mem::replace(&mut peer.has_lost_data, true)
+        {
+            let peer = peer.name.clone();
+            self.cx.report(move |cluster, member| {
+                tracing::warn!(
+                    %cluster, member, peer, %id, "another member has lost its data: replace it"
+                );
+            });
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Applies the entries that concern the members.
+
+use super::{Member, MemberChange, MemberRejection};
+use crate::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
+use crate::error::Result;
+use crate::ids::Index;
+use crate::state_machine::{AppliedEntry, CommandResponse, MachineState, Origin, StateMachine};
+
+impl StateMachine {
+    /// Applies a committed configuration change. `conf` is the configuration that results from it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the entry is out of order. The node must then halt.
+    pub fn apply_conf(&mut self, entry: &Entry, conf: ConfState) -> Result<()> {
+        self.check_order(entry, EntryKind::ConfChange)?;
+        self.state.members.apply_conf(&conf, entry.index);
+        self.state.metadata = SnapshotMetadata { index: entry.index, term: entry.term, conf };
+        Ok(())
+    }
+
+    pub(in crate::state_machine) fn found(
+        &mut self,
+        founders: Vec<Member>,
+        index: Index,
+    ) -> AppliedEntry {
+        let MachineState { metadata, members, .. } = &mut self.state;
+        // A member that is opened without the list of founders learns it from this entry.
+        if metadata.conf.voters.is_empty() {
+            metadata.conf.voters = founders.iter().map(|founder| founder.id).collect();
+        }
+        members.found(founders, &metadata.conf, index);
+        AppliedEntry { origin: None, response: CommandResponse::Empty }
+    }
+
+    pub(in crate::state_machine) fn request_change(
+        &mut self,
+        origin: &Origin,
+        change: MemberChange,
+        index: Index,
+    ) -> CommandResponse {
+        let MachineState { cluster, members, .. } = &mut self.state;
+        if members.pending().is_some() {
+            return CommandResponse::Postponed;
+        }
+        match members.request(origin, change, (*cluster, index)) {
+            Ok(Some(id)) => CommandResponse::MemberChanged(id),
+            Ok(None) => CommandResponse::Unfinished,
+            Err(rejection) => rejection.into(),
+        }
+    }
+
+    pub(in crate::state_machine) fn finish_change(
+        &mut self,
+        decision: (Index, Option<MemberRejection>),
+        index: Index,
+    ) -> AppliedEntry {
+        let MachineState { metadata, members, sessions, .. } = &mut self.state;
+        let Some((origin, result)) = members.finish(decision, &metadata.conf, index) else {
+            return AppliedEntry { origin: None, response: CommandResponse::Empty };
+        };
+        let response = result.map_or_else(CommandResponse::from, CommandResponse::MemberChanged);
+        sessions.record(&origin, &response);
+        sessions.retain(|node| members.get(node).is_some());
+        AppliedEntry { origin: Some(origin), response }
+    }
+}

@@ -1,0 +1,428 @@
+//! Changes of the members: one at a time, each in up to four log entries.
+//!
+//! ```text
+//!   1  request         any member, as a write    checked, and recorded as the pending change
+//!   2  configuration   the leader                only if the new voters have a quorum
+//!   3  end of a joint configuration              only if the change has several steps
+//!   4  finish          the leader                the response to the request
+//! ```
+//!
+//! A request is an ordinary write, so it is forwarded, repeated and applied at most once like every
+//! other one. The pending change is replicated, so a new leader continues it. If the change is not
+//! safe, the leader omits entries 2 and 3, and entry 4 contains the reason.
+//!
+//! The id of a member counts as removed only after entry 4. Each member that has entry 4 on its
+//! disk also knows there that the new configuration is committed. Until a quorum does, an election
+//! may need the vote of the member that leaves, so that member must not stop earlier.
+
+use super::{Member, Membership};
+use crate::codec::impl_encode;
+use crate::entry::{ConfState, ConfStep};
+use crate::error::{Error, ErrorKind};
+use crate::ids::{BootId, ClusterId, Incarnation, Index, NodeId};
+use crate::membership::{MAX_LISTED_MEMBERS, MAX_MEMBERS, fits};
+use crate::state_machine::Origin;
+
+/// The maximum number of additional members that join at the same time. Each needs a snapshot.
+const MAX_JOINING: usize = 2;
+
+/// A request to change the members. Repeating a request that has succeeded changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MemberChange {
+    Invite(InviteCommand),
+    /// Binds an invited member to the first data directory that uses its invitation.
+    Bind {
+        id: NodeId,
+        incarnation: Incarnation,
+    },
+    /// Makes a learner a voter, and removes the member that it replaces.
+    Promote {
+        id: NodeId,
+        /// Whether the leader requests this by itself. It then has no effect on a learner that was
+        /// demoted meanwhile.
+        is_automatic: bool,
+    },
+    Demote {
+        id: NodeId,
+    },
+    Remove {
+        id: NodeId,
+    },
+    /// Removes a member that has not used the invitation of this index.
+    Expire {
+        id: NodeId,
+        invited_at: Index,
+    },
+    /// Changes an address, after the member has responded at the new one.
+    Move {
+        id: NodeId,
+        address: String,
+    },
+    /// Changes nothing, but succeeds only if the voters have a quorum without this member.
+    CheckStop {
+        id: NodeId,
+    },
+}
+
+impl_encode!(enum MemberChange {
+    1: Invite(invite),
+    2: Bind { id, incarnation },
+    3: Promote { id, is_automatic },
+    4: Demote { id },
+    5: Remove { id },
+    6: Expire { id, invited_at },
+    7: Move { id, address },
+    8: CheckStop { id },
+});
+
+/// Adds a learner with a new id.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct InviteCommand {
+    pub name: String,
+    pub address: String,
+    pub replaces: Option<NodeId>,
+    pub stays_learner: bool,
+    /// The running node that becomes the member, if it rejoins after the loss of its data.
+    pub rejoining: Option<(Incarnation, BootId)>,
+}
+
+impl_encode!(struct InviteCommand { name, address, replaces, stays_learner, rejoining });
+
+impl MemberChange {
+    /// Returns whether its texts are within their limits.
+    pub fn is_valid(&self) -> bool {
+        match self {
+            Self::Invite(invite) => fits(&invite.name, &invite.address),
+            Self::Move { address, .. } => fits("", address),
+            _ => true,
+        }
+    }
+}
+
+/// A request that was accepted, and that the leader carries out or refuses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PendingChange {
+    pub(in crate::state_machine) origin: Origin,
+    pub requested_at: Index,
+    pub change: MemberChange,
+    /// The member that the request concerns. For an invitation, this is the new member.
+    pub member: NodeId,
+    /// The change of the configuration that is still needed.
+    pub steps: Vec<ConfStep>,
+    /// Whether the configuration has changed. The request can then no longer be refused.
+    pub is_configured: bool,
+    /// The new member, until the configuration contains it.
+    pub(super) invited: Option<Member>,
+}
+
+impl_encode!(struct PendingChange {
+    origin, requested_at, change, member, steps, is_configured, invited
+});
+
+impl PendingChange {
+    /// Returns the voters after the change.
+    pub fn voters(&self, conf: &ConfState) -> Vec<NodeId> {
+        let mut voters = conf.voters.clone();
+        for step in &self.steps {
+            let (ConfStep::Voter(id) | ConfStep::Learner(id) | ConfStep::Remove(id)) = *step;
+            voters.retain(|voter| *voter != id);
+            voters.extend(matches!(step, ConfStep::Voter(_)).then_some(id));
+        }
+        voters
+    }
+}
+
+/// The reason why a change of the members was refused. Nothing has changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MemberRejection {
+    #[error("no member has the id {0}: list the members to find their ids")]
+    NotFound(NodeId),
+    #[error("member {id} has the name {name:?} already: use another name, or replace that member")]
+    NameInUse { id: NodeId, name: String },
+    #[error("member {name:?} has the address {address:?} already: use another address")]
+    AddressInUse { name: String, address: String },
+    #[error("member {0:?} is the last voter: add another voter first")]
+    LastVoter(String),
+    #[error("too many members: {0} (limit {MAX_MEMBERS}): remove one first")]
+    TooManyMembers(usize),
+    #[error(
+        "too many members are joining: {} (limit {MAX_JOINING}): wait until one is a voter, or \
+         remove it",
+        .0.join(", ")
+    )]
+    TooManyJoining(Vec<String>),
+    #[error(
+        "the voters that respond would have no quorum, because it would lack {}: start or replace \
+         the members that are down first",
+        .0.join(", ")
+    )]
+    NoQuorum(Vec<String>),
+    #[error("the other voters have no quorum without member {0:?}: add a voter first")]
+    Indispensable(String),
+    #[error("learner {0:?} has not caught up with the leader: start it, and retry later")]
+    NotCaughtUp(String),
+    #[error("member {name:?} has not responded at the address {address:?}: start it there first")]
+    NoResponse { name: String, address: String },
+    #[error("the leader could not carry out the change in time: retry")]
+    TimedOut,
+}
+
+impl_encode!(enum MemberRejection {
+    1: NotFound(id),
+    2: NameInUse { id, name },
+    3: AddressInUse { name, address },
+    4: LastVoter(name),
+    5: TooManyMembers(count),
+    6: TooManyJoining(names),
+    7: NoQuorum(missing),
+    8: NotCaughtUp(name),
+    9: NoResponse { name, address },
+    10: TimedOut,
+    11: Indispensable(name),
+});
+
+impl From<MemberRejection> for Error {
+    fn from(rejection: MemberRejection) -> Self {
+        let kind = match rejection {
+            MemberRejection::NotFound(_) => ErrorKind::MemberNotFound,
+            MemberRejection::NameInUse { .. } | MemberRejection::AddressInUse { .. } => {
+                ErrorKind::MemberExists
+            }
+            MemberRejection::LastVoter(_)
+            | MemberRejection::Indispensable(_)
+            | MemberRejection::NoQuorum(_) => ErrorKind::NoQuorum,
+            MemberRejection::TooManyMembers(_) => ErrorKind::TooLarge,
+            MemberRejection::TooManyJoining(_) => ErrorKind::Overloaded,
+            MemberRejection::NotCaughtUp(_)
+            | MemberRejection::NoResponse { .. }
+            | MemberRejection::TimedOut => ErrorKind::Unavailable,
+        };
+        Self::new(kind, rejection.to_string())
+    }
+}
+
+/// What a request needs.
+enum ChangePlan {
+    /// Nothing: the request for this member is fulfilled.
+    Done(NodeId),
+    /// A check by the leader, and then these steps, for this member.
+    Steps(NodeId, Vec<ConfStep>),
+    /// These steps, which add this member.
+    Invite(Member, Vec<ConfStep>),
+}
+
+impl Membership {
+    /// Checks the request in the entry at `index`. No other change may be pending.
+    ///
+    /// Returns the member that the request concerns, or `None` if the change is pending now.
+    pub(in crate::state_machine) fn request(
+        &mut self,
+        origin: &Origin,
+        change: MemberChange,
+        (cluster, index): (ClusterId, Index),
+    ) -> Result<Option<NodeId>, MemberRejection> {
+        let (member, steps, invited) = match self.plan(&change, (cluster, index))? {
+            ChangePlan::Done(id) => return Ok(Some(id)),
+            ChangePlan::Steps(id, steps) => (id, steps, None),
+            ChangePlan::Invite(member, steps) => (member.id, steps, Some(member)),
+        };
+        self.pending = Some(PendingChange {
+            origin: *origin,
+            requested_at: index,
+            change,
+            member,
+            steps,
+            is_configured: false,
+            invited,
+        });
+        Ok(None)
+    }
+
+    /// Ends the change that was requested at `requested_at`, if it is the pending one.
+    ///
+    /// Returns the origin of the request, and its result.
+    pub(in crate::state_machine) fn finish(
+        &mut self,
+        (requested_at, refusal): (Index, Option<MemberRejection>),
+        conf: &ConfState,
+        index: Index,
+    ) -> Option<(Origin, Result<NodeId, MemberRejection>)> {
+        let pending = self.pending.take_if(|pending| pending.requested_at == requested_at)?;
+        if let Some(refusal) = refusal {
+            return Some((pending.origin, Err(refusal)));
+        }
+        if !matches!(pending.change, MemberChange::CheckStop { .. }) {
+            self.version = index;
+        }
+        match (pending.change, self.by_id.get_mut(&pending.member)) {
+            (MemberChange::Move { address, .. }, Some(member)) => member.address = address,
+            (MemberChange::Demote { .. }, Some(member)) => member.stays_learner = true,
+            (MemberChange::Promote { .. }, Some(member)) => member.stays_learner = false,
+            _ => {}
+        }
+        let is_member = |id: &NodeId| conf.members().any(|member| member == *id);
+        self.removed.extend(self.by_id.keys().filter(|id| !is_member(id)));
+        self.by_id.retain(|id, _| is_member(id));
+        for member in self.by_id.values_mut() {
+            member.replaces = member.replaces.filter(is_member);
+        }
+        Some((pending.origin, Ok(pending.member)))
+    }
+
+    fn plan(
+        &mut self,
+        change: &MemberChange,
+        (cluster, index): (ClusterId, Index),
+    ) -> Result<ChangePlan, MemberRejection> {
+        let id = match *change {
+            MemberChange::Invite(ref invite) => return self.plan_invite(invite, cluster, index),
+            MemberChange::Remove { id } if self.is_removed(id) => return Ok(ChangePlan::Done(id)),
+            MemberChange::Bind { id, .. }
+            | MemberChange::Promote { id, .. }
+            | MemberChange::Demote { id }
+            | MemberChange::Remove { id }
+            | MemberChange::Expire { id, .. }
+            | MemberChange::Move { id, .. }
+            | MemberChange::CheckStop { id } => id,
+        };
+        let voters: Vec<_> = self.iter().filter(|it| !it.learner).map(|it| it.id).collect();
+        let member = self.by_id.get_mut(&id).ok_or(MemberRejection::NotFound(id))?;
+        let steps = match *change {
+            MemberChange::Demote { .. }
+            | MemberChange::Remove { .. }
+            | MemberChange::CheckStop { .. }
+                if voters == [id] =>
+            {
+                return Err(MemberRejection::LastVoter(member.name.clone()));
+            }
+            MemberChange::Bind { incarnation, .. } if member.incarnation.is_none() => {
+                (member.incarnation, self.version) = (Some(incarnation), index);
+                None
+            }
+            MemberChange::Promote { is_automatic, .. }
+                if member.learner && !(is_automatic && member.stays_learner) =>
+            {
+                // The only voter is the leader, and must transfer its leadership before it leaves.
+                // It requests its removal after this change.
+                let replaced = member.replaces.filter(|replaced| voters != [*replaced]);
+                let removal = replaced.map(ConfStep::Remove);
+                Some([ConfStep::Voter(id)].into_iter().chain(removal).collect())
+            }
+            MemberChange::Demote { .. } if member.learner => {
+                member.stays_learner = true;
+                None
+            }
+            MemberChange::Demote { .. } => Some(vec![ConfStep::Learner(id)]),
+            MemberChange::Remove { .. } => Some(vec![ConfStep::Remove(id)]),
+            MemberChange::Expire { invited_at, .. } => {
+                let is_unused = member.incarnation.is_none() && member.invited_at == invited_at;
+                is_unused.then(|| vec![ConfStep::Remove(id)])
+            }
+            MemberChange::Move { ref address, .. } if *address != member.address => {
+                self.check_address(id, address)?;
+                Some(Vec::new())
+            }
+            MemberChange::CheckStop { .. } if !member.learner => Some(Vec::new()),
+            _ => None,
+        };
+        Ok(steps.map_or(ChangePlan::Done(id), |steps| ChangePlan::Steps(id, steps)))
+    }
+
+    fn plan_invite(
+        &mut self,
+        invite: &InviteCommand,
+        cluster: ClusterId,
+        index: Index,
+    ) -> Result<ChangePlan, MemberRejection> {
+        let replaced = invite.replaces.map(|id| self.get(id).ok_or(MemberRejection::NotFound(id)));
+        let replaced = replaced.transpose()?;
+        let new = Member {
+            id: self.unused_id(cluster, index),
+            name: invite.name.clone(),
+            address: invite.address.clone(),
+            incarnation: invite.rejoining.map(|(incarnation, _)| incarnation),
+            learner: true,
+            boot: invite.rejoining.map(|(_, boot)| boot).unwrap_or_default(),
+            version: String::new(),
+            invited_at: index,
+            // The replacement of a learner continues where that learner has stopped.
+            stays_learner: replaced.map_or(invite.stays_learner, |it| it.stays_learner),
+            replaces: replaced.and_then(|it| if it.learner { it.replaces } else { Some(it.id) }),
+        };
+        let is_repeat = |old: &&mut Member| {
+            (&old.name, &old.address, old.replaces) == (&new.name, &new.address, new.replaces)
+                && (old.incarnation, old.boot) == (new.incarnation, new.boot)
+                && old.stays_learner == new.stays_learner
+        };
+        if let Some(old) = self.by_id.values_mut().find(is_repeat) {
+            old.invited_at = index;
+            return Ok(ChangePlan::Done(old.id));
+        }
+        // Learners do not count for the quorum, so they leave at once: the replaced one, and an
+        // earlier replacement of the same voter.
+        let (dropped, kept): (Vec<_>, Vec<_>) = self.iter().partition(|it| {
+            let is_rival = it.replaces.is_some() && it.replaces == new.replaces;
+            it.learner && (Some(it.id) == invite.replaces || is_rival)
+        });
+        check_room(&new, &kept, invite.replaces.is_some())?;
+        let removals = dropped.iter().map(|member| ConfStep::Remove(member.id));
+        let steps = [ConfStep::Learner(new.id)].into_iter().chain(removals).collect();
+        Ok(ChangePlan::Invite(new, steps))
+    }
+
+    /// Returns an id for the member that the entry at `index` invites.
+    ///
+    /// It looks as random as the ids of the founders, so that a typing error names no member.
+    fn unused_id(&self, cluster: ClusterId, index: Index) -> NodeId {
+        let mut id = (cluster.get() ^ index.get()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        while id == 0 || self.get(NodeId::new(id)).is_some() || self.is_removed(NodeId::new(id)) {
+            id = id.wrapping_add(1);
+        }
+        NodeId::new(id)
+    }
+
+    /// Fails if the member `id` cannot move to an address, because another one has or awaits it.
+    pub(super) fn check_address(&self, id: NodeId, address: &str) -> Result<(), MemberRejection> {
+        let own = self.get(id);
+        let invited = self.pending.iter().flat_map(|pending| &pending.invited);
+        let moving = self.pending.as_ref().and_then(|pending| match &pending.change {
+            MemberChange::Move { id, address: awaited } if awaited == address => Some(*id),
+            _ => None,
+        });
+        let holder = self.iter().chain(invited).find(|other| {
+            let is_replacement =
+                other.replaces == Some(id) || own.is_some_and(|own| own.replaces == Some(other.id));
+            let has_address = other.address == address || moving == Some(other.id);
+            other.id != id && has_address && !is_replacement
+        });
+        holder.map_or(Ok(()), |holder| Err(address_in_use(holder, address)))
+    }
+}
+
+/// Fails if a new member does not fit beside the `others`.
+fn check_room(new: &Member, others: &[&Member], replaces: bool) -> Result<(), MemberRejection> {
+    for other in others.iter().filter(|other| Some(other.id) != new.replaces) {
+        if other.name == new.name {
+            return Err(MemberRejection::NameInUse { id: other.id, name: new.name.clone() });
+        }
+        if other.address == new.address {
+            return Err(address_in_use(other, &new.address));
+        }
+    }
+    if others.len() >= if replaces { MAX_LISTED_MEMBERS } else { MAX_MEMBERS } {
+        return Err(MemberRejection::TooManyMembers(others.len()));
+    }
+    let is_joining = |it: &Member| {
+        it.learner && it.replaces.is_none() && (!it.stays_learner || it.incarnation.is_none())
+    };
+    let joining: Vec<_> = others.iter().filter(|it| is_joining(it)).collect();
+    if !replaces && joining.len() >= MAX_JOINING {
+        let names = joining.iter().map(|member| member.name.clone());
+        return Err(MemberRejection::TooManyJoining(names.collect()));
+    }
+    Ok(())
+}
+
+fn address_in_use(holder: &Member, address: &str) -> MemberRejection {
+    MemberRejection::AddressInUse { name: holder.name.clone(), address: address.to_owned() }
+}

@@ -3,14 +3,16 @@
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use super::KeyValue;
+use smallvec::SmallVec;
+
 use super::index::{IndexReplaced, KeyIndex, WalkRange};
-use super::leaf::Leaf;
+use super::leaf::{LEAF_SLOTS, Leaf};
 use super::live_count::LiveCount;
 use super::pins::RevisionPin;
 use super::query::{Order, Query, RangePage};
 use super::tree::Visitor;
 use super::view::{MvccView, ReadError};
+use super::{KeyValue, Record};
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::KeyRange;
@@ -166,14 +168,17 @@ impl KeyCollector {
 
 impl Visitor for KeyCollector {
     fn visit_leaf(&mut self, leaf: &Leaf, slots: Range<usize>) -> ControlFlow<()> {
-        let before = self.kvs.len();
-        let live = leaf.live_records(slots.clone(), self.at).cloned().map(KeyValue::new);
+        let live = leaf.live_records(slots.clone(), self.at);
+        let mut records = SmallVec::<[&Record; LEAF_SLOTS]>::new();
         match self.order {
             _ if self.remaining == 0 => {}
-            Order::Ascending => self.kvs.extend(live.take(self.remaining)),
-            Order::Descending => self.kvs.extend(live.rev().take(self.remaining)),
+            Order::Ascending => records.extend(live.take(self.remaining)),
+            Order::Descending => records.extend(live.rev().take(self.remaining)),
         }
-        let taken = self.kvs.len().saturating_sub(before);
+        // A slice has a known length, so `extend` builds each `KeyValue` in place. With `live`, it
+        // copies each one from the stack, which takes longer than the clone.
+        self.kvs.extend(records.iter().map(|&record| KeyValue::new(record.clone())));
+        let taken = records.len();
         self.remaining = self.remaining.saturating_sub(taken);
         add_keys(
             &mut self.count,

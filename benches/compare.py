@@ -7,7 +7,7 @@ If this applies to all results of a measurement, they are used and marked with '
 printed separately.
 
 --fields selects additional columns, such as p999_us, max_us, compaction_s and, for watchers,
-puts_per_s and ack_p50_us.
+puts_per_s and ack_p50_us. --workload prints only the rows of one workload.
 """
 
 import argparse
@@ -113,8 +113,12 @@ def main():
     parser.add_argument("files", nargs="+")
     parser.add_argument("--others", type=float, default=0.35)
     parser.add_argument("--fields", default="p50_us,p99_us,cpu_us_per_op")
+    parser.add_argument("--workload")
     arguments = parser.parse_args()
     table, peers = read(arguments.files)
+    if arguments.workload:
+        at = KEY_FIELDS.index("workload")
+        table = {key: rows for key, rows in table.items() if key[at] == arguments.workload}
     baselines = [peer for peer in peers if not peer.startswith(OURS) and peer != "disk"]
     used = [at for at in range(len(KEY_FIELDS)) if any(key[at] is not None for key in table)]
 

@@ -46,10 +46,9 @@
 #   MEMBERS=3 ROUNDS=1 WORKLOADS=failover benches/compare.sh
 #   python3 benches/compare.py --fields median_ms,min_ms,max_ms DIR/compare.jsonl
 #
-# These create the table of a member at rest:
+# This command ends with the table of a member at rest:
 #
 #   MEMBERS=1 WORKLOADS=rest benches/compare.sh
-#   python3 benches/compare.py --fields loaded_rss_mib,start_s,disk_mib DIR/compare.jsonl
 set -euo pipefail
 : "${PEER:?set it to a command that runs the peer, see the top of this file}"
 : "${DIR:?set it to a directory on the disk to measure, see the top of this file}"
@@ -121,3 +120,9 @@ for _ in $(seq "${ROUNDS:-3}"); do
   done
 done
 python3 "$HERE/compare.py" "$OUT"
+# The workload `rest` has none of the default columns.
+if [[ ${WORKLOADS:-} =~ (^|[[:space:]])rest($|[[:space:]]) ]]; then
+  echo
+  python3 "$HERE/compare.py" --workload rest "$OUT" \
+    --fields loaded_rss_mib,start_s,disk_mib,snapshot_put_ratio,snapshot_p999_ratio
+fi

@@ -28,6 +28,7 @@ pub use crate::replication::envelope::{
 };
 pub use crate::replication::inspect::{BoundedSize, ReplicaCounters, ReplicaView, RetainedLog};
 pub use crate::replication::io::{Input, LogWrite, Output, RequestId, SnapshotFile};
+pub use crate::replication::members::{Hello, HelloReply, Verdict};
 pub use crate::replication::{
     NodeIdentity, Replica, ReplicaSettings, RestoredMember, RetentionPolicy,
 };

@@ -1,13 +1,13 @@
 //! The transport of messages between members, which the application implements.
 
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId};
+use crate::sync::atomic::{AtomicU64, Ordering};
 
 /// The priority of an envelope, which is a message from one member to another.
 ///

@@ -38,8 +38,9 @@ pub enum InitialState {
     /// The member founds the cluster, together with all other members in the configuration.
     #[default]
     New,
-    /// The node fails to open, unless it has an invitation or may [rejoin](Config::rejoin). Use this
-    /// after the cluster has been founded, so that it is not founded again if all disks are missing.
+    /// The node fails to open, unless it has an invitation or may [rejoin](Config::rejoin). Use
+    /// this after the cluster has been founded, so that it is not founded again if all disks are
+    /// missing.
     Existing,
 }
 

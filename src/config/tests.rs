@@ -68,10 +68,6 @@ fn ids_depend_only_on_addresses_and_token() {
 #[test]
 fn the_list_of_members_is_validated() {
     assert_invalid(
-        |config| config.initial_cluster::<&str, &str>([]),
-        "initial_cluster is empty: it must contain at least this member",
-    );
-    assert_invalid(
         |config| config.initial_cluster([("n2", "x"), ("n3", "y")]),
         r#"initial_cluster contains "n2", "n3": it must contain "n1", the name of this member"#,
     );
@@ -309,12 +305,13 @@ fn derived_values_depend_on_the_settings() {
     assert_eq!(valid_config().wal_dir("log").effective_wal_dir(), PathBuf::from("log"));
 }
 
-/// CFG-41: the settings are checked separately from the list of members.
+/// CFG-41: a member with data needs no list of members, but its ids cannot be computed without one.
 #[test]
-fn settings_are_checked_without_the_list_of_members() {
+fn the_list_of_members_is_optional() {
     let config = Config::new("n1", "data");
-    config.check_settings().unwrap();
-    assert!(config.validate().is_err());
+    config.validate().unwrap();
+    let text = "initial_cluster is empty: it must contain at least this member";
+    assert_eq!(config.node_id().unwrap_err().to_string(), text);
 }
 
 /// CFG-39: settings are checked before the directory is created.

@@ -7,6 +7,15 @@ use crate::codec::impl_encode;
 use crate::ids::{Index, NodeId};
 
 /// The members of a cluster at one moment: see [`Members::list`](crate::members::Members::list).
+///
+/// ```no_run
+/// # fn example(node: quorate::Node) -> quorate::Result<()> {
+/// for member in node.members().list().wait()?.members {
+///     println!("{} at {}: {}, lag {:?}", member.name, member.address, member.role, member.lag);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberList {

@@ -53,17 +53,17 @@ impl_encode!(struct ClusterView { version, founders, members });
 impl_encode!(struct ViewMember { id, name, address, incarnation, is_voter });
 
 impl ClusterView {
-    pub fn get(&self, id: NodeId) -> Option<&ViewMember> {
+    pub(crate) fn get(&self, id: NodeId) -> Option<&ViewMember> {
         self.members.iter().find(|member| member.id == id)
     }
 
     /// Returns whether both views are of founded clusters, but not of the same one.
-    pub fn is_foreign_to(&self, other: &Self) -> bool {
+    pub(crate) fn is_foreign_to(&self, other: &Self) -> bool {
         !self.founders.is_empty() && !other.founders.is_empty() && self.founders != other.founders
     }
 
     /// Returns whether a view from outside is within the limits.
-    pub fn is_valid(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         self.founders.len() <= MAX_MEMBERS
             && self.members.len() <= MAX_LISTED_MEMBERS
             && self.members.is_sorted_by(|a, b| a.id < b.id)

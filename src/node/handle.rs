@@ -65,8 +65,8 @@ impl Node {
     /// Opens a member and starts it.
     ///
     /// This recovers the data in the directory, or creates a new member if the directory is empty.
-    /// It does not wait for other members: [`Status::state`] tells whether the node takes part in the
-    /// cluster yet. The node owns the transport from now on.
+    /// It does not wait for other members: [`Status::state`] tells whether the node takes part in
+    /// the cluster yet. The node owns the transport from now on.
     ///
     /// When the call completes, reads see all data that is known from the member's disk to be
     /// committed. If the member was [closed](Self::close), this is at least the data that was

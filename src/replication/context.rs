@@ -282,11 +282,12 @@ pub mod tests {
     use crate::config::MIN_MESSAGE_BYTES;
     use crate::ids::Term;
     use crate::replication::envelope::EnvelopeAddress;
+    use crate::state_machine::{Member, Membership};
 
-    /// Returns the context of member 1, which follows member 2 in term 4.
-    pub fn context() -> Context {
+    /// Returns the default timers, and the lowest value of every limit.
+    pub fn test_settings() -> ReplicaSettings {
         let second = Duration::from_secs(1);
-        let settings = ReplicaSettings {
+        ReplicaSettings {
             tick: second / 20,
             heartbeat: second / 10,
             election: second,
@@ -304,7 +305,12 @@ pub mod tests {
             rejoin: false,
             promotion_delay: second,
             invitation_ttl: second,
-        };
+        }
+    }
+
+    /// Returns the context of member 1, which follows member 2 in term 4. There are three members.
+    pub fn context() -> Context {
+        let settings = test_settings();
         let (node, incarnation) = (NodeId::new(1), Incarnation::new(9));
         let max_message_bytes = settings.max_message_bytes;
         let address =
@@ -312,12 +318,14 @@ pub mod tests {
         let leader = Some(NodeId::new(2));
         let role = RoleInfo { role: RaftRole::Follower, term: Term::new(4), leader };
         let identity = NodeIdentity { node, incarnation, boot: BootId::new(3) };
-        Context::new(
-            settings,
-            identity,
-            Peers::new(address, ClusterView::default()),
-            (Instant::default(), role),
-        )
+        let mut peers = Peers::new(address, ClusterView::default());
+        let member = |id| Member {
+            id: NodeId::new(id),
+            incarnation: Some(incarnation),
+            ..Member::default()
+        };
+        peers.update(&Membership::new((1..=3).map(member)));
+        Context::new(settings, identity, peers, (Instant::default(), role))
     }
 
     /// Removes all outputs, and returns the ids of the requests among them that have a response.

@@ -10,7 +10,7 @@ use super::reads::ReadWaiter;
 use super::retention::TIME_SAMPLES;
 use super::snapshots::{MAX_PENDING_CHUNKS, MAX_PENDING_READS};
 use crate::entry::ConfState;
-use crate::ids::{Incarnation, Index, Term};
+use crate::ids::{Incarnation, Index, NodeId, Term};
 use crate::managed_lease::MAX_PENDING_DELETIONS;
 use crate::state_machine::MAX_WINDOW;
 
@@ -85,6 +85,16 @@ impl Replica {
             applied: self.machine.applied(),
             conf: self.machine.conf(),
         }
+    }
+
+    /// Returns the configuration that consensus uses. The state machine may still lag.
+    pub fn active_conf(&self) -> ConfState {
+        self.consensus.active_conf()
+    }
+
+    /// Returns the last committed entry that this member knows another one to have acknowledged.
+    pub fn acknowledged_by(&self, id: NodeId) -> Index {
+        self.cx.peers.by_id.get(&id).map(|peer| peer.acknowledged.0).unwrap_or_default()
     }
 
     pub fn counters(&self) -> ReplicaCounters {

@@ -64,6 +64,8 @@ use std::sync::Arc;
 
 use self::apply::{ApplyQueue, LeaderHistory};
 use self::consensus::{Consensus, ConsensusEffect, StepError};
+#[cfg(test)]
+pub use self::context::tests::test_settings;
 use self::context::{Context, Timekeeper};
 pub use self::context::{NodeIdentity, ReplicaSettings, RestoredMember};
 use self::disk::DiskState;

@@ -24,9 +24,9 @@
 //!   was either applied before or never will be.
 //!
 //! Sequences restart with each boot of the origin. The first proposal of a newer boot starts an
-//! empty window, and proposals of older boots are no longer applied. A data directory that went back
-//! in time repeats a boot count with another random number. Its proposals are rejected, because
-//! they would get the responses to older ones.
+//! empty window, and proposals of older boots are no longer applied. A data directory that went
+//! back in time repeats a boot count with another random number. Its proposals are rejected,
+//! because they would get the responses to older ones.
 
 use std::collections::{BTreeMap, VecDeque};
 

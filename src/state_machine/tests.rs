@@ -25,8 +25,7 @@ pub(super) fn genesis() -> Genesis {
         id,
         name: format!("n{id}"),
         address: format!("host:{id}"),
-        incarnation: None,
-        learner: false,
+        ..Member::default()
     };
     let conf = ConfState { voters: ids.to_vec(), ..ConfState::default() };
     Genesis {
@@ -59,7 +58,7 @@ struct Proposal {
 
 fn origin(node: u64, boot: u64, sequence: u64, watermark: u64) -> Origin {
     let (node, incarnation) = (NodeId::new(node), Incarnation::new(node * 11));
-    Origin { node, incarnation, boot, sequence, watermark }
+    Origin { node, incarnation, boot: BootId::new(boot), sequence, watermark }
 }
 
 fn entry(machine: &StateMachine, proposal: &Proposal) -> Entry {
@@ -163,7 +162,7 @@ fn log() -> impl Strategy<Value = Vec<Proposal>> {
 type ProposalId = (NodeId, u64, u64);
 
 fn proposal_id(origin: &Origin) -> ProposalId {
-    (origin.node, origin.boot, origin.sequence)
+    (origin.node, origin.boot.get(), origin.sequence)
 }
 
 /// A reference model of exactly-once execution, without windows.
@@ -179,10 +178,10 @@ struct ExactlyOnceModel {
 impl ExactlyOnceModel {
     fn admits(&mut self, origin: &Origin) -> bool {
         let node = usize::try_from(origin.node.get()).unwrap();
-        if origin.boot > self.boots[node] {
-            (self.boots[node], self.watermarks[node]) = (origin.boot, 0);
+        if origin.boot.get() > self.boots[node] {
+            (self.boots[node], self.watermarks[node]) = (origin.boot.get(), 0);
         }
-        if origin.boot < self.boots[node] {
+        if origin.boot.get() < self.boots[node] {
             return false;
         }
         self.watermarks[node] = self.watermarks[node].max(origin.watermark);
@@ -216,7 +215,8 @@ proptest! {
             let outcome = apply(&mut machine, proposal);
             let Origin { node, boot, sequence, .. } = proposal.origin;
             if model.admits(&proposal.origin) {
-                let fresh = Origin { boot: at as u64 + 1, watermark: sequence, ..proposal.origin };
+                let new_boot = BootId::new(at as u64 + 1);
+                let fresh = Origin { boot: new_boot, watermark: sequence, ..proposal.origin };
                 let expected = Proposal { origin: fresh, command: proposal.command.clone() };
                 let expected = apply(&mut expected_machine, &expected);
                 prop_assert_eq!(&outcome, &expected);
@@ -398,7 +398,9 @@ fn full_state() -> StateMachine {
     let (lease, granted_at, scope) = (LeaseId::new(6), Index::default(), Bytes::new());
     let compact = |revision| Command::Compact { revision: Revision::new(revision) };
     let announce =
-        |node| Command::Announce { node: NodeId::new(node), incarnation: Incarnation::new(99) };
+        |address: &str| Command::Announce { address: Some(address.into()), version: "1".into() };
+    let remove =
+        |id| Command::ChangeMembers(Box::new(MemberChange::Remove { id: NodeId::new(id) }));
     let kept = PutCommand { ignore_value: true, ..PutCommand::new("none".into(), Bytes::new()) };
     let take = TakeCommand { queue: "q/".into(), hint: Bytes::new(), claim: None };
     let commands = [
@@ -406,9 +408,10 @@ fn full_state() -> StateMachine {
         compact(4),
         compact(3),
         compact(99),
-        announce(1),
-        announce(9),
-        announce(3),
+        announce("new"),
+        announce("host:1"),
+        remove(9),
+        remove(3),
         Command::Txn(TxnCommand::default()),
         Command::Put(kept),
         Command::Take(take),

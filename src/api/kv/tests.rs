@@ -296,11 +296,11 @@ fn a_failed_write_reports_whether_it_may_have_been_applied() {
 fn a_write_rejected_by_the_state_machine_is_not_applied() {
     let rejected = |rejection| FakeResponse::Command(CommandResponse::Rejected(rejection));
     let lease = Rejection::LeaseNotFound(LeaseId::new(5));
-    for error in write_errors(|node| node.set_response(rejected(lease))) {
+    for error in write_errors(|node| node.set_response(rejected(lease.clone()))) {
         assert!(error.is_lease_not_found() && !error.is_unknown(), "KV-31: {error}");
     }
     let compacted = Rejection::Compacted { requested: rev(1), compacted: rev(4) };
-    for error in write_errors(|node| node.set_response(rejected(compacted))) {
+    for error in write_errors(|node| node.set_response(rejected(compacted.clone()))) {
         assert_eq!(error.compacted_revision(), Some(rev(4)));
         assert!(!error.is_unknown(), "{error}");
     }

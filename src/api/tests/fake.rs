@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::api::Store;
 use crate::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
+use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
 use crate::managed_lease::{
     LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases, ManagedLease, ManagedLeaseId,
     PendingDeletion, UnclaimedLease, deadline,
@@ -106,7 +106,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         name: "a".to_owned(),
         address: "local".to_owned(),
         incarnation: Some(Incarnation::new(1)),
-        learner: false,
+        ..Member::default()
     };
     let cluster = ClusterId::new(9);
     let machine = StateMachine::new(Genesis { cluster, members: vec![member], metadata });
@@ -308,6 +308,9 @@ impl FakeNodeState {
             | Request::EndSessions { response } => {
                 self.queue_response(response, |_| ());
             }
+            Request::ListMembers { .. } | Request::MembersChanged { .. } => {
+                panic!("`submit` does not accept it")
+            }
             Request::Timer { timeout, response } => {
                 self.timers.push((self.now.after(timeout), response));
             }
@@ -402,7 +405,7 @@ impl FakeNodeState {
         let origin = Origin {
             node: MEMBER,
             incarnation: Incarnation::new(1),
-            boot: 1,
+            boot: BootId::new(1),
             sequence: self.last_sequence,
             watermark: self.last_sequence,
         };
@@ -425,6 +428,9 @@ impl NodeApi for FakeNode {
         let (description, timeout) = match &request {
             Request::Write { timeout, .. } => ("write".to_owned(), *timeout),
             Request::Compact { timeout, .. } => ("physical compaction".to_owned(), *timeout),
+            Request::ListMembers { .. } | Request::MembersChanged { .. } => {
+                panic!("a fake node has no members")
+            }
             Request::Pin { .. } => ("pin".to_owned(), DEFAULT_TIMEOUT),
             Request::Read { timeout, .. } => ("read".to_owned(), *timeout),
             Request::Transfer { to, timeout, .. } => (format!("transfer to {to}"), *timeout),

@@ -33,7 +33,7 @@ fn start(
     let node: Arc<dyn EnvelopeReceiver> = Arc::new(TestNode(deliver));
     endpoint.start(Inbox {
         cluster: ClusterId::new(1),
-        id,
+        id: crate::transport::SharedId::new(id),
         name: "test".into(),
         max_message_bytes: MAX_BYTES,
         receiver: Arc::downgrade(&node),

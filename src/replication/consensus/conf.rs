@@ -19,10 +19,10 @@ pub(super) const MAX_CONF_MEMBERS: usize = 1_024;
 
 // Field keys of the protobuf messages of the `raft` crate: field number << 3 | wire type.
 const TRANSITION: u64 = 1 << 3;
-pub(super) const CHANGES: u64 = 2 << 3 | 2;
-pub(super) const CONTEXT: u64 = 3 << 3 | 2;
-pub(super) const CHANGE_TYPE: u64 = 1 << 3;
-pub(super) const NODE_ID: u64 = 2 << 3;
+const CHANGES: u64 = 2 << 3 | 2;
+const CONTEXT: u64 = 3 << 3 | 2;
+const CHANGE_TYPE: u64 = 1 << 3;
+const NODE_ID: u64 = 2 << 3;
 
 /// Decodes the data of an entry. Accepts only what the `raft` crate writes for a change.
 ///

@@ -149,6 +149,10 @@ pub struct LogInspection<'a> {
 
 #[cfg(any(test, feature = "internals"))]
 impl Consensus {
+    pub fn active_conf(&self) -> crate::entry::ConfState {
+        super::conf::from_raft(&self.raw_node.raft.prs().conf().to_conf_state())
+    }
+
     pub fn inspect_log(&self) -> LogInspection<'_> {
         let raft = &self.raw_node.raft;
         let (base, entries) = raft.raft_log.store.base_and_entries();

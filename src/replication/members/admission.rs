@@ -223,7 +223,9 @@ impl Replica {
         self.consensus.step_down();
         if self.cx.settings.rejoin {
             self.cx.report(move |cluster, member| {
-                tracing::error!(%cluster, member, reason, "this member has lost its data: rejoining");
+                tracing::error!(
+                    %cluster, member, reason, "this member has lost its data: rejoining"
+                );
             });
         } else {
             self.admission.halt = Some(data_lost_error(self.cx.identity.node, reason));

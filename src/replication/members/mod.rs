@@ -2,7 +2,7 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `hello.rs` | nodes introduce themselves, and tell each other what they know about the other one |
+//! | `hello.rs` | nodes introduce themselves, and say what they know about each other |
 //! | `admission.rs` | what this node concludes from these responses |
 //! | `founding.rs` | the founders of a new cluster agree on their data directories |
 //! | `health.rs` | the leader measures all members, reports this, and promotes learners |
@@ -32,6 +32,8 @@ pub use self::admission::Admission;
 pub use self::changes::ChangeCoordinator;
 pub use self::health::{MemberHealth, ProgressReport};
 pub use self::hello::Hello;
+#[cfg(any(test, feature = "internals"))]
+pub use self::hello::{HelloReply, Verdict};
 use super::Replica;
 
 impl Replica {

@@ -2,6 +2,7 @@ use super::*;
 use crate::codec::ByteReader;
 use crate::ids::ClusterId;
 use crate::replication::envelope::WireField;
+use crate::state_machine::Member;
 
 const NOW: Instant = Instant::from_nanos(0);
 /// The size of the envelopes in these tests: each contains a piece of 2,000 bytes.
@@ -136,9 +137,9 @@ fn an_invalid_piece_is_rejected() {
     assert_invalid(&|piece| piece.bytes = Bytes::new());
 }
 
-/// The first write of a member registers its incarnation, even before the member announces it.
+/// MEM-4.
 #[test]
-fn a_registered_incarnation_replaces_the_one_that_was_heard_first() {
+fn only_envelopes_between_bound_directories_are_accepted() {
     let address = |node, incarnation| EnvelopeAddress {
         cluster: ClusterId::new(7),
         node: NodeId::new(node),
@@ -146,13 +147,31 @@ fn a_registered_incarnation_replaces_the_one_that_was_heard_first() {
         max_message_bytes: MIN_MESSAGE_BYTES,
     };
     let receiver = address(1, 5);
-    let from = |incarnation| {
-        let sender = address(2, incarnation);
-        let sealed = EnvelopeBody::DiskFull.seal(&sender, receiver.node, receiver.incarnation);
-        Envelope::open(&receiver, sender.node, sealed).unwrap()
+    let mut peers = Peers::new(receiver, ClusterView::default());
+    let member = |id, incarnation| Member { id: NodeId::new(id), incarnation, ..Member::default() };
+    peers.update(&Membership::new([member(2, Some(Incarnation::new(9))), member(3, None)]));
+    peers.add_former_member(Peer::new(NodeId::new(4), "d", "d:1"), NOW);
+    let mut accepts = |sender: EnvelopeAddress, meant| {
+        let sealed = EnvelopeBody::DiskFull.seal(&sender, receiver.node, Incarnation::new(meant));
+        peers.check_sender(&Envelope::open(&receiver, sender.node, sealed).unwrap(), NOW)
     };
-    let mut peers = Peers::new(receiver);
-    assert!(peers.check_sender(&from(8), None) && !peers.check_sender(&from(9), None));
-    let registered = Some(Incarnation::new(9));
-    assert!(peers.check_sender(&from(9), registered) && !peers.check_sender(&from(8), registered));
+    assert!(accepts(address(2, 9), 5));
+    assert!(!accepts(address(2, 8), 5), "the sender has lost its disk");
+    assert!(!accepts(address(2, 9), 6), "the receiver has lost its disk");
+    for (other, what) in [(3, "only invited"), (4, "removed"), (5, "unknown")] {
+        assert!(!accepts(address(other, 9), 5), "{what}");
+    }
+}
+
+#[test]
+fn few_former_members_are_remembered_and_only_for_a_while() {
+    let mut peers = crate::replication::context::tests::context().peers;
+    peers.by_id.clear();
+    let later = NOW.after(Duration::from_secs(1));
+    for id in 10..100 {
+        peers.add_former_member(Peer::new(NodeId::new(id), "d", "d:1"), later);
+    }
+    assert!(!peers.forget_former_members(NOW));
+    assert_eq!((peers.by_id.len(), peers.others().len()), (MAX_FORMER_MEMBERS, 0));
+    assert!(peers.forget_former_members(later) && peers.by_id.is_empty());
 }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::ids::Revision;
+use crate::ids::{BootId, Revision};
 use crate::replication::context::tests::context;
 
 fn at(ms: u64) -> Instant {
@@ -105,7 +105,7 @@ fn every_write_ends_after_the_maximum_wait() {
 fn an_entry_of_another_boot_completes_no_write() {
     let (mut writes, cx) = pending_writes(1);
     let origin = cx.identity.origin(1, 0);
-    assert!(!apply(&mut writes, &cx, &Origin { boot: 2, ..origin }));
+    assert!(!apply(&mut writes, &cx, &Origin { boot: BootId::new(2), ..origin }));
     assert!(apply(&mut writes, &cx, &origin));
     assert_eq!(writes.len(), 0);
 }

@@ -1,6 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::state_machine::InviteCommand;
 use crate::state_machine::queue::ClaimTag;
 use crate::state_machine::tests::assert_fixture;
 
@@ -8,7 +9,7 @@ fn origin() -> Origin {
     Origin {
         node: NodeId::new(0x0102_0304_0506_0708),
         incarnation: Incarnation::new(0xfedc),
-        boot: 3,
+        boot: BootId::new(3),
         sequence: 9,
         watermark: 7,
     }
@@ -102,7 +103,6 @@ fn queue_samples() -> Vec<Command> {
 /// Returns commands of each kind, with default values and with other values.
 fn samples() -> Vec<Command> {
     let delete = |range, prev| Command::Delete(DeleteCommand { range, prev });
-    let (node, incarnation) = (NodeId::new(u64::MAX), Incarnation::new(1 << 63));
     let (lease, scope) = (LeaseId::new, || Bytes::from_static(b"a/"));
     let others = vec![
         put(b"key", b"value", 0, false),
@@ -112,7 +112,6 @@ fn samples() -> Vec<Command> {
         delete(KeyRange::all(), false),
         delete(KeyRange::from("b".."a"), false),
         Command::Compact { revision: Revision::new(1 << 40) },
-        Command::Announce { node, incarnation },
         Command::Grant { lease: lease(0), ttl: 1, scope: Bytes::new() },
         Command::Grant { lease: lease(u64::MAX), ttl: MAX_TTL_MS, scope: scope() },
         Command::Revoke { lease: lease(0), granted_at: Index::default(), scope: Bytes::new() },
@@ -123,7 +122,40 @@ fn samples() -> Vec<Command> {
         Command::Tick { advance: u64::MAX },
         Command::Continue,
     ];
-    [others, txn_samples(), queue_samples()].concat()
+    [others, txn_samples(), queue_samples(), member_samples()].concat()
+}
+
+fn member_samples() -> Vec<Command> {
+    let (id, incarnation, index) =
+        (NodeId::new(u64::MAX), Incarnation::new(1 << 63), Index::new(9));
+    let text = || "text".to_owned();
+    let rejoining = Some((incarnation, BootId::new(u64::MAX)));
+    let invite = InviteCommand {
+        name: text(),
+        address: text(),
+        replaces: Some(id),
+        stays_learner: true,
+        rejoining,
+    };
+    let changes = [
+        MemberChange::Invite(invite),
+        MemberChange::Bind { id, incarnation },
+        MemberChange::Promote { id, is_automatic: true },
+        MemberChange::Demote { id },
+        MemberChange::Remove { id },
+        MemberChange::Expire { id, invited_at: index },
+        MemberChange::Move { id, address: text() },
+        MemberChange::CheckStop { id },
+    ];
+    let refusal = Some(Box::new(MemberRejection::NoQuorum(vec![text()])));
+    let others = [
+        Command::Announce { address: None, version: text() },
+        Command::Announce { address: Some(text()), version: String::new() },
+        Command::Found(vec![Member { id, incarnation: Some(incarnation), ..Member::default() }]),
+        Command::FinishChange { requested_at: index, refusal: None },
+        Command::FinishChange { requested_at: index, refusal },
+    ];
+    changes.into_iter().map(Box::new).map(Command::ChangeMembers).chain(others).collect()
 }
 
 #[test]
@@ -220,8 +252,21 @@ fn sel_4_an_empty_key_is_rejected() {
     for command in [put(b"", b"value", 0, false), delete] {
         decode_command(payload(&command)).unwrap_err();
     }
-    let (node, incarnation) = (NodeId::new(0), Incarnation::new(1));
-    decode_command(payload(&Command::Announce { node, incarnation })).unwrap_err();
+}
+
+#[test]
+fn members_beyond_the_limits_are_rejected() {
+    let (id, address) = (NodeId::new(1), "a".repeat(1_025));
+    let founder = Member { id, ..Member::default() };
+    for command in [
+        Command::Announce { address: Some(address.clone()), version: String::new() },
+        Command::ChangeMembers(Box::new(MemberChange::Move { id, address })),
+        Command::Found(Vec::new()),
+        Command::Found(vec![Member::default()]),
+        Command::Found(vec![founder.clone(), founder]),
+    ] {
+        decode_command(payload(&command)).unwrap_err();
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::entry::{Entry, EntryKind};
-use crate::ids::{Incarnation, Index, NodeId, Revision};
+use crate::ids::{BootId, Incarnation, Index, NodeId, Revision};
 use crate::mvcc::KeyRange;
 use crate::state_machine::tests::genesis;
 use crate::state_machine::txn::{DeleteCommand, PutCommand};
@@ -31,7 +31,8 @@ impl LeaseTester {
     fn apply(&mut self, command: &Command) -> CommandResponse {
         let index = self.machine.applied().0.next();
         let (node, incarnation, sequence) = (NodeId::new(1), Incarnation::new(11), index.get());
-        let origin = Origin { node, incarnation, boot: 1, sequence, watermark: sequence };
+        let origin =
+            Origin { node, incarnation, boot: BootId::new(1), sequence, watermark: sequence };
         let mut data = command.encode();
         set_origin(&mut data, &origin);
         let term = Term::new(self.term);

@@ -1,48 +1,303 @@
-//! Unit tests of `member.rs`.
+//! Unit tests of the members and their changes, with a leader that carries out every request.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use proptest::prelude::*;
 
 use super::*;
+use crate::entry::{ConfStep, Entry, EntryKind};
+use crate::state_machine::tests::genesis;
+use crate::state_machine::{
+    AppliedEntry, Command, CommandResponse, Origin, StateMachine, set_origin,
+};
 
-fn member(id: u64) -> Member {
-    let (name, address) = (format!("n{id}"), format!("host:{id}"));
-    Member { id: NodeId::new(id), name, address, incarnation: None, learner: false }
+type ChangeResult = Result<NodeId, MemberRejection>;
+
+const ONE: NodeId = NodeId::new(1);
+const TWO: NodeId = NodeId::new(2);
+const THREE: NodeId = NodeId::new(3);
+
+/// A founded cluster of the members 1, 2 and 3.
+struct TestLog {
+    machine: StateMachine,
+    sequence: u64,
 }
 
-fn conf(voters: &[u64], learners: &[u64], outgoing: &[u64]) -> ConfState {
-    let ids = |list: &[u64]| list.iter().copied().map(NodeId::new).collect();
-    let (voters, learners) = (ids(voters), ids(learners));
-    ConfState { voters, learners, voters_outgoing: ids(outgoing), ..ConfState::default() }
+impl TestLog {
+    fn new() -> Self {
+        let mut log = Self { machine: StateMachine::new(genesis()), sequence: 0 };
+        let bound = |it: Member| Member { incarnation: Some(Incarnation::new(it.id.get())), ..it };
+        log.propose(&Command::Found(genesis().members.into_iter().map(bound).collect()));
+        log
+    }
+
+    fn members(&self) -> &Membership {
+        self.machine.members()
+    }
+
+    fn entry(&self, kind: EntryKind, data: Bytes) -> Entry {
+        let (index, term) = self.machine.applied();
+        Entry { index: index.next(), term, kind, data }
+    }
+
+    /// Applies a new proposal of the first voter.
+    fn propose(&mut self, command: &Command) -> AppliedEntry {
+        self.sequence += 1;
+        let node = self.machine.conf().voters[0];
+        let incarnation = self.members().get(node).unwrap().incarnation.unwrap_or_default();
+        let (boot, sequence) = (BootId::new(1), self.sequence);
+        self.apply(&Origin { node, incarnation, boot, sequence, watermark: 1 }, command)
+    }
+
+    fn apply(&mut self, origin: &Origin, command: &Command) -> AppliedEntry {
+        let mut data = command.encode();
+        set_origin(&mut data, origin);
+        self.machine.apply(&self.entry(EntryKind::Normal, data.freeze())).unwrap()
+    }
+
+    fn request(&mut self, change: MemberChange) -> AppliedEntry {
+        self.propose(&Command::ChangeMembers(Box::new(change)))
+    }
+
+    /// Applies the configuration that the pending change needs.
+    fn configure(&mut self) {
+        let pending = self.members().pending().unwrap();
+        let mut conf = self.machine.conf().clone();
+        conf.voters = pending.voters(&conf);
+        for step in &pending.steps {
+            let (ConfStep::Voter(id) | ConfStep::Learner(id) | ConfStep::Remove(id)) = *step;
+            conf.learners.retain(|learner| *learner != id);
+            conf.learners.extend(matches!(step, ConfStep::Learner(_)).then_some(id));
+        }
+        if !pending.steps.is_empty() {
+            self.machine
+                .apply_conf(&self.entry(EntryKind::ConfChange, Bytes::new()), conf)
+                .unwrap();
+        }
+    }
+
+    fn finish(&mut self, refusal: Option<MemberRejection>) -> AppliedEntry {
+        let requested_at = self.members().pending().unwrap().requested_at;
+        self.propose(&Command::FinishChange { requested_at, refusal: refusal.map(Box::new) })
+    }
+
+    fn change(&mut self, change: MemberChange) -> ChangeResult {
+        let mut response = self.request(change).response;
+        if response == CommandResponse::Unfinished {
+            let pending = self.members().pending().unwrap();
+            let is_absent =
+                self.members().get(pending.member).is_some_and(|it| it.incarnation.is_none());
+            let refusal = (is_absent && matches!(pending.change, MemberChange::Promote { .. }))
+                .then_some(MemberRejection::TimedOut);
+            if refusal.is_none() {
+                self.configure();
+            }
+            response = self.finish(refusal).response;
+        }
+        match response {
+            CommandResponse::MemberChanged(id) => Ok(id),
+            CommandResponse::Rejected(Rejection::Members(rejection)) => Err(*rejection),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn invite(&mut self, name: &str, address: &str, replaces: Option<NodeId>) -> ChangeResult {
+        self.change(invite(name, address, replaces))
+    }
+
+    fn promote(&mut self, id: NodeId) {
+        self.change(MemberChange::Bind { id, incarnation: Incarnation::new(id.get()) }).unwrap();
+        self.change(MemberChange::Promote { id, is_automatic: true }).unwrap();
+    }
+
+    fn restored(&self) -> StateMachine {
+        let snapshot = self.machine.snapshot();
+        StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata()).unwrap()
+    }
+}
+
+fn invite(name: &str, address: &str, replaces: Option<NodeId>) -> MemberChange {
+    let (name, address) = (name.to_owned(), address.to_owned());
+    MemberChange::Invite(InviteCommand { name, address, replaces, ..InviteCommand::default() })
 }
 
 #[test]
 fn an_incarnation_is_bound_once() {
-    let mut members = Membership::new([member(1), member(2)]);
-    let (one, first, other) = (NodeId::new(1), Incarnation::new(10), Incarnation::new(11));
-    assert_eq!(members.bind(one, first), Ok(()));
-    assert_eq!(members.bind(one, first), Ok(()), "binding again changes nothing");
-    let rejected = Rejection::IncarnationMismatch { node: one, bound: first };
-    assert_eq!(members.bind(one, other), Err(rejected));
-    assert_eq!(members.get(one).unwrap().incarnation, Some(first));
-    let three = NodeId::new(3);
-    assert_eq!(members.bind(three, first), Err(Rejection::NotMember(three)));
+    let mut members = Membership::new(genesis().members);
+    let (first, other) = (Incarnation::new(10), Incarnation::new(11));
+    assert_eq!(members.bind(ONE, first), Ok(()));
+    assert_eq!(members.bind(ONE, first), Ok(()), "binding again changes nothing");
+    let rejected = Rejection::IncarnationMismatch { node: ONE, bound: first };
+    assert_eq!(members.bind(ONE, other), Err(rejected));
+    assert_eq!(members.get(ONE).unwrap().incarnation, Some(first));
+    let nine = NodeId::new(9);
+    assert_eq!(members.bind(nine, first), Err(Rejection::NotMember(nine)));
 }
 
-/// MEM-1, MEM-5.
+/// MEM-1, MEM-5, MEM-8.
 #[test]
-fn members_follow_the_configuration() {
-    let mut members = Membership::new([member(2), member(1)]);
-    members.bind(NodeId::new(1), Incarnation::new(10)).unwrap();
-    assert!(members.matches(&conf(&[1, 2], &[], &[])));
-    assert!(!members.matches(&conf(&[1, 2], &[3], &[])), "3 is not a member");
-    assert!(!members.matches(&conf(&[1], &[], &[])), "2 is not in the configuration");
-    assert!(!members.matches(&conf(&[1], &[2], &[])), "2 is not a learner");
+fn a_removed_member_stays_listed_until_its_change_is_finished() {
+    let mut log = TestLog::new();
+    let origin = log.request(MemberChange::Remove { id: ONE }).origin.unwrap();
+    log.configure();
+    assert!(log.members().get(ONE).unwrap().learner && !log.members().is_removed(ONE));
+    let finished = log.finish(None);
+    assert_eq!(finished.origin, Some(origin));
+    assert_eq!(finished.response, CommandResponse::MemberChanged(ONE));
+    assert_eq!(log.members().iter().map(|it| it.id).collect::<Vec<_>>(), [TWO, THREE]);
+    assert!(log.restored().members().is_removed(ONE));
+    let late = log.apply(&origin, &Command::Compact { revision: crate::Revision::new(1) });
+    assert_eq!(late.response, CommandResponse::Rejected(Rejection::NotMember(ONE)));
+}
 
-    let joint = conf(&[1], &[3], &[1, 2]);
-    members.apply_conf(&joint);
-    assert!(members.matches(&joint));
-    assert_eq!(members.len(), 3, "an outgoing voter is still a member");
+/// MEM-10.
+#[test]
+fn a_request_waits_for_the_pending_one_and_is_applied_once() {
+    let mut log = TestLog::new();
+    let demote = Command::ChangeMembers(Box::new(MemberChange::Demote { id: THREE }));
+    let origin = log.propose(&demote).origin.unwrap();
+    assert_eq!(log.apply(&origin, &demote).response, CommandResponse::Postponed);
+    assert_eq!(log.request(MemberChange::Remove { id: TWO }).response, CommandResponse::Postponed);
+    log.configure();
+    log.finish(None);
+    log.change(MemberChange::Promote { id: THREE, is_automatic: false }).unwrap();
+    assert_eq!(log.apply(&origin, &demote).response, CommandResponse::MemberChanged(THREE));
+    assert!(!log.members().get(THREE).unwrap().learner, "the copy has changed nothing");
+}
 
-    members.apply_conf(&conf(&[1], &[3], &[]));
-    let left: Vec<_> = members.iter().map(|member| (member.id.get(), member.learner)).collect();
-    assert_eq!(left, [(1, false), (3, true)]);
-    assert!(members.get(NodeId::new(1)).unwrap().incarnation.is_some(), "it stays bound");
+#[test]
+fn a_refused_change_leaves_nothing_behind() {
+    let mut log = TestLog::new();
+    let before = log.members().clone();
+    let moved = MemberChange::Move { id: TWO, address: "new".into() };
+    for change in [invite("d", "d:1", None), MemberChange::Remove { id: TWO }, moved] {
+        log.request(change);
+        let response = log.finish(Some(MemberRejection::TimedOut)).response;
+        assert_eq!(response, MemberRejection::TimedOut.into());
+        assert_eq!(*log.members(), before);
+    }
+}
+
+#[test]
+fn an_invitation_is_repeated_until_it_is_used_and_expires_only_if_it_is_the_newest() {
+    let mut log = TestLog::new();
+    let id = log.invite("d", "d:1", None).unwrap();
+    let invited_at = log.members().get(id).unwrap().invited_at;
+    assert_eq!(log.invite("d", "d:1", None), Ok(id));
+    log.change(MemberChange::Expire { id, invited_at }).unwrap();
+    let invited_at = log.members().get(id).unwrap().invited_at;
+    for incarnation in [5, 6].map(Incarnation::new) {
+        log.change(MemberChange::Bind { id, incarnation }).unwrap();
+    }
+    log.change(MemberChange::Expire { id, invited_at }).unwrap();
+    assert_eq!(log.members().get(id).unwrap().incarnation, Some(Incarnation::new(5)));
+    assert_eq!(
+        log.invite("d", "d:1", None),
+        Err(MemberRejection::NameInUse { id, name: "d".into() })
+    );
+}
+
+/// MEM-20.
+#[test]
+fn few_members_join_at_once_but_a_replacement_always_can() {
+    let mut log = TestLog::new();
+    let first = log.invite("d", "d:1", None).unwrap();
+    log.invite("e", "e:1", None).unwrap();
+    assert!(matches!(log.invite("f", "f:1", None), Err(MemberRejection::TooManyJoining(_))));
+    log.invite("f", "f:1", Some(THREE)).unwrap();
+    log.promote(first);
+    for number in log.members().len()..crate::membership::MAX_MEMBERS {
+        let id = log.invite(&format!("m{number}"), &format!("m:{number}"), None).unwrap();
+        log.promote(id);
+    }
+    assert_eq!(log.invite("g", "g:1", None), Err(MemberRejection::TooManyMembers(32)));
+    log.invite("g", "g:1", Some(TWO)).unwrap();
+}
+
+#[test]
+fn a_later_replacement_withdraws_the_earlier_one() {
+    let mut log = TestLog::new();
+    let first = log.invite("n3", "host:3", Some(THREE)).unwrap();
+    let second = log.invite("n3", "other", Some(THREE)).unwrap();
+    let third = log.invite("n3", "host:3", Some(second)).unwrap();
+    assert!(log.members().is_removed(first) && log.members().is_removed(second));
+    log.promote(third);
+    assert!(log.members().is_removed(THREE));
+    assert_eq!(log.members().get(third).map(|it| (it.learner, it.replaces)), Some((false, None)));
+}
+
+#[test]
+fn the_leader_does_not_promote_a_learner_that_was_demoted_meanwhile() {
+    let mut log = TestLog::new();
+    let id = log.invite("d", "d:1", None).unwrap();
+    log.change(MemberChange::Demote { id }).unwrap();
+    log.promote(id);
+    assert!(log.members().get(id).unwrap().learner);
+}
+
+#[test]
+fn an_announced_address_must_be_free_and_a_plain_restart_is_no_change() {
+    let mut log = TestLog::new();
+    let announce =
+        |address: &str| Command::Announce { address: Some(address.into()), version: "1".into() };
+    log.propose(&announce("host:1"));
+    let version = log.members().version();
+    assert_eq!(log.propose(&announce("host:1")).response, CommandResponse::Announced);
+    assert_eq!(log.members().version(), version);
+    for (change, address) in [
+        (invite("d", "d:1", None), "d:1"),
+        (MemberChange::Move { id: TWO, address: "new".into() }, "new"),
+        (MemberChange::CheckStop { id: TWO }, "host:3"),
+    ] {
+        log.request(change);
+        assert!(matches!(log.propose(&announce(address)).response, CommandResponse::Rejected(_)));
+        log.finish(Some(MemberRejection::TimedOut));
+    }
+}
+
+/// Returns a request for one of the members, or for a removed one.
+fn any_change(members: &Membership, (kind, pick, text): (u8, usize, u8)) -> MemberChange {
+    let ids: Vec<_> =
+        members.iter().map(|it| it.id).chain(members.removed.last().copied()).collect();
+    let id = ids[pick % ids.len()];
+    let (name, address) = (format!("n{}", text % 5), format!("host:{}", text / 5));
+    match kind {
+        0 => invite(&name, &address, None),
+        1 | 2 => invite(&name, &address, Some(id)),
+        3 => MemberChange::Bind { id, incarnation: Incarnation::new(id.get()) },
+        4 | 5 => MemberChange::Promote { id, is_automatic: kind == 4 },
+        6 => MemberChange::Demote { id },
+        7 => MemberChange::Remove { id },
+        _ => MemberChange::Move { id, address },
+    }
+}
+
+proptest! {
+    /// The invariants of the module. MEM-6, MEM-8, MEM-9.
+    #[test]
+    fn any_requests_keep_the_invariants(
+        requests in prop::collection::vec((0..9_u8, 0..40_usize, 0..25_u8), 0..40),
+    ) {
+        let mut log = TestLog::new();
+        let mut left = BTreeSet::new();
+        for request in requests {
+            let before = log.members().clone();
+            let change = any_change(&before, request);
+            let is_rejected = log.change(change.clone()).is_err();
+            let after = log.members();
+            prop_assert!(!is_rejected || *after == before, "{change:?}");
+            prop_assert!(after.view() == before.view() || after.version() > before.version());
+            prop_assert!(!log.machine.conf().voters.is_empty());
+            left.extend(before.iter().map(|it| it.id).filter(|id| after.get(*id).is_none()));
+            prop_assert!(left.iter().all(|id| after.is_removed(*id) && after.get(*id).is_none()));
+            for (a, b) in after.iter().flat_map(|a| after.iter().map(move |b| (a, b))) {
+                let is_pair = a.id == b.id || a.replaces == Some(b.id) || b.replaces == Some(a.id);
+                let is_distinct = a.name != b.name && a.address != b.address;
+                prop_assert!(is_pair || is_distinct, "{a:?} {b:?}");
+            }
+            let restored = log.restored();
+            prop_assert_eq!(restored.members(), after);
+        }
+    }
 }

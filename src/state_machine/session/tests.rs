@@ -2,7 +2,7 @@ use super::*;
 
 fn origin(boot: u64, sequence: u64, watermark: u64) -> Origin {
     let (node, incarnation) = (NodeId::new(1), Incarnation::new(10));
-    Origin { node, incarnation, boot, sequence, watermark }
+    Origin { node, incarnation, boot: BootId::new(boot), sequence, watermark }
 }
 
 fn put(revision: u64) -> CommandResponse {
@@ -45,7 +45,10 @@ fn an_abandoned_proposal_is_never_applied() {
     apply(&mut sessions, &mut revision, origin(1, 9, 9));
     let late = apply(&mut sessions, &mut revision, origin(1, 8, 5));
     assert_eq!(late, CommandResponse::Superseded);
-    assert_eq!(sessions.recorded_response(NodeId::new(1), 1, 8), Some(CommandResponse::Superseded));
+    assert_eq!(
+        sessions.recorded_response(NodeId::new(1), BootId::new(1), 8),
+        Some(CommandResponse::Superseded)
+    );
 }
 
 #[test]
@@ -53,12 +56,19 @@ fn a_recorded_response_can_be_read_later() {
     let (mut sessions, mut revision) = (OriginSessions::default(), 1);
     apply(&mut sessions, &mut revision, origin(2, 3, 1));
     let one = NodeId::new(1);
-    assert_eq!(sessions.recorded_response(one, 2, 3), Some(put(2)));
-    assert_eq!(sessions.recorded_response(one, 2, 1), None, "it may still be applied");
-    assert_eq!(sessions.recorded_response(one, 2, 4), None);
-    assert_eq!(sessions.recorded_response(one, 3, 1), None, "no proposal of that boot has arrived");
-    assert_eq!(sessions.recorded_response(one, 1, 3), Some(CommandResponse::Superseded));
-    assert_eq!(sessions.recorded_response(NodeId::new(2), 2, 3), None);
+    assert_eq!(sessions.recorded_response(one, BootId::new(2), 3), Some(put(2)));
+    assert_eq!(sessions.recorded_response(one, BootId::new(2), 1), None, "it may still be applied");
+    assert_eq!(sessions.recorded_response(one, BootId::new(2), 4), None);
+    assert_eq!(
+        sessions.recorded_response(one, BootId::new(3), 1),
+        None,
+        "no proposal of that boot has arrived"
+    );
+    assert_eq!(
+        sessions.recorded_response(one, BootId::new(1), 3),
+        Some(CommandResponse::Superseded)
+    );
+    assert_eq!(sessions.recorded_response(NodeId::new(2), BootId::new(2), 3), None);
 }
 
 #[test]
@@ -80,4 +90,18 @@ fn the_window_is_bounded() {
 #[test]
 fn a_recorded_response_is_small() {
     assert!(size_of::<Option<RecordedResponse>>() <= 24, "a full window takes 1.5 MiB");
+}
+
+/// The directory of a node was restored from an image, so it repeats its boot count and sequences.
+#[test]
+fn a_repeated_boot_count_gets_no_response_of_the_first_one() {
+    let (mut sessions, mut revision) = (OriginSessions::default(), 1);
+    let first = origin(2, 1, 1);
+    let restored = Origin { boot: BootId { random: 7, ..first.boot }, ..first };
+    let response = apply(&mut sessions, &mut revision, first);
+    let rejected = CommandResponse::Rejected(Rejection::BootRepeated(first.node));
+    assert_eq!(apply(&mut sessions, &mut revision, restored), rejected);
+    let recorded = sessions.recorded_response(first.node, restored.boot, 1);
+    assert_eq!(recorded, Some(CommandResponse::Superseded));
+    assert_eq!(apply(&mut sessions, &mut revision, first), response);
 }

@@ -46,9 +46,10 @@ use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Context};
 
 use super::{genesis, member_ids};
-use crate::ids::{Incarnation, Index, LeaseId, Revision};
+use crate::ids::{BootId, Incarnation, Index, LeaseId, Revision};
 use crate::mvcc::tests::script::number;
 use crate::mvcc::{KeyRange, KeyValue, MvccReader};
+use crate::state_machine::MemberChange;
 use crate::state_machine::queue::{ClaimTag, EnqueueCommand, TakeCommand, UnclaimCommand};
 use crate::state_machine::txn::{DeleteCommand, OpCommandResponse, PutCommand, TxnCommandResponse};
 use crate::state_machine::*;
@@ -98,7 +99,7 @@ impl MachineScriptRunner {
         let Origin { boot, sequence, watermark, .. } = origin;
         let name = format!("#{sequence} of boot {boot}");
         let text = self.apply(&entry)?;
-        self.defaults.insert(node, ProposalDefaults { boot, sequence, watermark });
+        self.defaults.insert(node, ProposalDefaults { boot: boot.get(), sequence, watermark });
         Ok(format!("{name} {text}"))
     }
 
@@ -110,7 +111,7 @@ impl MachineScriptRunner {
         Ok(Origin {
             node: NodeId::new(node),
             incarnation: Incarnation::new(number(args, "inc")?.unwrap_or(node * 11)),
-            boot,
+            boot: BootId::new(boot),
             sequence: number(args, "seq")?.unwrap_or(defaults.sequence + 1),
             watermark: number(args, "ack")?.unwrap_or(defaults.watermark),
         })
@@ -238,7 +239,7 @@ impl MachineScriptRunner {
         let boot = number(args, "boot")?.ok_or("outcome needs boot=N")?;
         let sequence = number(args, "seq")?.ok_or("outcome needs seq=N")?;
         args.reject_next()?;
-        let outcome = self.machine.recorded_response(node, boot, sequence);
+        let outcome = self.machine.recorded_response(node, BootId::new(boot), sequence);
         let text = outcome.as_ref().map_or("not applied yet".to_owned(), format_response);
         Ok(format!("{text}\n"))
     }
@@ -335,9 +336,16 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> MachineScriptRe
             Ok(Command::Compact { revision: Revision::new(revision) })
         }
         "announce" => {
-            let node = NodeId::new(args.next_pos().ok_or("announce needs a member")?.parse()?);
-            let incarnation = args.next_pos().ok_or("announce needs an incarnation")?.parse()?;
-            Ok(Command::Announce { node, incarnation: Incarnation::new(incarnation) })
+            let address = args.next_pos().map(ToOwned::to_owned);
+            Ok(Command::Announce { address, version: "1".to_owned() })
+        }
+        "remove" => {
+            let id = NodeId::new(args.next_pos().ok_or("remove needs a member")?.parse()?);
+            Ok(Command::ChangeMembers(Box::new(MemberChange::Remove { id })))
+        }
+        "finish" => {
+            let requested_at = Index::new(args.next_pos().ok_or("finish needs an index")?.parse()?);
+            Ok(Command::FinishChange { requested_at, refusal: None })
         }
         name => parse_lease_command(name, args),
     }
@@ -382,6 +390,7 @@ fn format_response(response: &CommandResponse) -> String {
         },
         CommandResponse::Compacted { revision } => format!("compacted, revision {revision}"),
         CommandResponse::Announced => "announced".to_owned(),
+        CommandResponse::MemberChanged(id) => format!("changed member {id}"),
         CommandResponse::Granted { lease, ttl } => format!("granted {lease} for {ttl}"),
         CommandResponse::Revoked { lease, revision } => {
             format!("revoked {lease}, revision {revision}")
@@ -394,7 +403,9 @@ fn format_response(response: &CommandResponse) -> String {
             let expired: Vec<_> = expired.iter().map(ToString::to_string).collect();
             format!("ticked, expired: {}", expired.join(", "))
         }
-        CommandResponse::Rejected(rejection) => format!("rejected: {}", Error::from(*rejection)),
+        CommandResponse::Rejected(rejection) => {
+            format!("rejected: {}", Error::from(rejection.clone()))
+        }
         CommandResponse::Superseded => "superseded".to_owned(),
         CommandResponse::Unfinished => "unfinished".to_owned(),
         CommandResponse::Postponed => "postponed".to_owned(),

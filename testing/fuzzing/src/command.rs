@@ -14,8 +14,9 @@ use super::input::Input;
 use super::members::{VOTERS, genesis};
 use super::store::{Draw, Horizon, NESTED};
 use quorate::internals::{
-    ClaimTag, Command, ConfState, EnqueueCommand, Entry, EntryKind, MAX_TTL_MS, Origin,
-    StateMachine, TakeCommand, UnclaimCommand, decode_command, set_origin,
+    BootId, ClaimTag, Command, ConfState, EnqueueCommand, Entry, EntryKind, InviteCommand,
+    MAX_TTL_MS, MemberChange, MemberRejection, Origin, StateMachine, TakeCommand, UnclaimCommand,
+    decode_command, set_origin,
 };
 use quorate::{Incarnation, Index, NodeId, Revision};
 
@@ -192,7 +193,13 @@ fn origin(input: &mut Input<'_>) -> Origin {
     let incarnation = Incarnation::new(100 + u64::from(who >> 2 & 1));
     let watermark = input.number();
     let sequence = watermark.saturating_add(input.number());
-    Origin { node, incarnation, boot: u64::from(who >> 3 & 3), sequence, watermark }
+    Origin {
+        node,
+        incarnation,
+        boot: BootId { count: u32::from(who >> 3 & 3), random: u32::from(who >> 7) },
+        sequence,
+        watermark,
+    }
 }
 
 fn command(input: &mut Input<'_>, kind: u8) -> Command {
@@ -229,11 +236,39 @@ fn command(input: &mut Input<'_>, kind: u8) -> Command {
             let (queue, claim) = (draw.key(), claim(&mut draw));
             Command::Unclaim(UnclaimCommand { queue, claim })
         }
-        _ => Command::Announce {
-            node: NodeId::new(1 + u64::from(draw.input.byte() % 5)),
-            incarnation: Incarnation::new(draw.input.number()),
-        },
+        _ => member_command(draw.input),
     }
+}
+
+/// Returns a command that concerns the members, with few names and addresses.
+fn member_command(input: &mut Input<'_>) -> Command {
+    let id = NodeId::new(1 + u64::from(input.byte() % 5));
+    let (name, address) = (format!("n{}", input.byte() % 6), format!("host:{}", input.byte() % 6));
+    let (index, flag) = (Index::new(input.number()), input.flag());
+    let change = match input.byte() % 11 {
+        0 | 1 => {
+            let replaces = flag.then_some(id);
+            MemberChange::Invite(InviteCommand {
+                name,
+                address,
+                replaces,
+                ..InviteCommand::default()
+            })
+        }
+        2 => MemberChange::Bind { id, incarnation: Incarnation::new(input.number()) },
+        3 => MemberChange::Promote { id, is_automatic: flag },
+        4 => MemberChange::Demote { id },
+        5 => MemberChange::Remove { id },
+        6 => MemberChange::Expire { id, invited_at: index },
+        7 => MemberChange::Move { id, address },
+        8 => MemberChange::CheckStop { id },
+        9 => {
+            let refusal = flag.then(|| Box::new(MemberRejection::NoQuorum(vec![name])));
+            return Command::FinishChange { requested_at: index, refusal };
+        }
+        _ => return Command::Announce { address: flag.then_some(address), version: name },
+    };
+    Command::ChangeMembers(Box::new(change))
 }
 
 fn claim(draw: &mut Draw<'_, '_>) -> ClaimTag {

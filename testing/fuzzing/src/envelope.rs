@@ -80,7 +80,7 @@ fn follow(kind: u8, sender: u8, body: &[u8]) {
         members.deliver(from.node, 0, envelope);
         members.sync(0);
         if let Some(why) = members.halt_reason(0) {
-            assert!(why.contains("are lost") || why.contains("have diverged"), "{why}");
+            assert!(why.contains("has lost its data") || why.contains("have diverged"), "{why}");
             return;
         }
         let status = members.inspect(0, Replica::status).unwrap();

@@ -28,9 +28,9 @@ pub(super) fn genesis() -> Genesis {
     let member = |id: NodeId| Member {
         id,
         name: format!("n{id}"),
-        address: String::new(),
-        incarnation: None,
+        address: format!("host:{id}"),
         learner: id == LEARNER,
+        ..Member::default()
     };
     let (voters, learners) = (VOTERS.to_vec(), vec![LEARNER]);
     let conf = ConfState { voters, learners, ..ConfState::default() };

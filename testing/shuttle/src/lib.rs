@@ -43,6 +43,8 @@ mod error;
 mod ids;
 #[path = "../../../src/managed_lease/mod.rs"]
 mod managed_lease;
+#[path = "../../../src/membership/mod.rs"]
+mod membership;
 #[path = "../../../src/mvcc/mod.rs"]
 mod mvcc;
 #[path = "../../../src/replication/mod.rs"]

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::api::tests::fake::FakeNode;
-use crate::ids::{Incarnation, NodeId};
+use crate::ids::{BootId, Incarnation, NodeId};
 use crate::managed_lease::{MAX_PENDING_DELETIONS, PendingDeletion};
 use crate::node::node_api::Request;
 use crate::state_machine::txn::PutCommand;
@@ -86,7 +86,7 @@ fn claim_with_unknown_outcome(
     let (member, incarnation) = (NodeId::new(7), Incarnation::new(1));
     set_origin(
         &mut payload,
-        &Origin { node: member, incarnation, boot: 1, sequence: 1, watermark: 0 },
+        &Origin { node: member, incarnation, boot: BootId::new(1), sequence: 1, watermark: 0 },
     );
     drop(response);
     assert!(poll_once(&mut claim).unwrap().unwrap_err().is_unknown());

@@ -7,11 +7,11 @@ use bytes::Bytes;
 
 use super::*;
 use crate::entry::{ConfState, HardState, SnapshotMetadata};
-use crate::ids::{ClusterId, Incarnation, Index, NodeId, Term};
+use crate::ids::{BootId, ClusterId, Incarnation, Index, NodeId, Term};
 use crate::mvcc::{EventFilter, KeyRange};
 use crate::node::driver::mailbox::MailboxLimits;
 use crate::replication::consensus::{ConsensusInit, Ticket};
-use crate::replication::{NodeIdentity, ReplicaSettings, RestoredMember, RetentionPolicy};
+use crate::replication::{NodeIdentity, ReplicaSettings, RestoredMember};
 use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
 use crate::state_machine::{Command, Genesis, MAX_CHANGES, Member, StateMachine};
 use crate::sync::oneshot;
@@ -47,25 +47,18 @@ impl SingleMember {
         let conf = ConfState { voters, ..ConfState::default() };
         let metadata = SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf };
         let incarnation = Incarnation::new(9);
-        let identity = NodeIdentity { node: ME, incarnation, boot: 1 };
-        let (name, address) = ("a".to_owned(), String::new());
-        let member = Member { id: ME, name, address, incarnation: None, learner: false };
+        let identity = NodeIdentity { node: ME, incarnation, boot: BootId::new(1) };
+        let members =
+            metadata.conf.members().map(|id| Member { id, ..Member::default() }).collect();
         let cluster = ClusterId::new(3);
-        let genesis = Genesis { cluster, members: vec![member], metadata: metadata.clone() };
-        let tick = Duration::from_millis(50);
+        let genesis = Genesis { cluster, members, metadata: metadata.clone() };
         let mut settings = ReplicaSettings {
-            tick,
-            heartbeat: tick * 2,
-            election: tick * 20,
             snapshot_count: 1_000_000,
             snapshot_log_bytes: 1 << 30,
-            snapshot_catchup_entries: 0,
             max_message_bytes: 1 << 20,
-            max_request_bytes: 1 << 16,
-            max_pinned_revisions: 0,
-            retention: RetentionPolicy::default(),
             quota_bytes: u64::MAX,
             max_changes: MAX_CHANGES,
+            ..crate::replication::test_settings()
         };
         change(&mut settings);
         let hard_state =
@@ -92,6 +85,8 @@ impl SingleMember {
             machine,
             saved_snapshot: None,
             applied_bytes: 0,
+            view: ClusterView::default(),
+            is_outdated: false,
         };
         let limits = MailboxLimits {
             max_requests: 10,

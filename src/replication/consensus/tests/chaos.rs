@@ -136,7 +136,7 @@ impl RandomSchedule {
     fn propose_change(&mut self, cluster: &mut ConsensusCluster) {
         let Some(id) = cluster.leader() else { return };
         let all: Vec<_> = cluster.nodes.keys().copied().collect();
-        let steps = (0..1 + self.rng.below(2))
+        let change: Vec<_> = (0..1 + self.rng.below(2))
             .map(|_| {
                 let node = NodeId::new(self.pick(&all));
                 match self.rng.below(4) {
@@ -146,19 +146,13 @@ impl RandomSchedule {
                 }
             })
             .collect();
-        let change = ConfChange { steps, ..Default::default() };
         if self.rng.below(100) < 70 {
             let _ = cluster.consensus(id).propose_conf_change(&change);
         } else if !cluster.consensus(id).raw_node.raft.has_pending_conf() {
             // Propose the change without the usual checks, which prevent the removal of the leader.
             // Such a change can still occur, because the member to be removed can become the leader
             // after the proposal (R7).
-            let entry = eraftpb::Entry {
-                entry_type: eraftpb::EntryType::EntryConfChangeV2,
-                data: change.encode(),
-                ..Default::default()
-            };
-            let _ = cluster.consensus(id).propose_entries(vec![entry]);
+            let _ = propose_unchecked(cluster, id, &change);
         }
         cluster.execute_effects(id);
     }

@@ -88,41 +88,19 @@ fn leadership_is_transferred_only_to_a_caught_up_voter() {
 #[test]
 fn harmful_conf_changes_are_rejected() {
     let mut cluster = ConsensusCluster::new(5, &conf_of(&[1, 2], &[3]), &[]);
-    let change = |steps: &[ConfStep]| ConfChange { steps: steps.to_vec(), ..Default::default() };
-    let [one, two, three, new] = [1, 2, 3, 4].map(NodeId::new);
-    let promote = change(&[ConfStep::Voter(three)]);
-    assert_eq!(cluster.consensus(1).propose_conf_change(&promote), Err(ConfChangeError::NotLeader));
-    cluster.isolate(3);
+    let [one, two, three] = [1, 2, 3].map(NodeId::new);
+    let promote = [ConfStep::Voter(three)];
+    assert_eq!(cluster.consensus(1).propose_conf_change(&promote), Err(ProposeError::NotLeader));
     cluster.elect(1);
     let leader = cluster.consensus(1);
-    assert_eq!(leader.propose_conf_change(&promote), Err(ConfChangeError::NotCaughtUp(three)));
-    let add = change(&[ConfStep::Voter(new)]);
-    assert_eq!(leader.propose_conf_change(&add), Err(ConfChangeError::NotCaughtUp(new)));
-    let leave = change(&[ConfStep::Remove(one)]);
-    assert_eq!(leader.propose_conf_change(&leave), Err(ConfChangeError::RemovesLeader));
-    let none = change(&[]);
-    assert!(matches!(leader.propose_conf_change(&none), Err(ConfChangeError::Invalid(_))));
-    cluster.cut_links.clear();
-    cluster.run_heartbeat(1);
-    cluster.run_heartbeat(1);
-    cluster.consensus(1).propose_conf_change(&promote).unwrap();
+    let remove_all = [ConfStep::Remove(one), ConfStep::Remove(two)];
+    for invalid in [&[ConfStep::Remove(one)][..], &remove_all, &[]] {
+        assert_eq!(leader.propose_conf_change(invalid), Err(ProposeError::InvalidChange));
+    }
+    leader.propose_conf_change(&promote).unwrap();
     cluster.execute_effects(1);
     cluster.settle();
     assert_eq!(cluster.nodes[&3].conf, conf_of(&[1, 2, 3], &[]));
-    // The removal of member 3 leaves two voters. If one of them is unreachable, its own removal
-    // could not commit.
-    cluster.consensus(1).propose_conf_change(&change(&[ConfStep::Remove(three)])).unwrap();
-    cluster.execute_effects(1);
-    cluster.settle();
-    cluster.crash(2, 0);
-    for _ in 0..12 {
-        cluster.consensus(1).raw_node.raft.mut_prs().get_mut(2).unwrap().recent_active = false;
-    }
-    let shrink = change(&[ConfStep::Remove(two)]);
-    assert_eq!(
-        cluster.consensus(1).propose_conf_change(&shrink),
-        Err(ConfChangeError::VoterUnreachable(two))
-    );
 }
 
 #[test]
@@ -130,38 +108,21 @@ fn an_invalid_committed_conf_change_has_no_effect() {
     let mut cluster = ConsensusCluster::new(5, &conf_of(&[1, 2, 3], &[]), &[]);
     cluster.elect(1);
     // Remove every voter. The `raft` crate accepts the proposal, but cannot apply the change.
-    let steps = [1, 2, 3].map(|id| ConfStep::Remove(NodeId::new(id))).to_vec();
-    let entry = eraftpb::Entry {
-        entry_type: eraftpb::EntryType::EntryConfChangeV2,
-        data: ConfChange { steps, ..Default::default() }.encode(),
-        ..Default::default()
-    };
-    cluster.consensus(1).propose_entries(vec![entry]).unwrap();
-    cluster.execute_effects(1);
+    let steps = [1, 2, 3].map(|id| ConfStep::Remove(NodeId::new(id)));
+    propose_unchecked(&mut cluster, 1, &steps).unwrap();
     cluster.settle();
     assert!(cluster.nodes.values().all(|n| n.applied == 3 && n.conf == conf_of(&[1, 2, 3], &[])));
-    let change = ConfChange { steps: vec![ConfStep::Remove(NodeId::new(3))], ..Default::default() };
-    cluster.consensus(1).propose_conf_change(&change).unwrap();
+    cluster.consensus(1).propose_conf_change(&[ConfStep::Remove(NodeId::new(3))]).unwrap();
 }
 
-/// The `raft` crate decodes these bytes on the leader, so they must equal its own encoding.
 #[test]
-fn the_encoding_of_a_conf_change_matches_the_crate() {
-    let steps = vec![
+fn a_conf_change_that_the_crate_has_encoded_is_decoded() {
+    let steps = [
         ConfStep::Voter(NodeId::new(1)),
         ConfStep::Remove(NodeId::new(300)),
         ConfStep::Learner(NodeId::new(u64::MAX)),
     ];
-    let change = ConfChange { steps, context: Bytes::from_static(b"member record") };
-    let mut cluster = ConsensusCluster::new(5, &conf_of(&[1], &[]), &[]);
-    cluster.elect(1);
-    let consensus = &mut cluster.consensus(1).raw_node;
-    let mut theirs = change.to_raft();
-    theirs.context = change.context.clone();
-    consensus.propose_conf_change(Vec::new(), theirs.clone()).unwrap();
-    let written = consensus.raft.raft_log.unstable_entries().last().unwrap().data.clone();
-    assert_eq!(change.encode(), written);
-    assert_eq!(conf::decode_change(written), Ok(theirs));
+    assert_eq!(conf::decode_change(encode_change(&steps)), Ok(conf::change_to_raft(&steps)));
     assert_eq!(conf::decode_change(Bytes::new()), Ok(eraftpb::ConfChangeV2::default()));
     for bad in [&[0x08, 1][..], &[0x12, 0], &[0x12, 2, 0x10, 0], &[0x22, 0], &[0x1a, 9], &[0x80]] {
         assert!(conf::decode_change(Bytes::copy_from_slice(bad)).is_err(), "{bad:?}");

@@ -282,7 +282,9 @@ impl ConsensusCluster {
         match self.consensus(packet.to).step(NodeId::new(packet.from), message) {
             Ok(()) => {}
             Err(StepError::Invalid(why)) => *self.invalid_messages.entry(why).or_default() += 1,
-            Err(StepError::Fatal(why)) => panic!("{} stops: {why}", packet.to),
+            Err(why @ (StepError::Fatal(_) | StepError::EntriesLost(_))) => {
+                panic!("{} stops: {why}", packet.to)
+            }
         }
         self.execute_effects(packet.to);
     }

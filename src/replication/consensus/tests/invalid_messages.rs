@@ -124,8 +124,8 @@ fn terms_and_indices_out_of_bounds() {
 #[test]
 fn a_heartbeat_that_commits_lost_entries() {
     let beat = |commit, term| eraftpb::Message { commit, ..message(MsgHeartbeat, term) };
-    assert_fatal(2, 1, beat(5, 2), "acknowledged entries are lost");
-    assert_fatal(2, 3, beat(5, 3), "acknowledged entries are lost");
+    assert_eq!(step(&mut cluster(), 2, 1, beat(5, 2)), Err(StepError::EntriesLost(5)));
+    assert_eq!(step(&mut cluster(), 2, 3, beat(5, 3)), Err(StepError::EntriesLost(5)));
     assert_valid(2, 1, beat(4, 2));
     // A heartbeat of an old term is not checked against the log.
     assert_valid(2, 3, beat(5, 1));

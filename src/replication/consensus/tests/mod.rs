@@ -11,6 +11,7 @@ mod snapshots;
 
 use self::conf_proposals::*;
 use super::*;
+use crate::entry::ConfStep;
 
 /// The event loop runs on different threads, one at a time, so its state must be `Send`.
 #[test]

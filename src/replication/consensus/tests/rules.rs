@@ -113,7 +113,7 @@ fn r4_a_sole_voter_sends_nothing_before_its_term_is_durable() {
 #[test]
 fn r5_lease_based_reads_are_disabled() {
     let config = raft_config(&init_from_disk(1, 1, &ConsensusDisk::default()));
-    assert_eq!(config.read_only_option, ReadOnlyOption::Safe);
+    assert_eq!(config.read_only_option, raft::ReadOnlyOption::Safe);
     assert!(config.check_quorum && config.pre_vote && !config.batch_append);
     assert_eq!((config.min_election_tick, config.max_election_tick), (10, 20));
 }
@@ -134,29 +134,17 @@ fn r6_contexts_differ_by_member_boot_term_and_round() {
     }
 }
 
-fn propose_unchecked(cluster: &mut ConsensusCluster, id: u64, steps: Vec<ConfStep>) {
-    let change = ConfChange { steps, ..Default::default() };
-    let entry = eraftpb::Entry {
-        entry_type: eraftpb::EntryType::EntryConfChangeV2,
-        data: change.encode(),
-        ..Default::default()
-    };
-    cluster.consensus(id).propose_entries(vec![entry]).unwrap();
-    cluster.execute_effects(id);
-}
-
 #[test]
 fn r7_a_leader_that_is_removed_steps_down_first() {
     for step in [ConfStep::Remove(NodeId::new(1)), ConfStep::Learner(NodeId::new(1))] {
         let mut cluster = three_member_cluster();
-        let change = ConfChange { steps: vec![step], ..Default::default() };
         assert_eq!(
-            cluster.consensus(1).propose_conf_change(&change),
-            Err(ConfChangeError::RemovesLeader)
+            cluster.consensus(1).propose_conf_change(&[step]),
+            Err(ProposeError::InvalidChange)
         );
         // Propose the removal without this check. The same happens if the member to be removed
         // becomes the leader after the proposal.
-        propose_unchecked(&mut cluster, 1, vec![step]);
+        propose_unchecked(&mut cluster, 1, &[step]).unwrap();
         cluster.settle();
         assert_eq!(cluster.status(1).role, RaftRole::Follower);
         assert!(!cluster.consensus(1).raw_node.raft.promotable());
@@ -178,10 +166,9 @@ fn r8_a_joint_configuration_ends_by_itself() {
     let mut cluster = ConsensusCluster::new(5, &conf_of(&[1, 2, 3], &[4]), &[]);
     cluster.elect(1);
     cluster.run_heartbeat(1);
-    let steps = vec![ConfStep::Remove(NodeId::new(3)), ConfStep::Voter(NodeId::new(4))];
-    let change = ConfChange { steps, ..Default::default() };
+    let change = [ConfStep::Remove(NodeId::new(3)), ConfStep::Voter(NodeId::new(4))];
     cluster.consensus(1).propose_conf_change(&change).unwrap();
-    assert_eq!(cluster.consensus(1).propose_conf_change(&change), Err(ConfChangeError::Pending));
+    assert_eq!(cluster.consensus(1).propose_conf_change(&change), Err(ProposeError::ChangePending));
     cluster.execute_effects(1);
     // All other members finish their work before the leader's disk lets it apply the change.
     while !cluster.network.is_empty() {
@@ -313,8 +300,7 @@ fn r12_a_new_member_never_campaigns_and_joins_by_snapshot() {
     }
     assert!(cluster.network.is_empty());
     cluster.elect(1);
-    let learner =
-        ConfChange { steps: vec![ConfStep::Learner(NodeId::new(9))], ..Default::default() };
+    let learner = [ConfStep::Learner(NodeId::new(9))];
     cluster.consensus(1).propose_conf_change(&learner).unwrap();
     cluster.execute_effects(1);
     cluster.settle();
@@ -325,7 +311,7 @@ fn r12_a_new_member_never_campaigns_and_joins_by_snapshot() {
     cluster.run_heartbeat(1);
     assert_eq!(cluster.nodes[&9].installs, 1);
     cluster.run_heartbeat(1);
-    let voter = ConfChange { steps: vec![ConfStep::Voter(NodeId::new(9))], ..Default::default() };
+    let voter = [ConfStep::Voter(NodeId::new(9))];
     cluster.consensus(1).propose_conf_change(&voter).unwrap();
     cluster.execute_effects(1);
     cluster.settle();

@@ -3,16 +3,19 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::super::input::Input;
-use super::super::members::frame;
+use super::super::members::{frame, parts};
 use super::MEMBERS;
 use quorate::internals::{
-    Command, DeleteCommand, EnvelopeAddress, Origin, PutCommand, Replica, put_bytes, set_origin,
+    BootId, Command, DeleteCommand, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, Origin,
+    PutCommand, Replica, Verdict, put_bytes, set_origin,
 };
-use quorate::{Incarnation, KeyRange, LeaseId, NodeId, Revision};
+use quorate::{Incarnation, Index, KeyRange, LeaseId, NodeId, Revision, Term};
 
 pub(super) const RAFT: u8 = 1;
 const FORWARD: u8 = 2;
 pub(super) const OFFER: u8 = 5;
+pub(super) const HELLO: u8 = 10;
+pub(super) const PROGRESS: u8 = 11;
 
 /// A node that is not a member.
 const STRANGER: NodeId = NodeId::new(9);
@@ -46,12 +49,14 @@ impl Forger {
         let to = self.addresses[self.to];
         let stranger = EnvelopeAddress { node: STRANGER, ..to };
         let from = self.addresses.get(sender).copied().unwrap_or(stranger);
-        let kind = shape % 8;
+        // No envelope has the kind 0.
+        let kind = if shape % 16 == 8 { HELLO } else { shape % 8 };
         let mut body = BytesMut::new();
         match kind {
             _ if shape & 0x80 != 0 => body.put_slice(input.bytes()),
             RAFT => message(self, input, replica, &mut body),
             FORWARD => self.forward(input, &from, &mut body),
+            HELLO => body.put_slice(&self.hello(input, replica)),
             OFFER => offer(self, input, replica, &mut body),
             // Reads, their responses, snapshot chunks and their acknowledgements start with
             // numbers.
@@ -81,6 +86,41 @@ impl Forger {
             envelope: frame(kind, &sender, (to.node, meant), &body),
             kind,
         })
+    }
+
+    /// Returns a hello with a view like that of the receiver, and maybe a reply to its boot.
+    fn hello(&self, input: &mut Input<'_>, replica: &Replica) -> Bytes {
+        let (_, mut view) = replica.member_list();
+        view.version = Index::new(near(input, replica));
+        view.members.truncate(input.below(8));
+        view.founders.truncate(input.below(8));
+        let acknowledged = (Index::new(near(input, replica)), Term::new(near(input, replica)));
+        let verdict = match input.byte() % 8 {
+            0 => Verdict::Founding(self.addresses.map(|it| it.incarnation).to_vec()),
+            1 => Verdict::OtherDirectory,
+            2 => Verdict::Outdated,
+            3 => Verdict::Removed,
+            4 => Verdict::Rejoin(self.id(input.byte() % 5)),
+            _ => Verdict::Welcome { acknowledged, is_from_leader: input.flag() },
+        };
+        let receiver = replica.machine().members().get(replica.address().node);
+        let boot = receiver.map(|member| member.boot).unwrap_or_default();
+        let name = char::from(b'a' + input.byte() % 4).to_string();
+        let hello = Hello {
+            address: name.clone(),
+            name,
+            claims_address: input.flag(),
+            boot: BootId::new(input.number()),
+            round: input.number(),
+            has_state: input.flag(),
+            has_lost_data: input.flag(),
+            wants_rejoin: input.flag(),
+            wants_reply: input.flag(),
+            view,
+            reply: input.flag().then_some(HelloReply { boot, round: 0, verdict }),
+        };
+        let body = EnvelopeBody::Hello(Box::new(hello));
+        parts(&body.seal(replica.address(), STRANGER, Incarnation::default())).1
     }
 
     /// Writes commands that a follower forwards to the leader. Most have an origin of the sender.
@@ -227,15 +267,12 @@ fn command(input: &mut Input<'_>, from: &EnvelopeAddress) -> Bytes {
         }
         5 => Command::Delete(DeleteCommand { range: KeyRange::starting_at(key), prev }),
         6 => Command::Compact { revision: Revision::new(input.number()) },
-        _ => {
-            let incarnation = Incarnation::new(input.number());
-            Command::Announce { node: from.node, incarnation }
-        }
+        _ => Command::Announce { address: None, version: input.number().to_string() },
     };
     let mut payload = command.encode();
     let watermark = input.number();
     let sequence = watermark.saturating_add(input.number());
-    let (boot, incarnation) = (u64::from(input.byte() % 3), from.incarnation);
+    let (boot, incarnation) = (BootId::new((input.byte() % 3).into()), from.incarnation);
     set_origin(&mut payload, &Origin { node: from.node, incarnation, boot, sequence, watermark });
     payload.freeze()
 }

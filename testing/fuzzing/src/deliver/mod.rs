@@ -8,9 +8,9 @@
 //!
 //! This is checked:
 //! - No step makes a member panic or send more than a limited number of envelopes.
-//! - Without a *lie*, which is a forged or changed message of the consensus protocol, no member
-//!   halts, whatever other envelopes it receives, and the checkers of the simulator find no
-//!   violation.
+//! - Without a *lie*, which is a forged or changed message of the consensus protocol or about the
+//!   members, no member halts, whatever other envelopes it receives, and the checkers of the
+//!   simulator find no violation.
 //! - After a lie, a member may halt with an error that describes the contradiction, but must not
 //!   panic. Raft cannot protect the log from lies of a member (R13 in
 //!   `replication/consensus/mod.rs`).
@@ -250,7 +250,7 @@ impl Network {
     }
 
     fn note_lie(&self, kind: u8) {
-        if matches!(kind, forge::RAFT | forge::OFFER) {
+        if matches!(kind, forge::RAFT | forge::OFFER | forge::HELLO | forge::PROGRESS) {
             self.members.distrust();
         }
     }

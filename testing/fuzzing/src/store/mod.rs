@@ -41,8 +41,8 @@ pub(super) use self::step::{Draw, Horizon, NESTED};
 use super::input::Input;
 use super::members::{VOTERS, genesis};
 use quorate::internals::{
-    Command, CommandResponse, Entry, EntryKind, GcLimits, Lease, MvccReader, Origin, Query, Record,
-    RevisionPin, StateMachine, TxnCommandResponse, checksum, set_origin,
+    BootId, Command, CommandResponse, Entry, EntryKind, GcLimits, Lease, MvccReader, Origin, Query,
+    Record, RevisionPin, StateMachine, TxnCommandResponse, checksum, set_origin,
 };
 use quorate::{Error, Incarnation, Index, KeyRange, KeyValue, LeaseId, Result, Revision};
 use quorate_sim::check::model::{Change, Model};
@@ -134,7 +134,7 @@ struct Stores {
 impl Stores {
     fn new() -> Self {
         let mut machines = [(); 3].map(|()| StateMachine::new(genesis()));
-        machines[LAZY].respond_only_to(VOTERS[1], 1);
+        machines[LAZY].respond_only_to(VOTERS[1], BootId::new(1));
         let reader = machines[FIRST].reader();
         let (pins, sent) = (VecDeque::new(), VecDeque::new());
         Self { machines, reader, pins, boot: 1, sequence: 1, sent }
@@ -197,7 +197,7 @@ impl Stores {
 
     fn propose(&mut self, command: &Command) -> CommandResponse {
         let (node, incarnation) = (VOTERS[0], Incarnation::new(7));
-        let (boot, sequence) = (self.boot, self.sequence);
+        let (boot, sequence) = (BootId::new(self.boot), self.sequence);
         let watermark = sequence.saturating_sub(WINDOW);
         self.sequence += 1;
         let origin = Origin { node, incarnation, boot, sequence, watermark };

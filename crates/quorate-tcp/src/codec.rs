@@ -8,7 +8,7 @@
 //!
 //!   receiver   only with TLS, an empty frame: the sender's certificate is valid
 //!   sender     a hello
-//!   receiver   an empty frame: the sender is a member
+//!   receiver   an empty frame: the sender is accepted
 //!   sender     a frame for each envelope
 //! ```
 //!

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(crate) struct Counters {
     pub(crate) urgent: Arc<LaneCounters>,
     pub(crate) bulk: Arc<LaneCounters>,
-    /// Incoming connections that did not belong to a member.
+    /// Incoming connections that were rejected.
     pub(crate) rejected_connections: AtomicU64,
 }
 

@@ -10,17 +10,24 @@ use parking_lot::Mutex;
 use quorate::{ClusterId, Inbox, Lane, NodeId, Peer};
 use tokio::sync::{oneshot, watch};
 
+use crate::codec::Hello;
 use crate::counters::Counters;
 use crate::tls::Tls;
 
 /// The node, as far as the transport uses it. The tests replace it.
 pub(crate) trait NodeInbox: Send + Sync {
+    fn id(&self) -> NodeId;
+
     fn deliver(&self, from: NodeId, envelope: Bytes);
 
     fn report_unreachable(&self, peer: NodeId);
 }
 
 impl NodeInbox for Inbox {
+    fn id(&self) -> NodeId {
+        Self::id(self)
+    }
+
     fn deliver(&self, from: NodeId, envelope: Bytes) {
         // The node counts rejected envelopes. The connection stays open even if the node has
         // halted: otherwise the other member would connect again and again.
@@ -40,30 +47,55 @@ pub(crate) struct KnownPeer {
     pub(crate) logged_failure: Mutex<Option<String>>,
     /// The current incoming connection of each lane. It ends when its sender is dropped.
     pub(crate) accepted: Mutex<BTreeMap<Lane, oneshot::Sender<()>>>,
+    /// Changes whenever the member has connected to this one, which shows that it runs.
+    pub(crate) has_connected: watch::Sender<()>,
 }
 
 impl KnownPeer {
     pub(crate) fn new(peer: Peer) -> Self {
-        Self { peer, logged_failure: Mutex::default(), accepted: Mutex::default() }
+        let (logged_failure, accepted) = (Mutex::default(), Mutex::default());
+        Self { peer, logged_failure, accepted, has_connected: watch::Sender::new(()) }
     }
 }
 
-/// The other members, or `None` until the node has announced them. An entry is replaced if the name
-/// or the address of the member changes.
-pub(crate) type PeerTable = Option<BTreeMap<NodeId, Arc<KnownPeer>>>;
+/// The members, as the node has last announced them.
+#[derive(Debug)]
+pub(crate) struct PeerTable {
+    /// The id of this member. If it changes, all entries of `known` are replaced.
+    pub(crate) own_id: NodeId,
+    /// The other members. An entry is replaced if the name or the address of its member changes.
+    pub(crate) known: BTreeMap<NodeId, Arc<KnownPeer>>,
+}
+
+/// The sender of an incoming connection, and the entry that its certificate was compared with.
+pub(crate) struct CheckedSender {
+    pub(crate) hello: Hello,
+    /// `None` if the sender was not in the list of the members.
+    pub(crate) known: Option<Arc<KnownPeer>>,
+}
+
+impl CheckedSender {
+    /// Returns whether the check of the sender still applies to these members.
+    pub(crate) fn is_current(&self, peers: Option<&PeerTable>) -> bool {
+        peers.is_some_and(|peers| {
+            let current = peers.known.get(&self.hello.from).map(Arc::as_ptr);
+            peers.own_id == self.hello.to && current == self.known.as_ref().map(Arc::as_ptr)
+        })
+    }
+}
 
 /// Returns the current socket addresses of a member. It may block. The tests replace it.
 pub(crate) type Resolver = Box<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
 
 pub(crate) struct Endpoint {
     pub(crate) cluster: ClusterId,
-    pub(crate) id: NodeId,
     pub(crate) name: String,
     pub(crate) max_message_bytes: usize,
     pub(crate) inbox: Box<dyn NodeInbox>,
     pub(crate) resolve: Resolver,
     pub(crate) tls: Option<Tls>,
-    pub(crate) peers: watch::Sender<PeerTable>,
+    /// `None` until the node has announced the members.
+    pub(crate) peers: watch::Sender<Option<PeerTable>>,
     pub(crate) counters: Counters,
 }
 
@@ -71,7 +103,6 @@ impl Endpoint {
     pub(crate) fn new(inbox: Inbox, tls: Option<Tls>) -> Self {
         Self {
             cluster: inbox.cluster(),
-            id: inbox.id(),
             name: inbox.name().to_owned(),
             max_message_bytes: inbox.max_message_bytes(),
             inbox: Box::new(inbox),
@@ -82,13 +113,10 @@ impl Endpoint {
         }
     }
 
-    /// Waits until the member has left the cluster, or has another name or address.
-    pub(crate) async fn wait_for_change_of(&self, known: &Arc<KnownPeer>) {
-        let is_changed = |peers: &PeerTable| {
-            let current = peers.as_ref().and_then(|peers| peers.get(&known.peer.id));
-            current.is_none_or(|current| !Arc::ptr_eq(current, known))
-        };
-        // This fails only without a sender, which `self` contains.
-        let _ = self.peers.subscribe().wait_for(is_changed).await;
+    /// Waits until the sender has joined or left the cluster, or has another name or address, or
+    /// until this member has another id.
+    pub(crate) async fn wait_for_change_of(&self, sender: &CheckedSender) {
+        // This fails only if `self.peers` is dropped.
+        let _ = self.peers.subscribe().wait_for(|peers| !sender.is_current(peers.as_ref())).await;
     }
 }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate::Lane;
+use parking_lot::Mutex;
+use quorate::NodeId;
 use tokio::io::{AsyncWriteExt, copy, sink, split};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -15,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::{interval, timeout};
 
 use crate::codec::{Hello, MAX_HANDSHAKE_BYTES};
-use crate::endpoint::{Endpoint, KnownPeer};
+use crate::endpoint::{CheckedSender, Endpoint};
 use crate::frames::{Connection, FrameReader, Reader, Writer, send_keep_alives, write_frame};
 use crate::logging::log_event;
 use crate::scoped_task::ScopedTask;
@@ -26,6 +27,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of connections that have not identified their member yet. A new one replaces
 /// the oldest, because idle connections must not lock out the members.
 const MAX_HANDSHAKES: usize = 64;
+/// The maximum number of connections from nodes that are not in the list of the members: both lanes
+/// of the largest cluster. A new one replaces the oldest.
+const MAX_UNLISTED: usize = 64;
+/// How many ids of wrong receivers are remembered, so that each is logged only once.
+const MAX_WRONG_RECEIVERS: usize = 32;
 /// The pause after an error of the operating system, such as too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How many rejections are logged in each [`LOG_INTERVAL`]. The others are only counted.
@@ -37,22 +43,67 @@ pub(crate) struct Incoming {
     endpoint: Arc<Endpoint>,
     /// The rejections since the start of the current [`LOG_INTERVAL`].
     recent_rejections: AtomicU64,
+    /// The connections of nodes that are not in the list of the members.
+    unlisted: Mutex<ConnectionLimit>,
+    /// The last ids that connections have asked for, although this member has another one.
+    wrong_receivers: Mutex<VecDeque<NodeId>>,
 }
 
-/// A connection whose member is known.
+/// A limited number of connections with their remote addresses, the oldest first.
+///
+/// Dropping a sender ends the connection. Dropping its task instead could wait for a thread that
+/// drops the transport, and so waits for the current task.
+struct ConnectionLimit {
+    open: VecDeque<(SocketAddr, oneshot::Sender<()>)>,
+    max_count: usize,
+}
+
+impl ConnectionLimit {
+    fn new(max_count: usize) -> Self {
+        Self { open: VecDeque::new(), max_count }
+    }
+
+    /// Adds a connection, which counts until the receiver of `end` is dropped.
+    ///
+    /// If there are too many, this ends the oldest one, and returns its address.
+    fn add(&mut self, remote: SocketAddr, end: oneshot::Sender<()>) -> Option<SocketAddr> {
+        self.open.retain(|(_, end)| !end.is_closed());
+        self.open.push_back((remote, end));
+        let is_full = self.open.len() > self.max_count;
+        is_full.then(|| self.open.pop_front()).flatten().map(|(oldest, _)| oldest)
+    }
+}
+
+/// A connection whose sender is accepted.
 struct IdentifiedConnection {
-    known: Arc<KnownPeer>,
-    lane: Lane,
+    sender: CheckedSender,
     reader: Reader,
     writer: Writer,
 }
 
-/// A connection that does not belong to a member, and the reason.
-type RejectedConnection = (io::Error, Box<dyn Connection>);
+/// The reason why a connection is not accepted.
+struct HandshakeFailure {
+    reason: io::Error,
+    /// Whether the same failure has been logged already.
+    is_repeated: bool,
+}
+
+impl From<io::Error> for HandshakeFailure {
+    fn from(reason: io::Error) -> Self {
+        Self { reason, is_repeated: false }
+    }
+}
+
+type RejectedConnection = (HandshakeFailure, Box<dyn Connection>);
 
 impl Incoming {
     pub(crate) fn new(endpoint: Arc<Endpoint>) -> Self {
-        Self { endpoint, recent_rejections: AtomicU64::new(0) }
+        Self {
+            endpoint,
+            recent_rejections: AtomicU64::new(0),
+            unlisted: Mutex::new(ConnectionLimit::new(MAX_UNLISTED)),
+            wrong_receivers: Mutex::default(),
+        }
     }
 
     /// Accepts connections, and serves each in a task of its own. Never returns.
@@ -60,9 +111,7 @@ impl Incoming {
     /// Dropping the future closes the port and all connections.
     pub(crate) async fn accept(self: Arc<Self>, listener: TcpListener, runtime: Handle) {
         let mut tasks: Vec<ScopedTask> = Vec::new();
-        // Dropping a sender ends the handshake. Dropping the task here could wait for a thread that
-        // drops the transport, and so waits for this task.
-        let mut handshakes: VecDeque<(SocketAddr, oneshot::Sender<()>)> = VecDeque::new();
+        let mut handshakes = ConnectionLimit::new(MAX_HANDSHAKES);
         let mut log_interval = interval(LOG_INTERVAL);
         let mut is_failing = false;
         loop {
@@ -77,14 +126,10 @@ impl Incoming {
             match accepted {
                 Ok((socket, remote)) => {
                     is_failing = false;
-                    handshakes.retain(|(_, handshake)| !handshake.is_closed());
-                    if handshakes.len() >= MAX_HANDSHAKES
-                        && let Some((oldest, _)) = handshakes.pop_front()
-                    {
+                    let (handshake, replaced) = oneshot::channel();
+                    if let Some(oldest) = handshakes.add(remote, handshake) {
                         self.reject(oldest, "too many connections without a known member");
                     }
-                    let (handshake, replaced) = oneshot::channel();
-                    handshakes.push_back((remote, handshake));
                     let incoming = Arc::clone(&self);
                     tasks.push(ScopedTask::spawn(&runtime, async move {
                         // This also drops `replaced`, which shows that the handshake has ended.
@@ -110,7 +155,7 @@ impl Incoming {
         }
     }
 
-    /// Finds out which member has connected. Rejects the connection if it is none.
+    /// Finds out which node has connected. Rejects the connection if it is not of this cluster.
     async fn identify(
         &self,
         socket: TcpStream,
@@ -118,9 +163,11 @@ impl Incoming {
     ) -> Option<IdentifiedConnection> {
         match timeout(HANDSHAKE_TIMEOUT, self.handshake(socket)).await {
             Ok(Ok(connection)) => return Some(connection),
-            Ok(Err((reason, connection))) => {
-                // Port scanners and health checks only connect and disconnect.
-                if !is_disconnect(&reason) {
+            Ok(Err((HandshakeFailure { reason, is_repeated }, connection))) => {
+                if is_repeated {
+                    self.endpoint.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
+                } else if !is_disconnect(&reason) {
+                    // Port scanners and health checks only connect and disconnect.
                     self.reject(remote, &reason.to_string());
                 }
                 close(connection, &reason).await;
@@ -140,27 +187,27 @@ impl Incoming {
             None => (Box::new(socket), None),
             Some(tls) => match tls.accept(socket).await {
                 Ok((stream, certificate)) => (Box::new(stream), Some(certificate)),
-                Err((reason, socket)) => return Err((reason, Box::new(socket))),
+                Err((reason, socket)) => return Err((reason.into(), Box::new(socket))),
             },
         };
         let (input, mut writer) = split(connection);
         let mut reader = FrameReader::new(input, MAX_HANDSHAKE_BYTES);
         match self.receive_hello(&mut reader, &mut writer, certificate.as_ref()).await {
-            Ok((known, lane)) => {
+            Ok(sender) => {
                 reader.max_frame_bytes = self.endpoint.max_message_bytes;
-                Ok(IdentifiedConnection { known, lane, reader, writer })
+                Ok(IdentifiedConnection { sender, reader, writer })
             }
             Err(reason) => Err((reason, reader.into_input().unsplit(writer))),
         }
     }
 
-    /// Returns the member that has connected, and the lane of the connection.
+    /// Returns the node that has connected.
     async fn receive_hello(
         &self,
         reader: &mut Reader,
         writer: &mut Writer,
         certificate: Option<&PeerCertificate>,
-    ) -> io::Result<(Arc<KnownPeer>, Lane)> {
+    ) -> Result<CheckedSender, HandshakeFailure> {
         if certificate.is_some() {
             // The other side waits for this. If it sent the hello at once, it could miss the alert
             // that its certificate is invalid.
@@ -168,19 +215,18 @@ impl Incoming {
             writer.flush().await?;
         }
         let hello = Hello::decode(&reader.next().await?)?;
-        let known = self.check(&hello, certificate).await?;
-        Ok((known, hello.lane))
+        self.check(hello, certificate).await
     }
 
-    /// Returns the member that has sent `hello`, or an error with the reason for a rejection.
+    /// Checks the sender of `hello`. Fails with the reason for a rejection.
     async fn check(
         &self,
-        hello: &Hello,
+        hello: Hello,
         certificate: Option<&PeerCertificate>,
-    ) -> io::Result<Arc<KnownPeer>> {
+    ) -> Result<CheckedSender, HandshakeFailure> {
         let endpoint = &self.endpoint;
-        let rejected =
-            |reason: String| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+        let denied = |reason: String| io::Error::new(io::ErrorKind::PermissionDenied, reason);
+        let rejected = |reason: String| Err(denied(reason).into());
         if hello.cluster != endpoint.cluster {
             return rejected(format!(
                 "member {} is in cluster {}, and this member is in cluster {}: compare \
@@ -188,52 +234,86 @@ impl Incoming {
                 hello.from, hello.cluster, endpoint.cluster
             ));
         }
-        if hello.to != endpoint.id {
-            return rejected(format!(
-                "member {} wants to reach member {}, and this is member {} ({})",
-                hello.from, hello.to, endpoint.id, endpoint.name
-            ));
-        }
         let mut peers = endpoint.peers.subscribe();
         let peers = peers.wait_for(Option::is_some).await.map_err(io::Error::other)?;
-        let Some(known) = peers.as_ref().and_then(|peers| peers.get(&hello.from)) else {
-            return rejected(format!("member {} does not belong to the cluster", hello.from));
-        };
-        if certificate.is_some_and(|certificate| !certificate.is_valid_for(&known.peer)) {
+        let peers = peers.as_ref().ok_or_else(|| io::Error::other("the members are unknown"))?;
+        if hello.to != peers.own_id {
+            let reason = denied(format!(
+                "member {} wants to reach member {}, and this is member {} ({}): check the \
+                 addresses, unless one of the two replaces the other",
+                hello.from, hello.to, peers.own_id, endpoint.name
+            ));
+            return Err(HandshakeFailure { reason, is_repeated: !self.is_new_receiver(hello.to) });
+        }
+        // This member is not in its own list, but it is not a stranger either.
+        if hello.from == peers.own_id {
+            return rejected(format!("the other side has the id of this member: {}", hello.from));
+        }
+        let known = peers.known.get(&hello.from);
+        if let Some((known, certificate)) = known.zip(certificate)
+            && !certificate.is_valid_for(&known.peer)
+        {
             return rejected(format!(
                 "the certificate contains neither the name {:?} nor the address {:?} of the member \
                  (a name counts only if it is a valid DNS name)",
                 known.peer.name, known.peer.address
             ));
         }
-        Ok(Arc::clone(known))
+        Ok(CheckedSender { hello, known: known.cloned() })
     }
 
-    /// Delivers the envelopes of a member until the connection ends.
+    /// Remembers a wrong receiver, and returns whether it was unknown.
     ///
-    /// This also ends if the member leaves the cluster, if its name or address changes, or if it
-    /// opens another connection for the same lane.
+    /// While this member replaces another one at the same address, all members ask for the old id
+    /// several times a second.
+    fn is_new_receiver(&self, id: NodeId) -> bool {
+        let mut receivers = self.wrong_receivers.lock();
+        if receivers.contains(&id) {
+            return false;
+        }
+        receivers.truncate(MAX_WRONG_RECEIVERS - 1);
+        receivers.push_front(id);
+        true
+    }
+
+    /// Delivers the envelopes of a node until the connection ends.
+    ///
+    /// This also ends if the check of the sender no longer applies, so that it is checked again
+    /// when it reconnects, and if a member opens another connection for the same lane.
     async fn serve(&self, connection: IdentifiedConnection, remote: SocketAddr) {
-        let IdentifiedConnection { known, lane, mut reader, mut writer } = connection;
+        let IdentifiedConnection { sender, mut reader, mut writer } = connection;
         let (current, replaced) = oneshot::channel();
-        // A member uses one connection for each lane, so it has lost the previous one.
-        known.accepted.lock().insert(lane, current);
+        if let Some(known) = &sender.known {
+            // A member uses one connection for each lane, so it has lost the previous one.
+            known.accepted.lock().insert(sender.hello.lane, current);
+            known.has_connected.send_replace(());
+        } else {
+            let oldest = self.unlisted.lock().add(remote, current);
+            if let Some(oldest) = oldest {
+                self.reject(oldest, "too many connections of nodes that are not members");
+            }
+        }
         let deliver = async {
             loop {
-                match reader.next().await {
-                    Ok(envelope) if envelope.is_empty() => {}
-                    Ok(envelope) => self.endpoint.inbox.deliver(known.peer.id, envelope),
-                    Err(error) => return error,
+                let envelope = reader.next().await?;
+                // One read can contain many envelopes, and each of them can change the members.
+                if !sender.is_current(self.endpoint.peers.borrow().as_ref()) {
+                    return Ok(());
+                }
+                if !envelope.is_empty() {
+                    self.endpoint.inbox.deliver(sender.hello.from, envelope);
                 }
             }
         };
-        let error = tokio::select! {
-            error = deliver => error,
-            error = send_keep_alives(&mut writer) => error,
-            () = self.endpoint.wait_for_change_of(&known) => return,
+        let ended: io::Result<()> = tokio::select! {
+            ended = deliver => ended,
+            error = send_keep_alives(&mut writer) => Err(error),
+            () = self.endpoint.wait_for_change_of(&sender) => return,
             _ = replaced => return,
         };
-        if error.kind() == io::ErrorKind::InvalidData {
+        if let Err(error) = ended
+            && error.kind() == io::ErrorKind::InvalidData
+        {
             self.reject(remote, &error.to_string());
             close(reader.into_input().unsplit(writer), &error).await;
         }

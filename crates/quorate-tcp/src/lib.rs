@@ -18,8 +18,10 @@
 //! ```
 //!
 //! - **Certificates**: both sides of a connection need one, and it is valid only for the member
-//!   whose name or address it contains. You can replace the files while the member runs. See
-//!   [`Tls`].
+//!   whose name or address it contains. You can replace the files while the member runs. [`Tls`]
+//!   describes what the holder of a certificate is trusted with.
+//! - **Members** can join, move and leave. The transport follows the list of its node, and a new
+//!   member needs only a certificate of the same authority.
 //! - **Addresses** are host names or IP addresses with a port. A name is resolved for each new
 //!   connection, so a member can move to another IP address.
 //! - **Lanes**: heartbeats and votes have their own connections, and do not wait for log entries
@@ -44,8 +46,9 @@
 //!   send(b, Bulk, ..) ───► queue ─► task ═══ TLS over TCP ═══► task ─► inbox.deliver(a, ..)
 //! ```
 //!
-//! After a loss, a member connects again, with pauses of up to half a second. Both sides notice
-//! within five seconds that the other machine has vanished.
+//! After a loss, a member connects again, with pauses of up to half a second. A connection from
+//! the other member ends a pause. Both sides notice within five seconds that the other machine has
+//! vanished.
 
 mod codec;
 mod counters;

@@ -30,10 +30,8 @@ const LANE_COUNTERS: [LaneMetric; 2] = [
         |lane| &lane.dropped_envelopes,
     ),
 ];
-const REJECTED: (&str, &str) = (
-    "quorate_tcp_rejected_connections_total",
-    "incoming connections that did not belong to a member",
-);
+const REJECTED: (&str, &str) =
+    ("quorate_tcp_rejected_connections_total", "incoming connections that were rejected");
 
 /// Publishes the metrics of a transport. Dropping the publisher publishes them for the last time.
 pub(crate) struct MetricsPublisher(Arc<Endpoint>);

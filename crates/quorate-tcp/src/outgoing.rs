@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::{Lane, Peer};
+use quorate::{Lane, NodeId, Peer};
 use tokio::io::{AsyncWriteExt, split};
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
@@ -28,6 +28,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// Sends the envelopes of one lane to one member.
 pub(crate) struct Outgoing {
     pub(crate) endpoint: Arc<Endpoint>,
+    pub(crate) own_id: NodeId,
     pub(crate) known: Arc<KnownPeer>,
     pub(crate) lane: Lane,
     pub(crate) queue: QueueReceiver,
@@ -38,7 +39,9 @@ impl Outgoing {
     pub(crate) async fn run(mut self) {
         let mut pause = MIN_PAUSE;
         let mut is_lost = false;
+        let mut has_connected = self.known.has_connected.subscribe();
         loop {
+            has_connected.mark_unchanged();
             match self.connect().await {
                 Ok((reader, writer)) => {
                     is_lost = false;
@@ -46,6 +49,7 @@ impl Outgoing {
                     let counted = self.queue.counters.count_connection();
                     let lost = self.send(reader, writer).await;
                     drop(counted);
+                    has_connected.mark_unchanged();
                     match lost {
                         Ok(()) => return,
                         Err(error) if is_rejection(&error) => self.log_failure(&error),
@@ -61,9 +65,16 @@ impl Outgoing {
                 self.endpoint.inbox.report_unreachable(self.known.peer.id);
             }
             is_lost = true;
-            // Envelopes from before the next attempt would be outdated.
-            if !self.queue.discard_for(pause).await {
-                return;
+            tokio::select! {
+                biased;
+                // The member has started. The reply to its first envelope must not be discarded.
+                _ = has_connected.changed() => {}
+                // Envelopes from before the next attempt would be outdated.
+                is_open = self.queue.discard_for(pause) => {
+                    if !is_open {
+                        return;
+                    }
+                }
             }
             pause = (pause * 2).min(MAX_PAUSE);
         }
@@ -106,7 +117,7 @@ impl Outgoing {
         }
         let hello = Hello {
             cluster: self.endpoint.cluster,
-            from: self.endpoint.id,
+            from: self.own_id,
             to: self.known.peer.id,
             lane: self.lane,
         };
@@ -181,30 +192,47 @@ fn is_rejection(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quorate::NodeId;
+    use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
     use tokio::time::Instant;
 
     use super::*;
     use crate::endpoint::Resolver;
-    use crate::queue::queue;
+    use crate::queue::{QueueSender, queue};
     use crate::tests::{endpoint, peer};
 
-    #[tokio::test(start_paused = true)]
-    async fn the_pauses_between_attempts_grow_up_to_a_limit() {
-        let (attempted, mut attempts) = tokio::sync::mpsc::unbounded_channel();
+    /// Starts to connect to a member that is unreachable. Returns the times of the attempts.
+    fn connect_in_vain(known: &Arc<KnownPeer>) -> (UnboundedReceiver<Instant>, QueueSender) {
+        let (attempted, attempts) = unbounded_channel();
         let resolve: Resolver = Box::new(move |_: &str| {
             let _ = attempted.send(Instant::now());
             Err(io::ErrorKind::NotFound.into())
         });
-        let endpoint = Arc::new(Endpoint { resolve, ..endpoint(NodeId::new(1)) });
+        let (own_id, known) = (NodeId::new(1), Arc::clone(known));
+        let endpoint = Arc::new(Endpoint { resolve, ..endpoint(own_id) });
+        let (sender, queue) = queue(1_000, &Arc::default());
+        tokio::spawn(Outgoing { endpoint, own_id, known, lane: Lane::Urgent, queue }.run());
+        (attempts, sender)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_pauses_between_attempts_grow_up_to_a_limit() {
         let known = Arc::new(KnownPeer::new(peer(2, "b.example:7000")));
-        let (_sender, queue) = queue(1_000, &Arc::default());
-        tokio::spawn(Outgoing { endpoint, known, lane: Lane::Urgent, queue }.run());
+        let (mut attempts, _sender) = connect_in_vain(&known);
         let mut last = attempts.recv().await.unwrap();
         for pause in [10, 20, 40, 80, 160, 320, 500, 500] {
             let next = attempts.recv().await.unwrap();
             assert_eq!((next - last).as_millis(), pause);
             last = next;
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_from_the_member_ends_one_pause() {
+        let known = Arc::new(KnownPeer::new(peer(2, "b.example:7000")));
+        let (mut attempts, _sender) = connect_in_vain(&known);
+        let first = attempts.recv().await.unwrap();
+        known.has_connected.send_replace(());
+        assert_eq!(attempts.recv().await.unwrap(), first);
+        assert_eq!((attempts.recv().await.unwrap() - first).as_millis(), 20);
     }
 }

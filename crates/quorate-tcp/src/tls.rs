@@ -34,6 +34,21 @@ use crate::logging::log_event;
 /// certificate is accepted only for the members whose name or address it contains. A name that is
 /// not a valid DNS name, such as `1`, does not count: use the address.
 ///
+/// Prefer names. A member whose certificate contains only its address cannot move to another host,
+/// and members on the same host can speak for each other with such a certificate.
+///
+/// # What a certificate is trusted with
+///
+/// A node with an id that the receiver does not know needs only a certificate of the authority. It
+/// may have joined while the receiver was down, so its name cannot be checked. Up to 64 such
+/// connections are accepted. Each is closed when the receiver learns of a member with its id, and
+/// the next one is checked against that member.
+///
+/// Such a node can tell a member that has no leader about other members, and the member believes
+/// it. The check of the names therefore protects against mistakes, but not against an attacker with
+/// the key of any valid certificate. This includes the certificates of removed members, because
+/// there is no revocation. If a key may have been stolen, replace the authority.
+///
 /// Clones share the certificates.
 #[derive(Clone)]
 pub struct Tls {

@@ -12,7 +12,7 @@ use parking_lot::{Mutex, RwLock};
 use quorate::{Inbox, Lane, NodeId, Peer, Transport};
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 
-use crate::endpoint::{Endpoint, KnownPeer};
+use crate::endpoint::{Endpoint, KnownPeer, PeerTable};
 use crate::incoming::Incoming;
 #[cfg(feature = "metrics")]
 use crate::metrics_publisher::MetricsPublisher;
@@ -54,6 +54,8 @@ struct StartedTransport {
 
 /// The queues to a member, and the tasks that send them.
 struct PeerLink {
+    /// The id with which this member introduces itself.
+    own_id: NodeId,
     known: Arc<KnownPeer>,
     urgent: QueueSender,
     bulk: QueueSender,
@@ -183,7 +185,12 @@ impl TcpTransport {
         let _ = self.started.set(started);
     }
 
-    fn connect_to(&self, endpoint: &Arc<Endpoint>, peer: &Peer) -> PeerLink {
+    #[cfg(test)]
+    pub(crate) fn endpoint(&self) -> &Endpoint {
+        &self.started.get().unwrap().endpoint
+    }
+
+    fn connect_to(&self, endpoint: &Arc<Endpoint>, own_id: NodeId, peer: &Peer) -> PeerLink {
         let known = Arc::new(KnownPeer::new(peer.clone()));
         let bulk_bytes = BULK_QUEUE_BYTES.max(endpoint.max_message_bytes.saturating_mul(4));
         let (urgent, urgent_receiver) = queue(URGENT_QUEUE_BYTES, &endpoint.counters.urgent);
@@ -191,10 +198,10 @@ impl TcpTransport {
         let lanes = [(Lane::Urgent, urgent_receiver), (Lane::Bulk, bulk_receiver)];
         let tasks = lanes.map(|(lane, queue)| {
             let (endpoint, known) = (Arc::clone(endpoint), Arc::clone(&known));
-            let outgoing = Outgoing { endpoint, known, lane, queue };
+            let outgoing = Outgoing { endpoint, own_id, known, lane, queue };
             ScopedTask::spawn(&self.runtime, outgoing.run())
         });
-        PeerLink { known, urgent, bulk, _tasks: tasks }
+        PeerLink { own_id, known, urgent, bulk, _tasks: tasks }
     }
 }
 
@@ -205,15 +212,16 @@ impl Transport for TcpTransport {
 
     fn members_changed(&self, peers: &[Peer]) {
         let Some(StartedTransport { endpoint, links, .. }) = self.started.get() else { return };
+        let own_id = endpoint.inbox.id();
         let mut links = links.write();
         let mut previous = std::mem::take(&mut *links);
         let mut replaced = Vec::new();
         for peer in peers {
             let link = match previous.remove(&peer.id) {
-                Some(link) if link.known.peer == *peer => link,
+                Some(link) if link.own_id == own_id && link.known.peer == *peer => link,
                 changed => {
                     replaced.extend(changed);
-                    self.connect_to(endpoint, peer)
+                    self.connect_to(endpoint, own_id, peer)
                 }
             };
             links.insert(peer.id, link);
@@ -221,8 +229,9 @@ impl Transport for TcpTransport {
         let known: BTreeMap<_, _> =
             links.iter().map(|(id, link)| (*id, Arc::clone(&link.known))).collect();
         drop(links);
-        endpoint.peers.send_replace(Some(known));
+        endpoint.peers.send_replace(Some(PeerTable { own_id, known }));
         // This waits for the tasks of the old links, which may call the node. So no lock is held.
+        // The node does not make them wait for this call, and this thread may be one of them.
         drop(replaced);
         drop(previous);
     }

@@ -26,7 +26,7 @@ fn accept_both(listener: &TcpListener) -> [Stranger; 2] {
     connections.map(|(_, connection)| connection)
 }
 
-fn listen() -> (TcpListener, SocketAddr) {
+pub(super) fn listen() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
@@ -101,16 +101,6 @@ fn a_changed_address_closes_the_old_connections() {
     member.set_peers(&[(2, new_address)]);
     let _new = accept_both(&new_listener);
     old.iter_mut().for_each(Stranger::wait_for_end);
-}
-
-#[test]
-fn a_member_that_has_left_is_disconnected() {
-    let (a, b) = (TestMember::start(1, None), TestMember::start(2, None));
-    a.set_peers(&[(2, b.address())]);
-    b.set_peers(&[(1, a.address())]);
-    a.send_until_received(2, Lane::Bulk, &b, b"as a member");
-    b.set_peers::<SocketAddr>(&[]);
-    b.wait_for_event(&["WARN rejected a connection", "member 1 does not belong to the cluster"]);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 mod certificates;
 mod connections;
+mod members;
 mod nodes;
 mod rejections;
 mod tls;
@@ -11,10 +12,12 @@ use std::cell::RefCell;
 use std::fmt::Display;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate::{ClusterId, Lane, NodeId, Peer, Transport};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
@@ -33,7 +36,8 @@ const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 /// A member whose node only records what it receives.
 struct TestMember {
-    transport: TcpTransport,
+    transport: Arc<TcpTransport>,
+    node: Arc<TestNode>,
     received: Receiver<(NodeId, Bytes)>,
     unreachable: Receiver<NodeId>,
     log: Receiver<String>,
@@ -41,17 +45,43 @@ struct TestMember {
     _runtime: Runtime,
 }
 
+/// The part of a node that a test can change.
+struct TestNode {
+    id: Mutex<NodeId>,
+    /// Runs in the next call of `deliver`, and in the next call of `report_unreachable`.
+    on_deliver: Mutex<Option<NodeReaction>>,
+    on_unreachable: Mutex<Option<NodeReaction>>,
+}
+
+type NodeReaction = Box<dyn FnOnce() + Send>;
+
+impl TestNode {
+    fn new(id: NodeId) -> Arc<Self> {
+        let (on_deliver, on_unreachable) = (Mutex::default(), Mutex::default());
+        Arc::new(Self { id: Mutex::new(id), on_deliver, on_unreachable })
+    }
+}
+
 struct TestInbox {
+    node: Arc<TestNode>,
     deliver: Sender<(NodeId, Bytes)>,
     report: Sender<NodeId>,
 }
 
 impl NodeInbox for TestInbox {
+    fn id(&self) -> NodeId {
+        *self.node.id.lock()
+    }
+
     fn deliver(&self, from: NodeId, envelope: Bytes) {
+        let reaction = self.node.on_deliver.lock().take();
+        reaction.into_iter().for_each(|react| react());
         let _ = self.deliver.send((from, envelope));
     }
 
     fn report_unreachable(&self, peer: NodeId) {
+        let reaction = self.node.on_unreachable.lock().take();
+        reaction.into_iter().for_each(|react| react());
         let _ = self.report.send(peer);
     }
 }
@@ -70,13 +100,14 @@ impl TestMember {
             Some(tls) => TcpTransport::bind(address, tls),
             None => TcpTransport::bind_without_tls(address),
         };
-        let transport = transport.unwrap();
+        let transport = Arc::new(transport.unwrap());
+        let node = TestNode::new(endpoint.inbox.id());
         let (deliver, received) = channel();
         let (report, unreachable) = channel();
-        let inbox = Box::new(TestInbox { deliver, report });
+        let inbox = Box::new(TestInbox { node: Arc::clone(&node), deliver, report });
         transport.start_endpoint(Endpoint { inbox, ..endpoint });
         drop(context);
-        Self { transport, received, unreachable, log, _runtime: runtime }
+        Self { transport, node, received, unreachable, log, _runtime: runtime }
     }
 
     fn address(&self) -> SocketAddr {
@@ -122,10 +153,10 @@ impl TestMember {
 
 /// Creates an endpoint without TLS, whose node ignores everything.
 pub(crate) fn endpoint(id: NodeId) -> Endpoint {
-    let inbox = Box::new(TestInbox { deliver: channel().0, report: channel().0 });
+    let node = TestNode::new(id);
+    let inbox = Box::new(TestInbox { node, deliver: channel().0, report: channel().0 });
     Endpoint {
         cluster: CLUSTER,
-        id,
         name: format!("m{id}"),
         max_message_bytes: MAX_MESSAGE_BYTES,
         inbox,
@@ -221,6 +252,16 @@ impl Stranger {
             }
         }
     }
+
+    /// Waits until the other side has closed the connection, although this side is not silent.
+    #[track_caller]
+    fn keep_alive_until_end(&mut self) {
+        let start = Instant::now();
+        while self.0.write_all(&[0; 4]).is_ok() {
+            assert!(start.elapsed() < TIMEOUT, "the connection is still open");
+        }
+    }
+
     /// Waits until the other side has closed the connection.
     fn wait_for_end(&mut self) {
         let end = io::copy(&mut self.0, &mut io::sink());

@@ -2,7 +2,6 @@
 
 use std::io::Write;
 use std::net::{Shutdown, TcpListener};
-use std::time::Instant;
 
 use bytes::Bytes;
 use quorate::{ClusterId, Lane, NodeId};
@@ -52,7 +51,7 @@ fn a_hello_for_another_member_is_rejected() {
     for (hello, reason) in [
         (Hello { cluster: ClusterId::new(8), ..HELLO }, "member 2 is in cluster 8, and this"),
         (Hello { to: NodeId::new(3), ..HELLO }, "wants to reach member 3, and this is member 1"),
-        (Hello { from: NodeId::new(3), ..HELLO }, "member 3 does not belong to the cluster"),
+        (Hello { from: NodeId::new(1), ..HELLO }, "the other side has the id of this member: 1"),
     ] {
         let mut connection = Stranger::connect(&member);
         connection.send_frame(&hello.encode());
@@ -125,9 +124,5 @@ fn a_new_connection_of_a_member_replaces_the_previous_one() {
     previous.send_frame(&HELLO.encode());
     assert!(previous.read_frame().is_empty()); // the member is identified
     assert_works(&member);
-    let start = Instant::now();
-    // These empty frames would keep the connection open.
-    while previous.0.write_all(&[0; 4]).is_ok() {
-        assert!(start.elapsed() < super::TIMEOUT, "the previous connection is still open");
-    }
+    previous.keep_alive_until_end();
 }

@@ -1,14 +1,16 @@
-//! A member of a cluster, with a prompt to read and change its data.
+//! A member of a cluster, with a prompt to read and change its data and its members.
 //!
 //! Run this in three terminals, with `a`, `b` and `c` for NAME:
 //!
 //! ```sh
-//! cargo run --release -p quorate-tcp --example tcp_cluster -- NAME
+//! cargo run --release -p quorate-tcp --example tcp_cluster -- NAME [SETTING=VALUE]..
 //! ```
 //!
-//! You can kill one process at a time, and start it again: the others continue. More arguments are
-//! settings of `Config`, such as `initial_state=existing`. With certificates in the directory
-//! `TLS_DIR` (`ca.pem`, `NAME.pem` and `NAME.key`), the members use TLS.
+//! Once all three have run, you can kill one at a time and start it again: the others continue.
+//! The settings are those of `Config`. A new member starts with `invitation=TEXT`, which `invite`
+//! and `replace` print, and a member moves if it starts with `address=127.0.0.1:7009`. Repeat these
+//! two at each start: they select the port. With certificates in the directory `TLS_DIR` (`ca.pem`,
+//! `NAME.pem` and `NAME.key`), the members use TLS.
 #![allow(
     clippy::disallowed_methods,
     clippy::indexing_slicing,
@@ -17,16 +19,22 @@
 )]
 
 use std::env;
+use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::{KeyRange, KeyValue, Node};
+use quorate::members::{Invitation, MemberInfo};
+use quorate::{KeyRange, KeyValue, Node, NodeId};
 use quorate_tcp::{TcpTransport, Tls};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
 
+const COMMANDS: &str = "put KEY VALUE, get KEY, delete KEY, range PREFIX, status, hash, members, \
+    invite NAME ADDRESS, replace NAME ADDRESS, move NAME ADDRESS, remove NAME, transfer NAME, quit";
+
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let mut args = env::args().skip(1);
     let name = args.next().ok_or("usage: tcp_cluster NAME [SETTING=VALUE]..")?;
     let members = json!({ "a": "127.0.0.1:7001", "b": "127.0.0.1:7002", "c": "127.0.0.1:7003" });
@@ -37,22 +45,21 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         config[setting] = serde_json::from_str(value).unwrap_or_else(|_| value.into());
     }
 
-    let address = config["initial_cluster"][&name].as_str().ok_or("there is no such member")?;
+    let invitation: Option<Invitation> = serde_json::from_value(config["invitation"].clone())?;
+    let address = config["address"].as_str().or(invitation.as_ref().map(Invitation::address));
+    let address = address.or(config["initial_cluster"][&name].as_str());
+    let address = address.ok_or("a member that is not a founder needs an invitation or address")?;
     let transport = match env::var("TLS_DIR") {
         Ok(dir) => {
             let [certificate, key] = ["pem", "key"].map(|end| format!("{dir}/{name}.{end}"));
-            TcpTransport::bind(
-                address,
-                Tls::from_pem_files(format!("{dir}/ca.pem"), certificate, key)?,
-            )?
+            let tls = Tls::from_pem_files(format!("{dir}/ca.pem"), certificate, key)?;
+            TcpTransport::bind(address, tls)?
         }
         Err(_) => TcpTransport::bind_without_tls(address)?,
     };
     let node = Arc::new(Node::open(serde_json::from_value(config)?, transport).await?);
 
-    println!(
-        "{name} is open: put KEY VALUE, get KEY, delete KEY, range PREFIX, status, hash, quit"
-    );
+    println!("{name} is open: {COMMANDS}");
     let mut lines = BufReader::new(stdin()).lines();
     while let Some(line) = lines.next_line().await?.filter(|line| line != "quit") {
         let node = Arc::clone(&node);
@@ -60,8 +67,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         tokio::spawn(async move {
             let words: Vec<&str> = line.splitn(3, ' ').collect();
             let result = execute(&node, &words).await.unwrap_or_else(|error| {
-                let outcome = if error.is_unknown() { "unknown" } else { "failed" };
-                format!("{outcome}: {error}")
+                let is_unknown = error.downcast_ref().is_some_and(quorate::Error::is_unknown);
+                format!("{}: {error}", if is_unknown { "unknown" } else { "failed" })
             });
             println!("{}: {result}", words[..words.len().min(2)].join(" "));
         });
@@ -69,8 +76,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(node.close(Duration::from_secs(5)).await?)
 }
 
-async fn execute(node: &Node, words: &[&str]) -> quorate::Result<String> {
-    let store = node.store();
+async fn execute(node: &Node, words: &[&str]) -> Result<String, Box<dyn Error + Send + Sync>> {
+    let (store, members) = (node.store(), node.members());
     let show = |kv: &KeyValue| {
         let (key, value) = (kv.key().escape_ascii(), kv.value().escape_ascii());
         format!("{key}={value} (revision {}, version {})", kv.mod_revision(), kv.version())
@@ -92,6 +99,32 @@ async fn execute(node: &Node, words: &[&str]) -> quorate::Result<String> {
         }
         ["status"] => format!("{:#?}", node.status()),
         ["hash"] => format!("{:?}", node.hash().await?),
-        _ => "unknown command".into(),
+        ["members"] => {
+            let list = members.list().await?;
+            let show = |it: &MemberInfo| {
+                let is_leader = list.leader == Some(it.id);
+                let role = if is_leader { "leader".into() } else { it.role.to_string() };
+                let delay = it.promotion_delay.map(|why| format!(" ({why})")).unwrap_or_default();
+                format!("\n  {} {} {} {role}{delay}", it.name, it.id, it.address)
+            };
+            let lines: String = list.members.iter().map(show).collect();
+            format!("{} members{lines}", list.members.len())
+        }
+        ["invite", name, address] => members.invite(name, address).await?.to_string(),
+        ["replace", name, address] => {
+            members.replace(id_of(node, name).await?, name, address).await?.to_string()
+        }
+        ["move", name, address] => {
+            members.set_address(id_of(node, name).await?, address).await.map(|()| "done")?.into()
+        }
+        ["remove", name] => members.remove(id_of(node, name).await?).await.map(|()| "done")?.into(),
+        ["transfer", name] => {
+            node.transfer_leader(id_of(node, name).await?).await.map(|()| "done")?.into()
+        }
+        _ => format!("the commands are {COMMANDS}"),
     })
+}
+
+async fn id_of(node: &Node, name: &str) -> Result<NodeId, Box<dyn Error + Send + Sync>> {
+    Ok(node.members().list().await?.named(name).ok_or("no member has this name")?.id)
 }

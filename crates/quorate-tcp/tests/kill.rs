@@ -26,12 +26,16 @@
     reason = "a test may panic, and uses processes, files and the terminal"
 )]
 
+#[path = "kill/binary.rs"]
+mod binary;
 #[path = "../src/tests/certificates.rs"]
 mod certificates;
 #[path = "kill/cluster.rs"]
 mod cluster;
 #[path = "kill/ledger.rs"]
 mod ledger;
+#[path = "kill/members.rs"]
+mod members;
 #[path = "kill/process.rs"]
 mod process;
 #[path = "kill/rng.rs"]
@@ -39,7 +43,8 @@ mod rng;
 
 use std::time::Duration;
 
-use cluster::{MEMBERS, ProcessCluster};
+use cluster::{MEMBERS, ProcessCluster, ProcessOptions};
+use members::ReturnMethod;
 use rng::KillRng;
 
 const KILLS: usize = 50;
@@ -51,7 +56,7 @@ fn acknowledged_writes_survive_sigkill_once() {
     let seed = seed.map_or(DEFAULT_SEED, |seed| seed.parse().expect("a decimal seed"));
     println!("QUORATE_KILL_SEED={seed}");
     let mut rng = KillRng::new(seed);
-    let mut cluster = ProcessCluster::start();
+    let mut cluster = start();
     for _ in 0..KILLS {
         wait_randomly(&mut cluster, &mut rng);
         kill(&mut cluster, &mut rng);
@@ -65,6 +70,47 @@ fn acknowledged_writes_survive_sigkill_once() {
     }
     cluster.check_hashes();
     println!("{}", cluster.summary());
+}
+
+#[test]
+fn the_prompt_changes_the_members() {
+    let mut cluster = start();
+    cluster.run_command(0, "invite d 127.0.0.1:1");
+    let roles = |cluster: &mut ProcessCluster, name: &str| -> Vec<String> {
+        let listed = cluster.list_members(1).into_iter().filter(|member| member.name == name);
+        listed.map(|member| member.role).collect()
+    };
+    assert_eq!(roles(&mut cluster, "d"), ["invited (has not started)"]);
+    cluster.run_command(2, "remove d");
+    assert_eq!(roles(&mut cluster, "d"), [""; 0]);
+
+    cluster.make_leader(1);
+    cluster.wipe_and_replace(0, ReturnMethod::Rejoin);
+    cluster.wipe_and_replace(1, ReturnMethod::Invitation);
+    let address = cluster.restart_at_new_port(0).replace("127.0.0.1", "localhost");
+    cluster.run_command(2, &format!("move a {address}"));
+    assert_eq!(cluster.find_member(1, 0).address, address);
+
+    cluster.run_until_acknowledged(100);
+    cluster.finish_writes();
+    cluster.check_everything_at(1);
+    cluster.check_hashes();
+}
+
+fn start() -> ProcessCluster {
+    ProcessCluster::start(ProcessOptions {
+        binary: binary::build(),
+        settings: &[
+            "heartbeat_interval=20ms",
+            "election_timeout=200ms",
+            "promotion_delay=100ms",
+            // Small limits, so that kills also interrupt snapshots and segment changes.
+            "snapshot_count=400",
+            "segment_bytes=131072",
+        ],
+        // The size of several log blocks.
+        max_value_bytes: 5_000,
+    })
 }
 
 /// Waits for a random time. Usually, this first waits until some writes are acknowledged.

@@ -1,5 +1,6 @@
-//! A cluster of three processes with continuous writes.
+//! A cluster of three processes with continuous writes. `examples/replace_members.rs` uses it too.
 
+use std::fs::{self, File};
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,22 +11,39 @@ use tempfile::TempDir;
 
 use super::certificates::TestAuthority;
 use super::ledger::WriteLog;
-use super::process::{Process, ProcessEvent, ProcessEventKind, build};
+use super::process::{Process, ProcessEvent, ProcessEventKind};
 
 pub(crate) const MEMBERS: usize = 3;
-const NAMES: [&str; MEMBERS] = ["a", "b", "c"];
+pub(crate) const NAMES: [&str; MEMBERS] = ["a", "b", "c"];
 /// The number of pending writes for each member.
 const PENDING_WRITES: usize = 8;
-/// The time limit for every wait. The request timeout of these members is 5.4 s.
+/// The time limit for every wait. The request timeout of these members is less than 8 s.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of failed starts after which the test fails. A few are normal, because the system may
 /// use the port of a dead member for an outgoing connection of another process.
 const MAX_FAILED_STARTS: usize = 20;
 
+/// The pause before a command is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+/// How many lines of each member's log are printed after a failure.
+const PRINTED_LOG_LINES: usize = 30;
+
+/// The program of the members, and their load.
+pub(crate) struct ProcessOptions {
+    /// A program that behaves like `examples/tcp_cluster.rs`.
+    pub(crate) binary: PathBuf,
+    /// The settings of all members.
+    pub(crate) settings: &'static [&'static str],
+    pub(crate) max_value_bytes: usize,
+}
+
 pub(crate) struct ProcessCluster {
-    binary: PathBuf,
+    options: ProcessOptions,
     root: TempDir,
-    ports: [u16; MEMBERS],
+    /// The addresses of the founders.
+    founders: [String; MEMBERS],
+    /// The settings that each member has in addition to the common ones. The last one counts.
+    pub(crate) settings: [Vec<String>; MEMBERS],
     members: [Option<Process>; MEMBERS],
     is_ready: [bool; MEMBERS],
     process_count: u64,
@@ -35,20 +53,21 @@ pub(crate) struct ProcessCluster {
     sender: Sender<ProcessEvent>,
     ledger: WriteLog,
     writing: bool,
-    /// The keys in the output of the last `run_command`, each in a line.
-    keys: Vec<String>,
+    /// The indented lines in the output of the last `run_command`.
+    items: Vec<String>,
     response: Option<String>,
     /// The certificates of the members.
     authority: TestAuthority,
 }
 
 impl ProcessCluster {
-    pub(crate) fn start() -> Self {
+    /// Starts all members, and waits until they have founded the cluster.
+    pub(crate) fn start(options: ProcessOptions) -> Self {
         let (sender, events) = channel();
         let mut cluster = Self {
-            binary: build(),
             root: tempfile::tempdir().expect("cannot create a temporary directory"),
-            ports: free_ports(),
+            founders: free_addresses(),
+            settings: [const { Vec::new() }; MEMBERS],
             members: [const { None }; MEMBERS],
             is_ready: [false; MEMBERS],
             process_count: 0,
@@ -56,14 +75,18 @@ impl ProcessCluster {
             kills: 0,
             events,
             sender,
-            ledger: WriteLog::default(),
+            ledger: WriteLog::new(options.max_value_bytes),
             writing: true,
-            keys: Vec::new(),
+            items: Vec::new(),
             response: None,
             authority: TestAuthority::new(),
+            options,
         };
         NAMES.iter().for_each(|name| cluster.authority.issue(name, 2090));
         cluster.restart(&[0, 1, 2]);
+        for member in 0..MEMBERS {
+            cluster.run_command(member, "get w/0");
+        }
         cluster
     }
 
@@ -85,6 +108,11 @@ impl ProcessCluster {
                 self.kills += 1;
             }
         }
+    }
+
+    /// Deletes the data directory of a member that is not running.
+    pub(crate) fn delete_disk(&self, member: usize) {
+        fs::remove_dir_all(self.root.path().join(NAMES[member])).expect("cannot delete a disk");
     }
 
     /// Continues the writes for the given time.
@@ -116,13 +144,13 @@ impl ProcessCluster {
     }
 
     /// Reads all keys through `member` and compares them with the results of the writes.
-    pub(crate) fn check_everything_at(&mut self, member: usize) {
+    ///
+    /// Returns the number of acknowledged writes that had to exist.
+    pub(crate) fn check_everything_at(&mut self, member: usize) -> usize {
         let certain = self.ledger.acknowledged();
-        let response = self.run_command(member, "range w/");
-        let count = response.strip_suffix(" keys").and_then(|count| count.parse().ok());
-        let count: usize = count.unwrap_or_else(|| panic!("invalid response {response:?}"));
-        self.run_until("all keys", |cluster| cluster.keys.len() == count);
-        self.ledger.check(certain, &self.keys);
+        let keys = self.list(member, "range w/");
+        self.ledger.check(certain, &keys);
+        certain
     }
 
     /// Checks that all members have the same hash at the same log index (`INV-11`).
@@ -148,21 +176,42 @@ impl ProcessCluster {
         format!("{} kills; {}", self.kills, self.ledger.summary())
     }
 
+    /// Runs a command whose response starts with a number of lines, and returns these lines.
+    pub(crate) fn list(&mut self, member: usize, command: &str) -> Vec<String> {
+        let response = self.run_command(member, command);
+        let count = response.split_once(' ').and_then(|(count, _)| count.parse().ok());
+        let count: usize = count.unwrap_or_else(|| panic!("invalid response {response:?}"));
+        self.run_until("all lines", |cluster| cluster.items.len() == count);
+        std::mem::take(&mut self.items)
+    }
+
     /// Runs a command and returns its result. Retries after an error.
-    fn run_command(&mut self, member: usize, command: &str) -> String {
-        for _ in 0..10 {
-            self.run_until("the start of a member", |cluster| cluster.is_ready[member]);
-            self.keys.clear();
-            self.response = None;
-            let process = self.members[member].as_mut().expect("the member is not running");
-            process.send_line(command);
-            self.run_until(command, |cluster| cluster.response.is_some());
-            match self.response.take() {
-                Some(response) if !is_error(&response) => return response,
-                _ => {}
+    pub(crate) fn run_command(&mut self, member: usize, command: &str) -> String {
+        self.retry(|cluster| cluster.try_command(member, command))
+    }
+
+    /// Runs a command once, and returns its result.
+    pub(crate) fn try_command(&mut self, member: usize, command: &str) -> Result<String, String> {
+        self.run_until("the start of a member", |cluster| cluster.is_ready[member]);
+        self.items.clear();
+        self.members[member].as_mut().expect("the member is not running").send_line(command);
+        self.run_until(command, |cluster| cluster.response.is_some());
+        match self.response.take() {
+            Some(response) if !is_error(&response) => Ok(response),
+            error => Err(format!("{command} at member {}, but got {error:?}", NAMES[member])),
+        }
+    }
+
+    /// Repeats an attempt until it succeeds. Its error says what it waits for.
+    pub(crate) fn retry<T>(&mut self, attempt: impl Fn(&mut Self) -> Result<T, String>) -> T {
+        let until = Instant::now() + TIMEOUT;
+        loop {
+            match attempt(self) {
+                Ok(result) => return result,
+                Err(what) if Instant::now() > until => self.fail_with_status(&what),
+                Err(_) => self.run_for(RETRY_PAUSE),
             }
         }
-        panic!("{command} failed ten times at member {}", NAMES[member]);
     }
 
     /// Handles events until `done` returns true. Fails after [`TIMEOUT`].
@@ -171,8 +220,9 @@ impl ProcessCluster {
         while !done(self) {
             let left = until.saturating_duration_since(Instant::now());
             match self.events.recv_timeout(left) {
-                Ok(event) => self.handle(event),
-                Err(_) => self.fail_with_status(what),
+                // Failing writes cause events for ever.
+                Ok(event) if !left.is_zero() => self.handle(event),
+                _ => self.fail_with_status(what),
             }
         }
     }
@@ -199,9 +249,9 @@ impl ProcessCluster {
     }
 
     fn handle_line(&mut self, member: usize, process_number: u64, line: String) {
-        // The lines of a range are indented, and their values may contain anything.
+        // The lines of a list are indented, and their values may contain anything.
         if line.starts_with("  ") {
-            return self.keys.push(line);
+            return self.items.push(line);
         }
         let Some((command, response)) = line.split_once(": ") else { return };
         if let Some(write) = command.strip_prefix("put w/") {
@@ -234,21 +284,23 @@ impl ProcessCluster {
 
     fn command(&self, member: usize) -> Command {
         let name = NAMES[member];
-        let peers: Vec<String> = NAMES
-            .iter()
-            .zip(self.ports)
-            .map(|(name, port)| format!("\"{name}\":\"127.0.0.1:{port}\""))
-            .collect();
-        let mut command = Command::new(&self.binary);
+        let peers = NAMES.iter().zip(&self.founders);
+        let peers: Vec<_> = peers.map(|(name, address)| format!("{name:?}:{address:?}")).collect();
+        let log = File::options().create(true).append(true).open(self.log_path(member));
+        let mut command = Command::new(&self.options.binary);
         command
             .arg(name)
             .arg(format!("initial_cluster={{{}}}", peers.join(",")))
             .arg(format!("data_dir={}", self.root.path().join(name).display()))
-            .args(["heartbeat_interval=20ms", "election_timeout=200ms"])
-            // Small limits, so that kills also interrupt snapshots and segment changes.
-            .args(["snapshot_count=400", "segment_bytes=131072"])
-            .env("TLS_DIR", self.authority.dir());
+            .args(self.options.settings)
+            .args(&self.settings[member])
+            .env("TLS_DIR", self.authority.dir())
+            .stderr(log.expect("cannot open the log of a member"));
         command
+    }
+
+    fn log_path(&self, member: usize) -> PathBuf {
+        self.root.path().join(format!("{}.log", NAMES[member]))
     }
 
     /// Prints the status of all members and panics.
@@ -270,6 +322,11 @@ impl ProcessCluster {
 impl Drop for ProcessCluster {
     fn drop(&mut self) {
         self.kill(&[0, 1, 2]);
+        for member in (0..MEMBERS).filter(|_| std::thread::panicking()) {
+            let log = fs::read_to_string(self.log_path(member)).unwrap_or_default();
+            let skipped = log.lines().count().saturating_sub(PRINTED_LOG_LINES);
+            log.lines().skip(skipped).for_each(|line| println!("{}: {line}", NAMES[member]));
+        }
     }
 }
 
@@ -278,8 +335,8 @@ fn is_error(response: &str) -> bool {
     response.starts_with("failed: ") || response.starts_with("unknown: ")
 }
 
-/// Returns free ports. All are bound at the same time, so that they differ.
-fn free_ports() -> [u16; MEMBERS] {
-    let listeners = [(); MEMBERS].map(|()| TcpListener::bind("127.0.0.1:0").expect("no free port"));
-    listeners.map(|listener| listener.local_addr().expect("no local address").port())
+/// Returns addresses with free ports. All are bound at the same time, so that they differ.
+pub(crate) fn free_addresses<const COUNT: usize>() -> [String; COUNT] {
+    let listeners = [(); COUNT].map(|()| TcpListener::bind("127.0.0.1:0").expect("no free port"));
+    listeners.map(|listener| listener.local_addr().expect("no local address").to_string())
 }

@@ -15,8 +15,9 @@ enum WriteResult {
 }
 
 /// The results of all writes so far. The number of a write is its position.
-#[derive(Default)]
 pub(crate) struct WriteLog {
+    /// The lengths of the values vary up to about this size.
+    max_value_bytes: usize,
     fates: Vec<WriteResult>,
     /// The acknowledged writes, in the order of their responses.
     acknowledged: Vec<usize>,
@@ -31,11 +32,15 @@ pub(crate) struct FoundKey {
 }
 
 impl WriteLog {
+    pub(crate) fn new(max_value_bytes: usize) -> Self {
+        Self { max_value_bytes, fates: Vec::new(), acknowledged: Vec::new() }
+    }
+
     /// Adds a pending write of a process, and returns its command.
     pub(crate) fn add_write(&mut self, process_number: u64) -> String {
         let write = self.fates.len();
         self.fates.push(WriteResult::Pending(process_number));
-        format!("put {} {}", key(write), value(write))
+        format!("put {} {}", key(write), self.value(write))
     }
 
     /// Records the response to a write.
@@ -88,7 +93,7 @@ impl WriteLog {
         for (&write, found) in &found {
             let fate = self.fates.get(write).unwrap_or_else(|| panic!("unknown write {write}"));
             assert_eq!(found.version, 1, "write {write} was applied more than once");
-            assert_eq!(found.value, value(write), "write {write}");
+            assert_eq!(found.value, self.value(write), "write {write}");
             match *fate {
                 WriteResult::NotApplied => {
                     panic!("write {write} exists but was reported as not applied")
@@ -111,15 +116,14 @@ impl WriteLog {
             count(WriteResult::Unknown)
         )
     }
+
+    fn value(&self, write: usize) -> String {
+        format!("{write}:{}", "x".repeat(write * 37 % self.max_value_bytes))
+    }
 }
 
 fn key(write: usize) -> String {
     format!("w/{write}")
-}
-
-/// Returns the value of a write. The lengths vary, up to the size of several log blocks.
-fn value(write: usize) -> String {
-    format!("{write}:{}", "x".repeat(write * 37 % 5_000))
 }
 
 /// Parses a line such as `  w/7=7:xxx (revision 9, version 1)`.
@@ -136,14 +140,14 @@ fn parse(line: &str) -> (usize, FoundKey) {
 
 #[test]
 fn wrong_data_is_detected() {
-    let mut ledger = WriteLog::default();
+    let mut ledger = WriteLog::new(100);
     for answer in ["revision 2", "failed: no leader", "unknown: timeout"] {
         let write = ledger.fates.len();
         ledger.add_write(1);
         ledger.record_response(write, answer);
     }
     let line = |write: usize, version: u64, revision: u64| {
-        let (key, value) = (key(write), value(write));
+        let (key, value) = (key(write), ledger.value(write));
         format!("  {key}={value} (revision {revision}, version {version})")
     };
     let fails = |lines: &[String]| {

@@ -29,6 +29,14 @@
 //! Two workloads do not exist in the Go program. `transact-contended` is `txn-cas-contended` with
 //! `Store::transact`. `put-during-compaction-N` first overwrites all N keys, so that there are as
 //! many old versions to collect as keys.
+//!
+//! The workloads that change the members do not exist there either. `join` measures the time until
+//! a new member votes. `member-changes` and `resize` measure puts during each change, and the same
+//! load without a change in the fields that begin with `without_`. A new member is promoted as soon
+//! as it has caught up: `promotion_delay` is zero.
+//!
+//! With `--network processes`, this process contains the leader and the callers, and each follower
+//! has its own process. The CPU time includes the followers; the memory and the syncs do not.
 
 #![expect(
     clippy::disallowed_methods,
@@ -65,8 +73,12 @@ mod locks;
 mod log_time;
 #[path = "load/machine.rs"]
 mod machine;
+#[path = "load/members.rs"]
+mod members;
 #[path = "load/pacer.rs"]
 mod pacer;
+#[path = "load/processes.rs"]
+mod processes;
 #[path = "load/random.rs"]
 mod random;
 #[path = "load/report.rs"]
@@ -126,6 +138,8 @@ fn run_with(options: &LoadOptions) -> BoxResult<()> {
     for workload in &options.workloads {
         match workload.as_str() {
             "disk" => disk::measure(options)?,
+            #[cfg(feature = "tcp")]
+            processes::WORKLOAD => processes::run(options)?,
             "rest" => rest::measure(options)?,
             step if step.starts_with("rest-") => rest::run_step(step, options)?,
             _ => {

@@ -13,16 +13,18 @@ workloads:
   put get-lin get-ser get-under-writes range count txn-cas delete load disk
   watch-same watch-distinct watch-same-paced watch-distinct-paced watch-idle
   lease lease-expiry idle-sessions mutex failover
+  join member-changes (with --members 3) resize (with --members 1)
   rest (not together with others)
 
 options (defaults in parentheses):
-  --members N           members, all in this process: 1, 3, 5 (1)
+  --members N           members: 1, 3, 5 (1)
   --network KIND[,KIND] connections of the members; the workloads run with each kind in turn.
-                        local: calls in this process; tcp: sockets with TLS, which requires
-                        the feature tcp (local)
+                        local: calls in this process; tcp: sockets with TLS; processes: the same,
+                        and each follower has its own process. The last two require the feature
+                        tcp (local)
   --concurrency C[,C]   concurrent callers (put: 1,16,64,256,1024; get, delete: 1,16,64,256;
                         txn-cas: 1,16,64; watch-same, watch-distinct: 1,64; watch-idle: 1,64;
-                        lease: 1,64; load: 16, only one number)
+                        lease: 1,64; member-changes, resize: 64; load: 16, only one number)
   --value-bytes V       size of a value in bytes (256)
   --keys K              keys that exist before a measurement starts (100000)
   --seconds S           length of a measurement (10)
@@ -74,6 +76,8 @@ pub(crate) enum MemberChoice {
 pub(crate) enum NetworkKind {
     Local,
     Tcp,
+    /// Like `Tcp`, but only the leader runs in this process.
+    Processes,
 }
 
 #[derive(Clone, Debug)]
@@ -136,6 +140,17 @@ impl LoadOptions {
         if options.rate.is_nan() || options.rate <= 0.0 {
             return Err("--rate must be greater than 0".into());
         }
+        if options.networks.contains(&NetworkKind::Processes) {
+            let needs_followers = |name: &String| {
+                matches!(name.as_str(), "failover" | "member-changes" | "resize" | "load")
+            };
+            if options.via != MemberChoice::Leader || options.workloads.iter().any(needs_followers)
+            {
+                return Err(
+                    "--network processes supports only workloads that use the leader".into()
+                );
+            }
+        }
         if !options.rest.is_zero() && options.callers != CallerKind::Threads {
             return Err("--rest-ms requires --callers threads".into());
         }
@@ -159,6 +174,7 @@ impl LoadOptions {
                 let kind = |value| match value {
                     "local" => Ok(NetworkKind::Local),
                     "tcp" => Ok(NetworkKind::Tcp),
+                    "processes" => Ok(NetworkKind::Processes),
                     _ => Err(unknown_value(name, value)),
                 };
                 self.networks = value.split(',').map(kind).collect::<BoxResult<_>>()?;

@@ -87,6 +87,9 @@ impl Bench {
             "idle-sessions" => self.idle_sessions(),
             "mutex" => self.mutexes(),
             "failover" => self.failovers(),
+            "join" => self.joins(),
+            "member-changes" => self.member_changes(),
+            "resize" => self.resizes(),
             _ => Err(format!("unknown workload {workload}").into()),
         }
     }
@@ -382,7 +385,7 @@ impl Bench {
     }
 
     /// Writes the keys that the workloads read and overwrite, unless they exist already.
-    fn fill_once(&mut self) -> BoxResult<()> {
+    pub(crate) fn fill_once(&mut self) -> BoxResult<()> {
         if !self.filled {
             self.fill(self.options.keys, key)?;
             self.filled = true;
@@ -395,7 +398,7 @@ impl Bench {
     }
 
     /// Compacts the store at the current revision.
-    fn compact(&self) -> BoxResult<()> {
+    pub(crate) fn compact(&self) -> BoxResult<()> {
         if let Some(store) = self.cluster.stores()?.first() {
             compact(store)?;
         }

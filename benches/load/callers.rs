@@ -25,7 +25,7 @@ use crate::workloads::Fill;
 /// The number of callers that fill a store.
 pub(crate) const FILLERS: usize = 256;
 /// Longer than any measurement takes.
-const NO_LIMIT: Duration = Duration::from_secs(86_400);
+pub(crate) const NO_LIMIT: Duration = Duration::from_secs(86_400);
 
 /// The number of operations after which a task yields to the other tasks of its thread.
 ///
@@ -198,6 +198,11 @@ impl Window {
 
     pub(crate) fn with_periods(self) -> Self {
         Self { records_periods: true, ..self }
+    }
+
+    /// Ends the period now. The callers complete their current operations.
+    pub(crate) fn stop(&self) {
+        self.exhausted.store(true, Ordering::Relaxed);
     }
 
     fn is_over(&self, now: Instant) -> bool {

@@ -1,4 +1,4 @@
-//! The members under load, which all run in this process and have a directory each.
+//! The members under load, which have a directory each, and usually all run in this process.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,80 +6,160 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate::{Config, LocalNetwork, Node, Store};
+use quorate::members::Members;
+use quorate::{Config, LocalNetwork, Node, NodeId, Store};
 
 use crate::BoxResult;
 use crate::args::{LoadOptions, MemberChoice, NetworkKind};
 use crate::log_time::{LogCallRecorder, RecordingDisk};
 use crate::machine;
+use crate::processes::MemberProcess;
 use crate::report::ResultRecord;
 
 /// The time limit for an election.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Opens the member with this index, with a transport to the others.
-pub(crate) type OpenMember = Box<dyn Fn(usize, Config) -> BoxResult<Node> + Send + Sync>;
+/// The connections between the members.
+pub(crate) trait MemberNetwork: Send + Sync {
+    /// Returns an address for each of these new members.
+    fn addresses(&self, names: &[String]) -> BoxResult<Vec<String>>;
+
+    /// Opens a member, with a transport to the others.
+    fn open(&self, member: &LoadMember) -> BoxResult<Node>;
+}
+
+impl MemberNetwork for LocalNetwork {
+    fn addresses(&self, names: &[String]) -> BoxResult<Vec<String>> {
+        Ok(names.to_vec())
+    }
+
+    fn open(&self, member: &LoadMember) -> BoxResult<Node> {
+        Ok(Node::open(member.config.clone(), self.endpoint()).wait()?)
+    }
+}
+
+/// A member that runs in this process.
+#[cfg_attr(not(feature = "tcp"), expect(dead_code, reason = "a local network needs only `config`"))]
+pub(crate) struct LoadMember {
+    pub(crate) name: String,
+    pub(crate) address: String,
+    pub(crate) config: Config,
+}
 
 pub(crate) struct LoadCluster {
-    open: OpenMember,
+    network: Box<dyn MemberNetwork>,
     /// `None` if the members use sockets.
-    network: Option<LocalNetwork>,
-    configs: Vec<Config>,
+    local: Option<LocalNetwork>,
+    /// The members in this process, and their nodes in the same order.
+    members: Vec<LoadMember>,
     nodes: Vec<Node>,
+    /// The other members.
+    processes: Vec<MemberProcess>,
+    /// The number of members so far, including those that have left.
+    created_count: usize,
     log: LogCallRecorder,
     dir: PathBuf,
-    via: MemberChoice,
+    options: LoadOptions,
 }
 
 impl LoadCluster {
     /// Deletes old data, opens the members and waits for a leader.
     pub(crate) fn open(options: &LoadOptions) -> BoxResult<Self> {
-        let dir = options.dir.join("quorate-load");
+        let dir = cluster_dir(options);
         match fs::remove_dir_all(&dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
             _ => fs::create_dir_all(&dir)?,
         }
-        let log = LogCallRecorder::default();
-        let names: Vec<String> = (0..options.members).map(|at| format!("m{at}")).collect();
-        let (network, (addresses, open)) = match options.network {
-            NetworkKind::Local => {
-                let network = LocalNetwork::new();
-                let endpoints = network.clone();
-                let open: OpenMember =
-                    Box::new(move |_, config| Ok(Node::open(config, endpoints.endpoint()).wait()?));
-                (Some(network), (names.clone(), open))
-            }
-            #[cfg(feature = "tcp")]
-            NetworkKind::Tcp => (None, crate::tcp::connect(&names)?),
-            #[cfg(not(feature = "tcp"))]
-            NetworkKind::Tcp => return Err("--network tcp requires --features tcp".into()),
+        let local = LocalNetwork::new();
+        let mut cluster = Self {
+            network: Box::new(local.clone()),
+            local: Some(local),
+            members: Vec::new(),
+            nodes: Vec::new(),
+            processes: Vec::new(),
+            created_count: options.members,
+            log: LogCallRecorder::default(),
+            dir,
+            options: options.clone(),
         };
-        let configs = names
-            .iter()
-            .map(|name| {
-                let list = names.iter().cloned().zip(addresses.clone());
-                let config = Config::new(name.clone(), dir.join(name)).initial_cluster(list);
-                let config = config.vfs(Arc::new(RecordingDisk(log.clone())));
-                let config = config.heartbeat_interval(options.heartbeat);
-                let config = config.election_timeout(options.election).quota_bytes(u64::MAX);
-                match options.snapshot_count {
-                    Some(count) => config.snapshot_count(count),
-                    None => config,
-                }
-            })
-            .collect();
-        let (nodes, via) = (Vec::new(), options.via);
-        let mut cluster = Self { open, network, configs, nodes, log, dir, via };
+        let names: Vec<String> = (0..options.members).map(|at| format!("m{at}")).collect();
+        let founders: Vec<(String, String)> = match options.network {
+            NetworkKind::Local => names.iter().cloned().zip(names.clone()).collect(),
+            #[cfg(feature = "tcp")]
+            NetworkKind::Tcp | NetworkKind::Processes => cluster.use_sockets(&names)?,
+            #[cfg(not(feature = "tcp"))]
+            _ => return Err("--network tcp and processes require --features tcp".into()),
+        };
+        for (name, address) in founders.iter().take(names.len() - cluster.processes.len()) {
+            let config = cluster.config(name).initial_cluster(founders.clone());
+            let (name, address) = (name.clone(), address.clone());
+            cluster.members.push(LoadMember { name, address, config });
+        }
         cluster.start()?;
         Ok(cluster)
+    }
+
+    /// Returns the founders with their addresses, and starts those that have their own processes.
+    #[cfg(feature = "tcp")]
+    fn use_sockets(&mut self, names: &[String]) -> BoxResult<Vec<(String, String)>> {
+        let network = crate::tcp::TlsNetwork::new();
+        let founders: Vec<_> = names.iter().cloned().zip(network.addresses(names)?).collect();
+        if self.options.network == NetworkKind::Processes {
+            let start =
+                |name: &String| MemberProcess::start(&self.options, name, &founders, network.dir());
+            self.processes = names.iter().skip(1).map(start).collect::<BoxResult<_>>()?;
+        }
+        (self.network, self.local) = (Box::new(network), None);
+        Ok(founders)
+    }
+
+    fn config(&self, name: &str) -> Config {
+        member_config(&self.options, name).vfs(Arc::new(RecordingDisk(self.log.clone())))
+    }
+
+    /// Invites a member, possibly to replace another one, and opens it. It does not vote yet.
+    pub(crate) fn add_member(&mut self, replaces: Option<NodeId>) -> BoxResult<(NodeId, Store)> {
+        let name = format!("m{}", self.created_count);
+        self.created_count += 1;
+        let address = self.network.addresses(std::slice::from_ref(&name))?.concat();
+        let members = self.node(0)?.members();
+        let invitation = match replaces {
+            Some(old) => members.replace(old, &name, &address),
+            None => members.invite(&name, &address),
+        };
+        let config = self.config(&name).invitation(invitation.wait()?);
+        let member = LoadMember { name, address, config };
+        let node = self.network.open(&member)?;
+        let added = (node.id(), node.store());
+        self.members.push(member);
+        self.nodes.push(node);
+        Ok(added)
+    }
+
+    /// Removes a member from the cluster, and closes it.
+    pub(crate) fn remove_member(&mut self, id: NodeId) -> BoxResult<()> {
+        self.members_handle(id)?.remove(id).wait()?;
+        self.close_member(id)
+    }
+
+    /// Closes a member that has left the cluster.
+    ///
+    /// Its files stay until the end, because deleting them would delay the syncs of the others.
+    pub(crate) fn close_member(&mut self, id: NodeId) -> BoxResult<()> {
+        let index = self.index_of(id)?;
+        self.members.remove(index);
+        match self.nodes.remove(index).close(CLOSE_TIMEOUT).wait() {
+            Err(error) if !error.is_removed() => Err(error.into()),
+            _ => Ok(()),
+        }
     }
 
     /// Opens all members and waits for a leader. Returns the time until they were open.
     pub(crate) fn start(&mut self) -> BoxResult<Duration> {
         let begun = Instant::now();
-        for (index, config) in self.configs.iter().enumerate() {
-            self.nodes.push((self.open)(index, config.clone())?);
+        for member in &self.members {
+            self.nodes.push(self.network.open(member)?);
         }
         let opened = begun.elapsed();
         self.leader()?;
@@ -89,23 +169,37 @@ impl LoadCluster {
     /// Isolates a member from all others, and returns the time of the isolation.
     pub(crate) fn isolate(&self, index: usize) -> BoxResult<Instant> {
         let node = self.nodes.get(index).ok_or("unknown member")?;
-        let network = self.network.as_ref().ok_or("this workload requires --network local")?;
+        let network = self.local.as_ref().ok_or("this workload requires --network local")?;
         network.isolate(node.id());
         Ok(Instant::now())
     }
 
     /// Restarts an isolated member, and connects it to the others again.
     pub(crate) fn restart(&mut self, index: usize) -> BoxResult<()> {
-        let config = self.configs.get(index).ok_or("unknown member")?;
+        let member = self.members.get(index).ok_or("unknown member")?;
         self.nodes.remove(index).close(CLOSE_TIMEOUT).wait()?;
-        let node = (self.open)(index, config.clone())?;
+        let node = self.network.open(member)?;
         self.nodes.insert(index, node);
-        self.network.iter().for_each(LocalNetwork::heal_all);
+        self.local.iter().for_each(LocalNetwork::heal_all);
         self.leader().map(drop)
     }
 
+    pub(crate) fn node(&self, index: usize) -> BoxResult<&Node> {
+        Ok(self.nodes.get(index).ok_or("unknown member")?)
+    }
+
     pub(crate) fn store(&self, index: usize) -> BoxResult<Store> {
-        Ok(self.nodes.get(index).ok_or("unknown member")?.store())
+        Ok(self.node(index)?.store())
+    }
+
+    pub(crate) fn index_of(&self, id: NodeId) -> BoxResult<usize> {
+        Ok(self.nodes.iter().position(|node| node.id() == id).ok_or("unknown member")?)
+    }
+
+    /// Returns a handle for a change of `subject`, which belongs to another member.
+    pub(crate) fn members_handle(&self, subject: NodeId) -> BoxResult<Members> {
+        let other = self.nodes.iter().find(|node| node.id() != subject);
+        Ok(other.ok_or("there is no other member")?.members())
     }
 
     /// Returns the stores of all members except one.
@@ -125,18 +219,24 @@ impl LoadCluster {
     /// Closes all members and deletes their data.
     pub(crate) fn remove(mut self) -> BoxResult<()> {
         self.stop()?;
+        self.processes.clear();
         Ok(fs::remove_dir_all(&self.dir)?)
     }
 
     /// Returns the index of the leader when all members agree on it.
+    ///
+    /// If a member in another process leads, this transfers the leadership to this process.
     pub(crate) fn leader(&self) -> BoxResult<usize> {
         let begun = Instant::now();
         loop {
             let seen: Vec<_> = self.nodes.iter().map(|node| node.status().leader).collect();
             let first = seen.first().copied().flatten();
             if first.is_some() && seen.iter().all(|leader| *leader == first) {
-                let index = self.nodes.iter().position(|node| Some(node.id()) == first);
-                return index.ok_or_else(|| "the leader is not a member".into());
+                if let Some(index) = self.nodes.iter().position(|node| Some(node.id()) == first) {
+                    return Ok(index);
+                }
+                let own = self.node(0)?.id();
+                self.processes.iter().try_for_each(|process| process.request_transfer(own))?;
             }
             if begun.elapsed() > ELECTION_TIMEOUT {
                 return Err(format!("no leader within {ELECTION_TIMEOUT:?}").into());
@@ -148,7 +248,7 @@ impl LoadCluster {
     /// Returns the stores for the callers, as selected by `--via`.
     pub(crate) fn stores(&self) -> BoxResult<Vec<Store>> {
         let leader = self.leader()?;
-        let wanted = |index: usize| match self.via {
+        let wanted = |index: usize| match self.options.via {
             MemberChoice::Leader => index == leader,
             MemberChoice::Follower => index != leader,
             MemberChoice::All => true,
@@ -163,14 +263,19 @@ impl LoadCluster {
     }
 
     pub(crate) fn members(&self) -> usize {
-        self.nodes.len()
+        self.nodes.len() + self.processes.len()
+    }
+
+    /// Returns the ids of the other processes with members.
+    pub(crate) fn process_ids(&self) -> Vec<u32> {
+        self.processes.iter().map(MemberProcess::id).collect()
     }
 
     pub(crate) fn log(&self) -> &LogCallRecorder {
         &self.log
     }
 
-    /// Returns the number of log syncs of all members since they were opened.
+    /// Returns the number of log syncs of the members in this process since they were opened.
     pub(crate) fn syncs(&self) -> u64 {
         self.nodes.iter().map(|node| node.status().syncs).sum()
     }
@@ -202,5 +307,22 @@ impl LoadCluster {
         record.set("keys", status.keys);
         record.set("versions", status.versions);
         record
+    }
+}
+
+fn cluster_dir(options: &LoadOptions) -> PathBuf {
+    options.dir.join("quorate-load")
+}
+
+/// Returns the settings of a member, without the founders or an invitation.
+pub(crate) fn member_config(options: &LoadOptions, name: &str) -> Config {
+    let config = Config::new(name, cluster_dir(options).join(name))
+        .heartbeat_interval(options.heartbeat)
+        .election_timeout(options.election)
+        .promotion_delay(Duration::ZERO)
+        .quota_bytes(u64::MAX);
+    match options.snapshot_count {
+        Some(count) => config.snapshot_count(count),
+        None => config,
     }
 }

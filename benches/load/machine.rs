@@ -16,7 +16,7 @@ const MIB: f64 = 1_048_576.0;
 /// The CPU time in seconds since the process and the machine started.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CpuTimes {
-    /// The time of this process.
+    /// The time of this process, and of the other processes with members.
     pub(crate) process: f64,
     /// The time in which the cores were not idle, for all processes, including stolen time.
     pub(crate) busy: f64,
@@ -25,12 +25,16 @@ pub(crate) struct CpuTimes {
 }
 
 impl CpuTimes {
-    pub(crate) fn read() -> Self {
-        let own = read("/proc/self/stat");
-        // The name of the process is in parentheses and may contain spaces.
-        let fields: Vec<&str> =
-            own.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-        let process = (number(&fields, 11) + number(&fields, 12)) / TICKS;
+    /// Reads the times, and counts the processes with these ids as part of this one.
+    pub(crate) fn read(others: &[u32]) -> Self {
+        let time_of = |id: &u32| {
+            let stat = read(&format!("/proc/{id}/stat"));
+            // The name of the process is in parentheses and may contain spaces.
+            let fields: Vec<&str> =
+                stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
+            (number(&fields, 11) + number(&fields, 12)) / TICKS
+        };
+        let process = others.iter().chain(&[std::process::id()]).map(time_of).sum();
 
         let stat = read("/proc/stat");
         let fields: Vec<&str> =

@@ -57,7 +57,8 @@ pub(crate) struct Figures<'a> {
 impl Meter {
     pub(crate) fn start(cluster: &LoadCluster) -> Self {
         let (load1, syncs) = (machine::load1(), cluster.syncs());
-        Self { begun: Instant::now(), cpu: CpuTimes::read(), load1, syncs }
+        let cpu = CpuTimes::read(&cluster.process_ids());
+        Self { begun: Instant::now(), cpu, load1, syncs }
     }
 
     /// Prints the JSON line. The fields in `more` are added, and replace fields with the same name.
@@ -69,7 +70,7 @@ impl Meter {
         more: ResultRecord,
     ) {
         let all = self.begun.elapsed().as_secs_f64();
-        let cpu = CpuTimes::read();
+        let cpu = CpuTimes::read(&cluster.process_ids());
         let own = cpu.process - self.cpu.process;
         let elapsed = figures.elapsed.as_secs_f64();
         let (rss, anon) = machine::rss_mb();
@@ -114,8 +115,10 @@ impl Meter {
         if !options.rest.is_zero() {
             record.set("rest_ms", options.rest.as_secs_f64() * 1e3);
         }
-        if options.network == NetworkKind::Tcp {
-            record.set("network", "tcp");
+        match options.network {
+            NetworkKind::Local => {}
+            NetworkKind::Tcp => record.set("network", "tcp"),
+            NetworkKind::Processes => record.set("network", "processes"),
         }
         match options.via {
             MemberChoice::Leader => {}

@@ -1,36 +1,54 @@
-//! Connects the members through sockets with mutual TLS, as in a cluster of several processes.
+//! Connects the members through sockets with mutual TLS.
 
 use std::io;
 use std::net::TcpListener;
+use std::path::Path;
 
-use quorate::Node;
+use quorate::{Config, Node};
 use quorate_tcp::{TcpTransport, Tls};
 
 use crate::BoxResult;
-use crate::cluster::OpenMember;
+use crate::cluster::{LoadMember, MemberNetwork};
 
 #[expect(clippy::unwrap_used, reason = "shared with the tests of the transport")]
 #[path = "../../crates/quorate-tcp/src/tests/certificates.rs"]
 mod certificates;
 
-/// Returns an address for each member, and the function that opens a member.
-pub(crate) fn connect(names: &[String]) -> BoxResult<(Vec<String>, OpenMember)> {
-    let authority = certificates::TestAuthority::new();
-    names.iter().for_each(|name| authority.issue(name, 2090));
-    // All ports are bound at the same time, so that they differ.
-    let ports: io::Result<Vec<_>> =
-        names.iter().map(|_| TcpListener::bind("127.0.0.1:0")).collect();
-    let addresses: io::Result<Vec<_>> =
-        ports?.iter().map(|port| Ok(port.local_addr()?.to_string())).collect();
-    let addresses = addresses?;
-    let (names, bound) = (names.to_vec(), addresses.clone());
-    let open: OpenMember = Box::new(move |index, config| {
-        let name = names.get(index).ok_or("unknown member")?;
-        let [certificate, key] =
-            ["pem", "key"].map(|end| authority.dir().join(format!("{name}.{end}")));
-        let tls = Tls::from_pem_files(authority.dir().join("ca.pem"), certificate, key)?;
-        let address = bound.get(index).ok_or("unknown member")?;
-        Ok(Node::open(config, TcpTransport::bind(address, tls)?).wait()?)
-    });
-    Ok((addresses, open))
+/// The ports of this machine, and an authority for the certificates.
+pub(crate) struct TlsNetwork(certificates::TestAuthority);
+
+impl TlsNetwork {
+    pub(crate) fn new() -> Self {
+        Self(certificates::TestAuthority::new())
+    }
+
+    /// Returns the directory with the certificates.
+    pub(crate) fn dir(&self) -> &Path {
+        self.0.dir()
+    }
+}
+
+impl MemberNetwork for TlsNetwork {
+    fn addresses(&self, names: &[String]) -> BoxResult<Vec<String>> {
+        names.iter().for_each(|name| self.0.issue(name, 2090));
+        // All ports are bound at the same time, so that they differ.
+        let ports: io::Result<Vec<_>> =
+            names.iter().map(|_| TcpListener::bind("127.0.0.1:0")).collect();
+        ports?.iter().map(|port| Ok(port.local_addr()?.to_string())).collect()
+    }
+
+    fn open(&self, member: &LoadMember) -> BoxResult<Node> {
+        open(member.config.clone(), (&member.name, &member.address), self.dir())
+    }
+}
+
+/// Opens a member at its address, with its certificate from `tls_dir`.
+pub(crate) fn open(
+    config: Config,
+    (name, address): (&str, &str),
+    tls_dir: &Path,
+) -> BoxResult<Node> {
+    let [certificate, key] = ["pem", "key"].map(|end| tls_dir.join(format!("{name}.{end}")));
+    let tls = Tls::from_pem_files(tls_dir.join("ca.pem"), certificate, key)?;
+    Ok(Node::open(config, TcpTransport::bind(address, tls)?).wait()?)
 }

@@ -18,6 +18,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("benches/load/cluster.rs", "it waits for a leader before the measurement"),
     ("benches/load/failover.rs", "it waits between two failovers"),
     ("benches/load/leases.rs", "it measures idle sessions"),
+    ("benches/load/members.rs", "it measures puts for a fixed time around a change"),
     ("benches/load/pacer.rs", "it sends writes at a fixed rate"),
     ("benches/load/rest.rs", "it waits until the memory of an idle member stays the same"),
     ("benches/load/watching.rs", "it sends writes at a fixed rate, and waits for the last events"),

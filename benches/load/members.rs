@@ -1,0 +1,228 @@
+//! Measures changes of the members: how long they take, and how they affect writes.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use quorate::members::MemberRole;
+use quorate::{NodeId, Store};
+
+use crate::BoxResult;
+use crate::bench::Bench;
+use crate::callers::{CallerResults, NO_LIMIT, Window, create_callers, merge_results};
+use crate::cluster::LoadCluster;
+use crate::report::{Figures, Meter, ResultRecord};
+use crate::workloads::{Puts, key};
+
+/// The default number of callers during a change.
+const CHANGE_CALLERS: usize = 64;
+/// The time limit for a member to join.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A step of a measurement. It receives the id of the member that it concerns.
+type ChangeStep = fn(&mut LoadCluster, NodeId) -> BoxResult<()>;
+
+/// A change of the members during puts.
+struct MeasuredChange {
+    name: &'static str,
+    /// Whether it concerns the leader, and the callers use a follower. Otherwise it concerns a
+    /// follower if there is one, and the callers use the leader.
+    concerns_leader: bool,
+    change: ChangeStep,
+    /// Prepares the cluster for the measurement without a change.
+    afterwards: ChangeStep,
+}
+
+impl MeasuredChange {
+    const fn new(name: &'static str, change: ChangeStep, afterwards: ChangeStep) -> Self {
+        Self { name, concerns_leader: false, change, afterwards }
+    }
+}
+
+const KEEP: ChangeStep = |_, _| Ok(());
+const REMOVE: ChangeStep = LoadCluster::remove_member;
+const ADD_ONE: ChangeStep = |cluster, _| add_voters(cluster, 1);
+const ADD_TWO: ChangeStep = |cluster, _| add_voters(cluster, 2);
+const REMOVE_ONE: ChangeStep = |cluster, _| remove_followers(cluster, 1);
+const REMOVE_TWO: ChangeStep = |cluster, _| remove_followers(cluster, 2);
+
+/// After each of these, the cluster has as many voters as before.
+const CHANGES: [MeasuredChange; 6] = [
+    MeasuredChange::new("put-during-join", ADD_ONE, REMOVE_ONE),
+    MeasuredChange::new("put-during-replace", replace, LoadCluster::close_member),
+    MeasuredChange::new("put-during-remove-follower", REMOVE, ADD_ONE),
+    MeasuredChange {
+        concerns_leader: true,
+        ..MeasuredChange::new("put-during-remove-leader", REMOVE, ADD_ONE)
+    },
+    MeasuredChange::new(
+        "put-during-demote",
+        |cluster, id| Ok(cluster.members_handle(id)?.demote(id).wait()?),
+        |cluster, id| Ok(cluster.members_handle(id)?.promote(id).wait()?),
+    ),
+    MeasuredChange::new("put-during-set-address", set_address, KEEP),
+];
+
+const RESIZES: [MeasuredChange; 4] = [
+    MeasuredChange::new("put-during-1-to-3", ADD_TWO, KEEP),
+    MeasuredChange::new("put-during-3-to-5", ADD_TWO, KEEP),
+    MeasuredChange::new("put-during-5-to-3", REMOVE_TWO, KEEP),
+    MeasuredChange::new("put-during-3-to-1", REMOVE_TWO, KEEP),
+];
+
+impl Bench {
+    /// Measures the time from the invitation of a member until it serves reads, and until it votes.
+    ///
+    /// The cluster has no other load. The time does not include a `promotion_delay`.
+    pub(crate) fn joins(&mut self) -> BoxResult<()> {
+        self.fill_once()?;
+        for _ in 0..self.options.repeat {
+            let (meter, begun) = (Meter::start(&self.cluster), Instant::now());
+            let mut more = ResultRecord::new();
+            let (id, store) = self.cluster.add_member(None)?;
+            let last = store.get(key(self.options.keys - 1)).wait_timeout(JOIN_TIMEOUT)?;
+            last.kv.ok_or("the new member lacks a key")?;
+            more.seconds("first_read_s", begun.elapsed());
+            wait_for_voter(&self.cluster, id)?;
+            let elapsed = begun.elapsed();
+            more.seconds("voter_s", elapsed);
+            let figures =
+                Figures { workload: "join", concurrency: 1, ops: 1, elapsed, latencies: None };
+            meter.emit(&self.cluster, &self.options, &figures, more);
+            self.cluster.remove_member(id)?;
+        }
+        Ok(())
+    }
+
+    /// Measures puts during each kind of change.
+    pub(crate) fn member_changes(&mut self) -> BoxResult<()> {
+        if self.cluster.members() < 3 {
+            return Err("member-changes requires --members 3 or more".into());
+        }
+        self.measure_changes(&CHANGES)
+    }
+
+    /// Measures puts while the cluster grows from one member to five, and shrinks again.
+    pub(crate) fn resizes(&mut self) -> BoxResult<()> {
+        if self.cluster.members() != 1 {
+            return Err("resize requires --members 1".into());
+        }
+        self.measure_changes(&RESIZES)
+    }
+
+    fn measure_changes(&mut self, changes: &[MeasuredChange]) -> BoxResult<()> {
+        self.fill_once()?;
+        for concurrency in self.options.concurrency(&[CHANGE_CALLERS]) {
+            for _ in 0..self.options.repeat {
+                changes.iter().try_for_each(|change| self.measure_change(change, concurrency))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Measures puts from the start of a change until its end, but at least for `--seconds`.
+    ///
+    /// The fields that begin with `without_` are from the same load for the same time, afterwards.
+    fn measure_change(&mut self, measured: &MeasuredChange, concurrency: usize) -> BoxResult<()> {
+        let mut more = ResultRecord::new();
+        let (subject, store) = self.choose_members(measured)?;
+        let meter = Meter::start(&self.cluster);
+        let (during, elapsed) = self.put_during((store, concurrency), self.options.span, |it| {
+            let begun = Instant::now();
+            (measured.change)(it, subject)?;
+            more.seconds("change_s", begun.elapsed());
+            Ok(())
+        })?;
+        (measured.afterwards)(&mut self.cluster, subject)?;
+        let (_, store) = self.choose_members(measured)?;
+        let (without, other) = self.put_during((store, concurrency), elapsed, |_| Ok(()))?;
+        more.set("without_ops_per_s", without.hist.total() as f64 / other.as_secs_f64());
+        more.set("without_p50_us", without.hist.quantile_us(0.5));
+        more.set("without_p99_us", without.hist.quantile_us(0.99));
+        more.set("without_max_us", without.hist.max_us());
+        more.set("errors", during.errors + without.errors);
+        if let Some(error) = during.first_error.or(without.first_error) {
+            more.set("first_error", error);
+        }
+        // The meter has run during both measurements.
+        more.set("cpu_us_per_op", None::<f64>);
+        let (ops, latencies) = (during.hist.total(), Some(&during.hist));
+        let figures = Figures { workload: measured.name, concurrency, ops, elapsed, latencies };
+        meter.emit(&self.cluster, &self.options, &figures, more);
+        Ok(())
+    }
+
+    /// Returns the member that a change concerns, and the store for the callers.
+    fn choose_members(&self, measured: &MeasuredChange) -> BoxResult<(NodeId, Store)> {
+        let leader = self.cluster.leader()?;
+        let follower = (leader + 1) % self.cluster.members();
+        let (subject, callers) =
+            if measured.concerns_leader { (leader, follower) } else { (follower, leader) };
+        Ok((self.cluster.node(subject)?.id(), self.cluster.store(callers)?))
+    }
+
+    /// Runs `action` during puts, which last at least `span`. Returns their results and duration.
+    fn put_during(
+        &mut self,
+        (store, concurrency): (Store, usize),
+        span: Duration,
+        action: impl FnOnce(&mut LoadCluster) -> BoxResult<()>,
+    ) -> BoxResult<(CallerResults, Duration)> {
+        // Otherwise, each snapshot would be larger than the one before.
+        self.compact()?;
+        let window = Arc::new(Window::new(Instant::now() + self.options.warm, NO_LIMIT));
+        let callers = create_callers(&[store], concurrency, self.options.value_bytes);
+        let results =
+            self.callers.run(callers, &window, &Arc::new(Puts { keys: self.options.keys }));
+        thread::sleep(window.start.saturating_duration_since(Instant::now()));
+        let result = action(&mut self.cluster);
+        thread::sleep(span.saturating_sub(window.start.elapsed()));
+        window.stop();
+        let results = merge_results(results.iter());
+        result.map(|()| (results, window.start.elapsed()))
+    }
+}
+
+/// Lets members join at the same time, and waits until they vote.
+fn add_voters(cluster: &mut LoadCluster, count: usize) -> BoxResult<()> {
+    let added: BoxResult<Vec<_>> = (0..count).map(|_| cluster.add_member(None)).collect();
+    added?.iter().try_for_each(|(id, _)| wait_for_voter(cluster, *id))
+}
+
+fn remove_followers(cluster: &mut LoadCluster, count: usize) -> BoxResult<()> {
+    for _ in 0..count {
+        let follower = (cluster.leader()? + 1) % cluster.members();
+        cluster.remove_member(cluster.node(follower)?.id())?;
+    }
+    Ok(())
+}
+
+/// Replaces a member that keeps running until it is removed.
+fn replace(cluster: &mut LoadCluster, old: NodeId) -> BoxResult<()> {
+    let (new, _) = cluster.add_member(Some(old))?;
+    wait_for_voter(cluster, new)
+}
+
+/// Gives a member another address that leads to the same port.
+fn set_address(cluster: &mut LoadCluster, id: NodeId) -> BoxResult<()> {
+    let members = cluster.members_handle(id)?;
+    let list = members.list().wait()?;
+    let address = match list.get(id).ok_or("unknown member")?.address.split_once(':') {
+        Some(("localhost", port)) => format!("127.0.0.1:{port}"),
+        Some((_, port)) => format!("localhost:{port}"),
+        // A local network ignores the addresses.
+        None => format!("moved-at-{}", list.version),
+    };
+    Ok(members.set_address(id, address).wait()?)
+}
+
+/// Waits until a member knows that it votes, and that the member which it replaces has left.
+fn wait_for_voter(cluster: &LoadCluster, id: NodeId) -> BoxResult<()> {
+    let changes = cluster.node(cluster.index_of(id)?)?.members().watch();
+    loop {
+        let list = changes.next().wait_timeout(JOIN_TIMEOUT)?;
+        if list.get(id).is_some_and(|it| it.role == MemberRole::Voter && it.replaces.is_none()) {
+            return Ok(());
+        }
+    }
+}

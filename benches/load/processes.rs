@@ -1,0 +1,84 @@
+//! Runs a member in a process of its own, which is another process of this program.
+#![cfg_attr(not(feature = "tcp"), expect(dead_code, reason = "processes need sockets"))]
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use quorate::NodeId;
+
+use crate::BoxResult;
+use crate::args::LoadOptions;
+
+/// The workload that such a process runs.
+pub(crate) const WORKLOAD: &str = "member-process";
+
+/// The input of a process: the name of its member, the founders, and the directory of certificates.
+type MemberInput = (String, Vec<(String, String)>, PathBuf);
+
+/// The process of a member. Dropping it kills the process.
+pub(crate) struct MemberProcess(Child);
+
+impl MemberProcess {
+    /// Starts the process of a founder, and waits until its node is open.
+    pub(crate) fn start(
+        options: &LoadOptions,
+        name: &str,
+        founders: &[(String, String)],
+        tls_dir: &Path,
+    ) -> BoxResult<Self> {
+        let mut command = Command::new(std::env::current_exe()?);
+        command
+            .arg(WORKLOAD)
+            .args(["--heartbeat-ms", &options.heartbeat.as_millis().to_string()])
+            .args(["--election-ms", &options.election.as_millis().to_string()])
+            .arg("--dir")
+            .arg(&options.dir);
+        if let Some(count) = options.snapshot_count {
+            command.args(["--snapshot-count", &count.to_string()]);
+        }
+        let mut process = Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
+        let input = serde_json::to_string(&(name, founders, tls_dir))?;
+        writeln!(process.0.stdin.as_mut().ok_or("no input")?, "{input}")?;
+        let output = BufReader::new(process.0.stdout.take().ok_or("no output")?);
+        output.lines().next().ok_or_else(|| format!("member {name} does not start"))??;
+        Ok(process)
+    }
+
+    /// Asks the member to transfer the leadership to `to`, if it leads. Does not wait for this.
+    pub(crate) fn request_transfer(&self, to: NodeId) -> BoxResult<()> {
+        Ok(writeln!(self.0.stdin.as_ref().ok_or("no input")?, "{to}")?)
+    }
+
+    pub(crate) fn id(&self) -> u32 {
+        self.0.id()
+    }
+}
+
+impl Drop for MemberProcess {
+    fn drop(&mut self) {
+        // Both fail only if the process has ended already.
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
+
+/// Runs the member that the first line of the input describes, until the input ends.
+///
+/// Each further line is the id of a member that should lead.
+#[cfg(feature = "tcp")]
+pub(crate) fn run(options: &LoadOptions) -> BoxResult<()> {
+    let mut lines = std::io::stdin().lines();
+    let (name, founders, tls_dir): MemberInput =
+        serde_json::from_str(&lines.next().ok_or("no input")??)?;
+    let own = founders.iter().find(|(founder, _)| *founder == name);
+    let (_, address) = own.ok_or("the member is not a founder")?;
+    let config = crate::cluster::member_config(options, &name).initial_cluster(founders.clone());
+    let node = crate::tcp::open(config, (&name, address), &tls_dir)?;
+    println!("open");
+    for line in lines {
+        // This fails on a follower. The other process repeats the line until its member leads.
+        drop(node.transfer_leader(NodeId::new(line?.parse()?)).wait());
+    }
+    Ok(())
+}

@@ -122,8 +122,9 @@ impl Members {
     /// the quorum never grows, and `old` may be down all the time. The new member may have the name
     /// and the address of the old one. It always has a new id, and needs an empty directory.
     ///
-    /// A member has one replacement at a time: a later one withdraws the earlier one. If `old` is a
-    /// learner, it is removed at once.
+    /// A member has one replacement at a time: one with another name or address withdraws the
+    /// earlier one, and the same call returns the same member again. If `old` is a learner, it is
+    /// removed at once.
     pub fn replace(
         &self,
         old: NodeId,
@@ -168,7 +169,7 @@ impl Members {
     ///
     /// The leader tries the address first. If the member does not respond there within two election
     /// timeouts, the call fails with [`is_unavailable`](Error::is_unavailable). The other voters
-    /// must have a quorum meanwhile, so this does not work for a voter in a cluster with two.
+    /// must have a quorum meanwhile, so this works for a voter only if there are at least three.
     ///
     /// A member that you restart anyway can name its new address itself: see
     /// [`Config::address`](crate::Config::address). That setting takes effect at every start.

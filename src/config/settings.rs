@@ -201,8 +201,10 @@ define_config! {
     /// If the other members report that the directory is empty or an old copy, the node normally
     /// halts with [`is_data_lost`](crate::Error::is_data_lost). With `true`, it asks the leader to
     /// [replace](crate::members::Members::replace) the member that has its name and its address.
-    /// It then continues with a new [id](crate::Node::id), and overwrites the old data. A member
-    /// that was removed never rejoins.
+    /// It then continues with a new [id](crate::Node::id), and overwrites the old data. Until it
+    /// has caught up, its serializable reads return that old data: see
+    /// [`wait_ready`](crate::Node::wait_ready). A member that was removed never rejoins, and
+    /// neither does an old copy in which the member is the only voter.
     ///
     /// The other members must have a quorum. An empty directory knows only the members in
     /// [`initial_cluster`](Self::initial_cluster) or in the [invitation](Self::invitation), so one

@@ -49,6 +49,8 @@ pub struct PeerInfo {
     /// The newest boot that has introduced itself, with its address if its configuration sets one.
     /// That address is used until the boot is announced in the log.
     pub unannounced: Option<(BootId, Option<String>)>,
+    /// Until when it is addressed at another place, where a node without its data speaks for it.
+    pub detour: Option<(Instant, String)>,
     /// When its last envelope arrived, not counting hellos.
     pub last_heard: Option<Instant>,
     /// The last committed entry that it is known to have acknowledged.
@@ -118,11 +120,15 @@ impl Peers {
         }
     }
 
-    /// Forgets the former members whose time has passed. Returns whether there were any.
-    pub fn forget_former_members(&mut self, now: Instant) -> bool {
-        let before = self.by_id.len();
-        self.by_id.retain(|_, peer| peer.forget_at.is_none_or(|at| now < at));
-        self.by_id.len() < before
+    /// Forgets the expired former members and detours. Returns whether there were any.
+    pub fn expire_routes(&mut self, now: Instant) -> bool {
+        let mut has_expired = false;
+        self.by_id.retain(|_, peer| {
+            let is_forgotten = peer.forget_at.is_some_and(|at| at <= now);
+            has_expired |= is_forgotten | peer.detour.take_if(|(until, _)| *until <= now).is_some();
+            !is_forgotten
+        });
+        has_expired
     }
 
     /// Passes the list of the other nodes to the transport, if it has changed.
@@ -130,8 +136,9 @@ impl Peers {
         let others = self.by_id.iter().filter(|(id, _)| **id != self.address.node);
         let others = others.map(|(id, peer)| {
             let trial = self.trial.as_ref().filter(|(tried, _)| tried == id).map(|(_, at)| at);
+            let detour = peer.detour.as_ref().map(|(_, address)| address);
             let claimed = peer.unannounced.as_ref().and_then(|(_, address)| address.as_ref());
-            Peer::new(*id, &peer.name, trial.or(claimed).unwrap_or(&peer.address))
+            Peer::new(*id, &peer.name, trial.or(detour).or(claimed).unwrap_or(&peer.address))
         });
         let current = (self.address.node, others.collect::<Vec<_>>());
         if self.published.as_ref() != Some(&current) {

@@ -13,7 +13,8 @@
 //! - The list contains every member of the configuration. A member that has left the configuration
 //!   stays in the list until its change is finished.
 //! - No id is used twice: the ids of removed members are part of the state.
-//! - Two members have the same name or address only if one of them replaces the other.
+//! - Two members have the same name or address only if one of them replaces the other, or is
+//!   leaving.
 
 mod apply;
 mod change;
@@ -116,7 +117,9 @@ impl Membership {
         version: String,
         index: Index,
     ) -> Result<(), MemberRejection> {
-        if let Some(address) = &address {
+        if let Some(address) = &address
+            && self.get(id).is_some_and(|member| member.address != *address)
+        {
             self.check_address(id, address)?;
         }
         let member = self.by_id.get_mut(&id).ok_or(MemberRejection::NotFound(id))?;

@@ -106,8 +106,9 @@ impl StartPlan {
     fn reopened(config: &Config, stored: IdentityFile, listed: Option<&InitialCluster>) -> Self {
         let (cluster, node) = (stored.configured_cluster, stored.owner.node);
         let has_other_token = stored.token().is_some_and(|token| token != config.cluster_token);
+        // The id reveals a founder whose description, and with it the token, is damaged.
         if let Some(listed) = listed.filter(|it| it.cluster == cluster || has_other_token)
-            && stored.token().is_some()
+            && (stored.token().is_some() || listed.node == node)
         {
             return Self::founder(config, listed);
         }

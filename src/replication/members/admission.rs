@@ -15,19 +15,30 @@
 use std::collections::BTreeSet;
 
 use super::super::Replica;
-use super::super::context::NodeIdentity;
 use super::super::io::{Output, Response};
 use super::super::writes::WriteOwner;
 use super::founding::FoundingRound;
 use super::hello::{Hello, HelloReply, Verdict};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Incarnation, NodeId};
-use crate::membership::{ClusterView, MemberState};
+use crate::membership::MemberState;
 use crate::state_machine::{Command, CommandResponse, Rejection};
 use crate::time::Instant;
 
 const OUTDATED: &str = "its data directory is an old copy, which lacks entries or votes that the \
                         member has confirmed";
+
+const FOUNDED_AGAIN: &str = "it has founded its cluster again, but members of the first one still \
+                             have data";
+
+const DELETE_FIRST: &str = "delete the data directory, then replace the member or open it with \
+                            the setting rejoin";
+
+/// For this many election timeouts, a new cluster gives way to an older one with the same settings.
+///
+/// Members of the older one greet the founders within a few timeouts. A forgotten member that
+/// starts much later must not halt a cluster that is in use.
+const PROBATION_TIMEOUTS: u32 = 60;
 
 /// The progress of this node's admission. See the module documentation.
 #[derive(Debug)]
@@ -41,6 +52,8 @@ pub struct Admission {
     announcement: Announcement,
     /// Whether the disk has yet to record that the directory is an old copy.
     pub is_marking: bool,
+    /// When this node founded its cluster, if it did so in this boot.
+    founded_at: Option<Instant>,
     has_reported_foreign: bool,
     /// The reason why the node must halt.
     halt: Option<Error>,
@@ -74,6 +87,7 @@ impl Admission {
             last_hello_at: now,
             announcement: Announcement::Due,
             is_marking: false,
+            founded_at: None,
             has_reported_foreign: false,
             halt: None,
         }
@@ -120,7 +134,10 @@ impl Replica {
     pub(in crate::replication) fn advance_admission(&mut self) -> Result<()> {
         match &self.admission.stage {
             AdmissionStage::Admitted => self.announce(),
-            AdmissionStage::Founding(_) if self.machine.members().is_founded() => self.admit(),
+            AdmissionStage::Founding(_) if self.machine.members().is_founded() => {
+                self.admission.founded_at = Some(self.cx.now);
+                self.admit();
+            }
             AdmissionStage::Founding(_) => self.found_alone(),
             AdmissionStage::Checking(_) => self.admit_if_confirmed(),
             AdmissionStage::DataLost(Some(id)) => return self.rejoin_as(*id),
@@ -183,18 +200,18 @@ impl Replica {
         }
     }
 
-    /// Handles a view of another cluster that was founded with the same settings.
-    pub(super) fn on_foreign_view(&mut self, other: &ClusterView) {
-        let NodeIdentity { node, boot, .. } = self.cx.identity;
-        let members = self.machine.members();
+    /// Handles the hello of another cluster that was founded with the same settings.
+    pub(super) fn on_foreign_hello(&mut self, hello: &Hello) {
+        let period = self.cx.settings.election * PROBATION_TIMEOUTS;
+        let is_new = self.admission.founded_at.is_some_and(|at| self.cx.now.since(at) < period);
         if self.machine.conf().voters.is_empty() {
             let text = "the invitation is from another cluster, which had the same addresses: \
                         delete the data directory, and get a new invitation";
             self.admission.halt = Some(Error::new(ErrorKind::Foreign, text));
-        } else if members.len() == 1 && boot.count == 1 && other.get(node).is_some() {
-            // The only founder of a cluster that has grown founds it again if it loses its disk.
-            self.on_outdated();
-            self.admission.halt.get_or_insert_with(|| data_lost_error(node, OUTDATED));
+        } else if is_new && hello.has_state && hello.view.get(self.cx.identity.node).is_some() {
+            // All founders have lost their disks, but members that joined later have the data.
+            self.mark_outdated();
+            self.leave_consensus(FOUNDED_AGAIN, Some(DELETE_FIRST));
         } else if !std::mem::replace(&mut self.admission.has_reported_foreign, true) {
             self.cx.report(move |cluster, member| {
                 tracing::warn!(
@@ -204,31 +221,51 @@ impl Replica {
         }
     }
 
-    /// Records on disk that the directory is an old copy. Otherwise the node could pass the check
-    /// of its boot count after some restarts.
+    /// Handles the evidence that the data directory is an old copy.
     pub(in crate::replication) fn on_outdated(&mut self) {
+        self.mark_outdated();
+        self.lose_data(OUTDATED);
+    }
+
+    /// Records on disk that the data must not be used. Otherwise the node could pass the check of
+    /// its boot count after some restarts.
+    fn mark_outdated(&mut self) {
         if !self.admission.has_lost_data() {
             self.admission.is_marking = true;
             self.cx.push(Output::MarkOutdated(self.cx.identity.node));
-            self.lose_data(OUTDATED);
         }
     }
 
-    /// Leaves consensus, and halts the node unless it may rejoin.
+    /// Halts the node, unless it may rejoin.
     fn lose_data(&mut self, reason: &'static str) {
+        // An only voter may have accepted writes that no other member has. A person must decide.
+        let is_only_voter = self.machine.conf().voters == [self.cx.identity.node]
+            && self.machine.members().is_founded();
+        let advice = match self.cx.settings.rejoin {
+            _ if is_only_voter => Some(DELETE_FIRST),
+            false => Some("replace the member, or open it with the setting rejoin"),
+            true => None,
+        };
+        self.leave_consensus(reason, advice);
+    }
+
+    /// Halts the node with this advice, or lets it rejoin if there is none.
+    fn leave_consensus(&mut self, reason: &'static str, advice: Option<&str>) {
         if self.admission.has_lost_data() {
             return;
         }
         self.admission.stage = AdmissionStage::DataLost(None);
         self.consensus.step_down();
-        if self.cx.settings.rejoin {
+        if let Some(advice) = advice {
+            let id = self.cx.identity.node;
+            let text = format!("member {id} has lost its data: {reason}: {advice}");
+            self.admission.halt = Some(Error::new(ErrorKind::DataLost, text));
+        } else {
             self.cx.report(move |cluster, member| {
                 tracing::error!(
                     %cluster, member, reason, "this member has lost its data: rejoining"
                 );
             });
-        } else {
-            self.admission.halt = Some(data_lost_error(self.cx.identity.node, reason));
         }
         self.greet_all();
     }
@@ -327,13 +364,12 @@ impl Replica {
                  {:?}, and that the invitation is from the cluster that runs now",
                 self.cx.peers.address.cluster, self.admission.address
             ),
-            MemberState::DataLost => "this member has lost its data, and waits to rejoin".into(),
+            MemberState::DataLost => format!(
+                "this member has lost its data, and waits for a leader to replace the member with \
+                 its name and the address {:?}",
+                self.admission.address
+            ),
             _ => return None,
         })
     }
-}
-
-fn data_lost_error(id: NodeId, reason: &str) -> Error {
-    let advice = "replace the member, or open it with the setting rejoin";
-    Error::new(ErrorKind::DataLost, format!("member {id} has lost its data: {reason}: {advice}"))
 }

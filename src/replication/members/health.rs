@@ -147,7 +147,7 @@ impl Replica {
         }
     }
 
-    fn is_responding(&self, id: NodeId) -> bool {
+    pub(super) fn is_responding(&self, id: NodeId) -> bool {
         let last_heard = self.cx.peers.by_id.get(&id).and_then(|peer| peer.last_heard);
         last_heard.is_some_and(|at| self.cx.now.since(at) < self.cx.settings.election)
     }

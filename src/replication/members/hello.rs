@@ -96,7 +96,7 @@ impl_encode!(enum Verdict {
 impl Replica {
     /// Sends the hellos that are due, and forgets former members. Runs once per tick.
     pub(in crate::replication) fn keep_contact(&mut self) {
-        if self.cx.peers.forget_former_members(self.cx.now) {
+        if self.cx.peers.expire_routes(self.cx.now) {
             self.cx.publish_peers();
         }
         self.note_invitations();
@@ -158,18 +158,30 @@ impl Replica {
         if is_other_directory || hello.has_lost_data {
             self.report_lost_data(from);
         }
-        let is_foreign = hello.view.is_foreign_to(&self.cx.peers.view);
-        if is_foreign {
-            self.on_foreign_view(&hello.view);
+        if hello.view.is_foreign_to(&self.cx.peers.view) {
+            self.on_foreign_hello(&hello);
+        } else if self.is_overtaken_by(&hello) {
+            self.on_outdated();
         } else if !is_other_directory {
             self.learn_from(from, &hello);
             reply.into_iter().for_each(|reply| self.on_reply((from, incarnation), &hello, reply));
         }
-        if !hello.wants_reply || self.admission.has_lost_data() {
-            return;
+        if hello.wants_reply && !self.admission.has_lost_data() {
+            // Ask back at once, so that two nodes that start together need no second interval.
+            let asks_back = !is_reply && !self.admission.is_admitted();
+            self.reply((from, incarnation), &hello, asks_back);
         }
+    }
+
+    fn reply(
+        &mut self,
+        (from, incarnation): (NodeId, Incarnation),
+        hello: &Hello,
+        asks_back: bool,
+    ) {
+        let is_foreign = hello.view.is_foreign_to(&self.cx.peers.view);
         let verdict =
-            if is_foreign { Verdict::Unknown } else { self.verdict((from, incarnation), &hello) };
+            if is_foreign { Verdict::Unknown } else { self.verdict((from, incarnation), hello) };
         if !self.cx.peers.is_member(from) {
             if verdict == Verdict::Unknown && !is_foreign {
                 return;
@@ -180,13 +192,36 @@ impl Replica {
                 .add_former_member(Peer::new(from, &hello.name, &hello.address), forget_at);
             self.cx.publish_peers();
         }
-        if self.cx.is_leader() && !is_foreign {
-            self.let_in((from, incarnation), &hello, &verdict);
+        // The rejection must reach a node that has lost its data and moved, but a stray node must
+        // not divert the messages of a running member.
+        if matches!(verdict, Verdict::OtherDirectory | Verdict::Outdated)
+            && hello.claims_address
+            && !hello.has_lost_data
+            && !self.is_responding(from)
+            && let Some(peer) = self.cx.peers.by_id.get_mut(&from)
+        {
+            peer.detour =
+                Some((self.cx.now.after(self.cx.settings.election), hello.address.clone()));
+            self.cx.publish_peers();
         }
-        // Ask back at once, so that two nodes that start together need no second interval.
-        let wants_reply = !is_reply && !self.admission.is_admitted();
-        let Hello { boot, round, .. } = hello;
-        self.send_hello(from, wants_reply, Some(HelloReply { boot, round, verdict }));
+        if self.cx.is_leader() && !is_foreign {
+            self.let_in((from, incarnation), hello, &verdict);
+        }
+        let Hello { boot, round, .. } = *hello;
+        self.send_hello(from, asks_back, Some(HelloReply { boot, round, verdict }));
+    }
+
+    /// Returns whether this member leads alone, but its cluster has grown without it.
+    ///
+    /// The only voter has decided on every id. It needs no confirmation when it starts, so only an
+    /// unknown id reveals that its directory is a copy from before the cluster grew.
+    fn is_overtaken_by(&self, hello: &Hello) -> bool {
+        let members = self.machine.members();
+        let is_unknown = |id| members.get(id).is_none() && !members.is_removed(id);
+        hello.has_state
+            && self.consensus.leads_alone()
+            && self.machine.applied().0 == self.consensus.status().commit
+            && hello.view.members.iter().any(|member| is_unknown(member.id))
     }
 
     /// Adopts the view of a hello if it is newer, and the address that it claims.

@@ -171,7 +171,7 @@ fn few_former_members_are_remembered_and_only_for_a_while() {
     for id in 10..100 {
         peers.add_former_member(Peer::new(NodeId::new(id), "d", "d:1"), later);
     }
-    assert!(!peers.forget_former_members(NOW));
+    assert!(!peers.expire_routes(NOW));
     assert_eq!((peers.by_id.len(), peers.others().len()), (MAX_FORMER_MEMBERS, 0));
-    assert!(peers.forget_former_members(later) && peers.by_id.is_empty());
+    assert!(peers.expire_routes(later) && peers.by_id.is_empty());
 }

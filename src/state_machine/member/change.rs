@@ -143,7 +143,7 @@ pub enum MemberRejection {
     AddressInUse { name: String, address: String },
     #[error("member {0:?} is the last voter: add another voter first")]
     LastVoter(String),
-    #[error("too many members: {0} (limit {MAX_MEMBERS}): remove one first")]
+    #[error("too many members (limit {0}): remove one first")]
     TooManyMembers(usize),
     #[error(
         "too many members are joining: {} (limit {MAX_JOINING}): wait until one is a voter, or \
@@ -172,7 +172,7 @@ impl_encode!(enum MemberRejection {
     2: NameInUse { id, name },
     3: AddressInUse { name, address },
     4: LastVoter(name),
-    5: TooManyMembers(count),
+    5: TooManyMembers(limit),
     6: TooManyJoining(names),
     7: NoQuorum(missing),
     8: NotCaughtUp(name),
@@ -334,6 +334,14 @@ impl Membership {
         cluster: ClusterId,
         index: Index,
     ) -> Result<ChangePlan, MemberRejection> {
+        let earlier = self.iter().find(|it| self.is_result_of(invite, it)).map(|it| it.id);
+        if let Some(id) = earlier {
+            self.by_id.entry(id).and_modify(|member| {
+                // The time of an unused invitation starts again.
+                member.invited_at = member.incarnation.map_or(index, |_| member.invited_at);
+            });
+            return Ok(ChangePlan::Done(id));
+        }
         let replaced = invite.replaces.map(|id| self.get(id).ok_or(MemberRejection::NotFound(id)));
         let replaced = replaced.transpose()?;
         let new = Member {
@@ -349,15 +357,6 @@ impl Membership {
             stays_learner: replaced.map_or(invite.stays_learner, |it| it.stays_learner),
             replaces: replaced.and_then(|it| if it.learner { it.replaces } else { Some(it.id) }),
         };
-        let is_repeat = |old: &&mut Member| {
-            (&old.name, &old.address, old.replaces) == (&new.name, &new.address, new.replaces)
-                && (old.incarnation, old.boot) == (new.incarnation, new.boot)
-                && old.stays_learner == new.stays_learner
-        };
-        if let Some(old) = self.by_id.values_mut().find(is_repeat) {
-            old.invited_at = index;
-            return Ok(ChangePlan::Done(old.id));
-        }
         // Learners do not count for the quorum, so they leave at once: the replaced one, and an
         // earlier replacement of the same voter.
         let (dropped, kept): (Vec<_>, Vec<_>) = self.iter().partition(|it| {
@@ -368,6 +367,21 @@ impl Membership {
         let removals = dropped.iter().map(|member| ConfStep::Remove(member.id));
         let steps = [ConfStep::Learner(new.id)].into_iter().chain(removals).collect();
         Ok(ChangePlan::Invite(new, steps))
+    }
+
+    /// Returns whether an earlier request that was equal to `invite` has added this member.
+    fn is_result_of(&self, invite: &InviteCommand, member: &Member) -> bool {
+        (&member.name, &member.address) == (&invite.name, &invite.address)
+            && match (invite.rejoining, invite.replaces) {
+                (Some((incarnation, boot)), _) => {
+                    (member.incarnation, member.boot) == (Some(incarnation), boot)
+                }
+                (None, Some(old)) => member.replaces == Some(old) || self.is_removed(old),
+                (None, None) => {
+                    (member.incarnation, member.replaces) == (None, None)
+                        && member.stays_learner == invite.stays_learner
+                }
+            }
     }
 
     /// Returns an id for the member that the entry at `index` invites.
@@ -409,8 +423,9 @@ fn check_room(new: &Member, others: &[&Member], replaces: bool) -> Result<(), Me
             return Err(address_in_use(other, &new.address));
         }
     }
-    if others.len() >= if replaces { MAX_LISTED_MEMBERS } else { MAX_MEMBERS } {
-        return Err(MemberRejection::TooManyMembers(others.len()));
+    let limit = if replaces { MAX_LISTED_MEMBERS } else { MAX_MEMBERS };
+    if others.len() >= limit {
+        return Err(MemberRejection::TooManyMembers(limit));
     }
     let is_joining = |it: &Member| {
         it.learner && it.replaces.is_none() && (!it.stays_learner || it.incarnation.is_none())

@@ -228,6 +228,34 @@ fn a_later_replacement_withdraws_the_earlier_one() {
 }
 
 #[test]
+fn a_repeated_replacement_returns_the_same_member_at_every_stage() {
+    let mut log = TestLog::new();
+    let learner = log.invite("d", "d:1", None).unwrap();
+    for (old, name, address) in [(THREE, "n3", "host:3"), (learner, "d", "d:1")] {
+        let id = log.invite(name, address, Some(old)).unwrap();
+        assert_ne!(id, old);
+        assert_eq!(log.invite(name, address, Some(old)), Ok(id));
+        log.change(MemberChange::Bind { id, incarnation: Incarnation::new(id.get()) }).unwrap();
+        assert_eq!(log.invite(name, address, Some(old)), Ok(id), "after its start");
+        log.promote(id);
+        assert_eq!(log.invite(name, address, Some(old)), Ok(id), "after its promotion");
+    }
+}
+
+#[test]
+fn a_replacement_announces_its_address_while_the_replaced_learner_is_leaving() {
+    let mut log = TestLog::new();
+    let old = log.invite("d", "d:1", None).unwrap();
+    log.request(invite("d", "d:1", Some(old)));
+    log.configure();
+    let node = log.members().pending().unwrap().member;
+    let (incarnation, boot) = (Incarnation::new(8), BootId::new(1));
+    let origin = Origin { node, incarnation, boot, sequence: 1, watermark: 1 };
+    let announce = Command::Announce { address: Some("d:1".into()), version: "1".into() };
+    assert_eq!(log.apply(&origin, &announce).response, CommandResponse::Announced);
+}
+
+#[test]
 fn the_leader_does_not_promote_a_learner_that_was_demoted_meanwhile() {
     let mut log = TestLog::new();
     let id = log.invite("d", "d:1", None).unwrap();

@@ -43,8 +43,20 @@ mod leases;
 mod lifecycle;
 #[path = "api/locks.rs"]
 mod locks;
+#[path = "api/log_events.rs"]
+mod log_events;
+#[path = "api/lost_data.rs"]
+mod lost_data;
+#[path = "api/members.rs"]
+mod members;
 #[path = "api/message_sizes.rs"]
 mod message_sizes;
+#[path = "api/operations.rs"]
+mod operations;
+#[path = "api/refused_changes.rs"]
+mod refused_changes;
+#[path = "api/routed.rs"]
+mod routed;
 #[path = "api/startup.rs"]
 mod startup;
 #[path = "api/transactions.rs"]

@@ -154,13 +154,12 @@ pub struct TruncatedTail {
 
 /// Returns whether the directories contain data. If not, [`open`] creates new data.
 pub fn has_data(vfs: &dyn Vfs, options: &StorageOptions) -> Result<bool> {
+    let is_not_a_directory = |error: &io::Error| error.kind() == io::ErrorKind::NotADirectory;
     match identity::read(vfs, &options.data_dir) {
         Ok(Some(found)) => Ok(found.owner.boot > 0),
         Ok(None) => Ok(first_data_file(vfs, options)?.is_some()),
         // `open` reports that the path is a file.
-        Err(error) if error.io_error().map(io::Error::kind) == Some(io::ErrorKind::NotADirectory) => {
-            Ok(false)
-        }
+        Err(error) if error.io_error().is_some_and(is_not_a_directory) => Ok(false),
         Err(error) if error.is_io() => Err(error),
         // Data exists but cannot be used. `open` returns an error with the reason.
         Err(_) => Ok(true),

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate::members::MemberState;
 use quorate::watch::WatchEnd;
 use quorate::{Backup, Config, LocalNetwork, Node, Store};
 
@@ -110,8 +111,8 @@ fn snp_5_only_an_empty_directory_uses_the_backup() {
     new.reopen(0);
 }
 
-/// `SNP-7`: members with different backups reject each other's messages, so a member with a wrong
-/// backup does not join the cluster and does not disturb it.
+/// `SNP-7`, `SNP-13`: members with different backups reject each other's messages, so the cluster
+/// starts only when all have the same file.
 #[test]
 fn snp_7_members_with_different_backups_ignore_each_other() {
     let old = TestCluster::open(1);
@@ -119,20 +120,24 @@ fn snp_7_members_with_different_backups_ignore_each_other() {
         old.store(0).put("a", name).wait().unwrap();
         old.node(0).backup(file(&old, name)).wait().unwrap();
     }
-    let new = TestCluster::open_with(3, |member, config| {
+    let mut new = TestCluster::open_with(3, |member, config| {
         config.initial_backup(file(&old, if member == 2 { "second" } else { "first" }))
     });
-    new.leader_among(&[0, 1]);
-    assert_eq!(value(&new.store(0), "a").unwrap(), b"first");
-    new.store(1).put("a", "third").wait().unwrap();
+    let waits = MemberState::Founding { waiting_for: vec!["c".to_owned()] };
+    while new.node(0).status().state != waits || new.node(0).status().dropped_envelopes == 0 {
+        assert!(new.node(0).wait_ready(Duration::from_millis(20)).wait().unwrap_err().is_timeout());
+    }
     let stranger = new.node(2).status();
     assert_eq!((stranger.leader, stranger.commit), (None, stranger.applied));
     let read = new.store(2).get("a").serializable().wait().unwrap();
     assert_eq!(read.kv.unwrap().value(), b"second");
-    // Wait until a member has rejected a vote request.
-    while (0..3).map(|member| new.node(member).status().dropped_envelopes).sum::<u64>() == 0 {
-        new.catch_up(0);
-    }
+
+    new.close(2);
+    fs::remove_dir_all(new.dir(2)).unwrap();
+    new.change_config(2, |config| config.initial_backup(file(&old, "first")));
+    new.reopen(2);
+    assert_eq!(value(&new.store(2), "a").unwrap(), b"first");
+    new.assert_equal_hashes();
 }
 
 /// `SNP-2`, `SNP-3`, `SNP-4`: a backup file is created atomically, only its owner can read it, and

@@ -25,7 +25,7 @@ fn open(config: &Config) -> Result<Node, Error> {
 }
 
 /// Returns every file below `dir` with its content.
-fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub(crate) fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
@@ -66,25 +66,45 @@ fn directory_of_another_cluster() {
         "restore the initial_cluster and cluster_token",
     ];
     assert!(assert_rejected(&cluster, &config, &names).is_foreign());
-    // Damage the description of the cluster in the identity file. The error then contains only the
-    // ids, and the member can still be opened.
+    // Damage the description of the cluster in the identity file. An error then contains only the
+    // ids. The member can still be opened, which writes the description again.
     let path = cluster.dir(0).join("identity");
     let mut bytes = fs::read(&path).unwrap();
     bytes[512] ^= 1;
     fs::write(&path, bytes).unwrap();
-    let id = cluster.id(0).to_string();
-    assert!(assert_rejected(&cluster, &config, &[&id, names[2], names[3]]).is_foreign());
+    let other = TestCluster::open_with(1, |_, config| config.initial_cluster([("a", "other")]));
+    let invitation = other.node(0).members().invite("b", "local:b").wait().unwrap();
+    let invited = Config::new("b", cluster.dir(0)).invitation(invitation);
+    let ids = format!("member {} of cluster", cluster.id(0));
+    assert!(assert_rejected(&cluster, &invited, &[&ids]).is_foreign());
     open(&cluster.config(0)).unwrap().close(TIMEOUT).wait().unwrap();
     assert!(assert_rejected(&cluster, &config, &names).is_foreign());
 }
 
-/// The error contains the addresses, because the names of the members do not differ.
+/// `BST-1`, `CFG-41`: the members come from the directory.
 #[test]
-fn directory_of_a_cluster_with_another_address() {
+fn directory_of_a_cluster_with_other_addresses() {
     let cluster = closed_cluster();
-    let config = cluster.config(0).initial_cluster([("a", "host:1")]);
-    let names = ["another cluster", "a=local:a", "a=host:1"];
-    assert!(assert_rejected(&cluster, &config, &names).is_foreign());
+    let node =
+        open(&cluster.config(0).initial_cluster([("a", "host:1"), ("b", "host:2")])).unwrap();
+    assert_eq!(cluster::value(&node.store(), "k").unwrap(), VALUE.as_bytes());
+    let members = node.members().list().wait().unwrap().members;
+    let members: Vec<_> = members.iter().map(|member| (member.id, &*member.address)).collect();
+    assert_eq!(members, [(cluster.id(0), "local:a")]);
+}
+
+/// A cluster that is not founded yet has its members only in the configuration.
+#[test]
+fn directory_of_a_founder_with_another_list() {
+    let mut cluster = TestCluster::closed(2, |_, config| config);
+    cluster.reopen(0);
+    cluster.close(0);
+    let config = cluster.config(0).initial_cluster([("a", "local:a")]);
+    let error = open(&config).unwrap_err();
+    assert!(error.is_foreign() && error.to_string().contains("b=local:b"), "{error}");
+    cluster.reopen(0);
+    cluster.reopen(1);
+    cluster.catch_up(0);
 }
 
 #[test]

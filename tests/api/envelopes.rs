@@ -137,18 +137,27 @@ fn an_old_envelope_changes_nothing() {
     assert!(error.is_closed(), "{error:?}");
 }
 
-/// A member that lost its disk does not know its earlier votes. The others therefore ignore it, and
-/// count its envelopes.
+/// A member that lost its disk does not know its earlier votes. It therefore ignores and counts the
+/// envelopes for its former directory.
 #[test]
-fn a_member_that_lost_its_disk_is_ignored() {
-    let mut cluster = TestCluster::open(3);
-    let lost = cluster.follower();
-    cluster.hashes();
-    drop(cluster.remove_node(lost));
-    std::fs::remove_dir_all(cluster.dir(lost)).unwrap();
-    cluster.reopen(lost);
-    while cluster.node((lost + 1) % 3).status().dropped_identities == 0 {
-        std::thread::yield_now();
+fn a_member_that_lost_its_disk_ignores_envelopes() {
+    let RecordedCluster { mut cluster, envelopes, .. } = record_envelopes("one");
+    (0..3).for_each(|member| drop(cluster.remove_node(member)));
+    std::fs::remove_dir_all(cluster.dir(0)).unwrap();
+    let recording = Arc::new(Recording::default());
+    let endpoint = cluster.network.endpoint();
+    let transport = RecordingTransport { endpoint, recording: Arc::clone(&recording) };
+    cluster.open_member(0, cluster.config(0), transport);
+    let before = cluster.node(0).status();
+    for envelope in envelopes {
+        recording.inbox.get().unwrap().deliver(cluster.id(2), envelope).unwrap();
     }
-    assert_eq!(cluster.node(lost).status().leader, None);
+    // The node responds to this call after it has handled the envelopes.
+    cluster.node(0).members().list_local().wait().unwrap();
+    let after = cluster.node(0).status();
+    assert!(after.dropped_identities > 0);
+    assert_eq!(
+        (after.leader, after.term, after.last_index),
+        (None, before.term, before.last_index)
+    );
 }

@@ -1,7 +1,7 @@
 //! A disk whose syncs can be blocked, and whose operations can fail.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex};
@@ -33,6 +33,8 @@ struct DiskFaultsState {
     is_denied: bool,
     /// Whether the process has no more file descriptors.
     has_no_files: bool,
+    /// No file can grow as long as this one exists.
+    filler: Option<PathBuf>,
 }
 
 impl FaultyDisk {
@@ -81,6 +83,11 @@ impl DiskFaults {
     /// Makes every attempt to open a file fail as if the process had too many open files.
     pub(crate) fn exhaust_files(&self, has_no_files: bool) {
         self.state.lock().has_no_files = has_no_files;
+    }
+
+    /// Makes the disk full until the file at `filler` is removed.
+    pub(crate) fn fill_while_exists(&self, filler: &Path) {
+        self.state.lock().filler = Some(filler.to_owned());
     }
 
     fn check_open(&self) -> io::Result<()> {
@@ -149,6 +156,10 @@ impl VfsFile for FaultyFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let is_full = self.faults.state.lock().filler.as_deref().is_some_and(Path::exists);
+        if is_full && offset + bytes.len() as u64 > self.file.size()? {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         self.file.write_at(offset, bytes)
     }
 

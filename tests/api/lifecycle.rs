@@ -179,7 +179,7 @@ fn the_node_starts_and_drops_its_transport() {
     let calls = Arc::new(Mutex::new(Vec::new()));
     cluster.open_member(0, cluster.config(0), CallRecorder(Arc::clone(&calls)));
     let store = cluster.store(0);
-    // Before this timeout, the member requests votes several times.
+    // Before this timeout, the member greets the other founders several times.
     assert!(store.get("k").wait_timeout(Duration::from_secs(2)).unwrap_err().is_timeout());
     cluster.close(0);
     let mut calls = std::mem::take(&mut *calls.lock());

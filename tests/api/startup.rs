@@ -101,7 +101,9 @@ fn a_member_with_other_settings_names_them() {
     let ready = other.wait_ready(Duration::from_millis(20));
     let error = futures_executor::block_on(ready).unwrap_err();
     assert!(error.is_timeout() && error.to_string().contains("initial_cluster"), "{error}");
-    cluster.node(0).wait_ready(TIMEOUT).wait().unwrap();
+    // The cluster needs all founders, so the others wait too.
+    let error = futures_executor::block_on(cluster.node(0).wait_ready(Duration::from_millis(20)));
+    assert!(error.unwrap_err().to_string().contains("with the same initial_cluster"));
 }
 
 /// `BST-1`, `BST-3`, `CFG-12`: with `InitialState::Existing`, a member without data does not start.

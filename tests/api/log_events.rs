@@ -1,0 +1,58 @@
+//! Records the warnings and errors that the nodes of this process log.
+
+use std::fmt::{Debug, Write};
+use std::sync::Once;
+
+use parking_lot::Mutex;
+use quorate::Node;
+use tracing::field::{Field, Visit};
+use tracing::{Event, Level, Metadata, Subscriber, span};
+
+/// The level and the fields of each event. Each field is followed by a semicolon.
+static EVENTS: Mutex<Vec<(Level, String)>> = Mutex::new(Vec::new());
+
+/// Starts the recording. The subscriber is global, because nodes log on their own threads.
+pub(crate) fn record() {
+    static INSTALL: Once = Once::new();
+    INSTALL.call_once(|| tracing::subscriber::set_global_default(EventRecorder).unwrap());
+}
+
+/// Returns the events of one level from all nodes with the cluster and the name of `node`.
+pub(crate) fn logged(node: &Node, level: Level) -> Vec<String> {
+    let status = node.status();
+    let source = format!("cluster={};member={:?};", status.cluster, status.name);
+    let events = EVENTS.lock();
+    let own = events.iter().filter(|event| event.0 == level && event.1.contains(&source));
+    own.map(|(_, fields)| fields.clone()).collect()
+}
+
+struct EventRecorder;
+
+impl Subscriber for EventRecorder {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        *metadata.level() <= Level::WARN
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let mut fields = EventFields(String::new());
+        event.record(&mut fields);
+        EVENTS.lock().push((*event.metadata().level(), fields.0));
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+    fn enter(&self, _: &span::Id) {}
+    fn exit(&self, _: &span::Id) {}
+}
+
+struct EventFields(String);
+
+impl Visit for EventFields {
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        write!(self.0, "{field}={value:?};").unwrap();
+    }
+}

@@ -1,0 +1,228 @@
+//! Changes of the members that are refused: each has its own error, and the list stays the same.
+
+use std::fmt::Debug;
+use std::fs;
+use std::time::Duration;
+
+use quorate::members::{Invitation, MemberState};
+use quorate::{Call, Config, Error, Node, NodeId, WriteOutcome};
+
+use super::cluster::TIMEOUT;
+use super::directories::contents;
+use super::routed::{RoutedCluster, SOON, address, assert_says, succeed, summary, wait_for_halt};
+
+#[track_caller]
+fn assert_refused<T: Debug>(
+    cluster: &RoutedCluster,
+    change: Call<T>,
+    is_expected: fn(&Error) -> bool,
+    text: &str,
+) {
+    let before = summary(&cluster.list());
+    let error = change.wait().unwrap_err();
+    assert!(is_expected(&error) && error.outcome() == WriteOutcome::NotApplied, "{error:?}");
+    assert_says(&error, text);
+    assert_eq!(summary(&cluster.list()), before);
+}
+
+/// `MEM-6`, `MEM-8`, `ERR-21`
+#[test]
+fn an_id_that_is_not_there() {
+    let cluster = RoutedCluster::found(&["a"]);
+    let (members, is_missing) = (cluster.members("a"), Error::is_member_not_found);
+    let (unknown, removed) = (NodeId::new(7), succeed(|| members.invite("b", "b:1")).id());
+    succeed(|| members.remove(removed));
+    for id in [unknown, NodeId::new(0), removed] {
+        let text = format!("no member has the id {id}");
+        assert_refused(&cluster, members.promote(id), is_missing, &text);
+        assert_refused(&cluster, members.demote(id), is_missing, &text);
+        assert_refused(&cluster, members.set_address(id, "x:1"), is_missing, &text);
+        assert_refused(&cluster, members.replace(id, "x", "x:1"), is_missing, &text);
+        assert_refused(&cluster, members.may_stop(id), is_missing, &text);
+    }
+    assert_refused(&cluster, members.remove(unknown), is_missing, "no member has the id");
+}
+
+/// `MEM-6`, `ERR-17`
+#[test]
+fn a_name_or_an_address_twice() {
+    let mut cluster = RoutedCluster::found(&["a"]);
+    let b = cluster.add_voter("b").id();
+    let (members, exists) = (cluster.members("b"), Error::is_member_exists);
+    let (name, address) = ("has the name \"a\" already", "\"a\" has the address \"a:1\" already");
+    assert_refused(&cluster, members.invite("a", "x:1"), exists, name);
+    assert_refused(&cluster, members.invite("x", "a:1"), exists, address);
+    assert_refused(&cluster, members.replace(b, "a", "x:1"), exists, name);
+    assert_refused(&cluster, members.replace(b, "x", "a:1"), exists, address);
+    assert_refused(&cluster, members.set_address(b, "a:1"), exists, address);
+    // The call is no repetition once the member has started.
+    assert_refused(&cluster, members.invite("b", "b:1"), exists, "has the name \"b\" already");
+}
+
+/// `MEM-7`, `MEM-20`
+#[test]
+fn an_invalid_argument_or_too_many_invitations() {
+    let cluster = RoutedCluster::found(&["a"]);
+    let (members, id, invalid) = (cluster.members("a"), cluster.id("a"), Error::is_invalid);
+    let index = cluster.node("a").status().last_index;
+    assert_refused(&cluster, members.invite("", "x:1"), invalid, "the name is empty");
+    assert_refused(&cluster, members.invite("x".repeat(256), "x:1"), invalid, "255");
+    assert_refused(&cluster, members.replace(id, "x", ""), invalid, "the address is empty");
+    assert_refused(&cluster, members.set_address(id, ""), invalid, "the address is empty");
+    assert_refused(&cluster, members.set_address(id, "x".repeat(1_025)), invalid, "1024");
+    assert_eq!(cluster.node("a").status().last_index, index, "a request was proposed");
+
+    for name in ["b", "c"] {
+        succeed(|| members.invite(name, address(name)));
+    }
+    let text = "too many members are joining";
+    assert_refused(&cluster, members.invite("d", "d:1"), Error::is_overloaded, text);
+}
+
+/// `MEM-13`, `MEM-16`, `ERR-19`
+#[test]
+fn the_last_voter_or_a_learner_that_is_behind() {
+    let cluster = RoutedCluster::found(&["a"]);
+    let (members, id) = (cluster.members("a"), cluster.id("a"));
+    let learner = succeed(|| members.invite("b", "b:1")).id();
+    for change in [members.remove(id), members.demote(id)] {
+        assert_refused(&cluster, change, Error::is_no_quorum, "\"a\" is the last voter");
+    }
+    let text = "learner \"b\" has not caught up";
+    assert_refused(&cluster, members.promote(learner), Error::is_unavailable, text);
+    // `MEM-11`: the member that never starts does not count.
+    cluster.store("a").put("k", "v").wait().unwrap();
+}
+
+/// `MEM-14`, `ERR-19`
+#[test]
+fn a_change_that_leaves_no_quorum() {
+    let mut cluster = RoutedCluster::found(&["a", "b", "c"]);
+    let [leader, follower, down] = cluster.roles();
+    let (members, down_id) = (cluster.members(follower), cluster.id(down));
+    cluster.stop(down);
+    let text = format!("would have no quorum, because it would lack {down}:");
+    for id in [cluster.id(follower), cluster.id(leader)] {
+        for change in [members.remove(id), members.demote(id), members.set_address(id, "x:1")] {
+            assert_refused(&cluster, change, Error::is_no_quorum, &text);
+        }
+        assert!(!members.may_stop(id).wait().unwrap());
+    }
+    cluster.wait_until("the member may stop", || members.may_stop(down_id).wait().unwrap());
+}
+
+/// `MEM-28`: the node at the address is not the member, so it must not get its vote.
+#[test]
+fn the_address_of_a_stranger() {
+    let mut cluster = RoutedCluster::found(&["a", "b", "c"]);
+    let [leader, moved, _] = cluster.roles();
+    let (members, id) = (cluster.members(leader), cluster.id(moved));
+    // It has the same id and cluster id, but another directory.
+    let config = Config::new(moved, cluster.path("copy")).cluster_token(&cluster.token);
+    let config = config.initial_cluster(["a", "b", "c"].map(|name| (name, address(name))));
+    cluster.start_at("copy", "copy:1", config);
+    assert_eq!(cluster.id("copy"), id);
+    let config = cluster.config("stranger").initial_cluster([("stranger", "stranger:1")]);
+    let stranger = Node::open(config, cluster.network.endpoint("stranger:1")).wait().unwrap();
+
+    for address in ["stranger:1", "copy:1"] {
+        let text = format!("{moved:?} has not responded at the address {address:?}");
+        assert_refused(&cluster, members.set_address(id, address), Error::is_unavailable, &text);
+        cluster.store(moved).put("k", "v").wait().unwrap();
+    }
+    assert_eq!(stranger.store().range(..).wait().unwrap().count, 0);
+    assert_eq!(cluster.node("copy").status().keys, 0);
+}
+
+/// `MEM-29`
+#[test]
+fn an_expired_invitation() {
+    let ttl = Duration::from_secs(1);
+    let mut cluster = RoutedCluster::found_with(&["a"], |config| config.invitation_ttl(ttl));
+    let invitation = succeed(|| cluster.members("a").invite("b", "b:1"));
+    let before = summary(&cluster.settle(1));
+    cluster.start_invited("b", &invitation);
+    let error = wait_for_halt(cluster.node("b"));
+    assert!(error.is_removed(), "{error}");
+    assert_says(&error, "has expired or was withdrawn");
+    assert_eq!(summary(&cluster.list()), before);
+}
+
+/// `MEM-29`
+#[test]
+fn a_damaged_or_used_invitation() {
+    let mut cluster = RoutedCluster::found(&["a"]);
+    let invitation = succeed(|| cluster.members("a").invite_learner("b", "b:1"));
+    let text = invitation.to_string();
+    let error = text.split_at(text.len() / 2).0.parse::<Invitation>().unwrap_err();
+    assert!(error.is_invalid(), "{error}");
+    assert_says(&error, "incomplete or damaged");
+    let error = cluster.config("c").invitation(invitation.clone()).validate().unwrap_err();
+    assert!(error.is_config(), "{error}");
+    assert_says(&error, "the invitation is for \"b\"");
+
+    cluster.start_invited("b", &invitation);
+    cluster.store("b").put("k", "v").wait().unwrap();
+    cluster.stop("b");
+    let before = summary(&cluster.list());
+    cluster.start("b", Config::new("b", cluster.path("second")).invitation(invitation.clone()));
+    let error = wait_for_halt(cluster.node("b"));
+    assert!(error.is_data_lost(), "{error}");
+    assert_says(&error, "another directory has used its id or invitation");
+    assert_eq!(summary(&cluster.list()), before);
+
+    cluster.stop("b");
+    cluster.start_invited("b", &invitation);
+    cluster.store("b").put("k", "w").wait().unwrap();
+}
+
+/// `MEM-4`, `MEM-29`
+#[test]
+fn an_invitation_of_another_cluster() {
+    let mut cluster = RoutedCluster::found(&["a"]);
+    let earlier = succeed(|| cluster.members("a").invite("b", "b:1"));
+    cluster.wipe("a");
+    cluster.start_founder("a");
+    cluster.settle(1);
+    // The same steps give the same id.
+    assert_eq!(succeed(|| cluster.members("a").invite("b", "b:1")).id(), earlier.id());
+    let before = summary(&cluster.list());
+    cluster.start_invited("b", &earlier);
+    assert_says(&wait_for_halt(cluster.node("b")), "the invitation is from another cluster");
+    cluster.wipe("b");
+
+    // A cluster with another id cannot respond.
+    let other = RoutedCluster::found(&["a"]);
+    cluster.start_invited("b", &succeed(|| other.members("a").invite("b", "b:1")));
+    cluster.wait_until("the error names the cause", || {
+        let error = cluster.node("b").wait_ready(SOON).wait().unwrap_err();
+        error.to_string().contains("the invitation is from the cluster that runs now")
+    });
+    assert_eq!(cluster.node("b").status().state, MemberState::Joining);
+    assert_eq!(summary(&cluster.list()), before);
+}
+
+/// `BST-13`
+#[test]
+fn a_directory_that_is_not_empty() {
+    let mut cluster = RoutedCluster::found(&["a"]);
+    let old = cluster.add_voter("b").id();
+    let invitation = succeed(|| cluster.members("a").replace(old, "b", "b:2"));
+    cluster.node("b").close(TIMEOUT).wait().unwrap();
+    let before = summary(&cluster.members("a").list_local().wait().unwrap());
+    fs::create_dir(cluster.path("other")).unwrap();
+    fs::write(cluster.path("other/letter"), "").unwrap();
+    let refuse = |dir| {
+        let (dir, transport) = (cluster.path(dir), cluster.network.endpoint("b:2"));
+        let (files, config) = (contents(&dir), Config::new("b", &dir));
+        let error =
+            Node::open(config.invitation(invitation.clone()), transport).wait().unwrap_err();
+        assert!(contents(&dir) == files, "a file was changed: {error}");
+        error
+    };
+    let (with_data, with_files) = (refuse("b"), refuse("other"));
+    assert!(with_data.is_foreign() && with_files.is_config(), "{with_data}, {with_files}");
+    assert_says(&with_data, "is not empty: it contains the data of member b");
+    assert_says(&with_files, "use an empty directory");
+    assert_eq!(summary(&cluster.members("a").list_local().wait().unwrap()), before);
+}

@@ -70,8 +70,7 @@
 //! - Open a member: [`Node::open`], [`Config::initial_cluster`]
 //! - Run all members in one process: [`LocalNetwork`], which can also inject faults
 //! - Connect members in several processes: [`Transport`], [`Lane`], [`Inbox`]
-//! - Wait until the cluster has a leader: [`Node::wait_ready`]
-//! - Prevent a member that lost its disk from starting without data: [`InitialState::Existing`]
+//! - Wait for a leader, and in a new cluster for all founders: [`Node::wait_ready`]
 //! - Put the log on a separate disk: [`Config::wal_dir`]
 //! - Monitor a member: [`Node::status`], [`Status`]
 //! - Check that members have the same data: [`Node::hash`], [`Store::hash`]
@@ -80,6 +79,20 @@
 //!   [`Config::initial_backup`]
 //! - Use another file system: [`Config::vfs`], [`Vfs`], [`VfsFile`]; the default is [`Disk`]
 //! - Close a member: [`Node::close`]
+//!
+//! **Change the members**
+//!
+//! - List or watch them: [`Node::members`], [`Members::list`](members::Members::list),
+//!   [`Members::watch`](members::Members::watch)
+//! - Add a member: [`Members::invite`](members::Members::invite), [`Config::invitation`]
+//! - Replace or remove a member: [`Members::replace`](members::Members::replace),
+//!   [`Members::remove`](members::Members::remove)
+//! - Move a member: [`Config::address`], [`Members::set_address`](members::Members::set_address)
+//! - Restart members without losing the quorum: [`Members::may_stop`](members::Members::may_stop)
+//! - Handle the loss of a disk: [`Error::is_data_lost`], [`Config::rejoin`],
+//!   [`InitialState::Existing`]
+//!
+//! `docs/operations.md` in the repository has a recipe for each task.
 //!
 //! **Write**
 //!
@@ -443,8 +456,6 @@ pub mod watch {
 mod pages {
     #[doc = include_str!("../README.md")]
     struct Readme;
-    #[doc = include_str!("../docs/backups.md")]
-    struct Backups;
     #[doc = include_str!("../docs/data-model.md")]
     struct DataModel;
     #[doc = include_str!("../docs/locks-and-elections.md")]

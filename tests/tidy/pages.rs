@@ -9,6 +9,9 @@ use super::{assert_error, assert_no_errors};
 /// The page that defines the rules. The id of a rule is in bold there.
 const RULES: &str = "docs/semantics.md";
 
+/// The page whose table rows begin with the ids of rules that differ from etcd on purpose.
+const DIFFERENCES: &str = "docs/differences-from-etcd.md";
+
 /// Rules without a test, with the reason. `WAT-*` stands for all untested rules of a family.
 const UNTESTED_RULES: &[(&str, &str)] = &[
     ("CFG-32", "there is no such setting"),
@@ -17,9 +20,7 @@ const UNTESTED_RULES: &[(&str, &str)] = &[
     ("KV-12", "the types guarantee it"),
     ("SEL-6", "the types guarantee it"),
     ("TXN-15", "there is no way to cause such a failure"),
-    ("MEM-8", "members cannot be removed yet"),
     ("WAT-7", "there are no permissions"),
-    ("WAT-38", "there are no learners yet"),
 ];
 
 /// Rule families that are implemented completely, with the ranges of their rule numbers.
@@ -35,6 +36,8 @@ const COMPLETE_FAMILIES: &[(&str, &[RangeInclusive<u32>])] = &[
     ("REC", &[1..=43]),
     ("SNP", &[1..=14]),
     ("HLP", &[1..=7]),
+    ("MEM", &[1..=31]),
+    ("BST", &[1..=17]),
 ];
 
 /// Rules of [`COMPLETE_FAMILIES`] that the page omits, with the reason.
@@ -209,8 +212,13 @@ fn check_rules(tree: &SourceTree, untested: &[(&str, &str)]) -> Vec<String> {
 }
 
 /// Finds rules that the page omits without a reason, and reasons that are no longer needed.
-fn check_omitted_rules(page: &str, omitted: &[(&str, &str)]) -> Vec<String> {
+///
+/// The reason is in `omitted`, or in a row of the page `differences`.
+fn check_omitted_rules(page: &str, differences: &str, omitted: &[(&str, &str)]) -> Vec<String> {
     let there = defined_rules(page);
+    let first_cells =
+        differences.lines().filter_map(|row| row.strip_prefix('|')?.split('|').next());
+    let different: BTreeSet<String> = first_cells.flat_map(rule_ids).map(|(_, id)| id).collect();
     let all: BTreeSet<String> = COMPLETE_FAMILIES
         .iter()
         .flat_map(|(family, spans)| spans.iter().cloned().flatten().map(move |n| (family, n)))
@@ -220,7 +228,9 @@ fn check_omitted_rules(page: &str, omitted: &[(&str, &str)]) -> Vec<String> {
     let mut errors = Vec::new();
     for id in &all {
         match (there.contains(id), excused.contains(id.as_str())) {
-            (false, false) => errors.push(format!("{RULES}: {id} is missing")),
+            (false, false) if !different.contains(id) => {
+                errors.push(format!("{RULES}: {id} is missing"));
+            }
             (true, true) => errors.push(format!("{id}: remove it from OMITTED_RULES")),
             _ => {}
         }
@@ -233,19 +243,21 @@ fn check_omitted_rules(page: &str, omitted: &[(&str, &str)]) -> Vec<String> {
 #[test]
 fn every_omitted_rule_has_a_reason() {
     let tree = SourceTree::load();
-    assert_no_errors(&check_omitted_rules(&tree.get(RULES).unwrap().text, OMITTED_RULES));
+    let [page, differences] = [RULES, DIFFERENCES].map(|path| &tree.get(path).unwrap().text);
+    assert_no_errors(&check_omitted_rules(page, differences, OMITTED_RULES));
 }
 
 #[test]
 fn an_omitted_rule_without_a_reason_is_detected() {
     let tree = SourceTree::load();
-    let page = &tree.get(RULES).unwrap().text;
-    assert_error(
-        &check_omitted_rules(&page.replace("**KV-5**", "KV-5"), OMITTED_RULES),
-        "KV-5 is missing",
-    );
+    let [page, differences] = [RULES, DIFFERENCES].map(|path| &tree.get(path).unwrap().text);
+    let without = page.replace("**KV-5**", "KV-5");
+    assert_error(&check_omitted_rules(&without, differences, OMITTED_RULES), "KV-5 is missing");
+    let without = differences.replace("| MEM-18 |", "| x | MEM-18 |");
+    assert_error(&check_omitted_rules(page, &without, OMITTED_RULES), "MEM-18 is missing");
     let excused = [OMITTED_RULES, &[("KV-6", "no reason")]].concat();
-    assert_error(&check_omitted_rules(page, &excused), "KV-6: remove it from OMITTED_RULES");
+    let errors = check_omitted_rules(page, differences, &excused);
+    assert_error(&errors, "KV-6: remove it from OMITTED_RULES");
 }
 
 #[test]

@@ -1,12 +1,12 @@
-//! Checks the quotes of test scripts and the names of items in Markdown pages.
+//! Checks the quotes of test scripts and of Rust code, and the names of items in Markdown pages.
 
 use std::collections::BTreeSet;
 
 use super::source::SourceTree;
 use super::{assert_error, assert_no_errors};
 
-/// The start of the info string of a code block that quotes a script. The rest is the path.
-const SCRIPT_PREFIX: &str = "script ";
+/// The starts of the info string of a code block that quotes a file. The rest is the path.
+const QUOTE_PREFIXES: [&str; 2] = ["script ", "rust "];
 
 /// Pages that may name items that are not in this repository, such as those of other crates.
 const UNCHECKED_PAGES: &[&str] = &["docs/decisions/", "CHANGELOG.md"];
@@ -41,7 +41,7 @@ fn blocks(page: &str) -> Vec<CodeBlock<'_>> {
     found
 }
 
-/// Checks that every block marked `script` contains successive lines of the named script.
+/// Checks that every block that names a file contains successive lines of that file.
 fn check_quotes(tree: &SourceTree) -> Vec<String> {
     let mut errors = Vec::new();
     for page in tree.0.iter().filter(|file| file.path.ends_with(".md")) {
@@ -50,9 +50,8 @@ fn check_quotes(tree: &SourceTree) -> Vec<String> {
             if !block.closed {
                 errors.push(format!("{place}: the code block is not closed"));
             }
-            let Some(path) = block.info.strip_prefix(SCRIPT_PREFIX).map(str::trim) else {
-                continue;
-            };
+            let path = QUOTE_PREFIXES.iter().find_map(|prefix| block.info.strip_prefix(prefix));
+            let Some(path) = path.map(str::trim) else { continue };
             let Some(script) = tree.get(path) else {
                 errors.push(format!("{place}: {path} does not exist"));
                 continue;
@@ -124,6 +123,7 @@ fn a_wrong_quote_is_detected() {
     assert_error(&bad("```script tests/scripts/a/b\nput a\n```\n"), "does not contain");
     assert_error(&bad("```script tests/scripts/a/b\n```\n"), "is empty");
     assert_error(&bad("```script tests/scripts/a/c\nput a 1\n```\n"), "does not exist");
+    assert_error(&bad("```rust tests/scripts/a/b\nput a 2\n```\n"), "does not contain");
     assert_error(&bad("```text\ny\n"), "not closed");
 }
 

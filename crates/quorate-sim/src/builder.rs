@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::backup;
 use super::cluster::Cluster;
 use super::faults::Faults;
+use super::machines::Configure;
 use super::rng::{Seed, SimRng};
 use super::simulation::Simulation;
 use super::world::World;
@@ -40,7 +41,7 @@ pub struct Builder {
     members: usize,
     faults: Faults,
     replay: Option<String>,
-    config: Box<dyn Fn(Config) -> Config>,
+    config: Configure,
     max_changes: usize,
     pub(super) backup: Option<Vec<u8>>,
 }
@@ -59,7 +60,7 @@ impl Builder {
         }
     }
 
-    /// Sets the number of members, from 1 to 16. Their names are `a`, `b`, `c` and so on.
+    /// Sets the number of founders, from 1 to 16. Their names and addresses are `a`, `b` and so on.
     pub fn members(mut self, count: usize) -> Self {
         self.members = count;
         self
@@ -78,8 +79,10 @@ impl Builder {
         self
     }
 
-    /// Changes the configuration of each member. The files remain on simulated disks.
-    pub fn config(mut self, change: impl Fn(Config) -> Config + 'static) -> Self {
+    /// Changes the configuration of each member, also of those that join later.
+    ///
+    /// The files remain on simulated disks.
+    pub fn config(mut self, change: impl Fn(Config) -> Config + Send + 'static) -> Self {
         self.config = Box::new(change);
         self
     }
@@ -109,14 +112,15 @@ impl Builder {
             return Err(Error::config(text));
         }
         let names: Vec<String> = ('a'..='z').take(members).map(String::from).collect();
-        let mut configs = Vec::new();
+        let mut world = World::new(seed, faults.clone(), config);
         for name in &names {
             let listed = names.iter().map(|name| (name.clone(), name.clone()));
-            let own = config(Config::new(name, format!("/{name}")).initial_cluster(listed));
+            let own = Config::new(name, format!("/{name}")).initial_cluster(listed);
+            let own = (world.configure)(own);
             own.validate()?;
-            configs.push(if backup.is_some() { own.initial_backup(backup::PATH) } else { own });
+            let own = if backup.is_some() { own.initial_backup(backup::PATH) } else { own };
+            world.add_machine(own, name.clone())?;
         }
-        let mut world = World::new(seed, configs, faults.clone())?;
         world.replay = replay;
         world.max_changes = max_changes;
         for (node, file) in world.nodes.iter().zip(backup.iter().cycle()) {

@@ -1,6 +1,7 @@
 //! The public interface of a simulated cluster.
 
 mod faults;
+mod members;
 
 use std::fmt;
 use std::future::Future;
@@ -88,8 +89,11 @@ impl Cluster {
     }
 
     /// Returns the names of the members, in order.
+    ///
+    /// A member is missing once it has halted because it was removed or has lost its data.
     pub fn names(&self) -> Vec<String> {
-        self.shared.world.lock().nodes.iter().map(|node| node.name.clone()).collect()
+        let world = self.shared.world.lock();
+        world.nodes.iter().filter(|node| !node.is_retired()).map(|node| node.name.clone()).collect()
     }
 
     /// Returns the clock of the simulation.
@@ -153,7 +157,7 @@ impl Cluster {
         Ok(world.nodes.get(place).is_some_and(|node| node.running().is_some()))
     }
 
-    /// Returns the id of a member.
+    /// Returns the id of a member. It changes when the member is replaced or rejoins.
     ///
     /// # Errors
     ///
@@ -161,7 +165,13 @@ impl Cluster {
     pub fn id(&self, member: &str) -> Result<NodeId> {
         let place = self.place(member)?;
         let world = self.shared.world.lock();
-        Ok(world.nodes.get(place).map(|node| node.id).unwrap_or_default())
+        Ok(world.nodes.get(place).map(|node| node.member).unwrap_or_default())
+    }
+
+    /// Returns the id by which the checkers know the machine of a member. It never changes.
+    pub(super) fn machine_id(&self, member: &str) -> Result<NodeId> {
+        let place = self.place(member)?;
+        Ok(self.shared.world.lock().nodes.get(place).map(|node| node.id).unwrap_or_default())
     }
 
     pub(super) fn place(&self, member: &str) -> Result<usize> {

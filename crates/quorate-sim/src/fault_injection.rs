@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::disk::Plan;
 use super::faults::{Fault, Faults};
+use super::node::Node;
 use super::trace::Event;
 use super::world::{Next, World};
 use quorate::internals::nanos;
@@ -86,8 +87,13 @@ impl World {
         }
         self.plan_next(fault);
         let lasts = self.faults.lasts(fault, &mut self.rng);
-        let place = self.rng.place(self.nodes.len());
-        self.inject(fault, place, lasts);
+        let in_use = self.nodes.iter().enumerate().filter(|(_, node)| !node.is_retired());
+        let places: Vec<_> = in_use.map(|(place, _)| place).collect();
+        if let Some(&place) = self.rng.pick(&places)
+            && !(self.keeps_processes && fault.ends_processes())
+        {
+            self.inject(fault, place, lasts);
+        }
     }
 
     /// Injects a fault now. `place` is the affected member, if the fault concerns a single one.
@@ -277,11 +283,9 @@ impl World {
     }
 
     fn rot(&mut self, fault: Fault, place: usize) -> Option<String> {
-        let members = self.nodes.len();
-        let rotten = self.nodes.iter().filter(|node| node.rotten).count();
         let node = self.nodes.get(place)?;
-        let rationed = fault == Fault::Rot && !node.rotten && rotten >= (members - 1) / 2;
-        if rationed {
+        let is_intact = |other: &Node| !other.rotten && other.id != node.id;
+        if fault == Fault::Rot && !node.rotten && !self.has_quorum_of(is_intact) {
             return None;
         }
         let (path, offset) = node.disk.rot(&mut self.rng)?;

@@ -75,6 +75,21 @@ impl Fault {
         Self::ClockJump,
     ];
 
+    /// Returns whether the fault can end a process.
+    pub(crate) const fn ends_processes(self) -> bool {
+        matches!(
+            self,
+            Self::Crash
+                | Self::PowerLoss
+                | Self::Blackout
+                | Self::FailedWrite
+                | Self::FailedRead
+                | Self::FullDisk
+                | Self::Rot
+                | Self::RotAnywhere
+        )
+    }
+
     /// Returns the name of the fault in reports.
     pub(crate) const fn name(self) -> &'static str {
         match self {
@@ -257,12 +272,23 @@ pub enum Profile {
     /// Changed bits on any number of disks, crashes and power failures. Members may refuse to open,
     /// but must do nothing else that is wrong.
     Rot,
+    /// Members join, leave, move and lose their data, with a random selection of the faults of
+    /// `Network` and `Crash`. Half of the runs of `Swarm` change their members too.
+    Members,
 }
 
 impl Profile {
     /// All profiles.
-    pub const ALL: [Self; 7] =
-        [Self::Swarm, Self::Calm, Self::Network, Self::Crash, Self::Disk, Self::Clock, Self::Rot];
+    pub const ALL: [Self; 8] = [
+        Self::Swarm,
+        Self::Calm,
+        Self::Network,
+        Self::Crash,
+        Self::Disk,
+        Self::Clock,
+        Self::Rot,
+        Self::Members,
+    ];
 
     const fn name(self) -> &'static str {
         match self {
@@ -273,15 +299,26 @@ impl Profile {
             Self::Disk => "disk",
             Self::Clock => "clock",
             Self::Rot => "rot",
+            Self::Members => "members",
         }
+    }
+
+    /// Returns whether the members change in a run with this seed.
+    pub(crate) fn changes_members(self, seed: Seed) -> bool {
+        let is_drawn = SimRng::of_part(seed, "changes").chance(500_000);
+        self == Self::Members || (self == Self::Swarm && is_drawn)
     }
 
     /// Returns the faults of a run with this seed.
     pub fn faults(self, seed: Seed) -> Faults {
         let mut rng = SimRng::of_part(seed, "faults");
         let mut faults = Faults::none();
-        let swarm = self == Self::Swarm;
-        let mut wanted = |profile: Self| self == profile || (swarm && rng.chance(500_000));
+        let swarm = matches!(self, Self::Swarm | Self::Members);
+        let mut wanted = |profile: Self| match self {
+            Self::Swarm => rng.chance(500_000),
+            Self::Members => matches!(profile, Self::Network | Self::Crash) && rng.chance(700_000),
+            _ => self == profile,
+        };
         let network = wanted(Self::Network);
         let (crash, disk, clock) = (wanted(Self::Crash), wanted(Self::Disk), wanted(Self::Clock));
         if network {

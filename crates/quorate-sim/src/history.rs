@@ -293,7 +293,7 @@ impl CallResponse {
             }
             CommandResponse::Txn(txn) => Self::of_txn(txn, txn.revision),
             CommandResponse::Compacted { revision } => Self::Compacted { revision: *revision },
-            CommandResponse::Rejected(rejection) => (&Error::from(*rejection)).into(),
+            CommandResponse::Rejected(rejection) => (&Error::from(rejection.clone())).into(),
             _ => return None,
         })
     }

@@ -12,6 +12,8 @@
 //! machine, and a [`Store`](quorate::Store) is the real handle. Programs run as tasks in the
 //! cluster, and wait with its [`Clock`]. A test can inject single faults ([`Cluster::isolate`],
 //! [`Cluster::crash`], [`Cluster::cut_power`]), or random ones as often as [`Faults`] specifies.
+//! Members can also [join](Cluster::join), [move](Cluster::move_to) and
+//! [lose their disks](Cluster::wipe).
 //!
 //! ```
 //! use quorate_sim::{Builder, Fault, Faults, Seed};
@@ -73,14 +75,17 @@
 //! ```text
 //!   run.rs                   a complete run: clients and faults, then recovery, then the checkers
 //!     workload.rs            the clients of a run
+//!     operator.rs            changes the members during a run
 //!   cluster.rs               the handle to a cluster, created by builder.rs
 //!     simulation.rs          runs the members and the user programs (tasks.rs), with clock.rs
 //!     backup.rs              exports the state of a cluster, or starts a cluster from it
 //!   world.rs                 the members and the queue of events
 //!     process.rs             starts a member, runs its event loop, writes to its disk, and ends it
+//!     machines.rs            adds machines, replaces their disks, and follows the configuration
 //!     node.rs                a member; node_api.rs: its interface to handles
 //!     fault_injection.rs     injects the faults that faults.rs declares
 //!     network.rs             the simulated network; disk.rs: the simulated disk
+//!     routing.rs             carries envelopes to the addresses that their senders know
 //!     trace.rs               the event log and its hash
 //!     rare_paths.rs          counts the rare code paths that a run reaches
 //!   control.rs               controls a cluster step by step, for script.rs and the fuzz targets
@@ -130,11 +135,13 @@ mod held;
     reason = "for the tests of this repository"
 )]
 pub mod history;
+mod machines;
 #[cfg(test)]
 mod message_sizes;
 mod network;
 mod node;
 mod node_api;
+mod operator;
 mod process;
 mod rare_paths;
 #[doc(hidden)]
@@ -147,6 +154,7 @@ mod rare_paths;
     reason = "for the tests of this repository"
 )]
 pub mod rng;
+mod routing;
 mod run;
 #[cfg(test)]
 mod scenarios;

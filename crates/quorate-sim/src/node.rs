@@ -1,6 +1,6 @@
 //! A simulated member: the real replica and storage without threads, on a simulated machine.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,15 +9,21 @@ use super::disk::MemoryDisk;
 use super::node_api::SimulatedNode;
 use bytes::Bytes;
 use quorate::internals::{
-    DirLock, Driver, LogStorage, LogWrite, MAX_SNAPSHOT_JOBS, Output, Replica, SnapshotWorker,
-    stuck_worker_error,
+    DirLock, Driver, LogStorage, LogWrite, MAX_SNAPSHOT_JOBS, Output, Replica, Settings,
+    SnapshotWorker, stuck_worker_error,
 };
+use quorate::members::MemberState;
 use quorate::{Config, Index, NodeId, Result};
 
 /// A member and its machine. All times are simulated times in nanoseconds.
 pub(super) struct Node {
+    /// The id of the first member on this machine. The checkers identify the machine by it.
     pub(super) id: NodeId,
+    /// The id with which the node runs, or ran last.
+    pub(super) member: NodeId,
     pub(super) name: String,
+    /// The addresses at which the machine receives envelopes.
+    pub(super) addresses: Vec<String>,
     pub(super) config: Config,
     pub(super) disk: MemoryDisk,
     pub(super) clock: LocalClock,
@@ -50,6 +56,8 @@ pub(super) enum ProcessState {
     Up(Box<Running>),
     /// The member refuses to open because its disk is damaged. An operator would have to act.
     Refused,
+    /// The member has halted for good, in this state. Only an explicit start runs it again.
+    Retired(MemberState),
 }
 
 /// The running process of a member.
@@ -82,10 +90,46 @@ pub(super) struct Queues {
     pub(super) writes: Vec<LogWrite>,
     pub(super) release: Option<Index>,
     pub(super) jobs: VecDeque<Output>,
-    pub(super) sends: Vec<(NodeId, Bytes)>,
+    /// Each envelope, with the address of its receiver.
+    pub(super) sends: Vec<(Arc<str>, Bytes)>,
+    /// The addresses of the other members, as a transport knows them.
+    pub(super) peers: BTreeMap<NodeId, Arc<str>>,
 }
 
 impl Node {
+    /// Creates a machine with an empty disk. Its process is down.
+    pub(super) fn new(config: Config, address: String) -> Result<Self> {
+        let (id, disk) = (config.node_id()?, MemoryDisk::new());
+        Ok(Self {
+            id,
+            member: id,
+            name: Settings::new(&config).name,
+            addresses: vec![address],
+            config: config.vfs(Arc::new(disk.clone())),
+            disk,
+            clock: LocalClock::default(),
+            life: 0,
+            state: ProcessState::Down,
+            turn_at: None,
+            wake_at: 0,
+            alarm: None,
+            paused_until: 0,
+            stalled_until: 0,
+            slow: Duration::ZERO,
+            rotten: false,
+            excused: false,
+        })
+    }
+
+    pub(super) fn is_retired(&self) -> bool {
+        matches!(self.state, ProcessState::Retired(_))
+    }
+
+    /// Returns whether the process runs, or runs again when the faults end.
+    pub(super) fn can_run(&self) -> bool {
+        matches!(self.state, ProcessState::Down | ProcessState::Up(_))
+    }
+
     /// Cancels everything that was planned for the member.
     pub(super) fn begin_life(&mut self) {
         self.life += 1;
@@ -96,14 +140,14 @@ impl Node {
     pub(super) fn running(&self) -> Option<&Running> {
         match &self.state {
             ProcessState::Up(running) => Some(running),
-            ProcessState::Down | ProcessState::Refused => None,
+            _ => None,
         }
     }
 
     pub(super) fn running_mut(&mut self) -> Option<&mut Running> {
         match &mut self.state {
             ProcessState::Up(running) => Some(running),
-            ProcessState::Down | ProcessState::Refused => None,
+            _ => None,
         }
     }
 
@@ -127,11 +171,16 @@ impl Queues {
     /// Queues an output of the event loop.
     pub(super) fn execute(&mut self, output: Output) -> Result<()> {
         match output {
-            Output::Send { to, envelope, .. } => self.sends.push((to, envelope)),
+            Output::Send { to, envelope, .. } => {
+                self.sends.extend(self.peers.get(&to).map(|at| (Arc::clone(at), envelope)));
+            }
+            Output::Members(peers) => {
+                self.peers = peers.into_iter().map(|peer| (peer.id, peer.address.into())).collect();
+            }
             Output::Persist(write) => self.writes.push(write),
             Output::ReleaseLog(upto) => self.release = Some(upto),
             // Discarding entries takes long only if there are many, and a simulation has few.
-            Output::Members(_) | Output::DiscardEntries(_) => {}
+            Output::DiscardEntries(_) => {}
             _ if self.jobs.len() >= MAX_SNAPSHOT_JOBS => return Err(stuck_worker_error()),
             job => self.jobs.push_back(job),
         }

@@ -12,7 +12,7 @@ use quorate::internals::{
     EnvelopeAddress, ErrorInternals, ErrorKind, Instant, Limits, Mailbox, MvccReader, NodeApi,
     NodeInfo, Replica, Request, SubmitMode, WatchHub, next_unique_number,
 };
-use quorate::{Error, Result, Term};
+use quorate::{ClusterId, Error, NodeId, Result, Term};
 
 /// The API of a member, from one start of its process to the end of this process.
 ///
@@ -20,7 +20,7 @@ use quorate::{Error, Result, Term};
 pub(super) struct SimulatedNode {
     pub(super) world: Weak<Simulation>,
     pub(super) place: usize,
-    pub(super) address: EnvelopeAddress,
+    cluster: ClusterId,
     pub(super) limits: Limits,
     pub(super) mailbox: Mailbox,
     pub(super) reader: MvccReader,
@@ -33,6 +33,8 @@ pub(super) struct SimulatedNode {
     /// `Replica::current_as_of` in nanoseconds of the member's own clock; 0 if unknown.
     current_as_of: AtomicU64,
     term: AtomicU64,
+    /// The id of the member, which changes if the node rejoins.
+    member: AtomicU64,
     /// The time of the member's own clock at its last event loop iteration, in nanoseconds.
     turned_at: AtomicU64,
     wakeups: Arc<Wakeups>,
@@ -65,7 +67,7 @@ impl SimulatedNode {
         Self {
             world,
             place,
-            address,
+            cluster: address.cluster,
             limits,
             mailbox,
             reader,
@@ -75,6 +77,7 @@ impl SimulatedNode {
             numbers: AtomicU64::new(0),
             current_as_of: AtomicU64::new(0),
             term: AtomicU64::new(0),
+            member: AtomicU64::new(0),
             turned_at: AtomicU64::new(0),
             wakeups: Arc::clone(wakeups),
         }
@@ -97,6 +100,7 @@ impl SimulatedNode {
     pub(super) fn publish(&self, replica: &Replica) {
         self.leads_alone.store(replica.leads_alone(), Ordering::Relaxed);
         self.current_as_of.store(replica.current_as_of().nanos(), Ordering::Relaxed);
+        self.member.store(replica.address().node.get(), Ordering::Relaxed);
         self.term.store(replica.term().get(), Ordering::Relaxed);
     }
 
@@ -203,8 +207,8 @@ impl NodeApi for SimulatedNode {
 
     fn node_info(&self) -> NodeInfo {
         NodeInfo {
-            cluster: self.address.cluster,
-            member: self.address.node,
+            cluster: self.cluster,
+            member: NodeId::new(self.member.load(Ordering::Relaxed)),
             term: Term::new(self.term.load(Ordering::Relaxed)),
         }
     }

@@ -15,6 +15,7 @@ use super::trace::Event;
 use super::world::{Next, World};
 use quorate::Error;
 use quorate::internals::{Input, LogRoom, LogWrite, NotifyBudget, nanos};
+use quorate::members::MemberState;
 
 /// The range of the duration of a sync on a disk without faults.
 const SYNC: (Duration, Duration) = (Duration::from_micros(50), Duration::from_micros(300));
@@ -45,7 +46,6 @@ const OPENS_WITHIN: u64 = 40;
 /// still completes.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum During {
-    #[cfg_attr(not(test), expect(dead_code, reason = "only scripts use it, not random faults"))]
     Nothing,
     Batch(u64),
     Job(u64),
@@ -119,6 +119,7 @@ impl World {
                 self.rare_paths.hit(path);
             }
         }
+        self.note_member(place);
         self.trace.know(place, opened.address);
         let (applied, last) = (status.applied.get(), status.last_index.get());
         self.add(Event::Opened { node: place, applied, last });
@@ -130,7 +131,7 @@ impl World {
     /// operations, and whether the machine loses power. This requires that the current faults
     /// include crashes.
     fn dies_opening(&mut self) -> Option<(u64, Power)> {
-        let has = |fault| self.unruly && self.faults.has(fault);
+        let has = |fault| self.unruly && !self.keeps_processes && self.faults.has(fault);
         let (killed, off) = (has(Fault::Crash), has(Fault::PowerLoss));
         if !(killed || off) || !self.rng.chance(DIES_OPENING) {
             return None;
@@ -158,6 +159,9 @@ impl World {
         if error.is_corrupt() && node.rotten {
             node.state = ProcessState::Refused;
             self.rare_paths.hit(RarePath::DamageRefused);
+        } else if error.is_data_lost() {
+            node.state = ProcessState::Retired(MemberState::DataLost);
+            self.show_retired(place, error);
         } else if is_excused(node, error) {
             self.open_later(place);
         } else {
@@ -204,6 +208,9 @@ impl World {
         let sends = std::mem::take(&mut queues.sends);
         let (applied, _) = driver.replica.machine().applied();
         let (term, applied) = (driver.replica.term().get(), applied.get());
+        if self.note_member(place) {
+            self.rare_paths.hit(RarePath::Rejoined);
+        }
         self.add(Event::Turned { node: place, term, applied });
         // Before garbage collection, so that the checkers see every version of each key.
         self.show(place, |node, it| Some(MemberEvent::Turned { node, replica: it.replica()? }));
@@ -212,8 +219,8 @@ impl World {
         let has_unapplied = running.driver.replica.has_unapplied();
         let more = running.driver.collect_garbage(SLICE_RECORDS);
         let wake_at = clock.when(running.driver.wake_at());
-        for (to, envelope) in sends {
-            self.send(place, to, envelope);
+        for (address, envelope) in sends {
+            self.send(place, &address, envelope);
         }
         answers.send(&port.mailbox);
         let budget = NotifyBudget { records: self.pace.rings, watchers: self.pace.rings };
@@ -411,23 +418,34 @@ impl World {
 
     // ---- the end
 
-    /// Halts a member after an error, and schedules its restart. This is a violation unless a disk
-    /// fault explains it.
+    /// Halts a member after an error, and schedules its restart.
+    ///
+    /// This is a violation unless a disk fault explains it. A member that was removed or has lost its
+    /// data is not restarted, and the checkers decide whether it is right.
     fn halt(&mut self, place: usize, error: Error) {
         let text = match std::error::Error::source(&error) {
             Some(cause) => format!("{error}: {cause}"),
             None => error.to_string(),
         };
         self.add(Event::Halted { node: place, why: text.clone() });
+        let retired = retirement(&error);
+        if retired.is_some() {
+            self.show_retired(place, &error);
+        }
         let Some(node) = self.nodes.get_mut(place) else { return };
-        let may_halt = self.is_distrusted && (error.is_halted() || error.is_corrupt());
+        let may_halt =
+            retired.is_some() || self.is_distrusted && (error.is_halted() || error.is_corrupt());
         if !may_halt && (!is_excused(node, &error) || is_full(&error)) {
             let name = node.name.clone();
             return self.fail(format!("{name} halts, but no disk fault explains it: {text}"));
         }
-        self.rare_paths.hit(RarePath::Halt);
-        let ProcessState::Up(mut running) = std::mem::replace(&mut node.state, ProcessState::Down)
-        else {
+        self.rare_paths.hit(match retired {
+            Some(MemberState::Removed) => RarePath::RemovedHalts,
+            Some(_) => RarePath::LostHalts,
+            None => RarePath::Halt,
+        });
+        let next = retired.map_or(ProcessState::Down, ProcessState::Retired);
+        let ProcessState::Up(mut running) = std::mem::replace(&mut node.state, next) else {
             return;
         };
         node.begin_life();
@@ -449,7 +467,7 @@ impl World {
 
     pub(super) fn stop(&mut self, place: usize, during: During, power: Power) {
         let Some(node) = self.nodes.get_mut(place) else { return };
-        if matches!(node.state, ProcessState::Refused) {
+        if !node.can_run() {
             return;
         }
         node.begin_life();
@@ -497,6 +515,12 @@ fn end_machine(node: &Node, power: Power) {
         Power::Lost => node.disk.lose(),
         Power::Drawn(mut rng) => node.disk.crash(&mut rng),
     }
+}
+
+/// Returns the final state of a member that halts for good with this error.
+fn retirement(error: &Error) -> Option<MemberState> {
+    let lost = error.is_data_lost().then_some(MemberState::DataLost);
+    error.is_removed().then_some(MemberState::Removed).or(lost)
 }
 
 /// Returns whether an injected fault explains the error: an I/O error on a disk that was made to

@@ -114,6 +114,21 @@ rare_paths! {
         RevisionInPieces = "a revision arrives in fragments";
         SyncOverdue = "a sync takes too long";
         LeaderLeavesSlowDisk = "a leader whose sync takes too long is replaced";
+        MemberJoined = "a learner becomes a voter";
+        MemberReplaced = "a joint change replaces a voter";
+        LeaderRemoved = "the leader is removed";
+        RemovedItself = "a member removes itself";
+        MemberDemoted = "a voter is demoted";
+        MemberPromoted = "a caller promotes a learner";
+        ChangeRefused = "a change of the members is refused";
+        InvitationUnused = "an invitation is never used";
+        AddressSet = "the leader changes the address of a member";
+        MemberMoved = "a member restarts at another address";
+        RemovedHalts = "a removed member halts";
+        DiskWiped = "a member starts with an empty disk";
+        DiskRestored = "a member starts with an old copy of its disk";
+        LostHalts = "a member halts because it has lost its data";
+        Rejoined = "a member that has lost its data rejoins";
     }
     Callers {
         SnapshotResumed = "an interrupted snapshot transfer is resumed";

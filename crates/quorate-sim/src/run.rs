@@ -16,6 +16,7 @@ use super::failure::Failure;
 use super::faults::{Fault, Faults, Profile};
 use super::held::HolderChecks;
 use super::history::{Call, CallResponse, History, Operation};
+use super::operator::Operator;
 use super::rare_paths::RarePath;
 use super::rng::{Seed, SimRng};
 use super::simulation::panic_text;
@@ -29,6 +30,13 @@ const CALLS: u64 = 2_000;
 
 /// The number of election timeouts within which a cluster must work again after all faults.
 const LIVE_WITHIN: u32 = 20;
+
+/// The number of election timeouts within which the changes of the members must end after all
+/// faults, not counting the time until invitations expire.
+const CHANGED_WITHIN: u32 = 150;
+
+/// The time after which an unused invitation expires.
+const INVITATION_TTL: Duration = Duration::from_secs(2);
 
 /// The time within which all members must reach the same state after the last write.
 const SETTLED_WITHIN: Duration = Duration::from_secs(600);
@@ -72,7 +80,7 @@ pub struct Run {
 pub struct Report {
     /// The seed of the run.
     pub seed: Seed,
-    /// The number of members.
+    /// The number of founders.
     pub members: usize,
     /// The number of calls that the clients made.
     pub calls: u64,
@@ -130,13 +138,13 @@ impl Run {
         self
     }
 
-    /// Sets the faults, in place of those of a profile.
+    /// Sets the faults, in place of those of a profile. The members then do not change.
     pub fn faults(mut self, faults: Faults) -> Self {
         self.faults = Some(faults);
         self
     }
 
-    /// Sets the number of members, from 1 to 16. By default, it is random.
+    /// Sets the number of founders, from 1 to 16. By default, it is random.
     pub fn members(mut self, count: usize) -> Self {
         self.members = Some(count);
         self
@@ -264,7 +272,7 @@ impl Run {
             }
         };
         let watching = observing + watchers.start(&cluster, workload.keys, &notes);
-        cluster.run_for(span)?;
+        self.run_faults(&cluster, &setting, span)?;
         let live_after = phase_of_peace(&cluster, &setting, &recorder, watching)?;
         if let Some(holdings) = &holdings {
             holders::peace(&cluster, &setting, holdings)?;
@@ -279,6 +287,28 @@ impl Run {
         let (watchers, watched) = notes.counts();
         let (leases, locks) = holdings.map_or((0, 0), |holdings| holdings.counts());
         Ok(Report { watchers, watched, leases, locks, ..report })
+    }
+
+    /// Runs the first phase. If the members change, it ends when all changes are complete.
+    fn run_faults(
+        &self,
+        cluster: &Cluster,
+        setting: &Setting,
+        span: Duration,
+    ) -> Result<(), Failure> {
+        if self.faults.is_some() || !self.profile.changes_members(self.seed) {
+            return cluster.run_for(span);
+        }
+        let rng = SimRng::of_part(self.seed, "operator");
+        let activity = Operator::start(cluster, rng, setting.election, span);
+        cluster.run_for(span)?;
+        cluster.end_faults();
+        let bound = setting.election * CHANGED_WITHIN + INVITATION_TTL * 10;
+        cluster.run_until(bound, |_| activity.lock().is_none())?;
+        if let Some(activity) = activity.lock().clone() {
+            cluster.fail(format!("{bound:?} after the last fault, the operator still {activity}"));
+        }
+        cluster.failure().map_or(Ok(()), Err)
     }
 
     fn report(
@@ -343,6 +373,9 @@ fn phase_of_peace(
     cluster.run_until(bound, |it| it.names().iter().all(|name| has_opened(it, name)))?;
     if !cluster.has_quorum() {
         // The disks of too many members are damaged, and these members correctly refuse to open.
+        if !cluster.names().iter().any(|name| cluster.refuses(name).unwrap_or_default()) {
+            cluster.fail("the voters have no quorum, although no disk is damaged");
+        }
         return cluster.run_for(bound).map(|()| 0);
     }
     let refuses = |name: &String| cluster.refuses(name).unwrap_or_default();
@@ -455,6 +488,8 @@ impl Setting {
             .snapshot_catchup_entries(self.catchup)
             .max_snapshots(self.snapshots)
             .max_inflight_appends(self.inflight)
+            .promotion_delay(self.election / 2)
+            .invitation_ttl(INVITATION_TTL)
             .segment_bytes(64 << 10);
         if Settings::new(&config).name.as_str() >= self.small_before {
             return config;

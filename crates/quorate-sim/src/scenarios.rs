@@ -1,6 +1,9 @@
 //! Scenarios with sessions that hold locks and leaderships.
 //!
-//! The scripts in `tests/scripts/cluster` contain the scenarios that concern only the members.
+//! The scripts in `tests/scripts/cluster` contain the scenarios that concern only the members,
+//! and `scenarios/members.rs` those in which the members change.
+
+mod members;
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -8,6 +8,8 @@
 //! - On a *stalled* disk, batches wait until the script syncs them one by one.
 //! - A *paused* process does nothing until it is resumed.
 //!
+//! Hellos and progress reports pass a held link, but not a cut one.
+//!
 //! Held envelopes are printed when they are sent and when they arrive. Otherwise, a script prints
 //! only what a user would notice: results, leaders, starts and ends, snapshots. During `run` and
 //! `settle`, each line begins with the time. All checkers run during a script, and a violation
@@ -114,7 +116,7 @@ impl ClusterScript {
     /// Returns the positions of these members, or of all members if there are no names.
     fn members(&self, names: &[String]) -> ScriptResult<Vec<usize>> {
         if names.is_empty() {
-            return Ok((0..self.cluster()?.names().len()).collect());
+            return Ok((0..self.world()?.lock().nodes.len()).collect());
         }
         names.iter().map(|name| self.member(name)).collect()
     }
@@ -165,7 +167,11 @@ impl ClusterScript {
                 config.segment_bytes(1 << 16).max_pinned_revisions(pinned)
             })
             .build()?;
-        cluster.shared.world.lock().by_hand = true;
+        let mut world = cluster.shared.world.lock();
+        (world.by_hand, world.holds_hellos) = (true, false);
+        // The founders agree before the first command.
+        (0..members).for_each(|member| world.turn_soon(member));
+        drop(world);
         self.printed = vec![output::PrintedState::default(); cluster.names().len()];
         self.seen = 0;
         self.sessions = Arc::default();

@@ -1,10 +1,13 @@
 //! The interface between the simulation and its checkers.
 
 use super::node::Node;
-use quorate::NodeId;
 use quorate::internals::{Driver, Instant, LogWrite, Mailbox, Replica};
+use quorate::{Error, NodeId};
 
 /// An event of a member. The checkers receive the events in the order in which they happened.
+///
+/// `node` identifies the machine: it is the id of the first member that ran there. The replica has
+/// the id of the current one.
 pub(crate) enum MemberEvent<'a> {
     /// The member opened. Its replica has the state that was on the disk.
     Opened { node: NodeId, replica: &'a Replica },
@@ -29,6 +32,11 @@ impl Clocks<'_> {
         Instant::from_nanos(self.truth)
     }
 
+    /// Returns the addresses at which a machine receives envelopes.
+    pub(crate) fn addresses(&self, node: NodeId) -> &[String] {
+        self.nodes.iter().find(|it| it.id == node).map_or(&[], |it| &it.addresses)
+    }
+
     /// Returns the time of each member's own clock.
     pub(crate) fn all(&self) -> impl Iterator<Item = (NodeId, Instant)> {
         self.nodes.iter().map(|node| (node.id, node.clock.at(self.truth)))
@@ -46,9 +54,13 @@ pub(crate) trait Checker: Send {
     /// Notes that the disk of this member was damaged deliberately, so its data may be lost.
     fn damaged(&mut self, _node: NodeId) {}
 
-    /// Notes that the disk of this member was deliberately replaced by an empty one.
-    #[cfg(test)]
+    /// Notes that the disk of this member was deliberately replaced by an empty one or an old copy.
     fn replaced(&mut self, _node: NodeId) {}
+
+    /// Checks that this member has a reason to halt as removed or with lost data.
+    fn retired(&mut self, _node: NodeId, _error: &Error) -> Result<(), String> {
+        Ok(())
+    }
 
     /// Checks the state of a member outside of its replica. This happens after some iterations
     /// only.

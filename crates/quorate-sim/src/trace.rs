@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::faults::Fault;
 use super::rng::FNV_BASIS;
-use quorate::NodeId;
+use super::routing::named_ends;
 use quorate::internals::{Envelope, EnvelopeAddress};
 
 /// The number of events that are kept.
@@ -89,9 +89,14 @@ pub(super) struct Trace {
 }
 
 impl Trace {
-    pub(super) fn new(names: Vec<(String, EnvelopeAddress)>) -> Self {
+    pub(super) fn new() -> Self {
         let last = VecDeque::with_capacity(KEPT);
-        Self { names, last, hash: FNV_BASIS, count: 0, lines: None }
+        Self { names: Vec::new(), last, hash: FNV_BASIS, count: 0, lines: None }
+    }
+
+    /// Adds the name of the next machine.
+    pub(super) fn add_name(&mut self, name: String, address: EnvelopeAddress) {
+        self.names.push((name, address));
     }
 
     /// Keeps the text of all events from now on.
@@ -174,8 +179,8 @@ impl Trace {
 
     /// Returns the contents of an envelope as text.
     #[cfg(test)]
-    pub(super) fn read(&self, from: usize, to: usize, envelope: &Bytes) -> String {
-        Names(&self.names).envelope(from, to, envelope)
+    pub(super) fn read(&self, to: usize, envelope: &Bytes) -> String {
+        Names(&self.names).envelope(to, envelope)
     }
 
     fn fold(&mut self, value: u64) {
@@ -229,10 +234,13 @@ impl Names<'_> {
         self.0.get(node).map_or("?", |(name, _)| name)
     }
 
-    fn envelope(&self, from: usize, to: usize, envelope: &Bytes) -> String {
-        let id = self.0.get(from).map_or(NodeId::default(), |(_, address)| address.node);
+    fn envelope(&self, to: usize, envelope: &Bytes) -> String {
+        let [from, node] = named_ends(envelope);
         let opened = self.0.get(to).and_then(|(_, address)| {
-            Envelope::open(address, id, envelope.clone()).ok()?.take_body().ok()
+            Envelope::open(&EnvelopeAddress { node, ..*address }, from, envelope.clone())
+                .ok()?
+                .take_body()
+                .ok()
         });
         match opened {
             Some(body) => body.to_string(),
@@ -246,16 +254,16 @@ impl fmt::Display for Line<'_> {
         write!(f, "{:>4}.{:06} ", self.at / 1_000_000_000, self.at / 1_000 % 1_000_000)?;
         match self.event {
             Event::Sent { from, to, envelope, arrives } => {
-                let text = self.names.envelope(*from, *to, envelope);
+                let text = self.names.envelope(*to, envelope);
                 write!(f, "{} → {} {text}", self.names.name(*from), self.names.name(*to))?;
                 if arrives.is_none() { f.write_str(" (lost)") } else { Ok(()) }
             }
             Event::Held { from, to, envelope } => {
-                let text = self.names.envelope(*from, *to, envelope);
+                let text = self.names.envelope(*to, envelope);
                 write!(f, "{} → {} {text} (held)", self.names.name(*from), self.names.name(*to))
             }
             Event::Arrived { from, to, envelope } => {
-                let text = self.names.envelope(*from, *to, envelope);
+                let text = self.names.envelope(*to, envelope);
                 write!(f, "{} ← {} {text}", self.names.name(*to), self.names.name(*from))
             }
             Event::Turned { node, term, applied } => {

@@ -137,13 +137,13 @@ struct Client {
 impl Client {
     async fn run(mut self) {
         let calls = self.workload.calls / u64::from(self.workload.clients);
-        let names = self.cluster.names();
         let clock = self.cluster.clock();
         for call in 0..calls {
             if call % self.workload.burst == 0 {
                 let pause = self.rng.span(Duration::ZERO, self.workload.pause);
                 clock.sleep(pause).await;
             }
+            let names = self.cluster.names();
             if self.rng.chance(self.workload.mix.handovers) {
                 self.hand_over(&names).await;
             }

@@ -1,32 +1,28 @@
 //! The state of a simulation: members, network, disks, and a queue of future events.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeSet, BinaryHeap};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::clock::LocalClock;
 use super::control::HeldEnvelope;
-use super::disk::MemoryDisk;
 use super::failure::Failure;
 use super::fault_injection::Undo;
 use super::faults::{Fault, Faults};
-use super::network::{Fate, Network};
-use super::node::{Node, ProcessState};
+use super::machines::{Configure, MAX_MACHINES, running_members};
+use super::network::Network;
+use super::node::Node;
 use super::node_api::Wakeups;
 use super::rare_paths::RarePathCounter;
 use super::rng::{Seed, SimRng};
 use super::seen::{Checker, Clocks, MemberEvent};
 use super::simulation::Simulation;
 use super::trace::{Event, Trace};
-use quorate::internals::{
-    Envelope, EnvelopeAddress, Instant, LogWrite, MAX_CHANGES, RaftRole, ReadStep, Replica,
-    Settings, decode_if_rare, nanos,
-};
-use quorate::{Config, Incarnation, NodeId, Result};
+use quorate::internals::{Instant, LogWrite, MAX_CHANGES, ReadStep, nanos};
+use quorate::{Error, Incarnation, NodeId};
 
 /// The checkers inspect a driver and its mailbox once in this many event loop iterations.
 const HOST_ONE_IN: u32 = 16;
@@ -99,6 +95,14 @@ pub(super) struct World {
     turns: u32,
     queue: BinaryHeap<Reverse<Planned>>,
     pub(super) nodes: Vec<Node>,
+    /// The change that the test makes to the configuration of every new machine.
+    pub(super) configure: Configure,
+    /// The members whose data the test has destroyed.
+    pub(super) lost: BTreeSet<NodeId>,
+    /// Whether the random faults that end a process are suspended.
+    pub(super) keeps_processes: bool,
+    /// Whether hellos and progress reports wait on held links like other envelopes.
+    pub(super) holds_hellos: bool,
     pub(super) network: Network,
     pub(super) rng: SimRng,
     pub(super) faults: Faults,
@@ -131,50 +135,23 @@ pub(super) struct World {
 }
 
 impl World {
-    pub(super) fn new(seed: Seed, configs: Vec<Config>, faults: Faults) -> Result<Self> {
+    /// Creates a simulation without machines.
+    pub(super) fn new(seed: Seed, faults: Faults, configure: Configure) -> Self {
         let mut rng = SimRng::new(seed);
-        let mut nodes = Vec::new();
-        for config in configs {
-            let disk = MemoryDisk::new();
-            nodes.push(Node {
-                id: config.node_id()?,
-                name: Settings::new(&config).name,
-                config: config.vfs(Arc::new(disk.clone())),
-                disk,
-                clock: LocalClock::default(),
-                life: 0,
-                state: ProcessState::Down,
-                turn_at: None,
-                wake_at: 0,
-                alarm: None,
-                paused_until: 0,
-                stalled_until: 0,
-                slow: Duration::ZERO,
-                rotten: false,
-                excused: false,
-            });
-        }
-        let names = nodes.iter().map(|node| {
-            let (cluster, incarnation) = Default::default();
-            let max_message_bytes = Settings::new(&node.config).max_message_bytes;
-            let address =
-                EnvelopeAddress { cluster, node: node.id, incarnation, max_message_bytes };
-            (node.name.clone(), address)
-        });
-        Ok(Self {
+        Self {
             seed,
             now: 0,
             planned: 0,
             turns: 0,
             queue: BinaryHeap::new(),
-            network: Network::new(nodes.len(), &faults, rng.fork()),
-            trace: Trace::new(names.collect()),
+            network: Network::new(MAX_MACHINES, &faults, rng.fork()),
+            trace: Trace::new(),
             rng,
             faults,
             unruly: false,
             wave: 0,
             healed: 0,
-            rare_paths: RarePathCounter::new(nodes.iter().map(|node| node.id)),
+            rare_paths: RarePathCounter::default(),
             by_hand: false,
             pace: Pace::default(),
             max_changes: MAX_CHANGES,
@@ -185,8 +162,12 @@ impl World {
             replay: None,
             own: Weak::new(),
             wakeups: Arc::default(),
-            nodes,
-        })
+            nodes: Vec::new(),
+            configure,
+            lost: BTreeSet::new(),
+            keeps_processes: false,
+            holds_hellos: true,
+        }
     }
 
     pub(super) fn add_checker(&mut self, checker: Box<dyn Checker>) {
@@ -289,8 +270,7 @@ impl World {
 
     /// Runs the final checks on the remaining state.
     pub(super) fn check_end(&mut self) {
-        let members = self.nodes.iter().filter_map(|node| Some((node.id, node.replica()?)));
-        let members: Vec<_> = members.collect();
+        let members: Vec<_> = running_members(&self.nodes).collect();
         let violation = self.checkers.iter_mut().find_map(|checker| {
             checker.end(&members).err().map(|what| format!("{}: {what}", checker.name()))
         });
@@ -308,13 +288,21 @@ impl World {
         }
     }
 
-    /// Tells the checkers that the disk of a member was replaced by an empty one on purpose.
-    #[cfg(test)]
+    /// Tells the checkers that the disk of a member was replaced on purpose.
     pub(super) fn tell_replaced(&mut self, place: usize) {
         let Some(node) = self.nodes.get(place).map(|node| node.id) else { return };
         for checker in &mut self.checkers {
             checker.replaced(node);
         }
+    }
+
+    /// Shows the checkers that a member halts because it was removed or has lost its data.
+    pub(super) fn show_retired(&mut self, place: usize, error: &Error) {
+        let Some(node) = self.nodes.get(place).map(|node| node.id) else { return };
+        let violation = self.checkers.iter_mut().find_map(|checker| {
+            checker.retired(node, error).err().map(|what| format!("{}: {what}", checker.name()))
+        });
+        self.report(place, violation);
     }
 
     /// Ends all checks, and allows members to halt.
@@ -341,6 +329,14 @@ impl World {
 
     pub(super) fn wake_at(&mut self, at: u64, waker: Waker) {
         self.plan_at(at, Next::Wake(waker));
+    }
+
+    /// Drops the envelopes that are on their way from one machine to another.
+    #[cfg(test)]
+    pub(super) fn drop_envelopes(&mut self, link: (usize, usize)) {
+        let is_on_link =
+            |next: &Next| matches!(*next, Next::Arrive { from, to, .. } if (from, to) == link);
+        self.queue.retain(|Reverse(planned)| !is_on_link(&planned.next));
     }
 
     /// Returns the time of the next event.
@@ -385,26 +381,6 @@ impl World {
         self.nodes.iter().filter_map(Node::running).any(|running| running.full)
     }
 
-    /// Returns whether enough members for a quorum can open their disks.
-    pub(super) fn has_quorum(&self) -> bool {
-        let refuse = |node: &&Node| matches!(node.state, ProcessState::Refused);
-        let refusing = self.nodes.iter().filter(refuse).count();
-        self.nodes.len() - refusing > self.nodes.len() / 2
-    }
-
-    /// Returns whether the cluster is stable.
-    ///
-    /// All members that can open are up, have applied the same entries, and one of them leads. This
-    /// is not required if no quorum is possible.
-    pub(super) fn is_settled(&self) -> bool {
-        let up: Vec<_> = self.nodes.iter().filter_map(Node::replica).map(Replica::status).collect();
-        let down = self.nodes.iter().any(|node| matches!(node.state, ProcessState::Down));
-        let Some(first) = up.first() else { return !down };
-        let led = up.iter().any(|it| it.role == RaftRole::Leader);
-        let same = up.iter().all(|it| it.applied == first.applied && it.last_index == it.applied);
-        !down && (led && same || !self.has_quorum()) && self.is_quiet()
-    }
-
     pub(super) fn is_life(&self, place: usize, life: u64) -> bool {
         self.nodes.get(place).is_some_and(|node| node.life == life)
     }
@@ -420,65 +396,6 @@ impl World {
     /// Returns an incarnation that no other data directory has.
     pub(super) fn incarnation(&mut self) -> Incarnation {
         Incarnation::new(self.rng.number() | 1)
-    }
-
-    // ---- the network
-
-    pub(super) fn send(&mut self, from: usize, to: NodeId, envelope: Bytes) {
-        if let Some(body) = decode_if_rare(&envelope) {
-            self.rare_paths.said(from, to, &body);
-        }
-        let Some(to) = self.nodes.iter().position(|node| node.id == to) else { return };
-        let limit = |place: usize| {
-            self.nodes.get(place).map_or(0, |it| Settings::new(&it.config).max_message_bytes)
-        };
-        let size = envelope.len();
-        if size > limit(from) {
-            return self.fail(format!("an envelope of {size} bytes (limit {})", limit(from)));
-        }
-        // Like a real transport, the receiver rejects envelopes that are too large for it.
-        let fits = size <= limit(to);
-        let (first, second) = match self.network.fate(from, to) {
-            _ if !fits => (None, None),
-            Fate::Lost => (None, None),
-            Fate::Once(delay) => (Some(delay), None),
-            Fate::Twice(first, second) => (Some(first), Some(second)),
-            Fate::Held => {
-                self.add(Event::Held { from, to, envelope: envelope.clone() });
-                return self.held.push((from, to, envelope));
-            }
-        };
-        let arrives = first.map(|delay| self.now.saturating_add(nanos(delay)));
-        self.add(Event::Sent { from, to, envelope: envelope.clone(), arrives });
-        if let Some(delay) = second {
-            self.plan(delay, Next::Arrive { from, to, envelope: envelope.clone() });
-        }
-        if let Some(delay) = first {
-            self.plan(delay, Next::Arrive { from, to, envelope });
-        }
-    }
-
-    /// Delivers an envelope of a member. Returns whether the receiver is running.
-    pub(super) fn arrive(&mut self, from: usize, to: usize, envelope: Bytes) -> bool {
-        let Some(sender) = self.nodes.get(from).map(|node| node.id) else { return false };
-        if self.nodes.get(to).and_then(Node::running).is_none() {
-            return false;
-        }
-        self.add(Event::Arrived { from, to, envelope: envelope.clone() });
-        self.deliver(sender, to, envelope);
-        true
-    }
-
-    /// Delivers an envelope like a transport.
-    ///
-    /// An envelope for another member or another incarnation is dropped.
-    pub(super) fn deliver(&mut self, from: NodeId, to: usize, envelope: Bytes) {
-        let Some(running) = self.nodes.get(to).and_then(Node::running) else { return };
-        let (port, size) = (&running.port, envelope.len());
-        if let Ok(envelope) = Envelope::open(&port.address, from, envelope) {
-            port.mailbox.push_envelope(envelope, size);
-        }
-        self.turn_soon(to);
     }
 
     // ---- event loops

@@ -54,6 +54,7 @@ profile_tests! {
     disk: Disk;
     clock: Clock;
     rot: Rot;
+    members: Members;
 }
 
 /// LSE-8 to LSE-20, REC-1 to REC-25, REC-36 to REC-42: no fault violates these rules for leases,

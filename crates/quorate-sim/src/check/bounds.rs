@@ -83,7 +83,9 @@ impl Member {
         if std::mem::replace(&mut self.saved, snapshot_index) != snapshot_index {
             self.excused = sent;
         }
-        let behind = snapshot_index.get().saturating_sub(base.get());
+        // The log of a member that joins or rejoins is empty until it receives a snapshot.
+        let behind =
+            if base.get() == 0 { 0 } else { snapshot_index.get().saturating_sub(base.get()) };
         if behind > max_catchup_entries && !self.excused {
             return Err(format!(
                 "member {node} keeps too many entries before its snapshot at {snapshot_index} in \

@@ -36,12 +36,14 @@
 //! log (`DUR-12`). A damaged snapshot is skipped only if the log reaches back to an older one
 //! (`DUR-18`). A member that fails to open is not checked.
 
+mod quorum;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use super::ballot::Ballot;
 use super::row::{Known, Line};
 use crate::seen::{Checker, Clocks, MemberEvent};
-use quorate::internals::{ConfState, LogWrite, RaftRole, ReplicaView};
+use quorate::internals::{ConfState, LogWrite, RaftRole, Replica, ReplicaView};
 use quorate::{Incarnation, Index, NodeId, Term};
 
 type Verdict = Result<(), String>;
@@ -51,7 +53,10 @@ type Verdict = Result<(), String>;
 pub struct LogChecker {
     known: Known,
     committed: Committed,
+    /// The member on each machine.
     members: BTreeMap<NodeId, Member>,
+    /// The disks that the simulation has replaced, by the ids of their members.
+    replaced: BTreeMap<NodeId, Disk>,
     /// The leader of each term.
     leaders: BTreeMap<Term, NodeId>,
     /// Whether a member has made any decision. Until then, the members that open show the initial
@@ -101,6 +106,7 @@ impl Committed {
 /// The last observed state of a member.
 #[derive(Debug)]
 struct Member {
+    id: NodeId,
     incarnation: Incarnation,
     /// The term on its disk when it opened.
     opened: Term,
@@ -115,7 +121,7 @@ struct Member {
 }
 
 /// The synced contents of a disk.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Disk {
     log: Line,
     /// The newest term and vote.
@@ -126,12 +132,19 @@ struct Disk {
     /// unfinished writes. After a power failure, the disk may contain the old or the new entries.
     replacing: VecDeque<(Index, Term)>,
     damaged: bool,
-    /// Whether the simulation has removed the directories of the member.
+    /// Whether the contents are unknown: the simulation has replaced the disk, or the member has
+    /// rejoined and its first snapshot has not replaced the old data yet.
     removed: bool,
 }
 
 impl LogChecker {
-    fn opened(&mut self, node: NodeId, look: &ReplicaView<'_>) -> Verdict {
+    fn opened(&mut self, node: NodeId, replica: &Replica) -> Verdict {
+        let (id, mut look) = (replica.address().node, replica.inspect());
+        if replica.is_founding() {
+            // The only founder commits its first entry while it opens, and appends it next.
+            look.log.commit = look.log.commit.min(look.last().0);
+        }
+        let look = &look;
         let before = self.members.get(&node).filter(|member| !member.disk.removed);
         let damaged = before.is_some_and(|member| member.disk.damaged);
         let (base, mut installed) = (look.log.base, look.log.base.0);
@@ -151,6 +164,7 @@ impl LogChecker {
         let (log, kept) = (Line::of(look), Ballot::written(&look.log.written_hard_state));
         let replacing = VecDeque::new();
         let member = Member {
+            id,
             incarnation: look.incarnation,
             opened: kept.term,
             role: RaftRole::Follower,
@@ -162,11 +176,32 @@ impl LogChecker {
             log,
         };
         self.members.insert(node, member);
+        if self.committed.line.last().0 < self.founding_index() {
+            // A founder that loses its disk before the cluster is founded loses nothing.
+            self.replaced.remove(&id);
+        }
         if !self.begun && base.0 > self.committed.line.last().0 {
             // The initial state of all members.
             self.committed = Committed { line: Line::new(base), ..Committed::default() };
         }
         self.hear_commits(node, look, base.0)
+    }
+
+    /// Returns the index of the first entry of every log, which lists the founders.
+    fn founding_index(&self) -> Index {
+        self.committed.line.base().0.next()
+    }
+
+    /// Checks an iteration with the configuration that consensus uses, which may be unapplied.
+    fn turned_as(&mut self, node: NodeId, replica: &Replica) -> Verdict {
+        let (id, look) = (replica.address().node, replica.inspect());
+        if let Some(member) = self.members.get_mut(&node).filter(|member| member.id != id) {
+            // The node has rejoined. It keeps its term and its state, but begins with an empty log.
+            (member.id, member.commit, member.log) = (id, Index::default(), Line::default());
+            (member.disk.log, member.disk.removed) = (Line::default(), true);
+        }
+        let active = replica.has_unapplied().then(|| replica.active_conf());
+        self.turned(node, &ReplicaView { conf: active.as_ref().unwrap_or(look.conf), ..look })
     }
 
     /// Checks that a member that opens has recovered everything that was synced.
@@ -309,69 +344,6 @@ impl LogChecker {
         Ok(())
     }
 
-    /// Checks that the newest committed entry is on the disks of a quorum.
-    fn is_on_quorum(&self, node: NodeId, look: &ReplicaView<'_>) -> Verdict {
-        let commit = look.log.commit;
-        let Some(term) = look.term(commit) else {
-            return Err(format!("member {node} commits entry {commit}, but does not have it"));
-        };
-        if self.has_quorum(node, look, &|_, disk| disk.log.holds((commit, term))) {
-            return Ok(());
-        }
-        let disks = self.describe(look.conf, |disk| {
-            let (last, last_term) = disk.log.last();
-            format!("{last} of term {last_term}")
-        });
-        Err(format!(
-            "member {node} considers entry {commit} of term {term} committed, but no quorum of the \
-             voters has it on disk: {disks}"
-        ))
-    }
-
-    /// Checks that `node`, which has become leader, has the synced votes of a quorum.
-    fn has_votes(&self, node: NodeId, look: &ReplicaView<'_>) -> Verdict {
-        let term = look.log.term;
-        let voted = Ballot { term, vote: node };
-        // A single voter needs no other votes, so it leads before its own vote is synced. It sends
-        // no message as leader before the sync (R4).
-        let alone = look.conf.voters == [node] && look.conf.voters_outgoing.is_empty();
-        let granted = |id: NodeId, disk: &Disk| {
-            disk.kept == voted || disk.kept.term > term || (alone && id == node)
-        };
-        if self.has_quorum(node, look, &granted) {
-            return Ok(());
-        }
-        let disks = self.describe(look.conf, |disk| disk.kept.to_string());
-        Err(format!("member {node} leads term {term} without the votes of a quorum: {disks}"))
-    }
-
-    /// Returns whether `yes` holds for the disks of a quorum. If the configuration changed during
-    /// this iteration, the previous one may count too.
-    fn has_quorum(
-        &self,
-        node: NodeId,
-        look: &ReplicaView<'_>,
-        yes: &dyn Fn(NodeId, &Disk) -> bool,
-    ) -> bool {
-        let most = |voters: &[NodeId]| {
-            let says = |id: &&NodeId| self.members.get(*id).is_some_and(|it| yes(**id, &it.disk));
-            voters.iter().filter(says).count() > voters.len() / 2
-        };
-        let before = self.members.get(&node).map(|member| &member.conf);
-        std::iter::once(look.conf).chain(before).any(|conf| {
-            most(&conf.voters) && (conf.voters_outgoing.is_empty() || most(&conf.voters_outgoing))
-        })
-    }
-
-    fn describe(&self, conf: &ConfState, say: impl Fn(&Disk) -> String) -> String {
-        let voters = conf.voters.iter().chain(&conf.voters_outgoing);
-        let each = voters.map(|id| {
-            let what = self.members.get(id).map_or_else(|| "nothing".into(), |it| say(&it.disk));
-            format!("member {id} has {what}")
-        });
-        each.collect::<Vec<_>>().join(", ")
-    }
-
     fn durable(&mut self, node: NodeId, batch: &[LogWrite]) -> Verdict {
         let Some(Member { disk, .. }) = self.members.get_mut(&node) else {
             return Err(format!("member {node} wrote to its disk, but has never opened"));
@@ -387,7 +359,7 @@ impl LogChecker {
                     ));
                 }
                 disk.log.begin_behind(base);
-                disk.installed = mark.index;
+                (disk.installed, disk.removed) = (mark.index, false);
             }
             let first = persist.entries.first();
             let replaces = first.is_some_and(|first| first.index <= disk.log.last().0);
@@ -437,7 +409,7 @@ impl Member {
                 self.commit, self.applied
             ));
         }
-        if applied > commit {
+        if applied > commit && !self.disk.removed {
             return Err(format!(
                 "member {node} has applied entry {applied}, but its commit index is only {commit}"
             ));
@@ -508,9 +480,9 @@ impl Checker for LogChecker {
 
     fn see(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> Verdict {
         match event {
-            MemberEvent::Opened { node, replica } => self.opened(*node, &replica.inspect()),
+            MemberEvent::Opened { node, replica } => self.opened(*node, replica),
             MemberEvent::Durable { node, batch } => self.durable(*node, batch),
-            MemberEvent::Turned { node, replica } => self.turned(*node, &replica.inspect()),
+            MemberEvent::Turned { node, replica } => self.turned_as(*node, replica),
             MemberEvent::Ended { .. } => Ok(()),
         }
     }
@@ -524,9 +496,9 @@ impl Checker for LogChecker {
 
     /// Permits the member to open with new directories. What it reported before still counts, as
     /// with a damaged disk.
-    #[cfg(test)]
     fn replaced(&mut self, node: NodeId) {
         if let Some(member) = self.members.get_mut(&node) {
+            self.replaced.entry(member.id).or_insert_with(|| member.disk.clone());
             member.disk.removed = true;
         }
     }

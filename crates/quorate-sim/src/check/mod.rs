@@ -5,6 +5,7 @@
 //!
 //! ```text
 //!   log.rs      the guarantees of Raft: logs, terms and votes, in memory and on the disks
+//!   members.rs  the rules for founding a cluster and for changing its members
 //!   state.rs    members that have applied the same entries have the same state (INV-11)
 //!   bounds.rs   nothing grows without limit
 //! ```
@@ -53,6 +54,7 @@ pub mod election;
 pub mod lease;
 pub mod lock;
 mod log;
+mod members;
 pub mod model;
 pub mod queue;
 pub mod replay;
@@ -62,6 +64,7 @@ pub mod watch;
 
 use self::bounds::BoundsChecker;
 use self::log::LogChecker;
+use self::members::MembersChecker;
 use self::state::StateChecker;
 use super::seen::Checker;
 
@@ -69,6 +72,7 @@ use super::seen::Checker;
 pub(super) fn protocol() -> Vec<Box<dyn Checker>> {
     vec![
         Box::new(LogChecker::default()),
+        Box::new(MembersChecker::default()),
         Box::new(StateChecker::default()),
         Box::new(BoundsChecker::default()),
     ]

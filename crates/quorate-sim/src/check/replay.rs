@@ -31,7 +31,7 @@ use super::model::{Change, Model};
 use crate::history::{CallError, CallResponse, Operation};
 use crate::seen::{Checker, Clocks, MemberEvent};
 use quorate::internals::{
-    Command, CommandResponse, ConfState, Entry, EntryKind, Origin, Replica, StateMachine,
+    BootId, Command, CommandResponse, ConfState, Entry, EntryKind, Origin, Replica, StateMachine,
     decode_command,
 };
 use quorate::{Incarnation, Index, NodeId, Revision};
@@ -52,8 +52,11 @@ pub struct Replay {
     /// The proposals that have taken effect.
     applied: BTreeSet<(Source, u64)>,
     /// For each member, its newest boot and the lowest proposal that it still waited for.
-    newest: BTreeMap<(NodeId, Incarnation), (u64, u64)>,
+    newest: BTreeMap<(NodeId, Incarnation), (u32, u64)>,
+    /// The state of the member on each machine.
     members: BTreeMap<NodeId, MemberState>,
+    /// The machine of each member.
+    machines: BTreeMap<NodeId, NodeId>,
     /// The writes that took effect, and that no response has confirmed yet.
     unconfirmed: Vec<AppliedWrite>,
     /// The newest state in any response to a client.
@@ -61,7 +64,7 @@ pub struct Replay {
 }
 
 /// A member and the number of its boot. Each boot numbers its proposals from 1.
-type Source = (NodeId, Incarnation, u64);
+type Source = (NodeId, Incarnation, BootId);
 
 /// The state of a member after the last iteration of its event loop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -91,6 +94,7 @@ impl Replay {
     /// Replays the entries that a member is the first to apply, and records its state.
     fn observe(&mut self, node: NodeId, replica: &Replica, opens: bool) -> Result<(), String> {
         let view = replica.inspect();
+        self.machines.insert(replica.address().node, node);
         if self.machine.is_none() {
             self.begin(replica)?;
         }
@@ -154,6 +158,8 @@ impl Replay {
         let command = match (command, &applied.response) {
             (Command::Continue, CommandResponse::Unfinished) => return Ok(()),
             (Command::Continue, _) => self.unfinished.take(),
+            // A change of the members ends with a later entry, but other commands do not wait.
+            (Command::ChangeMembers(_), CommandResponse::Unfinished) => return Ok(()),
             (command, CommandResponse::Unfinished) => {
                 self.unfinished = Some(command);
                 return Ok(());
@@ -182,8 +188,8 @@ impl Replay {
     fn may_apply(&mut self, origin: &Origin) -> bool {
         let Origin { node, incarnation, boot, sequence, watermark } = *origin;
         let newest = self.newest.entry((node, incarnation)).or_default();
-        let is_late = (boot, sequence) < *newest;
-        *newest = (*newest).max((boot, watermark));
+        let is_late = (boot.count, sequence) < *newest;
+        *newest = (*newest).max((boot.count, watermark));
         let is_repeated = self.applied.contains(&((node, incarnation, boot), sequence));
         sequence == 0 || !(is_late || is_repeated)
     }
@@ -227,7 +233,8 @@ impl Replay {
             return Err(format!("INV-1: {op} -> {response}, expected {expected}"));
         }
         self.record(origin);
-        let (member, is_change) = (origin.node, self.model.revision() != before);
+        let member = self.machines.get(&origin.node).copied().unwrap_or(origin.node);
+        let is_change = self.model.revision() != before;
         self.unconfirmed.push(AppliedWrite { index, member, op, response, is_change });
         Ok(())
     }

@@ -63,7 +63,11 @@ impl Cluster {
     /// Starts a member that is down. It is up after the simulation has run for a moment.
     pub fn start(&self, member: &str) -> Result<()> {
         let place = self.place(member)?;
-        self.shared.world.lock().open_after(place, Duration::ZERO);
+        let mut world = self.shared.world.lock();
+        if let Some(node) = world.nodes.get_mut(place).filter(|node| node.is_retired()) {
+            node.state = ProcessState::Down;
+        }
+        world.open_after(place, Duration::ZERO);
         Ok(())
     }
 

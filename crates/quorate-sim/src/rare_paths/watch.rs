@@ -24,7 +24,7 @@ pub(super) struct Reign {
 /// Observes the members of a simulation, and counts faults and rare paths.
 ///
 /// Members are identified by their position in the cluster.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RarePathCounter {
     pub(crate) counts: Counts,
     members: Vec<Member>,
@@ -44,6 +44,7 @@ pub(crate) struct RarePathCounter {
 struct Member {
     id: NodeId,
     up: bool,
+    is_voter: bool,
     role: RaftRole,
     term: Term,
     /// The position of the last log entry: in memory, and on the disk.
@@ -71,6 +72,7 @@ impl Member {
         Self {
             id,
             up: false,
+            is_voter: false,
             role: RaftRole::Follower,
             term: Term::default(),
             last: Default::default(),
@@ -97,16 +99,9 @@ impl Member {
 }
 
 impl RarePathCounter {
-    pub(crate) fn new(members: impl IntoIterator<Item = NodeId>) -> Self {
-        Self {
-            counts: Counts::default(),
-            members: members.into_iter().map(Member::new).collect(),
-            stood: BTreeMap::new(),
-            leader: None,
-            handover: None,
-            dark: false,
-            reigns: Vec::new(),
-        }
+    /// Adds the next machine.
+    pub(crate) fn add_member(&mut self, id: NodeId) {
+        self.members.push(Member::new(id));
     }
 
     pub(crate) fn fault(&mut self, fault: Fault) {
@@ -143,6 +138,7 @@ impl RarePathCounter {
         let Some(member) = self.members.iter_mut().find(|it| it.id == id) else { return };
         *member = Member {
             up: true,
+            is_voter: look.conf.is_voter(replica.address().node),
             role: look.log.role,
             term: look.log.term,
             last: look.last(),
@@ -185,6 +181,15 @@ impl RarePathCounter {
         if member.full && !member.fills && look.applied.0 > applied {
             member.full = false;
             self.counts.hit(RarePath::RoomAgain);
+        }
+        let is_voter = look.conf.is_voter(replica.address().node);
+        if !std::mem::replace(&mut member.is_voter, is_voter) && is_voter {
+            let is_joint = !look.conf.voters_outgoing.is_empty();
+            self.counts.hit(if is_joint {
+                RarePath::MemberReplaced
+            } else {
+                RarePath::MemberJoined
+            });
         }
         let (role, term) = (look.log.role, look.log.term);
         if (role, term) == (member.role, member.term) {
@@ -284,13 +289,13 @@ impl RarePathCounter {
     // ---- other observations
 
     /// Processes a message of a rare kind.
-    pub(crate) fn said(&mut self, from: usize, to: NodeId, body: &EnvelopeBody) {
+    pub(crate) fn said(&mut self, from: usize, to: usize, body: &EnvelopeBody) {
         match body {
             EnvelopeBody::Raft(message) if message.is_pre_vote_rejection() => {
                 self.counts.hit(RarePath::PreVoteRefused);
             }
             EnvelopeBody::Raft(message) if message.is_leadership_transfer() => {
-                self.handover = self.place(to);
+                self.handover = Some(to);
             }
             // The first acknowledgement of a transfer contains the size that is already stored.
             EnvelopeBody::ChunkAck { transfer, stored_bytes, stage: TransferStage::Receiving } => {

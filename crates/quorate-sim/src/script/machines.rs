@@ -1,6 +1,5 @@
 //! Commands for the links, the processes and the disks.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Args, ClusterScript, ScriptResult, output};
@@ -53,7 +52,7 @@ impl EnvelopeFilter {
     }
 
     fn matches(&self, world: &World, (from, to, envelope): &HeldEnvelope) -> bool {
-        let text = world.trace.read(*from, *to, envelope);
+        let text = world.trace.read(*to, envelope);
         let term = self.term.map(|term| format!("(term {term})"));
         self.from.is_none_or(|sender| sender == *from)
             && self.to.is_none_or(|receiver| receiver == *to)
@@ -144,7 +143,7 @@ impl ClusterScript {
         let count = taken.len();
         for (from, to, envelope) in taken {
             let mut world = self.world()?.lock();
-            let text = world.trace.read(from, to, &envelope);
+            let text = world.trace.read(to, &envelope);
             let (sender, receiver) = (world.name(from), world.name(to));
             let suffix = if world.arrive(from, to, envelope) { "" } else { ": it is down" };
             drop(world);
@@ -191,7 +190,10 @@ impl ClusterScript {
                 let power = if name == "power" { lost } else { Power::Stays };
                 self.world()?.lock().stop(member, during, power);
             }
-            "replace" => self.world()?.lock().replace_disk(member),
+            "replace" => {
+                self.cluster()?.wipe(&member_name)?;
+                self.cluster()?.start(&member_name)?;
+            }
             "rot" => {
                 let path = self.rot(member, &args.next::<String>()?, args.key("at")?)?;
                 self.print(format!("{member_name} rots in {path}"));
@@ -284,16 +286,5 @@ impl World {
             self.plan(Duration::ZERO, Next::Worked { node: place, life });
         }
         self.turn_soon(place);
-    }
-
-    /// Replaces the disk of a member by an empty one, and starts the member again.
-    fn replace_disk(&mut self, member: usize) {
-        let Some(node) = self.nodes.get_mut(member) else { return };
-        node.state = crate::node::ProcessState::Down;
-        node.begin_life();
-        node.disk = MemoryDisk::new();
-        node.config = node.config.clone().vfs(Arc::new(node.disk.clone()));
-        self.tell_replaced(member);
-        self.start_if_down(member);
     }
 }

@@ -8,6 +8,7 @@ use crate::node::{Node, ProcessState};
 use crate::trace::Event;
 use crate::world::World;
 use quorate::internals::{HardState, LogWrite, Output, RaftRole, Record, Replica, Ticket};
+use quorate::members::MemberState;
 use quorate::watch::{WatchBatch, WatchEnd};
 use quorate::{Event as Change, EventKind, KeyValue, NodeId, Revision};
 
@@ -63,8 +64,8 @@ fn is_notable(world: &World, event: &Event, is_electing: bool) -> bool {
         | Event::Turned { .. }
         | Event::Synced { .. }
         | Event::Snapshot { .. } => false,
-        Event::Held { from, to, envelope } => {
-            let text = world.trace.read(*from, *to, envelope);
+        Event::Held { to, envelope, .. } => {
+            let text = world.trace.read(*to, envelope);
             let is_heartbeat = text.starts_with("heartbeat") && !text.contains("read round");
             let is_vote = VOTE_KINDS.iter().any(|kind| text.starts_with(kind));
             !(is_heartbeat || is_electing && is_vote)
@@ -129,6 +130,7 @@ impl ClusterScript {
                     _ => sizes(replica, &size_name.clone().unwrap_or_default()),
                 },
                 None if matches!(node.state, ProcessState::Refused) => " does not open".to_owned(),
+                None if node.is_retired() => " has halted for good".to_owned(),
                 None => " is down".to_owned(),
             };
             let text = format!("{}{text}", node.name);
@@ -147,7 +149,7 @@ impl ClusterScript {
             "held" => {
                 let world = self.world()?.lock();
                 let line = |(from, to, envelope): &(usize, usize, bytes::Bytes)| {
-                    let text = world.trace.read(*from, *to, envelope);
+                    let text = world.trace.read(*to, envelope);
                     format!("{} → {} {text}", world.name(*from), world.name(*to))
                 };
                 world.held.iter().map(line).collect()
@@ -192,6 +194,9 @@ fn status(world: &World, replica: &Replica) -> String {
     let _ = write!(text, ", revision {}", status.revision);
     if let Some(compacted) = status.compacted {
         let _ = write!(text, " from {compacted}");
+    }
+    if status.state != MemberState::Active {
+        let _ = write!(text, ", {}", status.state);
     }
     if status.is_disk_full {
         text.push_str(", disk full");

@@ -153,7 +153,7 @@ impl ClusterScript {
                 return Ok(());
             }
         };
-        let (node, created) = (self.cluster()?.id(&member)?, watcher.created_revision());
+        let (node, created) = (self.cluster()?.machine_id(&member)?, watcher.created_revision());
         let notes = self.watchers.notes.as_ref().ok_or("no cluster yet")?;
         let id = notes.begin(self.cluster()?, (node, created), &options);
         let shared = Arc::new(Mutex::new(SharedWatcher { watcher: Some(watcher), waker: None }));

@@ -32,7 +32,7 @@ impl CallRecorder {
         op: &Operation,
         timeout: Duration,
     ) -> CallResponse {
-        let member = self.cluster.id(name).unwrap_or_default();
+        let member = self.cluster.machine_id(name).unwrap_or_default();
         let start = (self.replay.lock().begin_call(member), self.cluster.instant());
         let index = self.history.lock().begin((client, member), start, op.clone());
         let response = perform(store, op, timeout).await;

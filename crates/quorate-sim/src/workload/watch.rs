@@ -146,7 +146,7 @@ impl Consumer {
         let mut names = self.cluster.names();
         names.retain(|name| self.cluster.is_up(name).unwrap_or_default());
         let name = self.rng.pick(&names)?;
-        let (node, store) = (self.cluster.id(name).ok()?, self.cluster.store(name).ok()?);
+        let (node, store) = (self.cluster.machine_id(name).ok()?, self.cluster.store(name).ok()?);
         let place = Place { node, store };
         let client = if options.from.is_none() && self.rng.chance(250_000) {
             let list = self.ask(&place.store, options).list();

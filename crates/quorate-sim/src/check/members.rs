@@ -1,0 +1,280 @@
+//! Checks how a cluster is founded, and how its members change.
+//!
+//! A violation names one of these invariants:
+//!
+//! 1. The leader proposes one change at a time, after it has committed an entry of its own term.
+//! 2. A new member is a learner. It votes only once it has caught up.
+//! 3. A replacement is one joint change, so the quorum never grows because of an absent member.
+//!    Only a joint change affects several voters, and no change stays unfinished.
+//! 4. The voters that have acknowledged the request are a quorum of the new voters too.
+//! 5. No id is used twice: every state after a removal contains the removed id.
+//! 6. The version of the list is the index of its last entry, never that of a snapshot.
+//! 7. A member halts as removed only after its removal is complete.
+//! 8. The leader hands over before it is removed or demoted. If the leadership returns to it after
+//!    the proposal, it steps down when it applies the change.
+//! 9. A new address counts once the same data directory runs there. No two members share an
+//!    address, unless one replaces the other.
+//! 10. A cluster is founded once, by all founders. Until then, each one says for whom it waits.
+//! 11. A member that has lost its data never takes part with its old id again. No other member
+//!     halts with lost data.
+
+mod changes;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::machines::is_active;
+use crate::seen::{Checker, Clocks, MemberEvent};
+use quorate::internals::{
+    ClusterView, Command, ConfState, Entry, EntryKind, LogWrite, Membership, Replica,
+    decode_command,
+};
+use quorate::members::MemberState;
+use quorate::{Error, Incarnation, Index, NodeId, Term};
+
+type Verdict = Result<(), String>;
+
+/// Checks the lists of members and their changes. See the module documentation.
+#[derive(Debug, Default)]
+pub struct MembersChecker {
+    /// The highest index that any member has applied, with the list and the configuration there.
+    applied: Index,
+    members: Membership,
+    conf: ConfState,
+    /// The applied entries that concern the members.
+    entries: BTreeSet<Index>,
+    /// Every list, by its version.
+    views: BTreeMap<Index, ClusterView>,
+    /// The removed members, and an index at which each one was missing from the list.
+    removed: BTreeMap<NodeId, Index>,
+    machines: BTreeMap<NodeId, ObservedNode>,
+    /// The highest index that each member has ever had on its disk.
+    synced: BTreeMap<NodeId, Index>,
+    /// The member of each data directory that has run, and all addresses at which it has run.
+    directories: BTreeMap<Incarnation, (NodeId, Vec<String>)>,
+    /// The members whose data the simulation has destroyed.
+    lost: BTreeSet<NodeId>,
+}
+
+/// The node on a machine after its last event-loop iteration.
+#[derive(Debug, Default)]
+struct ObservedNode {
+    id: NodeId,
+    /// The version of its list and the number of its installed snapshots.
+    checked: Option<(Index, u64)>,
+    last: (Index, Term),
+    /// Whether its disk was replaced, and it has not taken part in the cluster since.
+    has_new_disk: bool,
+}
+
+impl MembersChecker {
+    fn observe(&mut self, node: NodeId, replica: &Replica) -> Verdict {
+        self.advance(replica)?;
+        let (id, members) = (replica.address().node, replica.machine().members());
+        let observed = self.machines.entry(node).or_default();
+        observed.id = id;
+        if (observed.has_new_disk || self.lost.contains(&id)) && is_active(replica) {
+            if self.lost.contains(&id) {
+                return Err(format!("invariant 11: member {id} takes part without its data"));
+            }
+            observed.has_new_disk = false;
+        }
+        let current = Some((members.version(), replica.counters().installed_snapshots));
+        let is_new = std::mem::replace(&mut observed.checked, current) != current;
+        let last = std::mem::replace(&mut observed.last, replica.inspect().last());
+        if is_new && members.is_founded() {
+            self.check_list(replica)?;
+        }
+        self.check_leader(replica, last)
+    }
+
+    /// Follows the entries that a member is the first to apply.
+    fn advance(&mut self, replica: &Replica) -> Verdict {
+        let (look, members) = (replica.inspect(), replica.machine().members());
+        if look.applied.0 <= self.applied {
+            return Ok(());
+        }
+        let new = look.log.entries.iter_from(self.applied.next().get());
+        let new = new.take_while(|entry| entry.index <= look.applied.0);
+        self.entries.extend(new.filter(|entry| concerns_members(entry)).map(|entry| entry.index));
+        self.applied = look.applied.0;
+        if *look.conf != self.conf {
+            self.check_transition(look.conf)?;
+            self.conf.clone_from(look.conf);
+        }
+        if *members != self.members {
+            self.check_addresses(members)?;
+            if members.is_founded() && !self.members.is_founded() {
+                self.check_founders(members)?;
+            }
+            let gone = self.members.iter().filter(|member| members.get(member.id).is_none());
+            self.removed.extend(gone.map(|member| (member.id, self.applied)));
+            self.members.clone_from(members);
+        }
+        Ok(())
+    }
+
+    /// Checks the list of a member that has opened, installed a snapshot or applied a change.
+    fn check_list(&mut self, replica: &Replica) -> Verdict {
+        let machine = replica.machine();
+        let (members, conf, applied) = (machine.members(), machine.conf(), machine.applied().0);
+        for (&id, _) in self.removed.iter().filter(|(_, at)| **at <= applied) {
+            let is_back = members.get(id).is_some() || conf.members().any(|it| it == id);
+            if is_back || !members.is_removed(id) {
+                return Err(format!(
+                    "invariant 5: the state at {applied} has forgotten the removal of member {id}"
+                ));
+            }
+        }
+        if let Some(member) = members.iter().find(|it| it.learner == conf.is_voter(it.id)) {
+            return Err(format!("invariant 3: the list has {member:?}, but consensus {conf:?}"));
+        }
+        let (version, view) = (members.version(), members.view());
+        let newest = self.views.range(..=applied).next_back().map(|(version, _)| *version);
+        if version > applied || !self.entries.contains(&version) || newest > Some(version) {
+            return Err(format!(
+                "invariant 6: the list at {applied} has version {version}, which is not the index \
+                 of its last change"
+            ));
+        }
+        let first = self.views.entry(version).or_insert_with(|| view.clone());
+        if *first != view {
+            let rule = if first.founders == view.founders { 6 } else { 10 };
+            return Err(format!("invariant {rule}: one version is both {first:?} and {view:?}"));
+        }
+        Ok(())
+    }
+
+    fn check_addresses(&self, members: &Membership) -> Verdict {
+        for member in members.iter() {
+            let (id, address) = (member.id, &member.address);
+            let shares = |other: &&quorate::internals::Member| {
+                let is_pair = other.replaces == Some(id) || member.replaces == Some(other.id);
+                // A member that has left the configuration stays listed until its change ends.
+                let is_listed = |id| self.conf.members().any(|it| it == id);
+                let are_listed = is_listed(id) && is_listed(other.id);
+                other.id != id && other.address == *address && !is_pair && are_listed
+            };
+            if let Some(other) = members.iter().find(shares) {
+                return Err(format!("invariant 9: members {id} and {} share {address}", other.id));
+            }
+            let has_moved = self.members.get(id).is_some_and(|old| old.address != *address);
+            let directory = member.incarnation.and_then(|it| self.directories.get(&it));
+            if has_moved && !directory.is_some_and(|(_, addresses)| addresses.contains(address)) {
+                return Err(format!("invariant 9: member {id} has never run at {address}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_founders(&self, members: &Membership) -> Verdict {
+        for founder in self.members.iter() {
+            let bound = members.get(founder.id).and_then(|member| member.incarnation);
+            let owner = bound.and_then(|it| self.directories.get(&it)).map(|(id, _)| *id);
+            if owner != Some(founder.id) {
+                let name = &founder.name;
+                return Err(format!("invariant 10: the cluster is founded without {name}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a founder names all founders that have never run.
+    fn check_waiting(&self, replica: &Replica) -> Verdict {
+        let MemberState::Founding { waiting_for } = replica.status().state else { return Ok(()) };
+        let has_run = |id| self.directories.values().any(|(owner, _)| *owner == id);
+        let mut absent = replica.machine().members().iter().filter(|it| !has_run(it.id));
+        match absent.find(|founder| !waiting_for.contains(&founder.name)) {
+            Some(founder) => Err(format!("invariant 10: it does not wait for {}", founder.name)),
+            None => Ok(()),
+        }
+    }
+
+    fn note_running(&mut self, replica: &Replica, addresses: &[String]) {
+        let own = replica.address();
+        let (_, known) = self.directories.entry(own.incarnation).or_insert((own.node, Vec::new()));
+        for address in addresses {
+            if !known.contains(address) {
+                known.push(address.clone());
+            }
+        }
+    }
+
+    fn note_synced(&mut self, id: NodeId, index: Index) {
+        let synced = self.synced.entry(id).or_default();
+        *synced = index.max(*synced);
+    }
+}
+
+fn concerns_members(entry: &Entry) -> bool {
+    entry.kind == EntryKind::ConfChange
+        || decode_command(entry.data.clone()).is_ok_and(|(_, command)| {
+            matches!(
+                command,
+                Command::Found(_)
+                    | Command::Announce { .. }
+                    | Command::ChangeMembers(_)
+                    | Command::FinishChange { .. }
+            )
+        })
+}
+
+/// Returns the last index on the disk after a write, or 0 if the write does not change the log.
+fn last_index(write: &LogWrite) -> Index {
+    let snapshot = write.install_snapshot.as_ref().map(|metadata| metadata.index);
+    write.entries.last().map(|entry| entry.index).or(snapshot).unwrap_or_default()
+}
+
+impl Checker for MembersChecker {
+    fn name(&self) -> &'static str {
+        "members"
+    }
+
+    fn see(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> Verdict {
+        match *event {
+            MemberEvent::Opened { node, replica } => {
+                self.machines.entry(node).or_default().checked = None;
+                self.note_synced(replica.address().node, replica.inspect().last().0);
+                self.observe(node, replica)
+            }
+            MemberEvent::Turned { node, replica } => {
+                self.note_running(replica, clocks.addresses(node));
+                if replica.is_founding() {
+                    self.check_waiting(replica)?;
+                }
+                self.observe(node, replica)
+            }
+            MemberEvent::Durable { node, batch } => {
+                let id = self.machines.entry(node).or_default().id;
+                self.note_synced(id, batch.iter().map(last_index).max().unwrap_or_default());
+                Ok(())
+            }
+            MemberEvent::Ended { .. } => Ok(()),
+        }
+    }
+
+    fn replaced(&mut self, node: NodeId) {
+        let observed = self.machines.entry(node).or_default();
+        observed.has_new_disk = true;
+        if self.members.get(observed.id).is_some_and(|member| member.incarnation.is_some()) {
+            self.lost.insert(observed.id);
+        }
+    }
+
+    fn retired(&mut self, node: NodeId, error: &Error) -> Verdict {
+        let ObservedNode { id, has_new_disk, .. } = *self.machines.entry(node).or_default();
+        if error.is_removed() && !self.removed.contains_key(&id) {
+            return Err(format!("invariant 7: member {id} is not removed, but halts: {error}"));
+        }
+        if error.is_data_lost() && !has_new_disk {
+            return Err(format!("invariant 11: member {id} has its data, but halts: {error}"));
+        }
+        Ok(())
+    }
+
+    fn end(&mut self, _: &[(NodeId, &Replica)]) -> Verdict {
+        if self.conf.voters_outgoing.is_empty() && self.members.pending().is_none() {
+            return Ok(());
+        }
+        Err(format!("invariant 3: a change of the members never ends: {:?}", self.conf))
+    }
+}

@@ -1,0 +1,236 @@
+//! Scenarios in which members join, leave, move and lose their data.
+
+mod changes;
+mod disks;
+mod founding;
+mod known_bugs;
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::watched::Notes;
+use crate::{Builder, Cluster, Seed};
+use quorate::internals::{EntryKind, RaftRole, Replica};
+use quorate::members::{MemberList, MemberRole, MemberState, Members};
+use quorate::{Call, Config, NodeId};
+
+/// The default heartbeat interval and election timeout.
+const HEARTBEAT: Duration = Duration::from_millis(100);
+const ELECTION: Duration = Duration::from_secs(1);
+
+/// A cluster with all checkers. Its methods panic if a step fails.
+struct MemberScenario(Cluster);
+
+impl Deref for MemberScenario {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.0
+    }
+}
+
+impl MemberScenario {
+    /// Creates a cluster that `a` leads.
+    fn new(founders: usize) -> Self {
+        Self::with(founders, |config| config)
+    }
+
+    fn with(founders: usize, change: fn(Config) -> Config) -> Self {
+        let scenario = Self::unfounded(founders, change);
+        scenario.lead("a");
+        scenario
+    }
+
+    /// Creates a cluster whose founders have opened, but have not sent anything yet.
+    fn unfounded(founders: usize, change: fn(Config) -> Config) -> Self {
+        let configure =
+            move |config: Config| change(config.promotion_delay(HEARTBEAT).segment_bytes(64 << 10));
+        let cluster = Builder::new(Seed::new(7)).members(founders).config(configure);
+        let cluster = cluster.build().unwrap();
+        Notes::new(&cluster, u64::MAX);
+        Self(cluster)
+    }
+
+    // ---- steps
+
+    fn lead(&self, name: &str) {
+        let leader = self.wait_for_leader().unwrap();
+        self.pass(ELECTION);
+        self.transfer_leader(&leader, name).unwrap().wait().unwrap();
+        self.pass(HEARTBEAT);
+    }
+
+    fn pass(&self, span: Duration) {
+        self.run_for(span).unwrap();
+    }
+
+    /// Runs the cluster until the first event after which a condition holds.
+    #[track_caller]
+    fn until(&self, holds: impl Fn() -> bool) {
+        assert!(self.run_until(ELECTION * 60, |_| holds()).unwrap(), "the condition never holds");
+    }
+
+    /// Returns the handle of a member for changes.
+    fn at(&self, name: &str) -> Members {
+        self.members(name).unwrap()
+    }
+
+    #[track_caller]
+    fn finish<T: Send + 'static>(&self, call: Call<T>) -> quorate::Result<T> {
+        self.block_on(call).unwrap()
+    }
+
+    /// Starts a call whose result does not matter.
+    fn begin<T: Send + 'static>(&self, call: Call<T>) {
+        self.spawn(async move { drop(call.await) });
+    }
+
+    /// Invites a member and starts it.
+    fn invite(&self, through: &str, name: &str) {
+        self.join(self.finish(self.at(through).invite(name, name)).unwrap()).unwrap();
+    }
+
+    /// Adds a member, and waits until it is a voter.
+    fn add(&self, through: &str, name: &str) {
+        self.invite(through, name);
+        self.await_voter(name);
+    }
+
+    /// Replaces a member, and starts the new one.
+    fn replace(&self, through: &str, old: &str, new: &str) {
+        let invitation = self.finish(self.at(through).replace(self.id_of(old), new, new));
+        self.join(invitation.unwrap()).unwrap();
+    }
+
+    #[track_caller]
+    fn await_voter(&self, name: &str) {
+        let is_voter = |replica: &Replica| {
+            let machine = replica.machine();
+            machine.conf().is_voter(replica.address().node)
+                && machine.members().pending().is_none()
+                && replica.status().state == MemberState::Active
+        };
+        self.until(|| self.is(name, is_voter));
+    }
+
+    fn remove(&self, through: &str, name: &str) {
+        self.finish(self.at(through).remove(self.id_of(name))).unwrap();
+    }
+
+    #[track_caller]
+    fn await_state(&self, name: &str, state: &MemberState) {
+        self.until(|| self.state(name).is_ok_and(|now| now == *state));
+    }
+
+    /// Waits until a member has halted for good.
+    #[track_caller]
+    fn await_halt(&self, name: &str, state: &MemberState) {
+        self.until(|| !self.names().iter().any(|running| running == name));
+        assert_eq!(self.state(name).unwrap(), *state);
+    }
+
+    fn boot_up(&self, name: &str) {
+        self.start(name).unwrap();
+        self.until(|| self.is_up(name).unwrap());
+    }
+
+    fn restart(&self, name: &str) {
+        self.cut_power(name).unwrap();
+        self.boot_up(name);
+    }
+
+    /// Cuts a link, and drops the envelopes that are on it.
+    fn sever(&self, from: &str, to: &str) {
+        self.cut(from, to).unwrap();
+        let link = (self.place(from).unwrap(), self.place(to).unwrap());
+        self.shared.world.lock().drop_envelopes(link);
+    }
+
+    #[track_caller]
+    fn put(&self, through: &str, count: u64) {
+        let store = self.store(through).unwrap();
+        for number in 0..count {
+            self.block_on(store.put("key", number.to_string())).unwrap().unwrap();
+        }
+    }
+
+    /// Starts a client that writes without a pause. Returns the duration of its longest write.
+    fn write_load(&self, through: &str) -> Arc<Mutex<Duration>> {
+        let longest = Arc::new(Mutex::new(Duration::ZERO));
+        let (cluster, measured) = (self.0.clone(), Arc::clone(&longest));
+        let (store, clock) = (self.store(through).unwrap(), self.clock());
+        self.spawn(async move {
+            loop {
+                let began = clock.now();
+                if let Err(error) = store.put("load", "1").await {
+                    return cluster.fail(format!("a write fails: {error}"));
+                }
+                let (took, mut longest) = (clock.now().saturating_sub(began), measured.lock());
+                *longest = took.max(*longest);
+            }
+        });
+        longest
+    }
+
+    // ---- observations
+
+    fn id_of(&self, name: &str) -> NodeId {
+        self.id(name).unwrap()
+    }
+
+    /// Inspects a running member.
+    fn look<T>(&self, name: &str, look: impl FnOnce(&Replica) -> T) -> T {
+        self.with_machine(name, |node| look(node.replica().unwrap())).unwrap()
+    }
+
+    /// Returns whether a member runs and meets a condition.
+    fn is(&self, name: &str, condition: impl FnOnce(&Replica) -> bool) -> bool {
+        self.with_machine(name, |node| node.replica().is_some_and(condition)).unwrap()
+    }
+
+    fn list(&self, name: &str) -> MemberList {
+        self.look(name, |replica| replica.member_list().0)
+    }
+
+    /// Returns the names of the voters that a member lists. Consensus must have the same ones.
+    #[track_caller]
+    fn voters(&self, name: &str) -> String {
+        let (list, conf) = (self.list(name), self.look(name, Replica::active_conf));
+        let voters = list.members.iter().filter(|member| member.role == MemberRole::Voter);
+        assert_eq!(voters.clone().map(|member| member.id).collect::<Vec<_>>(), conf.voters);
+        assert_eq!(conf.voters_outgoing, []);
+        let mut names: Vec<_> = voters.map(|member| member.name.as_str()).collect();
+        names.sort_unstable();
+        names.join(" ")
+    }
+
+    /// Ends all faults, and checks that all voters agree on who they are, and accept a write.
+    #[track_caller]
+    fn end_with(&self, voters: &str) {
+        self.settle().unwrap();
+        voters.split(' ').for_each(|name| self.put(name, 1));
+        self.settle().unwrap();
+        voters.split(' ').for_each(|name| assert_eq!(self.voters(name), voters, "at {name}"));
+    }
+}
+
+/// Takes a snapshot after every few entries, and keeps no entries before it.
+fn with_snapshots(config: Config) -> Config {
+    config.snapshot_count(5).snapshot_catchup_entries(0)
+}
+
+fn leads(replica: &Replica) -> bool {
+    replica.status().role == RaftRole::Leader
+}
+
+fn is_joint(replica: &Replica) -> bool {
+    !replica.machine().conf().voters_outgoing.is_empty()
+}
+
+fn has_uncommitted_change(replica: &Replica) -> bool {
+    let log = replica.inspect().log;
+    log.entries.iter_from(log.commit.next().get()).any(|it| it.kind == EntryKind::ConfChange)
+}

@@ -1,0 +1,84 @@
+//! Disks that are empty, or went back in time.
+
+use super::{ELECTION, MemberScenario, leads};
+use crate::MemoryDisk;
+use quorate::members::MemberState;
+
+/// Writes through `c` before and after its disk is copied, and returns the copy.
+fn copy_between_writes(it: &MemberScenario, restarts: bool) -> MemoryDisk {
+    it.put("c", 5);
+    let copy = it.copy_disk("c").unwrap();
+    if restarts {
+        it.restart("c");
+    }
+    it.put("c", 5);
+    it.pass(ELECTION / 2);
+    copy
+}
+
+fn start_with(it: &MemberScenario, disk: &MemoryDisk) {
+    it.restore_disk("c", disk).unwrap();
+    it.boot_up("c");
+}
+
+/// The copy repeats the number of the boot, and with it the numbers of the writes.
+#[test]
+fn no_write_through_a_copy_from_an_earlier_boot_gets_the_response_of_an_older_one() {
+    let it = MemberScenario::new(3);
+    let copy = copy_between_writes(&it, true);
+    // Only the number of the boot can reveal the copy: the others forget what `c` has acknowledged.
+    it.crash("c").unwrap();
+    it.restart("a");
+    it.restart("b");
+    it.wait_for_leader().unwrap();
+    start_with(&it, &copy);
+    let error = it.block_on(it.store("c").unwrap().put("new", "1")).unwrap().unwrap_err();
+    assert!(error.is_data_lost(), "{error}");
+    assert!(it.block_on(it.store("a").unwrap().get("new")).unwrap().unwrap().kv.is_none());
+
+    // More restarts do not make the copy look current.
+    for _ in 0..3 {
+        it.start("c").unwrap();
+        it.await_halt("c", &MemberState::DataLost);
+    }
+    it.replace("a", "c", "c");
+    it.await_voter("c");
+    it.end_with("a b c");
+}
+
+#[test]
+fn a_copy_from_the_latest_boot_is_recognized() {
+    let it = MemberScenario::new(3);
+    start_with(&it, &copy_between_writes(&it, false));
+    it.await_halt("c", &MemberState::DataLost);
+    it.put("b", 1);
+    assert!(it.list("a").named("c").unwrap().has_lost_data);
+}
+
+/// The leader has told `b` which entries `c` has acknowledged.
+#[test]
+fn a_copy_from_the_latest_boot_is_recognized_while_the_leader_is_down() {
+    let it = MemberScenario::new(3);
+    let copy = copy_between_writes(&it, false);
+    it.crash("a").unwrap();
+    start_with(&it, &copy);
+    it.await_halt("c", &MemberState::DataLost);
+    assert!(!it.run_until(ELECTION * 10, |_| it.is("b", leads)).unwrap());
+    it.settle().unwrap();
+    it.put("b", 1);
+}
+
+#[test]
+fn a_member_rejoins_with_an_empty_disk_and_with_both_kinds_of_copies() {
+    let it = MemberScenario::with(3, |config| config.rejoin(true));
+    for restarts in [Some(true), Some(false), None, Some(false)] {
+        let old = it.id_of("c");
+        let copy = restarts.map(|restarts| copy_between_writes(&it, restarts));
+        start_with(&it, &copy.unwrap_or_default());
+        it.await_state("c", &MemberState::DataLost);
+        it.await_voter("c");
+        assert!(it.id_of("c") != old && it.list("c").get(old).is_none());
+        it.restart("c");
+        it.end_with("a b c");
+    }
+}

@@ -32,6 +32,15 @@ pub(super) fn listen() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
+/// Returns a free address whose port the system does not give to another test while it is unused.
+///
+/// The ports that systems assign begin at 32,768 or above. Each test needs its own `slot`, 0 or 1.
+fn unassigned_address(slot: u16) -> SocketAddr {
+    let first = 20_000 + u16::try_from(std::process::id() % 5_000).unwrap() * 2 + slot;
+    let bind = |port| TcpListener::bind(("127.0.0.1", port)).ok();
+    (first..32_768).step_by(2).find_map(bind).unwrap().local_addr().unwrap()
+}
+
 #[test]
 fn an_urgent_envelope_does_not_wait_for_large_ones() {
     let (member, (listener, address)) = (TestMember::start(1, None), listen());
@@ -82,8 +91,7 @@ fn the_name_of_a_member_is_resolved_for_each_connection() {
 #[test]
 fn a_lost_member_is_logged_once() {
     let member = TestMember::start(1, None);
-    let (listener, address) = listen();
-    drop(listener);
+    let address = unassigned_address(0);
     member.set_peers(&[(2, address)]);
     member.wait_for_event(&["INFO cannot connect to a member", "peer=\"m2\""]);
     let listener = TcpListener::bind(address).unwrap();
@@ -105,10 +113,9 @@ fn a_changed_address_closes_the_old_connections() {
 
 #[test]
 fn a_dropped_transport_frees_its_port_at_once() {
-    let mut address = "127.0.0.1:0".to_owned();
+    let address = unassigned_address(1).to_string();
     for _ in 0..100 {
         let member = TestMember::start_at(&address, endpoint(NodeId::new(1)));
-        address = member.address().to_string();
         member.set_peers(&[(2, member.address())]);
         let _connection = Stranger::connect(&member);
     }

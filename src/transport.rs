@@ -65,7 +65,9 @@ impl Peer {
 ///
 /// Also deliver the envelopes of authenticated nodes that are not in the list of peers. A member
 /// that was down does not know the members that have joined meanwhile, and learns of them in this
-/// way. The node ignores everything else that such a sender says.
+/// way. The node ignores everything else that such a sender says. Also deliver urgent envelopes
+/// that were sent to another id at this address: a member that [rejoins](crate::Config::rejoin) may
+/// know only former ids.
 ///
 /// When the node is [closed](crate::Node::close), it drops the transport after the last `send`.
 /// Implement `Drop` to close connections and ports.

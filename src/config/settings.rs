@@ -206,10 +206,10 @@ define_config! {
     /// [`wait_ready`](crate::Node::wait_ready). A member that was removed never rejoins, and
     /// neither does an old copy in which the member is the only voter.
     ///
-    /// The other members must have a quorum. An empty directory knows only the members in
-    /// [`initial_cluster`](Self::initial_cluster) or in the [invitation](Self::invitation), so one
-    /// of these must still exist. The only founder of a new cluster starts four election timeouts
-    /// later, because it first listens for a cluster that it has founded before. Default: `false`.
+    /// The other members must have a quorum. An empty directory also needs
+    /// [`initial_cluster`](Self::initial_cluster) or an [invitation](Self::invitation), however old
+    /// they are. The only founder of a new cluster starts four election timeouts later, because it
+    /// first listens for a cluster that it has founded before. Default: `false`.
     rejoin(bool): bool = false;
 
     /// Sets the number of applied log entries after which the member takes a snapshot.

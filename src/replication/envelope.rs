@@ -149,7 +149,9 @@ impl Envelope {
                 format!("envelope rejected: {text}: {advice}"),
             ));
         }
-        if receiver != to.node || sender != from || sender == to.node {
+        // A node that has lost its data may know only the former ids of the others, and its own.
+        let is_for_other = receiver != to.node && kind != KIND_HELLO;
+        if is_for_other || sender != from || sender == to.node {
             return Err(invalid_envelope(format!(
                 "it is addressed from member {sender} to member {receiver}, but member {from} \
                  sent it to member {}",

@@ -412,8 +412,12 @@ impl Replica {
 
     fn deliver(&mut self, mut envelope: Envelope) -> Result<()> {
         // This node may have rejoined with another id since the envelope arrived.
-        let is_expected = envelope.to == self.cx.identity.node
-            && (envelope.is_hello() || self.cx.peers.check_sender(&envelope, self.cx.now));
+        let is_expected = if envelope.is_hello() {
+            envelope.from != self.cx.identity.node
+        } else {
+            envelope.to == self.cx.identity.node
+                && self.cx.peers.check_sender(&envelope, self.cx.now)
+        };
         if !is_expected {
             self.dropped.identity += 1;
             return Ok(());

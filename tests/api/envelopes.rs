@@ -8,6 +8,9 @@ use quorate::{Inbox, Lane, LocalEndpoint, NodeId, Peer, Transport};
 
 use super::cluster::TestCluster;
 
+/// The second byte of an envelope with which a node introduces itself.
+const HELLO_KIND: u8 = 10;
+
 /// A transport that records its inbox and every envelope that it sends.
 struct RecordingTransport {
     endpoint: LocalEndpoint,
@@ -111,8 +114,10 @@ fn an_envelope_of_another_member_is_rejected() {
     for envelope in &envelopes {
         let error = inboxes[0].deliver(cluster.id(1), envelope.clone()).unwrap_err();
         assert!(error.is_invalid(), "the envelope is from another member: {error:?}");
-        let error = inboxes[1].deliver(cluster.id(2), envelope.clone()).unwrap_err();
-        assert!(error.is_invalid(), "the envelope is for another member: {error:?}");
+        // Only a hello may be for another member: its sender may know only a former id.
+        let result = inboxes[1].deliver(cluster.id(2), envelope.clone());
+        let expected = (envelope[1] != HELLO_KIND).then_some(true);
+        assert_eq!(result.err().map(|error| error.is_invalid()), expected, "for another member");
     }
     for envelope in &foreign {
         let error = inboxes[0].deliver(cluster.id(2), envelope.clone()).unwrap_err();

@@ -266,3 +266,17 @@ fn the_only_founder_and_an_invited_member_rejoin() {
         cluster.assert_equal_hashes();
     }
 }
+
+/// `BST-17`: in the end, no id from the list of founders is in use any more.
+#[test]
+fn a_founder_rejoins_after_all_founders_have_got_new_ids() {
+    let mut cluster = RoutedCluster::found(&FOUNDERS);
+    cluster.store("a").put("k", "v").wait().unwrap();
+    for name in ["a", "b", "c", "a"] {
+        cluster.wipe(name);
+        cluster.start(name, cluster.founder_config(name).rejoin(true));
+        assert_eq!(value(&cluster.store(name), "k").unwrap(), b"v");
+        cluster.settle(3);
+    }
+    cluster.assert_equal_hashes();
+}

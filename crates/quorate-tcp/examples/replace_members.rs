@@ -95,7 +95,7 @@ fn run(rounds: usize) {
 }
 
 fn run_round(cluster: &mut ProcessCluster, round: usize) {
-    // A member is wiped in two successive rounds, so that it rejoins with a recent invitation.
+    // A member is wiped in two successive rounds, once for each way to return.
     let victim = round / 2 % MEMBERS;
     let (method, label, moved) = if round.is_multiple_of(2) {
         (ReturnMethod::Invitation, "invitation", (victim + 1) % MEMBERS)

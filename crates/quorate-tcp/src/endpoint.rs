@@ -70,6 +70,8 @@ pub(crate) struct PeerTable {
 /// The sender of an incoming connection, and the entry that its certificate was compared with.
 pub(crate) struct CheckedSender {
     pub(crate) hello: Hello,
+    /// The id of this member at the time of the check.
+    pub(crate) own_id: NodeId,
     /// `None` if the sender was not in the list of the members.
     pub(crate) known: Option<Arc<KnownPeer>>,
 }
@@ -79,7 +81,7 @@ impl CheckedSender {
     pub(crate) fn is_current(&self, peers: Option<&PeerTable>) -> bool {
         peers.is_some_and(|peers| {
             let current = peers.known.get(&self.hello.from).map(Arc::as_ptr);
-            peers.own_id == self.hello.to && current == self.known.as_ref().map(Arc::as_ptr)
+            peers.own_id == self.own_id && current == self.known.as_ref().map(Arc::as_ptr)
         })
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate::NodeId;
+use quorate::{Lane, NodeId};
 use tokio::io::{AsyncWriteExt, copy, sink, split};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -237,7 +237,8 @@ impl Incoming {
         let mut peers = endpoint.peers.subscribe();
         let peers = peers.wait_for(Option::is_some).await.map_err(io::Error::other)?;
         let peers = peers.as_ref().ok_or_else(|| io::Error::other("the members are unknown"))?;
-        if hello.to != peers.own_id {
+        // A node that has lost its data knows only former ids, and greets them on the urgent lane.
+        if hello.to != peers.own_id && hello.lane == Lane::Bulk {
             let reason = denied(format!(
                 "member {} wants to reach member {}, and this is member {} ({}): check the \
                  addresses, unless one of the two replaces the other",
@@ -259,7 +260,7 @@ impl Incoming {
                 known.peer.name, known.peer.address
             ));
         }
-        Ok(CheckedSender { hello, known: known.cloned() })
+        Ok(CheckedSender { hello, own_id: peers.own_id, known: known.cloned() })
     }
 
     /// Remembers a wrong receiver, and returns whether it was unknown.
@@ -283,7 +284,7 @@ impl Incoming {
     async fn serve(&self, connection: IdentifiedConnection, remote: SocketAddr) {
         let IdentifiedConnection { sender, mut reader, mut writer } = connection;
         let (current, replaced) = oneshot::channel();
-        if let Some(known) = &sender.known {
+        if let Some(known) = sender.known.as_ref().filter(|_| sender.own_id == sender.hello.to) {
             // A member uses one connection for each lane, so it has lost the previous one.
             known.accepted.lock().insert(sender.hello.lane, current);
             known.has_connected.send_replace(());

@@ -167,8 +167,10 @@ impl Outgoing {
     }
 
     /// Logs the connection if the last event was a failure.
+    ///
+    /// Only the bulk lane proves that the right member has accepted it.
     fn log_connection(&self) {
-        if self.known.logged_failure.lock().take().is_some() {
+        if self.lane == Lane::Bulk && self.known.logged_failure.lock().take().is_some() {
             let (cluster, member) = (self.endpoint.cluster, &*self.endpoint.name);
             let peer = &*self.known.peer.name;
             log_event(|| tracing::info!(%cluster, member, peer, "connected to a member"));

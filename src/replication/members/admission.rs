@@ -208,7 +208,7 @@ impl Replica {
             let text = "the invitation is from another cluster, which had the same addresses: \
                         delete the data directory, and get a new invitation";
             self.admission.halt = Some(Error::new(ErrorKind::Foreign, text));
-        } else if is_new && hello.has_state && hello.view.get(self.cx.identity.node).is_some() {
+        } else if is_new && hello.has_state {
             // All founders have lost their disks, but members that joined later have the data.
             self.mark_outdated();
             self.leave_consensus(FOUNDED_AGAIN, Some(DELETE_FIRST));

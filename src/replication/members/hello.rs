@@ -152,7 +152,8 @@ impl Replica {
         let (from, incarnation) = (envelope.from, envelope.from_incarnation);
         let reply = hello.reply.take();
         let is_reply = reply.is_some();
-        let reply = reply.filter(|reply| reply.boot == self.cx.identity.boot);
+        let own = (self.cx.identity.node, self.cx.identity.boot);
+        let reply = reply.filter(|reply| (envelope.to, reply.boot) == own);
         let bound = self.cx.peers.by_id.get(&from).and_then(|peer| peer.incarnation);
         let is_other_directory = bound.is_some_and(|bound| bound != incarnation);
         if is_other_directory || hello.has_lost_data {

@@ -62,6 +62,16 @@ fn a_hello_for_another_member_is_rejected() {
 }
 
 #[test]
+fn an_urgent_envelope_for_a_former_id_is_delivered() {
+    let member = start();
+    let mut connection = Stranger::connect(&member);
+    connection.send_frame(&Hello { to: NodeId::new(9), lane: Lane::Urgent, ..HELLO }.encode());
+    connection.send_frame(b"hello");
+    let received = member.received.recv_timeout(super::TIMEOUT).unwrap();
+    assert_eq!(received, (NodeId::new(2), Bytes::from("hello")));
+}
+
+#[test]
 fn an_envelope_above_the_limit_is_rejected() {
     let member = start();
     let mut connection = Stranger::connect(&member);

@@ -224,6 +224,25 @@ fn directory_that_is_already_open() {
     open(&cluster.config(0)).unwrap().close(TIMEOUT).wait().unwrap();
 }
 
+/// `BST-7`: a child process has copies of all descriptors until it runs its program.
+#[cfg(unix)]
+#[test]
+fn a_child_process_does_not_keep_a_lock() {
+    use quorate::{Disk, Vfs};
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("lock");
+    thread::scope(|scope| {
+        let children = scope.spawn(|| {
+            for _ in 0..50 {
+                assert!(std::process::Command::new("true").status().unwrap().success());
+            }
+        });
+        while !children.is_finished() {
+            drop(Disk::new().lock(&path).unwrap());
+        }
+    });
+}
+
 /// `CFG-2`
 #[test]
 fn directory_without_permission() {

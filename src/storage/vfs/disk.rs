@@ -122,7 +122,19 @@ impl Vfs for Disk {
         let mut options = private_open_options();
         let file = options.read(true).write(true).create(true).truncate(false).open(path)?;
         file.try_lock()?;
-        Ok(Box::new(file))
+        Ok(Box::new(LockedFile(file)))
+    }
+}
+
+/// A locked file, which is unlocked when it is dropped.
+///
+/// Closing it is not enough: while the application starts a child process, the child has a copy of
+/// the descriptor, which would keep the lock.
+struct LockedFile(File);
+
+impl Drop for LockedFile {
+    fn drop(&mut self) {
+        drop(self.0.unlock());
     }
 }
 

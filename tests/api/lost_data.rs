@@ -247,15 +247,16 @@ fn the_only_founder_of_a_grown_cluster_is_wiped() {
     assert_eq!(value(&cluster.store("b"), "k").unwrap(), b"v");
 }
 
-/// `BST-17`
+/// `BST-17`: after the first round, no id in the settings of the wiped node is that of a member.
 #[test]
 fn the_only_founder_and_an_invited_member_rejoin() {
-    for state in [InitialState::New, InitialState::Existing] {
-        let (mut cluster, invitation) = grown_cluster();
-        // The founder listens for four of its timeouts, which must suffice on a busy machine.
-        let founder = cluster.founder_config("a").election_timeout(ELECTION_TIMEOUT * 4);
-        let invited = cluster.config("b").invitation(invitation);
-        for (name, config) in [("a", founder.initial_state(state)), ("b", invited)] {
+    let (mut cluster, invitation) = grown_cluster();
+    // The founder listens for four of its timeouts, which must suffice on a busy machine.
+    let founder = cluster.founder_config("a").election_timeout(ELECTION_TIMEOUT * 4);
+    let invited = cluster.config("b").invitation(invitation);
+    for state in [InitialState::Existing, InitialState::New] {
+        for (name, config) in [("a", founder.clone().initial_state(state)), ("b", invited.clone())]
+        {
             let old = cluster.id(name);
             cluster.wipe(name);
             cluster.store("c").put("l", "v").wait().unwrap();
@@ -263,8 +264,26 @@ fn the_only_founder_and_an_invited_member_rejoin() {
             assert_eq!(value(&cluster.store(name), "k").unwrap(), b"v");
             assert_eq!(cluster.settle(3).get(old), None);
         }
-        cluster.assert_equal_hashes();
     }
+    cluster.assert_equal_hashes();
+
+    // Without `rejoin`, the founder halts, although the cluster knows it by another id.
+    cluster.wipe("a");
+    cluster.start_founder("a");
+    assert!(wait_for_halt(cluster.node("a")).is_data_lost());
+}
+
+/// `BST-16`: the only voter needs no confirmation, so it is recognized only after its start.
+#[test]
+fn a_copy_from_before_the_cluster_grew_is_recognized() {
+    let mut cluster = RoutedCluster::found(&["a"]);
+    let copy = contents(&cluster.path("a"));
+    ["b", "c"].into_iter().for_each(|name| drop(cluster.add_voter(name)));
+    restore(&mut cluster, "a", &copy);
+    cluster.start("a", cluster.founder_config("a").rejoin(true));
+    let error = wait_for_halt(cluster.node("a"));
+    assert!(error.is_data_lost(), "{error}");
+    assert_says(&error, "delete the data directory");
 }
 
 /// `BST-17`: in the end, no id from the list of founders is in use any more.

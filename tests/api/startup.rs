@@ -76,7 +76,8 @@ fn a_member_becomes_ready_with_a_leader() {
 
     cluster.reopen(away);
     let soon = Duration::from_millis(20);
-    let error = cluster.node(away).wait_ready(soon).wait().unwrap_err();
+    // A blocking call returns a less precise error if the node is slow to respond.
+    let error = futures_executor::block_on(cluster.node(away).wait_ready(soon)).unwrap_err();
     assert!(error.is_timeout() && error.to_string().contains("no leader"), "{error}");
     let ready = cluster.node(away).wait_ready(TIMEOUT);
     others.iter().for_each(|member| cluster.reopen(*member));
@@ -134,7 +135,7 @@ fn a_member_without_a_quorum_returns_its_own_state() {
     assert_eq!((status.revision.get(), status.applied.get()), (1, 1));
     assert_eq!(store.get("a").serializable().wait().unwrap().header.revision.get(), 1);
     let soon = Duration::from_millis(20);
-    let error = store.put("a", "1").wait_timeout(soon).unwrap_err();
+    let error = futures_executor::block_on(store.put("a", "1").timeout(soon)).unwrap_err();
     assert!(error.is_timeout() && !error.is_unknown(), "{error}");
     assert!(store.get("a").wait_timeout(soon).unwrap_err().is_timeout());
     assert!(node.transfer_leader(node.id()).wait().unwrap_err().is_unavailable());

@@ -77,6 +77,9 @@ impl Operator {
 
     async fn step(&mut self) -> Option<()> {
         let list = self.list().await?;
+        if self.rng.chance(150_000) {
+            self.interfere(&list);
+        }
         let leader = list.leader.and_then(|id| list.get(id)).filter(|_| self.rng.chance(250_000));
         let member = leader.or(self.rng.pick(&list.members))?;
         match self.rng.below(16) {
@@ -95,6 +98,21 @@ impl Operator {
     }
 
     // ---- changes
+
+    /// Requests a change without waiting for it, so that it competes with the next one.
+    fn interfere(&mut self, list: &MemberList) -> Option<()> {
+        let (through, member) = (self.rng.pick(&list.members)?, self.rng.pick(&list.members)?);
+        let members = self.cluster.members(&through.name).ok()?;
+        let call = match self.rng.below(3) {
+            0 => members.remove(member.id),
+            1 => members.demote(member.id),
+            _ => members.promote(member.id),
+        };
+        self.begin(format!("lets {} request a change of {}", through.name, member.name));
+        let call = call.timeout(self.rng.span(self.election / 10, self.election * 4));
+        self.cluster.spawn(async move { drop(call.await) });
+        Some(())
+    }
 
     async fn invite(&mut self, list: &MemberList) -> Option<()> {
         let ((name, address), stays_learner) = (self.spare(list)?, self.rng.chance(250_000));

@@ -284,3 +284,17 @@ fn snp_13_members_begin_with_a_backup_through_faults() {
         }
     }
 }
+
+/// REC-41: the urgent item is in the log first, even if the consumer has not seen it yet.
+#[test]
+fn rec_41_an_urgent_item_overtakes_while_a_consumer_takes_another() {
+    for steps in 0..10 {
+        let scenario = Scenario::new();
+        let queue = scenario.store(&scenario.leader).priority_queue("q");
+        scenario.wait(queue.enqueue(9, "late")).unwrap();
+        scenario.start(queue.enqueue(1, "urgent"));
+        (0..steps).for_each(|_| assert!(scenario.cluster.shared.step()));
+        let item = scenario.wait(queue.try_dequeue()).unwrap().unwrap();
+        assert_eq!(item.value, "urgent", "after {steps} steps");
+    }
+}

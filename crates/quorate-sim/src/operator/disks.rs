@@ -26,7 +26,7 @@ impl Operator {
         self.cluster.configure(&member.name, |config| config.initial_state(state)).ok()?;
         self.cluster.reached(RarePath::DiskWiped);
         self.start_without_data(&member, rejoin)?;
-        self.await_recovery(&member).await
+        self.await_recovery(&member, rejoin).await
     }
 
     /// Starts a member with an old copy of its disk, and waits until it has halted or rejoined.
@@ -68,7 +68,7 @@ impl Operator {
             && self.pause().await.is_some()
         {}
         self.world().keeps_processes = false;
-        self.await_recovery(&member).await
+        self.await_recovery(&member, rejoin).await
     }
 
     fn start_without_data(&self, member: &MemberInfo, rejoin: bool) -> Option<()> {
@@ -81,12 +81,16 @@ impl Operator {
     }
 
     /// Waits until a member without its data has halted or rejoined, if it can find the cluster.
-    async fn await_recovery(&mut self, member: &MemberInfo) -> Option<()> {
+    async fn await_recovery(&mut self, member: &MemberInfo, rejoin: bool) -> Option<()> {
         let place = self.cluster.place(&member.name).ok()?;
         loop {
             self.pause().await?;
             let list = self.list().await?;
-            let world = self.world();
+            let mut world = self.world();
+            let is_listed = list.named(&member.name).is_some();
+            if rejoin && is_listed && world.nodes.get(place)?.is_retired() {
+                world.fail(format!("{} halts instead of rejoining", member.name));
+            }
             let node = world.nodes.get(place).filter(|node| node.can_run())?;
             let is_done = |it: &Replica| is_active(it) || !knows_a_member(&world, &list, node);
             if node.replica().is_some_and(is_done) {

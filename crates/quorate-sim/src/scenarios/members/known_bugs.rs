@@ -231,18 +231,21 @@ fn the_members_of_an_old_snapshot_are_not_newer_than_the_live_ones() {
 fn a_snapshot_right_after_a_change_contains_it() {
     let it = MemberScenario::with(3, |config| with_snapshots(config).snapshot_count(1));
     // A snapshot is due when the log is as large as the state, so change the members until then.
+    let snapshot = || it.look("a", |replica| replica.status().snapshot_index);
     let is_right_after_a_change = |round: &u32| {
+        it.put("a", u64::from(round % 5));
         let (members, id) = (it.at("b"), it.id_of("c"));
         let change = if round % 2 == 0 { members.demote(id) } else { members.promote(id) };
         it.finish(change).unwrap();
         it.pass(HEARTBEAT);
-        it.look("a", |replica| replica.status().snapshot_index) == it.list("a").version
+        // The configuration is in the entry before the one that ends the change.
+        snapshot().next() >= it.list("a").version
     };
     let round = (0..100).find(is_right_after_a_change).unwrap();
-    let (version, voters) = (it.list("a").version, if round % 2 == 0 { "a b" } else { "a b c" });
+    let (index, voters) = (snapshot(), if round % 2 == 0 { "a b" } else { "a b c" });
     it.restart("a");
-    assert_eq!(it.look("a", |replica| replica.inspect().log.base.0), version);
-    assert_eq!((it.list("a").version, it.voters("a").as_str()), (version, voters));
+    assert_eq!(it.look("a", |replica| replica.inspect().log.base.0), index);
+    assert_eq!(it.voters("a"), voters);
     it.end_with(voters);
 }
 

@@ -257,7 +257,9 @@ impl Replica {
         if members.is_removed(id) {
             // An empty directory has only the id from its configuration, and an old copy has an old
             // id. Both may belong to a member that has replaced that id.
-            let place = self.place_of(hello);
+            // This member may not know yet that the successor has moved to the claimed address.
+            let moved = members.iter().find(|it| hello.claims_address && it.name == hello.name);
+            let place = self.place_of(hello).or(moved);
             return match place.map(|member| member.incarnation == Some(incarnation)) {
                 Some(_) if !hello.has_state => Verdict::OtherDirectory,
                 Some(true) => Verdict::Outdated,

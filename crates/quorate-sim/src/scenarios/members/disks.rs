@@ -82,3 +82,24 @@ fn a_member_rejoins_with_an_empty_disk_and_with_both_kinds_of_copies() {
         it.end_with("a b c");
     }
 }
+
+/// The empty directory has the id of the founder, which the first rejoining has removed.
+#[test]
+fn a_member_that_has_missed_a_move_does_not_report_a_wiped_member_as_removed() {
+    let it = MemberScenario::with(3, |config| config.rejoin(true));
+    start_with(&it, &MemoryDisk::new());
+    it.await_voter("c");
+    it.settle().unwrap();
+    it.cut("a", "b").unwrap();
+    it.move_to("c", "new").unwrap();
+    it.boot_up("c");
+    let address = |at| it.list(at).named("c").unwrap().address.clone();
+    it.until(|| address("a") == "new");
+    it.cut("a", "c").unwrap();
+    start_with(&it, &MemoryDisk::new());
+    it.pass(ELECTION / 2);
+    assert_eq!((it.state("c").unwrap(), address("b").as_str()), (MemberState::DataLost, "c"));
+    it.heal();
+    it.await_voter("c");
+    it.end_with("a b c");
+}

@@ -26,6 +26,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("crates/quorate-sim/src/clock.rs", "it implements simulated sleeps"),
     ("crates/quorate-sim/tests/scheduler.rs", "it sleeps in simulated time"),
     ("crates/quorate-sim/src/failover.rs", "clients sleep in simulated time"),
+    ("crates/quorate-sim/src/operator.rs", "the operator sleeps in simulated time"),
     ("crates/quorate-sim/src/workload.rs", "clients sleep in simulated time"),
     ("crates/quorate-sim/src/workload/waker.rs", "clients sleep in simulated time"),
     ("crates/quorate-sim/src/workload/hold.rs", "clients sleep in simulated time"),

@@ -30,7 +30,7 @@ pub(super) type Activity = Arc<Mutex<Option<String>>>;
 
 /// Changes the members of a cluster. See the module documentation.
 ///
-/// Its methods return `None` if a step is refused or not possible, or if the quorum is lost for ever.
+/// Its methods return `None` if a step is refused or impossible, or the quorum is lost for ever.
 pub(super) struct Operator {
     cluster: Cluster,
     rng: SimRng,
@@ -108,7 +108,7 @@ impl Operator {
             1 => members.demote(member.id),
             _ => members.promote(member.id),
         };
-        self.begin(format!("lets {} request a change of {}", through.name, member.name));
+        self.begin(&format!("lets {} request a change of {}", through.name, member.name));
         let call = call.timeout(self.rng.span(self.election / 10, self.election * 4));
         self.cluster.spawn(async move { drop(call.await) });
         Some(())
@@ -116,7 +116,7 @@ impl Operator {
 
     async fn invite(&mut self, list: &MemberList) -> Option<()> {
         let ((name, address), stays_learner) = (self.spare(list)?, self.rng.chance(250_000));
-        self.begin(format!("invites {name}"));
+        self.begin(&format!("invites {name}"));
         let invite = |members: &Members| {
             if stays_learner {
                 members.invite_learner(&name, &address)
@@ -129,7 +129,7 @@ impl Operator {
     }
 
     async fn replace(&mut self, old: NodeId, (name, address): (String, String)) -> Option<()> {
-        self.begin(format!("replaces {old} by {name}"));
+        self.begin(&format!("replaces {old} by {name}"));
         let invitation = self.change(None, |members| members.replace(old, &name, &address)).await?;
         self.hand_out(invitation)
     }
@@ -140,12 +140,12 @@ impl Operator {
             self.cluster.reached(RarePath::InvitationUnused);
             return None;
         }
-        self.begin(format!("starts {} as {}", invitation.name(), invitation.id()));
+        self.begin(&format!("starts {} as {}", invitation.name(), invitation.id()));
         self.cluster.join(invitation).ok()
     }
 
     async fn remove(&mut self, member: &MemberInfo, leader: Option<NodeId>) -> Option<()> {
-        self.begin(format!("removes {}", member.name));
+        self.begin(&format!("removes {}", member.name));
         let through = Some(member.name.as_str()).filter(|_| self.rng.chance(300_000));
         self.change(through, |members| members.remove(member.id)).await?;
         if leader == Some(member.id) {
@@ -155,14 +155,14 @@ impl Operator {
     }
 
     async fn demote(&mut self, member: &MemberInfo) -> Option<()> {
-        self.begin(format!("demotes {}", member.name));
+        self.begin(&format!("demotes {}", member.name));
         self.change(None, |members| members.demote(member.id)).await?;
         (member.role == MemberRole::Voter).then(|| self.cluster.reached(RarePath::MemberDemoted))
     }
 
     async fn promote(&mut self, list: &MemberList) -> Option<()> {
         let learner = list.members.iter().find(|member| member.role != MemberRole::Voter)?;
-        self.begin(format!("promotes {}", learner.name));
+        self.begin(&format!("promotes {}", learner.name));
         self.change(None, |members| members.promote(learner.id)).await?;
         self.cluster.reached(RarePath::MemberPromoted);
         Some(())
@@ -171,7 +171,7 @@ impl Operator {
     /// Sets an address at which the member is reachable, or sometimes one that leads nowhere.
     async fn set_address(&mut self, member: &MemberInfo) -> Option<()> {
         let address = self.new_address(&member.name);
-        self.begin(format!("sets the address {address}"));
+        self.begin(&format!("sets the address {address}"));
         if self.rng.chance(750_000) {
             self.cluster.add_address(&member.name, &address).ok()?;
         }
@@ -181,7 +181,7 @@ impl Operator {
     }
 
     async fn restart_if_allowed(&mut self, member: &MemberInfo) -> Option<()> {
-        self.begin(format!("asks whether {} may stop", member.name));
+        self.begin(&format!("asks whether {} may stop", member.name));
         self.change(None, |members| members.may_stop(member.id)).await?.then_some(())?;
         self.restart(&member.name)
     }
@@ -195,7 +195,7 @@ impl Operator {
     async fn move_machine(&mut self) -> Option<()> {
         let member = self.pick_when(disks::has_stored_members).await?;
         let address = self.new_address(&member.name);
-        self.begin(format!("moves a machine to {address}"));
+        self.begin(&format!("moves a machine to {address}"));
         self.cluster.move_to(&member.name, &address).ok()?;
         self.cluster.start(&member.name).ok()?;
         while self.list().await?.get(member.id)?.address != address {
@@ -212,7 +212,7 @@ impl Operator {
         let is_removed = |node: &&Node| node.is_retired() && !world.lost.contains(&node.member);
         let name = world.nodes.iter().find(is_removed)?.name.clone();
         drop(world);
-        self.begin(format!("starts the removed member {name}"));
+        self.begin(&format!("starts the removed member {name}"));
         self.cluster.start(&name).ok()
     }
 
@@ -271,8 +271,8 @@ impl Operator {
         (world.unruly || world.is_any_down() || world.has_quorum()).then_some(())
     }
 
-    fn begin(&self, activity: String) {
-        if self.activity.lock().replace(activity.clone()).as_ref() != Some(&activity) {
+    fn begin(&self, activity: &str) {
+        if self.activity.lock().replace(activity.to_owned()).as_deref() != Some(activity) {
             self.cluster.note(format!("the operator {activity}"));
         }
     }

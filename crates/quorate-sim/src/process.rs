@@ -420,8 +420,8 @@ impl World {
 
     /// Halts a member after an error, and schedules its restart.
     ///
-    /// This is a violation unless a disk fault explains it. A member that was removed or has lost its
-    /// data is not restarted, and the checkers decide whether it is right.
+    /// This is a violation unless a disk fault explains it. A member that was removed or has lost
+    /// its data is not restarted, and the checkers decide whether it is right.
     fn halt(&mut self, place: usize, error: Error) {
         let text = match std::error::Error::source(&error) {
             Some(cause) => format!("{error}: {cause}"),

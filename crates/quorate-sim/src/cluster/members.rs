@@ -71,7 +71,7 @@ impl Cluster {
         self.with_machine(member, |node| node.config = config.vfs(Arc::new(node.disk.clone())))
     }
 
-    /// Kills a member, and moves its machine to another address. [Start](Self::start) it afterwards.
+    /// Kills a member, and moves it to another address. [Start](Self::start) it afterwards.
     ///
     /// This also sets [`Config::address`]. Envelopes to its old addresses are lost.
     pub fn move_to(&self, member: &str, address: &str) -> Result<()> {

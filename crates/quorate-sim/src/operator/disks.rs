@@ -21,7 +21,7 @@ impl Operator {
         let is_existing = self.founders == 1 || self.rng.chance(250_000);
         let rejoin = is_existing || self.rng.chance(400_000);
         let state = if is_existing { InitialState::Existing } else { InitialState::New };
-        self.begin(format!("wipes {} (rejoin: {rejoin}, {state:?})", member.name));
+        self.begin(&format!("wipes {} (rejoin: {rejoin}, {state:?})", member.name));
         self.cluster.wipe(&member.name).ok()?;
         self.cluster.configure(&member.name, |config| config.initial_state(state)).ok()?;
         self.cluster.reached(RarePath::DiskWiped);
@@ -43,7 +43,7 @@ impl Operator {
             let replica = world.machine_of(member.id)?.replica()?;
             (replica.inspect().last().0, replica.machine().members().version())
         };
-        self.begin(format!("copies the disk of {}", member.name));
+        self.begin(&format!("copies the disk of {}", member.name));
         if self.rng.chance(500_000) {
             self.restart(&member.name);
         }
@@ -57,7 +57,7 @@ impl Operator {
         };
         self.wait_for(&member, is_recognized).await?;
         let rejoin = self.rng.chance(600_000);
-        self.begin(format!("restores the disk of {} (rejoin: {rejoin})", member.name));
+        self.begin(&format!("restores the disk of {} (rejoin: {rejoin})", member.name));
         self.cluster.restore_disk(&member.name, &copy).ok()?;
         self.cluster.reached(RarePath::DiskRestored);
         self.start_without_data(&member, rejoin)?;
@@ -151,7 +151,7 @@ fn may_lose(world: &World, node: &Node) -> bool {
     !node.rotten && world.has_quorum_of(|other| other.id != node.id && !other.rotten)
 }
 
-/// Returns whether a member would open with the newest list of the members, even after a power loss.
+/// Returns whether a member would open with the newest list, even after a power loss.
 pub(super) fn has_stored_members(world: &World, node: &Node) -> bool {
     let (Some(running), Some(newest)) = (node.running(), world.newest()) else { return false };
     let stored = running.driver.replica.inspect().log.written_hard_state.commit;

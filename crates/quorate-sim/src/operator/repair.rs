@@ -24,7 +24,7 @@ impl Operator {
             let next = next_repair(&self.world(), &list);
             match next {
                 None => return Some(list),
-                Some(Repair::Await(event)) => self.begin(format!("waits until {event}")),
+                Some(Repair::Await(event)) => self.begin(&format!("waits until {event}")),
                 Some(Repair::Replace(lost)) => {
                     let spare = self.spare(&list).filter(|_| self.rng.chance(500_000));
                     self.replace(lost.id, spare.unwrap_or((lost.name, lost.address))).await;

@@ -45,7 +45,7 @@ impl MembersChecker {
         }
         if voters.iter().filter(has_request).count() <= voters.len() / 2 {
             return Err(format!(
-                "invariant 4: no quorum of {voters:?} has acknowledged the request of change {index}"
+                "invariant 4: no quorum of {voters:?} has the request of change {index}"
             ));
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! Founding a cluster.
 
 use super::{ELECTION, MemberScenario};
+use quorate::internals::Replica;
 use quorate::members::MemberState;
 
 fn waiting_for(names: &[&str]) -> MemberState {
@@ -46,7 +47,7 @@ fn a_disk_is_wiped_at_each_step_of_the_founding() {
     for steps in 0.. {
         let it = MemberScenario::unfounded(3, |config| config);
         (0..steps).for_each(|_| assert!(it.shared.step()));
-        let was_founded = it.names().iter().all(|name| !it.is(name, |it| it.is_founding()));
+        let was_founded = it.names().iter().all(|name| !it.is(name, Replica::is_founding));
         it.wipe("c").unwrap();
         it.boot_up("c");
         it.wait_for_leader().unwrap();

@@ -235,14 +235,14 @@ fn a_snapshot_right_after_a_change_contains_it() {
     let is_right_after_a_change = |round: &u32| {
         it.put("a", u64::from(round % 5));
         let (members, id) = (it.at("b"), it.id_of("c"));
-        let change = if round % 2 == 0 { members.demote(id) } else { members.promote(id) };
+        let change = if round.is_multiple_of(2) { members.demote(id) } else { members.promote(id) };
         it.finish(change).unwrap();
         it.pass(HEARTBEAT);
         // The configuration is in the entry before the one that ends the change.
         snapshot().next() >= it.list("a").version
     };
     let round = (0..100).find(is_right_after_a_change).unwrap();
-    let (index, voters) = (snapshot(), if round % 2 == 0 { "a b" } else { "a b c" });
+    let (index, voters) = (snapshot(), if round.is_multiple_of(2) { "a b" } else { "a b c" });
     it.restart("a");
     assert_eq!(it.look("a", |replica| replica.inspect().log.base.0), index);
     assert_eq!(it.voters("a"), voters);

@@ -81,7 +81,7 @@ impl Config {
         format!("member {name} of the cluster {members} with the token {token}")
     }
 
-    fn check_members(&self) -> Result<()> {
+    pub(super) fn check_members(&self) -> Result<()> {
         let members = &self.initial_cluster;
         check_text("cluster_token", &self.cluster_token, MAX_NAME_BYTES)?;
         if members.is_empty() {

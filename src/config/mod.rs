@@ -156,6 +156,9 @@ impl Config {
 
     /// Checks all settings. Does not access the disk.
     ///
+    /// Only an empty directory needs a list of founders that names this member, or an invitation.
+    /// [`Node::open`](crate::Node::open) checks that.
+    ///
     /// # Errors
     ///
     /// Fails with [`is_config`](crate::Error::is_config) if a setting is invalid. The text contains
@@ -165,7 +168,7 @@ impl Config {
         if self.invitation.is_some() || self.initial_cluster.is_empty() {
             return Ok(());
         }
-        self.resolve_initial_cluster().map(drop)
+        self.check_members()
     }
 
     /// Returns the id with which this member starts in an empty directory.

@@ -68,10 +68,6 @@ fn ids_depend_only_on_addresses_and_token() {
 #[test]
 fn the_list_of_members_is_validated() {
     assert_invalid(
-        |config| config.initial_cluster([("n2", "x"), ("n3", "y")]),
-        r#"initial_cluster contains "n2", "n3": it must contain "n1", the name of this member"#,
-    );
-    assert_invalid(
         |config| config.initial_cluster([("n1", "x"), ("n2", "y"), ("n1", "z")]),
         r#"initial_cluster contains the name "n1" twice: it must be unique"#,
     );
@@ -311,6 +307,11 @@ fn the_list_of_members_is_optional() {
     let config = Config::new("n1", "data");
     config.validate().unwrap();
     let text = "initial_cluster is empty: it must contain at least this member";
+    assert_eq!(config.node_id().unwrap_err().to_string(), text);
+    let config = config.initial_cluster([("n2", "x"), ("n3", "y")]);
+    config.validate().unwrap();
+    let text =
+        r#"initial_cluster contains "n2", "n3": it must contain "n1", the name of this member"#;
     assert_eq!(config.node_id().unwrap_err().to_string(), text);
 }
 

@@ -78,9 +78,12 @@ const COUNTERS: &[CounterDefinition] = &[
     (DROPPED, Some("invalid"), "damaged, invalid, or for another member", |it| {
         it.status.dropped_envelopes
     }),
-    (DROPPED, Some("identity"), "a member that has lost its disk was involved", |it| {
-        it.status.dropped_identities
-    }),
+    (
+        DROPPED,
+        Some("identity"),
+        "the sender is not a member, or one of the two has lost its disk",
+        |it| it.status.dropped_identities,
+    ),
     (DROPPED, Some("overload"), "too many envelopes were waiting", |it| it.status.dropped_overload),
 ];
 

@@ -46,10 +46,7 @@ pub struct PeerInfo {
     pub incarnation: Option<Incarnation>,
     /// For a former member, the time at which this member forgets it again.
     forget_at: Option<Instant>,
-    /// The newest boot that has introduced itself, with its address if its configuration sets one.
-    /// That address is used until the boot is announced in the log.
-    pub unannounced: Option<(BootId, Option<String>)>,
-    /// Until when it is addressed at another place, where a node without its data speaks for it.
+    /// Until when its messages go to the address from its last hello instead of the recorded one.
     pub detour: Option<(Instant, String)>,
     /// When its last envelope arrived, not counting hellos.
     pub last_heard: Option<Instant>,
@@ -57,6 +54,8 @@ pub struct PeerInfo {
     pub acknowledged: (Index, Term),
     /// Whether the last node that spoke as this member did not have its data.
     pub has_lost_data: bool,
+    /// The last such node that was logged.
+    pub reported_loss: Option<(Incarnation, BootId)>,
     /// The size of the largest envelope that it accepts, in bytes, from its last envelope.
     max_envelope_bytes: usize,
     /// Its messages of which some pieces have arrived.
@@ -101,13 +100,13 @@ impl Peers {
             peer.forget_at.is_some() || own.get(*id).or(view.get(*id)).is_some()
         });
         // Members that only the older list contains may still be needed for an election.
-        for member in own.members.iter().chain(&view.members) {
+        for member in own.members.iter().filter(|it| view.get(it.id).is_none()).chain(&view.members)
+        {
             let peer = self.by_id.entry(member.id).or_default();
+            peer.detour.take_if(|_| peer.address != member.address);
             peer.name.clone_from(&member.name);
             peer.address.clone_from(&member.address);
             (peer.incarnation, peer.forget_at) = (member.incarnation, None);
-            let announced = members.get(member.id).map_or(0, |member| member.boot.count);
-            peer.unannounced.take_if(|(boot, _)| boot.count <= announced);
         }
     }
 
@@ -133,12 +132,15 @@ impl Peers {
 
     /// Passes the list of the other nodes to the transport, if it has changed.
     pub fn publish(&mut self, out: &mut VecDeque<Output>) {
-        let others = self.by_id.iter().filter(|(id, _)| **id != self.address.node);
+        // The member that this one replaces in place would lead back to this node.
+        let own = self.by_id.get(&self.address.node).map(|own| (&own.name, &own.address));
+        let others = self.by_id.iter().filter(|(id, peer)| {
+            **id != self.address.node && own != Some((&peer.name, &peer.address))
+        });
         let others = others.map(|(id, peer)| {
             let trial = self.trial.as_ref().filter(|(tried, _)| tried == id).map(|(_, at)| at);
             let detour = peer.detour.as_ref().map(|(_, address)| address);
-            let claimed = peer.unannounced.as_ref().and_then(|(_, address)| address.as_ref());
-            Peer::new(*id, &peer.name, trial.or(detour).or(claimed).unwrap_or(&peer.address))
+            Peer::new(*id, &peer.name, trial.or(detour).unwrap_or(&peer.address))
         });
         let current = (self.address.node, others.collect::<Vec<_>>());
         if self.published.as_ref() != Some(&current) {

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use quorate::members::{Invitation, MemberState};
-use quorate::{InitialState, Node};
+use quorate::{Config, InitialState, Node};
 use tracing::Level;
 
 use super::cluster::{TIMEOUT, value};
@@ -298,4 +298,58 @@ fn a_founder_rejoins_after_all_founders_have_got_new_ids() {
         cluster.settle(3);
     }
     cluster.assert_equal_hashes();
+}
+
+/// `BST-16`, `MEM-28`
+#[test]
+fn a_stray_copy_at_another_address_does_not_cut_off_the_member() {
+    let cluster = RoutedCluster::found(&FOUNDERS);
+    let [_, other, name] = cluster.roles();
+    cluster.assert_equal_hashes();
+    let (dir, copy) = (tempfile::tempdir().unwrap(), contents(&cluster.path(name)));
+    for (path, bytes) in &copy {
+        let path = dir.path().join(path.strip_prefix(cluster.path(name)).unwrap());
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, bytes).unwrap();
+    }
+    cluster.store(name).put("k", "v").wait().unwrap();
+    let may_stop = || cluster.members(name).may_stop(cluster.id(other)).wait().unwrap();
+    cluster.wait_until("the write is acknowledged", may_stop);
+    // Only the leader is certain to know that the copy is old.
+    cluster.network.block(&address(other));
+    let config = Config::new(name, dir.path()).address("stray:1");
+    let stray = Node::open(config, cluster.network.endpoint("stray:1")).wait().unwrap();
+    assert!(wait_for_halt(&stray).is_data_lost());
+    cluster.network.unblock(&address(other));
+    cluster.store(name).put("k", "w").wait_timeout(TIMEOUT).unwrap();
+    assert_eq!(cluster.list().named(name).unwrap().address, address(name));
+}
+
+/// `BST-15`
+#[test]
+fn a_stray_node_that_keeps_running_causes_one_warning() {
+    let cluster = RoutedCluster::found(&FOUNDERS);
+    let [leader, _, name] = cluster.roles();
+    let dir = tempfile::tempdir().unwrap();
+    let founders = FOUNDERS.map(|name| (name, address(name)));
+    let config = Config::new(name, dir.path()).initial_cluster(founders).address("stray:1");
+    let config = config.cluster_token(&cluster.token);
+    let config = config.heartbeat_interval(std::time::Duration::from_millis(2)).rejoin(true);
+    let _stray = Node::open(config, cluster.network.endpoint("stray:1")).wait().unwrap();
+    let count = || warnings(cluster.node(leader), "another member has lost its data");
+    cluster.wait_until("the leader has warned", || count() > 0);
+    for _ in 0..100 {
+        cluster.store(name).put("k", "v").wait().unwrap();
+    }
+    assert_eq!(count(), 1);
+}
+
+/// `BST-1`
+#[test]
+fn a_member_that_has_joined_ignores_the_list_of_founders() {
+    let mut cluster = RoutedCluster::found(&["a"]);
+    cluster.add_voter("b");
+    cluster.stop("b");
+    cluster.start("b", cluster.config("b").initial_cluster([("a", address("a"))]));
+    cluster.store("b").put("k", "v").wait().unwrap();
 }

@@ -39,8 +39,11 @@ impl StartPlan {
         if let Some(invitation) = &config.invitation {
             return Self::invited(config, invitation, stored);
         }
-        let has_list = !config.initial_cluster.is_empty();
-        let listed = has_list.then(|| config.resolve_initial_cluster()).transpose()?;
+        // A member that has joined later may have the list of the founders, which does not name it.
+        let listed = match config.resolve_initial_cluster() {
+            Err(_) if stored.is_some() || config.initial_cluster.is_empty() => None,
+            listed => Some(listed?),
+        };
         let dir = config.data_dir.display();
         match (stored, listed) {
             (Some(stored), listed) => Ok(Self::reopened(config, stored, listed.as_ref())),

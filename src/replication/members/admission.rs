@@ -243,7 +243,7 @@ impl Replica {
             && self.machine.members().is_founded();
         let advice = match self.cx.settings.rejoin {
             _ if is_only_voter => Some(DELETE_FIRST),
-            false => Some("replace the member, or open it with the setting rejoin"),
+            false => Some("replace the member and empty this directory, or set rejoin"),
             true => None,
         };
         self.leave_consensus(reason, advice);
@@ -366,7 +366,7 @@ impl Replica {
             ),
             MemberState::DataLost => format!(
                 "this member has lost its data, and waits for a leader to replace the member with \
-                 its name and the address {:?}",
+                 its name and the address {:?}; without a quorum, start a new cluster from a backup",
                 self.admission.address
             ),
             _ => return None,

@@ -20,6 +20,9 @@ use crate::membership::{ClusterView, fits};
 use crate::state_machine::{InviteCommand, Member, MemberChange};
 use crate::transport::Peer;
 
+/// For how many election timeouts after a hello its address is used instead of the recorded one.
+const DETOUR_TIMEOUTS: u32 = 3;
+
 /// The introduction of a node. The envelope contains its id and its incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
@@ -157,7 +160,7 @@ impl Replica {
         let bound = self.cx.peers.by_id.get(&from).and_then(|peer| peer.incarnation);
         let is_other_directory = bound.is_some_and(|bound| bound != incarnation);
         if is_other_directory || hello.has_lost_data {
-            self.report_lost_data(from);
+            self.report_lost_data(from, (incarnation, hello.boot));
         }
         if hello.view.is_foreign_to(&self.cx.peers.view) {
             self.on_foreign_hello(&hello);
@@ -193,17 +196,13 @@ impl Replica {
                 .add_former_member(Peer::new(from, &hello.name, &hello.address), forget_at);
             self.cx.publish_peers();
         }
-        // The rejection must reach a node that has lost its data and moved, but a stray node must
-        // not divert the messages of a running member.
+        // The rejection must reach a node at another address, but a stray node must not divert the
+        // messages of a running member.
         if matches!(verdict, Verdict::OtherDirectory | Verdict::Outdated)
-            && hello.claims_address
             && !hello.has_lost_data
             && !self.is_responding(from)
-            && let Some(peer) = self.cx.peers.by_id.get_mut(&from)
         {
-            peer.detour =
-                Some((self.cx.now.after(self.cx.settings.election), hello.address.clone()));
-            self.cx.publish_peers();
+            self.set_detour(from, Some(&hello.address));
         }
         if self.cx.is_leader() && !is_foreign {
             self.let_in((from, incarnation), hello, &verdict);
@@ -232,15 +231,26 @@ impl Replica {
         if is_trusted && hello.view.version > self.cx.peers.view.version {
             self.cx.peers.view.clone_from(&hello.view);
         }
-        self.cx.peers.update(self.machine.members());
-        if self.cx.peers.is_member(from)
-            && let Some(peer) = self.cx.peers.by_id.get_mut(&from)
-            && peer.unannounced.as_ref().is_none_or(|(boot, _)| boot.count <= hello.boot.count)
-        {
-            let address = hello.claims_address.then(|| hello.address.clone());
-            peer.unannounced = Some((hello.boot, address));
-        }
         self.on_members_changed();
+        let announced = self.machine.members().get(from).map(|it| it.boot).unwrap_or_default();
+        if !hello.boot.contradicts(announced) {
+            let is_moving = hello.claims_address && hello.boot != announced && !hello.has_lost_data;
+            self.set_detour(from, is_moving.then_some(&hello.address));
+        }
+    }
+
+    /// Sends the messages for a member to another address for a while, or to its own again.
+    ///
+    /// A member that moves repeats its hellos until the log has its address. If it stops before,
+    /// the detour expires.
+    fn set_detour(&mut self, id: NodeId, address: Option<&String>) {
+        let until = self.cx.now.after(self.cx.settings.election * DETOUR_TIMEOUTS);
+        if self.cx.peers.is_member(id)
+            && let Some(peer) = self.cx.peers.by_id.get_mut(&id)
+        {
+            peer.detour = address.filter(|it| **it != peer.address).map(|it| (until, it.clone()));
+            self.cx.publish_peers();
+        }
     }
 
     fn verdict(&mut self, (id, incarnation): (NodeId, Incarnation), hello: &Hello) -> Verdict {
@@ -314,10 +324,12 @@ impl Replica {
     }
 
     /// Warns once that a node speaks as the member `id` without its data.
-    fn report_lost_data(&mut self, id: NodeId) {
+    fn report_lost_data(&mut self, id: NodeId, node: (Incarnation, BootId)) {
         if self.cx.peers.is_member(id)
             && let Some(peer) = self.cx.peers.by_id.get_mut(&id)
             && !std::mem::replace(&mut peer.has_lost_data, true)
+            // The envelopes of the real member clear the flag, if it runs too.
+            && peer.reported_loss.replace(node) != Some(node)
         {
             let peer = peer.name.clone();
             self.cx.report(move |cluster, member| {

@@ -116,11 +116,17 @@ fn check(config: &Config) {
         }
         return;
     }
-    let (node, founding) = (ids.0.unwrap(), initial_members(config).unwrap());
+    bounds(config);
+    let Ok(founding) = initial_members(config) else {
+        // Without a list that names the member, only a directory with data can be opened.
+        let config = config.clone().vfs(Arc::new(MemoryDisk::new()));
+        let opened = open(&config, Instant::default(), MAX_CHANGES, || Ok(Incarnation::new(7)));
+        return assert!(opened.is_err_and(|error| error.is_config()));
+    };
+    let node = ids.0.unwrap();
     assert!(node != NodeId::new(0));
     assert!(founding.iter().any(|member| member.id == node));
     assert!(founding.windows(2).all(|pair| pair[0].id < pair[1].id), "MEM-5");
-    bounds(config);
     opens(config);
 }
 

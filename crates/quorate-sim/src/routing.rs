@@ -54,6 +54,9 @@ impl World {
             }
         };
         let arrives = first.map(|delay| self.now.saturating_add(nanos(delay)));
+        if let Some(delay) = first.max(second).filter(|_| self.unruly) {
+            self.delayed_until = self.delayed_until.max(self.now.saturating_add(nanos(delay)));
+        }
         self.add(Event::Sent { from, to, envelope: envelope.clone(), arrives });
         if let Some(delay) = second {
             self.plan(delay, Next::Arrive { from, to, envelope: envelope.clone() });

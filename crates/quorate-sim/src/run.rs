@@ -361,8 +361,11 @@ fn phase_of_peace(
 ) -> Result<u64, Failure> {
     cluster.end_faults();
     cluster.run_until(Duration::from_secs(60), |it| it.shared.world.lock().is_quiet())?;
-    // Writes fail until the last reports of full disks have expired, to and from the leader.
+    // Writes fail until the last reports of full disks have expired, to and from the leader. Such
+    // a report may still be on its way.
     cluster.run_until(Duration::from_secs(60), |it| !it.shared.world.lock().has_full_disk())?;
+    let delayed_until = Duration::from_nanos(cluster.shared.world.lock().delayed_until);
+    cluster.run_for(delayed_until.saturating_sub(cluster.clock().now()))?;
     cluster.run_for(setting.election * 3)?;
     let begun = cluster.clock().now();
     let bound = setting.election * LIVE_WITHIN;

@@ -292,7 +292,8 @@ fn rec_41_an_urgent_item_overtakes_while_a_consumer_takes_another() {
         let scenario = Scenario::new();
         let queue = scenario.store(&scenario.leader).priority_queue("q");
         scenario.wait(queue.enqueue(9, "late")).unwrap();
-        scenario.start(queue.enqueue(1, "urgent"));
+        let urgent = queue.enqueue(1, "urgent");
+        scenario.cluster.spawn(async move { assert!(urgent.await.is_ok()) });
         (0..steps).for_each(|_| assert!(scenario.cluster.shared.step()));
         let item = scenario.wait(queue.try_dequeue()).unwrap().unwrap();
         assert_eq!(item.value, "urgent", "after {steps} steps");

@@ -99,6 +99,8 @@ pub(super) struct World {
     pub(super) configure: Configure,
     /// The members whose data the test has destroyed.
     pub(super) lost: BTreeSet<NodeId>,
+    /// The time at which the last envelope arrives that was sent during the faults.
+    pub(super) delayed_until: u64,
     /// Whether the random faults that end a process are suspended.
     pub(super) keeps_processes: bool,
     /// Whether hellos and progress reports wait on held links like other envelopes.
@@ -165,6 +167,7 @@ impl World {
             nodes: Vec::new(),
             configure,
             lost: BTreeSet::new(),
+            delayed_until: 0,
             keeps_processes: false,
             holds_hellos: true,
         }

@@ -135,12 +135,14 @@ impl Replica {
     fn send_hello(&mut self, to: NodeId, wants_reply: bool, reply: Option<HelloReply>) {
         let (settings, admission) = (&self.cx.settings, &self.admission);
         let claimed = settings.address.as_ref().filter(|_| !admission.is_announced());
+        // The address of another member may lead to the one on trial. Its reply must not count.
+        let is_beside_trial = self.cx.peers.trial.as_ref().is_some_and(|(tried, _)| *tried != to);
         let hello = Hello {
             name: settings.name.clone(),
             address: claimed.unwrap_or(&admission.address).clone(),
             claims_address: claimed.is_some(),
             boot: self.cx.identity.boot,
-            round: admission.round,
+            round: if is_beside_trial { 0 } else { admission.round },
             has_state: self.machine.members().is_founded(),
             has_lost_data: admission.has_lost_data(),
             wants_rejoin: admission.wants_rejoin(),

@@ -40,7 +40,8 @@ pub struct MembersChecker {
     applied: Index,
     members: Membership,
     conf: ConfState,
-    /// The applied entries that concern the members.
+    /// The last committed entry, and all up to it that concern the members.
+    committed: Index,
     entries: BTreeSet<Index>,
     /// Every list, by its version.
     views: BTreeMap<Index, ClusterView>,
@@ -87,15 +88,17 @@ impl MembersChecker {
         self.check_leader(replica, last)
     }
 
-    /// Follows the entries that a member is the first to apply.
+    /// Follows the entries that a member is the first to commit or to apply.
     fn advance(&mut self, replica: &Replica) -> Verdict {
         let (look, members) = (replica.inspect(), replica.machine().members());
+        let new = look.log.entries.iter_from(self.committed.next().get());
+        for entry in new.take_while(|entry| entry.index <= look.log.commit) {
+            self.committed = entry.index;
+            self.entries.extend(concerns_members(entry).then_some(entry.index));
+        }
         if look.applied.0 <= self.applied {
             return Ok(());
         }
-        let new = look.log.entries.iter_from(self.applied.next().get());
-        let new = new.take_while(|entry| entry.index <= look.applied.0);
-        self.entries.extend(new.filter(|entry| concerns_members(entry)).map(|entry| entry.index));
         self.applied = look.applied.0;
         if *look.conf != self.conf {
             self.check_transition(look.conf)?;
@@ -158,8 +161,12 @@ impl MembersChecker {
                 return Err(format!("invariant 9: members {id} and {} share {address}", other.id));
             }
             let has_moved = self.members.get(id).is_some_and(|old| old.address != *address);
-            let directory = member.incarnation.and_then(|it| self.directories.get(&it));
-            if has_moved && !directory.is_some_and(|(_, addresses)| addresses.contains(address)) {
+            // An invited member can respond before it is bound to its directory.
+            let has_run = self.directories.iter().any(|(incarnation, (owner, addresses))| {
+                let is_own = member.incarnation.map_or(*owner == id, |bound| bound == *incarnation);
+                is_own && addresses.contains(address)
+            });
+            if has_moved && !has_run {
                 return Err(format!("invariant 9: member {id} has never run at {address}"));
             }
         }

@@ -45,6 +45,9 @@ pub struct Replay {
     pub model: Model,
     /// Applies the same entries as the model. `None` until the first member has opened.
     machine: Option<StateMachine>,
+    /// The committed entries that are not replayed yet. A leader can remove an entry from its log
+    /// before it has applied it.
+    committed: BTreeMap<Index, Entry>,
     /// The maximum number of changes that one log entry makes.
     max_changes: usize,
     /// A command with too many changes for its entry. It takes effect with a later entry.
@@ -100,13 +103,18 @@ impl Replay {
         }
         while let Some(last) = self.last_index().filter(|last| *last < view.applied.0) {
             let index = last.next();
-            let Some(entry) = view.log.entries.get(index.get()) else {
+            let kept = self.committed.remove(&index);
+            let Some(entry) = view.log.entries.get(index.get()).or(kept.as_ref()) else {
                 return Err(format!(
                     "member {node} has applied entry {index}, but does not have it"
                 ));
             };
             self.apply(entry, view.conf)?;
         }
+        let known = self.committed.keys().next_back().copied().or(self.last_index());
+        let new = view.log.entries.iter_from(known.unwrap_or_default().next().get());
+        let new = new.take_while(|entry| entry.index <= view.log.commit);
+        self.committed.extend(new.map(|entry| (entry.index, entry.clone())));
         let (mvcc, before) = (replica.machine().mvcc(), self.member(node));
         let state = MemberState {
             boot: before.boot.saturating_add(opens.into()),

@@ -129,3 +129,16 @@ fn a_new_leader_continues_a_change() {
     it.until(|| !it.is("b", is_pending));
     it.end_with("a b c d");
 }
+
+/// The leader greets the silent old member, whose address leads to its replacement.
+#[test]
+fn a_reply_at_the_old_address_does_not_confirm_a_new_one() {
+    let it = MemberScenario::with(3, |config| config.promotion_delay(ELECTION * 20));
+    it.replace("a", "c", "c");
+    it.await_state("c", &MemberState::Active);
+    it.pass(ELECTION * 3);
+    let error = it.finish(it.at("a").set_address(it.id_of("c"), "nowhere")).unwrap_err();
+    assert!(error.to_string().contains("has not responded"), "{error}");
+    it.await_voter("c");
+    it.end_with("a b c");
+}

@@ -118,6 +118,8 @@ mod tests {
                 kinds.entry((kind, first)).or_insert(body);
             }
         }
+        let is_caused = |kind| kinds.keys().any(|(caused, _)| *caused == kind);
+        assert!((1..=7).all(is_caused), "the cases no longer cause writes, reads and snapshots");
         let (from, to) = (address(VOTERS[1]), address(VOTERS[0]));
         for ((kind, first), body) in kinds {
             let envelope = frame(kind, &from, (to.node, to.incarnation), &body);

@@ -366,7 +366,7 @@ impl Replica {
             ),
             MemberState::DataLost => format!(
                 "this member has lost its data, and waits for a leader to replace the member with \
-                 its name and the address {:?}; without a quorum, start a new cluster from a backup",
+                 its name and the address {:?}; without a quorum, restore a backup",
                 self.admission.address
             ),
             _ => return None,

@@ -319,8 +319,9 @@ pub mod election {
 /// ```
 pub mod kv {
     pub use crate::api::{
-        ChunkedRead, Compact, CompactResponse, Delete, DeleteResponse, Get, GetResponse, HashRead,
-        HashResponse, Operation, Put, PutResponse, RangeChunks, RangeRead, RangeResponse,
+        Attributes, ChunkedRead, Compact, CompactResponse, Delete, DeleteResponse, Get,
+        GetResponse, HashRead, HashResponse, Operation, Put, PutResponse, RangeChunks, RangeRead,
+        RangeResponse,
     };
 }
 
@@ -358,7 +359,7 @@ pub mod lease {
 /// # }
 /// ```
 pub mod lock {
-    pub use crate::coordination::{Lock, LockGuard, RwLock, Semaphore};
+    pub use crate::coordination::{LeasedKey, Lock, LockGuard, RwLock, Semaphore};
 }
 
 /// The members of a cluster, which can join, move and leave while it runs.

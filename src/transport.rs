@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId};
+use crate::membership::Invitation;
 use crate::sync::atomic::{AtomicU64, Ordering};
 
 /// The priority of an envelope, which is a message from one member to another.
@@ -151,6 +152,8 @@ pub(crate) trait EnvelopeReceiver: Send + Sync {
     fn deliver(&self, from: NodeId, envelope: Bytes) -> Result<()>;
 
     fn report_unreachable(&self, peer: NodeId);
+
+    fn invitation(&self, address: &str) -> Option<Invitation>;
 }
 
 /// The id of a node, which its inboxes share.
@@ -259,6 +262,27 @@ impl Inbox {
         if let Some(node) = self.receiver.upgrade() {
             node.report_unreachable(peer);
         }
+    }
+
+    /// Returns the invitation of the member with exactly this address, as far as this node knows.
+    ///
+    /// With this, a transport can offer a join that needs only the addresses of some members. It
+    /// must first authenticate the node that asks as the one at `address`.
+    ///
+    /// The member may have started already. Its invitation is then useful only for a node that has
+    /// lost its data and may [rejoin](crate::Config::rejoin). If two members have the address, this
+    /// returns the newer one. Returns `None` if no member has the address, if the cluster has not
+    /// started yet, or if the node is closed or has halted.
+    ///
+    /// ```no_run
+    /// # fn example(inbox: quorate::Inbox) {
+    /// if let Some(invitation) = inbox.invitation("10.0.0.4:7000") {
+    ///     println!("send this to the new member: {invitation}");
+    /// }
+    /// # }
+    /// ```
+    pub fn invitation(&self, address: &str) -> Option<Invitation> {
+        self.receiver.upgrade()?.invitation(address)
     }
 }
 

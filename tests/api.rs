@@ -11,6 +11,8 @@
     reason = "a test may panic, and uses threads, files and clocks"
 )]
 
+#[path = "api/attributes.rs"]
+mod attributes;
 #[path = "api/backups.rs"]
 mod backups;
 #[path = "api/basics.rs"]
@@ -37,6 +39,8 @@ mod hanging;
 mod history;
 #[path = "api/invalid_requests.rs"]
 mod invalid_requests;
+#[path = "api/leased_locks.rs"]
+mod leased_locks;
 #[path = "api/leases.rs"]
 mod leases;
 #[path = "api/lifecycle.rs"]
@@ -61,5 +65,7 @@ mod routed;
 mod startup;
 #[path = "api/transactions.rs"]
 mod transactions;
+#[path = "api/unnamed_members.rs"]
+mod unnamed_members;
 #[path = "api/watch.rs"]
 mod watch;

@@ -97,6 +97,9 @@ impl Members {
     /// [`promotion_delay`](crate::Config::promotion_delay). A member that never starts therefore
     /// does no harm.
     ///
+    /// `name` may be empty. The member then gets the name from its [`Config`](crate::Config) when
+    /// it starts. If another member has that name, its node fails to open or halts.
+    ///
     /// Until the member has started, the same call returns an invitation for the same id, and
     /// restarts the time until it expires. At most two members can join at the same time: the call
     /// for a third one fails with [`is_overloaded`](Error::is_overloaded).
@@ -203,7 +206,9 @@ impl Members {
 
     fn invitation(&self, invite: InviteCommand) -> Call<Invitation> {
         Call::new(&self.store, async move |context| {
-            check_argument("the name", &invite.name, MAX_NAME_BYTES)?;
+            if !invite.name.is_empty() || invite.replaces.is_some() {
+                check_argument("the name", &invite.name, MAX_NAME_BYTES)?;
+            }
             check_argument("the address", &invite.address, MAX_ADDRESS_BYTES)?;
             let id = change(&context, MemberChange::Invite(invite)).await?;
             // The member has been added, so no error may say that nothing has changed.

@@ -24,6 +24,7 @@
 //! - This module has no threads, timers or locks of its own. It works with every
 //!   [`NodeApi`](crate::node::node_api::NodeApi).
 
+mod attributes;
 mod cache;
 pub(crate) mod call;
 mod chunks;
@@ -49,6 +50,7 @@ pub(crate) mod txn;
 mod typed;
 pub(crate) mod watch;
 
+pub use attributes::Attributes;
 pub use cache::{Cache, CacheBuilder, CacheChange, CacheQuery};
 pub use call::{Call, Notice};
 pub use chunks::{ChunkedRead, ChunksQuery, RangeChunks};
@@ -59,6 +61,7 @@ pub(crate) use lease::{keep_alive, leases, revoke};
 pub use maintenance::{Compact, CompactMethod, HashMethod, HashRead};
 pub use members::{MemberWatcher, Members};
 pub use operation::Operation;
+pub(crate) use quota::is_at_quota;
 pub use read::{Get, GetQuery, RangeRead};
 pub use response::{
     CompactResponse, DeleteResponse, GetResponse, GrantResponse, HashResponse, Header,

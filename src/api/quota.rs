@@ -14,7 +14,7 @@ mod tests;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MvccReader;
-use crate::node::node_api::NodeApi;
+use crate::node::node_api::{Limits, NodeApi};
 use crate::state_machine::{Command, txn};
 
 /// The memory that a version needs in addition to its key and value, as etcd estimates it.
@@ -49,7 +49,7 @@ pub(super) fn check(node: &dyn NodeApi, command: &Command) -> Result<()> {
     };
     let (limits, reader) = (node.limits(), node.reader()?);
     let (quota, with_history) = (limits.quota_bytes, limits.quota_includes_history);
-    let bytes = if with_history { reader.readable_bytes() } else { reader.live_bytes() };
+    let bytes = used_bytes(&limits, reader);
     let limit = if is_permanent { quota } else { quota.saturating_add(quota / 8) };
     if cost == 0 || (bytes.saturating_add(cost) as u64) < limit {
         return Ok(());
@@ -64,6 +64,15 @@ pub(super) fn check(node: &dyn NodeApi, command: &Command) -> Result<()> {
          {remedy}"
     );
     Err(Error::new(ErrorKind::NoSpace, message))
+}
+
+/// Returns whether the quota rejects even the smallest put: a key of one byte without a lease.
+pub(crate) fn is_at_quota(limits: &Limits, reader: &MvccReader) -> bool {
+    used_bytes(limits, reader).saturating_add(VERSION_BYTES + 1) as u64 >= limits.quota_bytes
+}
+
+fn used_bytes(limits: &Limits, reader: &MvccReader) -> usize {
+    if limits.quota_includes_history { reader.readable_bytes() } else { reader.live_bytes() }
 }
 
 fn put_cost(reader: &MvccReader, put: &txn::PutCommand) -> WriteCost {

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::{
-    CacheBuilder, CacheQuery, Call, ChunkedRead, ChunksQuery, Compact, CompactMethod, Delete,
-    DeleteMethod, Get, GetQuery, Grant, GrantMethod, HashMethod, HashRead, KeepAliveResponse,
-    LeasesResponse, Operation, Put, PutMethod, RangeRead, RevokeResponse, Scope, TimeToLive,
-    TimeToLiveMethod, Transact, Transaction, Txn, Watch, WatchSet, keep_alive, leases, revoke,
+    Attributes, CacheBuilder, CacheQuery, Call, ChunkedRead, ChunksQuery, Compact, CompactMethod,
+    Delete, DeleteMethod, Get, GetQuery, Grant, GrantMethod, HashMethod, HashRead, Header,
+    KeepAliveResponse, LeasesResponse, Operation, Put, PutMethod, RangeRead, RevokeResponse, Scope,
+    TimeToLive, TimeToLiveMethod, Transact, Transaction, Txn, Watch, WatchSet, keep_alive, leases,
+    revoke,
 };
 use crate::coordination::{
     Barrier, DoubleBarrier, Election, Lock, OpenMethod, OpenSession, PriorityQueue, Queue, RwLock,
@@ -306,6 +307,31 @@ impl Store {
     /// Hashes the data of this member, to compare it with other members: see [`HashRead`].
     pub fn hash(&self) -> HashRead {
         Operation::request(self, HashMethod::default())
+    }
+
+    /// Returns a handle to the replicated data that is not part of the keys: see [`Attributes`].
+    #[must_use]
+    pub fn attributes(&self) -> Attributes {
+        Attributes::new(self)
+    }
+
+    /// Returns the header that a response of this member would have now.
+    ///
+    /// This makes no request and does not block, so the revision may be old.
+    ///
+    /// ```no_run
+    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// let header = store.header()?;
+    /// println!("member {} is at revision {}", header.member, header.revision);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`is_closed`](crate::Error::is_closed) and [`is_halted`](crate::Error::is_halted).
+    pub fn header(&self) -> Result<Header> {
+        Ok(Header::new(self, self.node.intact_reader()?.revision()))
     }
 }
 

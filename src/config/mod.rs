@@ -89,6 +89,8 @@ impl Config {
     /// the process stops while it joins, start it again with the same settings. After that, the
     /// invitation may stay in the configuration, but is not needed. The settings that begin with
     /// `initial_`, and `cluster_token`, are ignored.
+    ///
+    /// An invitation without a name accepts every name that no other member has.
     #[must_use]
     pub fn invitation(mut self, invitation: Invitation) -> Self {
         self.invitation = Some(invitation);

@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use super::Config;
 use crate::error::{Error, Result};
-use crate::membership::{Invitation, MAX_ADDRESS_BYTES, MAX_NAME_BYTES};
+use crate::membership::{MAX_ADDRESS_BYTES, MAX_NAME_BYTES};
 
 /// The size of the largest write that any valid configuration allows, in bytes.
 pub const MAX_REQUEST_BYTES: usize = 64 << 20;
@@ -50,11 +50,8 @@ impl Config {
         if let Some(address) = &self.address {
             check_text("address", address, MAX_ADDRESS_BYTES)?;
         }
-        if let Some(invited) =
-            self.invitation.as_ref().map(Invitation::name).filter(|it| *it != self.name)
-        {
-            let text = format!("name is {:?}: the invitation is for {invited:?}", self.name);
-            return Err(Error::config(text));
+        if let Some(invitation) = &self.invitation {
+            invitation.check_name(&self.name)?;
         }
         if self.data_dir.as_os_str().is_empty() {
             return Err(Error::config("data_dir is empty: it must name a directory"));

@@ -33,3 +33,4 @@ pub use rwlock::RwLock;
 pub use semaphore::Semaphore;
 pub use session::{OpenMethod, OpenSession, Session};
 pub(in crate::coordination) use session::{SessionRef, map_missing_lease, session_lease};
+pub use wait_queue::LeasedKey;

@@ -56,7 +56,7 @@ impl Invitation {
         self.member.id
     }
 
-    /// Returns the name of the new member.
+    /// Returns the name of the new member. It is empty if the member may choose its name.
     pub fn name(&self) -> &str {
         &self.member.name
     }
@@ -64,6 +64,28 @@ impl Invitation {
     /// Returns the address at which the other members expect the new member.
     pub fn address(&self) -> &str {
         &self.member.address
+    }
+
+    /// Checks that a node with this name can use the invitation, as opening the node does.
+    ///
+    /// # Errors
+    ///
+    /// [`is_config`](Error::is_config) if the invitation is for another name, or if it has no name
+    /// and another member has this one.
+    pub fn check_name(&self, name: &str) -> Result<()> {
+        let invited = self.name();
+        if !invited.is_empty() && invited != name {
+            return Err(Error::config(format!(
+                "name is {name:?}: the invitation is for {invited:?}"
+            )));
+        }
+        match self.view.members.iter().find(|other| invited.is_empty() && other.name == name) {
+            Some(other) => Err(Error::config(format!(
+                "name is {name:?}, but member {} has this name: use another name",
+                other.id
+            ))),
+            None => Ok(()),
+        }
     }
 
     fn from_hex(hex: &str) -> Option<Self> {

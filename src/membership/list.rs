@@ -52,7 +52,7 @@ impl MemberList {
 pub struct MemberInfo {
     /// The id. No other member of the cluster ever gets it.
     pub id: NodeId,
-    /// The name.
+    /// The name. It is empty if the member was invited without one, until it starts.
     pub name: String,
     /// The address, which only the [`Transport`](crate::Transport) interprets.
     pub address: String,

@@ -3,11 +3,12 @@
 //! A backup has the format of a snapshot (`docs/on-disk.md`). A snapshot that is copied out of a
 //! data directory is therefore a backup too.
 
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::blocking_call::BlockingCall;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ids::{ClusterId, Incarnation, Index, Revision};
 use crate::node::driver::{read_backup, snapshot_head};
 use crate::state_machine::StateSnapshot;
@@ -107,6 +108,20 @@ impl Backup {
         let sections = snapshot.sections().inspect(|_| pause()).map(Ok);
         let info = storage::save(vfs, (&temp_path, path), &head, sections)?;
         Ok(Self::new(&head, snapshot.keys(), (info.file_bytes, info.hash)))
+    }
+
+    /// Writes a state snapshot to `writer`, and flushes it. `pause` is called before each section.
+    pub(crate) fn stream(
+        mut writer: impl Write,
+        snapshot: &StateSnapshot,
+        pause: impl Fn(),
+    ) -> Result<Self> {
+        let failed = |error| Error::io("cannot write the backup", error);
+        let (head, sections) = (snapshot_head(snapshot), snapshot.sections().inspect(|_| pause()));
+        let sink = |bytes: &[u8]| writer.write_all(bytes).map_err(failed);
+        let digest = storage::encode_snapshot(&head, sections.map(Ok), sink)?;
+        writer.flush().map_err(failed)?;
+        Ok(Self::new(&head, snapshot.keys(), (digest.file_bytes, digest.hash)))
     }
 
     fn new(head: &storage::SnapshotHeader, keys: usize, (file_bytes, hash): (u64, u64)) -> Self {

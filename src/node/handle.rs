@@ -1,5 +1,6 @@
 //! The public handle that owns a running member.
 
+use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::node::node_api::{NodeApi, Request, ResponseSender, SubmitMode};
 use crate::replication::Replica;
+use crate::state_machine::StateSnapshot;
 use crate::storage::vfs::absolute;
 use crate::sync::atomic::Ordering;
 use crate::sync::oneshot;
@@ -208,6 +210,33 @@ impl Node {
         BlockingCall::new(move || shared.backup(&path?))
     }
 
+    /// Writes a backup to `writer`, for example to a connection or a compressor.
+    ///
+    /// The writer receives the bytes that [`backup`](Self::backup) writes to a file, and is flushed
+    /// and dropped at the end. It may block: the node continues, but keeps the versions of the
+    /// backup in memory until the call ends. Several backups can run at the same time.
+    ///
+    /// ```no_run
+    /// # async fn example(node: quorate::Node) -> quorate::Result<()> {
+    /// let made = node.backup_to(std::io::stdout()).await?;
+    /// eprintln!("{} bytes", made.file_bytes);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`is_io`](Error::is_io) if the writer returns an error. The backup is then incomplete.
+    /// - [`is_halted`](Error::is_halted) if the node has halted, unless a disk failure is the
+    ///   cause.
+    pub fn backup_to(&self, writer: impl Write + Send + 'static) -> BlockingCall<Backup> {
+        let shared = Arc::clone(&self.shared);
+        BlockingCall::new(move || {
+            let (snapshot, pace) = (shared.intact_snapshot()?, SnapshotPace::new(&shared));
+            Backup::stream(writer, &snapshot, || pace.pause())
+        })
+    }
+
     /// Closes the member and releases its data directory, which can be opened again at once.
     ///
     /// If this member is the leader, it first transfers leadership to another voter, if there is
@@ -269,14 +298,19 @@ impl NodeShared {
     /// Implements [`Node::backup`].
     fn backup(&self, path: &Path) -> Result<Backup> {
         let _backup_lock = self.backup_lock.lock();
+        let (snapshot, incarnation) = (self.intact_snapshot()?, self.address.incarnation);
+        let pace = SnapshotPace::new(self);
+        Backup::save(self.snapshots.vfs(), path, incarnation, &snapshot, || pace.pause())
+    }
+
+    /// Returns the current state for a backup.
+    fn intact_snapshot(&self) -> Result<StateSnapshot> {
         let snapshot = self.with_replica(|replica| replica.machine().snapshot());
         // After a panic an entry may be partly applied, so the state must not be saved.
         if self.halted.get().is_some_and(|cause| !cause.is_io()) {
             return Err(self.shutdown_error());
         }
-        let incarnation = self.address.incarnation;
-        let pace = SnapshotPace::new(self);
-        Backup::save(self.snapshots.vfs(), path, incarnation, &snapshot, || pace.pause())
+        Ok(snapshot)
     }
 
     /// Implements [`Node::close`].

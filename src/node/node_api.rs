@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::ids::{ClusterId, Index, LeaseId, NodeId, Revision, Term};
 use crate::managed_lease::{LeaseInfo, LeaseOpened, LeaseOpening};
 use crate::membership::{ClusterView, MemberList};
-use crate::mvcc::{MvccReader, PinnedHistory};
+use crate::mvcc::{KeyRange, MvccReader, PinnedHistory};
 use crate::state_machine::CommandResponse;
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::oneshot;
@@ -53,6 +53,8 @@ pub enum Request {
     },
     /// Returns the leases in `scope` (a key prefix) that this member knows, in order of expiry.
     ListLeases { scope: Bytes, response: ResponseSender<(Revision, Vec<LeaseId>)> },
+    /// Returns the keys and values of the attributes in a range, as this member knows them.
+    ListAttributes { range: KeyRange, response: ResponseSender<Vec<(Bytes, Bytes)>> },
     /// Returns the members that this member knows.
     ListMembers { response: ResponseSender<(MemberList, ClusterView)> },
     /// The response is sent when the version of the members is higher than `after`. Dropping the

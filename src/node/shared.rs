@@ -12,6 +12,7 @@ use crate::application_code::{
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Incarnation, NodeId, Term};
+use crate::membership::Invitation;
 use crate::mvcc::MvccReader;
 use crate::node::driver::{self, Driver, MAX_SNAPSHOT_JOBS, Mailbox, stuck_worker_error};
 use crate::node::node_api::{Limits, NodeApi, NodeInfo, Request, SubmitMode, next_unique_number};
@@ -431,6 +432,15 @@ impl EnvelopeReceiver for NodeShared {
     fn report_unreachable(&self, peer: NodeId) {
         self.mailbox.push_hint(Input::Unreachable(peer));
         self.run_event_loop();
+    }
+
+    fn invitation(&self, address: &str) -> Option<Invitation> {
+        self.with_replica(|replica| {
+            let members = replica.machine().members();
+            let member = members.at_address(address).filter(|_| members.is_founded())?;
+            Invitation::new(self.address.cluster, member.id, members.view())
+        })
+        .filter(|_| !self.has_ended())
     }
 }
 

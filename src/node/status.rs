@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::api::is_at_quota;
 use crate::ids::{ClusterId, Index, NodeId, Revision, Term};
 use crate::membership::MemberState;
 use crate::replication::{Replica, consensus};
@@ -83,6 +84,12 @@ pub struct Status {
     /// The part of `data_bytes` that belongs to the current versions of live keys.
     /// [`quota_bytes`](crate::Config::quota_bytes) limits it.
     pub live_bytes: u64,
+    /// The setting [`quota_bytes`](crate::Config::quota_bytes) of this member.
+    pub quota_bytes: u64,
+    /// Whether the quota of this member rejects every put without a lease, however small it is.
+    ///
+    /// A larger put fails with [`is_no_space`](crate::Error::is_no_space) before this is true.
+    pub is_at_quota: bool,
     /// The number of leases in the cluster.
     pub leases: u64,
     /// The number of watchers of this node. Caches and observers of elections use watchers too.
@@ -170,6 +177,8 @@ impl Status {
             versions: stats.versions as u64,
             data_bytes: stats.bytes as u64,
             live_bytes: stats.live_bytes as u64,
+            quota_bytes: shared.limits.quota_bytes,
+            is_at_quota: is_at_quota(&shared.limits, &shared.reader),
             leases: leases as u64,
             watchers: shared.watch_hub.watcher_count() as u64,
             segments: log.segments,

@@ -15,6 +15,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::attributes::check_attribute;
 use super::command_response::CommandResponse;
 use super::lease::MAX_TTL_MS;
 use super::member::{Member, MemberChange, MemberRejection};
@@ -102,6 +103,11 @@ pub enum Command {
     /// Carries out the next step of the unfinished command (`unfinished.rs`). Only the leader
     /// proposes it, directly to its own log.
     Continue,
+    /// Writes an attribute, or deletes it if there is no value (`attributes.rs`).
+    SetAttribute {
+        key: Bytes,
+        value: Option<Bytes>,
+    },
 }
 
 /// The maximum number of leases that one command renews.
@@ -124,6 +130,7 @@ impl_encode!(enum Command {
     14: Found(founders),
     15: ChangeMembers(change),
     16: FinishChange { requested_at, refusal },
+    17: SetAttribute { key, value },
 });
 
 const GRANT_TAG: u8 = 9;
@@ -198,6 +205,9 @@ impl Command {
                     && founders.iter().all(|it| it.id.get() != 0 && fits(&it.name, &it.address))
             }
             Self::ChangeMembers(change) => change.is_valid(),
+            Self::SetAttribute { key, value } => {
+                return check_attribute(key, value.as_deref().unwrap_or_default());
+            }
             Self::Grant { ttl, .. } => (1..=MAX_TTL_MS).contains(ttl),
             Self::Renew { leases, .. } => leases.len() <= MAX_RENEWALS,
             Self::Compact { .. }
@@ -210,6 +220,8 @@ impl Command {
     }
 
     /// Returns whether the command can change the keys or the history of the store.
+    ///
+    /// Attributes count too: the conditions of an unfinished transaction must hold until its end.
     pub(super) fn changes_store(&self) -> bool {
         match self {
             Self::Put(_)
@@ -219,7 +231,8 @@ impl Command {
             | Self::Take(_)
             | Self::Unclaim(_)
             | Self::Compact { .. }
-            | Self::Revoke { .. } => true,
+            | Self::Revoke { .. }
+            | Self::SetAttribute { .. } => true,
             Self::Announce { .. }
             | Self::Found(_)
             | Self::ChangeMembers(_)
@@ -309,6 +322,7 @@ impl_encode!(enum CompareTarget {
     3: ModRevision(revision),
     4: Value(value),
     5: Lease(lease),
+    6: Attribute(value),
 });
 impl_encode!(struct Query {
     range, at, limit, sort, order, mod_revision, create_revision, keys_only, count_only

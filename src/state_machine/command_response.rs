@@ -1,5 +1,6 @@
 //! Responses to applied commands.
 
+use super::attributes::MAX_ATTRIBUTES_BYTES;
 use super::member::MemberRejection;
 use super::session::MAX_WINDOW;
 use super::txn::TxnCommandResponse;
@@ -39,6 +40,10 @@ pub enum CommandResponse {
         revision: Revision,
     },
     Announced,
+    /// An attribute was written or deleted.
+    AttributeSet {
+        existed: bool,
+    },
     /// The requested change of this member is complete.
     MemberChanged(NodeId),
     /// The lease exists now. `ttl` is in milliseconds.
@@ -94,6 +99,8 @@ pub enum Rejection {
     BootRepeated(NodeId),
     /// A change of the members was refused.
     Members(Box<MemberRejection>),
+    /// All attributes together would have this size, which is above their limit.
+    AttributesFull(usize),
 }
 
 impl_encode!(enum Rejection {
@@ -107,6 +114,7 @@ impl_encode!(enum Rejection {
     8: WindowFull(node),
     9: BootRepeated(node),
     10: Members(rejection),
+    11: AttributesFull(bytes),
 });
 
 impl Rejection {
@@ -162,6 +170,13 @@ impl From<Rejection> for Error {
                 format!("the data directory of member {node} is an old copy: replace the member"),
             ),
             Rejection::Members(rejection) => Self::from(*rejection),
+            Rejection::AttributesFull(bytes) => Self::new(
+                ErrorKind::TooLarge,
+                format!(
+                    "the attributes would have {bytes} bytes (limit {MAX_ATTRIBUTES_BYTES}): \
+                     delete some first"
+                ),
+            ),
         };
         if is_final { error } else { error.with_unknown_outcome() }
     }

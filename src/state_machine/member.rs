@@ -33,6 +33,7 @@ use crate::membership::{ClusterView, ViewMember};
 pub struct Member {
     /// Never 0.
     pub id: NodeId,
+    /// Empty until the member is bound, if it was invited without a name.
     pub name: String,
     /// Only the application's transport interprets it.
     pub address: String,
@@ -166,6 +167,11 @@ impl Membership {
     pub fn bound_to(&self, incarnation: Incarnation) -> Option<&Member> {
         let bound = self.iter().filter(|member| member.incarnation == Some(incarnation));
         bound.max_by_key(|member| member.invited_at)
+    }
+
+    /// Returns the newest member with an address.
+    pub fn at_address(&self, address: &str) -> Option<&Member> {
+        self.iter().filter(|it| it.address == address).max_by_key(|member| member.invited_at)
     }
 
     pub fn version(&self) -> Index {

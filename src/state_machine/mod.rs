@@ -62,6 +62,7 @@
 //!
 //! The quota is not replicated; `api/quota.rs` explains why.
 
+mod attributes;
 mod command;
 mod command_response;
 pub mod lease;
@@ -79,6 +80,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
+pub use attributes::{AttributeTable, check_attribute};
 #[cfg(test)]
 pub use command::COMMAND_HEADER_BYTES;
 pub use command::{Command, MAX_RENEWALS, Origin, decode_command, encoded_sequence, set_origin};
@@ -138,9 +140,10 @@ struct MachineState {
     members: Membership,
     sessions: OriginSessions,
     leases: LeaseTable,
+    attributes: AttributeTable,
 }
 
-impl_encode!(struct MachineState { cluster, metadata, members, sessions, leases });
+impl_encode!(struct MachineState { cluster, metadata, members, sessions, leases, attributes });
 
 /// The result of applying one entry.
 #[derive(Debug)]
@@ -162,8 +165,9 @@ impl StateMachine {
     pub fn new(genesis: Genesis) -> Self {
         let Genesis { cluster, members, metadata } = genesis;
         let (members, sessions) = (Membership::new(members), OriginSessions::default());
-        let leases = LeaseTable::default();
-        Self::from_parts(MachineState { cluster, metadata, members, sessions, leases }, Mvcc::new())
+        let (leases, attributes) = Default::default();
+        let state = MachineState { cluster, metadata, members, sessions, leases, attributes };
+        Self::from_parts(state, Mvcc::new())
     }
 
     fn from_parts(state: MachineState, mvcc: Mvcc) -> Self {
@@ -199,7 +203,7 @@ impl StateMachine {
         state_snapshot::restore(sections, metadata)
     }
 
-    /// Moves the keys and leases into a new cluster, without the old members and their sessions.
+    /// Moves the keys, leases and attributes into a new cluster, without members and sessions.
     ///
     /// The revision and the log index advance by [`RESTORE_BUMP`]. So the new cluster never reuses
     /// a revision, fencing token or generated lease id that the old cluster may have issued after
@@ -210,6 +214,7 @@ impl StateMachine {
         let (index, term) = self.applied();
         let mut restored = Self { mvcc: self.mvcc, ..Self::new(genesis) };
         restored.state.leases = self.state.leases;
+        restored.state.attributes = self.state.attributes;
         restored.set_applied(Index::new(index.get().saturating_add(RESTORE_BUMP)), term);
         Ok(restored)
     }
@@ -298,6 +303,10 @@ impl StateMachine {
 
     pub fn leases(&self) -> &LeaseTable {
         &self.state.leases
+    }
+
+    pub fn attributes(&self) -> &AttributeTable {
+        &self.state.attributes
     }
 
     /// Returns the keys of a lease in order, as of the newest revision.
@@ -429,14 +438,14 @@ impl StateMachine {
         entry: &Entry,
     ) -> Result<CommandResponse> {
         let with_responses = self.respond_to.is_none_or(|it| it == (origin.node, origin.boot));
-        let Self { mvcc, state: MachineState { leases, .. }, .. } = self;
+        let Self { mvcc, state: MachineState { leases, attributes, .. }, .. } = self;
         match command {
             Command::Put(put) => Ok(put.apply(mvcc, leases)),
             Command::Delete(delete) => {
                 let progress = DeleteProgress::new(with_responses);
                 self.start(Some(origin), LargeCommand::Delete(delete, progress), entry.index)
             }
-            Command::Txn(txn) => match txn.start((mvcc, leases), with_responses)? {
+            Command::Txn(txn) => match txn.start((mvcc, leases), attributes, with_responses)? {
                 Ok(run) => self.start(Some(origin), LargeCommand::Txn(run), entry.index),
                 Err(rejection) => Ok(CommandResponse::Rejected(rejection)),
             },
@@ -467,6 +476,7 @@ impl StateMachine {
             | Command::Continue
             | Command::Found(_)
             | Command::FinishChange { .. } => Ok(CommandResponse::Empty),
+            Command::SetAttribute { key, value } => Ok(attributes.set(&key, value.as_deref())),
             Command::Compact { revision } => self.compact(revision),
             Command::Announce { address, version } => {
                 let member = (origin.node, origin.boot);

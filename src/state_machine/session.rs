@@ -57,6 +57,7 @@ pub(super) enum RecordedResponse {
     Taken { revision: Revision },
     Compacted { revision: Revision },
     Announced,
+    AttributeSet { existed: bool },
     MemberChanged(NodeId),
     Granted { lease: LeaseId, ttl: u64 },
     Revoked { lease: LeaseId, revision: Revision },
@@ -79,6 +80,9 @@ impl RecordedResponse {
                 Some(Self::Compacted { revision: *revision })
             }
             CommandResponse::Announced => Some(Self::Announced),
+            CommandResponse::AttributeSet { existed } => {
+                Some(Self::AttributeSet { existed: *existed })
+            }
             CommandResponse::MemberChanged(id) => Some(Self::MemberChanged(*id)),
             CommandResponse::Granted { lease, ttl } => {
                 Some(Self::Granted { lease: *lease, ttl: *ttl })
@@ -111,6 +115,7 @@ impl RecordedResponse {
             Self::Taken { revision } => CommandResponse::Taken { revision, item: None },
             Self::Compacted { revision } => CommandResponse::Compacted { revision },
             Self::Announced => CommandResponse::Announced,
+            Self::AttributeSet { existed } => CommandResponse::AttributeSet { existed },
             Self::MemberChanged(id) => CommandResponse::MemberChanged(id),
             Self::Granted { lease, ttl } => CommandResponse::Granted { lease, ttl },
             Self::Revoked { lease, revision } => CommandResponse::Revoked { lease, revision },
@@ -130,6 +135,7 @@ impl_encode!(enum RecordedResponse {
     8: Revoked { lease, revision },
     9: Rejected(rejection),
     10: MemberChanged(id),
+    11: AttributeSet { existed },
 });
 
 /// The recorded responses to the proposals of one node.

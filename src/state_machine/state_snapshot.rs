@@ -3,7 +3,7 @@
 //! ```text
 //!   | length | head | length | record | length | record | ..   | 0 |
 //!              │               every stored version, in order    end
-//!              └─ version, members, sessions, leases, revisions
+//!              └─ version, members, sessions, leases, attributes, revisions
 //! ```
 //!
 //! The stream is cut into sections of [`MAX_SECTION_BYTES`], at any place. `docs/on-disk.md`
@@ -180,7 +180,10 @@ fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {
 
 /// Checks that the members, sessions and leases match each other and the log position.
 fn check_consistency(state: &MachineState) -> Result<()> {
-    let MachineState { metadata, members, sessions, leases, .. } = state;
+    let MachineState { metadata, members, sessions, leases, attributes, .. } = state;
+    if !attributes.is_valid() {
+        return Err(damaged("the attributes exceed their limits"));
+    }
     if !members.matches(&metadata.conf) {
         return Err(damaged("the members do not match the configuration"));
     }

@@ -77,7 +77,7 @@ pub use receiver::read_in_turn;
 pub use receiver::{ReadAhead, ReadLog, StateReceiver};
 pub use snapshot::{
     IncomingSnapshot, SnapshotFileId, SnapshotHeader, SnapshotInfo, SnapshotReader, SnapshotStore,
-    read, save,
+    encode_snapshot, read, save,
 };
 use snapshot::{SnapshotKey, SnapshotMatch};
 pub use wal::{LogRoom, Wal, WalStats};

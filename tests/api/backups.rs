@@ -196,3 +196,37 @@ fn a_member_without_a_quorum_can_be_backed_up() {
     assert_eq!(value(&new.store(0), "a").unwrap(), b"1");
     new.store(0).put("a", "2").wait().unwrap();
 }
+
+#[test]
+fn snp_15_a_writer_receives_the_bytes_of_the_file() {
+    let cluster = TestCluster::open(1);
+    cluster.store(0).put("large", vec![7; 1 << 19]).wait().unwrap();
+    let (node, path) = (cluster.node(0), file(&cluster, "streamed"));
+    let made = node.backup_to(fs::File::create(&path).unwrap()).wait().unwrap();
+    assert_eq!(Backup::read(&path).wait().unwrap(), made);
+    assert_eq!((made.keys, made.file_bytes), (1, fs::metadata(&path).unwrap().len()));
+
+    let too_short = std::io::Cursor::new([0; 100]);
+    assert!(node.backup_to(too_short).wait().unwrap_err().is_io());
+    cluster.store(0).put("after", "the error").wait().unwrap();
+}
+
+#[test]
+fn snp_16_a_restored_directory_opens_without_the_list_of_founders() {
+    let old = TestCluster::open(1);
+    old.store(0).put("key", "value").wait().unwrap();
+    let backup = file(&old, "backup");
+    old.node(0).backup(&backup).wait().unwrap();
+
+    let mut new = TestCluster::closed(3, |_, config| config.initial_backup(&backup));
+    // One at a time, so that the cluster does not start.
+    for member in 0..3 {
+        new.reopen(member);
+        new.close(member);
+    }
+    for (member, name) in ["a", "b", "c"].into_iter().enumerate() {
+        new.open_member(member, Config::new(name, new.dir(member)), new.network.endpoint());
+    }
+    new.node(2).wait_ready(TIMEOUT).wait().unwrap();
+    assert_eq!(value(&new.store(2), "key").unwrap(), b"value");
+}

@@ -65,7 +65,7 @@ fn an_invalid_argument_or_too_many_invitations() {
     let cluster = RoutedCluster::found(&["a"]);
     let (members, id, invalid) = (cluster.members("a"), cluster.id("a"), Error::is_invalid);
     let index = cluster.node("a").status().last_index;
-    assert_refused(&cluster, members.invite("", "x:1"), invalid, "the name is empty");
+    assert_refused(&cluster, members.replace(id, "", "x:1"), invalid, "the name is empty");
     assert_refused(&cluster, members.invite("x".repeat(256), "x:1"), invalid, "255");
     assert_refused(&cluster, members.replace(id, "x", ""), invalid, "the address is empty");
     assert_refused(&cluster, members.set_address(id, ""), invalid, "the address is empty");

@@ -301,6 +301,11 @@ impl RoutedNetwork {
     pub(crate) fn unblock(&self, address: &str) {
         self.routes.lock().blocked.remove(address);
     }
+
+    /// Returns the inbox of the node at an address.
+    pub(crate) fn inbox(&self, address: &str) -> Inbox {
+        self.routes.lock().inboxes[address].clone()
+    }
 }
 
 pub(crate) struct RoutedEndpoint {

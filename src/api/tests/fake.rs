@@ -300,6 +300,9 @@ impl FakeNodeState {
                 let leases = state.machine.leases().visible_ids(&scope).collect();
                 (state.machine.mvcc().revision(), leases)
             }),
+            Request::ListAttributes { range, response } => {
+                self.queue_response(response, |state| state.machine.attributes().list(&range));
+            }
             Request::Pin { response } => {
                 self.queue_response(response, |state| state.machine.mvcc().pin_history());
             }
@@ -431,6 +434,7 @@ impl NodeApi for FakeNode {
             Request::ListMembers { .. } | Request::MembersChanged { .. } => {
                 panic!("a fake node has no members")
             }
+            Request::ListAttributes { .. } => ("attributes".to_owned(), DEFAULT_TIMEOUT),
             Request::Pin { .. } => ("pin".to_owned(), DEFAULT_TIMEOUT),
             Request::Read { timeout, .. } => ("read".to_owned(), *timeout),
             Request::Transfer { to, timeout, .. } => (format!("transfer to {to}"), *timeout),

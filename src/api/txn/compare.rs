@@ -82,6 +82,30 @@ impl Compare {
         Self::version(keys).greater_than(0)
     }
 
+    /// Checks that an [attribute](crate::kv::Attributes) exists and has this value.
+    ///
+    /// A transaction with a condition on attributes counts as a write, even if it only reads.
+    ///
+    /// ```
+    /// let is_open = quorate::Compare::attribute("mode", "open");
+    /// let no_alarms = quorate::Compare::no_attribute(quorate::KeyRange::prefix("alarms/"));
+    /// ```
+    pub fn attribute(key: impl IntoBytes, value: impl IntoBytes) -> Self {
+        Self::first_attribute(KeyRange::key(key), Some(value.into_bytes()))
+    }
+
+    /// Checks that an attribute does not exist, or that no attribute of a range exists.
+    ///
+    /// See [`attribute`](Self::attribute).
+    pub fn no_attribute(keys: impl Into<KeyRange>) -> Self {
+        Self::first_attribute(keys.into(), None)
+    }
+
+    fn first_attribute(range: KeyRange, value: Option<Bytes>) -> Self {
+        let (operator, target) = (CompareOperator::Equal, CompareTarget::Attribute(value));
+        Self { inner: txn::CompareCondition { range, operator, target } }
+    }
+
     pub(super) fn to_command(&self, scope: &Scope) -> Result<txn::CompareCondition> {
         let range = scope.full_range(self.inner.range.clone())?;
         Ok(txn::CompareCondition { range, ..self.inner.clone() })

@@ -195,6 +195,22 @@ impl WatchSet {
         }
     }
 
+    /// Returns the revision of this member when a watcher was added. `None` for an unknown ID.
+    ///
+    /// A watcher without a start revision delivers exactly the changes after this revision.
+    ///
+    /// ```no_run
+    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// let mut set = store.watch_set();
+    /// let id = set.add(store.watch("color"))?;
+    /// println!("watching after revision {:?}", set.created_revision(id));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn created_revision(&self, id: WatchId) -> Option<Revision> {
+        self.members.get(&id).map(|member| member.cursor.created_revision())
+    }
+
     /// Returns the number of watchers.
     pub fn len(&self) -> usize {
         self.members.len()

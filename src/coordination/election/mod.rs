@@ -33,13 +33,14 @@ pub use self::leadership::Leadership;
 pub use self::observe::{Observed, Observer};
 use super::guard::LockGuard;
 use super::wait_queue::{
-    EnterOptions, QueueEntry, WaitQueue, WaitQueueChanged, WaitQueueView, is_queue_entry,
+    EnterOptions, LeasedKey, QueueEntry, WaitQueue, WaitQueueChanged, WaitQueueView,
+    is_queue_entry, wait_with_lease,
 };
 use super::{Session, SessionRef};
 use crate::api::Store;
 use crate::api::call::{Call, CallContext};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Revision;
+use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{IntoBytes, KeyValue};
 
 /// An election, in which one candidate leads at a time.
@@ -124,6 +125,26 @@ impl Election {
             session_ref.run(campaign(queue, &session_ref, (value, priority), &context)).await
         };
         Call::new(&self.store, campaign).waits_until("this caller was elected")
+    }
+
+    /// Campaigns for a lease that the caller renews itself, and waits until it is elected.
+    ///
+    /// This works like [`Lock::acquire_with_lease`](crate::lock::Lock::acquire_with_lease), and has
+    /// the same errors. Another call with the same lease replaces the value of the candidate. The
+    /// leader resigns by deleting its key. The [`priority`](Self::priority) does not apply: the
+    /// candidate has the priority 0, and keeps its position in the queue.
+    ///
+    /// ```no_run
+    /// # async fn example(store: quorate::Store, lease: quorate::LeaseId) -> quorate::Result<()> {
+    /// let leader = store.election("scheduler").campaign_with_lease(lease, "host-1").await?;
+    /// println!("leading with the token {}", leader.create_revision);
+    /// store.delete(leader.key).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn campaign_with_lease(&self, lease: LeaseId, value: impl IntoBytes) -> Call<LeasedKey> {
+        wait_with_lease(&self.store, &self.name, lease, Some(value.into_bytes()))
+            .waits_until("this caller was elected")
     }
 
     /// Reads the current leader, or returns `None` if there is none.

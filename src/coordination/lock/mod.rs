@@ -7,10 +7,11 @@ use bytes::Bytes;
 
 use super::Session;
 use super::guard::LockGuard;
-use super::wait_queue::{LockRule, directory};
+use super::wait_queue::{LeasedKey, LockRule, directory, wait_with_lease};
 use crate::api::Store;
 use crate::api::call::Call;
 use crate::error::Result;
+use crate::ids::LeaseId;
 
 /// A distributed lock that has one holder at a time.
 ///
@@ -90,6 +91,31 @@ impl Lock {
     /// the call may take if the cluster does not respond.
     pub fn try_acquire(&self, session: &Session) -> Call<Option<LockGuard>> {
         LockRule::try_acquire(self.rule(), session)
+    }
+
+    /// Acquires the lock for a lease that the caller renews itself, without a session.
+    ///
+    /// Use this in a service that acquires locks for remote clients. The caller waits in the same
+    /// queue as those with sessions. It holds the lock until the key is deleted or the lease ends.
+    /// [`LeasedKey`] has an example.
+    ///
+    /// A lease has one key for each lock. Another call with the same lease finds that key: it
+    /// returns at once if the lease holds the lock, and otherwise waits at the same position.
+    ///
+    /// If the call is dropped or times out while it waits, the key is deleted in the background.
+    /// This also concerns all other calls with the lease, even one that has just returned. So use a
+    /// lease for one call at a time, and protect writes with a condition on the key.
+    ///
+    /// # Errors
+    ///
+    /// - [`is_lease_not_found`](crate::Error::is_lease_not_found) if the lease does not exist.
+    /// - [`is_lost`](crate::Error::is_lost) if the lease ends or the key is deleted meanwhile, or
+    ///   if the key exists without the lease.
+    /// - [`is_invalid`](crate::Error::is_invalid) if the name is empty or the lease is 0.
+    /// - The errors of [`Put`](crate::kv::Put). If the outcome is unknown, the key may exist:
+    ///   repeat the call, or revoke the lease.
+    pub fn acquire_with_lease(&self, lease: LeaseId) -> Call<LeasedKey> {
+        wait_with_lease(&self.store, &self.name, lease, None).waits_until("the lock was acquired")
     }
 
     /// Each caller waits for the one directly before it.

@@ -18,6 +18,8 @@
 //!
 //! # Invariants
 //!
+//! These concern the entries of sessions. `leased.rs` describes those of other leases.
+//!
 //! - Two entries never have the same key: its name contains the lease, the member and a number that
 //!   the node uses only once. So a late deletion cannot delete the key of another entry. The key
 //!   layout is that of etcd, except for the part of the name after the lease. Only create revisions
@@ -38,6 +40,7 @@
 mod changes;
 mod enter;
 mod entry;
+mod leased;
 mod leave;
 mod rule;
 mod view;
@@ -50,6 +53,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 pub(super) use self::changes::WaitQueueChanged;
 pub(super) use self::enter::EnterOptions;
 pub(crate) use self::entry::QueueEntry;
+pub use self::leased::LeasedKey;
+pub(super) use self::leased::wait_with_lease;
 pub(super) use self::leave::{delete_in_background, leave};
 pub(super) use self::rule::LockRule;
 pub(super) use self::view::{WaitQueueView, key_range};

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 
 use crate::application_code::contain_panics;
 use crate::error::{Error, ErrorKind, Result};
@@ -70,6 +70,7 @@ enum RequestResult {
     Response(Response),
     Lease((Revision, Option<LeaseInfo>)),
     Leases((Revision, Vec<LeaseId>)),
+    Attributes(Vec<(Bytes, Bytes)>),
     Members(Box<(MemberList, ClusterView)>),
 }
 
@@ -249,9 +250,9 @@ impl Driver {
             Request::Read { timeout, .. } | Request::LeaseInfo { timeout, .. } => {
                 Input::Read { request_id, deadline: deadline(timeout) }
             }
-            Request::ListLeases { .. } | Request::ListMembers { .. } => {
-                Input::Inspect { request_id }
-            }
+            Request::ListLeases { .. }
+            | Request::ListAttributes { .. }
+            | Request::ListMembers { .. } => Input::Inspect { request_id },
             Request::Pin { .. } => Input::Pin { request_id },
             Request::EndSessions { .. } => Input::EndSessions { request_id },
             Request::Transfer { to, timeout, .. } => {
@@ -326,6 +327,9 @@ impl Driver {
             }
             (Request::ListLeases { scope, .. }, Response::Done) => {
                 RequestResult::Leases((revision, machine.leases().visible_ids(scope).collect()))
+            }
+            (Request::ListAttributes { range, .. }, Response::Done) => {
+                RequestResult::Attributes(machine.attributes().list(range))
             }
             (Request::ListMembers { .. }, Response::Done) => {
                 RequestResult::Members(Box::new(self.replica.member_list()))
@@ -410,6 +414,9 @@ fn respond(request: Request, result: RequestResult) {
         (Request::ListLeases { response, .. }, RequestResult::Leases(leases)) => {
             drop(response.send(Ok(leases)));
         }
+        (Request::ListAttributes { response, .. }, RequestResult::Attributes(attributes)) => {
+            drop(response.send(Ok(attributes)));
+        }
         (Request::ListMembers { response }, RequestResult::Members(members)) => {
             drop(response.send(Ok(*members)));
         }
@@ -428,6 +435,7 @@ fn fail(request: Request, error: Error) {
         Request::Pin { response } => drop(response.send(Err(error))),
         Request::LeaseInfo { response, .. } => drop(response.send(Err(error))),
         Request::ListLeases { response, .. } => drop(response.send(Err(error))),
+        Request::ListAttributes { response, .. } => drop(response.send(Err(error))),
         Request::ListMembers { response } => drop(response.send(Err(error))),
         Request::Read { response, .. }
         | Request::Transfer { response, .. }

@@ -166,7 +166,9 @@ fn restore(
         machine = StateMachine::new(genesis);
     }
     let is_founder = !machine.members().is_founded() && !metadata.conf.voters.is_empty();
-    if is_founder && entries.is_empty() && plan.genesis.members.is_empty() {
+    // The snapshot of a cluster that starts from a backup contains the founders too.
+    let knows_founders = !plan.genesis.members.is_empty() || machine.members().len() > 0;
+    if is_founder && entries.is_empty() && !knows_founders {
         let text = format!(
             "{} belongs to another cluster, which has not started yet: it contains the data of {}: \
              restore that initial_cluster, or use an empty directory",

@@ -22,6 +22,10 @@ impl<F: Fn(NodeId, Bytes) + Send + Sync> EnvelopeReceiver for TestNode<F> {
     }
 
     fn report_unreachable(&self, _: NodeId) {}
+
+    fn invitation(&self, _: &str) -> Option<crate::membership::Invitation> {
+        None
+    }
 }
 
 /// Starts the endpoint of a node, which exists until the result is dropped.

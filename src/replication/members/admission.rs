@@ -182,6 +182,14 @@ impl Replica {
             (_, Verdict::OtherDirectory) => {
                 self.lose_data("the cluster knows it with another data directory");
             }
+            (AdmissionStage::Checking(_), Verdict::NameInUse) if is_invited => {
+                let text = format!(
+                    "name is {:?}, but another member has this name: delete the data directory, \
+                     and start with another name",
+                    self.cx.settings.name
+                );
+                self.admission.halt = Some(Error::config(text));
+            }
             (_, Verdict::Outdated) => self.on_outdated(),
             (_, Verdict::Welcome { acknowledged, .. })
                 if !self.consensus.reaches(*acknowledged) =>

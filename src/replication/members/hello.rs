@@ -84,6 +84,8 @@ pub enum Verdict {
     Removed,
     /// The node has lost its data, and may continue as this new member.
     Rejoin(NodeId),
+    /// The node was invited without a name, and another member has the one that it has chosen.
+    NameInUse,
 }
 
 impl_encode!(enum Verdict {
@@ -94,6 +96,7 @@ impl_encode!(enum Verdict {
     5: Outdated,
     6: Removed,
     7: Rejoin(id),
+    8: NameInUse,
 });
 
 impl Replica {
@@ -278,6 +281,10 @@ impl Replica {
                 Some(false) | None => Verdict::Removed,
             };
         }
+        // Only the leader is sure that the other member has not left meanwhile.
+        if self.cx.is_leader() && members.check_name(id, &hello.name).is_err() {
+            return Verdict::NameInUse;
+        }
         let is_outdated = members.get(id).is_some_and(|it| hello.boot.contradicts(it.boot));
         self.note_acknowledged();
         let Some(peer) = self.cx.peers.by_id.get(&id) else { return Verdict::Unknown };
@@ -306,8 +313,12 @@ impl Replica {
         hello: &Hello,
         verdict: &Verdict,
     ) {
+        if *verdict == Verdict::NameInUse {
+            return;
+        }
         if self.machine.members().get(id).is_some_and(|member| member.incarnation.is_none()) {
-            return self.request_change(MemberChange::Bind { id, incarnation });
+            let name = hello.name.clone();
+            return self.request_change(MemberChange::Bind { id, incarnation, name });
         }
         let is_silent = |id| self.cx.peers.by_id.get(&id).is_some_and(|peer| peer.is_lost);
         // A stray copy of a member must not push out the one that is running.

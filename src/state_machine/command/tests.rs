@@ -61,6 +61,8 @@ fn txn_samples() -> Vec<Command> {
             compare(CompareOperator::Less, CompareTarget::Lease(lease)),
             compare(CompareOperator::Equal, CompareTarget::Value(Bytes::new())),
             compare(CompareOperator::Less, CompareTarget::Value(key())),
+            compare(CompareOperator::Equal, CompareTarget::Attribute(None)),
+            compare(CompareOperator::Equal, CompareTarget::Attribute(Some(key()))),
         ],
         success: vec![
             OpCommand::Put(PutCommand::new(key(), key())),
@@ -121,6 +123,8 @@ fn samples() -> Vec<Command> {
         Command::Tick { advance: 0 },
         Command::Tick { advance: u64::MAX },
         Command::Continue,
+        Command::SetAttribute { key: scope(), value: None },
+        Command::SetAttribute { key: scope(), value: Some(scope()) },
     ];
     [others, txn_samples(), queue_samples(), member_samples()].concat()
 }
@@ -139,7 +143,7 @@ fn member_samples() -> Vec<Command> {
     };
     let changes = [
         MemberChange::Invite(invite),
-        MemberChange::Bind { id, incarnation },
+        MemberChange::Bind { id, incarnation, name: text() },
         MemberChange::Promote { id, is_automatic: true },
         MemberChange::Demote { id },
         MemberChange::Remove { id },

@@ -34,6 +34,8 @@ pub enum MemberChange {
     Bind {
         id: NodeId,
         incarnation: Incarnation,
+        /// The name of the node. A member that was invited without a name gets it.
+        name: String,
     },
     /// Makes a learner a voter, and removes the member that it replaces.
     Promote {
@@ -66,7 +68,7 @@ pub enum MemberChange {
 
 impl_encode!(enum MemberChange {
     1: Invite(invite),
-    2: Bind { id, incarnation },
+    2: Bind { id, incarnation, name },
     3: Promote { id, is_automatic },
     4: Demote { id },
     5: Remove { id },
@@ -78,6 +80,7 @@ impl_encode!(enum MemberChange {
 /// Adds a learner with a new id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InviteCommand {
+    /// Empty if the member gets its name when it starts.
     pub name: String,
     pub address: String,
     pub replaces: Option<NodeId>,
@@ -93,6 +96,7 @@ impl MemberChange {
     pub fn is_valid(&self) -> bool {
         match self {
             Self::Invite(invite) => fits(&invite.name, &invite.address),
+            Self::Bind { name, .. } => fits(name, ""),
             Self::Move { address, .. } => fits("", address),
             _ => true,
         }
@@ -285,6 +289,9 @@ impl Membership {
             | MemberChange::Move { id, .. }
             | MemberChange::CheckStop { id } => id,
         };
+        if let MemberChange::Bind { name, .. } = change {
+            self.check_name(id, name)?;
+        }
         let voters: Vec<_> = self.iter().filter(|it| !it.learner).map(|it| it.id).collect();
         let member = self.by_id.get_mut(&id).ok_or(MemberRejection::NotFound(id))?;
         let steps = match *change {
@@ -295,7 +302,10 @@ impl Membership {
             {
                 return Err(MemberRejection::LastVoter(member.name.clone()));
             }
-            MemberChange::Bind { incarnation, .. } if member.incarnation.is_none() => {
+            MemberChange::Bind { incarnation, ref name, .. } if member.incarnation.is_none() => {
+                if member.name.is_empty() {
+                    member.name.clone_from(name);
+                }
                 (member.incarnation, self.version) = (Some(incarnation), index);
                 None
             }
@@ -395,6 +405,15 @@ impl Membership {
         NodeId::new(id)
     }
 
+    /// Fails if the member `id` has no name yet, and another member has this one.
+    pub fn check_name(&self, id: NodeId, name: &str) -> Result<(), MemberRejection> {
+        let is_unnamed = self.get(id).is_some_and(|member| member.name.is_empty());
+        match self.iter().find(|other| is_unnamed && other.id != id && other.name == name) {
+            Some(other) => Err(MemberRejection::NameInUse { id: other.id, name: name.to_owned() }),
+            None => Ok(()),
+        }
+    }
+
     /// Fails if the member `id` cannot move to an address, because another one has or awaits it.
     pub(super) fn check_address(&self, id: NodeId, address: &str) -> Result<(), MemberRejection> {
         let own = self.get(id);
@@ -416,7 +435,7 @@ impl Membership {
 /// Fails if a new member does not fit beside the `others`.
 fn check_room(new: &Member, others: &[&Member], replaces: bool) -> Result<(), MemberRejection> {
     for other in others.iter().filter(|other| Some(other.id) != new.replaces) {
-        if other.name == new.name {
+        if other.name == new.name && !new.name.is_empty() {
             return Err(MemberRejection::NameInUse { id: other.id, name: new.name.clone() });
         }
         if other.address == new.address {
@@ -432,8 +451,9 @@ fn check_room(new: &Member, others: &[&Member], replaces: bool) -> Result<(), Me
     };
     let joining: Vec<_> = others.iter().filter(|it| is_joining(it)).collect();
     if !replaces && joining.len() >= MAX_JOINING {
-        let names = joining.iter().map(|member| member.name.clone());
-        return Err(MemberRejection::TooManyJoining(names.collect()));
+        let names =
+            joining.iter().map(|it| if it.name.is_empty() { &it.address } else { &it.name });
+        return Err(MemberRejection::TooManyJoining(names.cloned().collect()));
     }
     Ok(())
 }

@@ -107,7 +107,12 @@ impl TestLog {
     }
 
     fn promote(&mut self, id: NodeId) {
-        self.change(MemberChange::Bind { id, incarnation: Incarnation::new(id.get()) }).unwrap();
+        self.change(MemberChange::Bind {
+            id,
+            incarnation: Incarnation::new(id.get()),
+            name: String::new(),
+        })
+        .unwrap();
         self.change(MemberChange::Promote { id, is_automatic: true }).unwrap();
     }
 
@@ -188,7 +193,7 @@ fn an_invitation_is_repeated_until_it_is_used_and_expires_only_if_it_is_the_newe
     log.change(MemberChange::Expire { id, invited_at }).unwrap();
     let invited_at = log.members().get(id).unwrap().invited_at;
     for incarnation in [5, 6].map(Incarnation::new) {
-        log.change(MemberChange::Bind { id, incarnation }).unwrap();
+        log.change(MemberChange::Bind { id, incarnation, name: String::new() }).unwrap();
     }
     log.change(MemberChange::Expire { id, invited_at }).unwrap();
     assert_eq!(log.members().get(id).unwrap().incarnation, Some(Incarnation::new(5)));
@@ -235,7 +240,12 @@ fn a_repeated_replacement_returns_the_same_member_at_every_stage() {
         let id = log.invite(name, address, Some(old)).unwrap();
         assert_ne!(id, old);
         assert_eq!(log.invite(name, address, Some(old)), Ok(id));
-        log.change(MemberChange::Bind { id, incarnation: Incarnation::new(id.get()) }).unwrap();
+        log.change(MemberChange::Bind {
+            id,
+            incarnation: Incarnation::new(id.get()),
+            name: String::new(),
+        })
+        .unwrap();
         assert_eq!(log.invite(name, address, Some(old)), Ok(id), "after its start");
         log.promote(id);
         assert_eq!(log.invite(name, address, Some(old)), Ok(id), "after its promotion");
@@ -293,7 +303,9 @@ fn any_change(members: &Membership, (kind, pick, text): (u8, usize, u8)) -> Memb
     match kind {
         0 => invite(&name, &address, None),
         1 | 2 => invite(&name, &address, Some(id)),
-        3 => MemberChange::Bind { id, incarnation: Incarnation::new(id.get()) },
+        3 => {
+            MemberChange::Bind { id, incarnation: Incarnation::new(id.get()), name: String::new() }
+        }
         4 | 5 => MemberChange::Promote { id, is_automatic: kind == 4 },
         6 => MemberChange::Demote { id },
         7 => MemberChange::Remove { id },

@@ -121,6 +121,8 @@ pub enum CompareTarget {
     ModRevision(Revision),
     Value(Bytes),
     Lease(LeaseId),
+    /// The value of the first attribute in the range, or `None` if the range has no attribute.
+    Attribute(Option<Bytes>),
 }
 
 /// The response to a transaction.
@@ -173,9 +175,12 @@ impl PutCommand {
 }
 
 impl TxnCommand {
-    /// Returns whether both branches contain only reads.
+    /// Returns whether both branches contain only reads, and all conditions concern keys.
+    ///
+    /// Attributes are not published to readers, so a condition on them needs a log entry.
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| matches!(op, OpCommand::Range(_)))
+            && !self.compares.iter().any(|it| matches!(it.target, CompareTarget::Attribute(_)))
     }
 
     fn branch(&self, succeeded: bool) -> &[OpCommand] {

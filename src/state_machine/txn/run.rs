@@ -1,5 +1,7 @@
 //! Deciding, validating and running a transaction.
 
+use std::cmp::Ordering;
+
 use super::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
     PutCommand, TxnCommand, TxnCommandResponse,
@@ -9,7 +11,7 @@ use crate::ids::Revision;
 use crate::mvcc::{KeyValue, Mvcc, MvccReader, MvccView, Query, ReadError, Record};
 use crate::state_machine::lease::LeaseTable;
 use crate::state_machine::unfinished::ChangeStep;
-use crate::state_machine::{CommandResponse, Rejection};
+use crate::state_machine::{AttributeTable, CommandResponse, Rejection};
 
 /// The branches to run, in the order in which the transaction reaches them. True means `success`.
 struct BranchPath(Vec<bool>);
@@ -34,7 +36,10 @@ impl From<Rejection> for PlanError {
 
 impl CompareCondition {
     /// Returns whether the condition holds in this state.
-    fn holds(&self, view: &MvccView<'_>) -> Result<bool, ReadError> {
+    fn holds(&self, view: &MvccView<'_>, attributes: &AttributeTable) -> Result<bool, ReadError> {
+        if let CompareTarget::Attribute(value) = &self.target {
+            return Ok(self.accepts(attributes.first_value(&self.range).cmp(&value.as_ref())));
+        }
         let all = view.all_match(&self.range, |record| self.holds_for(Some(record)))?;
         // A range without live keys is treated as one missing key.
         Ok(all.unwrap_or_else(|| self.holds_for(None)))
@@ -55,7 +60,14 @@ impl CompareCondition {
                 Some(record) => record.value().cmp(value),
                 None => return false,
             },
+            // A key is not an attribute.
+            CompareTarget::Attribute(_) => return false,
         };
+        self.accepts(ordering)
+    }
+
+    /// Returns whether the operator accepts this order of the stored value and the target.
+    fn accepts(&self, ordering: Ordering) -> bool {
         match self.operator {
             CompareOperator::Equal => ordering.is_eq(),
             CompareOperator::NotEqual => ordering.is_ne(),
@@ -138,16 +150,25 @@ impl DeleteCommand {
 
 impl TxnCommand {
     /// Decides and validates: steps 1 and 2 of the module documentation.
-    fn plan(&self, view: &MvccView<'_>, leases: &LeaseTable) -> Result<BranchPath, PlanError> {
+    fn plan(
+        &self,
+        view: &MvccView<'_>,
+        leases: &LeaseTable,
+        attributes: &AttributeTable,
+    ) -> Result<BranchPath, PlanError> {
         let mut path = BranchPath(Vec::new());
-        self.decide(view, leases, &mut path)?;
+        self.decide(view, leases, attributes, &mut path)?;
         Ok(path)
     }
 
     /// Returns whether all conditions hold.
-    fn succeeds(&self, view: &MvccView<'_>) -> Result<bool, ReadError> {
+    fn succeeds(
+        &self,
+        view: &MvccView<'_>,
+        attributes: &AttributeTable,
+    ) -> Result<bool, ReadError> {
         for compare in &self.compares {
-            if !compare.holds(view)? {
+            if !compare.holds(view, attributes)? {
                 return Ok(false);
             }
         }
@@ -158,16 +179,17 @@ impl TxnCommand {
         &self,
         view: &MvccView<'_>,
         leases: &LeaseTable,
+        attributes: &AttributeTable,
         path: &mut BranchPath,
     ) -> Result<(), PlanError> {
-        let succeeded = self.succeeds(view)?;
+        let succeeded = self.succeeds(view, attributes)?;
         path.0.push(succeeded);
         for op in self.branch(succeeded) {
             match op {
                 OpCommand::Range(query) => validate_read(query, view)?,
                 OpCommand::Put(put) => put.validate(view, leases)?,
                 OpCommand::Delete(_) => {}
-                OpCommand::Txn(txn) => txn.decide(view, leases, path)?,
+                OpCommand::Txn(txn) => txn.decide(view, leases, attributes, path)?,
             }
         }
         Ok(())
@@ -184,9 +206,10 @@ impl TxnCommand {
     pub(in super::super) fn start(
         self,
         (mvcc, leases): (&mut Mvcc, &mut LeaseTable),
+        attributes: &AttributeTable,
         with_responses: bool,
     ) -> Result<Result<TxnRun, Rejection>> {
-        let path = match self.plan(&mvcc.view(), leases) {
+        let path = match self.plan(&mvcc.view(), leases, attributes) {
             Ok(path) => path,
             Err(PlanError::Rejected(rejection)) => return Ok(Err(rejection)),
             Err(PlanError::Read(error)) => return Err(error.into()),
@@ -200,8 +223,8 @@ impl TxnCommand {
     /// Runs a read-only transaction on the published state, which must be recent enough.
     pub fn read(&self, reader: &MvccReader) -> Result<TxnCommandResponse> {
         reader.view(|view| {
-            // A read-only transaction has no puts, so it needs no leases.
-            let path = match self.plan(view, &LeaseTable::default()) {
+            // A read-only transaction needs neither leases nor attributes.
+            let path = match self.plan(view, &LeaseTable::default(), &AttributeTable::default()) {
                 Ok(path) => path,
                 Err(PlanError::Read(error)) => return Err(error),
                 Err(PlanError::Rejected(rejection)) => {

@@ -7,7 +7,7 @@ use crate::ids::{Index, Term};
 use crate::mvcc::Mvcc;
 use crate::state_machine::lease::LeaseTable;
 use crate::state_machine::unfinished::ChangeStep;
-use crate::state_machine::{CommandResponse, Rejection};
+use crate::state_machine::{AttributeTable, CommandResponse, Rejection};
 
 /// Generates one of a few keys, so that operations often use the same key.
 fn key() -> impl Strategy<Value = Bytes> {
@@ -162,7 +162,10 @@ fn txn_18_skipping_reads_changes_nothing_else() {
     let (mut here, mut there) = (Mvcc::new(), Mvcc::new());
     let run = |txn: &TxnCommand, mvcc: &mut Mvcc, with_responses| {
         let (mut leases, mut detached) = (LeaseTable::default(), Vec::new());
-        let mut started = txn.clone().start((mvcc, &mut leases), with_responses).unwrap()?;
+        let mut started = txn
+            .clone()
+            .start((mvcc, &mut leases), &AttributeTable::default(), with_responses)
+            .unwrap()?;
         let mut step = ChangeStep::new(mvcc, &mut leases, &mut detached, 2);
         Ok::<_, Rejection>(started.run(&mut step).unwrap().unwrap())
     };

@@ -64,8 +64,28 @@ pub(super) fn write(
     header: &SnapshotHeader,
     sections: impl Iterator<Item = Result<Section>>,
 ) -> Result<SnapshotDigest> {
+    let (mut written, mut synced) = (0_u64, 0_u64);
+    let digest = encode(header, sections, |bytes| {
+        file.write_at(written, bytes).map_err(io_context("write", path))?;
+        written = written.saturating_add(bytes.len() as u64);
+        if written.saturating_sub(synced) >= SYNC_BYTES {
+            file.sync().map_err(io_context("sync", path))?;
+            synced = written;
+        }
+        Ok(())
+    })?;
+    file.sync().map_err(io_context("sync", path))?;
+    Ok(digest)
+}
+
+/// Passes the bytes of a snapshot file to `sink`, in order, in parts of a limited size.
+pub fn encode(
+    header: &SnapshotHeader,
+    sections: impl Iterator<Item = Result<Section>>,
+    sink: impl FnMut(&[u8]) -> Result<()>,
+) -> Result<SnapshotDigest> {
     let (buf, hash) = (BytesMut::new(), XxHash3_64::new());
-    let mut out = SnapshotWriter { file, path, buf, written: 0, synced: 0, hash };
+    let mut out = SnapshotWriter { sink, buf, written: 0, hash };
     let mut crc = put_header(&mut out.buf, header);
     let mut count: u64 = 0;
     for section in sections {
@@ -87,30 +107,22 @@ pub(super) fn write(
     body.put_u64_le(hash);
     put_section(&mut out.buf, crc, KIND_TRAILER, &body);
     out.flush()?;
-    file.sync().map_err(io_context("sync", path))?;
     Ok(SnapshotDigest { file_bytes: out.written, hash })
 }
 
-struct SnapshotWriter<'a> {
-    file: &'a dyn VfsFile,
-    path: &'a Path,
+struct SnapshotWriter<S> {
+    sink: S,
     buf: BytesMut,
     written: u64,
-    /// The number of durable bytes.
-    synced: u64,
     hash: XxHash3_64,
 }
 
-impl SnapshotWriter<'_> {
+impl<S: FnMut(&[u8]) -> Result<()>> SnapshotWriter<S> {
     fn flush(&mut self) -> Result<()> {
         self.hash.write(&self.buf);
-        self.file.write_at(self.written, &self.buf).map_err(io_context("write", self.path))?;
+        (self.sink)(&self.buf)?;
         self.written = self.written.saturating_add(self.buf.len() as u64);
         self.buf.clear();
-        if self.written.saturating_sub(self.synced) >= SYNC_BYTES {
-            self.file.sync().map_err(io_context("sync", self.path))?;
-            self.synced = self.written;
-        }
         Ok(())
     }
 }

@@ -48,7 +48,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, Index, Term};
 use crate::storage::vfs::{OpenMode, Vfs, parent_dir};
 use file::SnapshotDigest;
-pub use file::{SnapshotHeader, SnapshotReader};
+pub use file::{SnapshotHeader, SnapshotReader, encode as encode_snapshot};
 pub use incoming::{IncomingSnapshot, SnapshotFileId};
 
 /// The position, size and hash of a snapshot file.

@@ -240,7 +240,7 @@ fn command(input: &mut Input<'_>, kind: u8) -> Command {
     }
 }
 
-/// Returns a command that concerns the members, with few names and addresses.
+/// Returns a command that concerns the members or the attributes, with few names and addresses.
 fn member_command(input: &mut Input<'_>) -> Command {
     let id = NodeId::new(1 + u64::from(input.byte() % 5));
     let (name, address) = (format!("n{}", input.byte() % 6), format!("host:{}", input.byte() % 6));
@@ -255,12 +255,15 @@ fn member_command(input: &mut Input<'_>) -> Command {
                 ..InviteCommand::default()
             })
         }
-        2 => MemberChange::Bind { id, incarnation: Incarnation::new(input.number()) },
+        2 => MemberChange::Bind { id, incarnation: Incarnation::new(input.number()), name },
         3 => MemberChange::Promote { id, is_automatic: flag },
         4 => MemberChange::Demote { id },
         5 => MemberChange::Remove { id },
         6 => MemberChange::Expire { id, invited_at: index },
         7 => MemberChange::Move { id, address },
+        8 if index.get() % 2 == 1 => {
+            return Command::SetAttribute { key: name.into(), value: flag.then(|| address.into()) };
+        }
         8 => MemberChange::CheckStop { id },
         9 => {
             let refusal = flag.then(|| Box::new(MemberRejection::NoQuorum(vec![name])));

@@ -319,6 +319,10 @@ impl fmt::Display for AsEdn<'_, CompareCondition> {
             }
             CompareTarget::Value(value) => write!(f, ":field :value, :operand {}}}", AsEdn(value)),
             CompareTarget::Lease(lease) => write!(f, ":field :lease, :operand {lease}}}"),
+            CompareTarget::Attribute(None) => write!(f, ":field :attribute, :operand nil}}"),
+            CompareTarget::Attribute(Some(value)) => {
+                write!(f, ":field :attribute, :operand {}}}", AsEdn(value))
+            }
         }
     }
 }

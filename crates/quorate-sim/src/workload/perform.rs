@@ -168,5 +168,7 @@ fn condition(compare: &CompareCondition) -> Compare {
         }
         CompareTarget::Value(given) => is!(Compare::value(range), compare.operator, given),
         CompareTarget::Lease(given) => is!(Compare::lease(range), compare.operator, given),
+        CompareTarget::Attribute(Some(given)) => Compare::attribute(range.start(), given),
+        CompareTarget::Attribute(None) => Compare::no_attribute(range),
     }
 }

@@ -100,6 +100,8 @@ fn holds_for(compare: &CompareCondition, kv: Option<&Kv>) -> bool {
         CompareTarget::CreateRevision(given) => kv.map_or(missing, |kv| kv.create).cmp(given),
         CompareTarget::ModRevision(given) => kv.map_or(missing, |kv| kv.modified).cmp(given),
         CompareTarget::Lease(given) => kv.map(|kv| kv.lease).unwrap_or_default().cmp(given),
+        // No call of the model writes an attribute.
+        CompareTarget::Attribute(given) => None.cmp(given),
         CompareTarget::Value(given) => match kv {
             Some(kv) => kv.value.cmp(given),
             None => return false,

@@ -1,0 +1,106 @@
+//! The public calls that read and write attributes.
+
+use bytes::Bytes;
+
+use super::call::{Call, CallContext};
+use super::kv::write_error;
+use crate::api::Store;
+use crate::error::Result;
+use crate::mvcc::{IntoBytes, KeyRange};
+use crate::node::node_api::Request;
+use crate::state_machine::{Command, CommandResponse, check_attribute};
+
+/// A handle to the attributes: replicated data of the application that is not part of the keys.
+///
+/// Created by [`Store::attributes`]. Use attributes for what a service must know about itself, such
+/// as its settings, while all keys belong to its users. An attribute is a key with a value, and has
+/// no revision, history or lease. Reads and watchers of keys never see it, and the quota does not
+/// apply. Backups contain the attributes. A [scoped](Store::scoped) handle adds its prefix.
+///
+/// A transaction can depend on attributes: see [`Compare::attribute`](crate::Compare::attribute).
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// use quorate::{Compare, Op};
+///
+/// store.attributes().put("frozen", "for the migration").await?;
+///
+/// let write = store.txn().when(Compare::no_attribute("frozen")).then(Op::put("color", "red"));
+/// assert!(!write.await?.succeeded());
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+///
+/// Reads fail like a [`Get`](crate::kv::Get), and writes like a [`Put`](crate::kv::Put). A write
+/// also fails with [`is_invalid`](crate::Error::is_invalid) if the key has more than 1,024 bytes,
+/// the value more than 64 KiB, or all attributes together more than 4 MiB. Each attribute counts 64
+/// bytes more than its key and its value.
+#[derive(Clone, Debug)]
+pub struct Attributes {
+    store: Store,
+}
+
+impl Attributes {
+    pub(crate) fn new(store: &Store) -> Self {
+        Self { store: store.clone() }
+    }
+
+    /// Returns the value of an attribute, or `None` if it does not exist. The read is linearizable.
+    pub fn get(&self, key: impl IntoBytes) -> Call<Option<Bytes>> {
+        let range = KeyRange::key(key);
+        Call::new(&self.store, async move |context| {
+            Ok(list(&context, range).await?.pop().map(|(_, value)| value))
+        })
+    }
+
+    /// Returns the keys and values of the attributes with a prefix, in the order of their keys.
+    ///
+    /// The read is linearizable. The empty prefix selects all attributes.
+    pub fn list(&self, prefix: impl IntoBytes) -> Call<Vec<(Bytes, Bytes)>> {
+        let range = KeyRange::prefix(prefix);
+        Call::new(&self.store, async move |context| list(&context, range).await)
+    }
+
+    /// Returns the attributes with a prefix as far as this member knows them. It needs no quorum.
+    pub fn list_local(&self, prefix: impl IntoBytes) -> Call<Vec<(Bytes, Bytes)>> {
+        let range = KeyRange::prefix(prefix);
+        Call::new(&self.store, async move |context| list_local(&context, range).await)
+    }
+
+    /// Writes an attribute. The revision of the store does not change.
+    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Call<()> {
+        let (key, value) = (key.into_bytes(), value.into_bytes());
+        Call::new(&self.store, async move |context| set(&context, key, Some(value)).await.map(drop))
+    }
+
+    /// Deletes an attribute, and returns whether it existed.
+    pub fn delete(&self, key: impl IntoBytes) -> Call<bool> {
+        let key = key.into_bytes();
+        Call::new(&self.store, async move |context| set(&context, key, None).await)
+    }
+}
+
+async fn list(context: &CallContext, range: KeyRange) -> Result<Vec<(Bytes, Bytes)>> {
+    range.check()?;
+    context.submit(|response, timeout| Request::Read { timeout, response }).await?;
+    list_local(context, range).await
+}
+
+async fn list_local(context: &CallContext, range: KeyRange) -> Result<Vec<(Bytes, Bytes)>> {
+    let scope = context.store.scope();
+    let range = scope.full_range(range)?;
+    let found = context.submit(|response, _| Request::ListAttributes { range, response }).await?;
+    Ok(found.into_iter().map(|(key, value)| (scope.strip_key(&key), value)).collect())
+}
+
+/// Writes or deletes an attribute, and returns whether it existed.
+async fn set(context: &CallContext, key: Bytes, value: Option<Bytes>) -> Result<bool> {
+    let key = context.store.scope().full_key(key)?;
+    check_attribute(&key, value.as_deref().unwrap_or_default())?;
+    match context.write(&Command::SetAttribute { key, value }).await? {
+        CommandResponse::AttributeSet { existed } => Ok(existed),
+        other => Err(write_error("change of an attribute", other)),
+    }
+}

@@ -1,0 +1,95 @@
+//! Attributes: replicated data of the application, beside the keys of the store.
+//!
+//! An attribute has no revision, history, lease or event. All attributes are part of the head of a
+//! state snapshot, which is encoded while the node waits, so their total size is limited. The
+//! limits are constants, because all members must reject the same commands.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Included, Unbounded};
+
+use bytes::Bytes;
+
+use super::{CommandResponse, Rejection};
+use crate::codec::impl_encode;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::KeyRange;
+
+/// The maximum length of the key of an attribute.
+const MAX_KEY_BYTES: usize = 1 << 10;
+
+/// The maximum length of the value of an attribute.
+const MAX_VALUE_BYTES: usize = 64 << 10;
+
+/// The maximum size of all attributes together.
+pub(super) const MAX_ATTRIBUTES_BYTES: usize = 4 << 20;
+
+/// What an attribute counts in addition to its key and its value.
+const OVERHEAD_BYTES: usize = 64;
+
+/// The attributes, in the order of their keys.
+#[derive(Debug, Default)]
+pub struct AttributeTable {
+    by_key: BTreeMap<Bytes, Bytes>,
+}
+
+impl_encode!(struct AttributeTable { by_key });
+
+impl AttributeTable {
+    /// Writes an attribute, or deletes it if there is no value.
+    pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> CommandResponse {
+        let Some(value) = value else {
+            return CommandResponse::AttributeSet { existed: self.by_key.remove(key).is_some() };
+        };
+        let replaced = self.by_key.get(key).map_or(0, |old| size_of_attribute(key, old));
+        let bytes = self.bytes() - replaced + size_of_attribute(key, value);
+        if bytes > MAX_ATTRIBUTES_BYTES {
+            return CommandResponse::Rejected(Rejection::AttributesFull(bytes));
+        }
+        // Copies, because a slice would keep the whole message that contained the command.
+        let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+        CommandResponse::AttributeSet { existed: self.by_key.insert(key, value).is_some() }
+    }
+
+    /// Returns the keys and values of the attributes in a range.
+    pub fn list(&self, range: &KeyRange) -> Vec<(Bytes, Bytes)> {
+        self.range(range).map(|(key, value)| (key.clone(), value.clone())).collect()
+    }
+
+    /// Returns the value of the first attribute in a range.
+    pub(super) fn first_value(&self, range: &KeyRange) -> Option<&Bytes> {
+        self.range(range).next().map(|(_, value)| value)
+    }
+
+    /// Returns whether a table from a snapshot is within the limits.
+    pub(super) fn is_valid(&self) -> bool {
+        self.by_key.iter().all(|(key, value)| check_attribute(key, value).is_ok())
+            && self.bytes() <= MAX_ATTRIBUTES_BYTES
+    }
+
+    fn range(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+        let from_start = self.by_key.range::<[u8], _>((Included(range.start()), Unbounded));
+        from_start.take_while(|(key, _)| range.contains(key))
+    }
+
+    fn bytes(&self) -> usize {
+        self.by_key.iter().map(|(key, value)| size_of_attribute(key, value)).sum()
+    }
+}
+
+fn size_of_attribute(key: &[u8], value: &[u8]) -> usize {
+    OVERHEAD_BYTES.saturating_add(key.len()).saturating_add(value.len())
+}
+
+/// Checks the lengths of the key and the value of an attribute.
+pub fn check_attribute(key: &Bytes, value: &[u8]) -> Result<()> {
+    KeyRange::key(key.clone()).check()?;
+    let lengths = [("key", key.len(), MAX_KEY_BYTES), ("value", value.len(), MAX_VALUE_BYTES)];
+    match lengths.into_iter().find(|(_, len, limit)| len > limit) {
+        Some((part, len, limit)) => {
+            let text =
+                format!("the {part} of an attribute is too long: {len} bytes (limit {limit})");
+            Err(Error::new(ErrorKind::TooLarge, text))
+        }
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,132 @@
+//! Attributes, and what else a service needs to describe its member to remote clients.
+
+use bytes::Bytes;
+use quorate::watch::WatchUpdate;
+use quorate::{Compare, KeyRange, Op, WatchId};
+
+use super::cluster::{TIMEOUT, TestCluster, value};
+use super::routed::assert_says;
+
+fn pairs(pairs: &[(&'static str, &'static str)]) -> Vec<(Bytes, Bytes)> {
+    pairs.iter().map(|(key, value)| (Bytes::from(*key), Bytes::from(*value))).collect()
+}
+
+#[test]
+fn dm_19_attributes_are_replicated_apart_from_the_keys() {
+    let mut cluster = TestCluster::open(3);
+    let revision = cluster.store(0).put("a/1", "key").wait().unwrap().header.revision;
+    let attributes = cluster.store(0).attributes();
+    for (key, value) in [("b", "3"), ("a/2", "2"), ("a/1", "old"), ("a/1", "1")] {
+        attributes.put(key, value).wait().unwrap();
+    }
+    let other = cluster.store(1).attributes();
+    assert_eq!(other.list("a/").wait().unwrap(), pairs(&[("a/1", "1"), ("a/2", "2")]));
+    assert_eq!(other.get("b").wait().unwrap().unwrap(), "3");
+    assert_eq!(other.get("a").wait().unwrap(), None);
+    assert_eq!([(); 2].map(|()| other.delete("a/2").wait().unwrap()), [true, false]);
+
+    let scoped = cluster.store(2).scoped("a/").attributes();
+    scoped.put("3", "").wait().unwrap();
+    assert_eq!(scoped.list("").wait().unwrap(), pairs(&[("1", "1"), ("3", "")]));
+    let keys = cluster.store(2).range(..).wait().unwrap();
+    assert_eq!((keys.header.revision, keys.count), (revision, 1));
+    assert_eq!(value(&cluster.store(2), "a/1").unwrap(), b"key");
+    cluster.assert_equal_hashes();
+
+    let all = pairs(&[("a/1", "1"), ("a/3", ""), ("b", "3")]);
+    let backup = cluster.dir(0).with_file_name("backup");
+    cluster.node(2).backup(&backup).wait().unwrap();
+    let restored = TestCluster::open_with(1, |_, config| config.initial_backup(&backup));
+    assert_eq!(restored.store(0).attributes().list("").wait().unwrap(), all);
+
+    // Without a quorum, and after a restart.
+    (0..3).for_each(|member| drop(cluster.remove_node(member).close(TIMEOUT).wait()));
+    cluster.reopen(2);
+    assert_eq!(cluster.store(2).attributes().list_local("").wait().unwrap(), all);
+}
+
+#[test]
+fn dm_20_attributes_have_limits() {
+    let cluster = TestCluster::open(1);
+    let (attributes, largest) = (cluster.store(0).attributes(), vec![0; 64 << 10]);
+    let fails = |key: &str, value: &[u8], text| {
+        let error = attributes.put(key, value).wait().unwrap_err();
+        assert!(error.is_invalid() && !error.is_unknown(), "{error}");
+        assert_says(&error, text);
+    };
+    fails("", b"", "the key is empty");
+    fails(&"k".repeat(1_025), b"", "1025 bytes (limit 1024)");
+    fails("k", &vec![0; (64 << 10) + 1], "65537 bytes (limit 65536)");
+    for number in 0..63 {
+        attributes.put(number.to_string(), &largest[..]).wait().unwrap();
+    }
+    fails("63", &largest, "(limit 4194304)");
+    assert_eq!(attributes.get("63").wait().unwrap(), None);
+    // A replaced value does not count twice.
+    attributes.put("0", &largest[..]).wait().unwrap();
+    attributes.delete("0").wait().unwrap();
+    attributes.put("63", &largest[..]).wait().unwrap();
+}
+
+#[test]
+fn txn_21_a_transaction_depends_on_attributes() {
+    let cluster = TestCluster::open(3);
+    let store = cluster.store(1);
+    cluster.store(0).attributes().put("alarms/1", "full").wait().unwrap();
+    store.put("key", "full").wait().unwrap();
+    let holds = |condition| store.txn().when(condition).wait().unwrap().succeeded();
+    assert!(holds(Compare::attribute("alarms/1", "full")));
+    assert!(!holds(Compare::attribute("alarms/1", "other")));
+    assert!(!holds(Compare::attribute("key", "full")));
+    assert!(holds(Compare::no_attribute("alarms/")));
+    assert!(holds(Compare::no_attribute(KeyRange::prefix("a/"))));
+    let scoped = store.scoped("alarms/").txn().when(Compare::attribute("1", "full"));
+    assert!(scoped.wait().unwrap().succeeded());
+
+    let put = || {
+        let no_alarm = Compare::no_attribute(KeyRange::prefix("alarms/"));
+        store.txn().when(no_alarm).then(Op::put("key", "new")).wait().unwrap();
+        value(&store, "key").unwrap()
+    };
+    assert_eq!(put(), b"full");
+    cluster.store(2).attributes().delete("alarms/1").wait().unwrap();
+    assert_eq!(put(), b"new");
+    cluster.assert_equal_hashes();
+}
+
+/// `MNT-1`, `DM-19`
+#[test]
+fn the_status_shows_the_quota_and_attributes_work_there() {
+    let cluster = TestCluster::open_with(1, |_, config| {
+        config.max_request_bytes(1 << 16).quota_bytes(1 << 16)
+    });
+    let (node, store) = (cluster.node(0), cluster.store(0));
+    assert_eq!((node.status().quota_bytes, node.status().is_at_quota), (1 << 16, false));
+    store.put("large", vec![0; 65_000]).wait().unwrap();
+    for key in 1..=u8::MAX {
+        let was_at_quota = node.status().is_at_quota;
+        assert_eq!(store.put(vec![key], "").wait().is_err(), was_at_quota);
+        drop(store.put(vec![key, key], "").wait());
+    }
+    assert!(node.status().is_at_quota);
+    store.attributes().put("alarm", "full").wait().unwrap();
+    store.delete("large").wait().unwrap();
+    assert!(!node.status().is_at_quota);
+}
+
+#[test]
+fn wat_40_a_watcher_of_a_set_has_the_revision_of_its_creation() {
+    let mut cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    let before = store.put("key", "before").wait().unwrap().header;
+    assert_eq!(store.header().unwrap(), before);
+    let mut set = store.watch_set();
+    let id = set.add(store.watch("key")).unwrap();
+    let after = store.put("key", "after").wait().unwrap().header.revision;
+    let Ok(Some(WatchUpdate::Batch(_, batch))) = set.next_timeout(TIMEOUT) else { panic!() };
+    assert_eq!(batch.events()[0].kv().mod_revision(), after);
+    assert_eq!(set.created_revision(id), Some(before.revision));
+    assert_eq!(set.created_revision(WatchId::new(7)), None);
+    cluster.close(0);
+    assert!(store.header().unwrap_err().is_closed());
+}

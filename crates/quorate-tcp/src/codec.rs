@@ -14,6 +14,13 @@
 //!
 //! After that, both sides send empty frames to show that they are alive. Instead of an empty frame,
 //! the receiver can send a text at any time: the reason why it closes the connection.
+//!
+//! A new member can request its invitation instead of sending a hello. The connection then ends:
+//!
+//! ```text
+//!   sender     the frame "quorate?invitation1", and a frame with its address
+//!   receiver   an empty frame, and a frame with the text of the invitation
+//! ```
 
 use std::io;
 
@@ -22,6 +29,9 @@ use quorate::{ClusterId, Lane, NodeId};
 
 const MAGIC: &[u8; 7] = b"quorate";
 const VERSION: u8 = 1;
+
+/// The first frame of a request for an invitation. It is not a valid hello.
+pub(crate) const INVITATION_REQUEST: &[u8] = b"quorate?invitation1";
 
 /// The size of the length of a frame.
 const LENGTH_BYTES: usize = 4;

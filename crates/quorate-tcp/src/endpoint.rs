@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate::members::Invitation;
 use quorate::{ClusterId, Inbox, Lane, NodeId, Peer};
 use tokio::sync::{oneshot, watch};
 
+use crate::address::resolve;
 use crate::codec::Hello;
 use crate::counters::Counters;
 use crate::tls::Tls;
@@ -21,6 +23,8 @@ pub(crate) trait NodeInbox: Send + Sync {
     fn deliver(&self, from: NodeId, envelope: Bytes);
 
     fn report_unreachable(&self, peer: NodeId);
+
+    fn invitation(&self, address: &str) -> Option<Invitation>;
 }
 
 impl NodeInbox for Inbox {
@@ -36,6 +40,10 @@ impl NodeInbox for Inbox {
 
     fn report_unreachable(&self, peer: NodeId) {
         Self::report_unreachable(self, peer);
+    }
+
+    fn invitation(&self, address: &str) -> Option<Invitation> {
+        Self::invitation(self, address)
     }
 }
 
@@ -108,7 +116,7 @@ impl Endpoint {
             name: inbox.name().to_owned(),
             max_message_bytes: inbox.max_message_bytes(),
             inbox: Box::new(inbox),
-            resolve: Box::new(|address| Ok(address.to_socket_addrs()?.collect())),
+            resolve: Box::new(resolve),
             tls,
             peers: watch::Sender::new(None),
             counters: Counters::default(),

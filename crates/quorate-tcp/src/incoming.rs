@@ -15,9 +15,10 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{interval, timeout};
 
-use crate::codec::{Hello, MAX_HANDSHAKE_BYTES};
+use crate::codec::{Hello, INVITATION_REQUEST, MAX_HANDSHAKE_BYTES};
 use crate::endpoint::{CheckedSender, Endpoint};
 use crate::frames::{Connection, FrameReader, Reader, Writer, send_keep_alives, write_frame};
+use crate::join::send_invitation;
 use crate::logging::log_event;
 use crate::scoped_task::ScopedTask;
 use crate::tls::PeerCertificate;
@@ -162,7 +163,7 @@ impl Incoming {
         remote: SocketAddr,
     ) -> Option<IdentifiedConnection> {
         match timeout(HANDSHAKE_TIMEOUT, self.handshake(socket)).await {
-            Ok(Ok(connection)) => return Some(connection),
+            Ok(Ok(connection)) => return connection,
             Ok(Err((HandshakeFailure { reason, is_repeated }, connection))) => {
                 if is_repeated {
                     self.endpoint.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
@@ -177,10 +178,11 @@ impl Incoming {
         None
     }
 
+    /// Returns `None` if the other side has only requested its invitation.
     async fn handshake(
         &self,
         socket: TcpStream,
-    ) -> Result<IdentifiedConnection, RejectedConnection> {
+    ) -> Result<Option<IdentifiedConnection>, RejectedConnection> {
         // Without this option, small envelopes wait for others.
         let _ = socket.set_nodelay(true);
         let (connection, certificate): (Box<dyn Connection>, _) = match &self.endpoint.tls {
@@ -195,27 +197,31 @@ impl Incoming {
         match self.receive_hello(&mut reader, &mut writer, certificate.as_ref()).await {
             Ok(sender) => {
                 reader.max_frame_bytes = self.endpoint.max_message_bytes;
-                Ok(IdentifiedConnection { sender, reader, writer })
+                Ok(sender.map(|sender| IdentifiedConnection { sender, reader, writer }))
             }
             Err(reason) => Err((reason, reader.into_input().unsplit(writer))),
         }
     }
 
-    /// Returns the node that has connected.
+    /// Returns the node that has connected, or responds to its request for an invitation.
     async fn receive_hello(
         &self,
         reader: &mut Reader,
         writer: &mut Writer,
         certificate: Option<&PeerCertificate>,
-    ) -> Result<CheckedSender, HandshakeFailure> {
+    ) -> Result<Option<CheckedSender>, HandshakeFailure> {
         if certificate.is_some() {
             // The other side waits for this. If it sent the hello at once, it could miss the alert
             // that its certificate is invalid.
             write_frame(writer, &[]).await?;
             writer.flush().await?;
         }
-        let hello = Hello::decode(&reader.next().await?)?;
-        self.check(hello, certificate).await
+        let first = reader.next().await?;
+        if first == INVITATION_REQUEST {
+            send_invitation(&self.endpoint, (reader, writer), certificate).await?;
+            return Ok(None);
+        }
+        self.check(Hello::decode(&first)?, certificate).await.map(Some)
     }
 
     /// Checks the sender of `hello`. Fails with the reason for a rejection.

@@ -21,9 +21,11 @@
 //!   whose name or address it contains. You can replace the files while the member runs. [`Tls`]
 //!   describes what the holder of a certificate is trusted with.
 //! - **Members** can join, move and leave. The transport follows the list of its node, and a new
-//!   member needs only a certificate of the same authority.
+//!   member needs only a certificate of the same authority. It can ask the others for its
+//!   invitation: see [`request_invitation`].
 //! - **Addresses** are host names or IP addresses with a port. A name is resolved for each new
-//!   connection, so a member can move to another IP address.
+//!   connection, so a member can move to another IP address. An address can also be a URL with a
+//!   port, whose scheme and path are ignored. Of a list with commas, each entry is tried in turn.
 //! - **Lanes**: heartbeats and votes have their own connections, and do not wait for log entries
 //!   and snapshots.
 //! - **Limits**: if a member is slow or unreachable, up to about 73 MiB are queued for it, or four
@@ -50,11 +52,13 @@
 //! the other member ends a pause. Both sides notice within five seconds that the other machine has
 //! vanished.
 
+mod address;
 mod codec;
 mod counters;
 mod endpoint;
 mod frames;
 mod incoming;
+mod join;
 mod logging;
 #[cfg(feature = "metrics")]
 mod metrics_publisher;
@@ -66,6 +70,7 @@ mod tests;
 mod tls;
 mod transport;
 
+pub use join::request_invitation;
 pub use tls::Tls;
 pub use transport::TcpTransport;
 

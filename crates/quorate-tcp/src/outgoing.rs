@@ -1,6 +1,7 @@
 //! Connects to another member, and sends it the envelopes of one lane.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,11 +17,12 @@ use crate::endpoint::{Endpoint, KnownPeer};
 use crate::frames::{Connection, FrameReader, Reader, Writer, send_queue, write_frame};
 use crate::logging::log_event;
 use crate::queue::QueueReceiver;
+use crate::tls::Tls;
 
 /// The time limit for connecting to one of the addresses of a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time limit for finding the addresses, and for the handshake.
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before connecting again. It doubles with each attempt, up to `MAX_PAUSE`.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
@@ -80,41 +82,17 @@ impl Outgoing {
         }
     }
 
-    async fn connect(&self) -> io::Result<(Reader, Writer)> {
-        let socket = self.connect_socket().await?;
-        timeout(STEP_TIMEOUT, self.handshake(socket)).await?
-    }
-
     /// Finds the addresses of the member anew, because it may have moved, and connects to one.
-    async fn connect_socket(&self) -> io::Result<TcpStream> {
+    async fn connect(&self) -> io::Result<(Reader, Writer)> {
         let (endpoint, known) = (Arc::clone(&self.endpoint), Arc::clone(&self.known));
-        let resolve = spawn_blocking(move || (endpoint.resolve)(&known.peer.address));
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-        for address in timeout(STEP_TIMEOUT, resolve).await??? {
-            match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-                // If no process listens on a local port, the system may choose the same port for
-                // the outgoing end, which connects the socket to itself.
-                Ok(Ok(socket)) if socket.local_addr()? == address => {}
-                Ok(Ok(socket)) => return Ok(socket),
-                Ok(Err(error)) => last = error,
-                Err(elapsed) => last = elapsed.into(),
-            }
-        }
-        Err(last)
+        let socket = connect_socket(move || (endpoint.resolve)(&known.peer.address)).await?;
+        timeout(STEP_TIMEOUT, self.handshake(socket)).await?
     }
 
     /// Authenticates the other member, and tells it which member and lane this is.
     async fn handshake(&self, socket: TcpStream) -> io::Result<(Reader, Writer)> {
-        socket.set_nodelay(true)?;
-        let connection: Box<dyn Connection> = match &self.endpoint.tls {
-            None => Box::new(socket),
-            Some(tls) => Box::new(tls.connect(&self.known.peer, socket).await?),
-        };
-        let (input, mut writer) = split(connection);
-        let mut reader = FrameReader::new(input, MAX_HANDSHAKE_BYTES);
-        if self.endpoint.tls.is_some() {
-            check_accepted(&reader.next().await?)?;
-        }
+        let tls = self.endpoint.tls.as_ref();
+        let (mut reader, mut writer) = authenticate(socket, &self.known.peer, tls).await?;
         let hello = Hello {
             cluster: self.endpoint.cluster,
             from: self.own_id,
@@ -178,8 +156,45 @@ impl Outgoing {
     }
 }
 
+/// Connects to the first reachable address that `resolve` returns. `resolve` may block.
+pub(crate) async fn connect_socket(
+    resolve: impl FnOnce() -> io::Result<Vec<SocketAddr>> + Send + 'static,
+) -> io::Result<TcpStream> {
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    for address in timeout(STEP_TIMEOUT, spawn_blocking(resolve)).await??? {
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+            // If no process listens on a local port, the system may choose the same port for the
+            // outgoing end, which connects the socket to itself.
+            Ok(Ok(socket)) if socket.local_addr()? == address => {}
+            Ok(Ok(socket)) => return Ok(socket),
+            Ok(Err(error)) => last = error,
+            Err(elapsed) => last = elapsed.into(),
+        }
+    }
+    Err(last)
+}
+
+/// Authenticates `peer`, and waits until it has accepted the certificate of this member.
+pub(crate) async fn authenticate(
+    socket: TcpStream,
+    peer: &Peer,
+    tls: Option<&Tls>,
+) -> io::Result<(Reader, Writer)> {
+    socket.set_nodelay(true)?;
+    let connection: Box<dyn Connection> = match tls {
+        None => Box::new(socket),
+        Some(tls) => Box::new(tls.connect(peer, socket).await?),
+    };
+    let (input, writer) = split(connection);
+    let mut reader = FrameReader::new(input, MAX_HANDSHAKE_BYTES);
+    if tls.is_some() {
+        check_accepted(&reader.next().await?)?;
+    }
+    Ok((reader, writer))
+}
+
 /// Returns an error if the other member has sent the reason for a rejection.
-fn check_accepted(frame: &Bytes) -> io::Result<()> {
+pub(crate) fn check_accepted(frame: &Bytes) -> io::Result<()> {
     if frame.is_empty() {
         return Ok(());
     }

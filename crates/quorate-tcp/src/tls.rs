@@ -1,5 +1,7 @@
 //! Mutual TLS: the certificates of this member, and the checks of the other members.
 
+mod unverified;
+
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,6 +25,8 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
+use self::unverified::AnyCertificate;
+use crate::address::hosts;
 use crate::codec::invalid_data;
 use crate::logging::log_event;
 
@@ -32,7 +36,8 @@ use crate::logging::log_event;
 /// signed by the certificate authority of the cluster, and must contain the name of its member, or
 /// the host name or IP address from the member's address, as a *subject alternative name*. A
 /// certificate is accepted only for the members whose name or address it contains. A name that is
-/// not a valid DNS name, such as `1`, does not count: use the address.
+/// not a valid DNS name, such as `1`, does not count: use the address. A member that was invited
+/// without a name is known only by its address until it has joined.
 ///
 /// Prefer names. A member whose certificate contains only its address cannot move to another host,
 /// and members on the same host can speak for each other with such a certificate.
@@ -57,7 +62,8 @@ pub struct Tls {
 }
 
 struct PemFiles {
-    authorities: PathBuf,
+    /// `None` if the certificates of other members are not verified.
+    authorities: Option<PathBuf>,
     certificate: PathBuf,
     private_key: PathBuf,
 }
@@ -98,11 +104,38 @@ impl Tls {
         certificate: impl Into<PathBuf>,
         private_key: impl Into<PathBuf>,
     ) -> io::Result<Self> {
-        let files = PemFiles {
-            authorities: authorities.into(),
+        Self::load(PemFiles {
+            authorities: Some(authorities.into()),
             certificate: certificate.into(),
             private_key: private_key.into(),
-        };
+        })
+    }
+
+    /// Reads a certificate and its key for connections that are encrypted, but not authenticated.
+    ///
+    /// **Every program that can reach the port can change all data**, and an attacker between two
+    /// members can read it. This protects only against passive listeners. The certificate may be
+    /// self-signed. All members of the cluster must use this function, or none.
+    ///
+    /// ```no_run
+    /// # fn main() -> std::io::Result<()> {
+    /// let tls = quorate_tcp::Tls::without_verification("tls/a.pem", "tls/a.key")?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`from_pem_files`](Self::from_pem_files).
+    pub fn without_verification(
+        certificate: impl Into<PathBuf>,
+        private_key: impl Into<PathBuf>,
+    ) -> io::Result<Self> {
+        let (certificate, private_key) = (certificate.into(), private_key.into());
+        Self::load(PemFiles { authorities: None, certificate, private_key })
+    }
+
+    fn load(files: PemFiles) -> io::Result<Self> {
         let credentials = Arc::new(Credentials::load(&files)?);
         let loaded = Arc::new(Mutex::new(Loaded { credentials, logged_error: None }));
         Ok(Self { files: Arc::new(files), loaded })
@@ -123,10 +156,13 @@ impl Tls {
             Err(error) => return Err((error, socket)),
         };
         let stream = TlsAcceptor::from(Arc::new(config)).accept(socket).into_fallible().await?;
+        if self.files.authorities.is_none() {
+            return Ok((stream, PeerCertificate::NotVerified));
+        }
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
         // The handshake fails without a certificate.
         let certificate = certificates.first().map(|it| it.clone().into_owned());
-        Ok((stream, PeerCertificate(certificate)))
+        Ok((stream, PeerCertificate::Signed(certificate)))
     }
 
     /// Authenticates `peer`, to which this member has connected.
@@ -181,17 +217,15 @@ impl fmt::Debug for Tls {
 /// The certificates and the private key from the files.
 struct Credentials {
     provider: Arc<CryptoProvider>,
-    authorities: Arc<RootCertStore>,
+    /// `None` if the certificates of other members are not verified.
+    authorities: Option<Arc<RootCertStore>>,
     certificate: Arc<SingleCertAndKey>,
 }
 
 impl Credentials {
     fn load(files: &PemFiles) -> io::Result<Self> {
         let provider = Arc::new(aws_lc_rs::default_provider());
-        let mut authorities = RootCertStore::empty();
-        for authority in read_certificates(&files.authorities)? {
-            authorities.add(authority).map_err(|error| in_file(&files.authorities, error))?;
-        }
+        let authorities = files.authorities.as_deref().map(read_authorities).transpose()?;
         let chain = read_certificates(&files.certificate)?;
         let key = PrivateKeyDer::from_pem_file(&files.private_key)
             .map_err(|error| in_file(&files.private_key, error))?;
@@ -199,17 +233,20 @@ impl Credentials {
             .map_err(|error| in_file(&files.certificate, error))?;
         Ok(Self {
             provider,
-            authorities: Arc::new(authorities),
+            authorities: authorities.map(Arc::new),
             certificate: Arc::new(SingleCertAndKey::from(certificate)),
         })
     }
 
     /// Returns the settings for incoming connections.
     fn server_config(&self) -> io::Result<ServerConfig> {
-        let (authorities, provider) = (Arc::clone(&self.authorities), Arc::clone(&self.provider));
-        let verifier = WebPkiClientVerifier::builder_with_provider(authorities, provider)
-            .build()
-            .map_err(io::Error::other)?;
+        let provider = Arc::clone(&self.provider);
+        let verifier = match self.authorities.clone() {
+            Some(authorities) => WebPkiClientVerifier::builder_with_provider(authorities, provider)
+                .build()
+                .map_err(io::Error::other)?,
+            None => WebPkiClientVerifier::no_client_auth(),
+        };
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&[&TLS13])
             .map_err(io::Error::other)?
@@ -222,19 +259,32 @@ impl Credentials {
 
     /// Returns the settings for a connection to the member with these names.
     fn client_config(&self, names: Vec<ServerName<'static>>) -> io::Result<ClientConfig> {
-        let (authorities, provider) = (Arc::clone(&self.authorities), Arc::clone(&self.provider));
-        let verifier = WebPkiServerVerifier::builder_with_provider(authorities, provider)
-            .build()
-            .map_err(io::Error::other)?;
+        let provider = Arc::clone(&self.provider);
+        let verifier: Arc<dyn ServerCertVerifier> = match self.authorities.clone() {
+            Some(authorities) => {
+                let builder = WebPkiServerVerifier::builder_with_provider(authorities, provider);
+                let verifier = builder.build().map_err(io::Error::other)?;
+                Arc::new(MemberVerifier { verifier, names })
+            }
+            None => Arc::new(AnyCertificate(provider.signature_verification_algorithms)),
+        };
         let mut config = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&[&TLS13])
             .map_err(io::Error::other)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(MemberVerifier { verifier, names }))
+            .with_custom_certificate_verifier(verifier)
             .with_client_cert_resolver(Arc::clone(&self.certificate) as _);
         config.resumption = Resumption::disabled();
         Ok(config)
     }
+}
+
+fn read_authorities(path: &Path) -> io::Result<RootCertStore> {
+    let mut authorities = RootCertStore::empty();
+    for authority in read_certificates(path)? {
+        authorities.add(authority).map_err(|error| in_file(path, error))?;
+    }
+    Ok(authorities)
 }
 
 fn read_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
@@ -251,13 +301,19 @@ fn in_file(path: &Path, error: impl fmt::Display) -> io::Error {
     invalid_data(format!("{}: {error}", path.display()))
 }
 
-/// The certificate of a member that has connected to this one, signed by an authority.
-pub(crate) struct PeerCertificate(Option<CertificateDer<'static>>);
+/// The certificate of a member that has connected to this one.
+pub(crate) enum PeerCertificate {
+    /// An authority has signed it.
+    Signed(Option<CertificateDer<'static>>),
+    /// This member accepts every other side.
+    NotVerified,
+}
 
 impl PeerCertificate {
     /// Returns whether the certificate contains the name or the address of the member.
     pub(crate) fn is_valid_for(&self, peer: &Peer) -> bool {
-        let parsed = self.0.as_ref().map(ParsedCertificate::try_from);
+        let Self::Signed(certificate) = self else { return true };
+        let parsed = certificate.as_ref().map(ParsedCertificate::try_from);
         let Some(Ok(certificate)) = parsed else { return false };
         names_of(peer).iter().any(|name| verify_server_name(&certificate, name).is_ok())
     }
@@ -265,10 +321,8 @@ impl PeerCertificate {
 
 /// Returns the names that identify a member in a certificate, in the order of preference.
 fn names_of(peer: &Peer) -> Vec<ServerName<'static>> {
-    let host = peer.address.rsplit_once(':').map_or(&*peer.address, |(host, _port)| host);
-    let host = host.trim_start_matches('[').trim_end_matches(']'); // an IPv6 address
-    let names = [host, &peer.name].map(|name| ServerName::try_from(name.to_owned()));
-    names.into_iter().flatten().collect()
+    let names = hosts(&peer.address).chain([&*peer.name]);
+    names.filter_map(|name| ServerName::try_from(name.to_owned()).ok()).collect()
 }
 
 /// Accepts a certificate if it is valid for one of the names of a member.

@@ -3,6 +3,7 @@
 
 mod certificates;
 mod connections;
+mod join;
 mod members;
 mod nodes;
 mod rejections;
@@ -83,6 +84,10 @@ impl NodeInbox for TestInbox {
         let reaction = self.node.on_unreachable.lock().take();
         reaction.into_iter().for_each(|react| react());
         let _ = self.report.send(peer);
+    }
+
+    fn invitation(&self, _: &str) -> Option<quorate::members::Invitation> {
+        None
     }
 }
 

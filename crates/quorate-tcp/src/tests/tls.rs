@@ -88,3 +88,15 @@ fn invalid_files_do_not_replace_the_certificates() {
     a.wait_for_event(&["WARN cannot load the certificates", "m1.pem: keys may not be consistent"]);
     a.send_until_received(2, Lane::Bulk, &b, b"with the previous certificate");
 }
+
+#[test]
+fn without_verification_every_certificate_is_accepted() {
+    let authorities = [TestAuthority::new(), TestAuthority::new()];
+    let [a, b] = connect(authorities.each_ref().map(|authority| {
+        authority.issue("other", 2020);
+        let dir = authority.dir();
+        Tls::without_verification(dir.join("other.pem"), dir.join("other.key")).unwrap()
+    }));
+    a.send_until_received(2, Lane::Bulk, &b, b"from 1");
+    b.send_until_received(1, Lane::Bulk, &a, b"from 2");
+}

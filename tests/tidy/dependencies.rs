@@ -76,6 +76,9 @@ const EXCEPTIONS: &[(&str, &str, &str)] = &[
 
 const QUEUE_ENTRY: &str = "coordination::wait_queue::QueueEntry";
 
+/// The program that embeds the library. It is a host, so it may use files, sockets and a runtime.
+const HOST_PROGRAM: &str = "crates/quorate-etcd/";
+
 /// Items that only some files may use: the items, the files or folders, and the reason.
 const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     (
@@ -240,7 +243,7 @@ fn check_dependencies(tree: &SourceTree, exceptions: &[(&str, &str, &str)]) -> V
 
 fn check_restricted_items(tree: &SourceTree) -> Vec<String> {
     let mut errors = Vec::new();
-    for file in tree.rust() {
+    for file in tree.rust().filter(|file| !file.path.starts_with(HOST_PROGRAM)) {
         for (words, homes, why) in RESTRICTED_ITEMS {
             if homes.iter().any(|home| file.path.starts_with(home)) {
                 continue;

@@ -3,8 +3,15 @@
 use std::ops::Range;
 use std::path::Path;
 
-/// Folders with build results, which git ignores.
-const IGNORED_FOLDERS: &[&str] = &["target", "fuzz/target", "fuzz/artifacts", "fuzz/coverage"];
+/// Folders with build results, which git ignores, or with generated code.
+const IGNORED_FOLDERS: &[&str] = &[
+    "target",
+    "fuzz/target",
+    "fuzz/artifacts",
+    "fuzz/coverage",
+    "crates/quorate-etcd/generate/target",
+    "crates/quorate-etcd/src/proto",
+];
 
 /// Attributes of items that are compiled only for tests.
 /// They are compared with `code`, in which the name of the feature `internals` is blank.

@@ -26,6 +26,7 @@ fn checked(tree: &SourceTree) -> impl Iterator<Item = &SourceFile> {
         let path = &file.path;
         path.starts_with("src/")
             || path.starts_with("examples/")
+            || path.starts_with("crates/quorate-etcd/src/")
             || path.starts_with("crates/quorate-tcp/")
             || (path.ends_with(".md") && path != STYLE_PAGE)
     })

@@ -1,0 +1,179 @@
+//! The Cluster service.
+//!
+//! The address of a member consists of its peer URLs, sorted and joined with commas. Its client
+//! URLs are an attribute. Every new member is listed as a learner until it votes. The leader
+//! promotes it by itself, unless it was added as a learner.
+
+use axum::http::Uri;
+use quorate::members::{MemberInfo, MemberList, MemberRole};
+use quorate::{ErrorKind, Node, NodeId};
+use tonic::{Request, Response};
+
+use super::error::{EtcdError, status};
+use super::{RpcResult, Services};
+use crate::proto::etcdserverpb::{self as pb, cluster_server::Cluster};
+
+/// The prefix of the attributes with client URLs. The id of the member follows.
+const CLIENT_URLS: &str = "client-urls/";
+
+/// Stores the URLs at which clients reach this member, for the member lists of all members.
+///
+/// # Errors
+///
+/// Fails like any write, for example without a quorum. The call is safe to repeat.
+pub async fn publish_client_urls(node: &Node, urls: &[String]) -> quorate::Result<()> {
+    node.store().attributes().put(client_urls_key(node.id()), urls.join(",")).await
+}
+
+#[tonic::async_trait]
+impl Cluster for Services {
+    async fn member_add(
+        &self,
+        request: Request<pb::MemberAddRequest>,
+    ) -> RpcResult<pb::MemberAddResponse> {
+        let pb::MemberAddRequest { peer_urls, is_learner } = request.into_inner();
+        let (address, members) = (address(peer_urls)?, self.node.members());
+        check_unused(&members.list().await.map_err(status)?, &address, None)?;
+        let invite = if is_learner {
+            members.invite_learner("", address)
+        } else {
+            members.invite("", address)
+        };
+        let invitation = invite.await.map_err(|error| match error.kind() {
+            ErrorKind::Overloaded if !error.is_unknown() => EtcdError::TooManyLearners,
+            _ => change_error(error, EtcdError::Unhealthy),
+        })?;
+        let (header, members) = (self.current_header()?, self.local_members().await?);
+        let member = members.iter().find(|member| member.id == invitation.id().get()).cloned();
+        Ok(Response::new(pb::MemberAddResponse { header, member, members }))
+    }
+
+    async fn member_remove(
+        &self,
+        request: Request<pb::MemberRemoveRequest>,
+    ) -> RpcResult<pb::MemberRemoveResponse> {
+        let id = NodeId::new(request.get_ref().id);
+        let list = self.list_with(id).await?;
+        if !list.members.iter().any(|other| other.id != id && other.role == MemberRole::Voter) {
+            return Err(EtcdError::NotEnoughStarted.into());
+        }
+        // A member that removes itself cannot read anything afterwards.
+        let (header, mut members) = (self.current_header()?, self.local_members().await?);
+        members.retain(|member| member.id != id.get());
+        let removed = self.node.members().remove(id).await;
+        removed.map_err(|error| change_error(error, EtcdError::Unhealthy))?;
+        // If this fails, a few bytes remain. No other member ever gets the id.
+        drop(self.store.attributes().delete(client_urls_key(id)).await);
+        Ok(Response::new(pb::MemberRemoveResponse { header, members }))
+    }
+
+    async fn member_update(
+        &self,
+        request: Request<pb::MemberUpdateRequest>,
+    ) -> RpcResult<pb::MemberUpdateResponse> {
+        let pb::MemberUpdateRequest { id, peer_urls } = request.into_inner();
+        let (id, address) = (NodeId::new(id), address(peer_urls)?);
+        check_unused(&self.list_with(id).await?, &address, Some(id))?;
+        let moved = self.node.members().set_address(id, address).await;
+        moved.map_err(|error| change_error(error, EtcdError::Unhealthy))?;
+        let (header, members) = (self.current_header()?, self.local_members().await?);
+        Ok(Response::new(pb::MemberUpdateResponse { header, members }))
+    }
+
+    async fn member_list(
+        &self,
+        request: Request<pb::MemberListRequest>,
+    ) -> RpcResult<pb::MemberListResponse> {
+        if request.get_ref().linearizable {
+            self.node.members().list().await.map_err(status)?;
+        }
+        let (header, members) = (self.current_header()?, self.local_members().await?);
+        Ok(Response::new(pb::MemberListResponse { header, members }))
+    }
+
+    async fn member_promote(
+        &self,
+        request: Request<pb::MemberPromoteRequest>,
+    ) -> RpcResult<pb::MemberPromoteResponse> {
+        let id = NodeId::new(request.get_ref().id);
+        match self.list_with(id).await?.get(id).map(|member| member.role) {
+            Some(MemberRole::Voter) => return Err(EtcdError::NotLearner.into()),
+            Some(MemberRole::Invited) => return Err(EtcdError::LearnerNotReady.into()),
+            _ => {}
+        }
+        let promoted = self.node.members().promote(id).await;
+        promoted.map_err(|error| change_error(error, EtcdError::LearnerNotReady))?;
+        let (header, members) = (self.current_header()?, self.local_members().await?);
+        Ok(Response::new(pb::MemberPromoteResponse { header, members }))
+    }
+}
+
+impl Services {
+    /// Returns the members, with a linearizable read. Fails if `id` is not one of them.
+    async fn list_with(&self, id: NodeId) -> Result<MemberList, EtcdError> {
+        let list = self.node.members().list().await?;
+        if list.get(id).is_some() { Ok(list) } else { Err(EtcdError::MemberNotFound) }
+    }
+
+    async fn local_members(&self) -> Result<Vec<pb::Member>, EtcdError> {
+        let list = self.node.members().list_local().await?;
+        let attributes = self.store.attributes().list_local(CLIENT_URLS).await?;
+        let convert = |member: MemberInfo| {
+            let key = client_urls_key(member.id);
+            let urls = attributes.iter().find(|(other, _)| *other == key);
+            let urls = urls.map(|(_, urls)| String::from_utf8_lossy(urls)).unwrap_or_default();
+            pb::Member {
+                id: member.id.get(),
+                name: member.name,
+                peer_urls: split_urls(&member.address).map(String::from).collect(),
+                client_urls: split_urls(&urls).map(String::from).collect(),
+                is_learner: member.role != MemberRole::Voter,
+            }
+        };
+        Ok(list.members.into_iter().map(convert).collect())
+    }
+}
+
+/// Converts the error of a change. `unresponsive` is for a member that does not respond in time.
+fn change_error(error: quorate::Error, unresponsive: EtcdError) -> EtcdError {
+    // The operator needs the reason, and the text of etcd has no room for it.
+    tracing::warn!(%error, "a change of the members has failed");
+    match error.kind() {
+        ErrorKind::Unavailable if !error.is_unknown() => unresponsive,
+        ErrorKind::Invalid => EtcdError::BadMemberUrls,
+        _ => error.into(),
+    }
+}
+
+/// Returns the address of a member. Each URL must have a scheme, a host, a port and nothing else.
+fn address(mut urls: Vec<String>) -> Result<String, EtcdError> {
+    let is_valid = |url: &String| {
+        let rest = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
+        let has_port = |uri: Uri| uri.port_u16().is_some() && uri.host() != Some("");
+        rest.is_some_and(|rest| !rest.contains([',', '/', '?', '#', '@']))
+            && url.parse().is_ok_and(has_port)
+    };
+    if urls.is_empty() || !urls.iter().all(is_valid) {
+        return Err(EtcdError::BadMemberUrls);
+    }
+    urls.sort();
+    Ok(urls.join(","))
+}
+
+/// Fails if a member other than `owner` has one of the URLs. The library compares whole addresses.
+fn check_unused(list: &MemberList, address: &str, owner: Option<NodeId>) -> Result<(), EtcdError> {
+    let others = list.members.iter().filter(|member| Some(member.id) != owner);
+    let mut used = others.flat_map(|member| split_urls(&member.address));
+    if used.any(|used| split_urls(address).any(|url| url == used)) {
+        return Err(EtcdError::PeerUrlExists);
+    }
+    Ok(())
+}
+
+fn split_urls(joined: &str) -> impl Iterator<Item = &str> {
+    joined.split(',').filter(|url| !url.is_empty())
+}
+
+fn client_urls_key(member: NodeId) -> String {
+    format!("{CLIENT_URLS}{member}")
+}

@@ -1,0 +1,171 @@
+//! The Election service. The client renews the lease of its candidate.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use quorate::watch::{WatchEnd, Watcher};
+use quorate::{Compare, KeyRange, KeyValue, Op, Revision, Store};
+use tonic::{Request, Response, Status};
+
+use super::error::EtcdError;
+use super::{RpcResult, Services, convert};
+use crate::proto::v3electionpb::{self as pb, election_server::Election};
+
+#[tonic::async_trait]
+impl Election for Services {
+    async fn campaign(
+        &self,
+        request: Request<pb::CampaignRequest>,
+    ) -> RpcResult<pb::CampaignResponse> {
+        self.check_size(request.get_ref()).map_err(EtcdError::without_code)?;
+        let pb::CampaignRequest { name, lease, value } = request.into_inner();
+        let campaign = |lease| self.store.election(&name).campaign_with_lease(lease, value);
+        let elected = self.wait_in_queue(lease, campaign, EtcdError::ElectionNotLeader).await;
+        let (lease, elected) = elected.map_err(EtcdError::without_code)?;
+        let leader = Some(pb::LeaderKey {
+            name,
+            key: elected.key,
+            rev: convert::signed(elected.create_revision.get()),
+            lease: lease.get().cast_signed(),
+        });
+        Ok(Response::new(pb::CampaignResponse { header: convert::header(elected.header), leader }))
+    }
+
+    async fn proclaim(
+        &self,
+        request: Request<pb::ProclaimRequest>,
+    ) -> RpcResult<pb::ProclaimResponse> {
+        let proclaim = async {
+            self.check_size(request.get_ref())?;
+            let pb::ProclaimRequest { leader, value } = request.into_inner();
+            let (key, is_candidate) = candidacy(leader)?;
+            // A missing key has the create revision 0, which a request may name too.
+            let txn = Op::txn().when(Compare::exists(&key)).when(is_candidate);
+            let txn = txn.then(Op::put(key, value).ignore_lease());
+            let (header, branch) = self.write_unless_alarm(txn).await?;
+            branch.then().map(|_| convert::header(header)).ok_or(EtcdError::ElectionNotLeader)
+        };
+        let header = proclaim.await.map_err(EtcdError::without_code)?;
+        Ok(Response::new(pb::ProclaimResponse { header }))
+    }
+
+    async fn resign(&self, request: Request<pb::ResignRequest>) -> RpcResult<pb::ResignResponse> {
+        let resign = async {
+            let (key, is_candidate) = candidacy(request.into_inner().leader)?;
+            let txn = self.store.txn().when(is_candidate).then(Op::delete(key));
+            Ok(convert::header(txn.await?.header))
+        };
+        let header = resign.await.map_err(EtcdError::without_code)?;
+        Ok(Response::new(pb::ResignResponse { header }))
+    }
+
+    async fn leader(&self, request: Request<pb::LeaderRequest>) -> RpcResult<pb::LeaderResponse> {
+        let read = async {
+            let directory = directory(&request.get_ref().name);
+            let all = self.store.range(KeyRange::prefix(&directory)).await?;
+            let leader =
+                first_candidate(&directory, &all.kvs).ok_or(EtcdError::ElectionNoLeader)?;
+            let (header, kv) = (convert::header(all.header), Some(convert::key_value(leader)));
+            Ok(Response::new(pb::LeaderResponse { header, kv }))
+        };
+        read.await.map_err(EtcdError::without_code)
+    }
+
+    type ObserveStream = BoxStream<'static, Result<pb::LeaderResponse, Status>>;
+
+    async fn observe(&self, request: Request<pb::LeaderRequest>) -> RpcResult<Self::ObserveStream> {
+        let observer = LeaderObserver {
+            store: self.store.clone(),
+            directory: directory(&request.get_ref().name),
+            watcher: None,
+            unread: VecDeque::new(),
+            reported: Revision::default(),
+        };
+        let responses = stream::try_unfold(observer, |mut observer| async move {
+            let response = observer.next().await.map_err(EtcdError::without_code)?;
+            Ok(Some((response, observer)))
+        });
+        Ok(Response::new(responses.boxed()))
+    }
+}
+
+/// Reports each leader and each of its values.
+///
+/// The observer of the library does not return the revisions and the lease that a response has.
+struct LeaderObserver {
+    store: Store,
+    directory: Bytes,
+    /// `None` at the start, and after a compaction has removed unread changes.
+    watcher: Option<Watcher>,
+    /// The revisions at which the candidates have changed, and that were not examined yet.
+    unread: VecDeque<Revision>,
+    /// The revision that wrote the last reported value.
+    reported: Revision,
+}
+
+impl LeaderObserver {
+    async fn next(&mut self) -> Result<pb::LeaderResponse, EtcdError> {
+        loop {
+            let Some((revision, kvs)) = self.next_candidates().await? else {
+                self.watcher = None;
+                self.unread.clear();
+                continue;
+            };
+            let leader = first_candidate(&self.directory, &kvs);
+            if let Some(leader) = leader.filter(|leader| leader.mod_revision() != self.reported) {
+                self.reported = leader.mod_revision();
+                let mut header = self.store.header()?;
+                header.revision = revision;
+                let (header, kv) = (convert::header(header), Some(convert::key_value(leader)));
+                return Ok(pb::LeaderResponse { header, kv });
+            }
+        }
+    }
+
+    /// Returns the keys of the election after their next change, or `None` if it is compacted.
+    async fn next_candidates(&mut self) -> quorate::Result<Option<(Revision, Vec<KeyValue>)>> {
+        let range = KeyRange::prefix(&self.directory);
+        let Some(watcher) = &mut self.watcher else {
+            let listing = self.store.watch(range).list().await?;
+            self.watcher = Some(listing.watcher);
+            return Ok(Some((listing.header.revision, listing.kvs)));
+        };
+        loop {
+            if let Some(revision) = self.unread.pop_front() {
+                return match self.store.range(range).at(revision).serializable().await {
+                    Err(error) if error.is_compacted() => Ok(None),
+                    read => Ok(Some((revision, read?.kvs))),
+                };
+            }
+            match watcher.next().await.unwrap_or(Err(WatchEnd::Closed)) {
+                Ok(batch) => {
+                    let changes = batch.revisions().filter_map(<[_]>::first);
+                    self.unread.extend(changes.map(quorate::Event::revision));
+                }
+                Err(WatchEnd::Compacted(_)) => return Ok(None),
+                Err(end) => return Err(end.into()),
+            }
+        }
+    }
+}
+
+/// Returns the key of a candidate, and the condition that it is still the same candidate.
+fn candidacy(leader: Option<pb::LeaderKey>) -> Result<(Bytes, Compare), EtcdError> {
+    let pb::LeaderKey { key, rev, .. } = leader.ok_or(EtcdError::MissingLeaderKey)?;
+    let range = convert::key_range(key.clone(), Bytes::new())?;
+    Ok((key, Compare::create_revision(range).equals(convert::revision(rev))))
+}
+
+fn directory(name: &[u8]) -> Bytes {
+    [name, b"/"].concat().into()
+}
+
+/// Returns the leader. Like a campaign, this ignores keys that are not named after their lease.
+fn first_candidate<'a>(directory: &[u8], kvs: &'a [KeyValue]) -> Option<&'a KeyValue> {
+    let is_candidate = |kv: &&KeyValue| {
+        let lease = kv.lease().get();
+        lease != 0 && kv.key().strip_prefix(directory) == Some(format!("{lease:x}").as_bytes())
+    };
+    kvs.iter().filter(is_candidate).min_by_key(|kv| kv.create_revision())
+}

@@ -1,0 +1,156 @@
+//! The KV service, and the conversion of its operations, which transactions use too.
+
+use metrics::counter;
+use quorate::kv::{Delete, DeleteResponse, Put, PutResponse, RangeRead, RangeResponse};
+use quorate::{Op, Order, SortBy};
+use tonic::{Request, Response};
+
+use super::error::{EtcdError, status};
+use super::{RpcResult, Services, convert};
+use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::proto::etcdserverpb::{self as pb, kv_server::Kv};
+
+/// Sets the options of a range read. The read has another type inside a transaction than outside.
+macro_rules! with_range_options {
+    ($read:expr, $request:ident) => {{
+        let (sort_by, order) = sorting($request.sort_target, $request.sort_order)?;
+        // No key has a revision below a negative maximum.
+        let excludes_all = $request.max_mod_revision < 0 || $request.max_create_revision < 0;
+        let min_mod_revision = if excludes_all { i64::MAX } else { $request.min_mod_revision };
+        let mut read = $read
+            .at(convert::revision($request.revision))
+            .limit(usize::try_from($request.limit).unwrap_or(0))
+            .sort_by(sort_by)
+            .order(order)
+            .min_mod_revision(convert::revision(min_mod_revision))
+            .max_mod_revision(convert::revision($request.max_mod_revision))
+            .min_create_revision(convert::revision($request.min_create_revision))
+            .max_create_revision(convert::revision($request.max_create_revision));
+        if $request.keys_only {
+            read = read.keys_only();
+        }
+        if $request.count_only { read.count_only() } else { read }
+    }};
+}
+
+#[tonic::async_trait]
+impl Kv for Services {
+    async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
+        let request = request.into_inner();
+        let range = convert::key_range(request.key, request.range_end)?;
+        let read = with_range_options!(self.store.range(range), request);
+        let read = if request.serializable { read.serializable() } else { read };
+        Ok(Response::new(range_response(&read.await.map_err(status)?)))
+    }
+
+    async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
+        let size = self.check_size(request.get_ref());
+        let put = put_op(request.into_inner())?;
+        size?;
+        let (_, response) = self.write_unless_alarm(put).await?;
+        Ok(Response::new(put_response(&response)))
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<pb::DeleteRangeRequest>,
+    ) -> RpcResult<pb::DeleteRangeResponse> {
+        let request = request.into_inner();
+        self.check_size(&request)?;
+        let delete = self.store.delete(convert::key_range(request.key, request.range_end)?);
+        let delete = if request.prev_kv { delete.prev_values() } else { delete };
+        Ok(Response::new(delete_response(&delete.await.map_err(status)?)))
+    }
+
+    async fn txn(&self, request: Request<pb::TxnRequest>) -> RpcResult<pb::TxnResponse> {
+        Ok(Response::new(self.run_txn(request.into_inner()).await?))
+    }
+
+    async fn compact(
+        &self,
+        request: Request<pb::CompactionRequest>,
+    ) -> RpcResult<pb::CompactionResponse> {
+        let pb::CompactionRequest { revision, physical } = request.into_inner();
+        if revision < 0 {
+            return Err(EtcdError::Compacted.into());
+        }
+        let compact = self.store.compact(convert::revision(revision));
+        let compact = if physical { compact.physical() } else { compact };
+        let header = convert::header(compact.await.map_err(status)?.header);
+        Ok(Response::new(pb::CompactionResponse { header }))
+    }
+}
+
+pub(super) fn range_op(request: pb::RangeRequest) -> Result<RangeRead<()>, EtcdError> {
+    let range = convert::key_range(request.key, request.range_end)?;
+    Ok(with_range_options!(Op::range(range), request))
+}
+
+fn sorting(target: i32, order: i32) -> Result<(SortBy, Order), EtcdError> {
+    let sort_by = match SortTarget::try_from(target).or(Err(EtcdError::InvalidSortOption))? {
+        SortTarget::Key => SortBy::Key,
+        SortTarget::Version => SortBy::Version,
+        SortTarget::Create => SortBy::CreateRevision,
+        SortTarget::Mod => SortBy::ModRevision,
+        SortTarget::Value => SortBy::Value,
+    };
+    match SortOrder::try_from(order).or(Err(EtcdError::InvalidSortOption))? {
+        SortOrder::None | SortOrder::Ascend => Ok((sort_by, Order::Ascending)),
+        SortOrder::Descend => Ok((sort_by, Order::Descending)),
+    }
+}
+
+pub(super) fn put_op(request: pb::PutRequest) -> Result<Put<()>, EtcdError> {
+    if request.key.is_empty() {
+        return Err(EtcdError::EmptyKey);
+    }
+    if request.ignore_value && !request.value.is_empty() {
+        return Err(EtcdError::ValueProvided);
+    }
+    if request.ignore_lease && request.lease != 0 {
+        return Err(EtcdError::LeaseProvided);
+    }
+    let mut put = Op::put(request.key, request.value).lease(convert::lease(request.lease));
+    if request.ignore_value {
+        put = put.ignore_value();
+    }
+    if request.ignore_lease {
+        put = put.ignore_lease();
+    }
+    Ok(if request.prev_kv { put.prev_value() } else { put })
+}
+
+pub(super) fn delete_op(request: pb::DeleteRangeRequest) -> Result<Delete<()>, EtcdError> {
+    let delete = Op::delete(convert::key_range(request.key, request.range_end)?);
+    Ok(if request.prev_kv { delete.prev_values() } else { delete })
+}
+
+/// Converts the response to a range read, and counts the read.
+pub(super) fn range_response(response: &RangeResponse) -> pb::RangeResponse {
+    counter!("etcd_mvcc_range_total").increment(1);
+    pb::RangeResponse {
+        header: convert::header(response.header),
+        kvs: response.kvs.iter().map(convert::key_value).collect(),
+        more: response.more,
+        count: convert::signed(response.count),
+    }
+}
+
+/// Converts the response to a put, and counts the put. Unlike in etcd, only this member counts it.
+pub(super) fn put_response(response: &PutResponse) -> pb::PutResponse {
+    counter!("etcd_mvcc_put_total").increment(1);
+    pb::PutResponse {
+        header: convert::header(response.header),
+        prev_kv: response.prev_kv.as_ref().map(convert::key_value),
+    }
+}
+
+/// Converts the response to a deletion, and counts the deletion like a put.
+pub(super) fn delete_response(response: &DeleteResponse) -> pb::DeleteRangeResponse {
+    counter!("etcd_mvcc_delete_total").increment(1);
+    pb::DeleteRangeResponse {
+        header: convert::header(response.header),
+        deleted: convert::signed(response.deleted),
+        prev_kvs: response.prev_kvs.iter().map(convert::key_value).collect(),
+    }
+}

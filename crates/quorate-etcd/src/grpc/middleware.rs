@@ -1,0 +1,193 @@
+//! What all calls have in common: the requirement of a leader, metrics, and the limit of a message.
+
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http_body::Frame;
+use metrics::{Counter, Label, counter};
+use quorate::Node;
+use tonic::{Code, Status};
+
+use super::error::EtcdError;
+
+/// The services with their type of call and their methods. Only these become labels of metrics.
+const METHODS: &[(&str, &str, &[&str])] = &[
+    ("etcdserverpb.KV", "unary", &["Range", "Put", "DeleteRange", "Txn", "Compact"]),
+    ("etcdserverpb.Watch", "bidi_stream", &["Watch"]),
+    ("etcdserverpb.Lease", "unary", &["LeaseGrant", "LeaseRevoke", "LeaseTimeToLive"]),
+    ("etcdserverpb.Lease", "unary", &["LeaseLeases"]),
+    ("etcdserverpb.Lease", "bidi_stream", &["LeaseKeepAlive"]),
+    ("etcdserverpb.Cluster", "unary", &["MemberAdd", "MemberRemove", "MemberUpdate"]),
+    ("etcdserverpb.Cluster", "unary", &["MemberList", "MemberPromote"]),
+    ("etcdserverpb.Maintenance", "unary", &["Alarm", "Status", "Defragment", "Hash", "HashKV"]),
+    ("etcdserverpb.Maintenance", "unary", &["MoveLeader"]),
+    ("etcdserverpb.Maintenance", "server_stream", &["Snapshot"]),
+    ("etcdserverpb.Auth", "unary", &["AuthStatus", "Authenticate"]),
+    ("v3lockpb.Lock", "unary", &["Lock", "Unlock"]),
+    ("v3electionpb.Election", "unary", &["Campaign", "Proclaim", "Leader", "Resign"]),
+    ("v3electionpb.Election", "server_stream", &["Observe"]),
+    ("grpc.health.v1.Health", "unary", &["Check"]),
+    ("grpc.health.v1.Health", "server_stream", &["Watch"]),
+];
+
+/// Adds the common behavior to the routes of the services.
+pub(super) fn wrap(services: axum::Router, node: Arc<Node>) -> axum::Router {
+    let mut methods = HashMap::new();
+    for &(service, call_type, names) in METHODS {
+        for &name in names {
+            let labels =
+                [("grpc_method", name), ("grpc_service", service), ("grpc_type", call_type)];
+            let labels = labels.iter().map(Label::from).collect();
+            methods.insert(format!("/{service}/{name}"), (labels, OnceLock::new()));
+        }
+    }
+    let state = Arc::new(MiddlewareState { node, methods });
+    // `with_state` builds the layers once, and not for every request.
+    let layer = axum::middleware::from_fn_with_state(state, handle);
+    services.route_layer(layer).fallback(unknown_path).with_state(())
+}
+
+/// Returns whether the client wants its call to fail if this member knows no leader.
+pub(super) fn requires_leader(headers: &HeaderMap) -> bool {
+    headers.get("hasleader").is_some_and(|value| value == "true")
+}
+
+struct MiddlewareState {
+    node: Arc<Node>,
+    /// The labels and the counters by path. The first call of a method registers its counters.
+    methods: HashMap<String, (Vec<Label>, OnceLock<Arc<MethodCounters>>)>,
+}
+
+async fn handle(
+    State(state): State<Arc<MiddlewareState>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let Some((labels, counters)) = state.methods.get(request.uri().path()) else {
+        return unknown_path(request).await;
+    };
+    let counters = counters.get_or_init(|| Arc::new(MethodCounters::new(labels)));
+    counters.started.increment(1);
+    let mut call = CallInProgress { counters: Arc::clone(counters), code: Code::Cancelled };
+    let mut response = if requires_leader(request.headers()) && state.node.status().leader.is_none()
+    {
+        Status::from(EtcdError::NoLeader).into_http()
+    } else {
+        let bytes = counters.received_bytes.clone();
+        next.run(request.map(|body| Body::new(CountedBody { body, bytes, call: None }))).await
+    };
+    // A call that fails before its first response has its status in the headers.
+    if code_in(response.headers()) == Some(Code::OutOfRange)
+        && let Some(status) = oversized_message(response.headers())
+    {
+        response = status.into_http();
+    }
+    call.code = code_in(response.headers()).unwrap_or(Code::Cancelled);
+    let bytes = counters.sent_bytes.clone();
+    response.map(|body| Body::new(CountedBody { body, bytes, call: Some(call) }))
+}
+
+async fn unknown_path(request: Request) -> Response {
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
+        let text = format!("quorate-etcd does not support {}", request.uri().path());
+        return Status::unimplemented(text).into_http();
+    }
+    (StatusCode::NOT_FOUND, "404 page not found\n").into_response()
+}
+
+/// Returns the error of etcd, if the headers contain that of tonic for a message over the limit.
+fn oversized_message(headers: &HeaderMap) -> Option<Status> {
+    let status = Status::from_header_map(headers)?;
+    let sizes = status.message().strip_prefix("Error, decoded message length too large")?;
+    let mut sizes = sizes.split(' ').filter_map(|word| word.parse::<u64>().ok());
+    let (size, limit) = sizes.next().zip(sizes.next())?;
+    let text = format!("grpc: received message larger than max ({size} vs. {limit})");
+    Some(Status::resource_exhausted(text))
+}
+
+fn code_in(headers: &HeaderMap) -> Option<Code> {
+    headers.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
+}
+
+/// The counters of one method, with the names that they have in etcd.
+struct MethodCounters {
+    labels: Vec<Label>,
+    started: Counter,
+    succeeded: Counter,
+    received_bytes: Counter,
+    sent_bytes: Counter,
+}
+
+impl MethodCounters {
+    fn new(labels: &[Label]) -> Self {
+        Self {
+            labels: labels.to_vec(),
+            started: counter!("grpc_server_started_total", labels.to_vec()),
+            succeeded: handled_counter(labels, "OK".to_owned()),
+            received_bytes: counter!("etcd_network_client_grpc_received_bytes_total"),
+            sent_bytes: counter!("etcd_network_client_grpc_sent_bytes_total"),
+        }
+    }
+}
+
+fn handled_counter(labels: &[Label], code: String) -> Counter {
+    counter!("grpc_server_handled_total", [&[Label::new("grpc_code", code)], labels].concat())
+}
+
+/// Counts a call as handled when it is dropped. Dashboards derive the open streams from that.
+struct CallInProgress {
+    counters: Arc<MethodCounters>,
+    code: Code,
+}
+
+impl Drop for CallInProgress {
+    fn drop(&mut self) {
+        let code = match self.code {
+            Code::Ok => return self.counters.succeeded.increment(1),
+            Code::Cancelled => "Canceled".to_owned(),
+            code => format!("{code:?}"),
+        };
+        handled_counter(&self.counters.labels, code).increment(1);
+    }
+}
+
+/// The body of a request or a response, which counts its bytes.
+struct CountedBody {
+    body: Body,
+    bytes: Counter,
+    /// The call that ends with this body, if this is a response.
+    call: Option<CallInProgress>,
+}
+
+impl http_body::Body for CountedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        if let Some(Ok(frame)) = &frame {
+            if let Some(data) = frame.data_ref() {
+                self.bytes.increment(data.len() as u64);
+            } else if let Some(mut call) = self.call.take() {
+                call.code = frame.trailers_ref().and_then(code_in).unwrap_or(Code::Unknown);
+            }
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}

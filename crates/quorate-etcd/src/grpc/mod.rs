@@ -1,0 +1,131 @@
+//! The gRPC services of etcd, on top of the public API of a [`Node`].
+//!
+//! Each service has a file that converts requests to calls of the library, and their results back.
+//! The services keep no state of their own: alarms and client URLs are replicated
+//! [attributes](quorate::Store::attributes).
+
+mod alarm;
+mod auth;
+mod cluster;
+mod convert;
+mod election;
+mod error;
+mod health;
+mod kv;
+mod lease;
+mod lock;
+mod maintenance;
+mod middleware;
+pub mod snapshot;
+mod txn;
+mod watch;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::{Node, Store};
+use tokio::sync::Semaphore;
+use tonic::service::Routes;
+
+pub use self::alarm::alarms;
+pub use self::cluster::publish_client_urls;
+use self::error::EtcdError;
+use crate::proto::etcdserverpb::{
+    ResponseHeader, auth_server, cluster_server, kv_server, lease_server, maintenance_server,
+    watch_server,
+};
+use crate::proto::health::health_server;
+use crate::proto::v3electionpb::election_server;
+use crate::proto::v3lockpb::lock_server;
+
+/// The version of etcd whose API the services offer.
+///
+/// Kubernetes relies on progress requests only from 3.5.13 on.
+pub const VERSION: &str = "3.5.16";
+
+/// How much larger than `max_request_bytes` a message may be before it is refused unread.
+const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
+
+/// The number of snapshots that clients can download at a time. Each needs a thread.
+const MAX_DOWNLOADS: usize = 4;
+
+/// The response to a call, or its error.
+type RpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
+
+/// The limits and intervals of the services.
+#[derive(Clone, Copy, Debug)]
+pub struct ServiceSettings {
+    /// The size of the largest write. The limit of the node must be 4 KiB higher.
+    pub max_request_bytes: usize,
+    /// The length of the longest list in a transaction. The limit of the node must be 2 higher.
+    pub max_txn_ops: usize,
+    /// The time between progress notifications, for watchers that request them.
+    pub progress_interval: Duration,
+    /// The election timeout of the node, which determines the shortest TTL of a lease.
+    pub election_timeout: Duration,
+}
+
+impl ServiceSettings {
+    fn max_message_bytes(&self) -> usize {
+        self.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES)
+    }
+}
+
+/// Returns the routes of all services.
+///
+/// Any other gRPC call fails with `Unimplemented`, and any other HTTP request with status 404.
+pub fn router(node: Arc<Node>, settings: ServiceSettings) -> axum::Router {
+    let services = Arc::new(Services {
+        store: node.store(),
+        node: Arc::clone(&node),
+        settings,
+        downloads: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
+        hashing: Arc::new(Semaphore::new(1)),
+    });
+    let limit = settings.max_message_bytes();
+    let mut routes = Routes::builder();
+    macro_rules! serve {
+        ($($server:ty),+) => {$(
+            let server = <$server>::from_arc(Arc::clone(&services));
+            routes.add_service(server.max_decoding_message_size(limit));
+        )+};
+    }
+    serve!(
+        kv_server::KvServer<_>,
+        watch_server::WatchServer<_>,
+        lease_server::LeaseServer<_>,
+        lock_server::LockServer<_>,
+        election_server::ElectionServer<_>,
+        cluster_server::ClusterServer<_>,
+        maintenance_server::MaintenanceServer<_>,
+        auth_server::AuthServer<_>,
+        health_server::HealthServer<_>
+    );
+    middleware::wrap(routes.routes().into_axum_router(), node)
+}
+
+/// Implements all services.
+struct Services {
+    node: Arc<Node>,
+    store: Store,
+    settings: ServiceSettings,
+    /// Limits the threads that write snapshots.
+    downloads: Arc<Semaphore>,
+    /// Limits the threads that compute hashes.
+    hashing: Arc<Semaphore>,
+}
+
+impl Services {
+    /// Returns the header of a response that has no revision of its own.
+    fn current_header(&self) -> Result<Option<ResponseHeader>, EtcdError> {
+        Ok(convert::header(self.store.header()?))
+    }
+
+    /// Fails if a write is larger than `max_request_bytes`.
+    fn check_size(&self, request: &impl prost::Message) -> Result<(), EtcdError> {
+        if request.encoded_len() > self.settings.max_request_bytes {
+            return Err(EtcdError::RequestTooLarge);
+        }
+        Ok(())
+    }
+}

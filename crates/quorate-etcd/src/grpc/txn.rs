@@ -1,0 +1,176 @@
+//! Converts transactions and their responses.
+
+use bytes::Bytes;
+use quorate::txn::{Branch, OpResponse, TxnOp};
+use quorate::{Compare, Header, Op};
+use tonic::Code;
+
+use super::error::EtcdError;
+use super::{Services, convert, kv};
+use crate::proto::etcdserverpb as pb;
+use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::response_op::Response;
+
+/// How deep transactions may be nested. The check of the alarm takes one of the library's levels.
+const MAX_DEPTH: usize = 15;
+
+impl Services {
+    pub(super) async fn run_txn(
+        &self,
+        request: pb::TxnRequest,
+    ) -> Result<pb::TxnResponse, EtcdError> {
+        let size = self.check_size(&request);
+        let mut contents = TxnContents::default();
+        let parts = contents.convert(request, self.settings.max_txn_ops, MAX_DEPTH)?;
+        if contents.is_write {
+            size?;
+        }
+        metrics::counter!("etcd_mvcc_txn_total").increment(1);
+        if contents.has_put {
+            let (header, branch) = self.write_unless_alarm(parts.into_op()).await?;
+            return txn_response(header, branch);
+        }
+        let txn = self.store.txn().then(parts.success).or_else(parts.failure);
+        let mut txn = parts.compares.into_iter().fold(txn, quorate::txn::Txn::when);
+        if !contents.is_write && contents.has_serializable_read && !contents.has_linearizable_read {
+            txn = txn.serializable();
+        }
+        let response = txn.await?;
+        txn_response(response.header, response.branch)
+    }
+}
+
+/// The lists of one transaction.
+struct TxnParts {
+    compares: Vec<Compare>,
+    success: Vec<Op>,
+    failure: Vec<Op>,
+}
+
+impl TxnParts {
+    fn into_op(self) -> TxnOp<Vec<Op>, Vec<Op>> {
+        let op = Op::txn().then(self.success).or_else(self.failure);
+        self.compares.into_iter().fold(op, TxnOp::when)
+    }
+}
+
+/// The kinds of operations that the conversion has found, in any branch and at any depth.
+#[derive(Default)]
+struct TxnContents {
+    /// Whether there is an operation other than a range read.
+    is_write: bool,
+    has_put: bool,
+    has_serializable_read: bool,
+    has_linearizable_read: bool,
+}
+
+impl TxnContents {
+    /// Converts a transaction. A nested one may have as many operations as the outer one has left.
+    fn convert(
+        &mut self,
+        request: pb::TxnRequest,
+        max_ops: usize,
+        max_depth: usize,
+    ) -> Result<TxnParts, EtcdError> {
+        let pb::TxnRequest { compare, success, failure } = request;
+        let longest = compare.len().max(success.len()).max(failure.len());
+        let max_ops = max_ops.checked_sub(longest).ok_or(EtcdError::TooManyOps)?;
+        let compares = compare.into_iter().map(condition).collect::<Result<_, _>>()?;
+        let mut branch = |ops: Vec<pb::RequestOp>| -> Result<Vec<Op>, EtcdError> {
+            ops.into_iter().map(|op| self.convert_op(op, max_ops, max_depth)).collect()
+        };
+        Ok(TxnParts { compares, success: branch(success)?, failure: branch(failure)? })
+    }
+
+    fn convert_op(
+        &mut self,
+        op: pb::RequestOp,
+        max_ops: usize,
+        max_depth: usize,
+    ) -> Result<Op, EtcdError> {
+        let request = op.request.ok_or(EtcdError::KeyNotFound)?;
+        self.is_write |= !matches!(request, Request::RequestRange(_));
+        Ok(match request {
+            Request::RequestRange(range) => {
+                self.has_serializable_read |= range.serializable;
+                self.has_linearizable_read |= !range.serializable;
+                kv::range_op(range)?.into()
+            }
+            Request::RequestPut(put) => {
+                self.has_put = true;
+                kv::put_op(put)?.into()
+            }
+            Request::RequestDeleteRange(delete) => kv::delete_op(delete)?.into(),
+            Request::RequestTxn(txn) => {
+                let max_depth = max_depth.checked_sub(1).ok_or(EtcdError::TooManyOps)?;
+                self.convert(txn, max_ops, max_depth)?.into_op().into()
+            }
+        })
+    }
+}
+
+/// Converts a condition. An operand that is missing or belongs to another target is 0 or empty.
+fn condition(compare: pb::Compare) -> Result<Compare, EtcdError> {
+    let range = convert::key_range(compare.key, compare.range_end)?;
+    let operator = CompareResult::try_from(compare.result)
+        .map_err(|_| EtcdError::unknown_value("compare result", compare.result))?;
+    let target = CompareTarget::try_from(compare.target)
+        .map_err(|_| EtcdError::unknown_value("compare target", compare.target))?;
+    let (number, value) = match (target, compare.target_union) {
+        (CompareTarget::Version, Some(TargetUnion::Version(number)))
+        | (CompareTarget::Create, Some(TargetUnion::CreateRevision(number)))
+        | (CompareTarget::Mod, Some(TargetUnion::ModRevision(number)))
+        | (CompareTarget::Lease, Some(TargetUnion::Lease(number))) => (number, Bytes::new()),
+        (CompareTarget::Value, Some(TargetUnion::Value(value))) => (0, value),
+        _ => (0, Bytes::new()),
+    };
+    // The numbers of the library are unsigned, so each is greater than a negative operand. Only the
+    // id of a lease can be equal to one.
+    let is_equality = matches!(operator, CompareResult::Equal | CompareResult::NotEqual);
+    if number < 0 && !(target == CompareTarget::Lease && is_equality) {
+        let holds = matches!(operator, CompareResult::Greater | CompareResult::NotEqual);
+        return Ok(Compare::version(range).less_than(if holds { u64::MAX } else { 0 }));
+    }
+    macro_rules! compare {
+        ($stored:ident, $operand:expr) => {
+            match operator {
+                CompareResult::Equal => Compare::$stored(range).equals($operand),
+                CompareResult::NotEqual => Compare::$stored(range).not_equals($operand),
+                CompareResult::Greater => Compare::$stored(range).greater_than($operand),
+                CompareResult::Less => Compare::$stored(range).less_than($operand),
+            }
+        };
+    }
+    Ok(match target {
+        CompareTarget::Version => compare!(version, number.cast_unsigned()),
+        CompareTarget::Create => compare!(create_revision, convert::revision(number)),
+        CompareTarget::Mod => compare!(mod_revision, convert::revision(number)),
+        CompareTarget::Value => compare!(value, value),
+        CompareTarget::Lease => compare!(lease, convert::lease(number)),
+    })
+}
+
+fn txn_response(
+    header: Header,
+    branch: Branch<Vec<OpResponse>, Vec<OpResponse>>,
+) -> Result<pb::TxnResponse, EtcdError> {
+    let succeeded = branch.succeeded();
+    let convert_op = |response| {
+        let response = match response {
+            OpResponse::Range(range) => Response::ResponseRange(kv::range_response(&range)),
+            OpResponse::Put(put) => Response::ResponsePut(kv::put_response(&put)),
+            OpResponse::Delete(delete) => {
+                Response::ResponseDeleteRange(kv::delete_response(&delete))
+            }
+            OpResponse::Txn(branch) => Response::ResponseTxn(txn_response(header, *branch)?),
+            other => {
+                let text = format!("unexpected response in a transaction: {other:?}");
+                return Err(EtcdError::Other(Code::Internal, text));
+            }
+        };
+        Ok(pb::ResponseOp { response: Some(response) })
+    };
+    let responses = branch.into_inner().into_iter().map(convert_op).collect::<Result<_, _>>()?;
+    Ok(pb::TxnResponse { header: convert::header(header), succeeded, responses })
+}

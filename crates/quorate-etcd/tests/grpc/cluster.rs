@@ -1,0 +1,135 @@
+//! The Cluster service, and calls that depend on the leader.
+
+use std::time::Duration;
+
+use quorate::members::MemberRole;
+use quorate::{Config, LocalNetwork};
+use quorate_etcd::grpc;
+use quorate_etcd::proto::etcdserverpb as pb;
+use quorate_etcd::proto::etcdserverpb::request_op::Request::RequestRange;
+use tonic::{Code, Status};
+
+use crate::harness::{
+    PATIENCE, TestMember, assert_fails, next, put, range, txn, watch, with_leader,
+};
+
+const NO_LEADER: &str = "etcdserver: no leader";
+
+async fn add(member: &TestMember, urls: &[&str]) -> Result<pb::Member, Status> {
+    let peer_urls = urls.iter().map(ToString::to_string).collect();
+    let request = pb::MemberAddRequest { peer_urls, is_learner: false };
+    Ok(member.cluster().member_add(request).await?.into_inner().member.unwrap())
+}
+
+#[track_caller]
+fn assert_refused<T: std::fmt::Debug>(result: Result<T, Status>, text: &str) {
+    assert_fails(result, Code::FailedPrecondition, &format!("etcdserver: {text}"));
+}
+
+/// MEM-1, MEM-5 to MEM-7, MEM-13, MEM-16.
+#[tokio::test]
+async fn changes_of_the_members_have_the_errors_of_etcd() {
+    let member = TestMember::single().await;
+    let (own, mut cluster) = (member.node.id().get(), member.cluster());
+    let urls = ["http://a:2".to_owned(), "https://a:3".to_owned()];
+    grpc::publish_client_urls(&member.node, &urls).await.unwrap();
+    for bad in [&[][..], &["b:1"], &["http://b"], &["http://b:1/c"], &["http://b:1,http://c:1"]] {
+        let text = "etcdserver: given member URLs are invalid";
+        assert_fails(add(&member, bad).await, Code::InvalidArgument, text);
+    }
+    let added = add(&member, &["http://c:1", "http://[::1]:1"]).await.unwrap();
+    assert_eq!((&*added.name, added.peer_urls.join(" ")), ("", "http://[::1]:1 http://c:1".into()));
+    assert_refused(add(&member, &["http://c:1"]).await, "Peer URLs already exists");
+    let update = pb::MemberUpdateRequest { id: own, peer_urls: vec!["http://c:1".into()] };
+    assert_refused(cluster.member_update(update).await, "Peer URLs already exists");
+    let other = add(&member, &["http://d:1"]).await.unwrap();
+    assert_refused(add(&member, &["http://e:1"]).await, "too many learner members in cluster");
+
+    let promoted = cluster.member_promote(pb::MemberPromoteRequest { id: own }).await;
+    assert_refused(promoted, "can only promote a learner member");
+    let promoted = cluster.member_promote(pb::MemberPromoteRequest { id: added.id }).await;
+    assert_refused(promoted, "can only promote a learner member which is in sync with leader");
+    let moved =
+        member.maintenance().move_leader(pb::MoveLeaderRequest { target_id: added.id }).await;
+    assert_refused(moved, "bad leader transferee");
+    let removed = cluster.member_remove(pb::MemberRemoveRequest { id: own }).await;
+    assert_refused(removed, "re-configuration failed due to not enough started members");
+
+    for (id, left) in [(added.id, 2), (other.id, 1)] {
+        let removed = cluster.member_remove(pb::MemberRemoveRequest { id }).await.unwrap();
+        assert_eq!(removed.into_inner().members.len(), left);
+        let again = cluster.member_remove(pb::MemberRemoveRequest { id }).await;
+        assert_fails(again, Code::NotFound, "etcdserver: member not found");
+    }
+    let list = cluster.member_list(pb::MemberListRequest { linearizable: true }).await.unwrap();
+    let [listed] = &list.into_inner().members[..] else { panic!() };
+    assert_eq!(
+        (&*listed.name, &listed.client_urls[..], listed.is_learner),
+        ("a", &urls[..], false)
+    );
+}
+
+/// MEM-9, MEM-22, MEM-24, MEM-25.
+#[tokio::test]
+async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
+    let network = LocalNetwork::new();
+    let a = TestMember::start("a", &network, |it| it.initial_cluster([("a", "http://a:1")])).await;
+    let peer_urls = vec!["http://b:1".to_owned()];
+    a.cluster().member_add(pb::MemberAddRequest { peer_urls, is_learner: true }).await.unwrap();
+    let invitation = a.node.members().invite_learner("", "http://b:1").await.unwrap();
+    let b = TestMember::start("b", &network, |config| config.invitation(invitation)).await;
+    let (id, changes) = (b.node.id(), a.node.members().watch());
+    b.node.wait_ready(PATIENCE).await.unwrap();
+    while changes.next().timeout(PATIENCE).await.unwrap().get(id).unwrap().role
+        == MemberRole::Invited
+    {}
+    assert!(b.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner().is_learner);
+
+    let (id, peer_urls) = (id.get(), vec!["http://b:2".to_owned()]);
+    a.cluster().member_update(pb::MemberUpdateRequest { id, peer_urls }).await.unwrap();
+    let promoted = a.cluster().member_promote(pb::MemberPromoteRequest { id }).await.unwrap();
+    let promoted = promoted.into_inner().members.into_iter().find(|it| it.id == id).unwrap();
+    assert_eq!((&*promoted.peer_urls[0], promoted.is_learner), ("http://b:2", false));
+
+    let founder = a.node.id().get();
+    let early = b.maintenance().move_leader(pb::MoveLeaderRequest { target_id: id }).await;
+    assert_refused(early, "not leader");
+    a.maintenance().move_leader(pb::MoveLeaderRequest { target_id: id }).await.unwrap();
+    assert_eq!(a.node.status().leader, Some(b.node.id()));
+    let left = a.cluster().member_remove(pb::MemberRemoveRequest { id: founder }).await.unwrap();
+    assert_eq!(left.into_inner().members, [promoted]);
+    b.put("k", "v").await;
+}
+
+/// KV-16, TXN-16, LIN-8, WAT-33.
+#[tokio::test]
+async fn without_a_leader_only_local_calls_succeed() {
+    let network = LocalNetwork::new();
+    let configure = |config: Config| {
+        config
+            .initial_cluster([("a", "http://a:1"), ("b", "http://b:1")])
+            .heartbeat_interval(Duration::from_millis(30))
+            .election_timeout(Duration::from_millis(300))
+            .request_timeout(Duration::from_millis(700))
+    };
+    let member = TestMember::start("a", &network, configure).await;
+    let _other = TestMember::start("b", &network, configure).await;
+    member.node.wait_ready(PATIENCE).await.unwrap();
+    let mut stream = member.watch_stream_with(true).await.unwrap();
+    stream.create(watch("k", "")).await;
+
+    network.isolate(member.node.id());
+    assert_fails(next(&mut stream.responses).await.unwrap(), Code::Unavailable, NO_LEADER);
+    assert_fails(member.watch_stream_with(true).await.map(drop), Code::Unavailable, NO_LEADER);
+    let (mut kv, local) = (member.kv(), pb::RangeRequest { serializable: true, ..range("k", "") });
+    assert_fails(kv.range(with_leader(local.clone())).await, Code::Unavailable, NO_LEADER);
+    kv.range(local.clone()).await.unwrap();
+    kv.txn(txn([RequestRange(local.clone())])).await.unwrap();
+    let status = member.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner();
+    assert_eq!((status.leader, status.errors), (0, vec![NO_LEADER.to_owned()]));
+
+    let (mut other, mixed) = (member.kv(), txn([local, range("k", "")].map(RequestRange)));
+    let (read, write) = tokio::join!(kv.txn(mixed), other.put(put("k", "v")));
+    assert_fails(read, Code::Unavailable, "etcdserver: request timed out");
+    assert_fails(write, Code::Unavailable, "etcdserver: request timed out");
+}

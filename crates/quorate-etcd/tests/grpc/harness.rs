@@ -1,0 +1,179 @@
+//! Members that serve gRPC on a free port, and shorthands for requests.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, Stream};
+use quorate::{Config, LocalNetwork, Node};
+use quorate_etcd::grpc::{self, ServiceSettings};
+use quorate_etcd::proto::etcdserverpb::{self as pb, request_op, watch_request::RequestUnion};
+use quorate_etcd::proto::{v3electionpb, v3lockpb};
+use tempfile::TempDir;
+use tokio::sync::mpsc;
+use tonic::transport::server::TcpIncoming;
+use tonic::transport::{Channel, Endpoint, Server};
+use tonic::{Code, Request, Status, Streaming};
+
+pub const PATIENCE: Duration = Duration::from_secs(60);
+
+pub const SETTINGS: ServiceSettings = ServiceSettings {
+    max_request_bytes: 64 << 10,
+    max_txn_ops: 32,
+    progress_interval: Duration::from_millis(100),
+    election_timeout: Duration::from_secs(1),
+};
+
+pub struct TestMember {
+    pub node: Arc<Node>,
+    pub channel: Channel,
+    pub directory: TempDir,
+}
+
+macro_rules! clients {
+    ($($name:ident: $client:ty,)+) => {$(
+        pub fn $name(&self) -> $client {
+            <$client>::new(self.channel.clone())
+        }
+    )+};
+}
+
+impl TestMember {
+    /// Starts the only member of a cluster.
+    pub async fn single() -> Self {
+        Self::single_with(|config| config).await
+    }
+
+    pub async fn single_with(configure: impl FnOnce(Config) -> Config) -> Self {
+        let founder = |config: Config| configure(config.initial_cluster([("a", "http://a:1")]));
+        let member = Self::start("a", &LocalNetwork::new(), founder).await;
+        member.node.wait_ready(PATIENCE).await.unwrap();
+        member
+    }
+
+    pub async fn start(
+        name: &str,
+        network: &LocalNetwork,
+        configure: impl FnOnce(Config) -> Config,
+    ) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let config = Config::new(name, directory.path().join("data"))
+            .max_request_bytes(SETTINGS.max_request_bytes + 4096)
+            .max_txn_ops(SETTINGS.max_txn_ops + 2)
+            .request_timeout(PATIENCE)
+            .retain_all(true);
+        let node = Arc::new(Node::open(configure(config), network.endpoint()).await.unwrap());
+        let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let url = format!("http://{}", incoming.local_addr().unwrap());
+        let router = grpc::router(Arc::clone(&node), SETTINGS);
+        let incoming = incoming.with_nodelay(Some(true));
+        tokio::spawn(Server::builder().add_routes(router.into()).serve_with_incoming(incoming));
+        let endpoint = Endpoint::from_shared(url).unwrap().initial_stream_window_size(64 << 10);
+        Self { node, channel: endpoint.connect().await.unwrap(), directory }
+    }
+
+    clients! {
+        kv: pb::kv_client::KvClient<Channel>,
+        watch: pb::watch_client::WatchClient<Channel>,
+        lease: pb::lease_client::LeaseClient<Channel>,
+        cluster: pb::cluster_client::ClusterClient<Channel>,
+        maintenance: pb::maintenance_client::MaintenanceClient<Channel>,
+        lock: v3lockpb::lock_client::LockClient<Channel>,
+        election: v3electionpb::election_client::ElectionClient<Channel>,
+    }
+
+    /// Writes a key, and returns the revision.
+    pub async fn put(&self, key: &str, value: &str) -> i64 {
+        self.kv().put(put(key, value)).await.unwrap().into_inner().header.unwrap().revision
+    }
+
+    pub async fn range(&self, request: pb::RangeRequest) -> pb::RangeResponse {
+        self.kv().range(request).await.unwrap().into_inner()
+    }
+
+    pub async fn compact(&self, revision: i64) -> Result<(), Status> {
+        self.kv().compact(pb::CompactionRequest { revision, physical: true }).await.map(drop)
+    }
+
+    pub async fn grant(&self, id: i64, ttl: i64) -> Result<pb::LeaseGrantResponse, Status> {
+        Ok(self.lease().lease_grant(pb::LeaseGrantRequest { id, ttl }).await?.into_inner())
+    }
+
+    pub async fn watch_stream(&self) -> WatchClient {
+        self.watch_stream_with(false).await.unwrap()
+    }
+
+    pub async fn watch_stream_with(&self, requires_leader: bool) -> Result<WatchClient, Status> {
+        let (requests, mut receiver) = mpsc::unbounded_channel();
+        let stream = stream::poll_fn(move |context| receiver.poll_recv(context));
+        let request = if requires_leader { with_leader(stream) } else { Request::new(stream) };
+        Ok(WatchClient { requests, responses: self.watch().watch(request).await?.into_inner() })
+    }
+}
+
+pub struct WatchClient {
+    pub requests: mpsc::UnboundedSender<pb::WatchRequest>,
+    pub responses: Streaming<pb::WatchResponse>,
+}
+
+impl WatchClient {
+    pub fn send(&self, request: RequestUnion) {
+        self.requests.send(pb::WatchRequest { request_union: Some(request) }).unwrap();
+    }
+
+    pub async fn create(&mut self, request: pb::WatchCreateRequest) -> pb::WatchResponse {
+        self.send(RequestUnion::CreateRequest(request));
+        let response = self.next().await;
+        assert!(response.created, "{response:?}");
+        response
+    }
+
+    pub async fn next(&mut self) -> pb::WatchResponse {
+        next(&mut self.responses).await.unwrap().unwrap()
+    }
+}
+
+/// Returns the next message. Fails the test instead of waiting for ever.
+pub async fn next<S: Stream + Unpin>(stream: &mut S) -> Option<S::Item> {
+    tokio::time::timeout(PATIENCE, futures_util::StreamExt::next(stream)).await.unwrap()
+}
+
+pub fn with_leader<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    request
+}
+
+#[track_caller]
+pub fn assert_fails<T: Debug>(result: Result<T, Status>, code: Code, text: &str) {
+    let status = result.unwrap_err();
+    assert_eq!((status.code(), status.message()), (code, text));
+}
+
+pub fn bytes(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+pub fn put(key: &str, value: &str) -> pb::PutRequest {
+    pb::PutRequest { key: bytes(key), value: bytes(value), ..pb::PutRequest::default() }
+}
+
+pub fn range(key: &str, end: &str) -> pb::RangeRequest {
+    pb::RangeRequest { key: bytes(key), range_end: bytes(end), ..pb::RangeRequest::default() }
+}
+
+pub fn delete(key: &str, end: &str) -> pb::DeleteRangeRequest {
+    pb::DeleteRangeRequest { key: bytes(key), range_end: bytes(end), prev_kv: true }
+}
+
+pub fn watch(key: &str, end: &str) -> pb::WatchCreateRequest {
+    let (key, range_end) = (bytes(key), bytes(end));
+    pb::WatchCreateRequest { key, range_end, ..pb::WatchCreateRequest::default() }
+}
+
+/// Returns a transaction without conditions.
+pub fn txn(ops: impl IntoIterator<Item = request_op::Request>) -> pb::TxnRequest {
+    let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
+    pb::TxnRequest { success, ..pb::TxnRequest::default() }
+}

@@ -1,0 +1,134 @@
+//! The services Maintenance, Auth and Health.
+
+use std::io::{Cursor, ErrorKind};
+
+use futures_util::TryStreamExt;
+use quorate::Backup;
+use quorate_etcd::grpc::{self, snapshot};
+use quorate_etcd::proto::etcdserverpb::alarm_request::AlarmAction;
+use quorate_etcd::proto::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut};
+use quorate_etcd::proto::etcdserverpb::{self as pb, AlarmType, auth_client::AuthClient};
+use quorate_etcd::proto::health::health_check_response::ServingStatus;
+use quorate_etcd::proto::health::{HealthCheckRequest, health_client::HealthClient};
+use quorate_etcd::proto::v3lockpb::LockRequest;
+use tonic::Code;
+
+use crate::harness::{PATIENCE, TestMember, assert_fails, bytes, delete, next, put, txn};
+
+const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
+
+/// Makes a request for the alarm NOSPACE, and returns the members in the response.
+async fn alarm(member: &TestMember, action: AlarmAction, member_id: u64) -> Vec<u64> {
+    let (action, alarm) = (action.into(), AlarmType::Nospace.into());
+    let response = member.maintenance().alarm(pb::AlarmRequest { action, member_id, alarm }).await;
+    response.unwrap().into_inner().alarms.iter().map(|alarm| alarm.member_id).collect()
+}
+
+/// ALM-3, ALM-7.
+#[tokio::test]
+async fn the_alarm_rejects_new_data_until_it_is_disarmed() {
+    let member = TestMember::single_with(|config| config.quota_bytes(100_000)).await;
+    let (id, mut kv, value) = (member.node.id().get(), member.kv(), "v".repeat(60_000));
+    member.grant(1, 600).await.unwrap();
+    member.put("a", &value).await;
+    assert_fails(kv.put(put("b", &value)).await, Code::ResourceExhausted, NO_SPACE);
+    assert_eq!(alarm(&member, AlarmAction::Get, 0).await, [id]);
+    assert_eq!(grpc::alarms(&member.node).await.unwrap(), [member.node.id()]);
+    let status = member.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner();
+    assert_eq!(status.errors, [format!("memberID:{id} alarm:NOSPACE ")]);
+
+    kv.txn(txn([RequestDeleteRange(delete("a", ""))])).await.unwrap();
+    member.compact(3).await.unwrap();
+    assert_fails(kv.put(put("b", "")).await, Code::ResourceExhausted, NO_SPACE);
+    assert_fails(kv.txn(txn([RequestPut(put("b", ""))])).await, Code::ResourceExhausted, NO_SPACE);
+    assert_fails(member.grant(2, 600).await, Code::ResourceExhausted, NO_SPACE);
+    let lock = member.lock().lock(LockRequest { name: bytes("job"), lease: 1 }).await;
+    assert_fails(lock, Code::Unknown, NO_SPACE);
+
+    assert_eq!(alarm(&member, AlarmAction::Deactivate, id).await, [id]);
+    assert!(alarm(&member, AlarmAction::Deactivate, id).await.is_empty());
+    assert_eq!(member.put("b", "").await, 4);
+    assert_eq!(alarm(&member, AlarmAction::Activate, 7).await, [7]);
+    assert_fails(kv.put(put("b", "")).await, Code::ResourceExhausted, NO_SPACE);
+}
+
+/// MNT-1, HSH-1, HSH-2.
+#[tokio::test]
+async fn status_and_hashes_describe_the_member() {
+    let member = TestMember::single().await;
+    let mut client = member.maintenance();
+    member.put("k", "v").await;
+    let status = client.status(pb::StatusRequest {}).await.unwrap().into_inner();
+    assert_eq!((&*status.version, status.leader), (grpc::VERSION, member.node.id().get()));
+    assert!(status.db_size > 0 && status.errors.is_empty() && !status.is_learner, "{status:?}");
+
+    let old = client.hash_kv(pb::HashKvRequest { revision: 0 }).await.unwrap().into_inner();
+    assert_eq!((old.compact_revision, old.hash_revision), (-1, 2));
+    client.defragment(pb::DefragmentRequest {}).await.unwrap();
+    member.put("k", "w").await;
+    let same = client.hash_kv(pb::HashKvRequest { revision: 2 }).await.unwrap().into_inner();
+    assert_eq!(same.hash, old.hash);
+    assert_ne!(client.hash(pb::HashRequest {}).await.unwrap().into_inner().hash, old.hash);
+    let future = client.hash_kv(pb::HashKvRequest { revision: 9 }).await;
+    assert_eq!(future.unwrap_err().code(), Code::OutOfRange);
+}
+
+/// SNP-2, SNP-6.
+#[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "the library reads a backup from a file")]
+async fn a_snapshot_is_a_backup_with_a_digest() {
+    let member = TestMember::single().await;
+    for key in ["a", "b", "c"] {
+        member.put(key, &"v".repeat(50_000)).await;
+    }
+    let stream = member.maintenance().snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
+    let messages: Vec<_> = stream.try_collect().await.unwrap();
+    assert_eq!(messages.iter().position(|it| it.remaining_bytes == 0), Some(messages.len() - 1));
+    let file: Vec<u8> = messages.into_iter().flat_map(|message| message.blob).collect();
+    assert_eq!(file.len() % 512, 32);
+
+    let (mut backup, path) = (Vec::new(), member.directory.path().join("backup"));
+    snapshot::unwrap(Cursor::new(&file), &mut backup).unwrap();
+    std::fs::write(&path, backup).unwrap();
+    assert_eq!(Backup::read(path).await.unwrap().keys, 3);
+
+    let mut damaged = file.clone();
+    damaged[1000] ^= 1;
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &[0; 512]);
+    let of_etcd = [&[0; 512][..], digest.as_ref()].concat();
+    for (bad, text) in [
+        (&damaged[..], "damaged"),
+        (&file[..file.len() - 1], "incomplete"),
+        (&file[..32], "incomplete"),
+        (&of_etcd, "quorate-etcd import"),
+    ] {
+        let mut written = Vec::new();
+        let error = snapshot::unwrap(Cursor::new(bad), &mut written).unwrap_err();
+        assert_eq!((error.kind(), written.len()), (ErrorKind::InvalidData, 0));
+        assert!(error.to_string().contains(text), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn authentication_is_disabled() {
+    let member = TestMember::single().await;
+    let mut auth = AuthClient::new(member.channel.clone());
+    assert!(!auth.auth_status(pb::AuthStatusRequest {}).await.unwrap().into_inner().enabled);
+    let token = auth.authenticate(pb::AuthenticateRequest::default()).await;
+    assert_fails(token, Code::FailedPrecondition, "etcdserver: authentication is not enabled");
+}
+
+#[tokio::test]
+async fn a_member_is_healthy_until_it_closes() {
+    let member = TestMember::single().await;
+    let (mut health, all) =
+        (HealthClient::new(member.channel.clone()), HealthCheckRequest::default);
+    assert_eq!(health.check(all()).await.unwrap().into_inner().status(), ServingStatus::Serving);
+    let unknown = health.check(HealthCheckRequest { service: "other".into() }).await;
+    assert_fails(unknown, Code::NotFound, "unknown service");
+    let mut changes = health.watch(all()).await.unwrap().into_inner();
+    assert_eq!(next(&mut changes).await.unwrap().unwrap().status(), ServingStatus::Serving);
+    member.node.close(PATIENCE).await.unwrap();
+    assert_eq!(next(&mut changes).await.unwrap().unwrap().status(), ServingStatus::NotServing);
+    assert_eq!(health.check(all()).await.unwrap().into_inner().status(), ServingStatus::NotServing);
+}

@@ -2,7 +2,7 @@
 //!
 //! The address of a member consists of its peer URLs, sorted and joined with commas. Its client
 //! URLs are an attribute. Every new member is listed as a learner until it votes. The leader
-//! promotes it by itself, unless it was added as a learner.
+//! promotes it automatically, unless it was added as a learner.
 
 use axum::http::Uri;
 use quorate::members::{MemberInfo, MemberList, MemberRole};

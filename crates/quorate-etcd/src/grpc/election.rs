@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream, StreamExt};
+use futures_util::stream::{self, BoxStream};
 use quorate::watch::{WatchEnd, Watcher};
 use quorate::{Compare, KeyRange, KeyValue, Op, Revision, Store};
 use tonic::{Request, Response, Status};
@@ -86,7 +86,7 @@ impl Election for Services {
             let response = observer.next().await.map_err(EtcdError::without_code)?;
             Ok(Some((response, observer)))
         });
-        Ok(Response::new(responses.boxed()))
+        Ok(Response::new(self.leader_guard(&request)?.wrap(responses)))
     }
 }
 
@@ -98,7 +98,7 @@ struct LeaderObserver {
     directory: Bytes,
     /// `None` at the start, and after a compaction has removed unread changes.
     watcher: Option<Watcher>,
-    /// The revisions at which the candidates have changed, and that were not examined yet.
+    /// The revisions at which the candidates have changed, and that the observer has yet to read.
     unread: VecDeque<Revision>,
     /// The revision that wrote the last reported value.
     reported: Revision,

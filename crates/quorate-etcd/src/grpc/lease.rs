@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::stream::{BoxStream, StreamExt, TryStreamExt};
+use futures_util::stream::{BoxStream, TryStreamExt};
 use quorate::lease::GrantResponse;
 use quorate::{LeaseId, Store};
 use tonic::{Request, Response, Status, Streaming};
@@ -46,9 +46,9 @@ impl Lease for Services {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
-        let store = self.store.clone();
+        let (guard, store) = (self.leader_guard(&request)?, self.store.clone());
         let renewals = request.into_inner().map_ok(move |request| renew(store.clone(), request.id));
-        Ok(Response::new(renewals.try_buffered(MAX_PENDING_RENEWALS).boxed()))
+        Ok(Response::new(guard.wrap(renewals.try_buffered(MAX_PENDING_RENEWALS))))
     }
 
     async fn lease_time_to_live(

@@ -17,6 +17,7 @@ use quorate::Node;
 use tonic::{Code, Status};
 
 use super::error::EtcdError;
+use super::leader;
 
 /// The services with their type of call and their methods. Only these become labels of metrics.
 const METHODS: &[(&str, &str, &[&str])] = &[
@@ -55,11 +56,6 @@ pub(super) fn wrap(services: axum::Router, node: Arc<Node>) -> axum::Router {
     services.route_layer(layer).fallback(unknown_path).with_state(())
 }
 
-/// Returns whether the client wants its call to fail if this member knows no leader.
-pub(super) fn requires_leader(headers: &HeaderMap) -> bool {
-    headers.get("hasleader").is_some_and(|value| value == "true")
-}
-
 struct MiddlewareState {
     node: Arc<Node>,
     /// The labels and the counters by path. The first call of a method registers its counters.
@@ -77,8 +73,8 @@ async fn handle(
     let counters = counters.get_or_init(|| Arc::new(MethodCounters::new(labels)));
     counters.started.increment(1);
     let mut call = CallInProgress { counters: Arc::clone(counters), code: Code::Cancelled };
-    let mut response = if requires_leader(request.headers()) && state.node.status().leader.is_none()
-    {
+    let requires_leader = leader::is_required(request.headers());
+    let mut response = if requires_leader && state.node.status().leader.is_none() {
         Status::from(EtcdError::NoLeader).into_http()
     } else {
         let bytes = counters.received_bytes.clone();

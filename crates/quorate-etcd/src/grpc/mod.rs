@@ -12,6 +12,7 @@ mod election;
 mod error;
 mod health;
 mod kv;
+mod leader;
 mod lease;
 mod lock;
 mod maintenance;

@@ -12,7 +12,7 @@ use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUn
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 
-/// How deep transactions may be nested. The check of the alarm takes one of the library's levels.
+/// The maximum nesting depth. The check of the alarm takes one of the library's 16 levels.
 const MAX_DEPTH: usize = 15;
 
 impl Services {

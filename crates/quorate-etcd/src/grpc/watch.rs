@@ -8,14 +8,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt};
+use futures_util::stream::{BoxStream, Stream, StreamExt};
 use prost::Message;
 use quorate::watch::{WatchEnd, WatchSet, WatchUpdate};
 use quorate::{Event, EventKind, KeyRange, Revision, Store, WatchId};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::error::EtcdError;
-use super::{RpcResult, ServiceSettings, Services, convert, middleware};
+use super::{RpcResult, ServiceSettings, Services, convert};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{self as pb, watch_server::Watch};
@@ -29,29 +29,28 @@ const MAX_REQUESTS_PER_POLL: usize = 256;
 
 #[tonic::async_trait]
 impl Watch for Services {
-    type WatchStream = WatchResponses;
+    type WatchStream = BoxStream<'static, Result<pb::WatchResponse, Status>>;
 
     async fn watch(
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
-    ) -> RpcResult<WatchResponses> {
-        Ok(Response::new(WatchResponses {
-            requires_leader: middleware::requires_leader(request.metadata().as_ref()),
+    ) -> RpcResult<Self::WatchStream> {
+        let guard = self.leader_guard(&request)?;
+        Ok(Response::new(guard.wrap(WatchResponses {
             requests: Some(request.into_inner()),
             store: self.store.clone(),
             settings: self.settings,
             watchers: self.store.watch_set(),
             fragmenting: BTreeSet::new(),
             fragments: VecDeque::new(),
-        }))
+        })))
     }
 }
 
 /// The responses of one stream. The connection drops the stream after its first error.
-pub(super) struct WatchResponses {
+struct WatchResponses {
     /// `None` after the client has sent its last request. The watchers continue.
     requests: Option<Streaming<pb::WatchRequest>>,
-    requires_leader: bool,
     store: Store,
     settings: ServiceSettings,
     watchers: WatchSet,
@@ -139,9 +138,6 @@ impl WatchResponses {
         }
         if request.progress_notify {
             watch = watch.progress_every(self.settings.progress_interval);
-        }
-        if self.requires_leader {
-            watch = watch.require_leader();
         }
         let id = self.watchers.add(watch)?;
         if request.fragment {

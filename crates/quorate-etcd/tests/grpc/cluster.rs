@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
+use futures_util::stream;
 use quorate::members::MemberRole;
 use quorate::{Config, LocalNetwork};
 use quorate_etcd::grpc;
 use quorate_etcd::proto::etcdserverpb as pb;
 use quorate_etcd::proto::etcdserverpb::request_op::Request::RequestRange;
+use quorate_etcd::proto::v3electionpb::LeaderRequest;
 use tonic::{Code, Status};
 
 use crate::harness::{
-    PATIENCE, TestMember, assert_fails, next, put, range, txn, watch, with_leader,
+    PATIENCE, TestMember, assert_fails, bytes, next, put, range, txn, watch, with_leader,
 };
 
 const NO_LEADER: &str = "etcdserver: no leader";
@@ -94,6 +96,8 @@ async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
     let founder = a.node.id().get();
     let early = b.maintenance().move_leader(pb::MoveLeaderRequest { target_id: id }).await;
     assert_refused(early, "not leader");
+    let stay = a.maintenance().move_leader(pb::MoveLeaderRequest { target_id: founder }).await;
+    assert_eq!(stay.unwrap().into_inner().header, None);
     a.maintenance().move_leader(pb::MoveLeaderRequest { target_id: id }).await.unwrap();
     assert_eq!(a.node.status().leader, Some(b.node.id()));
     let left = a.cluster().member_remove(pb::MemberRemoveRequest { id: founder }).await.unwrap();
@@ -101,20 +105,56 @@ async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
     b.put("k", "v").await;
 }
 
-/// KV-16, TXN-16, LIN-8, WAT-33.
-#[tokio::test]
-async fn without_a_leader_only_local_calls_succeed() {
-    let network = LocalNetwork::new();
+/// Starts two members with short timeouts. Isolating one of them leaves both without a leader.
+async fn start_pair(network: &LocalNetwork, request_timeout: Duration) -> [TestMember; 2] {
     let configure = |config: Config| {
         config
             .initial_cluster([("a", "http://a:1"), ("b", "http://b:1")])
             .heartbeat_interval(Duration::from_millis(30))
             .election_timeout(Duration::from_millis(300))
-            .request_timeout(Duration::from_millis(700))
+            .request_timeout(request_timeout)
     };
-    let member = TestMember::start("a", &network, configure).await;
-    let _other = TestMember::start("b", &network, configure).await;
+    let member = TestMember::start("a", network, configure).await;
+    let other = TestMember::start("b", network, configure).await;
     member.node.wait_ready(PATIENCE).await.unwrap();
+    [member, other]
+}
+
+/// WAT-33.
+#[tokio::test]
+async fn each_stream_that_requires_a_leader_ends_without_one() {
+    let network = LocalNetwork::new();
+    let [member, _other] = start_pair(&network, PATIENCE).await;
+    let mut empty = member.watch_stream_with(true).await.unwrap().responses;
+    let renewals = member.lease().lease_keep_alive(with_leader(stream::pending())).await;
+    let observer = member.election().observe(with_leader(LeaderRequest { name: bytes("e") })).await;
+    let (mut renewals, mut observer) =
+        (renewals.unwrap().into_inner(), observer.unwrap().into_inner());
+
+    network.isolate(member.node.id());
+    assert_fails(next(&mut empty).await.unwrap(), Code::Unavailable, NO_LEADER);
+    assert_fails(next(&mut renewals).await.unwrap(), Code::Unavailable, NO_LEADER);
+    assert_fails(next(&mut observer).await.unwrap(), Code::Unavailable, NO_LEADER);
+}
+
+/// WAT-33: the end of a stream would end all other watchers of the client too.
+#[tokio::test]
+async fn a_watcher_can_join_a_stream_during_an_election() {
+    let network = LocalNetwork::new();
+    let [member, _other] = start_pair(&network, PATIENCE).await;
+    let mut stream = member.watch_stream_with(true).await.unwrap();
+    network.isolate(member.node.id());
+    while member.node.status().leader.is_some() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    assert!(!stream.create(watch("k", "")).await.canceled);
+}
+
+/// KV-16, TXN-16, LIN-8, WAT-33.
+#[tokio::test]
+async fn without_a_leader_only_local_calls_succeed() {
+    let network = LocalNetwork::new();
+    let [member, _other] = start_pair(&network, Duration::from_millis(700)).await;
     let mut stream = member.watch_stream_with(true).await.unwrap();
     stream.create(watch("k", "")).await;
 

@@ -201,3 +201,38 @@ async fn renewals_of_a_stream_share_log_entries_and_keep_their_order() {
     let entries = member.node.status().applied.get() - before;
     assert!(entries < 600, "{entries} log entries");
 }
+
+/// TXN-9: the check of the alarm nests the transaction, which must not make its branches conflict.
+#[tokio::test]
+async fn both_branches_may_write_the_same_key() {
+    let member = TestMember::single().await;
+    let (write, remove) = (RequestPut(put("k", "v")), RequestDeleteRange(delete("a", "z")));
+    for (then, or_else) in [(&write, &write), (&write, &remove), (&remove, &write)] {
+        let failure = txn([or_else.clone()]).success;
+        member.kv().txn(pb::TxnRequest { failure, ..txn([then.clone()]) }).await.unwrap();
+    }
+}
+
+/// SEL-3, CMP-1, LSE-6, LSE-13, LSE-20.
+#[tokio::test]
+async fn zero_and_an_empty_range_select_nothing() {
+    let member = TestMember::single().await;
+    for value in ["old", "new"] {
+        member.put("k", value).await;
+    }
+    assert_eq!(member.range(range("z", "a")).await.count, 0);
+    assert_eq!(member.kv().delete_range(delete("k", "k")).await.unwrap().into_inner().deleted, 0);
+    member.compact(0).await.unwrap();
+    let old = member.range(pb::RangeRequest { revision: 2, ..range("k", "") }).await;
+    assert_eq!(old.kvs[0].value, "old");
+
+    let mut leases = member.lease();
+    let revoked = leases.lease_revoke(pb::LeaseRevokeRequest { id: 0 }).await;
+    assert_fails(revoked, Code::NotFound, NO_LEASE);
+    let query = pb::LeaseTimeToLiveRequest { id: 0, keys: true };
+    let unknown = leases.lease_time_to_live(query).await.unwrap().into_inner();
+    assert_eq!((unknown.ttl, unknown.keys.len()), (-1, 0));
+    let requests = stream::iter([pb::LeaseKeepAliveRequest { id: 0 }]);
+    let mut responses = leases.lease_keep_alive(requests).await.unwrap().into_inner();
+    assert_eq!(responses.message().await.unwrap().unwrap().ttl, 0);
+}

@@ -1,0 +1,53 @@
+//! The metadata `hasleader`, with which a client requires that its member has a leader.
+
+use std::task::Poll;
+
+use axum::http::HeaderMap;
+use futures_util::stream::{self, BoxStream, Stream, StreamExt};
+use quorate::Revision;
+use quorate::watch::Watcher;
+use tonic::{Request, Status};
+
+use super::Services;
+use super::error::status;
+
+/// Returns whether the client wants its call to fail if this member knows no leader.
+pub(super) fn is_required(headers: &HeaderMap) -> bool {
+    headers.get("hasleader").is_some_and(|value| value == "true")
+}
+
+/// Ends a stream that requires a leader, after three election timeouts without one.
+///
+/// The guard has a watcher that waits for a revision that never comes. Its only item is its end.
+pub(super) struct LeaderGuard(Option<Watcher>);
+
+impl Services {
+    /// Returns the guard for the responses to `request`.
+    pub(super) fn leader_guard<T>(&self, request: &Request<T>) -> Result<LeaderGuard, Status> {
+        let start = || {
+            let never = Revision::new(i64::MAX.cast_unsigned());
+            self.store.watch("\0").from_revision(never).require_leader().start()
+        };
+        let watcher = is_required(request.metadata().as_ref()).then(start);
+        Ok(LeaderGuard(watcher.transpose().map_err(status)?))
+    }
+}
+
+impl LeaderGuard {
+    /// Returns `responses`, with an error if the leader is lost while they have nothing to send.
+    pub(super) fn wrap<T: 'static>(
+        self,
+        responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    ) -> BoxStream<'static, Result<T, Status>> {
+        let mut responses = responses.boxed();
+        let Some(mut watcher) = self.0 else { return responses };
+        let guarded = stream::poll_fn(move |context| match responses.poll_next_unpin(context) {
+            Poll::Pending => match watcher.poll_next_unpin(context) {
+                Poll::Ready(Some(Err(end))) => Poll::Ready(Some(Err(status(end.into())))),
+                _ => Poll::Pending,
+            },
+            ready @ Poll::Ready(_) => ready,
+        });
+        guarded.boxed()
+    }
+}

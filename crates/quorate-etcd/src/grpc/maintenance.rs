@@ -69,7 +69,8 @@ impl Maintenance for Services {
         &self,
         _: Request<pb::DefragmentRequest>,
     ) -> RpcResult<pb::DefragmentResponse> {
-        Ok(Response::new(pb::DefragmentResponse { header: self.current_header()? }))
+        // As in etcd, the response has no header. The tests of a client rely on this.
+        Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
     async fn hash(&self, _: Request<pb::HashRequest>) -> RpcResult<pb::HashResponse> {
@@ -102,14 +103,16 @@ impl Maintenance for Services {
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> RpcResult<pb::MoveLeaderResponse> {
-        let transfer = self.node.transfer_leader(NodeId::new(request.get_ref().target_id));
-        transfer.await.map_err(|error| match error.kind() {
+        let target = NodeId::new(request.get_ref().target_id);
+        self.node.transfer_leader(target).await.map_err(|error| match error.kind() {
             ErrorKind::Unavailable => EtcdError::NotLeader,
             ErrorKind::Invalid | ErrorKind::MemberNotFound => EtcdError::BadTransferee,
             ErrorKind::Timeout => EtcdError::TransferTimeout,
             _ => error.into(),
         })?;
-        Ok(Response::new(pb::MoveLeaderResponse { header: self.current_header()? }))
+        // As in etcd, the response has no header if the leader stays.
+        let header = if target == self.node.id() { None } else { self.current_header()? };
+        Ok(Response::new(pb::MoveLeaderResponse { header }))
     }
 }
 

@@ -64,7 +64,8 @@ async fn status_and_hashes_describe_the_member() {
 
     let old = client.hash_kv(pb::HashKvRequest { revision: 0 }).await.unwrap().into_inner();
     assert_eq!((old.compact_revision, old.hash_revision), (-1, 2));
-    client.defragment(pb::DefragmentRequest {}).await.unwrap();
+    let defragmented = client.defragment(pb::DefragmentRequest {}).await.unwrap();
+    assert_eq!(defragmented.into_inner().header, None);
     member.put("k", "w").await;
     let same = client.hash_kv(pb::HashKvRequest { revision: 2 }).await.unwrap().into_inner();
     assert_eq!(same.hash, old.hash);

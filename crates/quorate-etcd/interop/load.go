@@ -1,0 +1,134 @@
+// The client of load.py. It sends puts or linearizable gets and prints the result as JSON, or it
+// holds idle connections with one watch each. It uses one connection to each member for requests.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"io"
+	"log"
+	"os"
+	"runtime/debug"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	pb "go.etcd.io/etcd/api/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+)
+
+const keys, valueBytes = 1000, 256
+
+var ctx = context.Background()
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}
+
+func key(number int) []byte { return fmt.Appendf(nil, "key-%06d", number) }
+
+func connect(address string, options ...grpc.DialOption) *grpc.ClientConn {
+	plain := grpc.WithTransportCredentials(insecure.NewCredentials())
+	return must(grpc.NewClient("passthrough:///"+address, append(options, plain)...))
+}
+
+func inParallel(callers int, call func(caller int)) {
+	var group sync.WaitGroup
+	for caller := range callers {
+		group.Go(func() { call(caller) })
+	}
+	group.Wait()
+}
+
+// measure lets each caller send one request at a time. A warm-up precedes the measurement.
+func measure(addresses []string, workload string, callers int, duration time.Duration) {
+	var members []pb.KVClient
+	for _, address := range addresses {
+		members = append(members, pb.NewKVClient(connect(address)))
+	}
+	value := make([]byte, valueBytes)
+	put := func(member pb.KVClient, number int) {
+		must(member.Put(ctx, &pb.PutRequest{Key: key(number), Value: value}))
+	}
+	get := func(member pb.KVClient, number int) {
+		if len(must(member.Range(ctx, &pb.RangeRequest{Key: key(number)})).Kvs) != 1 {
+			log.Fatalf("%s is missing", key(number))
+		}
+	}
+	inParallel(callers, func(caller int) {
+		for number := caller; number < keys; number += callers {
+			put(members[0], number)
+		}
+	})
+	request := map[string]func(pb.KVClient, int){"put": put, "get": get}[workload]
+	start := time.Now().Add(duration / 5)
+	end, latencies := start.Add(duration), make([][]time.Duration, callers)
+	inParallel(callers, func(caller int) {
+		for number, sent := caller, time.Now(); sent.Before(end); number += callers {
+			request(members[caller%len(members)], number%keys)
+			now := time.Now()
+			if sent.After(start) {
+				latencies[caller] = append(latencies[caller], now.Sub(sent))
+			}
+			sent = now
+		}
+	})
+	all := slices.Concat(latencies...)
+	slices.Sort(all)
+	fmt.Println(string(must(json.Marshal(map[string]float64{
+		"per_second": float64(len(all)) / duration.Seconds(),
+		"p99_ms":     all[len(all)*99/100].Seconds() * 1000,
+	}))))
+}
+
+// idle holds the watches until its input ends. It then checks that each one receives an event.
+func idle(addresses []string, connections int) {
+	const openers = 32
+	streams := make([]pb.Watch_WatchClient, connections)
+	inParallel(openers, func(opener int) {
+		for number := opener; number < connections; number += openers {
+			address := addresses[number%len(addresses)]
+			connection := connect(address, grpc.WithReadBufferSize(0), grpc.WithWriteBufferSize(0))
+			stream := must(pb.NewWatchClient(connection).Watch(ctx))
+			create := &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: key(number)}}
+			must(0, stream.Send(&pb.WatchRequest{RequestUnion: create}))
+			if response := must(stream.Recv()); !response.Created || response.Canceled {
+				log.Fatalf("watch %d was not created: %v", number, response)
+			}
+			streams[number] = stream
+		}
+	})
+	fmt.Println("watching")
+	must(io.ReadAll(os.Stdin))
+	member := pb.NewKVClient(connect(addresses[0]))
+	inParallel(openers, func(opener int) {
+		for number := opener; number < connections; number += openers {
+			must(member.Put(ctx, &pb.PutRequest{Key: key(number)}))
+			if len(must(streams[number].Recv()).Events) != 1 {
+				log.Fatalf("watch %d received no event", number)
+			}
+		}
+	})
+}
+
+func main() {
+	endpoints := flag.String("endpoints", "127.0.0.1:2379", "addresses, separated by commas")
+	workload := flag.String("workload", "put", "put, get or idle")
+	count := flag.Int("count", 64, "the number of callers, or of idle connections")
+	duration := flag.Duration("duration", 5*time.Second, "of the measurement")
+	flag.Parse()
+	addresses := strings.Split(*endpoints, ",")
+	if *workload == "idle" {
+		idle(addresses, *count)
+	} else {
+		debug.SetGCPercent(800) // The client shares the cores with the members.
+		measure(addresses, *workload, *count, *duration)
+	}
+}

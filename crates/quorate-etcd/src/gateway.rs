@@ -1,0 +1,88 @@
+//! `gateway start`: forwards TCP connections to the members. It does not look at the bytes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{Instant, timeout};
+
+use crate::server::{listener, process};
+use crate::settings::{SettingValues, Url};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs a gateway until a signal arrives.
+pub(crate) async fn run(values: &SettingValues) -> Result<()> {
+    let stop_signal = process::stop_signal()?;
+    let addresses = values.list("endpoints").map(|endpoint| {
+        let url = Url::of_endpoint(endpoint, false).context("endpoints")?;
+        Ok(format!("{}:{}", url.host, url.port))
+    });
+    let addresses = addresses.collect::<Result<Vec<_>>>()?;
+    ensure!(!addresses.is_empty(), "endpoints is empty: it needs an address");
+    let gateway = Gateway::new(addresses, values.duration("retry-delay")?);
+    let url = Url::of_endpoint(values.text("listen-addr"), false).context("listen-addr")?;
+    let socket = listener::bind(&url)?;
+    process::notify_ready();
+    tracing::info!(address = %socket.local_addr()?, "ready to proxy client requests");
+    tokio::spawn(gateway.run(socket));
+    stop_signal.await;
+    Ok(())
+}
+
+/// Passes each connection to the next endpoint that accepts it.
+pub(crate) struct Gateway {
+    /// The addresses, each with the time at which it has last failed.
+    endpoints: Vec<(String, Mutex<Option<Instant>>)>,
+    connections: AtomicUsize,
+    retry_delay: Duration,
+}
+
+impl Gateway {
+    pub(crate) fn new(addresses: impl IntoIterator<Item = String>, retry_delay: Duration) -> Self {
+        let endpoints = addresses.into_iter().map(|it| (it, Mutex::new(None))).collect();
+        Self { endpoints, connections: AtomicUsize::new(0), retry_delay }
+    }
+
+    pub(crate) async fn run(self, socket: TcpListener) {
+        let gateway = Arc::new(self);
+        loop {
+            let (mut client, gateway) = (listener::accept(&socket).await, Arc::clone(&gateway));
+            tokio::spawn(async move {
+                if let Some(mut member) = gateway.connect().await {
+                    // After an error, both connections are closed, and the client connects again.
+                    let _ = copy_bidirectional(&mut client, &mut member).await;
+                }
+            });
+        }
+    }
+
+    async fn connect(&self) -> Option<TcpStream> {
+        let mut order: Vec<_> = self.endpoints.iter().collect();
+        let first = self.connections.fetch_add(1, Ordering::Relaxed).checked_rem(order.len())?;
+        order.rotate_left(first);
+        // Failed endpoints come last, but are still tried: all members may have restarted.
+        order.sort_by_cached_key(|(_, failed)| {
+            failed.lock().is_some_and(|time| time.elapsed() < self.retry_delay)
+        });
+        for (address, failed) in order {
+            let result = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+            match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                Ok(member) => {
+                    *failed.lock() = None;
+                    let _ = member.set_nodelay(true);
+                    return Some(member);
+                }
+                Err(error) if failed.lock().replace(Instant::now()).is_none() => {
+                    tracing::warn!(address, %error, "cannot connect to an endpoint");
+                }
+                Err(_) => {}
+            }
+        }
+        None
+    }
+}

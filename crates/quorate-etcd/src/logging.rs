@@ -1,0 +1,78 @@
+//! Writes the log events of the program and of the libraries.
+
+use std::fs::OpenOptions;
+use std::io::{self, Write};
+
+use anyhow::{Context, Result};
+use parking_lot::Mutex;
+use tracing::level_filters::LevelFilter;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::{Layer, fmt, registry};
+
+use crate::settings::SettingValues;
+
+/// Installs the logger of a member, and logs the warnings about its settings.
+pub(crate) fn init_server(values: &SettingValues) -> Result<()> {
+    let levels = ["debug", "info", "warn", "error", "panic", "fatal"];
+    let level = values.choice("log-level", &levels)?.parse().unwrap_or(LevelFilter::ERROR);
+    let level = if values.is_true("debug") { LevelFilter::DEBUG } else { level };
+    let is_zap = values.choice("logger", &["zap", "capnslog"])? == "zap";
+    let is_json = values.choice("log-format", &["json", "console"])? == "json";
+    let outputs = values.list("log-outputs").map(open_output).collect::<Result<_>>()?;
+    init(values, level, is_zap && is_json, outputs)
+}
+
+/// Installs the logger of another command, which writes text to the standard error.
+pub(crate) fn init_command(values: &SettingValues, level: LevelFilter) -> Result<()> {
+    init(values, level, false, vec![Box::new(io::stderr())])
+}
+
+type LogOutput = Box<dyn Write + Send>;
+
+fn init(
+    values: &SettingValues,
+    level: LevelFilter,
+    is_json: bool,
+    outputs: Vec<LogOutput>,
+) -> Result<()> {
+    let layer = fmt::layer().with_writer(std::sync::Arc::new(LogOutputs(Mutex::new(outputs))));
+    let layer = if is_json { layer.json().flatten_event(true).boxed() } else { layer.boxed() };
+    // The HTTP libraries log every frame at the level `debug`.
+    let others = level.min(LevelFilter::WARN);
+    let targets = Targets::new().with_target("quorate", level).with_default(others);
+    tracing::subscriber::set_global_default(registry().with(layer).with(targets))?;
+    for warning in &values.warnings {
+        tracing::warn!("{warning}");
+    }
+    Ok(())
+}
+
+fn open_output(name: &str) -> Result<LogOutput> {
+    Ok(match name {
+        // systemd passes the standard error of a service to the journal.
+        "default" | "stderr" | "systemd/journal" => Box::new(io::stderr()),
+        "stdout" => Box::new(io::stdout()),
+        path => {
+            let file = OpenOptions::new().create(true).append(true).open(path);
+            Box::new(file.with_context(|| format!("log-outputs: cannot open {path}"))?)
+        }
+    })
+}
+
+/// Writes each event to all outputs.
+struct LogOutputs(Mutex<Vec<LogOutput>>);
+
+impl Write for &LogOutputs {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        for output in self.0.lock().iter_mut() {
+            // A full disk or a closed pipe must not stop the member, or the other outputs.
+            let _ = output.write_all(event).and_then(|()| output.flush());
+        }
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,157 @@
+//! Accepts the connections of clients, and serves HTTP/1.1 and HTTP/2 on them.
+
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use axum::Router;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use hyper_util::service::TowerToHyperService;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::watch;
+use tokio::time::{interval, timeout};
+use tokio_rustls::TlsAcceptor;
+
+use crate::settings::{ConnectionSettings, Url};
+
+/// The time in which a new connection must complete its TLS handshake, or send its first byte.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time between attempts to accept a connection, while the process has too many open files.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The queue of new connections. All clients of a failed member connect at the same moment.
+const BACKLOG: u32 = 4_096;
+
+/// The limit of the buffers of a connection with HTTP/1.1, whose requests have no body.
+const HTTP1_BUFFER_BYTES: usize = 16 << 10;
+
+/// The most calls that a client can cancel before the server has seen them.
+const MAX_EARLY_RESETS: usize = 1_024;
+
+/// Binds the port of a URL.
+pub(crate) fn bind(url: &Url) -> Result<TcpListener> {
+    let address = url.resolve()?;
+    let listen = || {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        socket.listen(BACKLOG)
+    };
+    listen().with_context(|| format!("cannot listen on {url}"))
+}
+
+/// Waits for the next connection, and retries after errors.
+pub(crate) async fn accept(listener: &TcpListener) -> TcpStream {
+    let mut retries = None;
+    loop {
+        match listener.accept().await {
+            Ok((socket, _)) => {
+                // This fails only if the connection is closed already.
+                let _ = socket.set_nodelay(true);
+                return socket;
+            }
+            Err(error) => {
+                let retries = retries.get_or_insert_with(|| {
+                    tracing::warn!(%error, "cannot accept connections");
+                    interval(ACCEPT_RETRY_INTERVAL)
+                });
+                retries.tick().await;
+            }
+        }
+    }
+}
+
+/// What the connections of one port share.
+pub(super) struct HttpListener {
+    http: Builder<TokioExecutor>,
+    tls: Option<TlsAcceptor>,
+    router: Router,
+}
+
+impl HttpListener {
+    pub(super) fn new(
+        router: Router,
+        tls: Option<TlsAcceptor>,
+        limits: ConnectionSettings,
+    ) -> Self {
+        let mut http = Builder::new(TokioExecutor::new());
+        http.http1().timer(TokioTimer::new()).max_buf_size(HTTP1_BUFFER_BYTES);
+        http.http2()
+            .timer(TokioTimer::new())
+            .auto_date_header(false)
+            .max_concurrent_streams(limits.max_streams)
+            .max_pending_accept_reset_streams(MAX_EARLY_RESETS);
+        if let Some((interval, timeout)) = limits.keep_alive {
+            http.http2().keep_alive_interval(interval).keep_alive_timeout(timeout);
+        }
+        Self { http, tls, router }
+    }
+
+    /// Serves clients until `stop` changes. Each connection holds a clone of it until it ends.
+    pub(super) async fn run(self, listener: TcpListener, mut stop: watch::Receiver<()>) {
+        let shared = Arc::new(self);
+        loop {
+            let connection_stop = stop.clone();
+            let socket = tokio::select! {
+                socket = accept(&listener) => socket,
+                _ = stop.changed() => return,
+            };
+            // Separate tasks, so that a connection without TLS does not have the size of one with.
+            match shared.tls.clone() {
+                Some(tls) => {
+                    tokio::spawn(Arc::clone(&shared).serve_tls(tls, socket, connection_stop))
+                }
+                None => tokio::spawn(Arc::clone(&shared).serve_plain(socket, connection_stop)),
+            };
+        }
+    }
+
+    async fn serve_plain(self: Arc<Self>, socket: TcpStream, stop: watch::Receiver<()>) {
+        if timeout(HANDSHAKE_TIMEOUT, socket.peek(&mut [0])).await.is_ok() {
+            self.serve(socket, stop).await;
+        }
+    }
+
+    async fn serve_tls(
+        self: Arc<Self>,
+        tls: TlsAcceptor,
+        socket: TcpStream,
+        stop: watch::Receiver<()>,
+    ) {
+        let remote = socket.peer_addr().ok();
+        // The boxes keep the state of the handshake, and copies of the stream, out of the task.
+        let handshake = Box::pin(async move { tls.accept(socket).await.map(Box::new) });
+        match timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or_else(|it| Err(it.into())) {
+            Ok(stream) => self.serve(stream, stop).await,
+            // Load balancers only check the port, and etcdctl exits before it has used all members.
+            Err(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {}
+            Err(error) => {
+                let remote = remote.map(tracing::field::display);
+                tracing::warn!(remote, %error, "rejected the connection of a client");
+            }
+        }
+    }
+
+    async fn serve<S>(&self, stream: S, mut stop: watch::Receiver<()>)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let service = TowerToHyperService::new(self.router.clone());
+        let mut connection = pin!(self.http.serve_connection(TokioIo::new(stream), service));
+        let result = tokio::select! {
+            result = &mut connection => result,
+            _ = stop.changed() => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
+        };
+        if let Err(error) = result {
+            tracing::debug!(%error, "the connection of a client has failed");
+        }
+    }
+}

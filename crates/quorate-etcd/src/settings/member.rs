@@ -1,0 +1,86 @@
+//! The settings that name a member and its cluster. `restore` and `import` have them too.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use quorate::Config;
+
+use super::url::{Url, member_address};
+use super::values::SettingValues;
+
+/// The name and the directories of a member, and the cluster that it founds or joins.
+#[derive(Debug)]
+pub(crate) struct MemberSettings {
+    pub(crate) name: String,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) wal_dir: Option<PathBuf>,
+    pub(crate) peer_urls: Vec<Url>,
+    /// The peer URLs of each member of `initial-cluster`, by its name.
+    pub(crate) initial_cluster: BTreeMap<String, Vec<Url>>,
+    token: String,
+}
+
+impl MemberSettings {
+    pub(crate) fn new(values: &SettingValues) -> Result<Self> {
+        let name = values.text("name").to_owned();
+        let peer_urls = values.urls("initial-advertise-peer-urls")?;
+        let mut initial_cluster = BTreeMap::<String, Vec<Url>>::new();
+        for item in values.list("initial-cluster") {
+            let invalid = || format!("initial-cluster contains {item:?}: it must be NAME=URL");
+            let (name, url) = item.split_once('=').with_context(invalid)?;
+            let url = url.parse().context("initial-cluster")?;
+            initial_cluster.entry(name.to_owned()).or_default().push(url);
+        }
+        if initial_cluster.is_empty() {
+            initial_cluster.insert(name.clone(), peer_urls.clone());
+        }
+        Ok(Self {
+            data_dir: values.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into()),
+            wal_dir: values.path("wal-dir"),
+            token: values.text("initial-cluster-token").to_owned(),
+            name,
+            peer_urls,
+            initial_cluster,
+        })
+    }
+
+    /// Returns the configuration that is enough for a directory with data.
+    pub(crate) fn config(&self) -> Config {
+        let config = Config::new(&self.name, &self.data_dir);
+        match &self.wal_dir {
+            Some(dir) => config.wal_dir(dir),
+            None => config,
+        }
+    }
+
+    /// Adds the founders of the cluster to a configuration.
+    pub(crate) fn with_founders(&self, config: Config) -> Result<Config> {
+        self.listed_address()?;
+        Ok(config.initial_cluster(self.addresses()).cluster_token(&self.token))
+    }
+
+    /// Returns the names and addresses of `initial-cluster`.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = (String, String)> {
+        self.initial_cluster.iter().map(|(name, urls)| (name.clone(), member_address(urls)))
+    }
+
+    /// Returns the address of this member in `initial-cluster`, if it matches the peer URLs.
+    pub(crate) fn listed_address(&self) -> Result<String> {
+        let name = &self.name;
+        let missing = || format!("initial-cluster has no member {name:?}: add it, or set name");
+        let urls = self.initial_cluster.get(name).with_context(missing)?;
+        let (listed, advertised) = (member_address(urls), member_address(&self.peer_urls));
+        let resolve = |urls: &[Url]| {
+            let resolved = urls.iter().map(|url| Some((url.is_https, url.resolve().ok()?)));
+            resolved.collect::<Option<std::collections::BTreeSet<_>>>()
+        };
+        ensure!(
+            listed == advertised
+                || resolve(urls).is_some_and(|it| Some(it) == resolve(&self.peer_urls)),
+            "initial-advertise-peer-urls is {advertised}: it must be {listed}, as in \
+             initial-cluster"
+        );
+        Ok(listed)
+    }
+}

@@ -1,0 +1,191 @@
+//! Turns the settings of etcd into those of quorate and of this program.
+
+mod member;
+pub(crate) mod table;
+#[cfg(test)]
+mod tests;
+mod url;
+mod values;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use quorate::Config;
+use quorate_etcd::grpc::ServiceSettings;
+
+pub(crate) use self::member::MemberSettings;
+pub(crate) use self::url::Url;
+pub(crate) use self::values::SettingValues;
+
+/// The services enforce the limits of etcd. The node allows more, for what they add to a request.
+const EXTRA_REQUEST_BYTES: usize = 4 << 10;
+const EXTRA_TXN_OPS: usize = 2;
+
+const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
+
+/// The most snapshots that a node can keep.
+const MAX_SNAPSHOTS: usize = 100;
+
+/// In etcd, a member that was added can start at any later time.
+const INVITATION_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
+
+/// The settings of a running member.
+#[derive(Debug)]
+pub(crate) struct ServerSettings {
+    pub(crate) member: MemberSettings,
+    /// The configuration of the node, without the settings for an empty directory.
+    pub(crate) config: Config,
+    /// Whether a member without data joins a running cluster.
+    pub(crate) joins: bool,
+    /// Whether no setting concerns other members.
+    pub(crate) is_standalone: bool,
+    pub(crate) service: ServiceSettings,
+    pub(crate) connection: ConnectionSettings,
+    pub(crate) client_urls: Vec<Url>,
+    pub(crate) http_urls: Vec<Url>,
+    pub(crate) metrics_urls: Vec<Url>,
+    pub(crate) peer_urls: Vec<Url>,
+    pub(crate) advertised_client_urls: Vec<Url>,
+    pub(crate) client_tls: TlsSettings,
+    pub(crate) peer_tls: TlsSettings,
+}
+
+/// The settings of each connection of a client.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ConnectionSettings {
+    pub(crate) max_streams: u32,
+    /// The time between pings, and the time for a response. `None` if there are no pings.
+    pub(crate) keep_alive: Option<(Duration, Duration)>,
+}
+
+/// The TLS settings for clients, or for other members.
+#[derive(Debug)]
+pub(crate) struct TlsSettings {
+    /// The files of the certificate and of its key.
+    pub(crate) identity: Option<(PathBuf, PathBuf)>,
+    /// The authorities. If they are set, the other side needs a certificate, as in etcd.
+    pub(crate) authorities: Option<PathBuf>,
+    /// Whether to generate a certificate if there is none.
+    pub(crate) is_automatic: bool,
+    pub(crate) allows_tls12: bool,
+}
+
+impl ServerSettings {
+    pub(crate) fn new(values: &SettingValues) -> Result<Self> {
+        let member = MemberSettings::new(values)?;
+        let joins = values.choice("initial-cluster-state", &["new", "existing"])? == "existing";
+        let progress_interval = values.duration("watch-progress-notify-interval")?;
+        let service = ServiceSettings {
+            max_request_bytes: values.number("max-request-bytes")?,
+            max_txn_ops: values.number("max-txn-ops")?,
+            election_timeout: Duration::from_millis(values.number("election-timeout")?),
+            progress_interval: match progress_interval {
+                Duration::ZERO => Duration::from_secs(600),
+                interval => interval.max(Duration::from_millis(100)),
+            },
+        };
+        let mut config = with_history(with_limits(member.config(), values, &service)?, values)?
+            .rejoin(joins || member.initial_cluster.len() > 1);
+        if values.is_set("initial-advertise-peer-urls") {
+            config = config.address(url::member_address(&member.peer_urls));
+        }
+        config.validate()?;
+        let interval = values.duration("grpc-keepalive-interval")?;
+        let timeout = values.duration("grpc-keepalive-timeout")?;
+        let peer_settings = ["listen-peer-urls", "initial-advertise-peer-urls", "initial-cluster"];
+        ensure!(
+            values.is_set("advertise-client-urls") || !values.is_set("listen-client-urls"),
+            "listen-client-urls is set: advertise-client-urls must be set too"
+        );
+        Ok(Self {
+            member,
+            config,
+            joins,
+            is_standalone: !peer_settings.iter().any(|name| values.is_set(name)),
+            service,
+            connection: ConnectionSettings {
+                max_streams: match values.number("max-concurrent-streams")? {
+                    0 => u32::MAX,
+                    streams => streams,
+                },
+                keep_alive: (!interval.min(timeout).is_zero()).then_some((interval, timeout)),
+            },
+            client_urls: values.urls("listen-client-urls")?,
+            http_urls: values.urls("listen-client-http-urls")?,
+            metrics_urls: values.urls("listen-metrics-urls")?,
+            peer_urls: values.urls("listen-peer-urls")?,
+            advertised_client_urls: values.urls("advertise-client-urls")?,
+            client_tls: TlsSettings::new(values, "")?,
+            peer_tls: TlsSettings::new(values, "peer-")?,
+        })
+    }
+}
+
+impl TlsSettings {
+    fn new(values: &SettingValues, prefix: &str) -> Result<Self> {
+        let path = |name: &str| values.path(&format!("{prefix}{name}"));
+        let identity = match (path("cert-file"), path("key-file")) {
+            (Some(certificate), Some(key)) => Some((certificate, key)),
+            (None, None) => None,
+            _ => bail!("only one of {prefix}cert-file and {prefix}key-file is set: set both"),
+        };
+        let authorities = path("trusted-ca-file");
+        ensure!(
+            authorities.is_some() || !values.is_true(&format!("{prefix}client-cert-auth")),
+            "{prefix}client-cert-auth is true: {prefix}trusted-ca-file must be set too"
+        );
+        Ok(Self {
+            identity,
+            authorities,
+            is_automatic: values.is_true(&format!("{prefix}auto-tls")),
+            allows_tls12: values.choice("tls-min-version", &["TLS1.2", "TLS1.3"])? == "TLS1.2",
+        })
+    }
+}
+
+fn with_limits(config: Config, values: &SettingValues, api: &ServiceSettings) -> Result<Config> {
+    let quota_bytes = match values.number::<i64>("quota-backend-bytes")? {
+        0 => DEFAULT_QUOTA_BYTES,
+        bytes => u64::try_from(bytes).unwrap_or(u64::MAX),
+    };
+    // A node requires that its largest request fits into the quota.
+    let request_bytes = api.max_request_bytes.saturating_add(EXTRA_REQUEST_BYTES);
+    let request_bytes = request_bytes.min(usize::try_from(quota_bytes).unwrap_or(usize::MAX));
+    let config = config
+        .heartbeat_interval(Duration::from_millis(values.number("heartbeat-interval")?))
+        .election_timeout(api.election_timeout)
+        // The tools for etcd expect a member to vote as soon as it has started.
+        .promotion_delay(api.election_timeout)
+        .invitation_ttl(INVITATION_TTL)
+        .quota_bytes(quota_bytes)
+        .max_request_bytes(request_bytes)
+        .max_txn_ops(api.max_txn_ops.saturating_add(EXTRA_TXN_OPS))
+        .max_snapshots(match values.number("max-snapshots")? {
+            0 => MAX_SNAPSHOTS,
+            snapshots => snapshots,
+        });
+    Ok(match values.number("snapshot-count")? {
+        0 => config,
+        entries => config.snapshot_count(entries),
+    })
+}
+
+/// Keeps all history, as etcd does, unless `auto-compaction-retention` limits it.
+fn with_history(config: Config, values: &SettingValues) -> Result<Config> {
+    const RETENTION: &str = "auto-compaction-retention";
+    if values.choice("auto-compaction-mode", &["periodic", "revision"])? == "revision" {
+        return Ok(match values.number(RETENTION)? {
+            0 => config.retain_all(true),
+            revisions => config.retain_revisions(revisions).retain_bytes(u64::MAX),
+        });
+    }
+    let time = match values.number::<u64>(RETENTION) {
+        Ok(hours) => Duration::from_secs(hours.saturating_mul(3_600)),
+        Err(_) => values.duration(RETENTION)?,
+    };
+    Ok(match time {
+        Duration::ZERO => config.retain_all(true),
+        time => config.retain_time(time).retain_bytes(u64::MAX),
+    })
+}

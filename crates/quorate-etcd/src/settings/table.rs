@@ -1,0 +1,231 @@
+//! Every setting of etcd 3.4, 3.5 and 3.6, and what this program does with it.
+
+/// A flag. For the server, it is also an environment variable and a key of the YAML file.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Setting {
+    pub(crate) name: &'static str,
+    /// Whether the flag is complete without a value.
+    pub(crate) is_boolean: bool,
+    /// The value that has the same effect as no value.
+    pub(crate) default: &'static str,
+    pub(crate) support: Support,
+}
+
+/// What the program does with a setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Support {
+    /// The setting works. The text describes it.
+    Supported(&'static str),
+    /// The setting has no meaning here, and causes one warning.
+    Ignored,
+    /// Any value but the default is an error, because ignoring it is dangerous. The text says why.
+    Refused(&'static str),
+}
+
+const UNENFORCED: &str = "this program does not enforce it, so it would only seem to protect";
+const DISCOVERY: &str = "this program has no discovery: list the members in initial-cluster";
+const ONE_CERTIFICATE: &str = "a member has one certificate for both directions";
+
+/// The settings of a member.
+pub(crate) const SERVER: &[Setting] = &[
+    text("config-file", "", "YAML file, which replaces all flags and ETCD_* variables"),
+    text("name", "default", "name of this member, which never changes"),
+    text("data-dir", "", "data directory (default NAME.etcd)"),
+    text("wal-dir", "", "separate directory for the log"),
+    // Addresses
+    text("listen-client-urls", "http://localhost:2379", "URLs to listen on for clients"),
+    text("listen-client-http-urls", "", "URLs that take over /health, /version and /metrics"),
+    text("listen-metrics-urls", "", "more URLs for /health, /version and /metrics"),
+    text("listen-peer-urls", "http://localhost:2380", "URLs to listen on for other members"),
+    text("advertise-client-urls", "http://localhost:2379", "client URLs in the member list"),
+    text("initial-advertise-peer-urls", "http://localhost:2380", "peer URLs in the member list"),
+    // How a cluster begins
+    text("initial-cluster", "", "all members, as NAME=URL,.. (default: only this member)"),
+    text("initial-cluster-state", "new", "new founds a cluster, and existing joins one"),
+    text("initial-cluster-token", "etcd-cluster", "distinguishes clusters with the same URLs"),
+    refused("force-new-cluster", "false", "use `quorate-etcd restore` with a snapshot"),
+    refused("force-new-cluster-bump-amount", "0", "use `quorate-etcd restore` with a snapshot"),
+    refused("discovery", "", DISCOVERY),
+    refused("discovery-srv", "", DISCOVERY),
+    refused("discovery-token", "", DISCOVERY),
+    refused("discovery-endpoints", "", DISCOVERY),
+    refused("proxy", "off", "use `quorate-etcd gateway start`"),
+    // Timers and limits
+    text("heartbeat-interval", "100", "milliseconds between heartbeats"),
+    text("election-timeout", "1000", "milliseconds without a leader before an election"),
+    text("snapshot-count", "100000", "log entries between snapshots"),
+    text("max-snapshots", "2", "snapshots to keep, each with all data; 0 means the limit of 100"),
+    text("quota-backend-bytes", "0", "limit of data and history; 0 is 2 GiB, negative is none"),
+    text("auto-compaction-mode", "periodic", "periodic or revision"),
+    text("auto-compaction-retention", "0", "hours, a duration or revisions to keep; 0 keeps all"),
+    text("max-request-bytes", "1572864", "size of the largest request"),
+    text("max-txn-ops", "128", "operations in a transaction"),
+    text("max-concurrent-streams", "4294967295", "calls at a time on one connection"),
+    text("grpc-keepalive-interval", "2h", "time between pings to a silent client; 0 for none"),
+    text("grpc-keepalive-timeout", "20s", "time in which a client must respond to a ping"),
+    text("watch-progress-notify-interval", "10m", "time between progress notifications"),
+    // TLS
+    text("cert-file", "", "certificate for https client URLs"),
+    text("key-file", "", "key of cert-file"),
+    text("trusted-ca-file", "", "authorities of the clients, which then need a certificate"),
+    switch("client-cert-auth", "requires a certificate of trusted-ca-file from each client"),
+    switch("auto-tls", "generates a certificate for clients if there is no cert-file"),
+    text("peer-cert-file", "", "certificate for https peer URLs"),
+    text("peer-key-file", "", "key of peer-cert-file"),
+    text("peer-trusted-ca-file", "", "authorities of the members"),
+    switch("peer-client-cert-auth", "requires a certificate of peer-trusted-ca-file"),
+    switch("peer-auto-tls", "encrypts without authentication if there is no peer-cert-file"),
+    text("tls-min-version", "TLS1.2", "TLS1.2 or TLS1.3, for clients; members use TLS 1.3"),
+    refused("tls-max-version", "TLS1.3", UNENFORCED),
+    refused("cipher-suites", "", UNENFORCED),
+    refused("client-crl-file", "", UNENFORCED),
+    refused("client-cert-allowed-hostname", "", UNENFORCED),
+    refused("peer-crl-file", "", UNENFORCED),
+    refused("peer-cert-allowed-cn", "", UNENFORCED),
+    refused("peer-cert-allowed-hostname", "", UNENFORCED),
+    refused("peer-client-cert-file", "", ONE_CERTIFICATE),
+    refused("peer-client-key-file", "", ONE_CERTIFICATE),
+    refused("cors", "*", UNENFORCED),
+    refused("host-whitelist", "*", UNENFORCED),
+    // Logging
+    text("logger", "zap", "zap writes JSON, and capnslog writes text"),
+    text("log-format", "json", "json or console"),
+    text("log-outputs", "default", "stderr, stdout or files"),
+    text("log-level", "info", "debug, info, warn, error, panic or fatal"),
+    switch("debug", "the same as log-level debug"),
+    ignored("log-package-levels"),
+    ignored_switch("enable-log-rotation"),
+    ignored("log-rotation-config-json"),
+    ignored("warning-apply-duration"),
+    ignored("warning-unary-request-duration"),
+    // The storage of etcd
+    ignored("max-wals"),
+    ignored("backend-batch-interval"),
+    ignored("backend-batch-limit"),
+    ignored("backend-bbolt-freelist-type"),
+    ignored("bootstrap-defrag-threshold-megabytes"),
+    ignored("compaction-batch-limit"),
+    ignored("compaction-sleep-interval"),
+    ignored("snapshot-catchup-entries"),
+    ignored_switch("memory-mlock"),
+    ignored_switch("stop-grpc-service-on-defrag"),
+    ignored_switch("txn-mode-write-with-shared-buffer"),
+    ignored_switch("unsafe-no-fsync"),
+    ignored_switch("initial-corrupt-check"),
+    ignored("corrupt-check-time"),
+    ignored_switch("compact-hash-check-enabled"),
+    ignored("compact-hash-check-time"),
+    ignored_switch("enable-lease-checkpoint"),
+    ignored_switch("enable-lease-checkpoint-persist"),
+    // The consensus and the network of etcd
+    ignored_switch("pre-vote"),
+    ignored_switch("initial-election-tick-advance"),
+    ignored_switch("strict-reconfig-check"),
+    ignored("max-learners"),
+    ignored("downgrade-check-time"),
+    ignored("feature-gates"),
+    ignored("raft-read-timeout"),
+    ignored("raft-write-timeout"),
+    ignored("grpc-keepalive-min-time"),
+    ignored_switch("socket-reuse-address"),
+    ignored_switch("socket-reuse-port"),
+    ignored_switch("set-member-localaddr"),
+    ignored_switch("peer-skip-client-san-verification"),
+    ignored("self-signed-cert-validity"),
+    // The parts of etcd that this program does not have
+    ignored("auth-token"),
+    ignored("auth-token-ttl"),
+    ignored("bcrypt-cost"),
+    ignored_switch("enable-grpc-gateway"),
+    ignored("client-cert-file"),
+    ignored("client-key-file"),
+    ignored_switch("enable-pprof"),
+    ignored("metrics"),
+    ignored_switch("enable-v2"),
+    ignored("enable-v2v3"),
+    ignored("v2-deprecation"),
+    ignored_switch("enable-distributed-tracing"),
+    ignored("distributed-tracing-address"),
+    ignored("distributed-tracing-instance-id"),
+    ignored("distributed-tracing-sampling-rate"),
+    ignored("distributed-tracing-service-name"),
+    // These only adjust a setting that is refused.
+    ignored("discovery-cacert"),
+    ignored("discovery-cert"),
+    ignored("discovery-dial-timeout"),
+    ignored("discovery-fallback"),
+    ignored_switch("discovery-insecure-skip-tls-verify"),
+    ignored_switch("discovery-insecure-transport"),
+    ignored("discovery-keepalive-time"),
+    ignored("discovery-keepalive-timeout"),
+    ignored("discovery-key"),
+    ignored("discovery-password"),
+    ignored("discovery-proxy"),
+    ignored("discovery-request-timeout"),
+    ignored("discovery-srv-name"),
+    ignored("discovery-user"),
+    ignored("proxy-dial-timeout"),
+    ignored("proxy-failure-wait"),
+    ignored("proxy-read-timeout"),
+    ignored("proxy-refresh-interval"),
+    ignored("proxy-write-timeout"),
+];
+
+/// The flags of `gateway start`.
+pub(crate) const GATEWAY: &[Setting] = &[
+    text("endpoints", "127.0.0.1:2379", "client addresses of the members"),
+    text("listen-addr", "127.0.0.1:23790", "address to listen on"),
+    text("retry-delay", "1m", "time for which a failed endpoint is the last choice"),
+    refused("discovery-srv", "", "this program has no discovery: list the members in endpoints"),
+    ignored("discovery-srv-name"),
+    ignored_switch("insecure-discovery"),
+    ignored("trusted-ca-file"),
+];
+
+/// The flags of `restore` and `import` that describe the new member.
+pub(crate) const NEW_MEMBER: &[Setting] = &[
+    text("name", "default", "name of the member"),
+    text("data-dir", "", "data directory to create"),
+    text("wal-dir", "", "separate directory for the log"),
+    text("initial-advertise-peer-urls", "http://localhost:2380", "peer URLs of the member"),
+    text("initial-cluster", "", "all members, as NAME=URL,.. (default: only this member)"),
+    text("initial-cluster-token", "etcd-cluster", "distinguishes clusters with the same URLs"),
+];
+
+/// The other flags of `restore`.
+pub(crate) const RESTORE: &[Setting] = &[
+    text("bump-revision", "0", "revisions to skip at least; every restore skips 10^12"),
+    ignored_switch("mark-compacted"),
+    ignored_switch("skip-hash-check"),
+    ignored("initial-memory-map-size"),
+];
+
+/// The other flags of `import`.
+pub(crate) const IMPORT: &[Setting] = &[
+    text("endpoints", "127.0.0.1:2379", "client URLs of the running etcd"),
+    text("cacert", "", "authorities of its certificates"),
+    text("cert", "", "client certificate"),
+    text("key", "", "key of the client certificate"),
+    text("output", "", "backup file to create, from which `restore` creates several members"),
+];
+
+const fn text(name: &'static str, default: &'static str, help: &'static str) -> Setting {
+    Setting { name, is_boolean: false, default, support: Support::Supported(help) }
+}
+
+const fn switch(name: &'static str, help: &'static str) -> Setting {
+    Setting { name, is_boolean: true, default: "false", support: Support::Supported(help) }
+}
+
+const fn ignored(name: &'static str) -> Setting {
+    Setting { name, is_boolean: false, default: "", support: Support::Ignored }
+}
+
+const fn ignored_switch(name: &'static str) -> Setting {
+    Setting { name, is_boolean: true, default: "false", support: Support::Ignored }
+}
+
+const fn refused(name: &'static str, default: &'static str, reason: &'static str) -> Setting {
+    let is_boolean = matches!(default.as_bytes(), b"false");
+    Setting { name, is_boolean, default, support: Support::Refused(reason) }
+}

@@ -1,0 +1,158 @@
+//! Tests of the sources of settings, of their table, and of the resulting configuration.
+
+use std::collections::BTreeSet;
+
+use super::table::{GATEWAY, IMPORT, NEW_MEMBER, RESTORE, SERVER};
+use super::*;
+
+fn read(flags: &str, environment: &[(&str, &str)]) -> Result<SettingValues> {
+    let args: Vec<String> = flags.split_whitespace().map(Into::into).collect();
+    let environment: Vec<_> = environment.iter().map(|it| (it.0.into(), it.1.into())).collect();
+    SettingValues::of_server(SERVER, &args, &environment)
+}
+
+fn read_yaml(text: &str, flags: &str) -> Result<SettingValues> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let path = file.path().to_str().unwrap();
+    read(flags, &[("ETCD_CONFIG_FILE", path), ("ETCD_WAL_DIR", "ignored")])
+}
+
+fn settings(flags: &str) -> Result<ServerSettings> {
+    ServerSettings::new(&read(flags, &[])?)
+}
+
+#[track_caller]
+fn assert_fails<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
+    let text = crate::describe(&result.unwrap_err());
+    assert!(text.contains(expected), "{text}");
+}
+
+#[track_caller]
+fn assert_config(flags: &str, expected: &[&str]) {
+    let text = format!("{:?}", settings(flags).unwrap().config);
+    for field in expected {
+        assert!(text.contains(field), "no {field} in {text}");
+    }
+}
+
+#[test]
+fn no_command_has_a_setting_twice() {
+    for table in [SERVER, GATEWAY, &[NEW_MEMBER, RESTORE, IMPORT].concat()] {
+        assert_eq!(table.iter().map(|it| it.name).collect::<BTreeSet<_>>().len(), table.len());
+    }
+}
+
+#[test]
+fn flags_have_the_forms_of_go() {
+    let flags = "--name=a -data-dir d --auto-tls -debug=0 --quota-backend-bytes -1 --name b";
+    let values = read(flags, &[]).unwrap();
+    let names = ["name", "data-dir", "auto-tls", "debug", "quota-backend-bytes"];
+    assert_eq!(names.map(|name| values.text(name)), ["b", "d", "true", "false", "-1"]);
+    assert_fails(read("--name", &[]), "--name needs a value");
+    assert_fails(read("--auto-tls false", &[]), "\"false\" is neither a flag");
+    assert_fails(read("--auto-tls=maybe", &[]), "true or false");
+}
+
+#[test]
+fn a_variable_is_a_flag_and_must_not_repeat_one() {
+    let environment = [("ETCD_DATA_DIR", "d"), ("ETCD_NAME", ""), ("ETCDCTL_API", "3")];
+    let values = read("--name a", &environment).unwrap();
+    assert_eq!((values.text("name"), values.text("data-dir")), ("a", "d"));
+    assert!(values.warnings.is_empty());
+    assert_fails(read("--data-dir e", &environment), "ETCD_DATA_DIR and --data-dir");
+}
+
+#[test]
+fn an_unknown_setting_is_an_error_that_names_the_nearest() {
+    assert_fails(read("--listen-client-url x", &[]), "did you mean listen-client-urls?");
+    assert_fails(read("", &[("ETCD_DATADIR", "d")]), "did you mean ETCD_DATA_DIR?");
+    assert_fails(read_yaml("nmae: a", ""), "did you mean name?");
+    assert_fails(read_yaml("peer-transport-security: {certfile: a}", ""), "peer-cert-file?");
+    // Kubernetes sets these for a service with the name etcd.
+    let values = read("", &[("ETCD_PORT", "tcp://10.0.0.1:1"), ("ETCD_SERVICE_HOST", "a")]);
+    assert_eq!(values.unwrap().warnings.len(), 2);
+}
+
+#[test]
+fn a_meaningless_setting_causes_one_warning() {
+    let values = read("--max-wals 1 --max-wals 2 --experimental-initial-corrupt-check", &[]);
+    let expected = ["max-wals", "initial-corrupt-check"];
+    let expected = expected.map(|name| format!("ignored {name}: it has no meaning here"));
+    assert_eq!(values.unwrap().warnings, expected);
+}
+
+#[test]
+fn a_protection_that_is_not_enforced_is_refused() {
+    let flags = ["client-crl-file=a", "peer-cert-allowed-cn=a", "cipher-suites=a", "discovery=a"];
+    for flag in flags.into_iter().chain(["force-new-cluster", "proxy=on", "cors=a"]) {
+        assert_fails(read(&format!("--{flag}"), &[]), "is not supported");
+    }
+    let yaml = "peer-transport-security:\n  allowed-cn: [a]";
+    assert_fails(read_yaml(yaml, ""), "peer-cert-allowed-cn is not supported");
+    read("--force-new-cluster=false --proxy off --discovery= --cors *", &[]).unwrap();
+    assert_fails(settings("--client-cert-auth"), "trusted-ca-file must be set");
+    assert_fails(settings("--peer-client-cert-auth --peer-auto-tls"), "peer-trusted-ca-file must");
+}
+
+#[test]
+fn a_file_replaces_flags_and_variables() {
+    let yaml = "
+name: 'a'
+wal-dir:
+discovery:
+election-timeout: 2000
+force-new-cluster: false
+log-outputs: [stderr, stdout]
+client-transport-security:
+  cert-file: a.pem
+  key-file: a.key
+  client-cert-auth: false
+peer-transport-security:
+  trusted-ca-file: ca.pem
+  auto-tls: true
+  allowed-cn:
+";
+    let values = read_yaml(yaml, "--data-dir ignored").unwrap();
+    assert_eq!(values.warnings, ["ignored --data-dir: config-file replaces all flags"]);
+    assert_eq!(values.text("log-outputs"), "stderr,stdout");
+    let ServerSettings { member, client_tls, peer_tls, service, .. } =
+        ServerSettings::new(&values).unwrap();
+    assert_eq!((member.data_dir, member.wal_dir), ("a.etcd".into(), None));
+    assert_eq!(service.election_timeout, Duration::from_secs(2));
+    assert_eq!(client_tls.identity, Some(("a.pem".into(), "a.key".into())));
+    assert_eq!((client_tls.authorities, peer_tls.authorities), (None, Some("ca.pem".into())));
+    assert!(peer_tls.is_automatic && !client_tls.is_automatic);
+}
+
+#[test]
+fn history_and_quota_follow_etcd() {
+    assert_config("", &["retain_all: true", "quota_bytes: 2147483648"]);
+    let unlimited = format!("retain_bytes: Some({})", u64::MAX);
+    assert_config("--auto-compaction-retention 2", &["retain_time: Some(7200s)", &unlimited]);
+    assert_config("--auto-compaction-retention 1h30m", &["retain_time: Some(5400s)"]);
+    let flags = "--auto-compaction-mode revision --auto-compaction-retention 9";
+    assert_config(flags, &["retain_revisions: Some(9)", "retain_all: false", &unlimited]);
+    assert_config("--quota-backend-bytes -1", &[&format!("quota_bytes: {}", u64::MAX)]);
+    assert_config("--quota-backend-bytes 100000", &["quota_bytes: 100000"]);
+    assert_fails(settings("--auto-compaction-retention long"), "must be a duration");
+}
+
+#[test]
+fn only_a_member_with_others_rejoins_and_only_an_explicit_url_moves_it() {
+    assert_config("", &["rejoin: false", "address: None"]);
+    assert_config("--initial-cluster-state existing", &["rejoin: true"]);
+    assert_config("--initial-cluster default=http://a:1,b=http://b:1", &["rejoin: true"]);
+    let flags = "--initial-advertise-peer-urls http://b:1,http://a:1/";
+    assert_config(flags, &["address: Some(\"http://a:1,http://b:1\")"]);
+}
+
+#[test]
+fn the_list_of_members_must_contain_the_peer_urls() {
+    let address = |flags: &str| settings(flags)?.member.listed_address();
+    let flags = "--name a --initial-cluster a=http://127.0.0.1:2380,b=http://127.0.0.1:1";
+    assert_eq!(address(flags).unwrap(), "http://127.0.0.1:2380");
+    assert_fails(address(&format!("{flags} --name b")), "it must be http://127.0.0.1:1");
+    assert_fails(address(&format!("{flags} --name c")), "has no member \"c\"");
+    assert_fails(address("--initial-cluster a=b:1"), "must be http://HOST:PORT");
+}

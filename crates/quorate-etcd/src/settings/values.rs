@@ -1,0 +1,240 @@
+//! Reads the values of settings from flags, environment variables and YAML, as etcd does.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use serde_yaml_ng::Value;
+
+use super::table::{Setting, Support};
+use super::url::Url;
+
+/// An unknown variable that differs from a setting in up to this many letters is a typing error.
+const MAX_TYPO_DISTANCE: usize = 2;
+
+/// The values of the settings of one command, as text.
+#[derive(Debug)]
+pub(crate) struct SettingValues {
+    table: Vec<Setting>,
+    /// The settings that the user has set. No value is empty.
+    values: BTreeMap<&'static str, String>,
+    /// The arguments that are not flags.
+    pub(crate) operands: Vec<String>,
+    /// What to log, as soon as there is a logger.
+    pub(crate) warnings: Vec<String>,
+}
+
+impl SettingValues {
+    /// Reads the flags of a command that has no other source of settings.
+    pub(crate) fn of_command(table: &[Setting], args: &[String]) -> Result<Self> {
+        Self::from_flags(table, args)?.classify()
+    }
+
+    /// Reads either the file of `config-file`, or the flags and the environment.
+    pub(crate) fn of_server(
+        table: &[Setting],
+        args: &[String],
+        environment: &[(String, String)],
+    ) -> Result<Self> {
+        let mut values = Self::from_flags(table, args)?;
+        values.expect_operands(0)?;
+        let variable = environment.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE");
+        let file = values.values.remove("config-file").or(variable.map(|(_, path)| path.clone()));
+        let Some(file) = file.filter(|path| !path.is_empty()) else {
+            values.read_environment(environment)?;
+            return values.classify();
+        };
+        for name in std::mem::take(&mut values.values).keys() {
+            values.warnings.push(format!("ignored --{name}: config-file replaces all flags"));
+        }
+        let text = std::fs::read_to_string(&file).context(format!("cannot read {file}"))?;
+        values.read_yaml(&text).context(file)?;
+        values.classify()
+    }
+
+    /// Reads flags like Go: with one or two dashes, and with the value after `=` or a space.
+    fn from_flags(table: &[Setting], args: &[String]) -> Result<Self> {
+        let (table, values) = (table.to_vec(), BTreeMap::new());
+        let mut result = Self { table, values, operands: Vec::new(), warnings: Vec::new() };
+        let mut args = args.iter().map(String::as_str);
+        while let Some(arg) = args.next() {
+            let Some(flag) = arg.strip_prefix("--").or(arg.strip_prefix('-')) else {
+                result.operands.push(arg.to_owned());
+                continue;
+            };
+            let (name, value) = flag.split_once('=').map_or((flag, None), |it| (it.0, Some(it.1)));
+            let setting = result.require(name)?;
+            let value = value.or(setting.is_boolean.then_some("true")).or_else(|| args.next());
+            result.set(setting, value.with_context(|| format!("--{name} needs a value"))?)?;
+        }
+        Ok(result)
+    }
+
+    fn read_environment(&mut self, environment: &[(String, String)]) -> Result<()> {
+        for (variable, value) in environment.iter().filter(|(_, value)| !value.is_empty()) {
+            let Some(name) = variable.strip_prefix("ETCD_") else { continue };
+            let name = name.to_lowercase().replace('_', "-");
+            if let Some(setting) = self.find(&name) {
+                ensure!(!self.is_set(setting.name), "{variable} and --{name} are set: unset one");
+                self.set(setting, value)?;
+                continue;
+            }
+            // Other programs use the prefix too: Kubernetes sets ETCD_PORT for a service `etcd`.
+            let (distance, nearest) = self.nearest(&name);
+            let nearest = nearest.to_uppercase().replace('-', "_");
+            let is_typo = distance <= MAX_TYPO_DISTANCE.min(name.len() / 4);
+            ensure!(!is_typo, "unknown variable {variable}: did you mean ETCD_{nearest}?");
+            self.warnings.push(format!("ignored {variable}: it is not a setting of etcd"));
+        }
+        Ok(())
+    }
+
+    fn read_yaml(&mut self, text: &str) -> Result<()> {
+        let document: Option<BTreeMap<String, Value>> = serde_yaml_ng::from_str(text)?;
+        for (key, value) in document.unwrap_or_default() {
+            let prefix = match &*key {
+                "client-transport-security" => "",
+                "peer-transport-security" => "peer-",
+                _ => {
+                    self.set(self.require(&key)?, &yaml_text(&value).context(key)?)?;
+                    continue;
+                }
+            };
+            let section: Option<BTreeMap<String, Value>> =
+                serde_yaml_ng::from_value(value).context(key)?;
+            for (key, value) in section.unwrap_or_default() {
+                let name = match (prefix, key.trim_start_matches(prefix)) {
+                    ("", "allowed-cn" | "allowed-hostname") => {
+                        "client-cert-allowed-hostname".into()
+                    }
+                    ("", "crl-file") => "client-crl-file".into(),
+                    (_, key @ ("allowed-cn" | "allowed-hostname")) => format!("peer-cert-{key}"),
+                    (_, key) => format!("{prefix}{key}"),
+                };
+                self.set(self.require(&name)?, &yaml_text(&value).context(key)?)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, setting: Setting, value: &str) -> Result<()> {
+        let value = match (setting.is_boolean, value) {
+            (_, "") => return Ok(()),
+            (false, value) => value,
+            (true, value) => match &*value.to_lowercase() {
+                "1" | "t" | "true" | "yes" | "on" => "true",
+                "0" | "f" | "false" | "no" | "off" => "false",
+                _ => bail!("{} is {value:?}: it must be true or false", setting.name),
+            },
+        };
+        self.values.insert(setting.name, value.to_owned());
+        Ok(())
+    }
+
+    /// Fails for a refused setting, and warns about each ignored one.
+    fn classify(mut self) -> Result<Self> {
+        for Setting { name, default, support, .. } in &self.table {
+            match (self.values.get(name), support) {
+                (Some(_), Support::Ignored) => {
+                    self.warnings.push(format!("ignored {name}: it has no meaning here"));
+                }
+                (Some(value), Support::Refused(reason)) if value != default => {
+                    bail!("{name} is not supported: {reason}");
+                }
+                _ => {}
+            }
+        }
+        Ok(self)
+    }
+
+    /// Finds a setting. Versions of etcd differ in which settings they call experimental.
+    fn find(&self, name: &str) -> Option<Setting> {
+        let name = name.strip_prefix("experimental-").unwrap_or(name);
+        let name = if name == "log-output" { "log-outputs" } else { name };
+        self.table.iter().find(|setting| setting.name == name).copied()
+    }
+
+    fn require(&self, name: &str) -> Result<Setting> {
+        let unknown = || anyhow!("unknown setting {name}: did you mean {}?", self.nearest(name).1);
+        self.find(name).ok_or_else(unknown)
+    }
+
+    fn nearest(&self, name: &str) -> (usize, &'static str) {
+        let name = name.strip_prefix("experimental-").unwrap_or(name);
+        let distances = self.table.iter().map(|it| (strsim::osa_distance(name, it.name), it.name));
+        distances.min().unwrap_or_default()
+    }
+
+    /// Fails if there are more than `count` arguments that are not flags.
+    pub(crate) fn expect_operands(&self, count: usize) -> Result<()> {
+        match self.operands.get(count) {
+            Some(extra) => bail!("{extra:?} is neither a flag nor a command: see --help"),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn is_set(&self, name: &str) -> bool {
+        self.values.contains_key(name)
+    }
+
+    /// Returns the value of a setting, or its default.
+    pub(crate) fn text(&self, name: &str) -> &str {
+        match self.values.get(name) {
+            Some(value) => value,
+            None => self.find(name).map_or("", |setting| setting.default),
+        }
+    }
+
+    pub(crate) fn is_true(&self, name: &str) -> bool {
+        self.text(name) == "true"
+    }
+
+    pub(crate) fn path(&self, name: &str) -> Option<PathBuf> {
+        self.values.get(name).map(PathBuf::from)
+    }
+
+    /// Returns the items of a value that commas separate.
+    pub(crate) fn list(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.text(name).split(',').map(str::trim).filter(|item| !item.is_empty())
+    }
+
+    pub(crate) fn urls(&self, name: &str) -> Result<Vec<Url>> {
+        self.list(name).map(str::parse).collect::<Result<_>>().context(name.to_owned())
+    }
+
+    pub(crate) fn number<T: FromStr<Err: Display>>(&self, name: &str) -> Result<T> {
+        let text = self.text(name);
+        text.parse().map_err(|error| anyhow!("{name} is {text:?}: it must be a number: {error}"))
+    }
+
+    pub(crate) fn duration(&self, name: &str) -> Result<Duration> {
+        let text = self.text(name);
+        humantime::parse_duration(text)
+            .map_err(|_| anyhow!("{name} is {text:?}: it must be a duration, such as 1h30m"))
+    }
+
+    /// Returns the value of a setting that has few valid values.
+    pub(crate) fn choice(&self, name: &str, choices: &[&str]) -> Result<&str> {
+        let text = self.text(name);
+        let valid = choices.join(", ");
+        ensure!(choices.contains(&text), "{name} is {text:?}: it must be one of {valid}");
+        Ok(text)
+    }
+}
+
+/// Returns a YAML value in the form that it has as a flag.
+fn yaml_text(value: &Value) -> Result<String> {
+    Ok(match value {
+        Value::Null => String::new(),
+        Value::Bool(value) => value.to_string(),
+        Value::Number(value) => value.to_string(),
+        Value::String(value) => value.clone(),
+        Value::Sequence(items) => {
+            items.iter().map(yaml_text).collect::<Result<Vec<_>>>()?.join(",")
+        }
+        Value::Mapping(_) | Value::Tagged(_) => bail!("it must be a value or a list"),
+    })
+}

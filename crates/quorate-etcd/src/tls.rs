@@ -30,7 +30,7 @@ pub(crate) fn for_clients(settings: &ServerSettings) -> Result<Option<TlsAccepto
     let tls = &settings.client_tls;
     if tls.authorities.is_some() {
         for url in settings.client_urls.iter().filter(|url| !url.is_https) {
-            tracing::warn!(%url, "clients of this URL need no certificate, because it is not https");
+            tracing::warn!(%url, "clients need no certificate, because the URL is not https");
         }
     }
     let mut urls = settings.client_urls.iter().chain(&settings.http_urls);

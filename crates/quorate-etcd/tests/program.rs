@@ -1,0 +1,18 @@
+//! Tests of the program, with real processes.
+
+#![allow(
+    clippy::disallowed_methods,
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test may panic, and uses files and threads"
+)]
+
+#[path = "program/backups.rs"]
+mod backups;
+#[path = "program/cluster.rs"]
+mod cluster;
+#[path = "program/process.rs"]
+mod process;
+#[path = "program/single.rs"]
+mod single;

@@ -1,0 +1,130 @@
+//! Clusters of several processes.
+
+use std::io::ErrorKind;
+use std::os::unix::net::UnixDatagram;
+use std::process::Command;
+
+use quorate_etcd::proto::etcdserverpb as pb;
+use quorate_etcd::proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use rustix::process::Signal;
+use tonic::transport::Channel;
+
+use crate::process::{
+    MemberAddresses, READY, assert_contains, connect, free_address, http_get, initial_cluster,
+    keys, put,
+};
+use crate::single::{connect_tls, make_certificates, tls_flags};
+
+/// Returns the ids of a member and of its leader.
+async fn own_and_leader(channel: &Channel) -> (u64, u64) {
+    let status = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await;
+    let status = status.unwrap().into_inner();
+    (status.header.unwrap().member_id, status.leader)
+}
+
+#[tokio::test]
+async fn systemd_is_notified_once_and_only_with_a_quorum_of_the_same_cluster() {
+    let [dir, other_dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let socket = UnixDatagram::bind(dir.path().join("notify")).unwrap();
+    socket.set_nonblocking(true).unwrap();
+    let mut buffer = [0; 64];
+    let mut receive = || socket.recv(&mut buffer).map(|bytes| buffer[..bytes].to_vec());
+    let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
+    let list = initial_cluster([&a, &b]);
+
+    // A founder can restart before the cluster has begun.
+    let mut first = a.start(dir.path(), &list);
+    first.wait_for("listening for clients");
+    first.stop(Signal::TERM);
+    let mut first = a.start(dir.path(), &list);
+    let foreign = format!("{list} --initial-cluster-token other --data-dir foreign");
+    let foreign = b.start(other_dir.path(), &foreign);
+    first.wait_for("and this member is in cluster");
+    assert_contains(&http_get(&a.client, "/health"), &["503", "RAFT NO LEADER"]);
+    assert_contains(&http_get(&a.client, "/livez"), &["200 OK"]);
+    assert_eq!(receive().unwrap_err().kind(), ErrorKind::WouldBlock);
+    foreign.stop(Signal::TERM);
+
+    // The other members reach this one at the second of its URLs.
+    let urls = format!("--listen-peer-urls http://{},{}", free_address(), b.peer_url());
+    let _second = b.start(other_dir.path(), &format!("{list} {urls}"));
+    first.wait_for(READY);
+    put(&connect(&a.client), "a", 0).await;
+    first.stop(Signal::TERM);
+    assert_eq!(receive().unwrap(), b"READY=1");
+    assert_eq!(receive().unwrap_err().kind(), ErrorKind::WouldBlock);
+}
+
+#[tokio::test]
+async fn a_leader_hands_over_at_sigterm_and_comes_back_without_its_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let members = ["a", "b", "c"].map(|name| MemberAddresses::new(name, "http"));
+    let list = initial_cluster(&members);
+    let mut programs = Vec::from(members.each_ref().map(|it| it.start(dir.path(), &list)));
+    let mut leader = None;
+    for (index, program) in programs.iter_mut().enumerate() {
+        program.wait_for(READY);
+        let (own, known) = own_and_leader(&connect(&members[index].client)).await;
+        leader = leader.or((own == known).then_some((index, own)));
+    }
+    let (index, old_id) = leader.unwrap();
+    let leader = &members[index];
+    let others = [1, 2].map(|offset| connect(&members[(index + offset) % 3].client));
+    programs.remove(index).stop(Signal::TERM);
+    // Without the handover, the others would follow the old leader for an election timeout.
+    let known = [own_and_leader(&others[0]).await.1, own_and_leader(&others[1]).await.1];
+    assert_ne!(known, [old_id; 2]);
+    put(&others[0], "a", 0).await;
+
+    std::fs::remove_dir_all(dir.path().join(format!("{}.etcd", leader.name))).unwrap();
+    let flags = format!("{list} --initial-cluster-state existing");
+    let (program, channel) = leader.start_ready(dir.path(), &flags);
+    assert_eq!(keys(&channel).await, ["a"]);
+    program.stop(Signal::TERM);
+    let (_program, channel) = leader.start_ready(dir.path(), &flags);
+    assert_eq!(keys(&channel).await, ["a"]);
+}
+
+#[tokio::test]
+async fn a_member_joins_over_tls_and_exits_with_0_when_it_is_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "https"));
+    make_certificates(dir.path(), &[&a, &b]);
+    let client = |member: &MemberAddresses| {
+        connect_tls(dir.path(), member.client_url(), "tls/ca", Some("tls/client"))
+    };
+    let mut first = a.start(dir.path(), &tls_flags("a"));
+    first.wait_for(READY);
+    put(&client(&a), "a", 0).await;
+
+    let existing = format!("{} --initial-cluster-state existing", initial_cluster([&a, &b]));
+    let mut second = b.start(dir.path(), &format!("{existing} {}", tls_flags("b")));
+    second.wait_for("cannot join the cluster yet");
+    let mut cluster = ClusterClient::new(client(&a));
+    let request = pb::MemberAddRequest { peer_urls: vec![b.peer_url()], is_learner: true };
+    let id = cluster.member_add(request).await.unwrap().into_inner().member.unwrap().id;
+    second.wait_for(READY);
+    assert_eq!(keys(&client(&b)).await, ["a"]);
+    let list = cluster.member_list(pb::MemberListRequest { linearizable: true }).await.unwrap();
+    let added = list.into_inner().members.into_iter().find(|it| it.id == id).unwrap();
+    assert_eq!((added.name, added.client_urls), ("b".into(), vec![b.client_url()]));
+
+    cluster.member_remove(pb::MemberRemoveRequest { id }).await.unwrap();
+    second.wait_for("the member was removed");
+    second.succeeds();
+}
+
+#[tokio::test]
+async fn a_halt_ends_the_process_with_its_cause() {
+    let dir = tempfile::tempdir().unwrap();
+    let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
+    let list = initial_cluster([&a, &b]);
+    let _first = a.start(dir.path(), &list);
+    b.start_ready(dir.path(), &list).0.stop(Signal::TERM);
+    let copy = Command::new("cp").args(["-R", "b.etcd", "copy"]).current_dir(&dir).status();
+    assert!(copy.unwrap().success());
+    b.start_ready(dir.path(), &list).0.stop(Signal::TERM);
+    // Without a list of members, an old copy does not rejoin.
+    b.start(dir.path(), "--data-dir copy").fails_with("quorate-etcd: the node has halted");
+}

@@ -1,0 +1,175 @@
+//! A single member: its start, its endpoints, its TLS and its end, and the gateway.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use futures_util::{StreamExt, stream};
+use quorate_etcd::proto::etcdserverpb::{self as pb, watch_client::WatchClient};
+use rustix::process::Signal;
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+
+use crate::process::{
+    MemberAddresses, Program, READY, assert_contains, connect, free_address, http_get, keys, put,
+    range,
+};
+
+#[tokio::test]
+async fn three_settings_start_a_member_that_stops_despite_a_watch_and_keeps_its_data() {
+    let (dir, address) = (tempfile::tempdir().unwrap(), free_address());
+    let data = dir.path().join("data");
+    fs::create_dir(&data).unwrap();
+    fs::set_permissions(&data, Permissions::from_mode(0o755)).unwrap();
+    let urls = format!("--listen-client-urls http://{address} --advertise-client-urls http://a:1");
+    let mut program = Program::start(dir.path(), &format!("--data-dir data {urls}"));
+    program.wait_for(READY);
+    assert_eq!(fs::metadata(&data).unwrap().permissions().mode() & 0o777, 0o700);
+    let channel = connect(&address);
+    assert_eq!(put(&channel, "a", 0).await, 2);
+
+    let create = pb::WatchCreateRequest { key: "a".into(), ..pb::WatchCreateRequest::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+    let requests = stream::iter([pb::WatchRequest { request_union }]).chain(stream::pending());
+    let mut watch = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
+    assert!(watch.message().await.unwrap().unwrap().created);
+    program.stop(Signal::TERM);
+
+    // With data, the initial settings do not count.
+    let initial = "--initial-cluster b=http://b:1 --initial-cluster-token other";
+    let mut program = Program::start(dir.path(), &format!("--data-dir data {urls} {initial}"));
+    program.wait_for(READY);
+    assert_eq!(keys(&connect(&address)).await, ["a"]);
+    program.stop(Signal::INT);
+}
+
+#[tokio::test]
+async fn health_version_and_metrics_share_the_port_and_have_their_own() {
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
+    let metrics = free_address();
+    let flags = format!("--listen-metrics-urls http://{metrics} --log-outputs stderr,log");
+    let (program, channel) = member.start_ready(dir.path(), &flags);
+    put(&channel, "a", 0).await;
+    for address in [&member.client, &metrics] {
+        assert_contains(&http_get(address, "/health"), &["200 OK", r#"{"health":"true""#]);
+        assert_contains(&http_get(address, "/readyz"), &["200 OK"]);
+        assert_contains(&http_get(address, "/version"), &[r#""etcdserver":"3."#]);
+        assert_contains(&http_get(address, "/v2/keys"), &["404 Not Found"]);
+        let expected = [
+            "\netcd_server_has_leader 1\n",
+            "\netcd_debugging_mvcc_keys_total 1\n",
+            "\netcd_mvcc_put_total 1\n",
+            "\ngrpc_server_handled_total{",
+        ];
+        assert_contains(&http_get(address, "/metrics"), &expected);
+    }
+    assert!(range(&connect(&metrics), 0).await.is_err());
+    // The node publishes its metrics once a second.
+    let mut ticks = tokio::time::interval(crate::process::PATIENCE / 600);
+    for attempt in 0.. {
+        if http_get(&metrics, "/metrics").contains("etcd_disk_wal_fsync_duration_seconds_bucket{") {
+            break;
+        }
+        assert!(attempt < 600, "the histogram of the syncs is missing");
+        ticks.tick().await;
+    }
+    program.stop(Signal::TERM);
+    assert_contains(&fs::read_to_string(dir.path().join("log")).unwrap(), &[READY]);
+}
+
+#[test]
+fn the_directory_of_an_etcd_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir_all(dir.path().join("default.etcd/member/snap")).unwrap();
+    fs::write(dir.path().join("default.etcd/member/snap/db"), "").unwrap();
+    Program::start(dir.path(), "").fails_with("`quorate-etcd import");
+    assert_eq!(fs::read_dir(dir.path().join("default.etcd")).unwrap().count(), 1);
+}
+
+#[test]
+fn a_directory_with_other_files_is_refused_and_keeps_its_mode() {
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
+    fs::write(dir.path().join("other"), "").unwrap();
+    fs::set_permissions(&dir, Permissions::from_mode(0o755)).unwrap();
+    member.start(dir.path(), "--data-dir .").fails_with("use an empty directory");
+    assert_eq!(fs::metadata(&dir).unwrap().permissions().mode() & 0o777, 0o755);
+}
+
+/// Runs the script in `contrib/`, which writes to the directory `tls`.
+pub fn make_certificates(dir: &Path, members: &[&MemberAddresses]) {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/make-certificates.sh");
+    let host = |address: &str| address.split(':').next().unwrap().to_owned();
+    let hosts =
+        members.iter().map(|it| format!("{}={},{}", it.name, host(&it.client), host(&it.peer)));
+    let status = Command::new("sh").arg(script).arg(dir.join("tls")).args(hosts).status();
+    assert!(status.unwrap().success());
+}
+
+/// Returns the flags with which a member requires certificates from clients and members.
+pub fn tls_flags(name: &str) -> String {
+    format!(
+        "--cert-file tls/{name}.pem --key-file tls/{name}.key --trusted-ca-file tls/ca.pem \
+         --client-cert-auth --peer-cert-file tls/{name}-peer.pem --peer-client-cert-auth \
+         --peer-key-file tls/{name}-peer.key --peer-trusted-ca-file tls/peer-ca.pem"
+    )
+}
+
+pub fn connect_tls(dir: &Path, url: String, authority: &str, identity: Option<&str>) -> Channel {
+    let read = |name: &str, end: &str| fs::read(dir.join(format!("{name}.{end}"))).unwrap();
+    let mut tls =
+        ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(authority, "pem")));
+    if let Some(name) = identity {
+        tls = tls.identity(Identity::from_pem(read(name, "pem"), read(name, "key")));
+    }
+    Endpoint::from_shared(url).unwrap().tls_config(tls).unwrap().connect_lazy()
+}
+
+#[tokio::test]
+async fn a_client_needs_a_certificate_of_the_authority() {
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "https"));
+    make_certificates(dir.path(), &[&member]);
+    let mut program = member.start(dir.path(), &tls_flags("a"));
+    program.wait_for(READY);
+    let client = |identity| connect_tls(dir.path(), member.client_url(), "tls/ca", identity);
+    assert!(range(&client(None), 0).await.is_err());
+    program.wait_for("peer sent no certificates");
+    assert!(range(&client(Some("tls/a-peer")), 0).await.is_err());
+    assert!(range(&connect(&member.client), 0).await.is_err());
+    put(&client(Some("tls/client")), "a", 0).await;
+
+    let flags = "--cacert tls/ca.pem --cert tls/client.pem --key tls/client.key --output copy";
+    Program::start(dir.path(), &format!("import --endpoints {} {flags}", member.client)).succeeds();
+
+    // A new authority and a new certificate need no restart.
+    fs::rename(dir.path().join("tls"), dir.path().join("old")).unwrap();
+    make_certificates(dir.path(), &[&member]);
+    assert_eq!(keys(&client(Some("old/client"))).await, ["a"]);
+}
+
+#[tokio::test]
+async fn auto_tls_generates_the_certificates() {
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "https"));
+    member.start(dir.path(), "--peer-auto-tls").fails_with("set cert-file and key-file");
+    let mut program = member.start(dir.path(), "--auto-tls --peer-auto-tls");
+    program.wait_for(READY);
+    let certificate = "a.etcd/.fixtures/client/cert";
+    assert_eq!(
+        put(&connect_tls(dir.path(), member.client_url(), certificate, None), "a", 0).await,
+        2
+    );
+}
+
+#[tokio::test]
+async fn the_gateway_skips_an_endpoint_that_is_down() {
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
+    let (_program, direct) = member.start_ready(dir.path(), "");
+    let (address, endpoints) = (free_address(), [free_address(), member.client_url()].join(","));
+    let flags = format!("gateway start --endpoints={endpoints} --listen-addr {address}");
+    let mut gateway = Program::start(dir.path(), &flags);
+    gateway.wait_for("ready to proxy");
+    for key in ["a", "b", "c"] {
+        put(&connect(&address), key, 0).await;
+    }
+    assert_eq!(keys(&direct).await, ["a", "b", "c"]);
+    gateway.stop(Signal::TERM);
+}

@@ -9,7 +9,9 @@ pub use crate::entry::{
 };
 pub use crate::error::ErrorKind;
 pub use crate::ids::BootId;
-pub use crate::managed_lease::{ManagedLease, ManagedLeaseId, PendingDeletion, deadline};
+pub use crate::managed_lease::{
+    LeaseReleases, ManagedLease, ManagedLeaseId, PendingDeletion, deadline,
+};
 pub use crate::membership::ClusterView;
 pub use crate::mvcc::{
     GcLimits, MvccReader, Query, RangePage, Record, RevisionBounds, RevisionPin,

@@ -63,7 +63,7 @@ impl Attributes {
         Call::new(&self.store, async move |context| list(&context, range).await)
     }
 
-    /// Returns the attributes with a prefix as far as this member knows them. It needs no quorum.
+    /// Returns this member's copy of the attributes with a prefix, without a quorum.
     pub fn list_local(&self, prefix: impl IntoBytes) -> Call<Vec<(Bytes, Bytes)>> {
         let range = KeyRange::prefix(prefix);
         Call::new(&self.store, async move |context| list_local(&context, range).await)

@@ -115,7 +115,7 @@ pub struct ManagedLease {
     deadline: AtomicU64,
     /// The tasks that wait for the end of the lease.
     pub wakers: Arc<WakerSet>,
-    releases: Arc<LeaseReleases>,
+    pub releases: Arc<LeaseReleases>,
 }
 
 /// The reports of lease holders to their node: the released leases, and the keys to delete.
@@ -150,7 +150,7 @@ pub const MAX_PENDING_DELETION_BYTES: usize = 64 << 20;
 
 /// A deletion that a holder could not complete and that its node executes instead.
 ///
-/// It deletes a key that is attached to a managed lease and has no holder any more.
+/// It deletes a key that is attached to a lease and has no holder any more.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingDeletion {
     /// Deletes the key only if it is still the one that the holder created. Applying the command
@@ -197,6 +197,38 @@ impl LeaseReleases {
         let mut releases = self.releases.lock();
         self.has_releases.store(false, Ordering::SeqCst);
         std::mem::take(&mut *releases)
+    }
+
+    /// Makes the node delete a key, at its next tick or later.
+    pub fn delete_later(&self, pending: PendingDeletion) {
+        let encoded = pending.command.encode().freeze();
+        let bytes = encoded.len();
+        let mut deletions = self.deletions.lock();
+        if deletions.insert(encoded, pending).is_none() {
+            self.pending_count.fetch_add(1, Ordering::SeqCst);
+            self.pending_bytes.fetch_add(bytes, Ordering::SeqCst);
+        }
+        drop(deletions);
+        self.has_deletions.store(true, Ordering::SeqCst);
+    }
+
+    /// Fails if too many deletions are pending on the node.
+    ///
+    /// Call this before creating a key that may have to be deleted later.
+    pub fn check_pending_deletions(&self) -> Result<()> {
+        let count = self.pending_count.load(Ordering::SeqCst);
+        let bytes = self.pending_bytes.load(Ordering::SeqCst);
+        let text = if count >= MAX_PENDING_DELETIONS {
+            format!("too many pending key deletions: {count} (limit {MAX_PENDING_DELETIONS})")
+        } else if bytes >= MAX_PENDING_DELETION_BYTES {
+            format!(
+                "pending key deletions too large: {bytes} bytes \
+                 (limit {MAX_PENDING_DELETION_BYTES})"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Error::new(ErrorKind::Overloaded, text))
     }
 
     /// Takes the deletions that were reported since the last call.
@@ -354,39 +386,6 @@ impl ManagedLease {
     /// Makes the node revoke an [ended](ManagedLease::end) lease at its next tick.
     pub fn revoke_later(&self) {
         self.releases.push(LeaseRelease { id: self.id, revoke: true });
-    }
-
-    /// Makes the node delete a key, at its next tick or later.
-    pub fn delete_later(&self, pending: PendingDeletion) {
-        let releases = &self.releases;
-        let encoded = pending.command.encode().freeze();
-        let bytes = encoded.len();
-        let mut deletions = releases.deletions.lock();
-        if deletions.insert(encoded, pending).is_none() {
-            releases.pending_count.fetch_add(1, Ordering::SeqCst);
-            releases.pending_bytes.fetch_add(bytes, Ordering::SeqCst);
-        }
-        drop(deletions);
-        releases.has_deletions.store(true, Ordering::SeqCst);
-    }
-
-    /// Fails if too many deletions are pending on the node.
-    ///
-    /// Call this before creating a key that may have to be deleted later.
-    pub fn check_pending_deletions(&self) -> Result<()> {
-        let count = self.releases.pending_count.load(Ordering::SeqCst);
-        let bytes = self.releases.pending_bytes.load(Ordering::SeqCst);
-        let text = if count >= MAX_PENDING_DELETIONS {
-            format!("too many pending key deletions: {count} (limit {MAX_PENDING_DELETIONS})")
-        } else if bytes >= MAX_PENDING_DELETION_BYTES {
-            format!(
-                "pending key deletions too large: {bytes} bytes \
-                 (limit {MAX_PENDING_DELETION_BYTES})"
-            )
-        } else {
-            return Ok(());
-        };
-        Err(Error::new(ErrorKind::Overloaded, text))
     }
 }
 

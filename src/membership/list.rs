@@ -38,7 +38,7 @@ impl MemberList {
     ///
     /// While a replacement with the same name catches up, this returns the old member.
     pub fn named(&self, name: &str) -> Option<&MemberInfo> {
-        let named = self.members.iter().filter(|member| member.name == name);
+        let named = self.members.iter().filter(|member| member.name == name && !name.is_empty());
         named.min_by_key(|member| member.replaces.is_some())
     }
 }

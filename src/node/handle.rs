@@ -214,7 +214,8 @@ impl Node {
     ///
     /// The writer receives the bytes that [`backup`](Self::backup) writes to a file, and is flushed
     /// and dropped at the end. It may block: the node continues, but keeps the versions of the
-    /// backup in memory until the call ends. Several backups can run at the same time.
+    /// backup in memory until the call ends. Dropping the call does not stop a blocked writer, so
+    /// give the writer its own timeout. Several backups can run at the same time.
     ///
     /// ```no_run
     /// # async fn example(node: quorate::Node) -> quorate::Result<()> {

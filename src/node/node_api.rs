@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::ids::{ClusterId, Index, LeaseId, NodeId, Revision, Term};
-use crate::managed_lease::{LeaseInfo, LeaseOpened, LeaseOpening};
+use crate::managed_lease::{LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases};
 use crate::membership::{ClusterView, MemberList};
 use crate::mvcc::{KeyRange, MvccReader, PinnedHistory};
 use crate::state_machine::CommandResponse;
@@ -154,6 +154,9 @@ pub trait NodeApi: Send + Sync + 'static {
 
     /// Returns the hub that manages the watchers of this node.
     fn watch_hub(&self) -> &Arc<WatchHub>;
+
+    /// Returns where callers report the keys that the node must delete for them.
+    fn lease_releases(&self) -> &LeaseReleases;
 
     /// Returns the error for requests to a node that is closed or halted.
     fn shutdown_error(&self) -> Error;

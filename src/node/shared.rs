@@ -12,6 +12,7 @@ use crate::application_code::{
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Incarnation, NodeId, Term};
+use crate::managed_lease::LeaseReleases;
 use crate::membership::Invitation;
 use crate::mvcc::MvccReader;
 use crate::node::driver::{self, Driver, MAX_SNAPSHOT_JOBS, Mailbox, stuck_worker_error};
@@ -72,6 +73,7 @@ pub(super) struct NodeShared {
     pub(super) backup_lock: Mutex<()>,
     pub(super) reader: MvccReader,
     pub(super) watch_hub: Arc<WatchHub>,
+    lease_releases: Arc<LeaseReleases>,
     /// The reason why the node has halted. It is set at most once.
     pub(super) halted: OnceLock<Arc<Error>>,
     pub(super) is_closing: AtomicBool,
@@ -163,6 +165,7 @@ impl NodeShared {
             }),
             reader: replica.reader(),
             watch_hub: Arc::clone(replica.watch_hub()),
+            lease_releases: replica.lease_releases(),
             term: AtomicU64::new(replica.term().get()),
             driver: Mutex::new(opened.driver),
             // The member may have been closed before it released the log segments that all
@@ -539,6 +542,10 @@ impl NodeApi for NodeShared {
 
     fn watch_hub(&self) -> &Arc<WatchHub> {
         &self.watch_hub
+    }
+
+    fn lease_releases(&self) -> &LeaseReleases {
+        &self.lease_releases
     }
 
     fn shutdown_error(&self) -> Error {

@@ -226,7 +226,7 @@ impl NodeLeases {
         self.releases.close();
         for lease in self.managed.end_where(cx.now, |_| true) {
             let command = lease.id().revocation();
-            lease.delete_later(PendingDeletion { command, key_exists: true });
+            lease.releases.delete_later(PendingDeletion { command, key_exists: true });
             cx.push(Output::LeaseLost(lease));
         }
         self.sessions_end = Some(request_id);

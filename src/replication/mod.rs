@@ -83,7 +83,7 @@ use self::writes::{PendingWrites, WriteOwner};
 use crate::application_code::log_event;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, NodeId};
-use crate::managed_lease::{LeaseInfo, ManagedLease};
+use crate::managed_lease::{LeaseInfo, LeaseReleases, ManagedLease};
 use crate::mvcc::MvccReader;
 use crate::state_machine::StateMachine;
 use crate::time::Instant;
@@ -268,6 +268,10 @@ impl Replica {
     /// Returns the watch hub. The caller advances it after every event-loop iteration.
     pub fn watch_hub(&self) -> &Arc<WatchHub> {
         &self.watch_hub
+    }
+
+    pub fn lease_releases(&self) -> Arc<LeaseReleases> {
+        Arc::clone(&self.leases.releases)
     }
 
     pub fn machine(&self) -> &StateMachine {

@@ -153,9 +153,10 @@ impl Peers {
         self.by_id.get(&id).is_some_and(|peer| peer.forget_at.is_none())
     }
 
-    /// Returns the name of a member, or an empty string if it has left the cluster.
+    /// Returns the name of a member, its address if it has none, or nothing if it has left.
     pub fn name(&self, id: NodeId) -> String {
-        self.by_id.get(&id).map(|peer| peer.name.clone()).unwrap_or_default()
+        let Some(peer) = self.by_id.get(&id) else { return String::new() };
+        if peer.name.is_empty() { peer.address.clone() } else { peer.name.clone() }
     }
 
     /// Returns the ids of the other members.

@@ -41,10 +41,7 @@ fn rec_45_leases_and_sessions_wait_in_one_queue() {
     assert_eq!(held.key, "l/ab");
     assert!(a.lock("l").try_acquire(&session).wait().unwrap().is_none());
     let again = a.lock("l").acquire_with_lease(lease).wait().unwrap();
-    assert_eq!(
-        (again.create_revision, again.header.revision),
-        (held.create_revision, held.header.revision)
-    );
+    assert_eq!(again.create_revision, held.create_revision);
     b.delete(held.key).wait().unwrap();
     assert!(a.lock("l").try_acquire(&session).wait().unwrap().is_some());
 }
@@ -56,7 +53,7 @@ fn rec_45_a_repeated_campaign_replaces_the_value() {
     let (election, lease) = (store.election("e"), grant(&store, 1));
     let [first, same, other] =
         ["a", "a", "b"].map(|value| election.campaign_with_lease(lease, value).wait().unwrap());
-    assert_eq!(first, same);
+    assert_eq!(first.create_revision, same.create_revision);
     let leader = election.leader().wait().unwrap().unwrap();
     assert_eq!((leader.token, leader.value), (first.create_revision, "b".into()));
     assert_eq!((other.key, other.create_revision), (leader.key, leader.token));

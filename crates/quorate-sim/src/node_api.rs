@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use super::clock::system_time;
 use super::simulation::Simulation;
 use quorate::internals::{
-    EnvelopeAddress, ErrorInternals, ErrorKind, Instant, Limits, Mailbox, MvccReader, NodeApi,
-    NodeInfo, Replica, Request, SubmitMode, WatchHub, next_unique_number,
+    EnvelopeAddress, ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits, Mailbox,
+    MvccReader, NodeApi, NodeInfo, Replica, Request, SubmitMode, WatchHub, next_unique_number,
 };
 use quorate::{ClusterId, Error, NodeId, Result, Term};
 
@@ -25,6 +25,7 @@ pub(super) struct SimulatedNode {
     pub(super) mailbox: Mailbox,
     pub(super) reader: MvccReader,
     pub(super) watches: Arc<WatchHub>,
+    lease_releases: Arc<LeaseReleases>,
     /// Set when the process has ended. Contains the error if the member halted.
     ended: OnceLock<Option<Arc<Error>>>,
     leads_alone: AtomicBool,
@@ -61,7 +62,7 @@ impl SimulatedNode {
         (world, place): (Weak<Simulation>, usize),
         (address, limits): (EnvelopeAddress, Limits),
         mailbox: Mailbox,
-        (reader, watches): (MvccReader, Arc<WatchHub>),
+        replica: &Replica,
         wakeups: &Arc<Wakeups>,
     ) -> Self {
         Self {
@@ -70,8 +71,9 @@ impl SimulatedNode {
             cluster: address.cluster,
             limits,
             mailbox,
-            reader,
-            watches,
+            reader: replica.reader(),
+            watches: Arc::clone(replica.watch_hub()),
+            lease_releases: replica.lease_releases(),
             ended: OnceLock::new(),
             leads_alone: AtomicBool::new(false),
             numbers: AtomicU64::new(0),
@@ -188,6 +190,10 @@ impl NodeApi for SimulatedNode {
 
     fn watch_hub(&self) -> &Arc<WatchHub> {
         &self.watches
+    }
+
+    fn lease_releases(&self) -> &LeaseReleases {
+        &self.lease_releases
     }
 
     fn shutdown_error(&self) -> Error {

@@ -87,10 +87,9 @@ impl World {
             };
         let life = (self.own.clone(), place);
         let replica = &opened.driver.replica;
-        let eyes = (replica.reader(), Arc::clone(replica.watch_hub()));
         let identity = (opened.address, opened.limits);
         let port =
-            Arc::new(SimulatedNode::new(life, identity, opened.mailbox, eyes, &self.wakeups));
+            Arc::new(SimulatedNode::new(life, identity, opened.mailbox, replica, &self.wakeups));
         port.publish(&opened.driver.replica);
         if let Some(step) = self.pace.step {
             port.watches.set_read_step(step);

@@ -64,6 +64,7 @@ pub(crate) enum FakeResponse {
 pub(crate) struct FakeNode {
     reader: MvccReader,
     watch_hub: Arc<WatchHub>,
+    lease_releases: Arc<LeaseReleases>,
     /// The time of the system's clock when the node's clock was at 0.
     pub(crate) clock_start: std::time::Instant,
     last_number: AtomicU64,
@@ -131,6 +132,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
     let fake = Arc::new(FakeNode {
         reader,
         watch_hub,
+        lease_releases: Arc::clone(&state.releases),
         clock_start: std::time::Instant::now(),
         last_number: AtomicU64::new(0),
         limits: Mutex::new(Limits {
@@ -207,7 +209,7 @@ impl FakeNode {
 
     /// Takes the keys that the node has to delete.
     pub(crate) fn take_keys_to_delete(&self) -> Vec<PendingDeletion> {
-        self.state.lock().releases.take_deletions()
+        self.lease_releases.take_deletions()
     }
 
     /// Applies a write of another client.
@@ -510,6 +512,10 @@ impl NodeApi for FakeNode {
 
     fn watch_hub(&self) -> &Arc<WatchHub> {
         &self.watch_hub
+    }
+
+    fn lease_releases(&self) -> &LeaseReleases {
+        &self.lease_releases
     }
 
     fn shutdown_error(&self) -> Error {

@@ -103,8 +103,9 @@ impl Lock {
     /// returns at once if the lease holds the lock, and otherwise waits at the same position.
     ///
     /// If the call is dropped or times out while it waits, the key is deleted in the background.
-    /// This also concerns all other calls with the lease, even one that has just returned. So use a
-    /// lease for one call at a time, and protect writes with a condition on the key.
+    /// Earlier calls with the lease that still wait then fail, but a key that a call has returned
+    /// is never deleted. The key may also stay if the call is dropped during its write. So after
+    /// a cancelled call, either repeat it, or delete the key or revoke the lease.
     ///
     /// # Errors
     ///

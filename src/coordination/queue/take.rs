@@ -66,7 +66,7 @@ impl PendingTake {
         let node = queue.store.node();
         let mut claim = None;
         if let Some(session_ref) = &request.session_ref {
-            session_ref.managed_lease.check_pending_deletions()?;
+            session_ref.managed_lease.releases.check_pending_deletions()?;
             // An adopted lease can have claims from before a restart. Their numbers are lower.
             let number = node.unique_number(node.reader()?.revision().get());
             let id = format!("{:x}-{number:x}", node.node_info().member.get());
@@ -163,7 +163,10 @@ impl TakeMethod {
         let Some((session_ref, claim)) = self.claim.clone() else { return };
         let queue = self.queue.full_directory.clone();
         let command = Command::Unclaim(UnclaimCommand { queue, claim });
-        session_ref.managed_lease.delete_later(PendingDeletion { command, key_exists: false });
+        session_ref
+            .managed_lease
+            .releases
+            .delete_later(PendingDeletion { command, key_exists: false });
     }
 
     fn convert(&self, response: CommandResponse) -> Result<Option<TakenItem>> {

@@ -88,7 +88,7 @@ impl WaitQueue {
         options: &EnterOptions,
         context: &CallContext,
     ) -> Result<Option<LockGuard>> {
-        session_ref.managed_lease.check_pending_deletions()?;
+        session_ref.managed_lease.releases.check_pending_deletions()?;
         let (node, lease) = (self.store.node(), session_ref.managed_lease.lease());
         let seen_revision = node.reader()?.revision();
         let number = node.unique_number(seen_revision.get());

@@ -2,26 +2,32 @@
 //!
 //! The key is the directory and the lease, as in etcd, so a lease has one entry in each queue. This
 //! process keeps nothing after the call has returned: the holder leaves by deleting the key.
+//!
+//! Several calls can share an entry, for example if a client repeats a call that it has cancelled.
+//! A call that gives up must not delete the key after another one has returned it. Therefore:
+//!
+//! - Each call writes the key when it enters, and deletes it only if this is still the last write.
+//! - A call returns the key only if the key was first when its own write was the last. A call that
+//!   enters later does not wait, so it has no reason to delete the key.
 
 use std::future::poll_fn;
 use std::task::Poll;
 
 use bytes::Bytes;
 
-use super::leave::{KeyGeneration, TrackedTxn, delete_txn};
+use super::leave::TrackedTxn;
 use super::{WaitQueue, is_entry_of_any_queue, view};
 use crate::api::call::{Call, CallContext};
 use crate::api::{Header, Store};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
+use crate::managed_lease::PendingDeletion;
 use crate::mvcc::{Event, KeyRange, KeyValue};
+use crate::state_machine::Command;
 use crate::state_machine::txn::{
-    CompareCondition, CompareOperator, CompareTarget, OpCommand, PutCommand, TxnCommand,
-    TxnCommandResponse,
+    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand,
+    TxnCommand, TxnCommandResponse,
 };
-
-/// How often the deletion of an abandoned key is tried. After that, the key ends with its lease.
-const DELETE_ATTEMPTS: u32 = 8;
 
 /// The key with which a lease holds a lock or leads an election.
 ///
@@ -43,7 +49,7 @@ const DELETE_ATTEMPTS: u32 = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LeasedKey {
-    /// The member that has responded, and its revision when the turn of the key had come.
+    /// The member that has responded, and its revision when the key was first.
     pub header: Header,
     /// The name, "/", and the lease in lower-case hexadecimal.
     pub key: Bytes,
@@ -51,13 +57,15 @@ pub struct LeasedKey {
     pub create_revision: Revision,
 }
 
-/// The entry of a call that waits. Dropping it deletes the key.
+/// The entry of a call that waits. Dropping it deletes the key, unless it was written again.
 struct LeasedEntry {
     queue: WaitQueue,
     lease: LeaseId,
     /// With the prefix of the store handle.
     full_key: Bytes,
     create_revision: Revision,
+    /// The revision of the write with which this call has entered.
+    entered_at: Revision,
     /// Whether the caller has received the key, or the key is gone.
     is_settled: bool,
 }
@@ -73,7 +81,7 @@ pub(in crate::coordination) fn wait_with_lease(
 ) -> Call<LeasedKey> {
     let queue = WaitQueue::new(store, name);
     Call::new(store, async move |context| {
-        LeasedEntry::enter(queue?, lease, value, &context).await?.wait_turn().await
+        LeasedEntry::enter(queue?, lease, value, &context).await?.wait_turn(&context).await
     })
 }
 
@@ -89,12 +97,13 @@ impl LeasedEntry {
         }
         let key = [&queue.directory[..], format!("{:x}", lease.get()).as_bytes()].concat();
         let full_key = queue.store.scope().full_key(key.into())?;
+        queue.store.node().lease_releases().check_pending_deletions()?;
         let txn = enter_txn(&full_key, lease, value);
         let (store, abandoned) = (queue.store.clone(), full_key.clone());
         // A key that this write has not created may belong to a holder, so it stays.
         let undo = move |result: Result<&TxnCommandResponse, &Error>| {
             if let Some(done) = result.ok().filter(|done| done.succeeded) {
-                delete_abandoned(&store, &abandoned, done.revision, DELETE_ATTEMPTS);
+                delete_abandoned(&store, &abandoned, done.revision);
             }
         };
         let done = TrackedTxn::new(&context.store, txn, undo)?.run(context).await?;
@@ -105,11 +114,18 @@ impl LeasedEntry {
             let own = found.filter(|kv| kv.lease() == lease);
             own.ok_or_else(|| lost_error(&queue.store, &full_key))?.create_revision()
         };
-        Ok(Self { queue, lease, full_key, create_revision, is_settled: false })
+        Ok(Self {
+            queue,
+            lease,
+            full_key,
+            create_revision,
+            entered_at: done.revision,
+            is_settled: false,
+        })
     }
 
     /// Waits until no entry is older. Fails if the key is gone.
-    async fn wait_turn(mut self) -> Result<LeasedKey> {
+    async fn wait_turn(mut self, context: &CallContext) -> Result<LeasedKey> {
         let (store, create_revision) = (self.queue.store.clone(), self.create_revision);
         let (key, directories) =
             (store.scope().strip_key(&self.full_key), [self.queue.directory.clone()]);
@@ -118,12 +134,15 @@ impl LeasedEntry {
                 view::inspect(&store, create_revision, |view| view.predecessor(&directories))?;
             // After the query: if the key exists now, it existed when no entry was older.
             let (current, own) = store.node().reader()?.get(&self.full_key, None)?;
-            if !own.is_some_and(|kv| self.matches(&kv)) {
+            let Some(own) = own.filter(|kv| self.matches(kv)) else {
                 self.is_settled = true;
                 return Err(lost_error(&store, &self.full_key));
-            }
+            };
             let Some(blocker) = blockers.pop() else {
                 self.is_settled = true;
+                if own.mod_revision() != self.entered_at {
+                    self.write_again(context).await?;
+                }
                 return Ok(LeasedKey {
                     header: Header::new(&store, current),
                     key,
@@ -142,6 +161,15 @@ impl LeasedEntry {
         }
     }
 
+    /// Makes the deletion by another call ineffective. Fails if that deletion was faster.
+    async fn write_again(&self, context: &CallContext) -> Result<()> {
+        let targets =
+            [CompareTarget::CreateRevision(self.create_revision), CompareTarget::Lease(self.lease)];
+        let txn = guarded(&self.full_key, targets, put(&self.full_key, self.lease, None));
+        let done = TrackedTxn::new(&context.store, txn, |_| ())?.run(context).await?;
+        if done.succeeded { Ok(()) } else { Err(lost_error(&self.queue.store, &self.full_key)) }
+    }
+
     fn matches(&self, kv: &KeyValue) -> bool {
         (kv.create_revision(), kv.lease()) == (self.create_revision, self.lease)
     }
@@ -150,46 +178,55 @@ impl LeasedEntry {
 impl Drop for LeasedEntry {
     fn drop(&mut self) {
         if !self.is_settled {
-            let store = &self.queue.store;
-            delete_abandoned(store, &self.full_key, self.create_revision, DELETE_ATTEMPTS);
+            delete_abandoned(&self.queue.store, &self.full_key, self.entered_at);
         }
     }
 }
 
-/// Returns a transaction that succeeds if it creates the key, and otherwise updates its value.
+/// Returns a transaction that succeeds if it creates the key, and otherwise writes it again.
 ///
 /// An existing key without the lease is not changed. With the lease, it would overtake all entries
 /// that are newer than its create revision.
 fn enter_txn(full_key: &Bytes, lease: LeaseId, value: Option<Bytes>) -> TxnCommand {
-    let range = KeyRange::key(full_key.clone());
-    let condition = |operator, target| CompareCondition { range: range.clone(), operator, target };
-    let put = |value| {
-        vec![OpCommand::Put(PutCommand { lease, ..PutCommand::new(full_key.clone(), value) })]
-    };
-    let update = value.clone().map(|value| {
-        let compares = vec![
-            condition(CompareOperator::Equal, CompareTarget::Lease(lease)),
-            condition(CompareOperator::NotEqual, CompareTarget::Value(value.clone())),
-        ];
-        OpCommand::Txn(TxnCommand { compares, success: put(value), failure: Vec::new() })
-    });
-    TxnCommand {
-        compares: vec![condition(CompareOperator::Equal, CompareTarget::Version(0))],
-        success: put(value.unwrap_or_default()),
-        failure: update.into_iter().collect(),
-    }
+    let create = put(full_key, lease, Some(value.clone().unwrap_or_default()));
+    let update = guarded(full_key, [CompareTarget::Lease(lease)], put(full_key, lease, value));
+    let failure = vec![OpCommand::Txn(update)];
+    TxnCommand { failure, ..guarded(full_key, [CompareTarget::Version(0)], create) }
 }
 
-/// Deletes the key that was created at `create_revision`, without waiting for the result.
-fn delete_abandoned(store: &Store, full_key: &Bytes, create_revision: Revision, attempts: u32) {
-    let (retry_store, key) = (store.clone(), full_key.clone());
+/// Returns a put with a lease. Without a value, the key keeps the one that it has.
+fn put(full_key: &Bytes, lease: LeaseId, value: Option<Bytes>) -> OpCommand {
+    let ignore_value = value.is_none();
+    let plain = PutCommand::new(full_key.clone(), value.unwrap_or_default());
+    OpCommand::Put(PutCommand { lease, ignore_value, ..plain })
+}
+
+/// Returns a transaction that runs `operation` if the key equals all `targets`.
+fn guarded(
+    full_key: &Bytes,
+    targets: impl IntoIterator<Item = CompareTarget>,
+    operation: OpCommand,
+) -> TxnCommand {
+    let (range, operator) = (KeyRange::key(full_key.clone()), CompareOperator::Equal);
+    let condition = |target| CompareCondition { range: range.clone(), operator, target };
+    let compares = targets.into_iter().map(condition).collect();
+    TxnCommand { compares, success: vec![operation], failure: Vec::new() }
+}
+
+/// Deletes the key if its last write is the one at `revision`, without waiting for the result.
+///
+/// If the deletion is rejected or fails, the node retries it.
+fn delete_abandoned(store: &Store, full_key: &Bytes, revision: Revision) {
+    let delete = DeleteCommand { range: KeyRange::key(full_key.clone()), prev: false };
+    let txn = guarded(full_key, [CompareTarget::ModRevision(revision)], OpCommand::Delete(delete));
+    let (retry_store, command) = (store.clone(), Command::Txn(txn.clone()));
     let retry = move |result: Result<&TxnCommandResponse, &Error>| {
-        if result.is_err() && attempts > 1 {
-            delete_abandoned(&retry_store, &key, create_revision, attempts - 1);
+        if result.is_err() {
+            let pending = PendingDeletion { command, key_exists: true };
+            retry_store.node().lease_releases().delete_later(pending);
         }
     };
-    let deletion = delete_txn(full_key, KeyGeneration::CreatedAt(create_revision));
-    if let Ok(deletion) = TrackedTxn::new(store, deletion, retry) {
+    if let Ok(deletion) = TrackedTxn::new(store, txn, retry) {
         deletion.run_in_background();
     }
 }

@@ -59,7 +59,7 @@ pub(super) fn delete_txn(full_key: &Bytes, generation: KeyGeneration) -> TxnComm
 pub(super) fn delete_later(session_ref: &SessionRef, full_key: &Bytes, generation: KeyGeneration) {
     let key_exists = matches!(generation, KeyGeneration::CreatedAt(_));
     let command = Command::Txn(delete_txn(full_key, generation));
-    session_ref.managed_lease.delete_later(PendingDeletion { command, key_exists });
+    session_ref.managed_lease.releases.delete_later(PendingDeletion { command, key_exists });
 }
 
 /// Deletes the key that was created at `create_revision`, without waiting for the result.

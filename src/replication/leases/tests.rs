@@ -126,7 +126,7 @@ impl Deletions {
 
     fn report(&self, key: &str, since: u64, key_exists: bool) {
         let command = deletion(key, since);
-        self.holder.delete_later(PendingDeletion { command, key_exists });
+        self.holder.releases.delete_later(PendingDeletion { command, key_exists });
     }
 
     /// Reports deletions of existing keys, and returns all that may be proposed now.
@@ -217,17 +217,20 @@ fn rec_10_a_deletion_waits_for_the_write_that_may_create_its_key() {
 fn rec_10_the_number_of_pending_deletions_is_limited() {
     let mut deletions = Deletions::new();
     for key in 0..MAX_PENDING_DELETIONS {
-        assert!(deletions.holder.check_pending_deletions().is_ok());
+        assert!(deletions.holder.releases.check_pending_deletions().is_ok());
         deletions.report(&key.to_string(), 5, true);
     }
-    let error = deletions.holder.check_pending_deletions().unwrap_err().to_string();
+    let error = deletions.holder.releases.check_pending_deletions().unwrap_err().to_string();
     assert_eq!(error, "too many pending key deletions: 65536 (limit 65536)");
     let mut proposed = deletions.add([]);
-    assert!(deletions.holder.check_pending_deletions().is_err(), "reported, but not deleted");
+    assert!(
+        deletions.holder.releases.check_pending_deletions().is_err(),
+        "reported, but not deleted"
+    );
     // A duplicate counts toward the limit only until `add_reported` discards it.
     deletions.add(["7", "7"].map(str::to_owned));
     deletions.pending.finish(proposed.remove(0), true);
-    assert!(deletions.holder.check_pending_deletions().is_ok());
+    assert!(deletions.holder.releases.check_pending_deletions().is_ok());
 }
 
 /// A few deletions reach the size limit if their keys are as long as a request allows.
@@ -239,19 +242,27 @@ fn rec_10_the_size_of_pending_deletions_is_limited() {
     let bytes = deletion(&key(0), 5).encode().len();
     let most = MAX_PENDING_DELETION_BYTES.div_ceil(bytes);
     for number in 0..most {
-        assert!(deletions.holder.check_pending_deletions().is_ok(), "{number}");
+        assert!(deletions.holder.releases.check_pending_deletions().is_ok(), "{number}");
         deletions.report(&key(number), 5, true);
     }
-    let error = deletions.holder.check_pending_deletions().unwrap_err();
+    let error = deletions.holder.releases.check_pending_deletions().unwrap_err();
     let text = format!("{} bytes (limit 67108864)", most * bytes);
     assert!(error.is_overloaded() && error.to_string().ends_with(&text), "{error}");
     // A duplicate takes space only until `add_reported` discards it.
     let mut proposed = deletions.add([]);
     deletions.add([key(7)]);
-    assert!(deletions.holder.check_pending_deletions().unwrap_err().to_string().ends_with(&text));
+    assert!(
+        deletions
+            .holder
+            .releases
+            .check_pending_deletions()
+            .unwrap_err()
+            .to_string()
+            .ends_with(&text)
+    );
     deletions.pending.finish(proposed.remove(0), false);
-    assert!(deletions.holder.check_pending_deletions().is_err(), "it is not deleted yet");
+    assert!(deletions.holder.releases.check_pending_deletions().is_err(), "it is not deleted yet");
     let proposed = deletions.pending.next_write(1).unwrap();
     deletions.pending.finish(proposed, true);
-    assert!(deletions.holder.check_pending_deletions().is_ok());
+    assert!(deletions.holder.releases.check_pending_deletions().is_ok());
 }

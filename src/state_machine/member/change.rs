@@ -459,5 +459,6 @@ fn check_room(new: &Member, others: &[&Member], replaces: bool) -> Result<(), Me
 }
 
 fn address_in_use(holder: &Member, address: &str) -> MemberRejection {
-    MemberRejection::AddressInUse { name: holder.name.clone(), address: address.to_owned() }
+    let name = if holder.name.is_empty() { holder.id.to_string() } else { holder.name.clone() };
+    MemberRejection::AddressInUse { name, address: address.to_owned() }
 }

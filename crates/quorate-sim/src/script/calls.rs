@@ -277,7 +277,10 @@ impl ClusterScript {
         let command = Command::Txn(TxnCommand { compares, success, failure: Vec::new() });
         let sessions = self.sessions.lock();
         let (_, session) = sessions.iter().find(|it| it.0 == opened_by).ok_or("no such session")?;
-        session.managed_lease().delete_later(PendingDeletion { command, key_exists: true });
+        session
+            .managed_lease()
+            .releases
+            .delete_later(PendingDeletion { command, key_exists: true });
         Ok(())
     }
 }

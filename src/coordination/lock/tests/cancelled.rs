@@ -95,7 +95,7 @@ fn rec_10_too_many_pending_deletions_reject_new_entries() {
         let range = KeyRange::key(key.to_string());
         let command = Command::Delete(DeleteCommand { range, prev: false });
         let pending_deletion = PendingDeletion { command, key_exists: true };
-        node.managed_leases()[0].delete_later(pending_deletion);
+        node.managed_leases()[0].releases.delete_later(pending_deletion);
     };
     (1..MAX_PENDING_DELETIONS).for_each(add_pending_deletion);
     let guard = acquired(&store, &session);
@@ -149,4 +149,45 @@ fn rec_10_a_key_that_existed_before_stays() {
     let mut next = store.lock("l").acquire(&session);
     assert!(poll_once(&mut next).is_none());
     assert_eq!(keys(&store).len(), 2);
+}
+
+/// The client repeats a call before the node has seen the response to the cancelled one.
+#[test]
+fn rec_46_a_cancelled_call_does_not_delete_the_key_of_its_repetition() {
+    let (node, store) = responding_node();
+    let lease = store.grant(secs(60)).wait().unwrap().id;
+    node.set_mode(FakeMode::Hold);
+    let [mut cancelled, mut repeated] = [(); 2].map(|()| store.lock("l").acquire_with_lease(lease));
+    assert!(poll_once(&mut cancelled).is_none());
+    drop(cancelled);
+    assert!(poll_once(&mut repeated).is_none());
+    node.respond();
+    poll_once(&mut repeated).unwrap().unwrap();
+    node.respond();
+    node.set_mode(FakeMode::RespondAtOnce);
+    assert_eq!(keys(&store).len(), 1);
+}
+
+/// The later of two waiting calls gives up, and its deletion fails at first.
+#[test]
+fn rec_46_a_late_deletion_does_not_remove_a_returned_key() {
+    for is_deleted_first in [false, true] {
+        let (node, store) = responding_node();
+        let [holder, lease] = [(); 2].map(|()| store.grant(secs(60)).wait().unwrap().id);
+        let held = store.lock("l").acquire_with_lease(holder).wait().unwrap();
+        let [mut earlier, mut later] = [(); 2].map(|()| store.lock("l").acquire_with_lease(lease));
+        assert!(poll_once(&mut earlier).is_none() && poll_once(&mut later).is_none());
+        node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
+        drop(later);
+        node.set_mode(FakeMode::RespondAtOnce);
+        let [deletion] = node.take_keys_to_delete().try_into().unwrap();
+        store.delete(held.key).wait().unwrap();
+        if is_deleted_first {
+            node.apply_write(&deletion.command);
+        }
+        let result = notify_and_poll(&node, &mut earlier).unwrap();
+        node.apply_write(&deletion.command);
+        assert_eq!(result.is_err_and(|error| error.is_lost()), is_deleted_first);
+        assert_eq!(keys(&store).is_empty(), is_deleted_first);
+    }
 }

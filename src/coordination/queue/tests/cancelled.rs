@@ -181,7 +181,9 @@ fn rec_40_too_many_pending_deletions_reject_new_claims() {
     enqueue(&queue, "a");
     for number in 0..MAX_PENDING_DELETIONS as u64 {
         let command = Command::Compact { revision: Revision::new(number) };
-        node.managed_leases()[0].delete_later(PendingDeletion { command, key_exists: true });
+        node.managed_leases()[0]
+            .releases
+            .delete_later(PendingDeletion { command, key_exists: true });
     }
     assert!(block_on(queue.claim(&session)).unwrap_err().is_overloaded());
     assert!(block_on(queue.try_claim(&session)).unwrap_err().is_overloaded());

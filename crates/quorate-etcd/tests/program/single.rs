@@ -37,6 +37,7 @@ async fn three_settings_start_a_member_that_stops_despite_a_watch_and_keeps_its_
 
     // With data, the initial settings do not count.
     let initial = "--initial-cluster b=http://b:1 --initial-cluster-token other";
+    let urls = format!("{urls} --listen-peer-urls http://{}", free_address());
     let mut program = Program::start(dir.path(), &format!("--data-dir data {urls} {initial}"));
     program.wait_for(READY);
     assert_eq!(keys(&connect(&address)).await, ["a"]);

@@ -145,7 +145,8 @@ async fn a_watcher_can_join_a_stream_during_an_election() {
     let mut stream = member.watch_stream_with(true).await.unwrap();
     network.isolate(member.node.id());
     while member.node.status().leader.is_some() {
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        let read = member.node.store().get("k").timeout(Duration::from_millis(20));
+        read.await.expect_err("an isolated member has no quorum");
     }
     assert!(!stream.create(watch("k", "")).await.canceled);
 }

@@ -38,13 +38,18 @@ struct SourceData {
     revision: u64,
     /// The keys, in the order of their creation.
     keys: Vec<KeyValue>,
-    /// The remaining seconds of each lease, which are at least 1.
+    /// The granted seconds of each lease. Its client renews it at a period that depends on them.
     leases: BTreeMap<LeaseId, u64>,
 }
 
 pub(crate) async fn run(values: &SettingValues) -> Result<()> {
     let member = values.is_set("data-dir").then(|| MemberSettings::new(values)).transpose()?;
     let output = values.path("output");
+    if let Some(file) = &output {
+        ensure!(!file.exists(), "{} exists: choose a new file for --output", file.display());
+        let is_inside = member.as_ref().is_some_and(|member| file.starts_with(&member.data_dir));
+        ensure!(!is_inside, "{} is in data-dir: choose another --output", file.display());
+    }
     let temporary = match (&member, &output) {
         (Some(member), _) => {
             prepare_new_member(member)?;
@@ -142,7 +147,8 @@ async fn read_leases(channel: Channel, keys: &[KeyValue]) -> Result<BTreeMap<Lea
     let responses: Vec<_> = calls.buffered(CONCURRENT_CALLS).try_collect().await?;
     let alive = responses.into_iter().map(tonic::Response::into_inner).filter_map(|lease| {
         // The TTL of a lease that has ended is negative.
-        Some((lease_id(lease.id), u64::try_from(lease.ttl).ok()?.max(1)))
+        let seconds = u64::try_from(lease.granted_ttl).ok().filter(|_| lease.ttl >= 0)?;
+        Some((lease_id(lease.id), seconds.max(1)))
     });
     Ok(alive.collect())
 }

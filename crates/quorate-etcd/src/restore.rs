@@ -10,7 +10,7 @@ use quorate_etcd::grpc::snapshot;
 use tempfile::NamedTempFile;
 
 use crate::server::CLOSE_TIMEOUT;
-use crate::server::open::{prepare_data_dir, restrict_data_dir};
+use crate::server::open::{prepare_directories, restrict_data_dir};
 use crate::settings::{MemberSettings, SettingValues};
 
 /// The number of revisions that a cluster skips when it starts from a backup.
@@ -58,7 +58,7 @@ pub(crate) fn prepare_new_member(member: &MemberSettings) -> Result<()> {
         let is_used = entries.any(|entry| entry.file_name() != "lost+found");
         ensure!(!is_used, "{} is not empty: choose a new directory", dir.display());
     }
-    prepare_data_dir(&member.data_dir)
+    prepare_directories(member)
 }
 
 /// Fills the directories of a new member. Its node opens without a network, and closes again.

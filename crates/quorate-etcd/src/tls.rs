@@ -35,6 +35,10 @@ pub(crate) fn for_clients(settings: &ServerSettings) -> Result<Option<TlsAccepto
     }
     let mut urls = settings.client_urls.iter().chain(&settings.http_urls);
     if !urls.any(|url| url.is_https) && !settings.metrics_urls.iter().any(|url| url.is_https) {
+        ensure!(
+            tls.authorities.is_none(),
+            "trusted-ca-file is set, but no client URL is https: use https, or remove the setting"
+        );
         return Ok(None);
     }
     let files = match &tls.identity {
@@ -69,9 +73,10 @@ pub(crate) fn for_clients(settings: &ServerSettings) -> Result<Option<TlsAccepto
 pub(crate) fn for_peers(settings: &ServerSettings) -> Result<Option<Tls>> {
     let (tls, urls) = (&settings.peer_tls, &settings.peer_urls);
     if !urls.iter().any(|url| url.is_https) {
-        if tls.authorities.is_some() {
-            tracing::warn!("members need no certificate, because listen-peer-urls is not https");
-        }
+        ensure!(
+            tls.authorities.is_none(),
+            "peer-trusted-ca-file is set, but no peer URL is https: use https, or remove it"
+        );
         return Ok(None);
     }
     ensure!(urls.iter().all(|url| url.is_https), "listen-peer-urls mixes http and https: use one");

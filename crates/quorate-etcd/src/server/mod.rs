@@ -34,11 +34,15 @@ const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The calls that save the data of a member that has restarted without a quorum.
+const RESCUE_CALLS: [&str; 2] =
+    ["/etcdserverpb.Maintenance/Status", "/etcdserverpb.Maintenance/Snapshot"];
+
 /// Runs a member until a signal arrives or its node halts.
 pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
     let mut stop_signal = pin!(process::stop_signal()?);
     let recorder = PrometheusRecorder::install()?;
-    open::prepare_data_dir(&settings.member.data_dir)?;
+    open::prepare_directories(&settings.member)?;
     let tls = crate::tls::for_clients(&settings)?;
     // A port that is in use fails the start before the member takes part in anything.
     let urls = settings.client_urls.iter().chain(&settings.http_urls).chain(&settings.metrics_urls);
@@ -51,7 +55,7 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
     let (ready, stop) = (watch::Sender::new(false), watch::Sender::new(()));
     let http = crate::http::router(Arc::clone(&node), recorder, ready.subscribe());
     let mut clients = grpc::router(Arc::clone(&node), settings.service)
-        .layer(from_fn_with_state(ready.subscribe(), hold_until_ready));
+        .layer(from_fn_with_state((Arc::clone(&node), ready.subscribe()), hold_until_ready));
     if settings.http_urls.is_empty() {
         clients = clients.merge(http.clone());
     }
@@ -78,7 +82,7 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
 
 /// Holds calls back until the member is ready, so that a member without data never seems empty.
 async fn hold_until_ready(
-    State(mut ready): State<watch::Receiver<bool>>,
+    State((node, mut ready)): State<(Arc<Node>, watch::Receiver<bool>)>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -86,7 +90,8 @@ async fn hold_until_ready(
     if !content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
         return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
     }
-    if ready.wait_for(|is_ready| *is_ready).await.is_err() {
+    let is_rescue = RESCUE_CALLS.contains(&request.uri().path()) && node.status().keys > 0;
+    if !is_rescue && ready.wait_for(|is_ready| *is_ready).await.is_err() {
         // gRPC clients treat this as `Unavailable`.
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     }

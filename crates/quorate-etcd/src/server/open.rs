@@ -24,8 +24,20 @@ const INVITATION_FILE: &str = ".invitation";
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Creates a data directory that only its owner can read. Refuses the directory of an etcd.
-pub(crate) fn prepare_data_dir(dir: &Path) -> Result<()> {
+/// Creates a data directory that only its owner can read. Refuses the directories of an etcd.
+pub(crate) fn prepare_directories(member: &MemberSettings) -> Result<()> {
+    if let Some(dir) = &member.wal_dir {
+        // The segments of etcd are named SEQUENCE-INDEX.wal.
+        let is_of_etcd = |name: &str| name.contains('-') && name.strip_suffix(".wal").is_some();
+        let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        ensure!(
+            !entries.any(|entry| is_of_etcd(&entry.file_name().to_string_lossy())),
+            "{} contains the log of an etcd: choose a new wal-dir, and copy the keys of that etcd \
+             with `quorate-etcd import`",
+            dir.display()
+        );
+    }
+    let dir = &member.data_dir;
     ensure!(
         !dir.join("member/snap/db").exists(),
         "{} contains the data of an etcd, which has another format: start that etcd, and copy its \

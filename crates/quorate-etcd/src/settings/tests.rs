@@ -114,7 +114,11 @@ peer-transport-security:
   allowed-cn:
 ";
     let values = read_yaml(yaml, "--data-dir ignored").unwrap();
-    assert_eq!(values.warnings, ["ignored --data-dir: config-file replaces all flags"]);
+    let warnings = [
+        "ignored --data-dir: config-file replaces all flags",
+        "ignored ETCD_WAL_DIR: config-file replaces all variables",
+    ];
+    assert_eq!(values.warnings, warnings);
     assert_eq!(values.text("log-outputs"), "stderr,stdout");
     let ServerSettings { member, client_tls, peer_tls, service, .. } =
         ServerSettings::new(&values).unwrap();
@@ -136,6 +140,7 @@ fn history_and_quota_follow_etcd() {
     assert_config("--quota-backend-bytes -1", &[&format!("quota_bytes: {}", u64::MAX)]);
     assert_config("--quota-backend-bytes 100000", &["quota_bytes: 100000"]);
     assert_fails(settings("--auto-compaction-retention long"), "must be a duration");
+    assert_fails(settings("--auto-compaction-retention 200years"), "below 136 years");
 }
 
 #[test]

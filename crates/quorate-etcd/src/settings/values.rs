@@ -50,6 +50,10 @@ impl SettingValues {
         for name in std::mem::take(&mut values.values).keys() {
             values.warnings.push(format!("ignored --{name}: config-file replaces all flags"));
         }
+        let is_ignored = |name: &str| name.starts_with("ETCD_") && name != "ETCD_CONFIG_FILE";
+        for (name, _) in environment.iter().filter(|(name, _)| is_ignored(name)) {
+            values.warnings.push(format!("ignored {name}: config-file replaces all variables"));
+        }
         let text = std::fs::read_to_string(&file).context(format!("cannot read {file}"))?;
         values.read_yaml(&text).context(file)?;
         values.classify()
@@ -212,8 +216,11 @@ impl SettingValues {
 
     pub(crate) fn duration(&self, name: &str) -> Result<Duration> {
         let text = self.text(name);
-        humantime::parse_duration(text)
-            .map_err(|_| anyhow!("{name} is {text:?}: it must be a duration, such as 1h30m"))
+        // Timers add the duration to the current time, which must not overflow.
+        let duration = humantime::parse_duration(text).ok().filter(|it| it.as_secs() < 1 << 32);
+        duration.with_context(|| {
+            format!("{name} is {text:?}: it must be a duration below 136 years, such as 1h30m")
+        })
     }
 
     /// Returns the value of a setting that has few valid values.

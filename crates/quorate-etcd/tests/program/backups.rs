@@ -6,21 +6,47 @@ use futures_util::future::join_all;
 use quorate_etcd::proto::etcdserverpb as pb;
 use quorate_etcd::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use rustix::process::Signal;
+use tonic::transport::Channel;
 
 use crate::process::{
     MemberAddresses, Program, READY, connect, free_address, initial_cluster, keys, put, range,
 };
+
+async fn download(channel: Channel) -> Vec<u8> {
+    let parts = MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await;
+    let (mut parts, mut file) = (parts.unwrap().into_inner(), Vec::new());
+    while let Some(part) = parts.message().await.unwrap() {
+        file.extend(part.blob);
+    }
+    file
+}
+
+#[tokio::test]
+async fn a_member_that_restarts_without_a_quorum_saves_its_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let [a, b, c] = ["a", "b", "c"].map(|name| MemberAddresses::new(name, "http"));
+    let list = initial_cluster([&a, &b]);
+    let lost = b.start(dir.path(), &list);
+    let (survivor, channel) = a.start_ready(dir.path(), &list);
+    put(&channel, "a", 0).await;
+    drop((lost, channel));
+    survivor.stop(Signal::TERM);
+
+    let mut survivor = a.start(dir.path(), &list);
+    survivor.wait_for("listening for clients");
+    fs::write(dir.path().join("snapshot"), download(connect(&a.client)).await).unwrap();
+    Program::start(dir.path(), &format!("restore snapshot {}", c.member_flags())).succeeds();
+    let (_program, channel) = c.start_ready(dir.path(), "");
+    assert_eq!(keys(&channel).await, ["a"]);
+}
 
 #[tokio::test]
 async fn a_snapshot_begins_a_cluster_of_several_members() {
     let (dir, old) = (tempfile::tempdir().unwrap(), MemberAddresses::new("old", "http"));
     let (_program, channel) = old.start_ready(dir.path(), "");
     let revision = put(&channel, "a", 0).await;
-    let download = MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await;
-    let (mut download, mut file) = (download.unwrap().into_inner(), Vec::new());
-    while let Some(part) = download.message().await.unwrap() {
-        file.extend(part.blob);
-    }
+    let mut file = download(channel).await;
     fs::write(dir.path().join("snapshot"), &file).unwrap();
     file[100] ^= 1;
     fs::write(dir.path().join("damaged"), &file).unwrap();
@@ -69,6 +95,7 @@ async fn an_import_keeps_keys_leases_and_their_order_above_the_old_revision() {
     // The revision of this source is too high for a single restore.
     let flags = format!("import --endpoints {} --output backup", b.client);
     Program::start(dir.path(), &flags).succeeds();
+    Program::start(dir.path(), &flags).fails_with("backup exists");
     Program::start(dir.path(), &format!("restore backup {}", c.member_flags())).succeeds();
     let (_third, third) = c.start_ready(dir.path(), "");
 
@@ -84,6 +111,6 @@ async fn an_import_keeps_keys_leases_and_their_order_above_the_old_revision() {
         assert_eq!(content(&mut after), content(&mut before));
         let request = pb::LeaseTimeToLiveRequest { id: 7, keys: false };
         let lease = LeaseClient::new(new.clone()).lease_time_to_live(request).await.unwrap();
-        assert!((800..1_000).contains(&lease.into_inner().ttl));
+        assert_eq!(lease.into_inner().granted_ttl, 1_000);
     }
 }

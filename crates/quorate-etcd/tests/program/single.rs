@@ -85,6 +85,17 @@ fn the_directory_of_an_etcd_is_refused() {
     fs::write(dir.path().join("default.etcd/member/snap/db"), "").unwrap();
     Program::start(dir.path(), "").fails_with("`quorate-etcd import");
     assert_eq!(fs::read_dir(dir.path().join("default.etcd")).unwrap().count(), 1);
+
+    fs::create_dir(dir.path().join("wal")).unwrap();
+    fs::write(dir.path().join("wal/0000000000000000-0000000000000000.wal"), "").unwrap();
+    Program::start(dir.path(), "--data-dir new --wal-dir wal").fails_with("the log of an etcd");
+}
+
+#[test]
+fn an_authority_without_https_is_refused() {
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
+    member.start(dir.path(), "--trusted-ca-file a").fails_with("no client URL is https");
+    member.start(dir.path(), "--peer-trusted-ca-file a").fails_with("no peer URL is https");
 }
 
 #[test]

@@ -74,6 +74,15 @@ fn an_unknown_setting_is_an_error_that_names_the_nearest() {
     assert_eq!(values.unwrap().warnings.len(), 2);
 }
 
+/// Source: `etcd.conf.yml.sample` of etcd 3.3.27, and the help text of 3.6.0.
+#[test]
+fn the_names_of_other_versions_of_etcd_are_known() {
+    let yaml = "client-transport-security: {ca-file: a}\npeer-transport-security: {ca-file: b}";
+    let values = read_yaml(yaml, "").unwrap();
+    assert_eq!(["trusted-ca-file", "peer-trusted-ca-file"].map(|it| values.text(it)), ["a", "b"]);
+    read("--experimental-snapshot-catch-up-entries 1", &[]).unwrap();
+}
+
 #[test]
 fn a_meaningless_setting_causes_one_warning() {
     let values = read("--max-wals 1 --max-wals 2 --experimental-initial-corrupt-check", &[]);

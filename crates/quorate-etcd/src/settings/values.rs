@@ -154,10 +154,15 @@ impl SettingValues {
         Ok(self)
     }
 
-    /// Finds a setting. Versions of etcd differ in which settings they call experimental.
+    /// Finds a setting. Versions of etcd differ in some names, and in what they call experimental.
     fn find(&self, name: &str) -> Option<Setting> {
-        let name = name.strip_prefix("experimental-").unwrap_or(name);
-        let name = if name == "log-output" { "log-outputs" } else { name };
+        let name = match name.strip_prefix("experimental-").unwrap_or(name) {
+            "log-output" => "log-outputs",
+            "ca-file" => "trusted-ca-file",
+            "peer-ca-file" => "peer-trusted-ca-file",
+            "snapshot-catch-up-entries" => "snapshot-catchup-entries",
+            name => name,
+        };
         self.table.iter().find(|setting| setting.name == name).copied()
     }
 

@@ -7,8 +7,8 @@
 //! A call that gives up must not delete the key after another one has returned it. Therefore:
 //!
 //! - Each call writes the key when it enters, and deletes it only if this is still the last write.
-//! - A call returns the key only if the key was first when its own write was the last. A call that
-//!   enters later does not wait, so it has no reason to delete the key.
+//! - When the key is first, a call checks whether another call has written it since. If so, it
+//!   writes the key again before it returns. Later calls do not wait, so they delete nothing.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -161,7 +161,7 @@ impl LeasedEntry {
         }
     }
 
-    /// Makes the deletion by another call ineffective. Fails if that deletion was faster.
+    /// Writes the key, so that no other call can delete it. Fails if it is deleted already.
     async fn write_again(&self, context: &CallContext) -> Result<()> {
         let targets =
             [CompareTarget::CreateRevision(self.create_revision), CompareTarget::Lease(self.lease)];

@@ -207,7 +207,7 @@ impl MemberScenario {
         names.join(" ")
     }
 
-    /// Ends all faults, and checks that all voters agree on who they are, and accept a write.
+    /// Ends all faults, and checks that all voters have the same members and accept a write.
     #[track_caller]
     fn end_with(&self, voters: &str) {
         self.settle().unwrap();

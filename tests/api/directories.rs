@@ -302,8 +302,10 @@ fn a_change_of_the_working_directory_moves_no_file() {
     // Change the working directory during a backup.
     env::set_current_dir(&one).unwrap();
     switch.block_syncs();
+    // The next sync may be one of the log, so the thread must not be the one that names the file.
+    let backup = node.backup("backup");
     thread::scope(|scope| {
-        let backup = scope.spawn(|| node.backup("backup").wait().unwrap());
+        let backup = scope.spawn(|| backup.wait().unwrap());
         switch.wait_for_a_sync();
         env::set_current_dir(&other).unwrap();
         switch.unblock_syncs();

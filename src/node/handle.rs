@@ -1,11 +1,13 @@
 //! The public handle that owns a running member.
 
-use std::io::Write;
+use std::io::{self, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::{Call, Members, Store, transfer_leader, wait_ready};
+use crate::application_code::panic_text;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
@@ -227,14 +229,19 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// - [`is_io`](Error::is_io) if the writer returns an error. The backup is then incomplete.
+    /// - [`is_io`](Error::is_io) if the writer returns an error or panics. The backup is then
+    ///   incomplete.
     /// - [`is_halted`](Error::is_halted) if the node has halted, unless a disk failure is the
     ///   cause.
     pub fn backup_to(&self, writer: impl Write + Send + 'static) -> BlockingCall<Backup> {
         let shared = Arc::clone(&self.shared);
         BlockingCall::new(move || {
             let (snapshot, pace) = (shared.intact_snapshot()?, SnapshotPace::new(&shared));
-            Backup::stream(writer, &snapshot, || pace.pause())
+            let stream = || Backup::stream(writer, &snapshot, || pace.pause());
+            catch_unwind(AssertUnwindSafe(stream)).unwrap_or_else(|panic| {
+                let cause = io::Error::other(panic_text(&*panic));
+                Err(Error::io("the writer of the backup has panicked", cause))
+            })
         })
     }
 

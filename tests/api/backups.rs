@@ -211,6 +211,32 @@ fn snp_15_a_writer_receives_the_bytes_of_the_file() {
     cluster.store(0).put("after", "the error").wait().unwrap();
 }
 
+/// Calls a function before each write, and discards the bytes.
+struct WriterWithHook<F>(F);
+
+impl<F: FnMut()> std::io::Write for WriterWithHook<F> {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.0();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn snp_15_a_writer_that_blocks_or_panics_does_not_stop_the_node() {
+    let cluster = TestCluster::open(1);
+    let (node, store) = (cluster.node(0), cluster.store(0));
+    let blocking = WriterWithHook(move || drop(store.put("during", "backup").wait().unwrap()));
+    assert_eq!(node.backup_to(blocking).wait().unwrap().keys, 0);
+
+    let error = node.backup_to(WriterWithHook(|| panic!("a bug"))).wait().unwrap_err();
+    assert!(error.is_io() && error.to_string().contains("a bug"), "{error}");
+    assert_eq!(value(&cluster.store(0), "during").unwrap(), b"backup");
+}
+
 #[test]
 fn snp_16_a_restored_directory_opens_without_the_list_of_founders() {
     let old = TestCluster::open(1);

@@ -15,15 +15,13 @@ use std::task::Poll;
 
 use bytes::Bytes;
 
-use super::leave::TrackedTxn;
+use super::leave::{TrackedTxn, run_deletion};
 use super::{WaitQueue, is_entry_of_any_queue, view};
 use crate::api::call::{Call, CallContext};
 use crate::api::{Header, Store};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
-use crate::managed_lease::PendingDeletion;
 use crate::mvcc::{Event, KeyRange, KeyValue};
-use crate::state_machine::Command;
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand,
     TxnCommand, TxnCommandResponse,
@@ -219,16 +217,7 @@ fn guarded(
 fn delete_abandoned(store: &Store, full_key: &Bytes, revision: Revision) {
     let delete = DeleteCommand { range: KeyRange::key(full_key.clone()), prev: false };
     let txn = guarded(full_key, [CompareTarget::ModRevision(revision)], OpCommand::Delete(delete));
-    let (retry_store, command) = (store.clone(), Command::Txn(txn.clone()));
-    let retry = move |result: Result<&TxnCommandResponse, &Error>| {
-        if result.is_err() {
-            let pending = PendingDeletion { command, key_exists: true };
-            retry_store.node().lease_releases().delete_later(pending);
-        }
-    };
-    if let Ok(deletion) = TrackedTxn::new(store, txn, retry) {
-        deletion.run_in_background();
-    }
+    run_deletion(store, txn);
 }
 
 fn lost_error(store: &Store, full_key: &Bytes) -> Error {

@@ -70,15 +70,19 @@ pub(in crate::coordination) fn delete_in_background(
     full_key: &Bytes,
     create_revision: Revision,
 ) {
-    let generation = KeyGeneration::CreatedAt(create_revision);
-    let (holder, key) = (session_ref.clone(), full_key.clone());
+    let deletion = delete_txn(full_key, KeyGeneration::CreatedAt(create_revision));
+    run_deletion(&session_ref.store, deletion);
+}
+
+/// Submits the deletion of an existing key. If it is rejected or fails, the node retries it.
+pub(super) fn run_deletion(store: &Store, deletion: TxnCommand) {
+    let (node, command) = (Arc::clone(store.node()), Command::Txn(deletion.clone()));
     let retry = move |result: Result<&TxnCommandResponse, &Error>| {
         if result.is_err() {
-            delete_later(&holder, &key, generation);
+            node.lease_releases().delete_later(PendingDeletion { command, key_exists: true });
         }
     };
-    let deletion = delete_txn(full_key, generation);
-    if let Ok(deletion) = TrackedTxn::new(&session_ref.store, deletion, retry) {
+    if let Ok(deletion) = TrackedTxn::new(store, deletion, retry) {
         deletion.run_in_background();
     }
 }

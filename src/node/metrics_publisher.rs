@@ -75,6 +75,12 @@ const COUNTERS: &[CounterDefinition] = &[
     ("quorate_leader_changes_total", None, "leaders that this member has seen", |it| {
         it.status.leader_changes
     }),
+    (
+        "quorate_failed_writes_total",
+        None,
+        "pending writes that failed, usually by a timeout",
+        |it| it.status.failed_writes,
+    ),
     (DROPPED, Some("invalid"), "damaged, invalid, or for another member", |it| {
         it.status.dropped_envelopes
     }),

@@ -108,6 +108,11 @@ pub struct Status {
     pub snapshot_bytes: u64,
     /// The number of writes through this node whose outcome is not known yet.
     pub pending_writes: u64,
+    /// The number of writes that were pending and then failed, since this node was opened.
+    ///
+    /// Such a write has timed out or found the disks full, or its response was lost. A write that
+    /// the store rejects, for example because its lease does not exist, does not count.
+    pub failed_writes: u64,
     /// The number of envelopes dropped because they were damaged, invalid or for another member.
     pub dropped_envelopes: u64,
     /// The number of envelopes dropped because too many were waiting
@@ -188,6 +193,7 @@ impl Status {
             snapshot_index: replica.snapshot_index,
             snapshot_bytes: replica.snapshot_bytes,
             pending_writes: replica.pending_writes as u64,
+            failed_writes: replica.failed_writes,
             dropped_envelopes: shared.rejected_envelopes.load(Ordering::Relaxed)
                 + dropped.malformed
                 + dropped.invalid,

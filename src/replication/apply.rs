@@ -209,6 +209,8 @@ impl Replica {
 
     /// Passes the response to a write of this node to its owner.
     pub(super) fn complete_write(&mut self, owner: WriteOwner, response: Response) {
+        self.writes.failed +=
+            u64::from(owner.is_caller() && matches!(response, Response::Failed(_)));
         match owner {
             WriteOwner::Internal => {}
             WriteOwner::Announcement => self.on_announced(response),

@@ -42,6 +42,7 @@ pub struct ReplicaStatus {
     pub snapshot_bytes: u64,
     /// The number of writes whose outcome is not known yet.
     pub pending_writes: usize,
+    pub failed_writes: u64,
     pub dropped: DroppedEnvelopes,
     /// Whether the disk has no room for new entries.
     pub is_disk_full: bool,
@@ -69,6 +70,7 @@ impl Replica {
             snapshot_index: self.snapshots.index(),
             snapshot_bytes: self.snapshots.saved.as_ref().map_or(0, |saved| saved.file_bytes),
             pending_writes: self.writes.len(),
+            failed_writes: self.writes.failed,
             dropped: self.dropped,
             is_disk_full: self.disk.is_full,
             state: self.member_state(),

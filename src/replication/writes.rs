@@ -70,7 +70,7 @@ pub enum WriteOwner {
 
 impl WriteOwner {
     /// Returns whether a caller waits for the write.
-    fn is_caller(&self) -> bool {
+    pub(super) fn is_caller(&self) -> bool {
         matches!(self, Self::Caller(_) | Self::Lease(LeaseWrite::Opening { .. }))
     }
 }
@@ -113,6 +113,8 @@ pub struct PendingWrites {
     /// Prevents a leader from proposing the same step of a large command twice: the term, and the
     /// index of the entry before that step.
     continued: Option<(Term, Index)>,
+    /// The number of writes of callers that have failed before this member applied them.
+    pub failed: u64,
     /// How long callers waited for the writes applied since the metrics were last published.
     #[cfg(feature = "metrics")]
     pub durations: DurationHistogram,
@@ -127,6 +129,7 @@ impl PendingWrites {
             has_postponed: false,
             forwarded: ForwardedWrites::default(),
             continued: None,
+            failed: 0,
             #[cfg(feature = "metrics")]
             durations: DurationHistogram::default(),
         }

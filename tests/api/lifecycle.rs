@@ -127,6 +127,17 @@ fn close_ends_every_pending_call() {
     assert!(blocked.join().unwrap().unwrap_err().is_closed());
 }
 
+#[test]
+fn the_status_counts_writes_that_time_out_and_not_those_that_the_store_rejects() {
+    let mut cluster = TestCluster::open(2);
+    let store = cluster.store(0);
+    assert!(store.put("k", "v").ignore_lease().wait().unwrap_err().is_key_not_found());
+    assert_eq!(cluster.node(0).status().failed_writes, 0);
+    cluster.close(1);
+    assert!(store.put("k", "v").wait_timeout(Duration::from_millis(50)).unwrap_err().is_timeout());
+    assert_eq!(cluster.node(0).status().failed_writes, 1);
+}
+
 /// `SEL-11`, `ERR-12`
 #[test]
 fn a_full_mailbox_rejects_new_requests() {

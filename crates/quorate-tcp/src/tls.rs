@@ -1,7 +1,5 @@
 //! Mutual TLS: the certificates of this member, and the checks of the other members.
 
-mod unverified;
-
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +12,10 @@ use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
 use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
-use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
+use tokio_rustls::rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls12_signature,
+    verify_tls13_signature,
+};
 use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
@@ -25,7 +26,6 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use self::unverified::AnyCertificate;
 use crate::address::hosts;
 use crate::codec::invalid_data;
 use crate::logging::log_event;
@@ -260,19 +260,16 @@ impl Credentials {
     /// Returns the settings for a connection to the member with these names.
     fn client_config(&self, names: Vec<ServerName<'static>>) -> io::Result<ClientConfig> {
         let provider = Arc::clone(&self.provider);
-        let verifier: Arc<dyn ServerCertVerifier> = match self.authorities.clone() {
-            Some(authorities) => {
-                let builder = WebPkiServerVerifier::builder_with_provider(authorities, provider);
-                let verifier = builder.build().map_err(io::Error::other)?;
-                Arc::new(MemberVerifier { verifier, names })
-            }
-            None => Arc::new(AnyCertificate(provider.signature_verification_algorithms)),
-        };
+        let algorithms = provider.signature_verification_algorithms;
+        let build = |roots| WebPkiServerVerifier::builder_with_provider(roots, provider).build();
+        let authorities = self.authorities.clone().map(build).transpose();
+        let authorities = authorities.map_err(io::Error::other)?;
+        let verifier = MemberVerifier { authorities, names, algorithms };
         let mut config = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&[&TLS13])
             .map_err(io::Error::other)?
             .dangerous()
-            .with_custom_certificate_verifier(verifier)
+            .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_cert_resolver(Arc::clone(&self.certificate) as _);
         config.resumption = Resumption::disabled();
         Ok(config)
@@ -325,11 +322,13 @@ fn names_of(peer: &Peer) -> Vec<ServerName<'static>> {
     names.filter_map(|name| ServerName::try_from(name.to_owned()).ok()).collect()
 }
 
-/// Accepts a certificate if it is valid for one of the names of a member.
+/// Accepts a certificate if the other side has its key, and it is valid for a name of the member.
 #[derive(Debug)]
 struct MemberVerifier {
-    verifier: Arc<WebPkiServerVerifier>,
+    /// Checks the signer and the name. If it is `None`, only the key is checked.
+    authorities: Option<Arc<WebPkiServerVerifier>>,
     names: Vec<ServerName<'static>>,
+    algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ServerCertVerifier for MemberVerifier {
@@ -341,11 +340,14 @@ impl ServerCertVerifier for MemberVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        let Some(authorities) = &self.authorities else {
+            return Ok(ServerCertVerified::assertion());
+        };
         let parsed = ParsedCertificate::try_from(certificate)?;
         let name = self.names.iter().find(|name| verify_server_name(&parsed, name).is_ok());
         // Without a valid name, the check fails and its error names the expected one.
         let name = name.unwrap_or(server_name);
-        self.verifier.verify_server_cert(certificate, intermediates, name, ocsp, now)
+        authorities.verify_server_cert(certificate, intermediates, name, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -354,7 +356,7 @@ impl ServerCertVerifier for MemberVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.verifier.verify_tls12_signature(message, certificate, signature)
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -363,10 +365,10 @@ impl ServerCertVerifier for MemberVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.verifier.verify_tls13_signature(message, certificate, signature)
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.verifier.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
 }

@@ -8,12 +8,12 @@
 //!
 //!   receiver   only with TLS, an empty frame: the sender's certificate is valid
 //!   sender     a hello
-//!   receiver   an empty frame: the sender is accepted
-//!   sender     a frame for each envelope
+//!   receiver   an empty frame once a second: a ping. The first one accepts the sender.
+//!   sender     a frame for each envelope, and an empty frame for each ping: a pong
 //! ```
 //!
-//! After that, both sides send empty frames to show that they are alive. Instead of an empty frame,
-//! the receiver can send a text at any time: the reason why it closes the connection.
+//! Instead of an empty frame, the receiver can send a text at any time: the reason why it closes
+//! the connection.
 //!
 //! A new member can request its invitation instead of sending a hello. The connection then ends:
 //!
@@ -59,6 +59,10 @@ pub(crate) fn decode_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Resul
     let Some((length, payload)) = buffer.split_first_chunk() else {
         return Ok(DecodedFrame::Missing(LENGTH_BYTES - buffer.len()));
     };
+    // A handshake record or an alert of TLS begins like this.
+    if max_bytes == MAX_HANDSHAKE_BYTES && matches!(length, [0x15 | 0x16, 3, _, _]) {
+        return Err(invalid_data("the other side uses TLS, and this member does not"));
+    }
     let length = usize::try_from(u32::from_le_bytes(*length)).unwrap_or(usize::MAX);
     if length > max_bytes {
         return Err(invalid_data(format!("frame is too long: {length} bytes (limit {max_bytes})")));

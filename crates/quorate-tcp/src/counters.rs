@@ -1,24 +1,42 @@
 //! Counts what the metrics show.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate::Lane;
 
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
-    pub(crate) urgent: Arc<LaneCounters>,
-    pub(crate) bulk: Arc<LaneCounters>,
+    /// By the name of the other member. The publisher removes the entries that are no longer used.
+    pub(crate) lanes: Mutex<BTreeMap<(String, Lane), Arc<LaneCounters>>>,
     /// Incoming connections that were rejected.
     pub(crate) rejected_connections: AtomicU64,
 }
 
-/// The counters of one lane to all members.
+impl Counters {
+    /// Returns the counters of a lane to and from a member. `peer` is empty if it has no name here.
+    pub(crate) fn lane(&self, peer: &str, lane: Lane) -> Arc<LaneCounters> {
+        if !cfg!(feature = "metrics") {
+            return Arc::default();
+        }
+        Arc::clone(self.lanes.lock().entry((peer.to_owned(), lane)).or_default())
+    }
+}
+
+/// The counters of one lane to and from one member.
 #[derive(Debug, Default)]
 pub(crate) struct LaneCounters {
-    /// The number of open connections to other members.
+    /// The number of open connections to the member.
     pub(crate) connections: AtomicU64,
     pub(crate) sent_bytes: AtomicU64,
+    pub(crate) received_bytes: AtomicU64,
     /// Envelopes that were dropped because the queue was full or there was no connection.
     pub(crate) dropped_envelopes: AtomicU64,
+    /// The round trip of the last ping, until it is published.
+    pub(crate) round_trip: Mutex<Option<Duration>>,
 }
 
 impl LaneCounters {

@@ -2,24 +2,29 @@
 //!
 //! TCP alone notices the loss of a machine only after many minutes, because it waits for the
 //! acknowledgement of the data that it has sent. Until then, envelopes would go to the old address
-//! of a member that has moved. So each side sends an empty frame once a second, unless it sends
-//! others, and closes a connection that is silent for five seconds.
+//! of a member that has moved. So the receiver of the envelopes sends a ping once a second, the
+//! sender responds with a pong, and each side closes a connection that is silent for five seconds.
+//! Pings and pongs are empty frames. They also measure the round trip.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter, ReadHalf, WriteHalf,
 };
-use tokio::time::timeout;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use crate::codec::{DecodedFrame, decode_frame, encode_length, invalid_data};
 use crate::queue::QueueReceiver;
 
-/// How long a side sends nothing before it shows that it is alive.
-const KEEP_ALIVE: Duration = Duration::from_secs(1);
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// How many pings without a pong each side remembers.
+pub(crate) const MAX_PENDING_PINGS: usize = 64;
 /// The silence after which the other side is considered dead.
 const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// The sizes of the buffers for reading and for writing.
@@ -85,39 +90,64 @@ pub(crate) async fn write_frame(
 }
 
 /// Sends the envelopes of a queue until it is closed or the connection breaks.
+///
+/// It also sends a pong for each item of `pings`, before the envelopes that wait.
 pub(crate) async fn send_queue(
     queue: &mut QueueReceiver,
+    mut pings: mpsc::Receiver<()>,
     output: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
     let mut output = BufWriter::with_capacity(BUFFER_BYTES, output);
     loop {
-        let envelope = if let Some(envelope) = queue.try_next() {
-            envelope
+        let waiting = pings.try_recv().ok().map(|()| Bytes::new()).or_else(|| queue.try_next());
+        let frame = if let Some(frame) = waiting {
+            frame
         } else {
             output.flush().await?;
-            match timeout(KEEP_ALIVE, queue.next()).await {
-                Ok(Some(envelope)) => envelope,
-                Ok(None) => return Ok(()),
-                Err(_) => Bytes::new(),
+            tokio::select! {
+                Some(()) = pings.recv() => Bytes::new(),
+                envelope = queue.next() => match envelope {
+                    Some(envelope) => envelope,
+                    None => return Ok(()),
+                },
             }
         };
-        write_frame(&mut output, &envelope).await?;
-        queue.counters.sent_bytes.fetch_add(envelope.len() as u64, Ordering::Relaxed);
+        write_frame(&mut output, &frame).await?;
+        queue.counters.sent_bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
     }
 }
 
-/// Sends an empty frame now, and then once a second, until the connection breaks.
-pub(crate) async fn send_keep_alives(output: &mut (impl AsyncWrite + Unpin)) -> io::Error {
-    let mut interval = tokio::time::interval(KEEP_ALIVE);
-    loop {
-        interval.tick().await;
-        let sent = async {
-            write_frame(output, &[]).await?;
-            output.flush().await
-        };
-        if let Err(error) = sent.await {
-            return error;
+/// The times of the pings on a connection that have no pong yet, the newest first.
+#[derive(Debug, Default)]
+pub(crate) struct PendingPings(Mutex<VecDeque<Instant>>);
+
+impl PendingPings {
+    /// Sends a ping now, and then once a second, until the connection breaks.
+    pub(crate) async fn send(&self, output: &mut (impl AsyncWrite + Unpin)) -> io::Error {
+        let mut interval = interval(PING_INTERVAL);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            interval.tick().await;
+            self.add();
+            let sent = async {
+                write_frame(output, &[]).await?;
+                output.flush().await
+            };
+            if let Err(error) = sent.await {
+                return error;
+            }
         }
+    }
+
+    fn add(&self) {
+        let mut times = self.0.lock();
+        times.truncate(MAX_PENDING_PINGS - 1);
+        times.push_front(Instant::now());
+    }
+
+    /// Returns the round trip of the oldest ping, whose pong has arrived.
+    pub(crate) fn on_pong(&self) -> Option<Duration> {
+        self.0.lock().pop_back().map(|sent_at| sent_at.elapsed())
     }
 }
 
@@ -138,21 +168,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn both_sides_of_an_idle_connection_show_that_they_are_alive() {
-        let (a, b) = tokio::io::duplex(1_000);
-        let ((a_input, mut a_output), (b_input, b_output)) =
-            (tokio::io::split(a), tokio::io::split(b));
-        let (_sender, mut idle) = queue(1_000, &Arc::default());
-        let read = async |input| {
-            let mut reader = FrameReader::new(input, 100);
-            for _ in 0..100 {
-                assert_eq!(reader.next().await.unwrap(), Bytes::new());
-            }
-        };
-        tokio::select! {
-            ended = send_queue(&mut idle, b_output) => panic!("{ended:?}"),
-            error = send_keep_alives(&mut a_output) => panic!("{error}"),
-            _ = async { tokio::join!(read(a_input), read(b_input)) } => {}
-        }
+    async fn each_pong_belongs_to_its_ping_even_if_later_pings_were_sent_before_it() {
+        let (mut side, _other) = tokio::io::duplex(1_000);
+        let pings = PendingPings::default();
+        let _ = timeout(Duration::from_millis(2_500), pings.send(&mut side)).await;
+        let round_trips = [(); 4].map(|()| pings.on_pong().map(|time| time.as_millis()));
+        assert_eq!(round_trips, [Some(2_500), Some(1_500), Some(500), None]);
+
+        let _ = timeout(Duration::from_secs(100), pings.send(&mut side)).await;
+        assert_eq!(pings.0.lock().len(), MAX_PENDING_PINGS);
+    }
+
+    #[tokio::test]
+    async fn a_pong_does_not_wait_for_the_queue() {
+        let (sender, mut receiver) = queue(1_000, &Arc::default());
+        sender.push("envelope".into());
+        drop(sender);
+        let (ping, pings) = mpsc::channel(1);
+        ping.try_send(()).unwrap();
+        let mut output = Vec::new();
+        send_queue(&mut receiver, pings, &mut output).await.unwrap();
+        assert_eq!(output, b"\0\0\0\0\x08\0\0\0envelope");
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::{interval, timeout};
 
 use crate::codec::{Hello, INVITATION_REQUEST, MAX_HANDSHAKE_BYTES};
 use crate::endpoint::{CheckedSender, Endpoint};
-use crate::frames::{Connection, FrameReader, Reader, Writer, send_keep_alives, write_frame};
+use crate::frames::{Connection, FrameReader, PendingPings, Reader, Writer, write_frame};
 use crate::join::send_invitation;
 use crate::logging::log_event;
 use crate::scoped_task::ScopedTask;
@@ -300,6 +300,9 @@ impl Incoming {
                 self.reject(oldest, "too many connections of nodes that are not members");
             }
         }
+        let name = sender.known.as_ref().map_or("", |known| &known.peer.name);
+        let counters = self.endpoint.counters.lane(name, sender.hello.lane);
+        let pings = PendingPings::default();
         let deliver = async {
             loop {
                 let envelope = reader.next().await?;
@@ -307,14 +310,17 @@ impl Incoming {
                 if !sender.is_current(self.endpoint.peers.borrow().as_ref()) {
                     return Ok(());
                 }
-                if !envelope.is_empty() {
+                if envelope.is_empty() {
+                    *counters.round_trip.lock() = pings.on_pong();
+                } else {
+                    counters.received_bytes.fetch_add(envelope.len() as u64, Ordering::Relaxed);
                     self.endpoint.inbox.deliver(sender.hello.from, envelope);
                 }
             }
         };
         let ended: io::Result<()> = tokio::select! {
             ended = deliver => ended,
-            error = send_keep_alives(&mut writer) => Err(error),
+            error = pings.send(&mut writer) => Err(error),
             () = self.endpoint.wait_for_change_of(&sender) => return,
             _ = replaced => return,
         };

@@ -8,28 +8,29 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use metrics::{Key, Label, Level, Metadata, Recorder};
+use quorate::Lane;
 
 use crate::counters::{Counters, LaneCounters};
 use crate::endpoint::Endpoint;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A metric of a lane: its name, its description and its value.
-type LaneMetric = (&'static str, &'static str, fn(&LaneCounters) -> &AtomicU64);
+/// A counter of a lane: its name, its description and its value.
+type LaneCounter = (&'static str, &'static str, fn(&LaneCounters) -> &AtomicU64);
 
-const CONNECTIONS: LaneMetric = (
-    "quorate_tcp_connections",
-    "open connections to other members: one for each member and lane",
-    |lane| &lane.connections,
-);
-const LANE_COUNTERS: [LaneMetric; 2] = [
+const CONNECTIONS: (&str, &str) =
+    ("quorate_tcp_connections", "1 while there is a connection to the other member");
+const LANE_COUNTERS: [LaneCounter; 3] = [
     ("quorate_tcp_sent_bytes_total", "size of the sent envelopes", |lane| &lane.sent_bytes),
+    ("quorate_tcp_received_bytes_total", "size of the received envelopes", |it| &it.received_bytes),
     (
         "quorate_tcp_dropped_envelopes_total",
         "envelopes that were dropped because the queue was full or there was no connection",
         |lane| &lane.dropped_envelopes,
     ),
 ];
+const ROUND_TRIP: (&str, &str) =
+    ("quorate_tcp_round_trip_seconds", "time until the other member responded to a ping");
 const REJECTED: (&str, &str) =
     ("quorate_tcp_rejected_connections_total", "incoming connections that were rejected");
 
@@ -68,18 +69,30 @@ impl MetricsPublisher {
                 let counter = recorder.register_counter(&Key::from_parts(name, labels), &metadata);
                 counter.increment(value.swap(0, Ordering::Relaxed));
             };
-        let Counters { urgent, bulk, rejected_connections } = &self.0.counters;
-        for (lane, counters) in [("urgent", urgent), ("bulk", bulk)] {
-            let labels: Vec<Label> =
-                labels.iter().cloned().chain([Label::new("lane", lane)]).collect();
+        let Counters { lanes, rejected_connections } = &self.0.counters;
+        let mut current = Vec::new();
+        lanes.lock().retain(|key, counters| {
+            // The counters of a former member are published once more, with their final values.
+            let is_used = Arc::strong_count(counters) > 1;
+            current.push((key.clone(), Arc::clone(counters)));
+            is_used
+        });
+        for ((peer, lane), counters) in current {
+            let lane = if lane == Lane::Urgent { "urgent" } else { "bulk" };
+            let labels = [&*labels, &[Label::new("peer", peer), Label::new("lane", lane)]].concat();
             for (name, description, value) in LANE_COUNTERS {
-                count((name, description), labels.clone(), value(counters));
+                count((name, description), labels.clone(), value(&counters));
             }
-            let (name, description, value) = CONNECTIONS;
-            recorder.describe_gauge(name.into(), None, description.into());
-            let gauge = recorder.register_gauge(&Key::from_parts(name, labels), &metadata);
-            let connections = u32::try_from(value(counters).load(Ordering::Relaxed));
+            let key = |name: &'static str| Key::from_parts(name, labels.clone());
+            recorder.describe_gauge(CONNECTIONS.0.into(), None, CONNECTIONS.1.into());
+            let connections = u32::try_from(counters.connections.load(Ordering::Relaxed));
+            let gauge = recorder.register_gauge(&key(CONNECTIONS.0), &metadata);
             gauge.set(connections.unwrap_or(u32::MAX));
+            let round_trip = counters.round_trip.lock().take();
+            if let Some(round_trip) = round_trip {
+                recorder.describe_histogram(ROUND_TRIP.0.into(), None, ROUND_TRIP.1.into());
+                recorder.register_histogram(&key(ROUND_TRIP.0), &metadata).record(round_trip);
+            }
         }
         count(REJECTED, labels, rejected_connections);
     }
@@ -107,38 +120,30 @@ mod tests {
         let endpoint = Arc::new(crate::tests::endpoint(NodeId::new(1)));
         let recorder = TextRecorder::default();
         let publisher = MetricsPublisher::new(Arc::clone(&endpoint));
-        metrics::with_local_recorder(&recorder, || {
-            let connection = endpoint.counters.bulk.count_connection();
-            endpoint.counters.bulk.sent_bytes.fetch_add(9, Ordering::Relaxed);
-            assert!(publisher.publish());
-            endpoint.counters.bulk.sent_bytes.fetch_add(1, Ordering::Relaxed);
-            endpoint.counters.rejected_connections.fetch_add(3, Ordering::Relaxed);
+        let _installed = metrics::set_default_local_recorder(&recorder);
+        let assert_published = |name: &str, value: &str| {
+            let labels = r#"cluster="7",member="m1",peer="m2",lane="bulk""#;
             let text = recorder.render();
-            let member = "cluster=\"7\",member=\"m1\"";
-            assert!(
-                text.contains(&format!("_connections{{{member},lane=\"bulk\"}} 1\n")),
-                "{text}"
-            );
-            assert!(
-                text.contains(&format!("_connections{{{member},lane=\"urgent\"}} 0\n")),
-                "{text}"
-            );
-            drop(connection);
-            drop(publisher);
-            let text = recorder.render();
-            assert!(
-                text.contains(&format!("_connections{{{member},lane=\"bulk\"}} 0\n")),
-                "{text}"
-            );
-            assert!(
-                text.contains(&format!("_sent_bytes_total{{{member},lane=\"bulk\"}} 10\n")),
-                "{text}"
-            );
-            assert!(
-                text.contains(&format!("_rejected_connections_total{{{member}}} 3\n")),
-                "{text}"
-            );
-        });
+            assert!(text.contains(&format!("quorate_tcp_{name}{{{labels}}} {value}\n")), "{text}");
+        };
+        let lane = endpoint.counters.lane("m2", Lane::Bulk);
+        let connection = lane.count_connection();
+        lane.sent_bytes.fetch_add(9, Ordering::Relaxed);
+        *lane.round_trip.lock() = Some(Duration::from_millis(250));
+        assert!(publisher.publish());
+        assert_published("connections", "1");
+
+        // The member leaves.
+        lane.sent_bytes.fetch_add(1, Ordering::Relaxed);
+        endpoint.counters.rejected_connections.fetch_add(3, Ordering::Relaxed);
+        drop((connection, lane));
+        drop(publisher);
+        assert_published("connections", "0");
+        assert_published("sent_bytes_total", "10");
+        assert_published("round_trip_seconds_sum", "0.25");
+        let rejected = r#"_rejected_connections_total{cluster="7",member="m1"} 3"#;
+        assert!(recorder.render().contains(rejected));
+        assert!(endpoint.counters.lanes.lock().is_empty());
     }
 
     #[test]
@@ -147,10 +152,11 @@ mod tests {
         let rows: Vec<&str> =
             page.lines().filter(|line| line.starts_with("| `quorate_tcp_")).collect();
         let counters = LANE_COUNTERS.map(|(name, description, _)| (name, "counter", description));
-        let metrics = [(CONNECTIONS.0, "gauge", CONNECTIONS.1)]
-            .into_iter()
-            .chain(counters)
-            .chain([(REJECTED.0, "counter", REJECTED.1)]);
+        let metrics =
+            [(CONNECTIONS.0, "gauge", CONNECTIONS.1)].into_iter().chain(counters).chain([
+                (ROUND_TRIP.0, "histogram", ROUND_TRIP.1),
+                (REJECTED.0, "counter", REJECTED.1),
+            ]);
         let expected: Vec<String> =
             metrics.map(|(name, kind, text)| format!("| `{name}` | {kind} | {text} |")).collect();
         assert_eq!(rows, expected);

@@ -9,12 +9,15 @@ use bytes::Bytes;
 use quorate::{Lane, NodeId, Peer};
 use tokio::io::{AsyncWriteExt, split};
 use tokio::net::TcpStream;
+use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::codec::{Hello, MAX_HANDSHAKE_BYTES};
 use crate::endpoint::{Endpoint, KnownPeer};
-use crate::frames::{Connection, FrameReader, Reader, Writer, send_queue, write_frame};
+use crate::frames::{
+    Connection, FrameReader, MAX_PENDING_PINGS, Reader, Writer, send_queue, write_frame,
+};
 use crate::logging::log_event;
 use crate::queue::QueueReceiver;
 use crate::tls::Tls;
@@ -107,14 +110,17 @@ impl Outgoing {
 
     /// Sends the queue. Returns `Ok` after the queue was closed, and an error after a loss.
     async fn send(&mut self, mut reader: Reader, writer: Writer) -> io::Result<()> {
+        let (ping, pings) = mpsc::channel(MAX_PENDING_PINGS);
         let watch = async {
             loop {
+                // The frame that has ended the handshake is the first ping.
+                let _ = ping.try_send(());
                 check_accepted(&reader.next().await?)?;
             }
         };
         tokio::select! {
             lost = watch => lost,
-            sent = send_queue(&mut self.queue, writer) => sent,
+            sent = send_queue(&mut self.queue, pings, writer) => sent,
         }
     }
 

@@ -193,8 +193,9 @@ impl TcpTransport {
     fn connect_to(&self, endpoint: &Arc<Endpoint>, own_id: NodeId, peer: &Peer) -> PeerLink {
         let known = Arc::new(KnownPeer::new(peer.clone()));
         let bulk_bytes = BULK_QUEUE_BYTES.max(endpoint.max_message_bytes.saturating_mul(4));
-        let (urgent, urgent_receiver) = queue(URGENT_QUEUE_BYTES, &endpoint.counters.urgent);
-        let (bulk, bulk_receiver) = queue(bulk_bytes, &endpoint.counters.bulk);
+        let counters = |lane| endpoint.counters.lane(&peer.name, lane);
+        let (urgent, urgent_receiver) = queue(URGENT_QUEUE_BYTES, &counters(Lane::Urgent));
+        let (bulk, bulk_receiver) = queue(bulk_bytes, &counters(Lane::Bulk));
         let lanes = [(Lane::Urgent, urgent_receiver), (Lane::Bulk, bulk_receiver)];
         let tasks = lanes.map(|(lane, queue)| {
             let (endpoint, known) = (Arc::clone(endpoint), Arc::clone(&known));

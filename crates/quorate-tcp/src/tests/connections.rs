@@ -58,6 +58,20 @@ fn an_urgent_envelope_does_not_wait_for_large_ones() {
 }
 
 #[test]
+fn a_member_responds_to_each_ping_once() {
+    let (member, (listener, address)) = (TestMember::start(1, None), listen());
+    member.set_peers(&[(2, address)]);
+    for (lane, mut connection) in [Lane::Urgent, Lane::Bulk].into_iter().zip(accept_both(&listener))
+    {
+        // The frame that has accepted the connection was a ping too.
+        connection.send_frame(b"");
+        assert_eq!([connection.read_frame(), connection.read_frame()], [b""; 2]);
+        member.send(2, lane, "no pong");
+        assert_eq!(connection.read_frame(), b"no pong");
+    }
+}
+
+#[test]
 fn a_member_connects_again_after_each_loss() {
     let (member, (listener, address)) = (TestMember::start(1, None), listen());
     member.set_peers(&[(2, address)]);

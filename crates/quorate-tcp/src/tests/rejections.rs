@@ -94,7 +94,7 @@ fn a_connection_without_a_certificate_is_rejected() {
     other.set_peers(&[(1, member.address())]);
     // Member 1 receives a hello without TLS, and member 2 a TLS handshake instead of a hello.
     member.wait_for_event(&["WARN rejected a connection", "corrupt message"]);
-    other.wait_for_event(&["WARN rejected a connection", "frame is too long"]);
+    other.wait_for_event(&["WARN rejected a connection", "the other side uses TLS"]);
 }
 
 #[test]

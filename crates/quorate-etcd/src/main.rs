@@ -14,29 +14,20 @@ mod gateway;
 mod http;
 mod import;
 mod logging;
-mod recorder;
+mod prometheus;
 mod restore;
 mod server;
 mod settings;
 mod tls;
 
-use std::io::Write;
+use std::ffi::OsString;
 use std::process::ExitCode;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow};
+use clap::ArgMatches;
 use tracing::level_filters::LevelFilter;
 
-use self::settings::table::{self, Setting, Support};
-use self::settings::{ServerSettings, SettingValues};
-
-const USAGE: &str = "\
-Usage:
-  quorate-etcd [FLAGS]                 runs a member; ETCD_DATA_DIR is the same as --data-dir
-  quorate-etcd restore FILE [FLAGS]    creates a member of a new cluster from a snapshot
-  quorate-etcd import [FLAGS]          copies the keys and leases of a running etcd
-  quorate-etcd gateway start [FLAGS]   forwards TCP connections to the members
-  quorate-etcd --version
-";
+use self::settings::{ServerSettings, SettingValues, command_line, table};
 
 fn main() -> ExitCode {
     server::process::raise_file_limit();
@@ -52,66 +43,50 @@ fn main() -> ExitCode {
 }
 
 async fn run() -> Result<()> {
-    let args = std::env::args_os().skip(1).map(std::ffi::OsString::into_string);
-    let args: Vec<String> =
-        args.collect::<Result<_, _>>().map_err(|arg| anyhow!("{} is not UTF-8", arg.display()))?;
-    let (command, flags) = match args.split_first() {
-        Some((first, rest)) if !first.starts_with('-') => (first.as_str(), rest),
-        _ => ("", &*args),
+    let args: Vec<String> = std::env::args_os().map(text_of).collect::<Result<_>>()?;
+    let flags = command_line::parse(args).unwrap_or_else(|error| error.exit());
+    let settings_of = |table: &[_], flags, level| {
+        let values = SettingValues::of_command(table, flags)?;
+        logging::init_command(&values, level)?;
+        anyhow::Ok(values)
     };
-    let table = match command {
-        "" => table::SERVER.to_vec(),
-        "gateway" => table::GATEWAY.to_vec(),
-        "restore" => [table::NEW_MEMBER, table::RESTORE].concat(),
-        "import" => [table::IMPORT, table::NEW_MEMBER].concat(),
-        _ => bail!("unknown command {command:?}: the commands are restore, import and gateway"),
-    };
-    let has = |names: &[&str]| flags.iter().any(|flag| names.contains(&flag.as_str()));
-    if has(&["-h", "-help", "--help"]) {
-        return print_help(&table);
-    }
-    if has(&["-version", "--version"]) {
-        println!("etcd Version: {}", quorate_etcd::grpc::VERSION);
-        println!("quorate-etcd Version: {}", env!("CARGO_PKG_VERSION"));
-        return Ok(());
-    }
-    if command.is_empty() {
-        let environment = std::env::vars_os().filter_map(|(name, value)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        });
-        let values = SettingValues::of_server(&table, flags, &environment.collect::<Vec<_>>())?;
-        logging::init_server(&values)?;
-        return server::run(ServerSettings::new(&values)?).await;
-    }
-    let values = SettingValues::of_command(&table, flags)?;
-    values.expect_operands(usize::from(command != "import"))?;
-    let level = if command == "gateway" { LevelFilter::INFO } else { LevelFilter::WARN };
-    logging::init_command(&values, level)?;
-    match command {
-        "restore" => restore::run(&values).await,
-        "import" => import::run(&values).await,
-        _ if values.operands == ["start"] => gateway::run(&values).await,
-        _ => bail!("the command is `gateway start`"),
+    match flags.subcommand() {
+        Some(("restore", flags)) => {
+            let table = [table::NEW_MEMBER, table::RESTORE].concat();
+            let file = flags.get_one::<String>(command_line::FILE).context("FILE is missing")?;
+            restore::run(file, &settings_of(&table, flags, LevelFilter::WARN)?).await
+        }
+        Some(("import", flags)) => {
+            let table = [table::IMPORT, table::NEW_MEMBER].concat();
+            import::run(&settings_of(&table, flags, LevelFilter::WARN)?).await
+        }
+        Some((_, gateway)) => {
+            let (_, flags) = gateway.subcommand().context("the command is `gateway start`")?;
+            gateway::run(&settings_of(table::GATEWAY, flags, LevelFilter::INFO)?).await
+        }
+        None if flags.get_flag(command_line::VERSION) => {
+            println!("etcd Version: {}", quorate_etcd::grpc::VERSION);
+            println!("quorate-etcd Version: {}", env!("CARGO_PKG_VERSION"));
+            Ok(())
+        }
+        None => run_member(&flags).await,
     }
 }
 
-fn print_help(table: &[Setting]) -> Result<()> {
-    let mut out = std::io::stdout().lock();
-    writeln!(out, "{USAGE}\nFlags:")?;
-    let (mut ignored, mut refused) = (Vec::new(), Vec::new());
-    for Setting { name, default, support, .. } in table {
-        match support {
-            Support::Supported(help) => writeln!(out, "  --{name} '{default}'\n      {help}")?,
-            Support::Ignored => ignored.push(*name),
-            Support::Refused(_) => refused.push(*name),
+async fn run_member(flags: &ArgMatches) -> Result<()> {
+    let mut environment = Vec::new();
+    for (name, value) in std::env::vars_os() {
+        if let Some(name) = name.to_str().filter(|name| name.starts_with("ETCD_")) {
+            environment.push((name.to_owned(), text_of(value).context(name.to_owned())?));
         }
     }
-    for (title, names) in [("Ignored with a warning", ignored), ("Refused", refused)] {
-        if !names.is_empty() {
-            writeln!(out, "\n{title}:\n  {}", names.join("\n  "))?;
-        }
-    }
-    Ok(())
+    let values = SettingValues::of_server(flags, &environment)?;
+    logging::init_server(&values)?;
+    server::run(ServerSettings::new(&values)?).await
+}
+
+fn text_of(value: OsString) -> Result<String> {
+    value.into_string().map_err(|value| anyhow!("{} is not UTF-8", value.display()))
 }
 
 /// Returns an error with all of its causes. Some errors already contain the text of their cause.

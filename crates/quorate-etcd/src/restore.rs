@@ -19,8 +19,7 @@ pub(crate) const REVISION_BUMP: u64 = 1_000_000_000_000;
 /// The magic number of the database of etcd, and its offset in the file.
 const BOLT_MAGIC: (u32, u64) = (0xED0C_DAED, 16);
 
-pub(crate) async fn run(values: &SettingValues) -> Result<()> {
-    let file = values.operands.first().context("restore needs the file of a snapshot")?;
+pub(crate) async fn run(file: &str, values: &SettingValues) -> Result<()> {
     let bump: u64 = values.number("bump-revision")?;
     ensure!(bump <= REVISION_BUMP, "bump-revision is {bump}: it must be at most {REVISION_BUMP}");
     let member = MemberSettings::new(values)?;

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
@@ -12,8 +12,9 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http_body::Frame;
-use metrics::{Counter, Label, counter};
+use metrics::{Counter, Histogram, Label, counter, histogram};
 use quorate::Node;
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::error::EtcdError;
@@ -44,10 +45,8 @@ pub(super) fn wrap(services: axum::Router, node: Arc<Node>) -> axum::Router {
     let mut methods = HashMap::new();
     for &(service, call_type, names) in METHODS {
         for &name in names {
-            let labels =
-                [("grpc_method", name), ("grpc_service", service), ("grpc_type", call_type)];
-            let labels = labels.iter().map(Label::from).collect();
-            methods.insert(format!("/{service}/{name}"), (labels, OnceLock::new()));
+            let metrics = MethodMetrics::new(service, name, call_type);
+            methods.insert(format!("/{service}/{name}"), Arc::new(metrics));
         }
     }
     let state = Arc::new(MiddlewareState { node, methods });
@@ -58,8 +57,8 @@ pub(super) fn wrap(services: axum::Router, node: Arc<Node>) -> axum::Router {
 
 struct MiddlewareState {
     node: Arc<Node>,
-    /// The labels and the counters by path. The first call of a method registers its counters.
-    methods: HashMap<String, (Vec<Label>, OnceLock<Arc<MethodCounters>>)>,
+    /// The metrics by path. They exist before the first call, so that its rate is not missed.
+    methods: HashMap<String, Arc<MethodMetrics>>,
 }
 
 async fn handle(
@@ -67,17 +66,17 @@ async fn handle(
     request: Request,
     next: Next,
 ) -> Response {
-    let Some((labels, counters)) = state.methods.get(request.uri().path()) else {
+    let Some(metrics) = state.methods.get(request.uri().path()) else {
         return unknown_path(request).await;
     };
-    let counters = counters.get_or_init(|| Arc::new(MethodCounters::new(labels)));
-    counters.started.increment(1);
-    let mut call = CallInProgress { counters: Arc::clone(counters), code: Code::Cancelled };
+    metrics.started.increment(1);
+    let (started_at, code) = (Instant::now(), Code::Cancelled);
+    let mut call = CallInProgress { metrics: Arc::clone(metrics), started_at, code };
     let requires_leader = leader::is_required(request.headers());
     let mut response = if requires_leader && state.node.status().leader.is_none() {
         Status::from(EtcdError::NoLeader).into_http()
     } else {
-        let bytes = counters.received_bytes.clone();
+        let bytes = metrics.received_bytes.clone();
         next.run(request.map(|body| Body::new(CountedBody { body, bytes, call: None }))).await
     };
     // A call that fails before its first response has its status in the headers.
@@ -87,7 +86,7 @@ async fn handle(
         response = status.into_http();
     }
     call.code = code_in(response.headers()).unwrap_or(Code::Cancelled);
-    let bytes = counters.sent_bytes.clone();
+    let bytes = metrics.sent_bytes.clone();
     response.map(|body| Body::new(CountedBody { body, bytes, call: Some(call) }))
 }
 
@@ -114,23 +113,27 @@ fn code_in(headers: &HeaderMap) -> Option<Code> {
     headers.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
 }
 
-/// The counters of one method, with the names that they have in etcd.
-struct MethodCounters {
+/// The metrics of one method, with the names that they have in etcd.
+struct MethodMetrics {
     labels: Vec<Label>,
     started: Counter,
     succeeded: Counter,
+    duration: Histogram,
     received_bytes: Counter,
     sent_bytes: Counter,
 }
 
-impl MethodCounters {
-    fn new(labels: &[Label]) -> Self {
+impl MethodMetrics {
+    fn new(service: &'static str, method: &'static str, call_type: &'static str) -> Self {
+        let labels = [("grpc_method", method), ("grpc_service", service), ("grpc_type", call_type)];
+        let labels: Vec<Label> = labels.iter().map(Label::from).collect();
         Self {
-            labels: labels.to_vec(),
-            started: counter!("grpc_server_started_total", labels.to_vec()),
-            succeeded: handled_counter(labels, "OK".to_owned()),
+            started: counter!("grpc_server_started_total", labels.clone()),
+            succeeded: handled_counter(&labels, "OK".to_owned()),
+            duration: histogram!("grpc_server_handling_seconds", labels.clone()),
             received_bytes: counter!("etcd_network_client_grpc_received_bytes_total"),
             sent_bytes: counter!("etcd_network_client_grpc_sent_bytes_total"),
+            labels,
         }
     }
 }
@@ -141,18 +144,20 @@ fn handled_counter(labels: &[Label], code: String) -> Counter {
 
 /// Counts a call as handled when it is dropped. Dashboards derive the open streams from that.
 struct CallInProgress {
-    counters: Arc<MethodCounters>,
+    metrics: Arc<MethodMetrics>,
+    started_at: Instant,
     code: Code,
 }
 
 impl Drop for CallInProgress {
     fn drop(&mut self) {
+        self.metrics.duration.record(self.started_at.elapsed());
         let code = match self.code {
-            Code::Ok => return self.counters.succeeded.increment(1),
+            Code::Ok => return self.metrics.succeeded.increment(1),
             Code::Cancelled => "Canceled".to_owned(),
             code => format!("{code:?}"),
         };
-        handled_counter(&self.counters.labels, code).increment(1);
+        handled_counter(&self.metrics.labels, code).increment(1);
     }
 }
 

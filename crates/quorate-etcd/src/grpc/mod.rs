@@ -44,6 +44,9 @@ use crate::proto::v3lockpb::lock_server;
 /// Kubernetes relies on progress requests only from 3.5.13 on.
 pub const VERSION: &str = "3.5.16";
 
+/// The version of the cluster, for which etcd uses only the first two numbers of [`VERSION`].
+pub const CLUSTER_VERSION: &str = "3.5.0";
+
 /// How much larger than `max_request_bytes` a message may be before it is refused unread.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
 

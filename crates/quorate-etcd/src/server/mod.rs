@@ -20,7 +20,6 @@ use tokio::sync::watch;
 use tokio::time::{interval, timeout};
 
 use self::listener::HttpListener;
-use crate::recorder::PrometheusRecorder;
 use crate::settings::{ServerSettings, Url};
 
 /// How long the node may take to close. It hands over the leadership in a quarter of this.
@@ -41,7 +40,7 @@ const RESCUE_CALLS: [&str; 2] =
 /// Runs a member until a signal arrives or its node halts.
 pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
     let mut stop_signal = pin!(process::stop_signal()?);
-    let recorder = PrometheusRecorder::install()?;
+    let recorder = crate::prometheus::install()?;
     open::prepare_directories(&settings.member)?;
     let tls = crate::tls::for_clients(&settings)?;
     // A port that is in use fails the start before the member takes part in anything.

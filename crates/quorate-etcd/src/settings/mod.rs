@@ -1,5 +1,6 @@
 //! Turns the settings of etcd into those of quorate and of this program.
 
+pub(crate) mod command_line;
 mod member;
 pub(crate) mod table;
 #[cfg(test)]
@@ -23,6 +24,9 @@ const EXTRA_REQUEST_BYTES: usize = 4 << 10;
 const EXTRA_TXN_OPS: usize = 2;
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
+
+/// The smallest quota and the smallest limit of a request that a node accepts.
+const MIN_LIMIT_BYTES: u64 = 1 << 10;
 
 /// The most snapshots that a node can keep.
 const MAX_SNAPSHOTS: usize = 100;
@@ -98,6 +102,13 @@ impl ServerSettings {
             values.is_set("advertise-client-urls") || !values.is_set("listen-client-urls"),
             "listen-client-urls is set: advertise-client-urls must be set too"
         );
+        let peer_urls = values.urls("listen-peer-urls")?;
+        // The members would send each other plain text, although their list says https.
+        ensure!(
+            peer_urls.iter().any(|url| url.is_https)
+                || !member.peer_urls.iter().any(|url| url.is_https),
+            "initial-advertise-peer-urls is https: listen-peer-urls must be https too"
+        );
         Ok(Self {
             member,
             config,
@@ -114,7 +125,7 @@ impl ServerSettings {
             client_urls: values.urls("listen-client-urls")?,
             http_urls: values.urls("listen-client-http-urls")?,
             metrics_urls: values.urls("listen-metrics-urls")?,
-            peer_urls: values.urls("listen-peer-urls")?,
+            peer_urls,
             advertised_client_urls: values.urls("advertise-client-urls")?,
             client_tls: TlsSettings::new(values, "")?,
             peer_tls: TlsSettings::new(values, "peer-")?,
@@ -149,6 +160,14 @@ fn with_limits(config: Config, values: &SettingValues, api: &ServiceSettings) ->
         0 => DEFAULT_QUOTA_BYTES,
         bytes => u64::try_from(bytes).unwrap_or(u64::MAX),
     };
+    for (name, bytes) in
+        [("quota-backend-bytes", quota_bytes), ("max-request-bytes", api.max_request_bytes as u64)]
+    {
+        ensure!(
+            bytes >= MIN_LIMIT_BYTES,
+            "{name} is {bytes}: it must be at least {MIN_LIMIT_BYTES}"
+        );
+    }
     // A node requires that its largest request fits into the quota.
     let request_bytes = api.max_request_bytes.saturating_add(EXTRA_REQUEST_BYTES);
     let request_bytes = request_bytes.min(usize::try_from(quota_bytes).unwrap_or(usize::MAX));

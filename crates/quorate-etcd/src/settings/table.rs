@@ -209,6 +209,19 @@ pub(crate) const IMPORT: &[Setting] = &[
     text("output", "", "backup file to create, from which `restore` creates several members"),
 ];
 
+/// Returns the name that a setting has in the tables.
+///
+/// Versions of etcd differ in some names, and in what they call experimental.
+pub(super) fn current_name(name: &str) -> &str {
+    match name.strip_prefix("experimental-").unwrap_or(name) {
+        "log-output" => "log-outputs",
+        "ca-file" => "trusted-ca-file",
+        "peer-ca-file" => "peer-trusted-ca-file",
+        "snapshot-catch-up-entries" => "snapshot-catchup-entries",
+        name => name,
+    }
+}
+
 const fn text(name: &'static str, default: &'static str, help: &'static str) -> Setting {
     Setting { name, is_boolean: false, default, support: Support::Supported(help) }
 }

@@ -6,9 +6,10 @@ use super::table::{GATEWAY, IMPORT, NEW_MEMBER, RESTORE, SERVER};
 use super::*;
 
 fn read(flags: &str, environment: &[(&str, &str)]) -> Result<SettingValues> {
-    let args: Vec<String> = flags.split_whitespace().map(Into::into).collect();
+    let args = ["quorate-etcd"].into_iter().chain(flags.split_whitespace());
+    let flags = command_line::parse(args.map(Into::into))?;
     let environment: Vec<_> = environment.iter().map(|it| (it.0.into(), it.1.into())).collect();
-    SettingValues::of_server(SERVER, &args, &environment)
+    SettingValues::of_server(&flags, &environment)
 }
 
 fn read_yaml(text: &str, flags: &str) -> Result<SettingValues> {
@@ -49,8 +50,8 @@ fn flags_have_the_forms_of_go() {
     let values = read(flags, &[]).unwrap();
     let names = ["name", "data-dir", "auto-tls", "debug", "quota-backend-bytes"];
     assert_eq!(names.map(|name| values.text(name)), ["b", "d", "true", "false", "-1"]);
-    assert_fails(read("--name", &[]), "--name needs a value");
-    assert_fails(read("--auto-tls false", &[]), "\"false\" is neither a flag");
+    assert_fails(read("--name", &[]), "a value is required for '--name");
+    assert_fails(read("--auto-tls false", &[]), "'false'");
     assert_fails(read("--auto-tls=maybe", &[]), "true or false");
 }
 
@@ -65,10 +66,16 @@ fn a_variable_is_a_flag_and_must_not_repeat_one() {
 
 #[test]
 fn an_unknown_setting_is_an_error_that_names_the_nearest() {
-    assert_fails(read("--listen-client-url x", &[]), "did you mean listen-client-urls?");
+    assert_fails(read("--listen-client-url x", &[]), "exists: '--listen-client-urls'");
     assert_fails(read("", &[("ETCD_DATADIR", "d")]), "did you mean ETCD_DATA_DIR?");
     assert_fails(read_yaml("nmae: a", ""), "did you mean name?");
     assert_fails(read_yaml("peer-transport-security: {certfile: a}", ""), "peer-cert-file?");
+    assert_fails(read("", &[("ETCD_ROOT_PASSWORD", "a")]), "unknown variable ETCD_ROOT_PASSWORD");
+}
+
+#[test]
+fn the_variables_of_other_programs_cause_a_warning() {
+    assert_eq!(read("", &[("ETCD_VER", "v3.5.16")]).unwrap().warnings.len(), 1);
     // Kubernetes sets these for a service with the name etcd.
     let values = read("", &[("ETCD_PORT", "tcp://10.0.0.1:1"), ("ETCD_SERVICE_HOST", "a")]);
     assert_eq!(values.unwrap().warnings.len(), 2);
@@ -100,6 +107,8 @@ fn a_protection_that_is_not_enforced_is_refused() {
     let yaml = "peer-transport-security:\n  allowed-cn: [a]";
     assert_fails(read_yaml(yaml, ""), "peer-cert-allowed-cn is not supported");
     read("--force-new-cluster=false --proxy off --discovery= --cors *", &[]).unwrap();
+    let advertised = "--initial-advertise-peer-urls https://a:1";
+    assert_fails(settings(advertised), "listen-peer-urls must be https too");
     assert_fails(settings("--client-cert-auth"), "trusted-ca-file must be set");
     assert_fails(settings("--peer-client-cert-auth --peer-auto-tls"), "peer-trusted-ca-file must");
 }
@@ -148,6 +157,8 @@ fn history_and_quota_follow_etcd() {
     assert_config(flags, &["retain_revisions: Some(9)", "retain_all: false", &unlimited]);
     assert_config("--quota-backend-bytes -1", &[&format!("quota_bytes: {}", u64::MAX)]);
     assert_config("--quota-backend-bytes 100000", &["quota_bytes: 100000"]);
+    assert_fails(settings("--quota-backend-bytes 10"), "quota-backend-bytes is 10: it must be at");
+    assert_fails(settings("--max-request-bytes 0"), "max-request-bytes is 0: it must be at least");
     assert_fails(settings("--auto-compaction-retention long"), "must be a duration");
     assert_fails(settings("--auto-compaction-retention 200years"), "below 136 years");
 }

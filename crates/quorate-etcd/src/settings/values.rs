@@ -7,13 +7,22 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use clap::ArgMatches;
+use clap::parser::ValueSource;
 use serde_yaml_ng::Value;
 
-use super::table::{Setting, Support};
+use super::table::{self, Setting, Support};
 use super::url::Url;
 
-/// An unknown variable that differs from a setting in up to this many letters is a typing error.
-const MAX_TYPO_DISTANCE: usize = 2;
+/// The variables of the scripts and units in etcd's guides, and one for the Go runtime of etcd.
+const OTHER_VARIABLES: [&str; 6] = [
+    "ETCD_IMAGE_TAG",
+    "ETCD_OPTS",
+    "ETCD_SSL_DIR",
+    "ETCD_UNSUPPORTED_ARCH",
+    "ETCD_VER",
+    "ETCD_VERSION",
+];
 
 /// The values of the settings of one command, as text.
 #[derive(Debug)]
@@ -21,26 +30,19 @@ pub(crate) struct SettingValues {
     table: Vec<Setting>,
     /// The settings that the user has set. No value is empty.
     values: BTreeMap<&'static str, String>,
-    /// The arguments that are not flags.
-    pub(crate) operands: Vec<String>,
     /// What to log, as soon as there is a logger.
     pub(crate) warnings: Vec<String>,
 }
 
 impl SettingValues {
     /// Reads the flags of a command that has no other source of settings.
-    pub(crate) fn of_command(table: &[Setting], args: &[String]) -> Result<Self> {
-        Self::from_flags(table, args)?.classify()
+    pub(crate) fn of_command(table: &[Setting], flags: &ArgMatches) -> Result<Self> {
+        Self::from_flags(table, flags)?.classify()
     }
 
     /// Reads either the file of `config-file`, or the flags and the environment.
-    pub(crate) fn of_server(
-        table: &[Setting],
-        args: &[String],
-        environment: &[(String, String)],
-    ) -> Result<Self> {
-        let mut values = Self::from_flags(table, args)?;
-        values.expect_operands(0)?;
+    pub(crate) fn of_server(flags: &ArgMatches, environment: &[(String, String)]) -> Result<Self> {
+        let mut values = Self::from_flags(table::SERVER, flags)?;
         let variable = environment.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE");
         let file = values.values.remove("config-file").or(variable.map(|(_, path)| path.clone()));
         let Some(file) = file.filter(|path| !path.is_empty()) else {
@@ -59,20 +61,13 @@ impl SettingValues {
         values.classify()
     }
 
-    /// Reads flags like Go: with one or two dashes, and with the value after `=` or a space.
-    fn from_flags(table: &[Setting], args: &[String]) -> Result<Self> {
-        let (table, values) = (table.to_vec(), BTreeMap::new());
-        let mut result = Self { table, values, operands: Vec::new(), warnings: Vec::new() };
-        let mut args = args.iter().map(String::as_str);
-        while let Some(arg) = args.next() {
-            let Some(flag) = arg.strip_prefix("--").or(arg.strip_prefix('-')) else {
-                result.operands.push(arg.to_owned());
-                continue;
-            };
-            let (name, value) = flag.split_once('=').map_or((flag, None), |it| (it.0, Some(it.1)));
-            let setting = result.require(name)?;
-            let value = value.or(setting.is_boolean.then_some("true")).or_else(|| args.next());
-            result.set(setting, value.with_context(|| format!("--{name} needs a value"))?)?;
+    fn from_flags(table: &[Setting], flags: &ArgMatches) -> Result<Self> {
+        let mut result = Self { table: table.to_vec(), values: BTreeMap::new(), warnings: vec![] };
+        for &setting in table {
+            let is_given = flags.value_source(setting.name) == Some(ValueSource::CommandLine);
+            if let Some(value) = flags.get_one::<String>(setting.name).filter(|_| is_given) {
+                result.set(setting, value)?;
+            }
         }
         Ok(result)
     }
@@ -86,11 +81,14 @@ impl SettingValues {
                 self.set(setting, value)?;
                 continue;
             }
-            // Other programs use the prefix too: Kubernetes sets ETCD_PORT for a service `etcd`.
-            let (distance, nearest) = self.nearest(&name);
-            let nearest = nearest.to_uppercase().replace('-', "_");
-            let is_typo = distance <= MAX_TYPO_DISTANCE.min(name.len() / 4);
-            ensure!(!is_typo, "unknown variable {variable}: did you mean ETCD_{nearest}?");
+            // For each service whose name begins with "etcd", Kubernetes sets variables such as
+            // ETCD_SERVICE_HOST and ETCD_CLIENT_PORT_2379_TCP.
+            let is_of_service = variable.split('_').any(|word| matches!(word, "PORT" | "SERVICE"));
+            ensure!(
+                is_of_service || OTHER_VARIABLES.contains(&variable.as_str()),
+                "unknown variable {variable}: unset it, or did you mean ETCD_{}?",
+                self.nearest(&name).to_uppercase().replace('-', "_")
+            );
             self.warnings.push(format!("ignored {variable}: it is not a setting of etcd"));
         }
         Ok(())
@@ -154,35 +152,20 @@ impl SettingValues {
         Ok(self)
     }
 
-    /// Finds a setting. Versions of etcd differ in some names, and in what they call experimental.
     fn find(&self, name: &str) -> Option<Setting> {
-        let name = match name.strip_prefix("experimental-").unwrap_or(name) {
-            "log-output" => "log-outputs",
-            "ca-file" => "trusted-ca-file",
-            "peer-ca-file" => "peer-trusted-ca-file",
-            "snapshot-catch-up-entries" => "snapshot-catchup-entries",
-            name => name,
-        };
+        let name = table::current_name(name);
         self.table.iter().find(|setting| setting.name == name).copied()
     }
 
     fn require(&self, name: &str) -> Result<Setting> {
-        let unknown = || anyhow!("unknown setting {name}: did you mean {}?", self.nearest(name).1);
+        let unknown = || anyhow!("unknown setting {name}: did you mean {}?", self.nearest(name));
         self.find(name).ok_or_else(unknown)
     }
 
-    fn nearest(&self, name: &str) -> (usize, &'static str) {
-        let name = name.strip_prefix("experimental-").unwrap_or(name);
+    fn nearest(&self, name: &str) -> &'static str {
+        let name = table::current_name(name);
         let distances = self.table.iter().map(|it| (strsim::osa_distance(name, it.name), it.name));
-        distances.min().unwrap_or_default()
-    }
-
-    /// Fails if there are more than `count` arguments that are not flags.
-    pub(crate) fn expect_operands(&self, count: usize) -> Result<()> {
-        match self.operands.get(count) {
-            Some(extra) => bail!("{extra:?} is neither a flag nor a command: see --help"),
-            None => Ok(()),
-        }
+        distances.min().unwrap_or_default().1
     }
 
     pub(crate) fn is_set(&self, name: &str) -> bool {

@@ -61,6 +61,7 @@ async fn calls_are_counted_by_method_and_code() {
         ("grpc_server_handled_total InvalidArgument Put etcdserverpb.KV unary", 1),
         ("grpc_server_started_total Watch etcdserverpb.Watch bidi_stream", 1),
         ("grpc_server_handled_total OK Watch etcdserverpb.Watch bidi_stream", 0),
+        ("grpc_server_started_total Txn etcdserverpb.KV unary", 0),
         ("etcd_mvcc_put_total", 1),
     ] {
         assert_eq!(counters.get(key), count, "{key}");

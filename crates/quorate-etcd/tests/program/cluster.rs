@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::os::unix::net::UnixDatagram;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use quorate_etcd::proto::etcdserverpb as pb;
 use quorate_etcd::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -11,8 +12,8 @@ use rustix::process::Signal;
 use tonic::transport::Channel;
 
 use crate::process::{
-    MemberAddresses, READY, assert_contains, connect, free_address, http_get, initial_cluster,
-    keys, put,
+    MemberAddresses, PATIENCE, READY, assert_contains, connect, free_address, http_get,
+    initial_cluster, keys, put,
 };
 use crate::single::{connect_tls, make_certificates, tls_flags};
 
@@ -113,6 +114,38 @@ async fn a_member_joins_over_tls_and_exits_with_0_when_it_is_removed() {
     cluster.member_remove(pb::MemberRemoveRequest { id }).await.unwrap();
     second.wait_for("the member was removed");
     second.succeeds();
+}
+
+/// Waits until each of these series has a value above 0.
+async fn wait_for_metrics(member: &MemberAddresses, series: &[&str]) {
+    let (start, mut ticks) = (Instant::now(), tokio::time::interval(Duration::from_millis(100)));
+    loop {
+        ticks.tick().await;
+        let page = http_get(&member.client, "/metrics");
+        let values = page.lines().filter_map(|line| line.rsplit_once(' '));
+        let positive: Vec<_> = values.filter(|(_, value)| *value != "0").map(|it| it.0).collect();
+        let Some(missing) = series.iter().find(|name| !positive.contains(name)) else { return };
+        assert!(start.elapsed() < PATIENCE, "no {missing} in {page}");
+    }
+}
+
+#[tokio::test]
+async fn the_metrics_of_the_disk_and_of_each_peer_have_the_names_and_labels_of_etcd() {
+    let dir = tempfile::tempdir().unwrap();
+    let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
+    let list = initial_cluster([&a, &b]);
+    let _first = a.start(dir.path(), &list);
+    let second = b.start_ready(dir.path(), &list);
+    let series = [
+        "etcd_disk_wal_fsync_duration_seconds_count",
+        "etcd_disk_backend_commit_duration_seconds_count",
+        r#"etcd_network_peer_sent_bytes_total{To="b"}"#,
+        r#"etcd_network_peer_received_bytes_total{From="b"}"#,
+        r#"etcd_network_peer_round_trip_time_seconds_count{To="b"}"#,
+    ];
+    wait_for_metrics(&a, &series).await;
+    drop(second);
+    wait_for_metrics(&a, &[r#"etcd_network_peer_sent_failures_total{To="b"}"#]).await;
 }
 
 #[tokio::test]

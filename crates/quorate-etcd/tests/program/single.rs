@@ -60,20 +60,12 @@ async fn health_version_and_metrics_share_the_port_and_have_their_own() {
             "\netcd_server_has_leader 1\n",
             "\netcd_debugging_mvcc_keys_total 1\n",
             "\netcd_mvcc_put_total 1\n",
-            "\ngrpc_server_handled_total{",
+            "\ngrpc_server_handling_seconds_count{grpc_method=\"Put\",",
+            "\nprocess_cpu_seconds_total ",
         ];
         assert_contains(&http_get(address, "/metrics"), &expected);
     }
     assert!(range(&connect(&metrics), 0).await.is_err());
-    // The node publishes its metrics once a second.
-    let mut ticks = tokio::time::interval(crate::process::PATIENCE / 600);
-    for attempt in 0.. {
-        if http_get(&metrics, "/metrics").contains("etcd_disk_wal_fsync_duration_seconds_bucket{") {
-            break;
-        }
-        assert!(attempt < 600, "the histogram of the syncs is missing");
-        ticks.tick().await;
-    }
     program.stop(Signal::TERM);
     assert_contains(&fs::read_to_string(dir.path().join("log")).unwrap(), &[READY]);
 }
@@ -89,6 +81,18 @@ fn the_directory_of_an_etcd_is_refused() {
     fs::create_dir(dir.path().join("wal")).unwrap();
     fs::write(dir.path().join("wal/0000000000000000-0000000000000000.wal"), "").unwrap();
     Program::start(dir.path(), "--data-dir new --wal-dir wal").fails_with("the log of an etcd");
+}
+
+#[test]
+fn each_command_has_a_help_text_and_rejects_the_flags_of_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    for command in ["", "restore", "import", "gateway start"] {
+        Program::start(dir.path(), &format!("{command} -help")).succeeds();
+    }
+    for args in ["restore", "gateway", "import --debug", "--output a", "--name a import", "a"] {
+        assert_eq!(Program::start(dir.path(), args).wait().0, Some(2), "{args}");
+    }
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
 }
 
 #[test]

@@ -1,0 +1,168 @@
+//! The page `/metrics`, with the names that the dashboards and alerts for etcd use.
+
+use std::fs;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::{Result, anyhow};
+use metrics::{
+    Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Label, Metadata, Recorder, SharedString,
+    Unit, counter, gauge,
+};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
+use quorate::members::MemberRole;
+use quorate::{Node, Revision, Role, Status};
+use quorate_etcd::grpc;
+use rustix::process::{Resource, getrlimit};
+use rustix::time::{ClockId, clock_gettime};
+
+/// The upper bounds of the histogram buckets in seconds: those of etcd, and two smaller ones.
+const BUCKETS: [f64; 16] = [
+    0.000_25, 0.000_5, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024,
+    2.048, 4.096, 8.192,
+];
+
+/// How often the values of histograms are sorted into buckets. Until then, each takes memory.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The metrics of the libraries that etcd has too: their name, their name in etcd, and the name
+/// of the label `peer` in etcd.
+const ETCD_NAMES: [(&str, &str, &str); 6] = [
+    ("quorate_log_sync_duration_seconds", "etcd_disk_wal_fsync_duration_seconds", ""),
+    // There is no database file. The sync of the log is all that a commit writes to the disk.
+    ("quorate_log_sync_duration_seconds", "etcd_disk_backend_commit_duration_seconds", ""),
+    ("quorate_tcp_sent_bytes_total", "etcd_network_peer_sent_bytes_total", "To"),
+    ("quorate_tcp_received_bytes_total", "etcd_network_peer_received_bytes_total", "From"),
+    ("quorate_tcp_dropped_envelopes_total", "etcd_network_peer_sent_failures_total", "To"),
+    ("quorate_tcp_round_trip_seconds", "etcd_network_peer_round_trip_time_seconds", "To"),
+];
+
+/// Installs the recorder of the process, and returns the handle that [`render`] needs.
+pub(crate) fn install() -> Result<PrometheusHandle> {
+    let recorder = PrometheusBuilder::new().set_buckets(&BUCKETS)?.build_recorder();
+    let handle = recorder.handle();
+    metrics::set_global_recorder(WithEtcdNames(recorder)).map_err(|error| anyhow!("{error}"))?;
+    gauge!("process_start_time_seconds").set(UNIX_EPOCH.elapsed()?);
+    let (upkeep, mut interval) = (handle.clone(), tokio::time::interval(UPKEEP_INTERVAL));
+    tokio::spawn(async move {
+        loop {
+            interval.tick().await;
+            upkeep.run_upkeep();
+        }
+    });
+    Ok(handle)
+}
+
+/// Returns all metrics in the text format of Prometheus.
+pub(crate) async fn render(handle: &PrometheusHandle, node: &Node) -> String {
+    let list = node.members().list_local().await;
+    let own = list.ok().and_then(|it| it.members.into_iter().find(|it| it.id == node.id()));
+    record_status(&node.status(), own.is_some_and(|member| member.role != MemberRole::Voter));
+    record_process();
+    handle.render()
+}
+
+fn record_status(status: &Status, is_learner: bool) {
+    let gauges = [
+        ("etcd_server_has_leader", status.leader.is_some().into()),
+        ("etcd_server_is_leader", (status.role == Role::Leader).into()),
+        ("etcd_server_is_learner", is_learner.into()),
+        ("etcd_server_proposals_committed_total", status.commit.get()),
+        ("etcd_server_proposals_applied_total", status.applied.get()),
+        ("etcd_server_proposals_pending", status.pending_writes),
+        ("etcd_server_quota_backend_bytes", status.quota_bytes),
+        ("etcd_mvcc_db_total_size_in_bytes", status.data_bytes),
+        ("etcd_mvcc_db_total_size_in_use_in_bytes", status.data_bytes),
+        ("etcd_debugging_mvcc_db_total_size_in_bytes", status.data_bytes),
+        ("etcd_debugging_mvcc_keys_total", status.keys),
+        ("etcd_debugging_mvcc_watcher_total", status.watchers),
+        ("etcd_debugging_mvcc_current_revision", status.revision.get()),
+        ("etcd_debugging_mvcc_compact_revision", status.compacted.map_or(0, Revision::get)),
+    ];
+    for (name, value) in gauges {
+        set_gauge(name, value);
+    }
+    counter!("etcd_server_leader_changes_seen_total").absolute(status.leader_changes);
+    counter!("etcd_server_proposals_failed_total").absolute(status.failed_writes);
+    gauge!("etcd_server_id", "server_id" => format!("{:x}", status.id.get())).set(1);
+    gauge!("etcd_server_version", "server_version" => grpc::VERSION).set(1);
+    gauge!("etcd_cluster_version", "cluster_version" => grpc::CLUSTER_VERSION).set(1);
+}
+
+/// Records the metrics of the process, as far as the system has them.
+fn record_process() {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"));
+    let resident_kib = resident.and_then(|text| text.trim().parse::<u64>().ok());
+    let gauges = [
+        ("process_resident_memory_bytes", resident_kib.map(|kib| kib << 10)),
+        ("process_open_fds", fs::read_dir("/proc/self/fd").ok().map(|it| it.count() as u64)),
+        ("process_max_fds", getrlimit(Resource::Nofile).current),
+    ];
+    for (name, value) in gauges {
+        value.into_iter().for_each(|value| set_gauge(name, value));
+    }
+    // A counter has no fractions. Queries treat both types alike.
+    if let Ok(time) = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)) {
+        gauge!("process_cpu_seconds_total").set(time);
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]
+fn set_gauge(name: &'static str, value: u64) {
+    gauge!(name).set(value as f64);
+}
+
+/// A recorder that gives the metrics in [`ETCD_NAMES`] the names and labels of etcd.
+struct WithEtcdNames(PrometheusRecorder);
+
+/// Returns the keys that a metric has in etcd.
+///
+/// They have no other labels than in etcd: alerts count the series, and dashboards select a cluster
+/// by a label `cluster` that Prometheus adds.
+fn etcd_keys(key: &Key) -> impl Iterator<Item = Key> {
+    ETCD_NAMES.iter().filter(|(name, ..)| *name == key.name()).map(|&(_, name, peer_label)| {
+        let peer = key.labels().filter(|label| label.key() == "peer");
+        let labels = peer.map(|label| Label::new(peer_label, label.value().to_owned()));
+        Key::from_parts(name, labels.collect::<Vec<_>>())
+    })
+}
+
+impl Recorder for WithEtcdNames {
+    fn describe_counter(&self, name: KeyName, unit: Option<Unit>, text: SharedString) {
+        self.0.describe_counter(name, unit, text);
+    }
+
+    fn describe_gauge(&self, name: KeyName, unit: Option<Unit>, text: SharedString) {
+        self.0.describe_gauge(name, unit, text);
+    }
+
+    fn describe_histogram(&self, name: KeyName, unit: Option<Unit>, text: SharedString) {
+        self.0.describe_histogram(name, unit, text);
+    }
+
+    fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
+        self.0.register_counter(etcd_keys(key).next().as_ref().unwrap_or(key), metadata)
+    }
+
+    fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
+        self.0.register_gauge(key, metadata)
+    }
+
+    fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
+        let renamed: Vec<_> =
+            etcd_keys(key).map(|key| self.0.register_histogram(&key, metadata)).collect();
+        if renamed.is_empty() {
+            return self.0.register_histogram(key, metadata);
+        }
+        Histogram::from_arc(Arc::new(SeveralHistograms(renamed)))
+    }
+}
+
+struct SeveralHistograms(Vec<Histogram>);
+
+impl HistogramFn for SeveralHistograms {
+    fn record(&self, value: f64) {
+        self.0.iter().for_each(|histogram| histogram.record(value));
+    }
+}

@@ -57,6 +57,14 @@ def eventually(check, seconds=30):
             time.sleep(0.1)
 
 
+def run_steps(steps, *arguments):
+    """Calls each step with the arguments, and prints its name and its duration."""
+    for step in steps:
+        start = time.monotonic()
+        step(*arguments)
+        print(f"ok {time.monotonic() - start:5.1f}s  {step.__name__.replace('_', ' ')}")
+
+
 def expect(seen, wanted):
     """Fails unless both values are equal."""
     assert seen == wanted, f"wanted {wanted!r}, saw {seen!r}"
@@ -149,7 +157,7 @@ class Cluster:
             "listen-peer-urls": member.peer_url,
             "initial-advertise-peer-urls": member.peer_url,
             "initial-cluster": self.initial_cluster(),
-            "initial-cluster-token": "etcd-cluster-1",
+            "initial-cluster-token": "etcd-cluster",
             "initial-cluster-state": "new",
         }
         for prefix in ["", "peer-"] if self.tls else []:

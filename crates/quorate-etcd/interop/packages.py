@@ -25,46 +25,64 @@ def install_once(folder, install):
     return folder
 
 
-def debian(folder, suite, packages, go_libraries_of=None):
-    """Unpacks packages of a Debian suite, and returns the folder that stands for `/`.
+def apt_of(folder, suite, kind):
+    """Reads the index of a Debian suite, and returns a function that runs apt in `folder`.
 
-    The packages come from the mirror of this machine, which may run another suite.
+    `kind` is "deb" or "deb-src". The mirror is that of this machine, which may run another suite.
     """
-    state, downloads, tree = folder / "apt", folder / "deb", folder / "root"
+    state = folder / "apt"
+    settings = {
+        "Dir::Etc::sourcelist": state / "sources.list",
+        "Dir::Etc::sourceparts": "/dev/null",
+        "Dir::State::lists": state / "lists",
+        "Dir::Cache": state,
+        "APT::Sandbox::User": "root",
+    }
+    options = [f"-o{name}={value}" for name, value in settings.items()]
+    sources = run("apt-get", "indextargets", "--no-release-info", "--format", "$(REPO_URI)")
+    mirrors = [uri for uri in sources.split() if uri.endswith("/debian/")]
+    if not mirrors:
+        sys.exit("this check needs a Debian mirror among the sources of apt")
+    for path in state / "lists/partial", state / "archives/partial":
+        path.mkdir(parents=True, exist_ok=True)
+    (state / "sources.list").write_text(f"{kind} {mirrors[0]} {suite} main\n")
+    run("apt-get", *options, "-qq", "update")
+    return lambda tool, *arguments: run(tool, *options, *arguments, cwd=folder)
 
-    def apt(tool, *arguments):
-        settings = {
-            "Dir::Etc::sourcelist": state / "sources.list",
-            "Dir::Etc::sourceparts": "/dev/null",
-            "Dir::State::lists": state / "lists",
-            "Dir::Cache": state,
-            "APT::Sandbox::User": "root",
-        }
-        options = [f"-o{name}={value}" for name, value in settings.items()]
-        return run(tool, *options, *arguments, cwd=downloads)
+
+def debian(folder, suite, packages, go_libraries_of=None):
+    """Unpacks packages of a Debian suite, and returns the folder that stands for `/`."""
 
     def install():
-        sources = run("apt-get", "indextargets", "--no-release-info", "--format", "$(REPO_URI)")
-        mirrors = [uri for uri in sources.split() if uri.endswith("/debian/")]
-        if not mirrors:
-            sys.exit("this check needs a Debian mirror among the sources of apt")
-        for path in state / "lists/partial", state / "archives/partial", downloads, tree:
-            path.mkdir(parents=True, exist_ok=True)
-        (state / "sources.list").write_text(f"deb {mirrors[0]} {suite} main\n")
-        apt("apt-get", "-qq", "update")
-        names = set(packages)
+        apt, names = apt_of(folder, suite, "deb"), set(packages)
         if go_libraries_of:
             kinds = "recommends suggests conflicts breaks replaces enhances".split()
             needed = apt("apt-cache", "depends", "--recurse", *[f"--no-{kind}" for kind in kinds],
                          go_libraries_of).splitlines()
             names |= {n for n in needed if n.startswith("golang-") and n.endswith("-dev")}
         apt("apt-get", "-qq", "download", *sorted(names))
-        for package in downloads.glob("*.deb"):
-            run("dpkg", "-x", package, tree)
+        for package in folder.glob("*.deb"):
+            run("dpkg", "-x", package, folder / "root")
             package.unlink()
 
-    install_once(folder, install)
-    return tree
+    return install_once(folder, install) / "root"
+
+
+def etcd_source(cache, version):
+    """Returns the source of etcd "3.4" or "3.5", for its guides, samples and dashboards."""
+    folder, suite = cache / f"etcd-source-{version}", {"3.4": "bookworm", "3.5": "trixie"}[version]
+
+    def install():
+        apt_of(folder, suite, "deb-src")("apt-get", "-qq", "source", "--download-only", "etcd")
+        run("tar", "-xf", *folder.glob("*.orig.tar.*"), "-C", folder, "--one-top-level=source",
+            "--strip-components=1")
+
+    return install_once(folder, install) / "source"
+
+
+def etcdctl_3_4(cache):
+    """Returns the path of `etcdctl` 3.4.23."""
+    return debian(cache / "etcd-client", "bookworm", ["etcd-client"]) / "usr/bin/etcdctl"
 
 
 def pypi(folder, *requirements):

@@ -56,16 +56,19 @@ pub(crate) enum DecodedFrame {
 ///
 /// If the length is above the limit. The buffer is unchanged, and the connection is unusable.
 pub(crate) fn decode_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<DecodedFrame> {
-    let Some((length, payload)) = buffer.split_first_chunk() else {
+    let Some((start, payload)) = buffer.split_first_chunk() else {
         return Ok(DecodedFrame::Missing(LENGTH_BYTES - buffer.len()));
     };
-    // A handshake record or an alert of TLS begins like this.
-    if max_bytes == MAX_HANDSHAKE_BYTES && matches!(length, [0x15 | 0x16, 3, _, _]) {
-        return Err(invalid_data("the other side uses TLS, and this member does not"));
-    }
-    let length = usize::try_from(u32::from_le_bytes(*length)).unwrap_or(usize::MAX);
+    let length = usize::try_from(u32::from_le_bytes(*start)).unwrap_or(usize::MAX);
     if length > max_bytes {
-        return Err(invalid_data(format!("frame is too long: {length} bytes (limit {max_bytes})")));
+        let hint = match start {
+            // An alert or a handshake record.
+            [0x15 | 0x16, 3, _, _] => ": the other side seems to use TLS",
+            b"GET " | b"POST" | b"HTTP" => ": the other side seems to use HTTP",
+            _ => "",
+        };
+        let text = format!("frame is too long: {length} bytes (limit {max_bytes}){hint}");
+        return Err(invalid_data(text));
     }
     let Some(payload) = payload.get(..length) else {
         return Ok(DecodedFrame::Missing(length - payload.len()));

@@ -35,11 +35,17 @@ pub(crate) struct LaneCounters {
     pub(crate) received_bytes: AtomicU64,
     /// Envelopes that were dropped because the queue was full or there was no connection.
     pub(crate) dropped_envelopes: AtomicU64,
-    /// The round trip of the last ping, until it is published.
+    /// The longest round trip since the last one was published.
     pub(crate) round_trip: Mutex<Option<Duration>>,
 }
 
 impl LaneCounters {
+    /// Keeps the longer round trip, because several pongs arrive at once after a stall.
+    pub(crate) fn add_round_trip(&self, time: Option<Duration>) {
+        let mut longest = self.round_trip.lock();
+        *longest = time.max(*longest);
+    }
+
     /// Counts a connection until the result is dropped.
     pub(crate) fn count_connection(self: &Arc<Self>) -> CountedConnection {
         self.connections.fetch_add(1, Ordering::Relaxed);

@@ -311,7 +311,9 @@ impl Incoming {
                     return Ok(());
                 }
                 if envelope.is_empty() {
-                    *counters.round_trip.lock() = pings.on_pong();
+                    // In the bulk lane, a pong can wait for the chunks of a snapshot.
+                    let is_urgent = sender.hello.lane == Lane::Urgent;
+                    counters.add_round_trip(pings.on_pong().filter(|_| is_urgent));
                 } else {
                     counters.received_bytes.fetch_add(envelope.len() as u64, Ordering::Relaxed);
                     self.endpoint.inbox.deliver(sender.hello.from, envelope);

@@ -19,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 type LaneCounter = (&'static str, &'static str, fn(&LaneCounters) -> &AtomicU64);
 
 const CONNECTIONS: (&str, &str) =
-    ("quorate_tcp_connections", "1 while there is a connection to the other member");
+    ("quorate_tcp_connections", "open connections to other members: one for each member and lane");
 const LANE_COUNTERS: [LaneCounter; 3] = [
     ("quorate_tcp_sent_bytes_total", "size of the sent envelopes", |lane| &lane.sent_bytes),
     ("quorate_tcp_received_bytes_total", "size of the received envelopes", |it| &it.received_bytes),
@@ -30,7 +30,7 @@ const LANE_COUNTERS: [LaneCounter; 3] = [
     ),
 ];
 const ROUND_TRIP: (&str, &str) =
-    ("quorate_tcp_round_trip_seconds", "time until the other member responded to a ping");
+    ("quorate_tcp_round_trip_seconds", "longest round trip of the urgent lane in each second");
 const REJECTED: (&str, &str) =
     ("quorate_tcp_rejected_connections_total", "incoming connections that were rejected");
 
@@ -77,22 +77,24 @@ impl MetricsPublisher {
             current.push((key.clone(), Arc::clone(counters)));
             is_used
         });
-        for ((peer, lane), counters) in current {
-            let lane = if lane == Lane::Urgent { "urgent" } else { "bulk" };
-            let labels = [&*labels, &[Label::new("peer", peer), Label::new("lane", lane)]].concat();
-            for (name, description, value) in LANE_COUNTERS {
-                count((name, description), labels.clone(), value(&counters));
-            }
-            let key = |name: &'static str| Key::from_parts(name, labels.clone());
-            recorder.describe_gauge(CONNECTIONS.0.into(), None, CONNECTIONS.1.into());
-            let connections = u32::try_from(counters.connections.load(Ordering::Relaxed));
-            let gauge = recorder.register_gauge(&key(CONNECTIONS.0), &metadata);
-            gauge.set(connections.unwrap_or(u32::MAX));
-            let round_trip = counters.round_trip.lock().take();
-            if let Some(round_trip) = round_trip {
+        for (lane, lane_name) in [(Lane::Urgent, "urgent"), (Lane::Bulk, "bulk")] {
+            let labels = [&*labels, &[Label::new("lane", lane_name)]].concat();
+            let mut connections = 0;
+            for ((peer, _), counters) in current.iter().filter(|(key, _)| key.1 == lane) {
+                connections += counters.connections.load(Ordering::Relaxed);
+                let labels = [&*labels, &[Label::new("peer", peer.clone())]].concat();
+                for (name, description, value) in LANE_COUNTERS {
+                    count((name, description), labels.clone(), value(counters));
+                }
+                let Some(round_trip) = counters.round_trip.lock().take() else { continue };
                 recorder.describe_histogram(ROUND_TRIP.0.into(), None, ROUND_TRIP.1.into());
-                recorder.register_histogram(&key(ROUND_TRIP.0), &metadata).record(round_trip);
+                let key = Key::from_parts(ROUND_TRIP.0, labels);
+                recorder.register_histogram(&key, &metadata).record(round_trip);
             }
+            // This is a sum, because a gauge of a former member would stay in the recorder as 0.
+            recorder.describe_gauge(CONNECTIONS.0.into(), None, CONNECTIONS.1.into());
+            let gauge = recorder.register_gauge(&Key::from_parts(CONNECTIONS.0, labels), &metadata);
+            gauge.set(u32::try_from(connections).unwrap_or(u32::MAX));
         }
         count(REJECTED, labels, rejected_connections);
     }
@@ -122,14 +124,17 @@ mod tests {
         let publisher = MetricsPublisher::new(Arc::clone(&endpoint));
         let _installed = metrics::set_default_local_recorder(&recorder);
         let assert_published = |name: &str, value: &str| {
-            let labels = r#"cluster="7",member="m1",peer="m2",lane="bulk""#;
+            let peer = if name == "connections" { "" } else { r#",peer="m2""# };
+            let labels = format!(r#"cluster="7",member="m1",lane="bulk"{peer}"#);
             let text = recorder.render();
             assert!(text.contains(&format!("quorate_tcp_{name}{{{labels}}} {value}\n")), "{text}");
         };
         let lane = endpoint.counters.lane("m2", Lane::Bulk);
         let connection = lane.count_connection();
         lane.sent_bytes.fetch_add(9, Ordering::Relaxed);
-        *lane.round_trip.lock() = Some(Duration::from_millis(250));
+        for time in [Some(1), Some(250), Some(2), None] {
+            lane.add_round_trip(time.map(Duration::from_millis));
+        }
         assert!(publisher.publish());
         assert_published("connections", "1");
 

@@ -220,6 +220,7 @@ mod tests {
 
     use super::*;
     use crate::endpoint::Resolver;
+    use crate::frames::PendingPings;
     use crate::queue::{QueueSender, queue};
     use crate::tests::{endpoint, peer};
 
@@ -246,6 +247,27 @@ mod tests {
             let next = attempts.recv().await.unwrap();
             assert_eq!((next - last).as_millis(), pause);
             last = next;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_connection_stays_open() {
+        let [(input, writer), (other_input, mut other_output)] =
+            <[_; 2]>::from(tokio::io::duplex(100))
+                .map(|it| split(Box::new(it) as Box<dyn Connection>));
+        let (own_id, (_sender, queue)) = (NodeId::new(1), queue(1_000, &Arc::default()));
+        let (endpoint, known) = (Arc::new(endpoint(own_id)), Arc::new(KnownPeer::new(peer(2, ""))));
+        let mut outgoing = Outgoing { endpoint, own_id, known, lane: Lane::Urgent, queue };
+        let (pings, mut pongs) = (PendingPings::default(), FrameReader::new(other_input, 100));
+        let read_pongs = async {
+            for _ in 0..100 {
+                assert_eq!(pongs.next().await.unwrap(), Bytes::new());
+            }
+        };
+        tokio::select! {
+            ended = outgoing.send(FrameReader::new(input, 100), writer) => panic!("{ended:?}"),
+            error = pings.send(&mut other_output) => panic!("{error}"),
+            () = read_pongs => {}
         }
     }
 

@@ -22,7 +22,8 @@ use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
-    ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, InvalidMessage, RootCertStore,
+    ServerConfig, SignatureScheme,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
@@ -155,7 +156,8 @@ impl Tls {
             Ok(config) => config,
             Err(error) => return Err((error, socket)),
         };
-        let stream = TlsAcceptor::from(Arc::new(config)).accept(socket).into_fallible().await?;
+        let accepted = TlsAcceptor::from(Arc::new(config)).accept(socket).into_fallible().await;
+        let stream = accepted.map_err(|(error, socket)| (explain(error), socket))?;
         if self.files.authorities.is_none() {
             return Ok((stream, PeerCertificate::NotVerified));
         }
@@ -177,7 +179,7 @@ impl Tls {
             return Err(invalid_data(text));
         };
         let config = self.current_credentials().await?.client_config(names)?;
-        TlsConnector::from(Arc::new(config)).connect(name, socket).await
+        TlsConnector::from(Arc::new(config)).connect(name, socket).await.map_err(explain)
     }
 
     /// Reads the files again. Returns the previous credentials if the files are invalid.
@@ -274,6 +276,18 @@ impl Credentials {
         config.resumption = Resumption::disabled();
         Ok(config)
     }
+}
+
+/// Adds the usual cause to an error of a handshake whose text does not show it.
+fn explain(error: io::Error) -> io::Error {
+    let cause = match error.get_ref().and_then(|source| source.downcast_ref()) {
+        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => "does not use TLS",
+        Some(Error::InvalidCertificate(
+            CertificateError::BadSignature | CertificateError::UnknownIssuer,
+        )) => "has a certificate of another authority",
+        _ => return error,
+    };
+    io::Error::new(error.kind(), format!("{error}: the other side probably {cause}"))
 }
 
 fn read_authorities(path: &Path) -> io::Result<RootCertStore> {

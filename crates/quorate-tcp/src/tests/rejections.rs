@@ -37,7 +37,7 @@ fn a_program_with_another_protocol_is_rejected() {
     let mut http = Stranger::connect(&member);
     http.0.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
     assert!(http.read_text().starts_with("frame is too long: 542393671 bytes"));
-    member.wait_for_event(&["WARN rejected a connection", "member=\"m1\"", "frame is too long"]);
+    member.wait_for_event(&["WARN rejected a connection", "member=\"m1\"", "seems to use HTTP"]);
     let mut other = Stranger::connect(&member);
     other.send_frame(b"hello");
     assert!(other.read_text().contains("does not speak the protocol"));
@@ -93,8 +93,8 @@ fn a_connection_without_a_certificate_is_rejected() {
     member.set_peers(&[(2, other.address())]);
     other.set_peers(&[(1, member.address())]);
     // Member 1 receives a hello without TLS, and member 2 a TLS handshake instead of a hello.
-    member.wait_for_event(&["WARN rejected a connection", "corrupt message"]);
-    other.wait_for_event(&["WARN rejected a connection", "the other side uses TLS"]);
+    member.wait_for_event(&["WARN rejected a connection", "probably does not use TLS"]);
+    other.wait_for_event(&["WARN rejected a connection", "the other side seems to use TLS"]);
 }
 
 #[test]

@@ -61,7 +61,7 @@ fn a_certificate_of_another_authority_is_rejected() {
     let authorities = [TestAuthority::new(), TestAuthority::new()];
     let [a, b] = connect([tls(&authorities[0], "m1"), tls(&authorities[1], "m2")]);
     for member in &[a, b] {
-        let reason = "invalid peer certificate: BadSignature";
+        let reason = "BadSignature: the other side probably has a certificate of another authority";
         member.wait_for_event(&["WARN the connection to a member was rejected", reason]);
     }
 }

@@ -240,7 +240,7 @@ impl Node {
             let stream = || Backup::stream(writer, &snapshot, || pace.pause());
             catch_unwind(AssertUnwindSafe(stream)).unwrap_or_else(|panic| {
                 let cause = io::Error::other(panic_text(&*panic));
-                Err(Error::io("the writer of the backup has panicked", cause))
+                Err(Error::io("a panic has ended the backup", cause))
             })
         })
     }

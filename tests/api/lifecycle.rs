@@ -134,7 +134,9 @@ fn the_status_counts_writes_that_time_out_and_not_those_that_the_store_rejects()
     assert!(store.put("k", "v").ignore_lease().wait().unwrap_err().is_key_not_found());
     assert_eq!(cluster.node(0).status().failed_writes, 0);
     cluster.close(1);
-    assert!(store.put("k", "v").wait_timeout(Duration::from_millis(50)).unwrap_err().is_timeout());
+    // A blocking call could give up before the node does.
+    let put = store.put("k", "v").timeout(Duration::from_millis(50));
+    assert!(futures_executor::block_on(put).unwrap_err().is_timeout());
     assert_eq!(cluster.node(0).status().failed_writes, 1);
 }
 

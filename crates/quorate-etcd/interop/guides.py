@@ -1,5 +1,5 @@
 #!/usr/bin/env -S python3 -B
-"""Runs the commands and variables in etcd's own guides, with only other paths and addresses.
+"""Runs the commands and variables in etcd's own guides. Only paths and addresses are replaced.
 
 The guides come from Debian's source packages of etcd 3.4.23 and 3.5.16. Each machine of a guide
 becomes an address on the loopback interface. Needs Debian, bash and openssl.
@@ -10,7 +10,7 @@ import re
 import subprocess
 
 import packages
-from cluster import Cluster, argument_parser, eventually, expect, free_port, run_steps
+from cluster import Cluster, argument_parser, eventually, expect, expect_in, free_port, run_steps
 
 
 def code_blocks(page, heading):
@@ -48,7 +48,7 @@ class Machines(Cluster):
         return self.spawn(command, f"{name}.log", environment)
 
     def start_machines(self, commands):
-        """Starts commands, of which each listens on the 127.0.0.1 of its own machine."""
+        """Starts one command on each machine. Each machine gets its own address for 127.0.0.1."""
         expect(len(commands), 3)
         for number, command in enumerate(commands):
             self.shell(command.replace("127.0.0.1:", f"127.0.2.{number + 1}:"))
@@ -84,6 +84,9 @@ def static_cluster_and_a_new_member(machines):
     eventually(lambda: machines.etcdctl(clustering_urls("http")[0], *arguments))
     machines.shell(start)
     machines.check_cluster(clustering_urls("http", 4))
+    # For these commands, etcdctl 3.4 sends the whole URL as the authority.
+    for line in "endpoint status --cluster", "defrag", f"snapshot save {machines.folder}/saved":
+        machines.etcdctl(clustering_urls("http")[0], *line.split())
 
 
 def cluster_with_certificates(machines):
@@ -110,8 +113,12 @@ def cluster_with_automatic_certificates(machines):
 
 
 def wrong_lists_of_members_are_refused(machines):
-    for command in clustering_commands(machines, "Error cases")[:2]:
-        expect(machines.shell(command.split("\netcd: ")[0]).wait(30), 1)
+    commands = clustering_commands(machines, "Error cases")
+    for number, text in enumerate(['"infra1"', "initial-advertise-peer-urls"]):
+        # The first command has an https URL and no certificate, which is another error.
+        command = commands[number].split("\netcd: ")[0].replace("https:", "http:")
+        expect(machines.shell(command).wait(30), 1)
+        expect_in(text, (machines.folder / f"machine-{number}.log").read_text().splitlines()[-1])
 
 
 def cluster_of_the_demo(machines):

@@ -10,12 +10,13 @@ use axum::Router;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, join};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{interval, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use super::authority::AuthorityRepair;
 use crate::settings::{ConnectionSettings, Url};
 
 /// The time in which a new connection must complete its TLS handshake, or send its first byte.
@@ -113,7 +114,8 @@ impl HttpListener {
 
     async fn serve_plain(self: Arc<Self>, socket: TcpStream, stop: watch::Receiver<()>) {
         if timeout(HANDSHAKE_TIMEOUT, socket.peek(&mut [0])).await.is_ok() {
-            self.serve(socket, stop).await;
+            let (input, output) = socket.into_split();
+            self.serve(join(AuthorityRepair::new(input), output), stop).await;
         }
     }
 

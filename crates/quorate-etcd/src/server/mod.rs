@@ -1,5 +1,6 @@
 //! Runs a member: opens the node, serves its clients, and closes it again.
 
+mod authority;
 pub(crate) mod listener;
 pub(crate) mod open;
 pub(crate) mod process;

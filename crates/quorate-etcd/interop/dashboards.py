@@ -100,14 +100,16 @@ class Monitoring:
         self.cluster.members[2].kill()
         eventually(lambda: expect(self.values(query), [1]))
 
-    def a_lost_quorum_raises_an_alert_and_fails_proposals(self):
-        expect(self.values('ALERTS{alertname="etcdNoLeader"}'), [])
+    def a_lost_quorum_starts_an_alert_and_fails_proposals(self):
+        eventually(lambda: expect(self.values('ALERTS{alertname="etcdNoLeader"}'), []))
         self.cluster.members[1].kill()
         self.ctl("put a 2 --command-timeout=20s")
         self.wait_for('ALERTS{alertname="etcdNoLeader"}')
         self.wait_for("etcd_server_proposals_failed_total > 0")
 
     def each_metric_in_an_alert_exists(self):
+        for query in self.queries:
+            self.values(query)  # An invalid combination of labels is an error.
         text = re.sub(r'"[^"]*"|\{[^}]*\}|(?i:by|without) ?\([^)]*\)', "", " ".join(self.queries))
         names = set(re.findall(r"\b(?:etcd|grpc|process)_\w+", text))
         names = [name for name in names if not name.startswith(V2_METRICS)]
@@ -120,7 +122,7 @@ STEPS = [
     Monitoring.each_panel_has_a_value,
     Monitoring.open_watches_are_counted,
     Monitoring.the_other_members_report_a_lost_member,
-    Monitoring.a_lost_quorum_raises_an_alert_and_fails_proposals,
+    Monitoring.a_lost_quorum_starts_an_alert_and_fails_proposals,
     Monitoring.each_metric_in_an_alert_exists,
 ]
 

@@ -21,6 +21,7 @@ mod settings;
 mod tls;
 
 use std::ffi::OsString;
+use std::io::{Write, stdout};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, anyhow};
@@ -65,9 +66,8 @@ async fn run() -> Result<()> {
             gateway::run(&settings_of(table::GATEWAY, flags, LevelFilter::INFO)?).await
         }
         None if flags.get_flag(command_line::VERSION) => {
-            println!("etcd Version: {}", quorate_etcd::grpc::VERSION);
-            println!("quorate-etcd Version: {}", env!("CARGO_PKG_VERSION"));
-            Ok(())
+            let (api, own) = (quorate_etcd::grpc::VERSION, env!("CARGO_PKG_VERSION"));
+            Ok(writeln!(stdout(), "etcd Version: {api}\nquorate-etcd Version: {own}")?)
         }
         None => run_member(&flags).await,
     }

@@ -25,8 +25,8 @@ const BUCKETS: [f64; 16] = [
 /// How often the values of histograms are sorted into buckets. Until then, each takes memory.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The metrics of the libraries that etcd has too: their name, their name in etcd, and the name
-/// of the label `peer` in etcd.
+/// The metrics of the libraries that etcd has too: their name here, their name in etcd, and the
+/// label of etcd that replaces `peer`.
 const ETCD_NAMES: [(&str, &str, &str); 6] = [
     ("quorate_log_sync_duration_seconds", "etcd_disk_wal_fsync_duration_seconds", ""),
     // There is no database file. The sync of the log is all that a commit writes to the disk.
@@ -102,7 +102,7 @@ fn record_process() {
     for (name, value) in gauges {
         value.into_iter().for_each(|value| set_gauge(name, value));
     }
-    // A counter has no fractions. Queries treat both types alike.
+    // This is a gauge because a counter can hold only whole seconds. `rate` works on both.
     if let Ok(time) = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)) {
         gauge!("process_cpu_seconds_total").set(time);
     }

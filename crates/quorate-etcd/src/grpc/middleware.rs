@@ -41,11 +41,19 @@ const METHODS: &[(&str, &str, &[&str])] = &[
 ];
 
 /// Adds the common behavior to the routes of the services.
-pub(super) fn wrap(services: axum::Router, node: Arc<Node>) -> axum::Router {
+pub(super) fn wrap(
+    services: axum::Router,
+    node: Arc<Node>,
+    records_durations: bool,
+) -> axum::Router {
     let mut methods = HashMap::new();
     for &(service, call_type, names) in METHODS {
         for &name in names {
-            let metrics = MethodMetrics::new(service, name, call_type);
+            let mut metrics = MethodMetrics::new(service, name, call_type);
+            if records_durations {
+                metrics.duration =
+                    histogram!("grpc_server_handling_seconds", metrics.labels.clone());
+            }
             methods.insert(format!("/{service}/{name}"), Arc::new(metrics));
         }
     }
@@ -57,7 +65,7 @@ pub(super) fn wrap(services: axum::Router, node: Arc<Node>) -> axum::Router {
 
 struct MiddlewareState {
     node: Arc<Node>,
-    /// The metrics by path. They exist before the first call, so that its rate is not missed.
+    /// The metrics by path. Only the counter of an error code is registered on its first use.
     methods: HashMap<String, Arc<MethodMetrics>>,
 }
 
@@ -130,7 +138,7 @@ impl MethodMetrics {
         Self {
             started: counter!("grpc_server_started_total", labels.clone()),
             succeeded: handled_counter(&labels, "OK".to_owned()),
-            duration: histogram!("grpc_server_handling_seconds", labels.clone()),
+            duration: Histogram::noop(),
             received_bytes: counter!("etcd_network_client_grpc_received_bytes_total"),
             sent_bytes: counter!("etcd_network_client_grpc_sent_bytes_total"),
             labels,

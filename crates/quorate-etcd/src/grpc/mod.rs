@@ -67,6 +67,8 @@ pub struct ServiceSettings {
     pub progress_interval: Duration,
     /// The election timeout of the node, which determines the shortest TTL of a lease.
     pub election_timeout: Duration,
+    /// Whether the metrics contain the durations of calls. They include the wait for a lock.
+    pub records_durations: bool,
 }
 
 impl ServiceSettings {
@@ -105,7 +107,7 @@ pub fn router(node: Arc<Node>, settings: ServiceSettings) -> axum::Router {
         auth_server::AuthServer<_>,
         health_server::HealthServer<_>
     );
-    middleware::wrap(routes.routes().into_axum_router(), node)
+    middleware::wrap(routes.routes().into_axum_router(), node, settings.records_durations)
 }
 
 /// Implements all services.

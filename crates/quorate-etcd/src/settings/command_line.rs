@@ -1,5 +1,6 @@
 //! The commands and their flags, which are built from the table of the settings.
 
+use clap::error::{Error, ErrorKind, Result};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::table::{self, Setting, Support};
@@ -9,7 +10,7 @@ pub(crate) const VERSION: &str = "version";
 pub(crate) const FILE: &str = "FILE";
 
 /// Parses the arguments, the first of which is the name of the program.
-pub(crate) fn parse(args: impl IntoIterator<Item = String>) -> clap::error::Result<ArgMatches> {
+pub(crate) fn parse(args: impl IntoIterator<Item = String>) -> Result<ArgMatches> {
     let restore = command("restore", &[table::NEW_MEMBER, table::RESTORE])
         .about("Creates a member of a new cluster from a snapshot")
         .arg(Arg::new(FILE).required(true).help("file of `etcdctl snapshot save` or `import`"));
@@ -25,7 +26,7 @@ pub(crate) fn parse(args: impl IntoIterator<Item = String>) -> clap::error::Resu
         .arg(version.help("prints the version of etcd's API, and that of this program"))
         .subcommands([restore, import, gateway])
         .args_conflicts_with_subcommands(true)
-        .try_get_matches_from(args.into_iter().map(normalize))
+        .try_get_matches_from(normalize(args)?)
 }
 
 fn command(name: &'static str, tables: &[&[Setting]]) -> Command {
@@ -37,7 +38,9 @@ fn command(name: &'static str, tables: &[&[Setting]]) -> Command {
     };
     let lists = [
         list("Ignored with a warning", |support| support == Support::Ignored),
-        list("Refused", |support| matches!(support, Support::Refused(_))),
+        list("Refused, unless the value changes nothing", |support| {
+            matches!(support, Support::Refused(_))
+        }),
     ];
     Command::new(name)
         .args(settings.iter().map(flag))
@@ -57,14 +60,30 @@ fn flag(setting: &Setting) -> Arg {
         return flag.num_args(0..=1).require_equals(true).default_missing_value("true");
     }
     let default = Some(setting.default).filter(|default| !default.is_empty());
-    flag.allow_negative_numbers(true).default_value(default)
+    // As in etcd, only this flag keeps all of its values if it is repeated.
+    let action = if setting.name == "endpoints" { ArgAction::Append } else { ArgAction::Set };
+    flag.action(action).allow_hyphen_values(true).default_value(default)
 }
 
-/// Gives a flag two dashes and its name in the table. In Go, a flag can also have one dash.
-fn normalize(arg: String) -> String {
-    let Some(flag) = arg.strip_prefix("--").or(arg.strip_prefix('-')) else { return arg };
-    let (name, value) = flag.split_at(flag.find('=').unwrap_or(flag.len()));
-    // This excludes `-h`, `--` and negative numbers.
-    let is_long = name.len() > 1 && name.starts_with(char::is_alphabetic);
-    if is_long { format!("--{}{value}", table::current_name(name)) } else { arg }
+/// Gives each flag two dashes and its name in the table. In Go, a flag can also have one dash.
+fn normalize(args: impl IntoIterator<Item = String>) -> Result<Vec<String>> {
+    let (mut args, mut result) = (args.into_iter().peekable(), Vec::new());
+    while let Some(arg) = args.next() {
+        let flag = arg.strip_prefix("--").or(arg.strip_prefix('-')).unwrap_or_default();
+        let (name, value) = flag.split_at(flag.find('=').unwrap_or(flag.len()));
+        let name = table::current_name(name);
+        // An operand has no name, and `-h` is a short flag.
+        result.push(if name.len() > 1 { format!("--{name}{value}") } else { arg.clone() });
+        if arg == "--" {
+            result.extend(args.by_ref());
+        }
+        let Some(setting) = table::find_flag(name).filter(|_| value.is_empty()) else { continue };
+        if !setting.is_boolean {
+            result.extend(args.next());
+        } else if let Some(next) = args.next_if(|next| next.parse::<bool>().is_ok()) {
+            let text = format!("a space follows --{name}: write --{name}={next}\n");
+            return Err(Error::raw(ErrorKind::NoEquals, text));
+        }
+    }
+    Ok(result)
 }

@@ -81,6 +81,11 @@ impl MemberSettings {
             "initial-advertise-peer-urls is {advertised}: it must be {listed}, as in \
              initial-cluster"
         );
+        let mut all_urls = self.initial_cluster.values().flatten();
+        ensure!(
+            all_urls.all(|url| urls.iter().all(|own| own.is_https == url.is_https)),
+            "initial-cluster mixes http and https: all members must use the same"
+        );
         Ok(listed)
     }
 }

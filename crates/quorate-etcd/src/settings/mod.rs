@@ -26,7 +26,9 @@ const EXTRA_TXN_OPS: usize = 2;
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 /// The smallest quota and the smallest limit of a request that a node accepts.
-const MIN_LIMIT_BYTES: u64 = 1 << 10;
+const MIN_LIMIT_BYTES: usize = 1 << 10;
+/// The largest limit of a request that a node accepts, less what the services add.
+const MAX_REQUEST_BYTES: usize = (64 << 20) - EXTRA_REQUEST_BYTES;
 
 /// The most snapshots that a node can keep.
 const MAX_SNAPSHOTS: usize = 100;
@@ -84,6 +86,7 @@ impl ServerSettings {
             max_request_bytes: values.number("max-request-bytes")?,
             max_txn_ops: values.number("max-txn-ops")?,
             election_timeout: Duration::from_millis(values.number("election-timeout")?),
+            records_durations: values.choice("metrics", &["basic", "extensive"])? == "extensive",
             progress_interval: match progress_interval {
                 Duration::ZERO => Duration::from_secs(600),
                 interval => interval.max(Duration::from_millis(100)),
@@ -160,14 +163,16 @@ fn with_limits(config: Config, values: &SettingValues, api: &ServiceSettings) ->
         0 => DEFAULT_QUOTA_BYTES,
         bytes => u64::try_from(bytes).unwrap_or(u64::MAX),
     };
-    for (name, bytes) in
-        [("quota-backend-bytes", quota_bytes), ("max-request-bytes", api.max_request_bytes as u64)]
-    {
-        ensure!(
-            bytes >= MIN_LIMIT_BYTES,
-            "{name} is {bytes}: it must be at least {MIN_LIMIT_BYTES}"
-        );
-    }
+    ensure!(
+        quota_bytes >= MIN_LIMIT_BYTES as u64,
+        "quota-backend-bytes is {quota_bytes}: it must be at least {MIN_LIMIT_BYTES}"
+    );
+    ensure!(
+        (MIN_LIMIT_BYTES..=MAX_REQUEST_BYTES).contains(&api.max_request_bytes),
+        "max-request-bytes is {}: it must be at least {MIN_LIMIT_BYTES} and at most \
+         {MAX_REQUEST_BYTES}",
+        api.max_request_bytes
+    );
     // A node requires that its largest request fits into the quota.
     let request_bytes = api.max_request_bytes.saturating_add(EXTRA_REQUEST_BYTES);
     let request_bytes = request_bytes.min(usize::try_from(quota_bytes).unwrap_or(usize::MAX));

@@ -22,6 +22,10 @@ pub(crate) enum Support {
     Refused(&'static str),
 }
 
+/// The supported settings for which a number in the YAML file means nanoseconds, as in Go.
+pub(super) const DURATIONS: [&str; 3] =
+    ["grpc-keepalive-interval", "grpc-keepalive-timeout", "watch-progress-notify-interval"];
+
 const UNENFORCED: &str = "this program does not enforce it, so it would only seem to protect";
 const DISCOVERY: &str = "this program has no discovery: list the members in initial-cluster";
 const ONE_CERTIFICATE: &str = "a member has one certificate for both directions";
@@ -87,7 +91,8 @@ pub(crate) const SERVER: &[Setting] = &[
     refused("peer-client-key-file", "", ONE_CERTIFICATE),
     refused("cors", "*", UNENFORCED),
     refused("host-whitelist", "*", UNENFORCED),
-    // Logging
+    // Logging and metrics
+    text("metrics", "basic", "basic, or extensive for the durations of gRPC calls too"),
     text("logger", "zap", "zap writes JSON, and capnslog writes text"),
     text("log-format", "json", "json or console"),
     text("log-outputs", "default", "stderr, stdout or files"),
@@ -140,7 +145,6 @@ pub(crate) const SERVER: &[Setting] = &[
     ignored("client-cert-file"),
     ignored("client-key-file"),
     ignored_switch("enable-pprof"),
-    ignored("metrics"),
     ignored_switch("enable-v2"),
     ignored("enable-v2v3"),
     ignored("v2-deprecation"),
@@ -208,6 +212,11 @@ pub(crate) const IMPORT: &[Setting] = &[
     text("key", "", "key of the client certificate"),
     text("output", "", "backup file to create, from which `restore` creates several members"),
 ];
+
+/// Finds a flag of any command.
+pub(super) fn find_flag(name: &str) -> Option<&'static Setting> {
+    [SERVER, GATEWAY, NEW_MEMBER, RESTORE, IMPORT].into_iter().flatten().find(|it| it.name == name)
+}
 
 /// Returns the name that a setting has in the tables.
 ///

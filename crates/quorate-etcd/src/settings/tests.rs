@@ -50,8 +50,9 @@ fn flags_have_the_forms_of_go() {
     let values = read(flags, &[]).unwrap();
     let names = ["name", "data-dir", "auto-tls", "debug", "quota-backend-bytes"];
     assert_eq!(names.map(|name| values.text(name)), ["b", "d", "true", "false", "-1"]);
+    assert_eq!(read("-name -debug", &[]).unwrap().text("name"), "-debug");
     assert_fails(read("--name", &[]), "a value is required for '--name");
-    assert_fails(read("--auto-tls false", &[]), "'false'");
+    assert_fails(read("--auto-tls false", &[]), "write --auto-tls=false");
     assert_fails(read("--auto-tls=maybe", &[]), "true or false");
 }
 
@@ -70,7 +71,8 @@ fn an_unknown_setting_is_an_error_that_names_the_nearest() {
     assert_fails(read("", &[("ETCD_DATADIR", "d")]), "did you mean ETCD_DATA_DIR?");
     assert_fails(read_yaml("nmae: a", ""), "did you mean name?");
     assert_fails(read_yaml("peer-transport-security: {certfile: a}", ""), "peer-cert-file?");
-    assert_fails(read("", &[("ETCD_ROOT_PASSWORD", "a")]), "unknown variable ETCD_ROOT_PASSWORD");
+    let unknown = [("ETCD_HOST", "a"), ("ETCD_ROOT_PASSWORD", "a")];
+    assert_fails(read("", &unknown), "ETCD_HOST, ETCD_ROOT_PASSWORD: correct or unset");
 }
 
 #[test]
@@ -147,6 +149,19 @@ peer-transport-security:
     assert!(peer_tls.is_automatic && !client_tls.is_automatic);
 }
 
+/// Source: etcd 3.4.23 starts with these numbers, and rejects a text such as `2h` in the file.
+#[test]
+fn numbers_in_a_file_have_the_meaning_that_go_gives_them() {
+    let is_duration =
+        |text: &str| text.parse::<u64>().is_err() && humantime::parse_duration(text).is_ok();
+    for setting in SERVER.iter().filter(|setting| is_duration(setting.default)) {
+        let values = read_yaml(&format!("{}: 5000000000", setting.name), "").unwrap();
+        assert_eq!(values.duration(setting.name).unwrap(), Duration::from_secs(5));
+    }
+    let values = read_yaml("quota-backend-bytes: 8e9", "").unwrap();
+    assert_eq!(values.number::<u64>("quota-backend-bytes").unwrap(), 8_000_000_000);
+}
+
 #[test]
 fn history_and_quota_follow_etcd() {
     assert_config("", &["retain_all: true", "quota_bytes: 2147483648"]);
@@ -159,8 +174,19 @@ fn history_and_quota_follow_etcd() {
     assert_config("--quota-backend-bytes 100000", &["quota_bytes: 100000"]);
     assert_fails(settings("--quota-backend-bytes 10"), "quota-backend-bytes is 10: it must be at");
     assert_fails(settings("--max-request-bytes 0"), "max-request-bytes is 0: it must be at least");
+    settings(&format!("--max-request-bytes {MAX_REQUEST_BYTES}")).unwrap();
+    assert_fails(settings("--max-request-bytes 67108864"), "max-request-bytes is 67108864");
     assert_fails(settings("--auto-compaction-retention long"), "must be a duration");
     assert_fails(settings("--auto-compaction-retention 200years"), "below 136 years");
+}
+
+#[test]
+fn snapshots_and_timers_reach_the_node() {
+    let flags =
+        "--snapshot-count 7 --max-snapshots 3 --heartbeat-interval 20 --election-timeout 300";
+    let timers = ["heartbeat_interval: 20ms", "election_timeout: 300ms"];
+    assert_config(flags, &["snapshot_count: 7", "max_snapshots: 3", timers[0], timers[1]]);
+    assert_config("--max-snapshots 0", &["max_snapshots: 100"]);
 }
 
 #[test]
@@ -179,5 +205,6 @@ fn the_list_of_members_must_contain_the_peer_urls() {
     assert_eq!(address(flags).unwrap(), "http://127.0.0.1:2380");
     assert_fails(address(&format!("{flags} --name b")), "it must be http://127.0.0.1:1");
     assert_fails(address(&format!("{flags} --name c")), "has no member \"c\"");
+    assert_fails(address(&format!("{flags},c=https://c:1")), "mixes http and https");
     assert_fails(address("--initial-cluster a=b:1"), "must be http://HOST:PORT");
 }

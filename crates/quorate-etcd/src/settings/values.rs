@@ -65,14 +65,15 @@ impl SettingValues {
         let mut result = Self { table: table.to_vec(), values: BTreeMap::new(), warnings: vec![] };
         for &setting in table {
             let is_given = flags.value_source(setting.name) == Some(ValueSource::CommandLine);
-            if let Some(value) = flags.get_one::<String>(setting.name).filter(|_| is_given) {
-                result.set(setting, value)?;
+            if let Some(values) = flags.get_many::<String>(setting.name).filter(|_| is_given) {
+                result.set(setting, &values.cloned().collect::<Vec<_>>().join(","))?;
             }
         }
         Ok(result)
     }
 
     fn read_environment(&mut self, environment: &[(String, String)]) -> Result<()> {
+        let mut unknown = Vec::new();
         for (variable, value) in environment.iter().filter(|(_, value)| !value.is_empty()) {
             let Some(name) = variable.strip_prefix("ETCD_") else { continue };
             let name = name.to_lowercase().replace('_', "-");
@@ -84,13 +85,20 @@ impl SettingValues {
             // For each service whose name begins with "etcd", Kubernetes sets variables such as
             // ETCD_SERVICE_HOST and ETCD_CLIENT_PORT_2379_TCP.
             let is_of_service = variable.split('_').any(|word| matches!(word, "PORT" | "SERVICE"));
-            ensure!(
-                is_of_service || OTHER_VARIABLES.contains(&variable.as_str()),
-                "unknown variable {variable}: unset it, or did you mean ETCD_{}?",
-                self.nearest(&name).to_uppercase().replace('-', "_")
-            );
-            self.warnings.push(format!("ignored {variable}: it is not a setting of etcd"));
+            if is_of_service || OTHER_VARIABLES.contains(&variable.as_str()) {
+                self.warnings.push(format!("ignored {variable}: it is not a setting of etcd"));
+            } else if let Some(nearest) = self.nearest(&name) {
+                let nearest = nearest.to_uppercase().replace('-', "_");
+                unknown.push(format!("{variable} (did you mean ETCD_{nearest}?)"));
+            } else {
+                unknown.push(variable.clone());
+            }
         }
+        ensure!(
+            unknown.is_empty(),
+            "unknown variables, which would have no effect: {}: correct or unset them",
+            unknown.join(", ")
+        );
         Ok(())
     }
 
@@ -101,7 +109,10 @@ impl SettingValues {
                 "client-transport-security" => "",
                 "peer-transport-security" => "peer-",
                 _ => {
-                    self.set(self.require(&key)?, &yaml_text(&value).context(key)?)?;
+                    let setting = self.require(&key)?;
+                    let is_duration = value.is_number() && table::DURATIONS.contains(&setting.name);
+                    let unit = if is_duration { "ns" } else { "" };
+                    self.set(setting, &format!("{}{unit}", yaml_text(&value).context(key)?))?;
                     continue;
                 }
             };
@@ -158,14 +169,17 @@ impl SettingValues {
     }
 
     fn require(&self, name: &str) -> Result<Setting> {
-        let unknown = || anyhow!("unknown setting {name}: did you mean {}?", self.nearest(name));
-        self.find(name).ok_or_else(unknown)
+        self.find(name).with_context(|| match self.nearest(name) {
+            Some(nearest) => format!("unknown setting {name}: did you mean {nearest}?"),
+            None => format!("unknown setting {name}: see --help"),
+        })
     }
 
-    fn nearest(&self, name: &str) -> &'static str {
+    /// Returns the most similar setting, if more than half of `name` matches it.
+    fn nearest(&self, name: &str) -> Option<&'static str> {
         let name = table::current_name(name);
         let distances = self.table.iter().map(|it| (strsim::osa_distance(name, it.name), it.name));
-        distances.min().unwrap_or_default().1
+        distances.min().filter(|(distance, _)| 2 * distance < name.len()).map(|it| it.1)
     }
 
     pub(crate) fn is_set(&self, name: &str) -> bool {
@@ -225,7 +239,8 @@ fn yaml_text(value: &Value) -> Result<String> {
     Ok(match value {
         Value::Null => String::new(),
         Value::Bool(value) => value.to_string(),
-        Value::Number(value) => value.to_string(),
+        // Go accepts 8e9 as an integer.
+        Value::Number(value) => value.to_string().trim_end_matches(".0").to_owned(),
         Value::String(value) => value.clone(),
         Value::Sequence(items) => {
             items.iter().map(yaml_text).collect::<Result<Vec<_>>>()?.join(",")

@@ -23,6 +23,7 @@ pub const SETTINGS: ServiceSettings = ServiceSettings {
     max_txn_ops: 32,
     progress_interval: Duration::from_millis(100),
     election_timeout: Duration::from_secs(1),
+    records_durations: false,
 };
 
 pub struct TestMember {

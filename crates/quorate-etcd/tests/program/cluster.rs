@@ -116,16 +116,16 @@ async fn a_member_joins_over_tls_and_exits_with_0_when_it_is_removed() {
     second.succeeds();
 }
 
-/// Waits until each of these series has a value above 0.
-async fn wait_for_metrics(member: &MemberAddresses, series: &[&str]) {
+/// Waits until a series has a value above 0.
+async fn wait_for_metric(member: &MemberAddresses, series: &str) {
     let (start, mut ticks) = (Instant::now(), tokio::time::interval(Duration::from_millis(100)));
     loop {
         ticks.tick().await;
         let page = http_get(&member.client, "/metrics");
-        let values = page.lines().filter_map(|line| line.rsplit_once(' '));
-        let positive: Vec<_> = values.filter(|(_, value)| *value != "0").map(|it| it.0).collect();
-        let Some(missing) = series.iter().find(|name| !positive.contains(name)) else { return };
-        assert!(start.elapsed() < PATIENCE, "no {missing} in {page}");
+        if page.lines().filter_map(|line| line.strip_prefix(series)).any(|value| value != " 0") {
+            return;
+        }
+        assert!(start.elapsed() < PATIENCE, "no {series} in {page}");
     }
 }
 
@@ -134,8 +134,10 @@ async fn the_metrics_of_the_disk_and_of_each_peer_have_the_names_and_labels_of_e
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
     let list = initial_cluster([&a, &b]);
-    let _first = a.start(dir.path(), &list);
-    let second = b.start_ready(dir.path(), &list);
+    let mut first = a.start(dir.path(), &list);
+    first.wait_for("listening for clients");
+    wait_for_metric(&a, r#"etcd_network_peer_sent_failures_total{To="b"}"#).await;
+    let _second = b.start_ready(dir.path(), &list);
     let series = [
         "etcd_disk_wal_fsync_duration_seconds_count",
         "etcd_disk_backend_commit_duration_seconds_count",
@@ -143,9 +145,10 @@ async fn the_metrics_of_the_disk_and_of_each_peer_have_the_names_and_labels_of_e
         r#"etcd_network_peer_received_bytes_total{From="b"}"#,
         r#"etcd_network_peer_round_trip_time_seconds_count{To="b"}"#,
     ];
-    wait_for_metrics(&a, &series).await;
-    drop(second);
-    wait_for_metrics(&a, &[r#"etcd_network_peer_sent_failures_total{To="b"}"#]).await;
+    for series in series {
+        wait_for_metric(&a, series).await;
+    }
+    assert!(!http_get(&a.client, "/metrics").contains("grpc_server_handling_seconds"));
 }
 
 #[tokio::test]

@@ -49,6 +49,7 @@ async fn health_version_and_metrics_share_the_port_and_have_their_own() {
     let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
     let metrics = free_address();
     let flags = format!("--listen-metrics-urls http://{metrics} --log-outputs stderr,log");
+    let flags = format!("{flags} --metrics extensive");
     let (program, channel) = member.start_ready(dir.path(), &flags);
     put(&channel, "a", 0).await;
     for address in [&member.client, &metrics] {
@@ -68,6 +69,28 @@ async fn health_version_and_metrics_share_the_port_and_have_their_own() {
     assert!(range(&connect(&metrics), 0).await.is_err());
     program.stop(Signal::TERM);
     assert_contains(&fs::read_to_string(dir.path().join("log")).unwrap(), &[READY]);
+}
+
+#[tokio::test]
+async fn a_yaml_file_sets_the_directory_of_the_log_and_requires_certificates() {
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "https"));
+    make_certificates(dir.path(), &[&member]);
+    let (url, peer) = (member.client_url(), &member.peer);
+    let yaml = format!(
+        "{{wal-dir: log, listen-client-urls: '{url}', advertise-client-urls: '{url}', \
+         listen-peer-urls: 'http://{peer}', client-transport-security: {{auto-tls: true, \
+         cert-file: tls/a.pem, key-file: tls/a.key, trusted-ca-file: tls/ca.pem, \
+         client-cert-auth: true}}}}"
+    );
+    fs::write(dir.path().join("etcd.yml"), yaml).unwrap();
+    let mut program = Program::start(dir.path(), "--config-file etcd.yml");
+    program.wait_for(READY);
+    let client = |identity| connect_tls(dir.path(), member.client_url(), "tls/ca", identity);
+    assert!(range(&client(None), 0).await.is_err());
+    put(&client(Some("tls/client")), "only in the log", 0).await;
+    let mut files = fs::read_dir(dir.path().join("log")).unwrap().flatten();
+    let has_key = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains("only in the log");
+    assert!(files.any(|file| fs::read(file.path()).is_ok_and(has_key)));
 }
 
 #[test]
@@ -180,6 +203,7 @@ async fn the_gateway_skips_an_endpoint_that_is_down() {
     let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
     let (_program, direct) = member.start_ready(dir.path(), "");
     let (address, endpoints) = (free_address(), [free_address(), member.client_url()].join(","));
+    let endpoints = format!("{endpoints} --endpoints {}", free_address());
     let flags = format!("gateway start --endpoints={endpoints} --listen-addr {address}");
     let mut gateway = Program::start(dir.path(), &flags);
     gateway.wait_for("ready to proxy");

@@ -58,6 +58,11 @@ impl ConfState {
         self.voters.iter().chain(&self.learners).chain(&self.voters_outgoing).copied()
     }
 
+    /// Returns whether `id` is a member in any role.
+    pub fn contains(&self, id: NodeId) -> bool {
+        self.members().any(|member| member == id)
+    }
+
     /// Returns whether a member votes. The outgoing voters of a joint configuration still do.
     pub fn is_voter(&self, id: NodeId) -> bool {
         self.voters.contains(&id) || self.voters_outgoing.contains(&id)

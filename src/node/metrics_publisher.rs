@@ -21,7 +21,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The data from which the values of the metrics are computed.
 struct MetricsInput {
     status: Status,
-    quota_bytes: u64,
     /// Whether the node processes requests.
     is_running: bool,
 }
@@ -59,7 +58,7 @@ const GAUGES: &[GaugeDefinition] = &[
     ("quorate_history_bytes", "size of all overwritten and deleted versions in memory", |it| {
         it.status.data_bytes.saturating_sub(it.status.live_bytes)
     }),
-    ("quorate_quota_bytes", "limit of the live data", |it| it.quota_bytes),
+    ("quorate_quota_bytes", "limit of the live data", |it| it.status.quota_bytes),
     ("quorate_leases", "leases in the cluster", |it| it.status.leases),
     ("quorate_watchers", "watchers of this node", |it| it.status.watchers),
     ("quorate_log_bytes", "size of the log on disk", |it| it.status.log_bytes),
@@ -138,11 +137,7 @@ impl<'a> MetricsPublisher<'a> {
         let shared = self.shared;
         let write_durations = shared.driver.lock().replica.take_write_durations();
         let histograms = [write_durations, shared.log.take_sync_durations()];
-        let input = MetricsInput {
-            status: Status::new(shared),
-            quota_bytes: shared.limits.quota_bytes,
-            is_running: !shared.has_ended(),
-        };
+        let input = MetricsInput { status: Status::new(shared), is_running: !shared.has_ended() };
         let publish = || metrics::with_recorder(|it| self.publish_to(it, &input, &histograms));
         // The recorder belongs to the application. Its panic must not halt the node.
         if catch_unwind(AssertUnwindSafe(publish)).is_err() {

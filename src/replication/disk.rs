@@ -149,8 +149,7 @@ impl DiskState {
     /// A member counts as full only after its own report, and as missing only after an election
     /// timeout of silence. Otherwise a late heartbeat could make the cluster refuse writes.
     fn has_majority_room(&self, cx: &Context, voters: &[NodeId]) -> Option<bool> {
-        let is_lost = |id: &NodeId| cx.peers.by_id.get(id).is_some_and(|peer| peer.is_lost);
-        let others = voters.iter().filter(|id| **id != cx.identity.node && !is_lost(id));
+        let others = voters.iter().filter(|id| **id != cx.identity.node && !cx.peers.is_lost(**id));
         let with_room = others.clone().filter(|id| !is_peer_full(cx, **id)).count()
             + usize::from(!self.is_full);
         let majority = voters.len() / 2 + 1;

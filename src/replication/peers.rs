@@ -153,6 +153,11 @@ impl Peers {
         self.by_id.get(&id).is_some_and(|peer| peer.forget_at.is_none())
     }
 
+    /// Returns whether this leader has not heard from a member for an election timeout.
+    pub fn is_lost(&self, id: NodeId) -> bool {
+        self.by_id.get(&id).is_some_and(|peer| peer.is_lost)
+    }
+
     /// Returns the name of a member, its address if it has none, or nothing if it has left.
     pub fn name(&self, id: NodeId) -> String {
         let Some(peer) = self.by_id.get(&id) else { return String::new() };

@@ -188,10 +188,7 @@ fn a_copy_from_the_latest_boot_is_recognized() {
     let [_, other, name] = cluster.roles();
     cluster.assert_equal_hashes();
     let copy = contents(&cluster.path(name));
-    cluster.store(name).put("k", "v").wait().unwrap();
-    // The other member may stop only if this one has acknowledged the write.
-    let may_stop = || cluster.members(name).may_stop(cluster.id(other)).wait().unwrap();
-    cluster.wait_until("the write is acknowledged", may_stop);
+    put_acknowledged(&cluster, name, other);
     assert_recognized(cluster, name, &copy);
 }
 
@@ -312,9 +309,7 @@ fn a_stray_copy_at_another_address_does_not_cut_off_the_member() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, bytes).unwrap();
     }
-    cluster.store(name).put("k", "v").wait().unwrap();
-    let may_stop = || cluster.members(name).may_stop(cluster.id(other)).wait().unwrap();
-    cluster.wait_until("the write is acknowledged", may_stop);
+    put_acknowledged(&cluster, name, other);
     // Only the leader is certain to know that the copy is old.
     cluster.network.block(&address(other));
     let config = Config::new(name, dir.path()).address("stray:1");
@@ -352,4 +347,12 @@ fn a_member_that_has_joined_ignores_the_list_of_founders() {
     cluster.stop("b");
     cluster.start("b", cluster.config("b").initial_cluster([("a", address("a"))]));
     cluster.store("b").put("k", "v").wait().unwrap();
+}
+
+/// Writes through `name`, and waits until that member has acknowledged the write.
+fn put_acknowledged(cluster: &RoutedCluster, name: Name, other: Name) {
+    cluster.store(name).put("k", "v").wait().unwrap();
+    // The other member may stop only if this one has acknowledged the write.
+    let may_stop = || cluster.members(name).may_stop(cluster.id(other)).wait().unwrap();
+    cluster.wait_until("the write is acknowledged", may_stop);
 }

@@ -1,7 +1,5 @@
 //! Members that the cluster knows only by their addresses when they are invited.
 
-use std::fs;
-
 use quorate::members::MemberRole;
 
 use super::cluster::value;
@@ -26,8 +24,7 @@ fn mem_32_a_member_gets_its_name_when_it_starts() {
     let config = quorate::Config::new("b", cluster.path("c")).invitation(second.clone());
     cluster.start_at("c", "y:1", config);
     assert_says(&wait_for_halt(cluster.node("c")), "another member has this name");
-    cluster.stop("c");
-    fs::remove_dir_all(cluster.path("c")).unwrap();
+    cluster.wipe("c");
     cluster.start_invited("c", &second);
     assert_eq!(cluster.settle(3).named("c").unwrap().id, second.id());
 }

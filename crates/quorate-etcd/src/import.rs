@@ -186,8 +186,7 @@ async fn write_source(store: &Store, source: &SourceData) -> Result<()> {
         .map(|(id, seconds)| store.grant(Duration::from_secs(*seconds)).id(*id).into_future());
     grants.buffered(CONCURRENT_CALLS).map_ok(drop).try_collect::<()>().await?;
     let puts = stream::iter(&source.keys).map(|kv| {
-        let put = store.put(kv.key.clone(), kv.value.clone());
-        if kv.lease == 0 { put } else { put.lease(lease_id(kv.lease)) }.into_future()
+        store.put(kv.key.clone(), kv.value.clone()).lease(lease_id(kv.lease)).into_future()
     });
     let (mut puts, mut previous) = (puts.buffered(CONCURRENT_CALLS), Revision::default());
     while let Some(put) = puts.try_next().await? {

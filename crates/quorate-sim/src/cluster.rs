@@ -163,15 +163,12 @@ impl Cluster {
     ///
     /// See [`is_up`](Self::is_up).
     pub fn id(&self, member: &str) -> Result<NodeId> {
-        let place = self.place(member)?;
-        let world = self.shared.world.lock();
-        Ok(world.nodes.get(place).map(|node| node.member).unwrap_or_default())
+        self.with_machine(member, |node| node.member)
     }
 
     /// Returns the id by which the checkers know the machine of a member. It never changes.
     pub(super) fn machine_id(&self, member: &str) -> Result<NodeId> {
-        let place = self.place(member)?;
-        Ok(self.shared.world.lock().nodes.get(place).map(|node| node.id).unwrap_or_default())
+        self.with_machine(member, |node| node.id)
     }
 
     pub(super) fn place(&self, member: &str) -> Result<usize> {

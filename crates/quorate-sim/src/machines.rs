@@ -8,7 +8,7 @@ use super::disk::MemoryDisk;
 use super::node::{Node, ProcessState};
 use super::process::{During, Power};
 use super::world::World;
-use quorate::internals::{EnvelopeAddress, ErrorInternals, RaftRole, Replica, Settings};
+use quorate::internals::{ConfState, EnvelopeAddress, ErrorInternals, RaftRole, Replica, Settings};
 use quorate::members::{Invitation, MemberState};
 use quorate::{Config, Error, NodeId, Result};
 
@@ -98,12 +98,7 @@ impl World {
         let Some(conf) = self.newest().map(|replica| replica.machine().conf()) else {
             return false;
         };
-        let is_majority = |voters: &[NodeId]| {
-            let present = voters.iter().filter(|id| self.machine_of(**id).is_some_and(&counts));
-            present.count() > voters.len() / 2
-        };
-        is_majority(&conf.voters)
-            && (conf.voters_outgoing.is_empty() || is_majority(&conf.voters_outgoing))
+        is_quorum(conf, |id| self.machine_of(id).is_some_and(&counts))
     }
 
     /// Returns whether a process is down that will start again.
@@ -143,4 +138,12 @@ pub(super) fn running_members(nodes: &[Node]) -> impl Iterator<Item = (NodeId, &
     let members = newest(nodes).map(|replica| replica.machine().members());
     let is_member = move |node: &&Node| !members.is_some_and(|it| it.is_removed(node.member));
     nodes.iter().filter(is_member).filter_map(|node| Some((node.id, node.replica()?)))
+}
+
+/// Returns whether the members that `counts` selects are a quorum, also of a joint configuration.
+pub(super) fn is_quorum(conf: &ConfState, counts: impl Fn(NodeId) -> bool) -> bool {
+    let is_majority =
+        |voters: &[NodeId]| voters.iter().filter(|id| counts(**id)).count() > voters.len() / 2;
+    is_majority(&conf.voters)
+        && (conf.voters_outgoing.is_empty() || is_majority(&conf.voters_outgoing))
 }

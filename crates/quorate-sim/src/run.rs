@@ -374,14 +374,14 @@ fn phase_of_peace(
         up.unwrap_or_default() || refuses.unwrap_or_default()
     };
     cluster.run_until(bound, |it| it.names().iter().all(|name| has_opened(it, name)))?;
+    let refuses = |name: &String| cluster.refuses(name).unwrap_or_default();
     if !cluster.has_quorum() {
         // The disks of too many members are damaged, and these members correctly refuse to open.
-        if !cluster.names().iter().any(|name| cluster.refuses(name).unwrap_or_default()) {
+        if !cluster.names().iter().any(refuses) {
             cluster.fail("the voters have no quorum, although no disk is damaged");
         }
         return cluster.run_for(bound).map(|()| 0);
     }
-    let refuses = |name: &String| cluster.refuses(name).unwrap_or_default();
     for name in cluster.names().into_iter().filter(|name| !refuses(name)) {
         let Ok(store) = cluster.store(&name) else {
             cluster.fail(format!("{name} is not up {bound:?} after the last fault"));

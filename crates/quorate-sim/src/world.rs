@@ -236,7 +236,7 @@ impl World {
         let Some(seen) = see(node.id, node) else { return };
         self.rare_paths.see(self.now, &seen);
         let clocks = Clocks { truth: self.now, nodes: &self.nodes };
-        let violation = look(&mut self.checkers, &seen, clocks);
+        let violation = first_violation(&mut self.checkers, |it| it.see(&seen, clocks));
         self.report(place, violation);
     }
 
@@ -261,7 +261,7 @@ impl World {
         let seen = MemberEvent::Durable { node, batch };
         self.rare_paths.see(self.now, &seen);
         let clocks = Clocks { truth: self.now, nodes: &self.nodes };
-        let violation = look(&mut self.checkers, &seen, clocks);
+        let violation = first_violation(&mut self.checkers, |it| it.see(&seen, clocks));
         self.report(place, violation);
     }
 
@@ -274,9 +274,7 @@ impl World {
     /// Runs the final checks on the remaining state.
     pub(super) fn check_end(&mut self) {
         let members: Vec<_> = running_members(&self.nodes).collect();
-        let violation = self.checkers.iter_mut().find_map(|checker| {
-            checker.end(&members).err().map(|what| format!("{}: {what}", checker.name()))
-        });
+        let violation = first_violation(&mut self.checkers, |it| it.end(&members));
         if let Some(what) = violation {
             self.fail(what);
         }
@@ -302,9 +300,7 @@ impl World {
     /// Shows the checkers that a member halts because it was removed or has lost its data.
     pub(super) fn show_retired(&mut self, place: usize, error: &Error) {
         let Some(node) = self.nodes.get(place).map(|node| node.id) else { return };
-        let violation = self.checkers.iter_mut().find_map(|checker| {
-            checker.retired(node, error).err().map(|what| format!("{}: {what}", checker.name()))
-        });
+        let violation = first_violation(&mut self.checkers, |it| it.retired(node, error));
         self.report(place, violation);
     }
 
@@ -456,13 +452,13 @@ impl World {
     }
 }
 
-fn look(
+/// Returns the first violation that a checker finds, with the name of the checker.
+fn first_violation(
     checkers: &mut [Box<dyn Checker>],
-    seen: &MemberEvent<'_>,
-    clocks: Clocks<'_>,
+    check: impl Fn(&mut dyn Checker) -> Result<(), String>,
 ) -> Option<String> {
     let named = |checker: &dyn Checker, what: String| format!("{}: {what}", checker.name());
     checkers
         .iter_mut()
-        .find_map(|checker| checker.see(seen, clocks).err().map(|what| named(&**checker, what)))
+        .find_map(|checker| check(&mut **checker).err().map(|what| named(&**checker, what)))
 }

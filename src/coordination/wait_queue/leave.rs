@@ -49,7 +49,7 @@ pub(super) fn conditional_delete(
     )
 }
 
-pub(super) fn delete_txn(full_key: &Bytes, generation: KeyGeneration) -> TxnCommand {
+fn delete_txn(full_key: &Bytes, generation: KeyGeneration) -> TxnCommand {
     let (condition, deletion) = conditional_delete(full_key, generation);
     let (compares, success) = (vec![condition], vec![OpCommand::Delete(deletion)]);
     TxnCommand { compares, success, failure: Vec::new() }
@@ -167,7 +167,7 @@ where
     }
 
     /// Submits the transaction without waiting for the result.
-    pub(super) fn run_in_background(mut self) {
+    fn run_in_background(mut self) {
         if let Poll::Ready(result) = self.call.poll(&mut Context::from_waker(Waker::noop())) {
             drop(self.finish(result));
         }

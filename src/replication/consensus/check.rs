@@ -170,7 +170,7 @@ impl MessageChecker<'_> {
         conf::validate(&metadata.conf).map_err(StepError::Invalid)?;
         // The `raft` crate would ignore a snapshot without this member, and the leader would send
         // it again forever.
-        let is_member = conf::is_member(&metadata.conf, NodeId::new(self.raft.id));
+        let is_member = metadata.conf.contains(NodeId::new(self.raft.id));
         require(is_member, "a snapshot whose configuration does not include this member")?;
         self.check_committed_term(m, index, term)
     }

@@ -88,11 +88,6 @@ fn read_field(reader: &mut ByteReader) -> Result<Bytes, Malformed> {
     reader.take(len, MALFORMED.what)
 }
 
-/// Returns whether `id` is a member in any role.
-pub(super) fn is_member(conf: &ConfState, id: NodeId) -> bool {
-    conf.members().any(|member| member == id)
-}
-
 /// Converts the steps of a change.
 pub(super) fn change_to_raft(steps: &[ConfStep]) -> ConfChangeV2 {
     let mut change = ConfChangeV2::default();

@@ -189,8 +189,7 @@ impl LogView {
     /// Its configuration must include `to`: otherwise `to` ignores the snapshot, and the leader
     /// would send it again forever.
     fn is_usable(&self, metadata: &SnapshotMetadata, request_index: u64, to: NodeId) -> bool {
-        metadata.index.get() >= self.base.0.max(request_index).max(1)
-            && conf::is_member(&metadata.conf, to)
+        metadata.index.get() >= self.base.0.max(request_index).max(1) && metadata.conf.contains(to)
     }
 }
 

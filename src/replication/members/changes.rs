@@ -132,7 +132,6 @@ impl Replica {
         }
         let (own, conf, subject) = (self.cx.identity.node, self.machine.conf(), pending.member);
         let is_reachable = |id: &NodeId| self.consensus.acknowledged(*id).0 >= pending.requested_at;
-        let is_silent = |id: &NodeId| self.cx.peers.by_id.get(id).is_some_and(|peer| peer.is_lost);
         let mut voters = pending.voters(conf);
         let quorum = voters.len() / 2 + 1;
         // While the leader tries a new address, it does not reach the member at the old one.
@@ -149,7 +148,7 @@ impl Replica {
         }
         let (reachable, missing): (Vec<_>, Vec<_>) = voters.iter().copied().partition(is_reachable);
         if reachable.len() < quorum {
-            let hoped_for = missing.iter().filter(|id| !is_silent(id)).count();
+            let hoped_for = missing.iter().filter(|id| !self.cx.peers.is_lost(**id)).count();
             let names = missing.into_iter().map(|id| self.cx.peers.name(id));
             let reason = MemberRejection::NoQuorum(names.collect());
             let is_hopeless = reachable.len() + hoped_for < quorum;

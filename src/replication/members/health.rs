@@ -112,7 +112,7 @@ impl Replica {
             if !self.cx.peers.count_tick(peer.id, peer.is_active, max_silent) {
                 continue;
             }
-            let is_lost = self.cx.peers.by_id.get(&peer.id).is_some_and(|peer| peer.is_lost);
+            let is_lost = self.cx.peers.is_lost(peer.id);
             let peer = self.cx.peers.name(peer.id);
             self.cx.report(move |cluster, member| {
                 if is_lost {

@@ -109,7 +109,7 @@ impl Replica {
         self.report_founders();
         let settings = &self.cx.settings;
         // A member that has left the configuration learns from a reply when it may stop.
-        let is_leaving = !self.machine.conf().members().any(|id| id == self.cx.identity.node);
+        let is_leaving = !self.machine.conf().contains(self.cx.identity.node);
         let is_urgent = is_leaving || !self.admission.is_admitted();
         let interval = if is_urgent { settings.retry_interval() } else { settings.election };
         if self.cx.now.since(self.admission.last_hello_at) < interval {
@@ -119,7 +119,7 @@ impl Replica {
             return self.greet_all();
         }
         for id in self.cx.peers.others() {
-            if self.cx.peers.by_id.get(&id).is_some_and(|peer| peer.is_lost) {
+            if self.cx.peers.is_lost(id) {
                 self.admission.last_hello_at = self.cx.now;
                 self.greet(id);
             }
@@ -320,11 +320,11 @@ impl Replica {
             let name = hello.name.clone();
             return self.request_change(MemberChange::Bind { id, incarnation, name });
         }
-        let is_silent = |id| self.cx.peers.by_id.get(&id).is_some_and(|peer| peer.is_lost);
         // A stray copy of a member must not push out the one that is running.
         if hello.wants_rejoin
             && !matches!(verdict, Verdict::Rejoin(_) | Verdict::Removed)
-            && let Some(place) = self.place_of(hello).filter(|place| is_silent(place.id))
+            && let Some(place) =
+                self.place_of(hello).filter(|place| self.cx.peers.is_lost(place.id))
         {
             self.request_change(MemberChange::Invite(InviteCommand {
                 name: hello.name.clone(),

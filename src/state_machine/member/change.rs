@@ -264,7 +264,7 @@ impl Membership {
             (MemberChange::Promote { .. }, Some(member)) => member.stays_learner = false,
             _ => {}
         }
-        let is_member = |id: &NodeId| conf.members().any(|member| member == *id);
+        let is_member = |id: &NodeId| conf.contains(*id);
         self.removed.extend(self.by_id.keys().filter(|id| !is_member(id)));
         self.by_id.retain(|id, _| is_member(id));
         for member in self.by_id.values_mut() {

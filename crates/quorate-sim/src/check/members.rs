@@ -121,7 +121,7 @@ impl MembersChecker {
         let machine = replica.machine();
         let (members, conf, applied) = (machine.members(), machine.conf(), machine.applied().0);
         for (&id, _) in self.removed.iter().filter(|(_, at)| **at <= applied) {
-            let is_back = members.get(id).is_some() || conf.members().any(|it| it == id);
+            let is_back = members.get(id).is_some() || conf.contains(id);
             if is_back || !members.is_removed(id) {
                 return Err(format!(
                     "invariant 5: the state at {applied} has forgotten the removal of member {id}"
@@ -153,9 +153,9 @@ impl MembersChecker {
             let shares = |other: &&quorate::internals::Member| {
                 let is_pair = other.replaces == Some(id) || member.replaces == Some(other.id);
                 // A member that has left the configuration stays listed until its change ends.
-                let is_listed = |id| self.conf.members().any(|it| it == id);
-                let are_listed = is_listed(id) && is_listed(other.id);
-                other.id != id && other.address == *address && !is_pair && are_listed
+                let is_in_conf = |id| self.conf.contains(id);
+                let are_in_conf = is_in_conf(id) && is_in_conf(other.id);
+                other.id != id && other.address == *address && !is_pair && are_in_conf
             };
             if let Some(other) = members.iter().find(shares) {
                 return Err(format!("invariant 9: members {id} and {} share {address}", other.id));
@@ -191,7 +191,9 @@ impl MembersChecker {
         let has_run = |id| self.directories.values().any(|(owner, _)| *owner == id);
         let mut absent = replica.machine().members().iter().filter(|it| !has_run(it.id));
         match absent.find(|founder| !waiting_for.contains(&founder.name)) {
-            Some(founder) => Err(format!("invariant 10: it does not wait for {}", founder.name)),
+            Some(founder) => {
+                Err(format!("invariant 10: the founder does not wait for {}", founder.name))
+            }
             None => Ok(()),
         }
     }

@@ -2,6 +2,7 @@
 
 use super::{Disk, LogChecker, Verdict};
 use crate::check::ballot::Ballot;
+use crate::machines::is_quorum;
 use quorate::NodeId;
 use quorate::internals::{ConfState, ReplicaView};
 
@@ -54,14 +55,9 @@ impl LogChecker {
         look: &ReplicaView<'_>,
         yes: &dyn Fn(NodeId, &Disk) -> bool,
     ) -> bool {
-        let most = |voters: &[NodeId]| {
-            let says = |id: &&NodeId| self.disk_of(**id).is_some_and(|disk| yes(**id, disk));
-            voters.iter().filter(says).count() > voters.len() / 2
-        };
+        let counts = |id| self.disk_of(id).is_some_and(|disk| yes(id, disk));
         let before = self.members.get(&node).map(|member| &member.conf);
-        std::iter::once(look.conf).chain(before).any(|conf| {
-            most(&conf.voters) && (conf.voters_outgoing.is_empty() || most(&conf.voters_outgoing))
-        })
+        std::iter::once(look.conf).chain(before).any(|conf| is_quorum(conf, counts))
     }
 
     fn describe(&self, conf: &ConfState, say: impl Fn(&Disk) -> String) -> String {

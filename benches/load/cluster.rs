@@ -196,7 +196,7 @@ impl LoadCluster {
         Ok(self.nodes.iter().position(|node| node.id() == id).ok_or("unknown member")?)
     }
 
-    /// Returns a handle for a change of `subject`, which belongs to another member.
+    /// Returns the `Members` handle of a member other than `subject`.
     pub(crate) fn members_handle(&self, subject: NodeId) -> BoxResult<Members> {
         let other = self.nodes.iter().find(|node| node.id() != subject);
         Ok(other.ok_or("there is no other member")?.members())

@@ -25,8 +25,8 @@ type ChangeStep = fn(&mut LoadCluster, NodeId) -> BoxResult<()>;
 /// A change of the members during puts.
 struct MeasuredChange {
     name: &'static str,
-    /// Whether it concerns the leader, and the callers use a follower. Otherwise it concerns a
-    /// follower if there is one, and the callers use the leader.
+    /// If true, the change affects the leader, and the callers use a follower. If false, it affects
+    /// a follower if there is one, and the callers use the leader.
     concerns_leader: bool,
     change: ChangeStep,
     /// Prepares the cluster for the measurement without a change.

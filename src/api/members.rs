@@ -138,7 +138,7 @@ impl Members {
         self.invitation(InviteCommand { name, address, replaces, ..InviteCommand::default() })
     }
 
-    /// Removes a member for ever, or withdraws its invitation.
+    /// Removes a member permanently, or withdraws its invitation.
     ///
     /// A leader transfers its leadership first. The node of the member then halts, and its calls
     /// fail with [`is_removed`](Error::is_removed). Removing a member again succeeds.
@@ -184,7 +184,7 @@ impl Members {
         })
     }
 
-    /// Returns whether a member can stop now without costing the cluster its quorum.
+    /// Returns whether a member can stop now while the cluster keeps its quorum.
     ///
     /// This is true if a quorum of the other voters acknowledges a new log entry, so they are
     /// running and have caught up. A negative result can take two election timeouts.

@@ -267,7 +267,7 @@ impl PendingWrites {
         });
     }
 
-    /// Marks the postponed writes as unsent that the state machine accepts again.
+    /// Marks postponed writes as unsent if the state machine now accepts them.
     fn resume_postponed(&mut self, is_changing_members: bool) {
         if !self.has_postponed {
             return;

@@ -302,7 +302,7 @@ fn a_change_of_the_working_directory_moves_no_file() {
     // Change the working directory during a backup.
     env::set_current_dir(&one).unwrap();
     switch.block_syncs();
-    // The next sync may be one of the log, so the thread must not be the one that names the file.
+    // Resolve the path on this thread: a sync of the log can end the wait before the other runs.
     let backup = node.backup("backup");
     thread::scope(|scope| {
         let backup = scope.spawn(|| backup.wait().unwrap());

@@ -73,7 +73,7 @@ fn the_leader_and_a_follower_accept_every_call_twice() {
     cluster.assert_equal_hashes();
 }
 
-/// Makes a change through a member that receives nothing, and repeats it after that has ended.
+/// Requests a change while the caller is blocked, then unblocks the caller and repeats the call.
 #[track_caller]
 fn repeat_after_unknown<T>(
     (cluster, caller): (&RoutedCluster, Name),

@@ -255,8 +255,8 @@ fn the_data_is_rescued_after_the_loss_of_the_quorum() {
     let mut old = RoutedCluster::found(&["a", "b", "c", "d"]);
     let leader = old.leader();
     let mut others = ["a", "b", "c", "d"].into_iter().filter(|name| *name != leader);
-    let behind = others.next().unwrap();
-    old.network.block(&address(behind));
+    let lagging = others.next().unwrap();
+    old.network.block(&address(lagging));
     old.store(leader).put("k", "v").wait().unwrap();
     let lost: Vec<_> = others.collect();
     let id = old.id(lost[0]);
@@ -265,8 +265,8 @@ fn the_data_is_rescued_after_the_loss_of_the_quorum() {
     assert!(old.members(leader).remove(id).wait_timeout(SOON).unwrap_err().is_timeout());
 
     let file = old.path("rescued");
-    assert_eq!(rescue(&[old.node(leader), old.node(behind)], &file).unwrap().keys, 1);
-    [leader, behind].into_iter().for_each(|name| old.stop(name));
+    assert_eq!(rescue(&[old.node(leader), old.node(lagging)], &file).unwrap().keys, 1);
+    [leader, lagging].into_iter().for_each(|name| old.stop(name));
     let new = restored(&file);
     assert_eq!(value(&new.store("x"), "k").unwrap(), b"v");
     new.store("x").put("k", "w").wait().unwrap();

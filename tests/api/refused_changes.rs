@@ -55,7 +55,7 @@ fn a_name_or_an_address_twice() {
     assert_refused(&cluster, members.replace(b, "a", "x:1"), exists, name);
     assert_refused(&cluster, members.replace(b, "x", "a:1"), exists, address);
     assert_refused(&cluster, members.set_address(b, "a:1"), exists, address);
-    // The call is no repetition once the member has started.
+    // After the member has started, the same call no longer counts as a retry.
     assert_refused(&cluster, members.invite("b", "b:1"), exists, "has the name \"b\" already");
 }
 
@@ -81,7 +81,7 @@ fn an_invalid_argument_or_too_many_invitations() {
 
 /// `MEM-13`, `MEM-16`, `ERR-19`
 #[test]
-fn the_last_voter_or_a_learner_that_is_behind() {
+fn the_last_voter_or_a_lagging_learner() {
     let cluster = RoutedCluster::found(&["a"]);
     let (members, id) = (cluster.members("a"), cluster.id("a"));
     let learner = succeed(|| members.invite("b", "b:1")).id();

@@ -157,9 +157,12 @@ fn lease_id(id: i64) -> LeaseId {
     LeaseId::new(id.cast_unsigned())
 }
 
-/// Opens an empty node that has compacted `revision`. Only a restore raises the revision so far.
+/// Opens an empty node that has compacted `revision`. Each restore adds [`REVISION_BUMP`].
 async fn open_above(dir: &Path, revision: u64) -> Result<Node> {
-    ensure!(revision <= MAX_REVISION, "the revision is {revision} (limit {MAX_REVISION})");
+    ensure!(
+        revision <= MAX_REVISION,
+        "the revision of the old cluster is too high to import: {revision} (limit {MAX_REVISION})"
+    );
     let config = |step: u32| {
         Config::new("import", dir.join(step.to_string()))
             .initial_cluster([("import", "import")])

@@ -313,7 +313,7 @@ impl Profile {
     pub fn faults(self, seed: Seed) -> Faults {
         let mut rng = SimRng::of_part(seed, "faults");
         let mut faults = Faults::none();
-        let swarm = matches!(self, Self::Swarm | Self::Members);
+        let selects_at_random = matches!(self, Self::Swarm | Self::Members);
         let mut wanted = |profile: Self| match self {
             Self::Swarm => rng.chance(500_000),
             Self::Members => matches!(profile, Self::Network | Self::Crash) && rng.chance(700_000),
@@ -342,7 +342,7 @@ impl Profile {
             (self == Self::Rot, &[Fault::RotAnywhere, Fault::Crash, Fault::PowerLoss]),
         ];
         for fault in groups.iter().filter(|(on, _)| *on).flat_map(|(_, kinds)| *kinds) {
-            if !swarm || rng.chance(600_000) {
+            if !selects_at_random || rng.chance(600_000) {
                 let every = rng.span(Duration::from_millis(500), Duration::from_secs(8));
                 let longest = rng.span(Duration::from_millis(50), Duration::from_secs(3));
                 faults = faults.with(*fault, every, Duration::from_millis(1)..longest);

@@ -56,7 +56,7 @@ pub(super) enum ProcessState {
     Up(Box<Running>),
     /// The member refuses to open because its disk is damaged. An operator would have to act.
     Refused,
-    /// The member has halted for good, in this state. Only an explicit start runs it again.
+    /// The member has halted permanently, in this state. Only an explicit start runs it again.
     Retired(MemberState),
 }
 

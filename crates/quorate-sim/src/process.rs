@@ -420,7 +420,7 @@ impl World {
     /// Halts a member after an error, and schedules its restart.
     ///
     /// This is a violation unless a disk fault explains it. A member that was removed or has lost
-    /// its data is not restarted, and the checkers decide whether it is right.
+    /// its data is not restarted, and the checkers verify the reason.
     fn halt(&mut self, place: usize, error: Error) {
         let text = match std::error::Error::source(&error) {
             Some(cause) => format!("{error}: {cause}"),
@@ -516,7 +516,7 @@ fn end_machine(node: &Node, power: Power) {
     }
 }
 
-/// Returns the final state of a member that halts for good with this error.
+/// Returns the final state of a member that halts permanently with this error.
 fn retirement(error: &Error) -> Option<MemberState> {
     let lost = error.is_data_lost().then_some(MemberState::DataLost);
     error.is_removed().then_some(MemberState::Removed).or(lost)

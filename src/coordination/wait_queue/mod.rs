@@ -18,7 +18,7 @@
 //!
 //! # Invariants
 //!
-//! These concern the entries of sessions. `leased.rs` describes those of other leases.
+//! These rules apply to the entries of sessions. `leased.rs` describes all other entries.
 //!
 //! - Two entries never have the same key: its name contains the lease, the member and a number that
 //!   the node uses only once. So a late deletion cannot delete the key of another entry. The key

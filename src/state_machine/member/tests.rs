@@ -172,7 +172,7 @@ fn a_request_waits_for_the_pending_one_and_is_applied_once() {
 }
 
 #[test]
-fn a_refused_change_leaves_nothing_behind() {
+fn a_refused_change_leaves_no_trace() {
     let mut log = TestLog::new();
     let before = log.members().clone();
     let moved = MemberChange::Move { id: TWO, address: "new".into() };

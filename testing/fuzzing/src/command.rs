@@ -188,15 +188,18 @@ fn payload(input: &mut Input<'_>, kind: u8) -> Bytes {
 }
 
 fn origin(input: &mut Input<'_>) -> Origin {
-    let who = input.byte();
-    let node = VOTERS.get(usize::from(who % 4)).copied().unwrap_or(NodeId::new(6));
-    let incarnation = Incarnation::new(100 + u64::from(who >> 2 & 1));
+    let origin_bits = input.byte();
+    let node = VOTERS.get(usize::from(origin_bits % 4)).copied().unwrap_or(NodeId::new(6));
+    let incarnation = Incarnation::new(100 + u64::from(origin_bits >> 2 & 1));
     let watermark = input.number();
     let sequence = watermark.saturating_add(input.number());
     Origin {
         node,
         incarnation,
-        boot: BootId { count: u32::from(who >> 3 & 3), random: u32::from(who >> 7) },
+        boot: BootId {
+            count: u32::from(origin_bits >> 3 & 3),
+            random: u32::from(origin_bits >> 7),
+        },
         sequence,
         watermark,
     }

@@ -28,7 +28,7 @@ const DIGEST_BYTES: u64 = 32;
 const CHUNK_BYTES: usize = 32 * 1024;
 const MAX_QUEUED_CHUNKS: usize = 8;
 
-/// How long a client may read nothing. The backup keeps a state in memory until it ends.
+/// The backup fails if the client reads nothing for this long, because it keeps a state in memory.
 const MAX_STALL: Duration = Duration::from_secs(60);
 
 /// Verifies a file that the Snapshot call has sent, and writes the backup that it contains.

@@ -84,12 +84,12 @@ impl Member {
             self.excused = sent;
         }
         // The log of a member that joins or rejoins is empty until it receives a snapshot.
-        let behind =
+        let kept =
             if base.get() == 0 { 0 } else { snapshot_index.get().saturating_sub(base.get()) };
-        if behind > max_catchup_entries && !self.excused {
+        if kept > max_catchup_entries && !self.excused {
             return Err(format!(
                 "member {node} keeps too many entries before its snapshot at {snapshot_index} in \
-                 memory: {behind} (limit {max_catchup_entries})"
+                 memory: {kept} (limit {max_catchup_entries})"
             ));
         }
         if log_bytes >= snapshot_log_bytes && !is_snapshot_in_progress {

@@ -193,7 +193,7 @@ impl LogChecker {
     }
 
     /// Checks an iteration with the configuration that consensus uses, which may be unapplied.
-    fn turned_as(&mut self, node: NodeId, replica: &Replica) -> Verdict {
+    fn check_iteration(&mut self, node: NodeId, replica: &Replica) -> Verdict {
         let (id, look) = (replica.address().node, replica.inspect());
         if let Some(member) = self.members.get_mut(&node).filter(|member| member.id != id) {
             // The node has rejoined. It keeps its term and its state, but begins with an empty log.
@@ -482,7 +482,7 @@ impl Checker for LogChecker {
         match event {
             MemberEvent::Opened { node, replica } => self.opened(*node, replica),
             MemberEvent::Durable { node, batch } => self.durable(*node, batch),
-            MemberEvent::Turned { node, replica } => self.turned_as(*node, replica),
+            MemberEvent::Turned { node, replica } => self.check_iteration(*node, replica),
             MemberEvent::Ended { .. } => Ok(()),
         }
     }

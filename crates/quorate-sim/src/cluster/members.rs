@@ -46,7 +46,7 @@ impl Cluster {
         Ok(quorate::internals::members(&self.gate(member)?))
     }
 
-    /// Returns whether a member takes part in the cluster, or why it has halted for good.
+    /// Returns whether a member takes part in the cluster, or why it has halted permanently.
     ///
     /// Fails with [`is_closed`](Error::is_closed) while the member is down for another reason.
     pub fn state(&self, member: &str) -> Result<MemberState> {

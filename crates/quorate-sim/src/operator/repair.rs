@@ -8,7 +8,7 @@ use quorate::members::{MemberInfo, MemberList, MemberRole, MemberState, Promotio
 
 /// What remains to be done.
 enum Repair {
-    /// The cluster must bring about this event by itself.
+    /// The operator waits for this event, which needs no action.
     Await(String),
     /// This member has lost its data.
     Replace(MemberInfo),

@@ -125,7 +125,7 @@ impl MemberScenario {
         self.until(|| self.state(name).is_ok_and(|now| now == *state));
     }
 
-    /// Waits until a member has halted for good.
+    /// Waits until a member has halted permanently.
     #[track_caller]
     fn await_halt(&self, name: &str, state: &MemberState) {
         self.until(|| !self.names().iter().any(|running| running == name));

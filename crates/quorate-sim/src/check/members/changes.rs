@@ -41,7 +41,7 @@ impl MembersChecker {
         }
         let has_request = |id: &&NodeId| self.synced.get(*id) >= Some(&pending.requested_at);
         if let Some(new) = voters.iter().find(|it| !look.conf.is_voter(**it) && !has_request(it)) {
-            return Err(format!("invariant 2: change {index} promotes {new}, which lags behind"));
+            return Err(format!("invariant 2: change {index} promotes {new}, which lacks entries"));
         }
         if voters.iter().filter(has_request).count() <= voters.len() / 2 {
             return Err(format!(

@@ -304,7 +304,7 @@ pub mod barrier {
 /// # }
 /// ```
 pub mod election {
-    pub use crate::coordination::{Election, Leader, Leadership, Observed, Observer};
+    pub use crate::coordination::{Election, Leader, Leadership, Observed, Observer, WorkError};
 }
 
 /// Requests that read and write keys, and their responses. [`Store`] creates them.

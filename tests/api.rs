@@ -29,6 +29,8 @@ mod executors;
 mod failover;
 #[path = "api/faults.rs"]
 mod faults;
+#[path = "api/first_programs.rs"]
+mod first_programs;
 #[path = "api/full_disks.rs"]
 mod full_disks;
 #[path = "api/halting.rs"]

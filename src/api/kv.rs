@@ -133,6 +133,9 @@ impl Method for PutMethod {
 
 impl OpMethod for PutMethod {
     fn to_command(&self, scope: &Scope) -> Result<OpCommand> {
+        if let Some(error) = &self.encoding_error {
+            return Err(error.duplicate());
+        }
         let key = scope.full_key(self.put.key.clone())?;
         Ok(OpCommand::Put(PutCommand { key, ..self.put.clone() }))
     }
@@ -233,7 +236,7 @@ impl OpMethod for DeleteMethod {
 }
 
 /// Converts the response to a write to that of the same operation in a transaction.
-fn op_response(what: &str, response: CommandResponse) -> Result<OpCommandResponse> {
+pub(crate) fn op_response(what: &str, response: CommandResponse) -> Result<OpCommandResponse> {
     match response {
         CommandResponse::Put { revision, prev } => Ok(OpCommandResponse::Put { revision, prev }),
         CommandResponse::Deleted { revision, count, prev } => {

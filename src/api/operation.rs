@@ -77,6 +77,11 @@ impl<R, M: Method<Response = R>> Operation<R, M> {
     pub(crate) fn store(&self) -> &Store {
         self.call.store()
     }
+
+    /// Returns the method, or `None` if the request was started.
+    pub(crate) fn unsent_method(&self) -> Option<&M> {
+        self.call.is_new().then(|| self.call.method())
+    }
 }
 
 impl<R, M: Method<Response = R>> Operation<R, M, ()> {

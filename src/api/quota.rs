@@ -15,6 +15,7 @@ mod tests;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MvccReader;
 use crate::node::node_api::{Limits, NodeApi};
+use crate::state_machine::queue::EnqueueCommand;
 use crate::state_machine::{Command, txn};
 
 /// The memory that a version needs in addition to its key and value, as etcd estimates it.
@@ -34,11 +35,7 @@ pub(super) fn check(node: &dyn NodeApi, command: &Command) -> Result<()> {
     let WriteCost { bytes: cost, is_permanent } = match command {
         Command::Put(put) => put_cost(node.reader()?, put),
         Command::Txn(txn) => txn_cost(node.reader()?, txn),
-        Command::Enqueue(enqueue) => {
-            let bytes = enqueue.queue.len().saturating_add(enqueue.value.len());
-            let is_permanent = enqueue.lease.get() == 0;
-            WriteCost { bytes: VERSION_BYTES.saturating_add(bytes), is_permanent }
-        }
+        Command::Enqueue(enqueue) => enqueue_cost(enqueue),
         // A claim is a small key with a lease.
         Command::Take(take) if take.claim.is_some() => {
             let bytes = VERSION_BYTES.saturating_add(take.hint.len());
@@ -86,11 +83,17 @@ fn put_cost(reader: &MvccReader, put: &txn::PutCommand) -> WriteCost {
     WriteCost { bytes, is_permanent: put.lease.get() == 0 }
 }
 
+fn enqueue_cost(enqueue: &EnqueueCommand) -> WriteCost {
+    let bytes = enqueue.queue.len().saturating_add(enqueue.value.len());
+    WriteCost { bytes: VERSION_BYTES.saturating_add(bytes), is_permanent: enqueue.lease.get() == 0 }
+}
+
 /// Returns the cost of the more expensive branch.
 fn txn_cost(reader: &MvccReader, txn: &txn::TxnCommand) -> WriteCost {
     let op_cost = |op: &txn::OpCommand| match op {
         txn::OpCommand::Put(put) => put_cost(reader, put),
         txn::OpCommand::Txn(txn) => txn_cost(reader, txn),
+        txn::OpCommand::Enqueue(enqueue) => enqueue_cost(enqueue),
         txn::OpCommand::Range(_) | txn::OpCommand::Delete(_) => WriteCost::default(),
     };
     let branch_cost = |ops: &[txn::OpCommand]| {

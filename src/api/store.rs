@@ -15,7 +15,7 @@ use crate::coordination::{
     Barrier, DoubleBarrier, Election, Lock, OpenMethod, OpenSession, PriorityQueue, Queue, RwLock,
     Semaphore,
 };
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{IntoBytes, KeyRange, Query};
 use crate::node::node_api::NodeApi;
@@ -159,11 +159,12 @@ impl Store {
     }
 
     /// Runs a function as a transaction, and retries it after conflicts: see [`Transact`].
-    pub fn transact<F, T>(&self, body: F) -> Transact<F, T>
+    pub fn transact<F, T, E>(&self, body: F) -> Transact<F, T, E>
     where
-        F: FnMut(&mut Transaction<'_>) -> Result<T>,
+        F: FnMut(&mut Transaction<'_>) -> Result<T, E>,
+        E: From<Error>,
     {
-        Transact::new(self, body)
+        Transact::new(self, None, body)
     }
 
     /// Creates a lease, which expires `ttl` after it was last renewed: see [`Grant`].

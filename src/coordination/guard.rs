@@ -8,7 +8,8 @@ use bytes::Bytes;
 use super::wait_queue::{QueueEntry, leave};
 use crate::api::call::{Call, CallContext, Notice};
 use crate::api::txn::Txn;
-use crate::error::Result;
+use crate::api::{Store, Transact, Transaction};
+use crate::error::{Error, Result};
 use crate::ids::Revision;
 
 /// The ownership of a [`Lock`](crate::lock::Lock), of an [`RwLock`](crate::lock::RwLock), or of a
@@ -80,6 +81,37 @@ impl LockGuard {
         Txn::guarded(&self.entry)
     }
 
+    /// Runs a function as a transaction that commits only while the lock is held.
+    ///
+    /// This is [`Store::transact`] with the check of [`txn`](Self::txn). If the lock is lost, the
+    /// request fails with [`is_lost`](crate::Error::is_lost) and writes nothing.
+    ///
+    /// ```no_run
+    /// # async fn example(guard: quorate::lock::LockGuard) -> anyhow::Result<()> {
+    /// let sold = guard.transact(|tx| {
+    ///     let shoes: u32 = serde_json::from_slice(&tx.get("shoes")?.unwrap_or_default())?;
+    ///     anyhow::ensure!(shoes > 0, "sold out");
+    ///     Ok(tx.put("shoes", (shoes - 1).to_string())?)
+    /// });
+    /// sold.await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn transact<F, T, E>(&self, body: F) -> Transact<F, T, E>
+    where
+        F: FnMut(&mut Transaction<'_>) -> Result<T, E>,
+        E: From<Error>,
+    {
+        Transact::new(&self.entry.store, Some(Arc::clone(&self.entry)), body)
+    }
+
+    /// Returns the store handle through which the lock was created.
+    ///
+    /// Its requests do not check that the lock is held.
+    pub fn store(&self) -> &Store {
+        &self.entry.store
+    }
+
     /// Returns the time until which the guard is valid if its session is not renewed again.
     ///
     /// The time is computed without I/O, from the clock of this process: see
@@ -107,7 +139,8 @@ impl LockGuard {
     /// Releases the lock, and returns whether it was still held.
     ///
     /// `false` means that the key was already gone, so another client may have held the lock
-    /// meanwhile. That is not an error.
+    /// meanwhile. That is not an error. If the call is dropped, the lock is released in the
+    /// background.
     ///
     /// # Errors
     ///

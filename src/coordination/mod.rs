@@ -23,7 +23,7 @@ mod session;
 pub(crate) mod wait_queue;
 
 pub use barrier::{Barrier, BarrierGuard, DoubleBarrier};
-pub use election::{Election, Leader, Leadership, Observed, Observer};
+pub use election::{Election, Leader, Leadership, Observed, Observer, WorkError};
 pub use guard::LockGuard;
 pub use lock::Lock;
 pub use queue::{

@@ -113,7 +113,8 @@ impl Method for OpenMethod {
             LeaseOpened::Managed(unclaimed) => {
                 let lease = unclaimed.claim().ok_or_else(|| store.node().shutdown_error())?;
                 let session_ref = SessionRef { store: store.clone(), managed_lease: lease };
-                Ok(Session { session_ref, is_owner: true })
+                let owner = Arc::new(SessionOwner(session_ref.clone()));
+                Ok(Session { session_ref, _owner: Some(owner) })
             }
             LeaseOpened::Failed(response) => {
                 Err(write_error("request to open a session", response))
@@ -132,8 +133,9 @@ impl Method for OpenMethod {
 /// holds. This deadline passes before the cluster ends the lease, even if this process was
 /// suspended. Check it before every step that requires the session.
 ///
-/// Dropping the session stops the renewals and revokes the lease in the background.
-/// [`close`](Self::close) waits until the lease is revoked.
+/// A session is cheap to clone, for example for each task of a process. Dropping the last clone
+/// stops the renewals and revokes the lease in the background. [`close`](Self::close) and
+/// [`orphan`](Self::orphan) end the session for all clones.
 ///
 /// ```no_run
 /// # fn example(store: quorate::Store) -> quorate::Result<()> {
@@ -147,12 +149,16 @@ impl Method for OpenMethod {
 /// # Ok(())
 /// # }
 /// ```
+#[derive(Clone)]
 #[must_use = "if unused, the session is closed immediately"]
 pub struct Session {
     session_ref: SessionRef,
-    /// Whether dropping this value ends the session.
-    is_owner: bool,
+    /// `None` if this handle does not keep the session open.
+    _owner: Option<Arc<SessionOwner>>,
 }
+
+/// Ends a session when it is dropped. The clones of the session share it.
+struct SessionOwner(SessionRef);
 
 impl Session {
     /// Returns the id of the lease, for [`Put::lease`](crate::kv::Put::lease).
@@ -216,7 +222,7 @@ impl Session {
     /// a session that [adopts](OpenSession::lease) it.
     pub fn orphan(self) {
         // Dropping a session that has ended does not revoke its lease.
-        self.end();
+        self.session_ref.end();
     }
 
     /// Stops the renewals and revokes the lease.
@@ -225,6 +231,9 @@ impl Session {
     /// call completes. If the session is already lost, the call completes at once and contacts no
     /// other member. Its keys may then exist until the cluster ends the lease, which happens
     /// shortly after the deadline.
+    ///
+    /// Dropping the call before it is polled only drops this clone. If it is dropped later, the
+    /// session is closed nevertheless.
     ///
     /// # Errors
     ///
@@ -235,7 +244,7 @@ impl Session {
     pub fn close(self) -> Call<()> {
         let store = self.session_ref.store.clone();
         Call::new(&store, async move |context| {
-            if !self.end() {
+            if !self.session_ref.end() {
                 return Ok(());
             }
             // After an error the node revokes the lease, as for a dropped session.
@@ -261,21 +270,11 @@ impl Session {
 
     /// Returns a second handle to a session, which does not end the session when it is dropped.
     pub(in crate::coordination) fn shared(session_ref: &SessionRef) -> Self {
-        Self { session_ref: session_ref.clone(), is_owner: false }
+        Self { session_ref: session_ref.clone(), _owner: None }
     }
 
     pub(crate) fn store(&self) -> &Store {
         &self.session_ref.store
-    }
-
-    /// Ends the session. Returns whether it was valid until now.
-    fn end(&self) -> bool {
-        let SessionRef { store, managed_lease } = &self.session_ref;
-        let now = store.node().now();
-        let was_held = !managed_lease.has_ended(now);
-        managed_lease.release(now);
-        managed_lease.wakers.wake();
-        was_held
     }
 }
 
@@ -289,18 +288,16 @@ impl fmt::Debug for Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for SessionOwner {
     fn drop(&mut self) {
+        let SessionRef { store, managed_lease } = &self.0;
         // If the session ended earlier, leave the lease alone: another session may have adopted it.
-        if self.is_owner && self.end() {
-            let (node, payload) = (
-                self.session_ref.store.node(),
-                self.session_ref.managed_lease.id().revocation().encode(),
-            );
+        if self.0.end() {
+            let (node, payload) = (store.node(), managed_lease.id().revocation().encode());
             let (timeout, (response, _)) = (node.limits().request_timeout, oneshot::channel());
             let request = Request::Write { payload, timeout, response };
             if node.submit(request, SubmitMode::Async).is_err() {
-                self.session_ref.managed_lease.revoke_later();
+                managed_lease.revoke_later();
             }
         }
     }
@@ -326,6 +323,16 @@ impl SessionRef {
             return Err(Error::invalid(text));
         }
         Ok(session.session_ref.clone())
+    }
+
+    /// Ends the session. Returns whether it was valid until now.
+    fn end(&self) -> bool {
+        let Self { store, managed_lease } = self;
+        let now = store.node().now();
+        let was_held = !managed_lease.has_ended(now);
+        managed_lease.release(now);
+        managed_lease.wakers.wake();
+        was_held
     }
 
     /// Returns whether the session has ended.

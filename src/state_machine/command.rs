@@ -313,7 +313,13 @@ pub fn decode_command(payload: Bytes) -> Result<(Origin, Command), Malformed> {
 
 impl_encode!(struct PutCommand { key, value, lease, prev, ignore_value, ignore_lease });
 impl_encode!(struct DeleteCommand { range, prev });
-impl_encode!(enum OpCommand { 1: Range(query), 2: Put(put), 3: Delete(delete), 4: Txn(txn) });
+impl_encode!(enum OpCommand {
+    1: Range(query),
+    2: Put(put),
+    3: Delete(delete),
+    4: Txn(txn),
+    5: Enqueue(enqueue),
+});
 impl_encode!(struct CompareCondition { range, operator, target });
 impl_encode!(enum CompareOperator { 1: Equal, 2: NotEqual, 3: Greater, 4: Less });
 impl_encode!(enum CompareTarget {

@@ -445,10 +445,13 @@ impl StateMachine {
                 let progress = DeleteProgress::new(with_responses);
                 self.start(Some(origin), LargeCommand::Delete(delete, progress), entry.index)
             }
-            Command::Txn(txn) => match txn.start((mvcc, leases), attributes, with_responses)? {
-                Ok(run) => self.start(Some(origin), LargeCommand::Txn(run), entry.index),
-                Err(rejection) => Ok(CommandResponse::Rejected(rejection)),
-            },
+            Command::Txn(mut txn) => {
+                txn.name_items(mvcc.revision().next());
+                match txn.start((mvcc, leases), attributes, with_responses)? {
+                    Ok(run) => self.start(Some(origin), LargeCommand::Txn(run), entry.index),
+                    Err(rejection) => Ok(CommandResponse::Rejected(rejection)),
+                }
+            }
             Command::Enqueue(enqueue) => Ok(enqueue.apply(mvcc, leases)),
             Command::Take(take) => take.apply(mvcc, leases),
             Command::Unclaim(unclaim) => Ok(unclaim.apply(mvcc, leases)),

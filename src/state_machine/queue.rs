@@ -1,9 +1,10 @@
 //! Queues: the first available item, determined by the state machine.
 //!
 //! ```text
-//!   jobs/p00000-00000000000000a7     an item with priority 0, enqueued at revision 167 (hex a7)
-//!   jobs/p00005-0000000000000031     an item with priority 5: it comes later, although it is older
-//!   jobs/~p00000-00000000000000a7    the claim on the first item, attached to the consumer's lease
+//!   jobs/p00000-00000000000000a7        an item with priority 0, enqueued at revision 167 (hex a7)
+//!   jobs/p00000-00000000000000a7-0001   the second item that the same transaction has enqueued
+//!   jobs/p00005-0000000000000031        an item with priority 5: it comes later, although it is older
+//!   jobs/~p00000-00000000000000a7       the claim on the first item, with the consumer's lease
 //! ```
 //!
 //! A consumer does not choose its item. It sends one command, and the state machine deletes or
@@ -29,7 +30,7 @@ use bytes::Bytes;
 
 use super::command_response::CommandResponse;
 use super::lease::LeaseTable;
-use super::txn::PutCommand;
+use super::txn::{OpCommand, PutCommand, TxnCommand};
 use super::unfinished::ChangeStep;
 use crate::codec::impl_encode;
 use crate::error::Result;
@@ -44,9 +45,6 @@ pub const MAX_EXAMINED: usize = 1024;
 /// The number of items that a search reads first. Each further page is larger.
 const FIRST_PAGE: usize = 1;
 const PAGE_GROWTH: usize = 16;
-
-/// The length of an item's name: "p", the priority, "-" and the revision.
-const NAME_BYTES: usize = 23;
 
 /// A request that adds an item at the end of a queue, after the items of the same priority.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,7 +90,8 @@ impl_encode!(struct ClaimTag { lease, id });
 
 /// Returns the range of all items of a queue, without claims.
 pub fn item_range(queue: &[u8]) -> KeyRange {
-    KeyRange::prefix([queue, b"p"].concat())
+    // A priority begins with a digit, and ":" is the character after "9".
+    ([queue, b"p0"].concat()..[queue, b"p:"].concat()).into()
 }
 
 /// Returns the range of all claims of a queue.
@@ -106,15 +105,37 @@ pub fn claim_key(queue: &[u8], item: &[u8]) -> Bytes {
     [queue, b"~", name].concat().into()
 }
 
-/// Returns the priority in the key of an item, or `None` if the key is not an item of the queue.
-pub fn item_priority(queue: &[u8], key: &[u8]) -> Option<u16> {
-    let name = key.strip_prefix(queue).filter(|name| name.len() == NAME_BYTES)?;
-    let (priority, revision) = name.strip_prefix(b"p")?.split_at_checked(5)?;
-    let digits = revision.strip_prefix(b"-")?;
-    if !digits.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
-        return None;
+/// The name of an item: its position in its queue, and the last part of its key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ItemName {
+    pub priority: u16,
+    /// The revision at which the item was enqueued.
+    pub revision: Revision,
+    /// Orders the items of one transaction.
+    pub index: u16,
+}
+
+impl ItemName {
+    /// Returns the name in a key, or `None` if the key is not an item of the queue.
+    pub fn parse(queue: &[u8], key: &[u8]) -> Option<Self> {
+        let number = |digits: &[u8], len: usize, radix: u32| {
+            let is_digit = |digit: &u8| matches!(digit, b'0'..=b'9' | b'a'..=b'f');
+            let is_valid = digits.len() == len && digits.iter().all(is_digit);
+            u64::from_str_radix(std::str::from_utf8(digits).ok().filter(|_| is_valid)?, radix).ok()
+        };
+        let mut parts =
+            key.strip_prefix(queue)?.strip_prefix(b"p")?.splitn(3, |byte| *byte == b'-');
+        let priority = number(parts.next()?, 5, 10)?.try_into().ok()?;
+        let revision = Revision::new(number(parts.next()?, 16, 16)?);
+        let index = parts.next().map_or(Some(0), |index| number(index, 4, 16))?.try_into().ok()?;
+        Some(Self { priority, revision, index })
     }
-    std::str::from_utf8(priority).ok()?.parse().ok()
+
+    fn key(self, queue: &[u8]) -> Bytes {
+        let Self { priority, revision, index } = self;
+        let index = if index == 0 { String::new() } else { format!("-{index:04x}") };
+        [queue, format!("p{priority:05}-{:016x}{index}", revision.get()).as_bytes()].concat().into()
+    }
 }
 
 /// Returns the first item without a claim, among the first `max` keys from `from` on.
@@ -143,7 +164,7 @@ pub fn find_available(
         let found = page.kvs.into_iter().find(|kv| {
             let claim = claim_key(queue, kv.key());
             while claims.next_if(|other| **other < *claim).is_some() {}
-            item_priority(queue, kv.key()).is_some() && claims.peek() != Some(&&*claim)
+            ItemName::parse(queue, kv.key()).is_some() && claims.peek() != Some(&&*claim)
         });
         if found.is_some() || !page.more {
             return Ok(found);
@@ -156,10 +177,33 @@ pub fn find_available(
 
 impl EnqueueCommand {
     pub(super) fn apply(self, mvcc: &mut Mvcc, leases: &mut LeaseTable) -> CommandResponse {
-        let Self { queue, priority, value, lease } = self;
-        let name = format!("p{priority:05}-{:016x}", mvcc.revision().next().get());
-        let key = [&queue, name.as_bytes()].concat().into();
-        PutCommand { lease, ..PutCommand::new(key, value) }.apply(mvcc, leases)
+        self.to_put(mvcc.revision().next(), 0).apply(mvcc, leases)
+    }
+
+    fn to_put(&self, revision: Revision, index: u16) -> PutCommand {
+        let key = ItemName { priority: self.priority, revision, index }.key(&self.queue);
+        PutCommand { lease: self.lease, ..PutCommand::new(key, self.value.clone()) }
+    }
+}
+
+impl TxnCommand {
+    /// Replaces each enqueue with the put of its item. The changes will have `revision`.
+    pub(super) fn name_items(&mut self, revision: Revision) {
+        self.name_items_from(revision, &mut 0);
+    }
+
+    fn name_items_from(&mut self, revision: Revision, index: &mut u16) {
+        for op in self.success.iter_mut().chain(&mut self.failure) {
+            match op {
+                OpCommand::Enqueue(enqueue) => {
+                    *op = OpCommand::Put(enqueue.to_put(revision, *index));
+                    // No index is used twice, because a transaction has at most 65,536 operations.
+                    *index = index.wrapping_add(1);
+                }
+                OpCommand::Txn(txn) => txn.name_items_from(revision, index),
+                OpCommand::Range(_) | OpCommand::Put(_) | OpCommand::Delete(_) => {}
+            }
+        }
     }
 }
 

@@ -38,7 +38,7 @@ fn rec_29_concurrent_increments_are_not_lost() {
             let store = cluster.store(member % 3);
             scope.spawn(move || {
                 for _ in 0..EACH {
-                    let done = store.transact(|tx| {
+                    let done = store.transact(|tx| -> quorate::Result<_> {
                         let text = tx.get("count")?.unwrap_or_default();
                         let count: u64 = String::from_utf8_lossy(&text).parse().unwrap_or(0);
                         tx.put("count", (count + 1).to_string())?;

@@ -71,6 +71,8 @@ const BASE: &[&str] = &[
 /// Exceptions from the table above: the file, the path that it may use, and the reason.
 const EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("src/api/txn/mod.rs", QUEUE_ENTRY, "a transaction of a guard checks that it is still held"),
+    ("src/api/transact.rs", QUEUE_ENTRY, "a transaction of a guard checks that it is still held"),
+    ("src/api/transact/transaction.rs", "coordination::Enqueue", "it can add items to queues"),
     ("src/api/txn/call.rs", QUEUE_ENTRY, "a transaction of a guard checks that it is still held"),
 ];
 

@@ -151,7 +151,8 @@ fn rec_44_a_candidate_leads_again_after_30_s_without_a_majority() {
                         clock.sleep(Duration::from_millis(100)).await;
                     }
                 };
-                let ended: quorate::Result<()> = store.election("e").lead(ttl, "", work).await;
+                let ended: quorate::Result<()> =
+                    store.election("e").lead_cloned(ttl, "", work).await;
                 panic!("{name} has stopped: {ended:?}");
             });
         }
@@ -179,7 +180,7 @@ fn rec_44_a_blocking_candidate_leads_again_after_30_s_without_a_majority() {
                     leadership.txn().then(Op::put("leader", "")).wait()?;
                 }
             }
-            Ok(terms)
+            Ok::<_, quorate::Error>(terms)
         });
         assert!(done.unwrap() > 1);
         assert!(cluster.clock().now() > Duration::from_secs(30));

@@ -133,9 +133,9 @@ fn an_election_reports_a_repeated_error_once() {
                     failures.fetch_sub(1, Ordering::Relaxed);
                     store.put("k", "v").timeout(Duration::ZERO).await?;
                 }
-                Ok(())
+                Ok::<_, quorate::Error>(())
             };
-            store.election("cron").lead(Duration::from_secs(10), "a", work).await.unwrap();
+            store.election("cron").lead_cloned(Duration::from_secs(10), "a", work).await.unwrap();
             failures.load(Ordering::Relaxed)
         };
         assert_eq!(cluster.block_on(lead).unwrap(), 0);

@@ -98,6 +98,11 @@ impl<M: Method> MethodCall<M> {
         &mut self.method
     }
 
+    /// Returns whether the request was neither polled nor waited for.
+    pub(crate) fn is_new(&self) -> bool {
+        matches!(self.state, MethodCallState::New)
+    }
+
     pub(crate) fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = Some(timeout);
     }

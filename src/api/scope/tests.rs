@@ -340,7 +340,7 @@ impl HandleTester {
     }
 
     fn transact(&self, range: &RangeChoice, key: &[u8]) -> crate::Result<String> {
-        let body = |tx: &mut Transaction<'_>| {
+        let body = |tx: &mut Transaction<'_>| -> crate::Result<_> {
             let all = tx.range(range.range())?;
             tx.put(key.to_vec(), all.len().to_string())?;
             let keys = all.iter().map(|(key, _)| without_entry_number(key).to_vec());

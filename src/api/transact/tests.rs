@@ -2,6 +2,8 @@ use std::cell::Cell;
 use std::future::Future;
 use std::pin::Pin;
 
+use bytes::Bytes;
+
 use super::*;
 use crate::api::Store;
 use crate::api::tests::fake::{FakeMode, fake_node, filled_node};
@@ -18,7 +20,7 @@ fn count_attempts(
     body: impl Fn(&mut Transaction<'_>) -> Result<()>,
 ) -> u32 {
     let first = Cell::new(true);
-    let call = store.transact(|tx| {
+    let call = store.transact(|tx| -> Result<_> {
         body(tx)?;
         if first.replace(false) {
             meanwhile();
@@ -32,7 +34,7 @@ fn count_attempts(
 fn rec_27_reads_and_writes_are_one_transaction() {
     let (node, store) = filled_node();
     let done = store
-        .transact(|tx| {
+        .transact(|tx| -> Result<_> {
             let a = tx.get("a")?.unwrap_or_default();
             tx.put("c", a)?;
             tx.delete("b")?;
@@ -48,7 +50,7 @@ fn rec_27_reads_and_writes_are_one_transaction() {
 #[test]
 fn rec_28_a_body_sees_its_own_writes() {
     let (_, store) = filled_node();
-    let call = store.transact(|tx| {
+    let call = store.transact(|tx| -> Result<_> {
         tx.put("a", "9")?;
         tx.delete("b")?;
         tx.put("c", "3")?;
@@ -111,7 +113,7 @@ fn rec_31_an_attempt_reads_one_state_at_every_level() {
         [Isolation::SerializableSnapshot, Isolation::Serializable, Isolation::ReadCommitted]
     {
         let attempts = Cell::new(0_u8);
-        let call = store.transact(|tx| {
+        let call = store.transact(|tx| -> Result<_> {
             let before = store.get("a").wait()?.kv.unwrap();
             attempts.set(attempts.get() + 1);
             let a = tx.get("a")?;
@@ -152,7 +154,7 @@ fn any_change_in_a_range_that_was_read_is_a_conflict() {
 fn reads_are_checked_without_writes_and_after_an_error() {
     let (node, store) = filled_node();
     let first = Cell::new(true);
-    let read = store.transact(|tx| {
+    let read = store.transact(|tx| -> Result<_> {
         let (a, b) = (tx.get("a")?, tx.get("b")?);
         if first.replace(false) {
             store.put("a", "9").wait()?;
@@ -165,7 +167,7 @@ fn reads_are_checked_without_writes_and_after_an_error() {
     assert_eq!(node.take_log().last().unwrap(), "log I/O, done: false");
     // REC-33: an error that is based on an old state is not returned.
     let first = Cell::new(true);
-    let failing = store.transact(|tx| {
+    let failing = store.transact(|tx| -> Result<_> {
         tx.put("x", "1")?;
         let a = tx.get("a")?;
         if first.replace(false) {
@@ -174,7 +176,7 @@ fn reads_are_checked_without_writes_and_after_an_error() {
         if a.as_deref() == Some(b"9") { Err(Error::invalid("a is 9")) } else { Ok(()) }
     });
     failing.wait().unwrap();
-    let failing = store.transact(|tx| {
+    let failing = store.transact(|tx| -> Result<_> {
         tx.put("y", "1")?;
         Err::<(), _>(Error::invalid("always fails"))
     });
@@ -185,7 +187,7 @@ fn reads_are_checked_without_writes_and_after_an_error() {
 #[test]
 fn a_rollback_writes_nothing_and_returns() {
     let (node, store) = filled_node();
-    let done = store.transact(|tx| {
+    let done = store.transact(|tx| -> Result<_> {
         tx.put("c", "3")?;
         tx.rollback();
         Ok("no")
@@ -199,7 +201,7 @@ fn a_rollback_writes_nothing_and_returns() {
 fn attempts_are_bounded() {
     let (_, store) = filled_node();
     let ran = Cell::new(0);
-    let always = store.transact(|tx| {
+    let always = store.transact(|tx| -> Result<_> {
         ran.set(ran.get() + 1);
         tx.get("a")?;
         store.put("a", "again").wait()?;
@@ -214,7 +216,7 @@ fn attempts_are_bounded() {
 fn a_compaction_causes_another_attempt() {
     let (_, store) = filled_node();
     let first = Cell::new(true);
-    let read = store.transact(|tx| {
+    let read = store.transact(|tx| -> Result<_> {
         if first.replace(false) {
             let now = store.put("a", "9").wait()?.header.revision;
             store.compact(now).wait()?;
@@ -229,7 +231,7 @@ fn a_compaction_causes_another_attempt() {
 fn hlp_1_a_scoped_function_reaches_only_its_own_keys() {
     let (_, store) = filled_node();
     let scoped = store.scoped("s/");
-    let done = scoped.transact(|tx| {
+    let done = scoped.transact(|tx| -> Result<_> {
         assert_eq!(tx.get("a")?, None);
         assert!(tx.get("").unwrap_err().is_invalid(), "SEL-4");
         tx.put("a", "mine")?;
@@ -243,7 +245,7 @@ fn hlp_1_a_scoped_function_reaches_only_its_own_keys() {
 fn a_transact_call_can_be_awaited() {
     let (_, store) = fake_node(FakeMode::RespondAtOnce);
     let first = Cell::new(true);
-    let done = futures_executor::block_on(store.transact(|tx| {
+    let done = futures_executor::block_on(store.transact(|tx| -> Result<_> {
         tx.get("a")?;
         if first.replace(false) {
             store.put("a", "1").wait()?;
@@ -258,7 +260,7 @@ fn count_runs(
     store: &Store,
     ran: &Cell<u32>,
 ) -> Transact<impl FnMut(&mut Transaction<'_>) -> Result<()>, ()> {
-    store.transact(move |tx| {
+    store.transact(move |tx| -> Result<_> {
         ran.set(ran.get() + 1);
         tx.put("n", ran.get().to_string())
     })

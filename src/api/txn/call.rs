@@ -109,7 +109,7 @@ impl<T: TxnOps, E: TxnOps> TxnCall<T, E> {
     fn request_mut(&mut self) -> &mut TxnRequest {
         let Self { store, op, freshness, timeout, guard, request } = self;
         request.get_or_insert_with(|| {
-            let txn = op.to_command(store.scope());
+            let txn = op.to_command(store);
             let txn = match guard {
                 Some(entry) => txn.and_then(|txn| entry.guard_txn(txn)),
                 None => txn,

@@ -18,13 +18,13 @@ use std::time::Duration;
 
 pub(super) use self::call::{TxnCall, TxnRequest};
 pub use self::compare::{Compare, Operand};
+pub(super) use self::ops::request_command;
 use self::ops::{BranchCommands, BranchOps, BranchResponses, impl_and_as_pair};
 pub use self::ops::{Op, OpResponse, TxnOps};
-pub(super) use self::ops::{OpMethod, mismatch_error};
+pub(crate) use self::ops::{OpMethod, mismatch_error};
 use super::call::impl_call;
 use super::operation::Freshness;
 use super::response::Header;
-use super::scope::Scope;
 use crate::api::Store;
 use crate::coordination::wait_queue::QueueEntry;
 use crate::error::{Error, Result};
@@ -209,12 +209,12 @@ impl<T: TxnOps, E: TxnOps> TxnOp<T, E> {
         TxnOp { compares, then, or_else: or_else.and(ops) }
     }
 
-    fn to_command(&self, scope: &Scope) -> Result<TxnCommand> {
-        let mut success = BranchCommands { scope, ops: Vec::new() };
-        let mut failure = BranchCommands { scope, ops: Vec::new() };
+    fn to_command(&self, store: &Store) -> Result<TxnCommand> {
+        let mut success = BranchCommands { store, ops: Vec::new() };
+        let mut failure = BranchCommands { store, ops: Vec::new() };
         self.then.add_commands(&mut success)?;
         self.or_else.add_commands(&mut failure)?;
-        let compares = self.compares.iter().map(|compare| compare.to_command(scope));
+        let compares = self.compares.iter().map(|compare| compare.to_command(store.scope()));
         let compares = compares.collect::<Result<_>>()?;
         Ok(TxnCommand { compares, success: success.ops, failure: failure.ops })
     }
@@ -239,7 +239,7 @@ impl<T: TxnOps, E: TxnOps> BranchOps for TxnOp<T, E> {
     impl_and_as_pair!();
 
     fn add_commands(&self, commands: &mut BranchCommands<'_>) -> Result<()> {
-        commands.ops.push(OpCommand::Txn(self.to_command(commands.scope)?));
+        commands.ops.push(OpCommand::Txn(self.to_command(commands.store)?));
         Ok(())
     }
 

@@ -120,6 +120,11 @@ impl From<TxnOp<Vec<Op>, Vec<Op>>> for Op {
 /// Collections are tuples of up to eight elements, arrays, `Vec`, `Option`, and `()` for no
 /// operation. The response has the same shape as the operations.
 ///
+/// A request that was not polled yet is an operation too: a put, get, range or delete of a store
+/// handle, which may be typed, or an [`Enqueue`](crate::queue::Enqueue). It keeps the scope of its
+/// own handle, which must belong to the same node as the transaction. The timeout and the freshness
+/// are those of the transaction.
+///
 /// This trait is sealed and cannot be implemented outside of this crate.
 ///
 /// ```no_run
@@ -165,7 +170,8 @@ pub(crate) trait OpMethod: Method + Send {
 
 /// The commands of one branch.
 pub struct BranchCommands<'a> {
-    pub(super) scope: &'a Scope,
+    /// The handle of the transaction.
+    pub(super) store: &'a Store,
     pub(super) ops: Vec<OpCommand>,
 }
 
@@ -197,7 +203,7 @@ impl fmt::Debug for BranchResponses<'_> {
 }
 
 /// Returns the error for a response that does not match its operation, which is a bug.
-pub(in crate::api) fn mismatch_error(response: &OpCommandResponse) -> Error {
+pub(crate) fn mismatch_error(response: &OpCommandResponse) -> Error {
     let text = format!("the response does not match the operation: {response:?}");
     Error::corrupt(text).with_unknown_outcome()
 }
@@ -221,13 +227,43 @@ impl<R, M: OpMethod<Response = R>> BranchOps for Operation<R, M, ()> {
     impl_and_as_pair!();
 
     fn add_commands(&self, commands: &mut BranchCommands<'_>) -> Result<()> {
-        commands.ops.push(self.method().to_command(commands.scope)?);
+        commands.ops.push(self.method().to_command(commands.store.scope())?);
         Ok(())
     }
 
     fn take_response(&self, responses: &mut BranchResponses<'_>) -> Result<R> {
         M::convert_response(responses.store, responses.next()?)
     }
+}
+
+impl<R, M: OpMethod<Response = R, NodeResponse: Send>> BranchOps for Operation<R, M> {
+    type Response = R;
+
+    impl_and_as_pair!();
+
+    fn add_commands(&self, commands: &mut BranchCommands<'_>) -> Result<()> {
+        commands.ops.push(request_command(self, commands.store)?);
+        Ok(())
+    }
+
+    fn take_response(&self, responses: &mut BranchResponses<'_>) -> Result<R> {
+        M::convert_response(self.store(), responses.next()?)
+    }
+}
+
+/// Returns the command with which a request becomes part of a transaction of `store`.
+pub(in crate::api) fn request_command<R, M: OpMethod<Response = R>>(
+    request: &Operation<R, M>,
+    store: &Store,
+) -> Result<OpCommand> {
+    if !request.store().is_on_node_of(store) {
+        return Err(Error::invalid(
+            "an operation belongs to a different node than its transaction",
+        ));
+    }
+    let text = "an operation was polled before it became part of a transaction";
+    let method = request.unsent_method().ok_or_else(|| Error::invalid(text))?;
+    method.to_command(request.store().scope())
 }
 
 impl BranchOps for Op {

@@ -50,7 +50,8 @@ impl Leadership {
     /// Returns the session of this candidate.
     ///
     /// Use it for locks, claims and keys that the leader needs. They are lost together with the
-    /// leadership when the session ends. Resigning does not end the session.
+    /// leadership when the session ends. Resigning does not end the session, and a clone of this
+    /// handle does not keep it open.
     ///
     /// ```no_run
     /// # async fn example(store: quorate::Store) -> quorate::Result<()> {

@@ -24,6 +24,7 @@ mod observe;
 mod run;
 #[cfg(test)]
 mod tests;
+mod work_error;
 
 use std::sync::Arc;
 
@@ -31,6 +32,7 @@ use bytes::Bytes;
 
 pub use self::leadership::Leadership;
 pub use self::observe::{Observed, Observer};
+pub use self::work_error::WorkError;
 use super::guard::LockGuard;
 use super::wait_queue::{
     EnterOptions, LeasedKey, QueueEntry, WaitQueue, WaitQueueChanged, WaitQueueView,
@@ -53,11 +55,10 @@ use crate::mvcc::{IntoBytes, KeyValue};
 /// use quorate::Op;
 /// use std::time::Duration;
 ///
-/// let cron = store.election("cron");
-/// let work = async |lead: &quorate::election::Leadership| {
-///     lead.txn().then(Op::put("last-job", "backup")).await
-/// };
-/// let done = cron.lead(Duration::from_secs(10), "node 3", work).await?;
+/// let lead = store.election("cron").lead(Duration::from_secs(10), "node 3", async |leadership| {
+///     leadership.txn().then(Op::put("last-job", "backup")).await
+/// });
+/// lead.await?;
 /// # Ok(())
 /// # }
 /// ```

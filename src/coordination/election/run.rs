@@ -1,12 +1,13 @@
 //! Running work while a candidate leads.
 
-use std::cell::RefCell;
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use super::{Election, Leadership};
+use bytes::Bytes;
+
+use super::{Election, Leadership, WorkError};
 use crate::api::call::{block_on, wait_for_timer};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::IntoBytes;
@@ -27,17 +28,19 @@ impl Election {
     /// dropped, and everything starts again with a new session. This continues for as long as the
     /// node runs, even if the cluster has no majority for hours.
     ///
-    /// When `work` returns, the candidate resigns, and `lead` returns the result. However, a
-    /// transient error of `work` counts as a loss: [`is_lost`](Error::is_lost),
-    /// [`is_timeout`](Error::is_timeout), [`is_unavailable`](Error::is_unavailable),
-    /// [`is_overloaded`](Error::is_overloaded) and [`is_no_space`](Error::is_no_space). Requests in
-    /// `work` can therefore simply use `?`. To end `lead` with such an error, return it inside
-    /// `Ok`. The node logs these errors at the level `warn`, each kind at most once a minute.
+    /// When `work` returns, the candidate resigns, and `lead` returns the result. The error type is
+    /// the caller's own, such as `anyhow::Error`: see [`WorkError`]. However, a transient error of
+    /// this crate counts as a loss: [`is_lost`](Error::is_lost), [`is_timeout`](Error::is_timeout),
+    /// [`is_unavailable`](Error::is_unavailable), [`is_overloaded`](Error::is_overloaded) and
+    /// [`is_no_space`](Error::is_no_space). Requests in `work` can therefore simply use `?`. To end
+    /// `lead` with such an error, return it inside `Ok`. The node logs these errors at the level
+    /// `warn`, each kind at most once a minute.
     ///
     /// `work` must be able to continue what an earlier leader has begun. Write shared data through
-    /// [`txn`](crate::lock::LockGuard::txn). The closure is cloned for each leadership, so it can
-    /// capture references and types such as [`Store`](crate::Store). To stop, drop the future: the
-    /// candidate then resigns in the background.
+    /// [`txn`](crate::lock::LockGuard::txn). The closure can change what it has captured, and these
+    /// changes last from one leadership to the next.
+    ///
+    /// To stop, drop the future. The candidate then resigns or withdraws in the background.
     ///
     /// # Errors
     ///
@@ -46,40 +49,97 @@ impl Election {
     ///   long or `value` is too large
     /// - [`is_overloaded`](Error::is_overloaded) if the node has too many pending timers
     /// - any other error of `work`
-    pub async fn lead<T>(
+    ///
+    /// ```no_run
+    /// # async fn example(
+    /// #     store: quorate::Store, mut files: tokio::sync::mpsc::Receiver<String>,
+    /// #     stop: tokio::sync::oneshot::Receiver<()>,
+    /// # ) -> anyhow::Result<()> {
+    /// use quorate::Op;
+    /// use std::time::Duration;
+    ///
+    /// let mut imported = 0;
+    /// tokio::select! {
+    ///     ended = store.election("import").lead(Duration::from_secs(10), "node 3", async |lead| {
+    ///         while let Some(path) = files.recv().await {
+    ///             lead.txn().then(Op::put(&path, std::fs::read(&path)?)).await?;
+    ///             imported += 1;
+    ///         }
+    ///         anyhow::Ok(())
+    ///     }) => ended?,
+    ///     _ = stop => {}
+    /// }
+    /// println!("{imported} files imported");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # In a spawned task
+    ///
+    /// If the future must be `Send`, write `async move`, and let the closure own what it captures.
+    /// The compiler cannot prove `Send` for a closure that holds a reference, and reports that an
+    /// implementation "is not general enough". [`Store`](crate::Store) and the other handles are
+    /// cheap to clone, and the leadership has its [`store`](crate::lock::LockGuard::store). If the
+    /// closure needs references, use [`lead_cloned`](Self::lead_cloned).
+    ///
+    /// ```no_run
+    /// # fn example(store: quorate::Store, mut keys: tokio::sync::mpsc::Receiver<String>) {
+    /// use std::time::Duration;
+    ///
+    /// tokio::spawn(store.election("audit").lead(Duration::from_secs(10), "a", async move |lead| {
+    ///     while let Some(key) = keys.recv().await {
+    ///         println!("{:?}", lead.store().get(key).await?.kv);
+    ///     }
+    ///     anyhow::Ok(())
+    /// }));
+    /// # }
+    /// ```
+    pub fn lead<T, E, K, V, F>(
         &self,
         ttl: Duration,
-        value: impl IntoBytes,
-        // With `AsyncFnMut`, the compiler could not prove that the future is `Send`.
-        work: impl AsyncFnOnce(&Leadership) -> Result<T> + Clone,
-    ) -> Result<T> {
-        let value = value.into_bytes();
-        let mut logged = None;
-        loop {
-            let result = async {
-                let session = self.store.session(ttl).await?;
-                let leadership = self.campaign(&session, value.clone()).await?;
-                leadership.run(work.clone()).await?
-            };
-            match result.await {
-                Err(error) if can_pass(&error) => {
-                    self.log_error(&error, &mut logged);
-                    wait_for_timer(&**self.store.node(), CAMPAIGN_PAUSE).await?;
+        value: V,
+        mut work: F,
+    ) -> impl Future<Output = Result<T, E>> + use<T, E, K, V, F>
+    where
+        E: WorkError<K>,
+        V: IntoBytes,
+        F: AsyncFnMut(&Leadership) -> Result<T, E>,
+    {
+        let mut candidate = Candidate::new(self, ttl, value);
+        async move {
+            loop {
+                if let Some(result) = candidate.lead_once(&mut work).await.transpose() {
+                    return result;
                 }
-                ended => return ended,
             }
         }
     }
 
-    /// Logs an error after which [`lead`](Self::lead) continues.
+    /// Like [`lead`](Self::lead), but runs a clone of `work` in each leadership.
     ///
-    /// `logged` is the kind and the time of the last error that was logged.
-    fn log_error(&self, error: &Error, logged: &mut Option<(ErrorKind, Instant)>) {
-        let now = self.store.node().now();
-        if logged.is_none_or(|(kind, at)| kind != error.kind() || now.since(at) >= LOG_PAUSE) {
-            *logged = Some((error.kind(), now));
-            let election = self.name.escape_ascii();
-            tracing::warn!(%election, %error, "an election continues after an error");
+    /// Use this in a spawned task if the closure must hold shared references, such as `&self`.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`lead`](Self::lead).
+    pub fn lead_cloned<T, E, K, V, F>(
+        &self,
+        ttl: Duration,
+        value: V,
+        work: F,
+    ) -> impl Future<Output = Result<T, E>> + use<T, E, K, V, F>
+    where
+        E: WorkError<K>,
+        V: IntoBytes,
+        F: AsyncFnOnce(&Leadership) -> Result<T, E> + Clone,
+    {
+        let mut candidate = Candidate::new(self, ttl, value);
+        async move {
+            loop {
+                if let Some(result) = candidate.lead_once(work.clone()).await.transpose() {
+                    return result;
+                }
+            }
         }
     }
 
@@ -106,23 +166,72 @@ impl Election {
     /// })
     /// # }
     /// ```
-    pub fn lead_blocking<T>(
+    pub fn lead_blocking<T, E: WorkError<K>, K>(
         &self,
         ttl: Duration,
         value: impl IntoBytes,
-        work: impl FnMut(&Leadership) -> Result<T>,
-    ) -> Result<T> {
-        let work = &RefCell::new(work);
-        let lead = async |leadership: &Leadership| (work.borrow_mut())(leadership);
+        mut work: impl FnMut(&Leadership) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let lead = async |leadership: &Leadership| work(leadership);
         run_blocking(&**self.store.node(), self.lead(ttl, value, lead))
     }
 }
 
+/// A candidate that campaigns again after every loss.
+struct Candidate {
+    election: Election,
+    ttl: Duration,
+    value: Bytes,
+    /// The kind and the time of the last error that was logged.
+    logged: Option<(ErrorKind, Instant)>,
+}
+
+impl Candidate {
+    fn new(election: &Election, ttl: Duration, value: impl IntoBytes) -> Self {
+        Self { election: election.clone(), ttl, value: value.into_bytes(), logged: None }
+    }
+
+    /// Campaigns and runs `work`. After a transient error, pauses and returns `None`.
+    async fn lead_once<T, E: WorkError<K>, K>(
+        &mut self,
+        work: impl AsyncFnOnce(&Leadership) -> Result<T, E>,
+    ) -> Result<Option<T>, E> {
+        let result = async {
+            let session = self.election.store.session(self.ttl).await?;
+            let leadership = self.election.campaign(&session, self.value.clone()).await?;
+            leadership.run(work).await
+        };
+        match result.await {
+            Ok(Ok(value)) => return Ok(Some(value)),
+            Ok(Err(failure)) => match failure.store_error().filter(|error| can_pass(error)) {
+                Some(error) => self.log_error(error),
+                None => return Err(failure),
+            },
+            Err(error) if can_pass(&error) => self.log_error(&error),
+            Err(error) => return Err(error.into()),
+        }
+        wait_for_timer(&**self.election.store.node(), CAMPAIGN_PAUSE).await?;
+        Ok(None)
+    }
+
+    fn log_error(&mut self, error: &Error) {
+        let now = self.election.store.node().now();
+        if self.logged.is_none_or(|(kind, at)| kind != error.kind() || now.since(at) >= LOG_PAUSE) {
+            self.logged = Some((error.kind(), now));
+            let election = self.election.name.escape_ascii();
+            tracing::warn!(%election, %error, "an election continues after an error");
+        }
+    }
+}
+
 /// Blocks the thread until `steps` complete.
-fn run_blocking<T>(node: &dyn NodeApi, steps: impl Future<Output = Result<T>>) -> Result<T> {
+fn run_blocking<T, E: From<Error>>(
+    node: &dyn NodeApi,
+    steps: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
     let mut steps = pin!(steps);
     block_on(node, None, |context| steps.as_mut().poll(context))
-        .unwrap_or_else(|| Err(node.shutdown_error()))
+        .unwrap_or_else(|| Err(node.shutdown_error().into()))
 }
 
 /// Returns whether the error is transient, so that the candidate can lead again later.
@@ -150,6 +259,8 @@ impl Leadership {
     /// A future can only be dropped at an `await`, so the code up to the next `await` still runs,
     /// even if another candidate leads by then. Therefore write shared data through
     /// [`txn`](crate::lock::LockGuard::txn).
+    ///
+    /// If the future of `run` is dropped, the leader resigns in the background.
     ///
     /// # Errors
     ///

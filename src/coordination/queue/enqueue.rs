@@ -3,13 +3,15 @@
 use bytes::Bytes;
 
 use crate::api::call::{Method, SubmitContext, Submitted};
-use crate::api::kv::write_error;
+use crate::api::kv::op_response;
 use crate::api::operation::Operation;
-use crate::api::{Header, Store};
+use crate::api::txn::{OpMethod, mismatch_error};
+use crate::api::{Header, Scope, Store};
 use crate::coordination::{Session, map_missing_lease, session_lease};
 use crate::error::{Error, Result};
 use crate::ids::{LeaseId, Revision};
 use crate::state_machine::queue::EnqueueCommand;
+use crate::state_machine::txn::{OpCommand, OpCommandResponse};
 use crate::state_machine::{Command, CommandResponse};
 
 /// A request that adds an item to a queue.
@@ -19,6 +21,9 @@ use crate::state_machine::{Command, CommandResponse};
 ///
 /// The request is a single write. When it completes, a majority of the members has the item on
 /// disk.
+///
+/// The request can also be an operation of a transaction, so that the item is added together with
+/// other changes, or only while a lock is held. The items of one transaction keep their order.
 ///
 /// Dropping the request before it is polled has no effect. Dropping it later only ends the wait:
 /// the item may still be enqueued, once.
@@ -40,6 +45,18 @@ use crate::state_machine::{Command, CommandResponse};
 /// # Ok(())
 /// # }
 /// ```
+///
+/// A scheduler adds a job and records that it has done so, but only while it leads:
+///
+/// ```no_run
+/// # async fn example(leadership: quorate::election::Leadership) -> quorate::Result<()> {
+/// use quorate::Op;
+///
+/// let jobs = leadership.store().queue("jobs");
+/// leadership.txn().then(jobs.enqueue("backup")).then(Op::put("last-run", "03:00")).await?;
+/// # Ok(())
+/// # }
+/// ```
 pub type Enqueue = Operation<EnqueueResponse, EnqueueMethod>;
 
 /// The response to an [`Enqueue`] request.
@@ -48,7 +65,7 @@ pub type Enqueue = Operation<EnqueueResponse, EnqueueMethod>;
 pub struct EnqueueResponse {
     /// The member that has responded, and the revision of the item.
     pub header: Header,
-    /// The revision of the item, which identifies it in its queue.
+    /// The [revision](crate::queue::QueueItem::revision) of the item.
     pub revision: Revision,
 }
 
@@ -67,6 +84,12 @@ pub struct EnqueueMethod {
 impl EnqueueMethod {
     pub(super) fn new(queue: Result<Bytes>, priority: u16, value: Bytes) -> Self {
         Self { queue, priority, value, lease: Ok(LeaseId::default()), has_session: false }
+    }
+
+    fn command(&self) -> Result<EnqueueCommand> {
+        let lease = self.lease.as_ref().copied().map_err(Error::duplicate)?;
+        let queue = self.queue.as_ref().map_err(Error::duplicate)?.clone();
+        Ok(EnqueueCommand { queue, priority: self.priority, value: self.value.clone(), lease })
     }
 }
 
@@ -98,22 +121,26 @@ impl Method for EnqueueMethod {
     const IS_WRITE: bool = true;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
-        let lease = self.lease.as_ref().copied().map_err(Error::duplicate)?;
-        let queue = self.queue.as_ref().map_err(Error::duplicate)?.clone();
-        let value = self.value.clone();
-        let enqueue = EnqueueCommand { queue, priority: self.priority, value, lease };
-        context.write(&Command::Enqueue(enqueue))
+        context.write(&Command::Enqueue(self.command()?))
     }
 
     fn finish(&mut self, store: &Store, response: CommandResponse) -> Result<EnqueueResponse> {
-        match response {
-            CommandResponse::Put { revision, .. } => {
-                Ok(EnqueueResponse { header: Header::new(store, revision), revision })
-            }
-            other => {
-                let error = write_error("enqueue", other);
-                Err(if self.has_session { map_missing_lease(error) } else { error })
-            }
-        }
+        let response = op_response("enqueue", response)
+            .map_err(|error| if self.has_session { map_missing_lease(error) } else { error })?;
+        Self::convert_response(store, response)
+    }
+}
+
+impl OpMethod for EnqueueMethod {
+    /// The directory of the queue has the prefix of the scope already.
+    fn to_command(&self, _: &Scope) -> Result<OpCommand> {
+        self.command().map(OpCommand::Enqueue)
+    }
+
+    fn convert_response(store: &Store, response: OpCommandResponse) -> Result<EnqueueResponse> {
+        let OpCommandResponse::Put { revision, .. } = response else {
+            return Err(mismatch_error(&response));
+        };
+        Ok(EnqueueResponse { header: Header::new(store, revision), revision })
     }
 }

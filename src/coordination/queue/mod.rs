@@ -45,6 +45,7 @@ use crate::api::operation::Operation;
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::IntoBytes;
+use crate::state_machine::queue::item_range;
 
 /// The end of the error "the deadline passed before ..", for calls that wait for an item.
 const WAIT_GOAL: &str = "an item was available";
@@ -118,9 +119,11 @@ pub struct QueueItem {
     /// To use it in a key, format it with a fixed length, such as `{:020}`. Otherwise the key with
     /// revision 103 comes before the one with 85.
     ///
-    /// It is unique among the items of a queue, so a consumer can detect an item that it receives
-    /// twice.
+    /// Together with [`index`](Self::index), it is unique among the items of a queue. So a consumer
+    /// can detect an item that it receives twice.
     pub revision: Revision,
+    /// Orders the items that one transaction has enqueued. It is 0 for the first or only one.
+    pub index: u16,
     /// The priority, or 0 if the item was added with [`Queue::enqueue`].
     pub priority: u16,
     /// The value that was enqueued.
@@ -140,6 +143,43 @@ impl Queue {
     fn enqueue_with_priority(&self, priority: u16, value: Bytes) -> Enqueue {
         let directory = self.shared.check_name().map(|()| self.shared.full_directory.clone());
         Operation::request(&self.shared.store, EnqueueMethod::new(directory, priority, value))
+    }
+
+    /// Returns the number of items, including those that are claimed but not yet acknowledged.
+    ///
+    /// The read is linearizable. It also counts other keys that begin like items: with the name of
+    /// the queue, "/p" and a digit.
+    ///
+    /// # Errors
+    ///
+    /// [`is_invalid`](crate::Error::is_invalid) if the name is empty. Otherwise the errors of
+    /// [`Get`](crate::kv::Get).
+    ///
+    /// ```no_run
+    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// let jobs = store.queue("jobs");
+    /// if jobs.len().await? < 1000 {
+    ///     jobs.enqueue("sweep the yard").await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn len(&self) -> Call<u64> {
+        self.count_items(|count| count)
+    }
+
+    /// Returns whether the queue has no items: see [`len`](Self::len).
+    pub fn is_empty(&self) -> Call<bool> {
+        self.count_items(|count| count == 0)
+    }
+
+    fn count_items<T: 'static>(&self, convert: fn(u64) -> T) -> Call<T> {
+        let queue = Arc::clone(&self.shared);
+        Call::new(&self.shared.store, async move |context| {
+            queue.check_name()?;
+            let items = queue.store.range(item_range(&queue.directory)).count_only();
+            Ok(convert(context.run(items).await?.count))
+        })
     }
 
     /// Dequeues the first item, after waiting until there is one.

@@ -15,9 +15,7 @@ use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::managed_lease::PendingDeletion;
 use crate::mvcc::KeyValue;
-use crate::state_machine::queue::{
-    ClaimTag, TakeCommand, UnclaimCommand, claim_key, item_priority,
-};
+use crate::state_machine::queue::{ClaimTag, ItemName, TakeCommand, UnclaimCommand, claim_key};
 use crate::state_machine::{Command, CommandResponse};
 use crate::sync::atomic::{AtomicBool, Ordering};
 
@@ -179,9 +177,10 @@ impl TakeMethod {
     }
 
     fn taken_item(&self, kv: &KeyValue, taken_at: Revision) -> TakenItem {
-        // The state machine returns only keys with a priority.
-        let priority = item_priority(&self.queue.full_directory, kv.key()).unwrap_or_default();
-        let item = QueueItem { revision: kv.create_revision(), priority, value: kv.value_bytes() };
+        // The state machine returns only keys of items.
+        let name = ItemName::parse(&self.queue.full_directory, kv.key()).unwrap_or_default();
+        let ItemName { priority, revision, index } = name;
+        let item = QueueItem { revision, index, priority, value: kv.value_bytes() };
         TakenItem { item, full_key: Bytes::copy_from_slice(kv.key()), taken_at }
     }
 }

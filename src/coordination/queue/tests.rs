@@ -9,7 +9,7 @@ use crate::api::tests::fake::stepping::{all_keys, open_session, poll_once, respo
 use crate::api::tests::fake::{FakeMode, FakeResponse};
 use crate::error::ErrorKind;
 use crate::ids::Revision;
-use crate::state_machine::queue::{MAX_EXAMINED, claim_key, item_priority, item_range};
+use crate::state_machine::queue::{ItemName, MAX_EXAMINED, claim_key, item_range};
 use crate::{Op, Session};
 
 fn enqueue(queue: &Queue, value: &'static str) -> Revision {
@@ -347,11 +347,16 @@ fn hlp_1_a_scoped_queue_is_within_its_prefix() {
 
 #[test]
 fn only_items_have_a_priority() {
+    let item_priority = |queue, key| ItemName::parse(queue, key).map(|name| name.priority);
+    let second = ItemName::parse(b"q/", b"q/p00005-00000000000000a7-001f");
+    assert_eq!(second, Some(ItemName { priority: 5, revision: Revision::new(0xa7), index: 0x1f }));
     let item = b"q/p00005-00000000000000a7";
     let claim = claim_key(b"q/", item);
     assert_eq!((item_priority(b"q/", item), claim), (Some(5), "q/~p00005-00000000000000a7".into()));
     assert!(item_range(b"q/").contains(item));
-    let others: [&[u8]; 5] = [
+    let others: [&[u8]; 7] = [
+        b"q/p00005-00000000000000a7-1",
+        b"q/p00005-00000000000000a7-0001/p00000-0000000000000001",
         b"q/~p00005-00000000000000a7",
         b"q/p00005-00000000000000a",
         b"q/p00005-00000000000000aG",

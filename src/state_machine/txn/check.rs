@@ -77,6 +77,7 @@ impl TxnCommand {
                 OpCommand::Range(query) => query.check()?,
                 OpCommand::Put(put) => put.check()?,
                 OpCommand::Delete(delete) => delete.range.check()?,
+                OpCommand::Enqueue(enqueue) => KeyRange::key(enqueue.queue.clone()).check()?,
                 OpCommand::Txn(txn) => {
                     let Some(depth) = depth.checked_sub(1) else {
                         let text = format!("transactions nested too deeply (limit {MAX_DEPTH})");
@@ -132,7 +133,7 @@ fn write_set(ops: &[OpCommand]) -> Result<WriteSet<'_>, DuplicateWrite<'_>> {
     for op in ops {
         let mut writes = WriteSet::default();
         match op {
-            OpCommand::Range(_) => {}
+            OpCommand::Range(_) | OpCommand::Enqueue(_) => {}
             OpCommand::Put(put) => drop(writes.puts.insert(put.key.as_ref())),
             OpCommand::Delete(delete) => writes.deletes.push(&delete.range),
             OpCommand::Txn(txn) => {

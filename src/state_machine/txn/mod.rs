@@ -34,6 +34,7 @@ pub(super) use self::run::{DeleteProgress, TxnRun};
 
 use bytes::Bytes;
 
+use super::queue::EnqueueCommand;
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyRange, KeyValue, Query, RangePage};
 
@@ -89,6 +90,8 @@ pub enum OpCommand {
     Delete(DeleteCommand),
     /// Nested up to [`MAX_DEPTH`] levels.
     Txn(TxnCommand),
+    /// Becomes a put before the transaction starts (`queue.rs`).
+    Enqueue(EnqueueCommand),
 }
 
 /// A condition on a key, or on every key in a range.
@@ -159,6 +162,7 @@ impl TxnCommand {
             OpCommand::Put(put) if !put.prev => {
                 Some(OpCommandResponse::Put { revision, prev: None })
             }
+            OpCommand::Enqueue(_) => Some(OpCommandResponse::Put { revision, prev: None }),
             _ => None,
         };
         let responses = self.branch(succeeded).iter().map(put).collect::<Option<_>>()?;

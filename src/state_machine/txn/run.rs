@@ -188,7 +188,7 @@ impl TxnCommand {
             match op {
                 OpCommand::Range(query) => validate_read(query, view)?,
                 OpCommand::Put(put) => put.validate(view, leases)?,
-                OpCommand::Delete(_) => {}
+                OpCommand::Delete(_) | OpCommand::Enqueue(_) => {}
                 OpCommand::Txn(txn) => txn.decide(view, leases, attributes, path)?,
             }
         }
@@ -314,6 +314,7 @@ impl TxnRun {
                 self.deletion = Some((delete, DeleteProgress::new(self.with_responses)));
             }
             OpCommand::Txn(txn) => self.enter(txn, &step.view())?,
+            OpCommand::Enqueue(_) => return Err(Error::corrupt("an item of a queue has no key")),
         }
         Ok(())
     }

@@ -41,7 +41,7 @@ fn paths(ops: &[OpCommand]) -> Vec<Vec<&OpCommand>> {
     let mut all = vec![Vec::new()];
     for op in ops {
         let next = match op {
-            OpCommand::Range(_) => continue,
+            OpCommand::Range(_) | OpCommand::Enqueue(_) => continue,
             OpCommand::Put(_) | OpCommand::Delete(_) => vec![vec![op]],
             OpCommand::Txn(txn) => [paths(&txn.success), paths(&txn.failure)].concat(),
         };

@@ -153,6 +153,10 @@ fn op(op: &OpCommand) -> quorate::Op {
             let nested = nested.fold(quorate::Op::txn(), TxnOp::when);
             nested.then(ops(&txn.success)).or_else(ops(&txn.failure)).into()
         }
+        // No random call contains one: `hold/queue.rs` enqueues in transactions.
+        OpCommand::Enqueue(_) => {
+            quorate::Op::from(quorate::Op::txn().then(ops(&[])).or_else(ops(&[])))
+        }
     }
 }
 

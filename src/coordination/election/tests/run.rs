@@ -40,7 +40,7 @@ fn rec_44_a_candidate_leads_again_after_every_loss() {
     assert!(token > leader.token);
     assert_eq!((count_candidates(&store), store.leases().wait().unwrap().leases.len()), (0, 0));
 
-    let token = store.election("e").lead_blocking(TTL, "one", |leadership| Ok(leadership.token()));
+    let token = store.election("e").lead_blocking(TTL, "one", |it| Ok::<_, Error>(it.token()));
     assert!(token.unwrap() > leader.token);
 }
 
@@ -67,7 +67,7 @@ fn a_leader_can_use_its_own_session() {
 fn rec_44_errors_that_occur_at_once_cause_no_busy_loop() {
     let (node, store) = responding_node();
     let election = store.election("e");
-    let mut lead = pin!(election.lead(TTL, "one", async |_| Ok(7)));
+    let mut lead = pin!(election.lead(TTL, "one", async |_| Ok::<_, Error>(7)));
     for kind in [ErrorKind::Overloaded, ErrorKind::NoSpace, ErrorKind::Unavailable] {
         node.set_response(FakeResponse::Fail(kind));
         assert!((0..10).all(|_| poll_once(&mut lead).is_none()));
@@ -83,8 +83,9 @@ fn rec_44_an_error_that_cannot_pass_ends_the_candidate() {
     let (node, store) = responding_node();
     let lead = |name: &str| {
         let election = store.election(name.to_owned());
-        let ended = poll_once(&mut pin!(election.lead(TTL, "one", async |_| Ok(7)))).unwrap();
-        let blocking = election.lead_blocking(TTL, "one", |_| Ok(7));
+        let ended =
+            poll_once(&mut pin!(election.lead(TTL, "one", async |_| Ok::<_, Error>(7)))).unwrap();
+        let blocking = election.lead_blocking(TTL, "one", |_| Ok::<_, Error>(7));
         assert_eq!(ended.as_ref().err().map(Error::kind), blocking.err().map(|it| it.kind()));
         ended
     };

@@ -66,7 +66,9 @@ impl Model {
         branch.steps.iter().try_for_each(|step| match step {
             ChosenOp::Op(OpCommand::Put(put)) => self.can_put(put),
             ChosenOp::Op(OpCommand::Range(query)) => self.can_read(query.at),
-            ChosenOp::Op(OpCommand::Delete(_) | OpCommand::Txn(_)) => Ok(()),
+            ChosenOp::Op(OpCommand::Delete(_) | OpCommand::Txn(_) | OpCommand::Enqueue(_)) => {
+                Ok(())
+            }
             ChosenOp::Txn(branch) => self.can_run(branch),
         })
     }
@@ -80,7 +82,8 @@ impl Model {
                 ChosenOp::Op(OpCommand::Put(put)) => self.put(put, at),
                 ChosenOp::Op(OpCommand::Delete(delete)) => self.delete(delete, at),
                 ChosenOp::Op(OpCommand::Range(query)) => self.page(query, self.revision),
-                ChosenOp::Op(OpCommand::Txn(_)) => continue, // `choose` returns no such step
+                // `choose` returns no such transaction, and no call of the model enqueues.
+                ChosenOp::Op(OpCommand::Txn(_) | OpCommand::Enqueue(_)) => continue,
                 ChosenOp::Txn(branch) => {
                     let (revision, responses) = (Revision::default(), self.run(branch, at));
                     CallResponse::Txn { revision, succeeded: branch.succeeded, responses }

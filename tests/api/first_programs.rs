@@ -1,0 +1,225 @@
+//! Programs as an application writes them: with its own errors, `select!` and spawned tasks.
+
+use std::error::Error as StdError;
+use std::time::Duration;
+use std::{fs, io};
+
+use anyhow::Context;
+use quorate::{Compare, Op};
+use tokio::sync::mpsc;
+
+use super::cluster::{TestCluster, value};
+
+const TTL: Duration = Duration::from_secs(60);
+
+#[derive(Debug, thiserror::Error)]
+enum AppError {
+    #[error("the store failed")]
+    Store(#[from] quorate::Error),
+    #[error("invalid JSON")]
+    Json(#[from] serde_json::Error),
+}
+
+#[tokio::test]
+async fn rec_44_lead_returns_the_error_type_of_its_work() {
+    let cluster = TestCluster::open(1);
+    let election = cluster.store(0).election("e");
+    let missing = cluster.dir(0).join("missing");
+    let read = election.lead(TTL, "a", async |lead| {
+        lead.txn().then(Op::put("k", fs::read(&missing)?)).await?;
+        anyhow::Ok(())
+    });
+    let error = read.await.unwrap_err();
+    assert_eq!(error.downcast_ref::<io::Error>().unwrap().kind(), io::ErrorKind::NotFound);
+
+    let parse = election.lead(TTL, "a", async |_| Ok(serde_json::from_str::<u8>("{")?));
+    assert!(matches!(parse.await, Err(AppError::Json(_))));
+    let nameless = cluster.store(0).election("").lead(TTL, "a", async |_| Ok(()));
+    assert!(matches!(nameless.await, Err(AppError::Store(error)) if error.is_invalid()));
+    assert_eq!(election.leader().await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn rec_44_a_transient_error_inside_another_type_counts_as_a_loss() {
+    let cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    let time_out = || store.queue("empty").dequeue().timeout(Duration::ZERO);
+    let mut terms = 0;
+    let with_context = store.election("e").lead(TTL, "a", async |_| {
+        terms += 1;
+        if terms == 1 {
+            time_out().await.context("cannot read a job")?;
+        }
+        anyhow::Ok(())
+    });
+    with_context.await.unwrap();
+    let with_enum = store.election("e").lead(TTL, "a", async |_| -> Result<(), AppError> {
+        terms += 1;
+        if terms == 3 {
+            time_out().await?;
+        }
+        Ok(())
+    });
+    with_enum.await.unwrap();
+    let boxed = store.election("e").lead(TTL, "a", async |_| -> Result<(), Box<dyn StdError>> {
+        terms += 1;
+        if terms == 5 {
+            time_out().await?;
+        }
+        Ok(())
+    });
+    boxed.await.unwrap();
+    assert_eq!(terms, 6);
+}
+
+#[tokio::test]
+async fn lead_is_a_temporary_in_select_and_changes_what_it_captures() -> anyhow::Result<()> {
+    let cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    let (sender, mut numbers) = mpsc::channel(3);
+    for text in ["1", "2", "3"] {
+        sender.send(text).await?;
+    }
+    let mut seen = Vec::new();
+    tokio::select! {
+        ended = store.election("e").lead(TTL, "a", async |lead| {
+            while let Some(text) = numbers.recv().await {
+                seen.push(serde_json::from_str::<u8>(text)?);
+                lead.txn().then(store.queue("seen").enqueue(text)).await?;
+            }
+            anyhow::Ok(())
+        }) => panic!("the channel is open, but the work has ended with {ended:?}"),
+        result = async {
+            while store.queue("seen").dequeue().await?.value != "3" {}
+            anyhow::Ok(())
+        } => result?,
+    }
+    assert_eq!(seen, [1, 2, 3]);
+    // The dropped leader resigns long before its session would expire.
+    let session = store.session(TTL).await?;
+    drop(store.election("e").campaign(&session, "b").timeout(TTL / 2).await?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lead_runs_in_a_spawned_task() -> anyhow::Result<()> {
+    let cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    let (sender, mut keys) = mpsc::channel::<String>(1);
+    let mut count = 0;
+    let owning = tokio::spawn(store.election("e").lead(TTL, "a", async move |lead| {
+        while let Some(key) = keys.recv().await {
+            lead.txn().then(Op::put(key, "")).await?;
+            count += 1;
+        }
+        anyhow::Ok(count)
+    }));
+    sender.send("k".to_owned()).await?;
+    drop(sender);
+    assert_eq!(owning.await??, 1);
+    let borrowing = tokio::spawn(async move {
+        store.election("e").lead_cloned(TTL, "a", async |_| store.get("k").await).await
+    });
+    assert!(borrowing.await??.kv.is_some());
+    Ok(())
+}
+
+#[tokio::test]
+async fn rec_33_transact_returns_the_error_type_of_its_function() -> anyhow::Result<()> {
+    let cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    let add = |key: &'static str| {
+        store.transact(move |tx| -> Result<u32, AppError> {
+            tx.put("touched", key)?;
+            let number: u32 = serde_json::from_slice(&tx.get(key)?.unwrap_or_default())?;
+            tx.put(key, (number + 1).to_string())?;
+            Ok(number + 1)
+        })
+    };
+    store.put("n", "41").await?;
+    assert_eq!(tokio::spawn(add("n")).await??.value, 42);
+    assert!(matches!(add("missing").await, Err(AppError::Json(_))));
+    assert!(matches!(add("").await, Err(AppError::Store(error)) if error.is_invalid()));
+    assert_eq!(value(&store, "touched").unwrap(), b"n");
+    Ok(())
+}
+
+#[tokio::test]
+async fn rec_47_a_scheduler_enqueues_only_while_it_leads() -> anyhow::Result<()> {
+    let cluster = TestCluster::open(3);
+    let (store, queue) = (cluster.store(0), cluster.store(0).queue("jobs"));
+    let session = store.session(TTL).await?;
+    let leadership = store.election("e").campaign(&session, "a").await?;
+    assert!(queue.is_empty().await?);
+
+    leadership.txn().then(queue.enqueue("a")).await?;
+    let batch = ["b", "c", "d"].map(|job| queue.enqueue(job));
+    let done = leadership.txn().then(batch).then(Op::put("last-run", "1")).await?;
+    let skipped = leadership.txn().when(Compare::absent("last-run")).then(queue.enqueue("x"));
+    assert!(!skipped.await?.succeeded());
+    leadership.transact(|tx| tx.enqueue(queue.enqueue("e"))).await?;
+
+    // Another member deposes the leader, whose own member may not know that yet.
+    cluster.store(1).delete(leadership.key().clone()).await?;
+    assert!(leadership.txn().then(queue.enqueue("x")).await.unwrap_err().is_lost());
+    let late = leadership.transact(|tx| tx.enqueue(queue.enqueue("x")));
+    assert!(late.await.unwrap_err().is_lost());
+    let foreign = cluster.store(1).txn().then(queue.enqueue("x"));
+    assert!(foreign.await.unwrap_err().is_invalid());
+
+    let elsewhere = cluster.store(2).queue("jobs");
+    assert_eq!(elsewhere.len().await?, 5);
+    assert_eq!(elsewhere.dequeue().await?.value, "a");
+    for (index, job) in (0..).zip(["b", "c", "d"]) {
+        let item = elsewhere.dequeue().await?;
+        assert_eq!((item.revision, item.index), (done.header.revision, index));
+        assert_eq!(item.value, job);
+    }
+    assert_eq!(elsewhere.dequeue().await?.value, "e");
+    cluster.assert_equal_hashes();
+    Ok(())
+}
+
+#[tokio::test]
+async fn rec_14_a_function_commits_only_while_its_lock_is_held() -> anyhow::Result<()> {
+    let cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    let session = store.session(TTL).await?;
+    let guard = store.lock("stock").acquire(&session).await?;
+    let mut attempts = 0;
+    let sold = guard.transact(|tx| {
+        attempts += 1;
+        if tx.get("shoes")?.is_none() {
+            store.put("shoes", "41").wait()?;
+        }
+        tx.put("shoes", "40")
+    });
+    sold.await?;
+    assert_eq!(attempts, 2, "a conflict is not a loss");
+    let late = guard.transact(|tx| {
+        store.delete(guard.key().clone()).wait()?;
+        tx.put("shoes", "39")
+    });
+    assert!(late.await.unwrap_err().is_lost());
+    assert_eq!(value(&store, "shoes").unwrap(), b"40");
+    Ok(())
+}
+
+#[tokio::test]
+async fn rec_3_a_session_ends_with_its_last_clone_or_when_one_is_closed() -> anyhow::Result<()> {
+    let cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    let session = store.session(TTL).await?;
+    let (lock, clone) = (store.lock("l"), session.clone());
+    let guard = tokio::spawn(async move { lock.acquire(&clone).await }).await??;
+    let last = session.clone();
+    drop(session);
+    assert!(!guard.is_lost() && !last.is_lost());
+    drop(last);
+    assert!(guard.is_lost());
+
+    let session = store.session(TTL).await?;
+    session.clone().close().await?;
+    assert!(session.is_lost() && store.leases().await?.leases.is_empty());
+    Ok(())
+}

@@ -68,7 +68,8 @@ impl Peer {
 /// that was down does not know the members that have joined meanwhile, and learns of them in this
 /// way. The node ignores everything else that such a sender says. Also deliver urgent envelopes
 /// that were sent to another id at this address: a member that [rejoins](crate::Config::rejoin) may
-/// know only former ids.
+/// know only former ids. Do not keep such a connection, because its address may be outdated: close
+/// it soon, and resolve the address again.
 ///
 /// When the node is [closed](crate::Node::close), it drops the transport after the last `send`.
 /// Implement `Drop` to close connections and ports.

@@ -90,7 +90,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     ),
     (
         &["std::fs"],
-        &["src/storage/vfs/disk.rs"],
+        &["src/storage/vfs/disk.rs", "crates/quorate-tcp/src/tls/files.rs"],
         "use Vfs for file access, so that tests can inject faults",
     ),
     (

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
+use quorate_tcp::internals::HostResolver;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::server::{listener, process};
 use crate::settings::{SettingValues, Url};
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs a gateway until a signal arrives.
 pub(crate) async fn run(values: &SettingValues) -> Result<()> {
@@ -37,14 +36,15 @@ pub(crate) async fn run(values: &SettingValues) -> Result<()> {
 /// Passes each connection to the next endpoint that accepts it.
 pub(crate) struct Gateway {
     /// The addresses, each with the time at which it has last failed.
-    endpoints: Vec<(String, Mutex<Option<Instant>>)>,
+    endpoints: Vec<(HostResolver, Mutex<Option<Instant>>)>,
     connections: AtomicUsize,
     retry_delay: Duration,
 }
 
 impl Gateway {
     pub(crate) fn new(addresses: impl IntoIterator<Item = String>, retry_delay: Duration) -> Self {
-        let endpoints = addresses.into_iter().map(|it| (it, Mutex::new(None))).collect();
+        let endpoints =
+            addresses.into_iter().map(|it| (HostResolver::new(&it), Mutex::new(None))).collect();
         Self { endpoints, connections: AtomicUsize::new(0), retry_delay }
     }
 
@@ -69,16 +69,14 @@ impl Gateway {
         order.sort_by_cached_key(|(_, failed)| {
             failed.lock().is_some_and(|time| time.elapsed() < self.retry_delay)
         });
-        for (address, failed) in order {
-            let result = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-            match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        for (host, failed) in order {
+            match host.connect().await {
                 Ok(member) => {
                     *failed.lock() = None;
-                    let _ = member.set_nodelay(true);
                     return Some(member);
                 }
                 Err(error) if failed.lock().replace(Instant::now()).is_none() => {
-                    tracing::warn!(address, %error, "cannot connect to an endpoint");
+                    tracing::warn!(address = host.host(), %error, "cannot connect to an endpoint");
                 }
                 Err(_) => {}
             }

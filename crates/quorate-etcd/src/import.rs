@@ -6,17 +6,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use hyper_util::rt::TokioIo;
 use quorate::{Config, LeaseId, LocalNetwork, Node, Revision, Store};
 use quorate_etcd::proto::etcdserverpb::kv_client::KvClient;
 use quorate_etcd::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_etcd::proto::etcdserverpb::{LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest};
 use quorate_etcd::proto::mvccpb::KeyValue;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use quorate_tcp::internals::{HostResolver, TlsContext};
+use tokio::time::timeout;
+use tonic::transport::{Channel, Endpoint};
+use tower::service_fn;
 
 use crate::restore::{REVISION_BUMP, create_member, prepare_new_member};
 use crate::server::CLOSE_TIMEOUT;
@@ -24,7 +29,7 @@ use crate::settings::{MemberSettings, SettingValues, Url};
 
 const PAGE_KEYS: i64 = 500;
 const CONCURRENT_CALLS: usize = 128;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The new revisions are higher by at least this, because the old cluster may continue to write.
@@ -79,31 +84,41 @@ pub(crate) async fn run(values: &SettingValues) -> Result<()> {
 
 /// Connects to the first endpoint that accepts the connection.
 async fn connect(values: &SettingValues) -> Result<Channel> {
-    let read = |name| {
-        let read = |path| std::fs::read(path).context(format!("cannot read {}", values.text(name)));
-        values.path(name).map(read).transpose()
-    };
-    let tls = match (read("cacert")?.map(Certificate::from_pem), read("cert")?, read("key")?) {
-        (None, None, None) => None,
-        (Some(ca), None, None) => Some(ClientTlsConfig::new().ca_certificate(ca)),
-        (Some(ca), Some(cert), Some(key)) => {
-            Some(ClientTlsConfig::new().ca_certificate(ca).identity(Identity::from_pem(cert, key)))
-        }
-        _ => bail!("TLS needs --cacert, and either both or none of --cert and --key"),
-    };
+    let tls = crate::tls::for_import(values)?;
     let mut failures = Vec::new();
     for endpoint in values.list("endpoints") {
         let url = Url::of_endpoint(endpoint, tls.is_some()).context("endpoints")?;
-        let mut endpoint = Endpoint::from_shared(url.to_string())?;
-        if url.is_https {
-            endpoint = endpoint.tls_config(tls.clone().context("an https URL needs --cacert")?)?;
-        }
-        match endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT).connect().await {
+        ensure!(tls.is_some() || !url.is_https, "an https URL needs --cacert");
+        match connect_to(&url, tls.as_ref().filter(|_| url.is_https)).await {
             Ok(channel) => return Ok(channel),
-            Err(error) => failures.push(format!("{url}: {}", crate::describe(&error.into()))),
+            Err(error) => failures.push(format!("{url}: {}", crate::describe(&error))),
         }
     }
     bail!("cannot connect to an endpoint: {}", failures.join("; "))
+}
+
+/// Resolves the name and verifies the certificate like a member, instead of leaving this to tonic.
+async fn connect_to(url: &Url, tls: Option<&TlsContext>) -> Result<Channel> {
+    let host = Arc::new(HostResolver::new(&format!("{}:{}", url.host, url.port)));
+    let endpoint = Endpoint::from_shared(format!("http://{}", host.host()))?;
+    let endpoint = endpoint.origin(url.to_string().parse()?).timeout(CALL_TIMEOUT);
+    let Some(tls) = tls else {
+        let connector = service_fn(move |_| {
+            let host = Arc::clone(&host);
+            async move { host.connect().await.map(TokioIo::new) }
+        });
+        return Ok(endpoint.connect_with_connector(connector).await?);
+    };
+    let (tls, name) = (tls.clone(), url.host.trim_matches(['[', ']']).to_owned());
+    let connector = service_fn(move |_| {
+        let (host, tls, name) = (Arc::clone(&host), tls.clone(), name.clone());
+        async move {
+            let socket = host.connect().await?;
+            let handshake = timeout(HANDSHAKE_TIMEOUT, tls.connect(&[&name], socket)).await;
+            anyhow::Ok(TokioIo::new(handshake.context("TLS handshake")??.0))
+        }
+    });
+    Ok(endpoint.connect_with_connector(connector).await?)
 }
 
 async fn read_source(channel: Channel) -> Result<SourceData> {

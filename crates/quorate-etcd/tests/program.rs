@@ -10,8 +10,13 @@
 
 #[path = "program/backups.rs"]
 mod backups;
+#[path = "program/certificates.rs"]
+mod certificates;
 #[path = "program/cluster.rs"]
 mod cluster;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[path = "program/names.rs"]
+mod names;
 #[path = "program/process.rs"]
 mod process;
 #[path = "program/single.rs"]

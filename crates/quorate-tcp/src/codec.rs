@@ -15,6 +15,10 @@
 //! Instead of an empty frame, the receiver can send a text at any time: the reason why it closes
 //! the connection.
 //!
+//! If the hello of the urgent lane names another member, the receiver sends a frame with a zero
+//! byte and a text before the first ping. It still delivers the envelopes, because it may have
+//! replaced that member. The sender soon closes the connection, because its address may be wrong.
+//!
 //! A new member can request its invitation instead of sending a hello. The connection then ends:
 //!
 //! ```text
@@ -32,6 +36,9 @@ const VERSION: u8 = 1;
 
 /// The first frame of a request for an invitation. It is not a valid hello.
 pub(crate) const INVITATION_REQUEST: &[u8] = b"quorate?invitation1";
+
+/// The start of the frame that accepts a connection although its hello names another receiver.
+pub(crate) const OTHER_RECEIVER: &[u8] = b"\0";
 
 /// The size of the length of a frame.
 const LENGTH_BYTES: usize = 4;

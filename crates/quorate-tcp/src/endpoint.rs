@@ -1,8 +1,7 @@
 //! What all connections of a member share.
 
-use std::collections::BTreeMap;
-use std::io;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,16 +10,19 @@ use quorate::members::Invitation;
 use quorate::{ClusterId, Inbox, Lane, NodeId, Peer};
 use tokio::sync::{oneshot, watch};
 
-use crate::address::resolve;
+use crate::address::hosts_with_ports;
 use crate::codec::Hello;
 use crate::counters::Counters;
+use crate::logging::LoggedReasons;
+use crate::resolver::{HostResolver, NameLookup, system_lookup};
 use crate::tls::Tls;
 
 /// The node, as far as the transport uses it. The tests replace it.
 pub(crate) trait NodeInbox: Send + Sync {
     fn id(&self) -> NodeId;
 
-    fn deliver(&self, from: NodeId, envelope: Bytes);
+    /// Returns false if the node has halted.
+    fn deliver(&self, from: NodeId, envelope: Bytes) -> bool;
 
     fn report_unreachable(&self, peer: NodeId);
 
@@ -32,10 +34,9 @@ impl NodeInbox for Inbox {
         Self::id(self)
     }
 
-    fn deliver(&self, from: NodeId, envelope: Bytes) {
-        // The node counts rejected envelopes. The connection stays open even if the node has
-        // halted: otherwise the other member would connect again and again.
-        drop(Self::deliver(self, from, envelope));
+    fn deliver(&self, from: NodeId, envelope: Bytes) -> bool {
+        // The node counts the envelopes that it rejects for other reasons.
+        !Self::deliver(self, from, envelope).is_err_and(|error| error.is_halted())
     }
 
     fn report_unreachable(&self, peer: NodeId) {
@@ -51,19 +52,29 @@ impl NodeInbox for Inbox {
 #[derive(Debug)]
 pub(crate) struct KnownPeer {
     pub(crate) peer: Peer,
-    /// The last logged reason why the member cannot be reached.
-    pub(crate) logged_failure: Mutex<Option<String>>,
+    /// One for each part of the address.
+    pub(crate) hosts: Vec<HostResolver>,
+    pub(crate) outage: Mutex<PeerOutage>,
     /// The current incoming connection of each lane. It ends when its sender is dropped.
     pub(crate) accepted: Mutex<BTreeMap<Lane, oneshot::Sender<()>>>,
-    /// Changes whenever the member has connected to this one, which shows that it runs.
-    pub(crate) has_connected: watch::Sender<()>,
+    /// Changes whenever the member has connected to this one, which shows that it runs, and where.
+    pub(crate) has_connected: watch::Sender<Option<IpAddr>>,
 }
 
 impl KnownPeer {
-    pub(crate) fn new(peer: Peer) -> Self {
-        let (logged_failure, accepted) = (Mutex::default(), Mutex::default());
-        Self { peer, logged_failure, accepted, has_connected: watch::Sender::new(()) }
+    pub(crate) fn new(peer: Peer, lookup: &NameLookup) -> Self {
+        let resolver = |host| HostResolver::with_lookup(host, Arc::clone(lookup));
+        let hosts = hosts_with_ports(&peer.address).map(resolver).collect();
+        let (outage, accepted) = (Mutex::default(), Mutex::default());
+        Self { peer, hosts, outage, accepted, has_connected: watch::Sender::new(None) }
     }
+}
+
+/// The lanes that cannot reach a member, and the reasons that were logged since the first failure.
+#[derive(Debug, Default)]
+pub(crate) struct PeerOutage {
+    pub(crate) lanes: BTreeSet<Lane>,
+    pub(crate) logged: LoggedReasons,
 }
 
 /// The members, as the node has last announced them.
@@ -94,15 +105,12 @@ impl CheckedSender {
     }
 }
 
-/// Returns the current socket addresses of a member. It may block. The tests replace it.
-pub(crate) type Resolver = Box<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
-
 pub(crate) struct Endpoint {
     pub(crate) cluster: ClusterId,
     pub(crate) name: String,
     pub(crate) max_message_bytes: usize,
     pub(crate) inbox: Box<dyn NodeInbox>,
-    pub(crate) resolve: Resolver,
+    pub(crate) lookup: NameLookup,
     pub(crate) tls: Option<Tls>,
     /// `None` until the node has announced the members.
     pub(crate) peers: watch::Sender<Option<PeerTable>>,
@@ -116,7 +124,7 @@ impl Endpoint {
             name: inbox.name().to_owned(),
             max_message_bytes: inbox.max_message_bytes(),
             inbox: Box::new(inbox),
-            resolve: Box::new(resolve),
+            lookup: system_lookup(),
             tls,
             peers: watch::Sender::new(None),
             counters: Counters::default(),

@@ -12,16 +12,16 @@ use quorate::{Lane, NodeId};
 use tokio::io::{AsyncWriteExt, copy, sink, split};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{interval, timeout};
 
-use crate::codec::{Hello, INVITATION_REQUEST, MAX_HANDSHAKE_BYTES};
+use crate::codec::{Hello, INVITATION_REQUEST, MAX_HANDSHAKE_BYTES, OTHER_RECEIVER};
 use crate::endpoint::{CheckedSender, Endpoint};
 use crate::frames::{Connection, FrameReader, PendingPings, Reader, Writer, write_frame};
 use crate::join::send_invitation;
 use crate::logging::log_event;
 use crate::scoped_task::ScopedTask;
-use crate::tls::PeerCertificate;
+use crate::tls::{CREATE_CERTIFICATE, PeerCertificate, Tls, names_of, wait_for_distrust};
 
 /// The time limit for a new connection to identify its member.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,6 +48,9 @@ pub(crate) struct Incoming {
     unlisted: Mutex<ConnectionLimit>,
     /// The last ids that connections have asked for, although this member has another one.
     wrong_receivers: Mutex<VecDeque<NodeId>>,
+    /// Whether the node has halted. Its member may then start elsewhere, so the other members must
+    /// not stay connected to this one.
+    has_halted: watch::Sender<bool>,
 }
 
 /// A limited number of connections with their remote addresses, the oldest first.
@@ -80,6 +83,7 @@ struct IdentifiedConnection {
     sender: CheckedSender,
     reader: Reader,
     writer: Writer,
+    certificate: Option<PeerCertificate>,
 }
 
 /// The reason why a connection is not accepted.
@@ -87,11 +91,13 @@ struct HandshakeFailure {
     reason: io::Error,
     /// Whether the same failure has been logged already.
     is_repeated: bool,
+    /// Whether the reason is sent to the other side. A failure of TLS sends only its alert.
+    is_sent: bool,
 }
 
 impl From<io::Error> for HandshakeFailure {
     fn from(reason: io::Error) -> Self {
-        Self { reason, is_repeated: false }
+        Self { reason, is_repeated: false, is_sent: true }
     }
 }
 
@@ -104,12 +110,13 @@ impl Incoming {
             recent_rejections: AtomicU64::new(0),
             unlisted: Mutex::new(ConnectionLimit::new(MAX_UNLISTED)),
             wrong_receivers: Mutex::default(),
+            has_halted: watch::Sender::new(false),
         }
     }
 
     /// Accepts connections, and serves each in a task of its own. Never returns.
     ///
-    /// Dropping the future closes the port and all connections.
+    /// Dropping the future closes the port and all connections, and so does a halt of the node.
     pub(crate) async fn accept(self: Arc<Self>, listener: TcpListener, runtime: Handle) {
         let mut tasks: Vec<ScopedTask> = Vec::new();
         let mut handshakes = ConnectionLimit::new(MAX_HANDSHAKES);
@@ -118,6 +125,7 @@ impl Incoming {
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
+                () = self.wait_for_halt() => break,
                 _ = log_interval.tick() => {
                     self.recent_rejections.store(0, Ordering::Relaxed);
                     continue;
@@ -154,6 +162,14 @@ impl Incoming {
                 }
             }
         }
+        drop(listener);
+        // The tasks end by themselves. Dropping them could deadlock: see `ConnectionLimit`.
+        std::future::pending().await
+    }
+
+    async fn wait_for_halt(&self) {
+        // This fails only if `self.has_halted` is dropped.
+        let _ = self.has_halted.subscribe().wait_for(|has_halted| *has_halted).await;
     }
 
     /// Finds out which node has connected. Rejects the connection if it is not of this cluster.
@@ -164,14 +180,14 @@ impl Incoming {
     ) -> Option<IdentifiedConnection> {
         match timeout(HANDSHAKE_TIMEOUT, self.handshake(socket)).await {
             Ok(Ok(connection)) => return connection,
-            Ok(Err((HandshakeFailure { reason, is_repeated }, connection))) => {
+            Ok(Err((HandshakeFailure { reason, is_repeated, is_sent }, connection))) => {
                 if is_repeated {
                     self.endpoint.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
                 } else if !is_disconnect(&reason) {
                     // Port scanners and health checks only connect and disconnect.
                     self.reject(remote, &reason.to_string());
                 }
-                close(connection, &reason).await;
+                close(connection, is_sent.then_some(&reason)).await;
             }
             Err(_) => self.reject(remote, "the other side has not identified itself in time"),
         }
@@ -187,9 +203,12 @@ impl Incoming {
         let _ = socket.set_nodelay(true);
         let (connection, certificate): (Box<dyn Connection>, _) = match &self.endpoint.tls {
             None => (Box::new(socket), None),
-            Some(tls) => match tls.accept(socket).await {
-                Ok((stream, certificate)) => (Box::new(stream), Some(certificate)),
-                Err((reason, socket)) => return Err((reason.into(), Box::new(socket))),
+            Some(Tls(tls)) => match tls.accept(socket).await {
+                Ok((stream, certificate)) => (Box::new(stream), certificate),
+                Err((reason, socket)) => {
+                    let failure = HandshakeFailure { is_sent: false, ..reason.into() };
+                    return Err((failure, Box::new(socket)));
+                }
             },
         };
         let (input, mut writer) = split(connection);
@@ -197,7 +216,12 @@ impl Incoming {
         match self.receive_hello(&mut reader, &mut writer, certificate.as_ref()).await {
             Ok(sender) => {
                 reader.max_frame_bytes = self.endpoint.max_message_bytes;
-                Ok(sender.map(|sender| IdentifiedConnection { sender, reader, writer }))
+                Ok(sender.map(|sender| IdentifiedConnection {
+                    sender,
+                    reader,
+                    writer,
+                    certificate,
+                }))
             }
             Err(reason) => Err((reason, reader.into_input().unsplit(writer))),
         }
@@ -210,7 +234,7 @@ impl Incoming {
         writer: &mut Writer,
         certificate: Option<&PeerCertificate>,
     ) -> Result<Option<CheckedSender>, HandshakeFailure> {
-        if certificate.is_some() {
+        if self.endpoint.tls.is_some() {
             // The other side waits for this. If it sent the hello at once, it could miss the alert
             // that its certificate is invalid.
             write_frame(writer, &[]).await?;
@@ -221,7 +245,13 @@ impl Incoming {
             send_invitation(&self.endpoint, (reader, writer), certificate).await?;
             return Ok(None);
         }
-        self.check(Hello::decode(&first)?, certificate).await.map(Some)
+        let sender = self.check(Hello::decode(&first)?, certificate).await?;
+        if sender.hello.to != sender.own_id {
+            let text = self.describe_wrong_receiver(&sender.hello, sender.own_id);
+            let text = truncate(&text, MAX_HANDSHAKE_BYTES - OTHER_RECEIVER.len());
+            write_frame(writer, &[OTHER_RECEIVER, text].concat()).await?;
+        }
+        Ok(Some(sender))
     }
 
     /// Checks the sender of `hello`. Fails with the reason for a rejection.
@@ -245,12 +275,9 @@ impl Incoming {
         let peers = peers.as_ref().ok_or_else(|| io::Error::other("the members are unknown"))?;
         // A node that has lost its data knows only former ids, and greets them on the urgent lane.
         if hello.to != peers.own_id && hello.lane == Lane::Bulk {
-            let reason = denied(format!(
-                "member {} wants to reach member {}, and this is member {} ({}): check the \
-                 addresses, unless one of the two replaces the other",
-                hello.from, hello.to, peers.own_id, endpoint.name
-            ));
-            return Err(HandshakeFailure { reason, is_repeated: !self.is_new_receiver(hello.to) });
+            let reason = denied(self.describe_wrong_receiver(&hello, peers.own_id));
+            let is_repeated = !self.is_new_receiver(hello.to);
+            return Err(HandshakeFailure { is_repeated, ..reason.into() });
         }
         // This member is not in its own list, but it is not a stranger either.
         if hello.from == peers.own_id {
@@ -258,15 +285,23 @@ impl Incoming {
         }
         let known = peers.known.get(&hello.from);
         if let Some((known, certificate)) = known.zip(certificate)
-            && !certificate.is_valid_for(&known.peer)
+            && !certificate.contains_any(names_of(&known.peer))
         {
             return rejected(format!(
                 "the certificate contains neither the name {:?} nor the address {:?} of the member \
-                 (a name counts only if it is a valid DNS name)",
+                 (a name counts only if it is a valid DNS name): {CREATE_CERTIFICATE}",
                 known.peer.name, known.peer.address
             ));
         }
         Ok(CheckedSender { hello, own_id: peers.own_id, known: known.cloned() })
+    }
+
+    fn describe_wrong_receiver(&self, hello: &Hello, own_id: NodeId) -> String {
+        format!(
+            "member {} wants to reach member {}, and this is member {own_id} ({}): check the \
+             addresses, unless one of the two replaces the other",
+            hello.from, hello.to, self.endpoint.name
+        )
     }
 
     /// Remembers a wrong receiver, and returns whether it was unknown.
@@ -288,12 +323,12 @@ impl Incoming {
     /// This also ends if the check of the sender no longer applies, so that it is checked again
     /// when it reconnects, and if a member opens another connection for the same lane.
     async fn serve(&self, connection: IdentifiedConnection, remote: SocketAddr) {
-        let IdentifiedConnection { sender, mut reader, mut writer } = connection;
+        let IdentifiedConnection { sender, mut reader, mut writer, certificate } = connection;
         let (current, replaced) = oneshot::channel();
         if let Some(known) = sender.known.as_ref().filter(|_| sender.own_id == sender.hello.to) {
             // A member uses one connection for each lane, so it has lost the previous one.
             known.accepted.lock().insert(sender.hello.lane, current);
-            known.has_connected.send_replace(());
+            known.has_connected.send_replace(Some(remote.ip().to_canonical()));
         } else {
             let oldest = self.unlisted.lock().add(remote, current);
             if let Some(oldest) = oldest {
@@ -316,21 +351,28 @@ impl Incoming {
                     counters.add_round_trip(pings.on_pong().filter(|_| is_urgent));
                 } else {
                     counters.received_bytes.fetch_add(envelope.len() as u64, Ordering::Relaxed);
-                    self.endpoint.inbox.deliver(sender.hello.from, envelope);
+                    if !self.endpoint.inbox.deliver(sender.hello.from, envelope) {
+                        self.has_halted.send_replace(true);
+                        return Ok(());
+                    }
                 }
             }
         };
         let ended: io::Result<()> = tokio::select! {
             ended = deliver => ended,
             error = pings.send(&mut writer) => Err(error),
+            error = wait_for_distrust(certificate) => {
+                return self.reject(remote, &error.to_string());
+            }
             () = self.endpoint.wait_for_change_of(&sender) => return,
+            () = self.wait_for_halt() => return,
             _ = replaced => return,
         };
         if let Err(error) = ended
             && error.kind() == io::ErrorKind::InvalidData
         {
             self.reject(remote, &error.to_string());
-            close(reader.into_input().unsplit(writer), &error).await;
+            close(reader.into_input().unsplit(writer), Some(&error)).await;
         }
     }
 
@@ -353,15 +395,19 @@ fn is_disconnect(error: &io::Error) -> bool {
 }
 
 /// Closes a connection. First tells the other side the reason, so that its log contains it too.
-async fn close(mut connection: Box<dyn Connection>, reason: &io::Error) {
+async fn close(mut connection: Box<dyn Connection>, reason: Option<&io::Error>) {
     let closed = async {
-        let reason = reason.to_string();
-        let reason = reason.as_bytes();
-        write_frame(&mut connection, reason.get(..MAX_HANDSHAKE_BYTES).unwrap_or(reason)).await?;
+        if let Some(reason) = reason.map(ToString::to_string) {
+            write_frame(&mut connection, truncate(&reason, MAX_HANDSHAKE_BYTES)).await?;
+        }
         connection.shutdown().await?;
         // If there were unread data, the operating system would discard what was sent last.
         copy(&mut connection, &mut sink()).await
     };
     // If this fails, the other side sees only a closed connection.
     let _ = timeout(HANDSHAKE_TIMEOUT, closed).await;
+}
+
+fn truncate(text: &str, max_bytes: usize) -> &[u8] {
+    text.as_bytes().get(..max_bytes).unwrap_or(text.as_bytes())
 }

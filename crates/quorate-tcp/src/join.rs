@@ -1,18 +1,19 @@
 //! A new member asks the running ones for its invitation. `codec.rs` describes the frames.
 
 use std::io;
+use std::net::SocketAddr;
 
 use quorate::members::Invitation;
 use quorate::{NodeId, Peer};
 use tokio::io::AsyncWriteExt;
-use tokio::time::timeout;
 
-use crate::address::resolve;
+use crate::address::hosts_with_ports;
 use crate::codec::{INVITATION_REQUEST, invalid_data};
+use crate::dial::{DialedConnection, check_accepted, dial, run_step};
 use crate::endpoint::Endpoint;
 use crate::frames::{Reader, Writer, write_frame};
-use crate::outgoing::{STEP_TIMEOUT, authenticate, check_accepted, connect_socket};
-use crate::tls::{PeerCertificate, Tls};
+use crate::resolver::HostResolver;
+use crate::tls::{PeerCertificate, Tls, names_of};
 
 /// The maximum length of the address of a member.
 const MAX_ADDRESS_BYTES: usize = 1_024;
@@ -32,7 +33,8 @@ const MAX_INVITATION_BYTES: usize = 256 << 10;
 /// - `tls` contains the certificate of this member. It must be valid for the address, or for the
 ///   name that the member has in the cluster. Pass `None` only if the members use no TLS.
 ///
-/// The future needs a tokio runtime with I/O and time.
+/// The future needs a tokio runtime with I/O and time. It waits as long as the system needs to
+/// resolve a name.
 ///
 /// ```no_run
 /// use quorate::{Config, Node};
@@ -81,12 +83,31 @@ pub async fn request_invitation(
     )))
 }
 
-/// Asks one member for the invitation of the member at `address`.
-async fn ask(peer: &Peer, address: &str, tls: Option<&Tls>) -> io::Result<Invitation> {
-    let peer_address = peer.address.clone();
-    let socket = connect_socket(move || resolve(&peer_address)).await?;
+/// Asks one member, at all of its addresses, for the invitation of the member at `address`.
+///
+/// Fails with the reasons for all these addresses.
+async fn ask(peer: &Peer, address: &str, tls: Option<&Tls>) -> Result<Invitation, String> {
+    let mut reasons = Vec::new();
+    for host in hosts_with_ports(&peer.address) {
+        let found = HostResolver::new(host).wait_for_addresses().await;
+        for remote in found.map_err(|error| reasons.push(error.to_string())).unwrap_or_default() {
+            match ask_at(remote, peer, address, tls).await {
+                Ok(invitation) => return Ok(invitation),
+                Err(error) => reasons.push(error.to_string()),
+            }
+        }
+    }
+    Err(reasons.join(", "))
+}
+
+async fn ask_at(
+    remote: SocketAddr,
+    peer: &Peer,
+    address: &str,
+    tls: Option<&Tls>,
+) -> io::Result<Invitation> {
+    let DialedConnection { mut reader, mut writer, .. } = dial(remote, peer, tls).await?;
     let exchange = async {
-        let (mut reader, mut writer) = authenticate(socket, peer, tls).await?;
         write_frame(&mut writer, INVITATION_REQUEST).await?;
         write_frame(&mut writer, address.as_bytes()).await?;
         writer.flush().await?;
@@ -95,7 +116,7 @@ async fn ask(peer: &Peer, address: &str, tls: Option<&Tls>) -> io::Result<Invita
         let text = reader.next().await?;
         String::from_utf8_lossy(&text).parse().map_err(|error| invalid_data(format!("{error}")))
     };
-    timeout(STEP_TIMEOUT, exchange).await?
+    run_step("request to", remote, exchange).await
 }
 
 /// Responds to a request for an invitation, after its first frame.
@@ -115,7 +136,7 @@ pub(crate) async fn send_invitation(
         return Err(denied(format!("no member has the address {address:?}: add the member first")));
     };
     let member = Peer::new(invitation.id(), invitation.name(), &address);
-    if certificate.is_some_and(|certificate| !certificate.is_valid_for(&member)) {
+    if certificate.is_some_and(|certificate| !certificate.contains_any(names_of(&member))) {
         return Err(denied(format!(
             "the certificate contains neither the address {address:?} nor the name of the member \
              there"

@@ -25,7 +25,10 @@
 //!   invitation: see [`request_invitation`].
 //! - **Addresses** are host names or IP addresses with a port. A name is resolved for each new
 //!   connection, so a member can move to another IP address. An address can also be a URL with a
-//!   port, whose scheme and path are ignored. Of a list with commas, each entry is tried in turn.
+//!   port, whose scheme and path are ignored. Of a list with commas, each entry is tried in turn,
+//!   until one leads to the right member.
+//! - **Name servers** may be slow or dead. Until a lookup succeeds, the transport uses the last
+//!   known addresses, and the IP address from which the member has last connected.
 //! - **Lanes**: heartbeats and votes have their own connections, and do not wait for log entries
 //!   and snapshots.
 //! - **Limits**: if a member is slow or unreachable, up to about 73 MiB are queued for it, or four
@@ -50,11 +53,13 @@
 //!
 //! After a loss, a member connects again, with pauses of up to half a second. A connection from
 //! the other member ends a pause. Both sides notice within five seconds that the other machine has
-//! vanished.
+//! vanished. A connection that has reached the wrong node ends within half a second, and a node
+//! that has halted closes its port.
 
 mod address;
 mod codec;
 mod counters;
+mod dial;
 mod endpoint;
 mod frames;
 mod incoming;
@@ -64,6 +69,7 @@ mod logging;
 mod metrics_publisher;
 mod outgoing;
 mod queue;
+mod resolver;
 mod scoped_task;
 #[cfg(test)]
 mod tests;
@@ -73,6 +79,15 @@ mod transport;
 pub use join::request_invitation;
 pub use tls::Tls;
 pub use transport::TcpTransport;
+
+/// Items for `quorate-etcd`, whose clients need the same TLS and name resolution as members.
+///
+/// They change in any release.
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::resolver::HostResolver;
+    pub use crate::tls::{PeerCertificate, TlsContext, TlsOptions, wait_for_distrust};
+}
 
 /// Compiles the program in `docs/running-a-cluster.md` as a test.
 #[cfg(doctest)]

@@ -3,6 +3,7 @@
 //! `docs/metrics.md` in the repository contains the same tables for users.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -33,6 +34,22 @@ const ROUND_TRIP: (&str, &str) =
     ("quorate_tcp_round_trip_seconds", "longest round trip of the urgent lane in each second");
 const REJECTED: (&str, &str) =
     ("quorate_tcp_rejected_connections_total", "incoming connections that were rejected");
+const EXPIRY: (&str, &str) = (
+    "quorate_tcp_certificate_expiry_seconds",
+    "time until the first certificate in a file expires; negative after that",
+);
+
+/// Publishes the time until a certificate of a file expires. The times are seconds since 1970.
+pub(crate) fn publish_expiry(file: &Path, not_after: u64, now: u64) {
+    let seconds = |time| Duration::from_secs(time).as_secs_f64();
+    let publish = || {
+        metrics::describe_gauge!(EXPIRY.0, EXPIRY.1);
+        let gauge = metrics::gauge!(EXPIRY.0, "file" => file.display().to_string());
+        gauge.set(seconds(not_after) - seconds(now));
+    };
+    // The recorder belongs to the application.
+    drop(catch_unwind(AssertUnwindSafe(publish)));
+}
 
 /// Publishes the metrics of a transport. Dropping the publisher publishes them for the last time.
 pub(crate) struct MetricsPublisher(Arc<Endpoint>);
@@ -161,6 +178,7 @@ mod tests {
             [(CONNECTIONS.0, "gauge", CONNECTIONS.1)].into_iter().chain(counters).chain([
                 (ROUND_TRIP.0, "histogram", ROUND_TRIP.1),
                 (REJECTED.0, "counter", REJECTED.1),
+                (EXPIRY.0, "gauge", EXPIRY.1),
             ]);
         let expected: Vec<String> =
             metrics.map(|(name, kind, text)| format!("| `{name}` | {kind} | {text} |")).collect();

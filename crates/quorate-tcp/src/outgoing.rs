@@ -5,27 +5,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate::{Lane, NodeId, Peer};
-use tokio::io::{AsyncWriteExt, split};
-use tokio::net::TcpStream;
+use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::codec::{Hello, MAX_HANDSHAKE_BYTES};
+use crate::codec::{Hello, OTHER_RECEIVER};
+use crate::dial::{DialedConnection, check_accepted, dial, run_step};
 use crate::endpoint::{Endpoint, KnownPeer};
-use crate::frames::{
-    Connection, FrameReader, MAX_PENDING_PINGS, Reader, Writer, send_queue, write_frame,
-};
+use crate::frames::{MAX_PENDING_PINGS, send_queue, write_frame};
 use crate::logging::log_event;
 use crate::queue::QueueReceiver;
-use crate::tls::Tls;
+use crate::resolver::{HostResolver, ResolvedHost};
+use crate::tls::wait_for_distrust;
 
-/// The time limit for connecting to one of the addresses of a member.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time limit for finding the addresses, and for the handshake.
-pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before connecting again. It doubles with each attempt, up to `MAX_PAUSE`.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
@@ -47,23 +40,20 @@ impl Outgoing {
         let mut has_connected = self.known.has_connected.subscribe();
         loop {
             has_connected.mark_unchanged();
-            match self.connect().await {
-                Ok((reader, writer)) => {
-                    is_lost = false;
-                    self.log_connection();
-                    let counted = self.queue.counters.count_connection();
-                    let lost = self.send(reader, writer).await;
-                    drop(counted);
-                    has_connected.mark_unchanged();
-                    match lost {
-                        Ok(()) => return,
-                        Err(error) if is_rejection(&error) => self.log_failure(&error),
-                        // The other member has restarted, or the network has failed. The next
-                        // attempt shows whether this is worth an event.
-                        Err(_) => pause = MIN_PAUSE,
-                    }
+            if let Some(connection) = self.connect(&mut pause).await {
+                is_lost = false;
+                self.log_connection();
+                let counted = self.queue.counters.count_connection();
+                let lost = self.send(connection).await;
+                drop(counted);
+                has_connected.mark_unchanged();
+                match lost {
+                    Ok(()) => return,
+                    Err(error) if is_rejection(&error) => self.log_failure(&error),
+                    // The other member has restarted, or the network has failed. The next
+                    // attempt shows whether this is worth an event.
+                    Err(_) => pause = MIN_PAUSE,
                 }
-                Err(error) => self.log_failure(&error),
             }
             // The log entries are in the bulk lane, so only its loss matters to the node.
             if !is_lost && self.lane == Lane::Bulk {
@@ -85,31 +75,75 @@ impl Outgoing {
         }
     }
 
-    /// Finds the addresses of the member anew, because it may have moved, and connects to one.
-    async fn connect(&self) -> io::Result<(Reader, Writer)> {
-        let (endpoint, known) = (Arc::clone(&self.endpoint), Arc::clone(&self.known));
-        let socket = connect_socket(move || (endpoint.resolve)(&known.peer.address)).await?;
-        timeout(STEP_TIMEOUT, self.handshake(socket)).await?
+    /// Finds the addresses of the member anew, because it may have moved, and tries all of them.
+    async fn connect(&mut self, pause: &mut Duration) -> Option<DialedConnection> {
+        let known = Arc::clone(&self.known);
+        for host in &known.hosts {
+            for address in self.addresses_of(host).await {
+                let mut other_receiver = None;
+                match self.greet(address, &mut other_receiver).await {
+                    Ok(connection) => return Some(connection),
+                    Err(error) => self.log_failure(&error),
+                }
+                // The node there may have replaced the member, and then must receive the hellos of
+                // this one. So the lane spends its pause on this connection.
+                if let Some(connection) = other_receiver
+                    && timeout(MAX_PAUSE, self.send(connection)).await.is_err()
+                {
+                    *pause = MIN_PAUSE;
+                }
+            }
+        }
+        // If no name was resolved, nothing has recorded the failure yet.
+        known.outage.lock().lanes.insert(self.lane);
+        None
     }
 
-    /// Authenticates the other member, and tells it which member and lane this is.
-    async fn handshake(&self, socket: TcpStream) -> io::Result<(Reader, Writer)> {
-        let tls = self.endpoint.tls.as_ref();
-        let (mut reader, mut writer) = authenticate(socket, &self.known.peer, tls).await?;
+    /// Resolves a host. If that fails, adds the IP address from which the member has connected.
+    ///
+    /// A member that restarts while the name server is dead knows no other address.
+    async fn addresses_of(&self, host: &HostResolver) -> Vec<SocketAddr> {
+        let ResolvedHost { mut addresses, is_stale } = host.resolve().await;
+        let port = host.host().rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        let source = self.known.has_connected.borrow().zip(port).map(SocketAddr::from);
+        if let Some(source) = source.filter(|source| is_stale && !addresses.contains(source)) {
+            addresses.push(source);
+        }
+        addresses
+    }
+
+    /// Connects to an address, and tells the node there which member and lane this is.
+    ///
+    /// If another node accepts the connection, this fails, and stores it in `other_receiver`.
+    async fn greet(
+        &self,
+        address: SocketAddr,
+        other_receiver: &mut Option<DialedConnection>,
+    ) -> io::Result<DialedConnection> {
+        let mut connection = dial(address, &self.known.peer, self.endpoint.tls.as_ref()).await?;
         let hello = Hello {
             cluster: self.endpoint.cluster,
             from: self.own_id,
             to: self.known.peer.id,
             lane: self.lane,
         };
-        write_frame(&mut writer, &hello.encode()).await?;
-        writer.flush().await?;
-        check_accepted(&reader.next().await?)?;
-        Ok((reader, writer))
+        let exchange = async {
+            write_frame(&mut connection.writer, &hello.encode()).await?;
+            connection.writer.flush().await?;
+            let response = connection.reader.next().await?;
+            let Err(error) = check_accepted(&response) else { return Ok(connection) };
+            if response.starts_with(OTHER_RECEIVER) {
+                check_accepted(&connection.reader.next().await?)?;
+                *other_receiver = Some(connection);
+            }
+            Err(error)
+        };
+        run_step("hello to", address, exchange).await
     }
 
     /// Sends the queue. Returns `Ok` after the queue was closed, and an error after a loss.
-    async fn send(&mut self, mut reader: Reader, writer: Writer) -> io::Result<()> {
+    async fn send(&mut self, connection: DialedConnection) -> io::Result<()> {
+        let DialedConnection { mut reader, writer, certificate } = connection;
         let (ping, pings) = mpsc::channel(MAX_PENDING_PINGS);
         let watch = async {
             loop {
@@ -121,18 +155,19 @@ impl Outgoing {
         tokio::select! {
             lost = watch => lost,
             sent = send_queue(&mut self.queue, pings, writer) => sent,
+            error = wait_for_distrust(certificate) => Err(error),
         }
     }
 
-    /// Logs why the member cannot be reached, unless this was the last event about it.
+    /// Logs why the member cannot be reached, once for each reason until it is connected again.
     fn log_failure(&self, error: &io::Error) {
         let reason = error.to_string();
-        let mut logged = self.known.logged_failure.lock();
-        if logged.as_ref() == Some(&reason) {
+        let mut outage = self.known.outage.lock();
+        outage.lanes.insert(self.lane);
+        if !outage.logged.insert(&reason) {
             return;
         }
-        *logged = Some(reason.clone());
-        drop(logged);
+        drop(outage);
         let (cluster, member) = (self.endpoint.cluster, &*self.endpoint.name);
         let Peer { name: peer, address, .. } = &self.known.peer;
         log_event(|| {
@@ -150,62 +185,19 @@ impl Outgoing {
         });
     }
 
-    /// Logs the connection if the last event was a failure.
-    ///
-    /// Only the bulk lane proves that the right member has accepted it.
+    /// Logs the connection if it ends an outage, which needs both lanes.
     fn log_connection(&self) {
-        if self.lane == Lane::Bulk && self.known.logged_failure.lock().take().is_some() {
-            let (cluster, member) = (self.endpoint.cluster, &*self.endpoint.name);
-            let peer = &*self.known.peer.name;
-            log_event(|| tracing::info!(%cluster, member, peer, "connected to a member"));
+        let mut outage = self.known.outage.lock();
+        let has_failed = outage.lanes.remove(&self.lane);
+        if !outage.lanes.is_empty() || !has_failed {
+            return;
         }
+        outage.logged.clear();
+        drop(outage);
+        let (cluster, member) = (self.endpoint.cluster, &*self.endpoint.name);
+        let peer = &*self.known.peer.name;
+        log_event(|| tracing::info!(%cluster, member, peer, "connected to a member"));
     }
-}
-
-/// Connects to the first reachable address that `resolve` returns. `resolve` may block.
-pub(crate) async fn connect_socket(
-    resolve: impl FnOnce() -> io::Result<Vec<SocketAddr>> + Send + 'static,
-) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    for address in timeout(STEP_TIMEOUT, spawn_blocking(resolve)).await??? {
-        match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            // If no process listens on a local port, the system may choose the same port for the
-            // outgoing end, which connects the socket to itself.
-            Ok(Ok(socket)) if socket.local_addr()? == address => {}
-            Ok(Ok(socket)) => return Ok(socket),
-            Ok(Err(error)) => last = error,
-            Err(elapsed) => last = elapsed.into(),
-        }
-    }
-    Err(last)
-}
-
-/// Authenticates `peer`, and waits until it has accepted the certificate of this member.
-pub(crate) async fn authenticate(
-    socket: TcpStream,
-    peer: &Peer,
-    tls: Option<&Tls>,
-) -> io::Result<(Reader, Writer)> {
-    socket.set_nodelay(true)?;
-    let connection: Box<dyn Connection> = match tls {
-        None => Box::new(socket),
-        Some(tls) => Box::new(tls.connect(peer, socket).await?),
-    };
-    let (input, writer) = split(connection);
-    let mut reader = FrameReader::new(input, MAX_HANDSHAKE_BYTES);
-    if tls.is_some() {
-        check_accepted(&reader.next().await?)?;
-    }
-    Ok((reader, writer))
-}
-
-/// Returns an error if the other member has sent the reason for a rejection.
-pub(crate) fn check_accepted(frame: &Bytes) -> io::Result<()> {
-    if frame.is_empty() {
-        return Ok(());
-    }
-    let reason = String::from_utf8_lossy(frame).replace(char::is_control, " ");
-    Err(io::Error::new(io::ErrorKind::PermissionDenied, reason))
 }
 
 /// Returns whether one of the two members has rejected the other one, which a person must resolve.
@@ -215,33 +207,34 @@ fn is_rejection(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use tokio::io::split;
     use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
     use tokio::time::Instant;
 
     use super::*;
-    use crate::endpoint::Resolver;
-    use crate::frames::PendingPings;
+    use crate::frames::{Connection, FrameReader, PendingPings};
     use crate::queue::{QueueSender, queue};
+    use crate::resolver::NameLookup;
     use crate::tests::{endpoint, peer};
 
     /// Starts to connect to a member that is unreachable. Returns the times of the attempts.
-    fn connect_in_vain(known: &Arc<KnownPeer>) -> (UnboundedReceiver<Instant>, QueueSender) {
+    fn connect_in_vain() -> (UnboundedReceiver<Instant>, Arc<KnownPeer>, QueueSender) {
         let (attempted, attempts) = unbounded_channel();
-        let resolve: Resolver = Box::new(move |_: &str| {
+        let lookup: NameLookup = Arc::new(move |_: &str| {
             let _ = attempted.send(Instant::now());
             Err(io::ErrorKind::NotFound.into())
         });
-        let (own_id, known) = (NodeId::new(1), Arc::clone(known));
-        let endpoint = Arc::new(Endpoint { resolve, ..endpoint(own_id) });
-        let (sender, queue) = queue(1_000, &Arc::default());
-        tokio::spawn(Outgoing { endpoint, own_id, known, lane: Lane::Urgent, queue }.run());
-        (attempts, sender)
+        let known = Arc::new(KnownPeer::new(peer(2, "b.example:7000"), &lookup));
+        let (own_id, (sender, queue)) = (NodeId::new(1), queue(1_000, &Arc::default()));
+        let (endpoint, lane) = (Arc::new(endpoint(own_id)), Lane::Urgent);
+        tokio::spawn(Outgoing { endpoint, own_id, known: Arc::clone(&known), lane, queue }.run());
+        (attempts, known, sender)
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_pauses_between_attempts_grow_up_to_a_limit() {
-        let known = Arc::new(KnownPeer::new(peer(2, "b.example:7000")));
-        let (mut attempts, _sender) = connect_in_vain(&known);
+        let (mut attempts, _, _sender) = connect_in_vain();
         let mut last = attempts.recv().await.unwrap();
         for pause in [10, 20, 40, 80, 160, 320, 500, 500] {
             let next = attempts.recv().await.unwrap();
@@ -256,7 +249,10 @@ mod tests {
             <[_; 2]>::from(tokio::io::duplex(100))
                 .map(|it| split(Box::new(it) as Box<dyn Connection>));
         let (own_id, (_sender, queue)) = (NodeId::new(1), queue(1_000, &Arc::default()));
-        let (endpoint, known) = (Arc::new(endpoint(own_id)), Arc::new(KnownPeer::new(peer(2, ""))));
+        let endpoint = Arc::new(endpoint(own_id));
+        let known = Arc::new(KnownPeer::new(peer(2, ""), &endpoint.lookup));
+        let connection =
+            DialedConnection { reader: FrameReader::new(input, 100), writer, certificate: None };
         let mut outgoing = Outgoing { endpoint, own_id, known, lane: Lane::Urgent, queue };
         let (pings, mut pongs) = (PendingPings::default(), FrameReader::new(other_input, 100));
         let read_pongs = async {
@@ -265,7 +261,7 @@ mod tests {
             }
         };
         tokio::select! {
-            ended = outgoing.send(FrameReader::new(input, 100), writer) => panic!("{ended:?}"),
+            ended = outgoing.send(connection) => panic!("{ended:?}"),
             error = pings.send(&mut other_output) => panic!("{error}"),
             () = read_pongs => {}
         }
@@ -273,10 +269,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_from_the_member_ends_one_pause() {
-        let known = Arc::new(KnownPeer::new(peer(2, "b.example:7000")));
-        let (mut attempts, _sender) = connect_in_vain(&known);
+        let (mut attempts, known, _sender) = connect_in_vain();
         let first = attempts.recv().await.unwrap();
-        known.has_connected.send_replace(());
+        known.has_connected.send_replace(None);
         assert_eq!(attempts.recv().await.unwrap(), first);
         assert_eq!((attempts.recv().await.unwrap() - first).as_millis(), 20);
     }

@@ -47,6 +47,7 @@ struct StartedTransport {
     endpoint: Arc<Endpoint>,
     links: RwLock<HashMap<NodeId, PeerLink>>,
     _accept: ScopedTask,
+    _certificates: Option<ScopedTask>,
     /// Dropped last, so that it publishes that all connections are closed.
     #[cfg(feature = "metrics")]
     _metrics: ScopedTask,
@@ -73,8 +74,8 @@ impl TcpTransport {
     ///
     /// A runtime of the application must last longer than the node, and its threads must not be
     /// blocked, for example by `wait` calls. Some threads for `spawn_blocking` must be free too,
-    /// because the transport needs one for each new connection. If all of them wait for the store,
-    /// a member that has lost its connections cannot connect again.
+    /// because the transport needs them to resolve names and to read certificates. If all of them
+    /// wait for the store, it continues with the last known addresses and certificates.
     ///
     /// ```no_run
     /// use quorate_tcp::{TcpTransport, Tls};
@@ -174,10 +175,12 @@ impl TcpTransport {
         let accept = incoming.accept(listener, self.runtime.clone());
         #[cfg(feature = "metrics")]
         let metrics = MetricsPublisher::new(Arc::clone(&endpoint)).run();
+        let monitor = endpoint.tls.clone().map(|tls| async { match tls.0.monitor().await {} });
         let started = StartedTransport {
             endpoint,
             links: RwLock::default(),
             _accept: ScopedTask::spawn(&self.runtime, accept),
+            _certificates: monitor.map(|monitor| ScopedTask::spawn(&self.runtime, monitor)),
             #[cfg(feature = "metrics")]
             _metrics: ScopedTask::spawn(&self.runtime, metrics),
         };
@@ -191,7 +194,7 @@ impl TcpTransport {
     }
 
     fn connect_to(&self, endpoint: &Arc<Endpoint>, own_id: NodeId, peer: &Peer) -> PeerLink {
-        let known = Arc::new(KnownPeer::new(peer.clone()));
+        let known = Arc::new(KnownPeer::new(peer.clone(), &endpoint.lookup));
         let bulk_bytes = BULK_QUEUE_BYTES.max(endpoint.max_message_bytes.saturating_mul(4));
         let counters = |lane| endpoint.counters.lane(&peer.name, lane);
         let (urgent, urgent_receiver) = queue(URGENT_QUEUE_BYTES, &counters(Lane::Urgent));

@@ -10,17 +10,20 @@ use axum::Router;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
-use tokio::io::{AsyncRead, AsyncWrite, join};
+use quorate_tcp::internals::{TlsContext, wait_for_distrust};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy, join, sink};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{interval, timeout};
-use tokio_rustls::TlsAcceptor;
 
 use super::authority::AuthorityRepair;
 use crate::settings::{ConnectionSettings, Url};
 
 /// The time in which a new connection must complete its TLS handshake, or send its first byte.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time in which a rejected client can read the reason.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time between attempts to accept a connection, while the process has too many open files.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -70,16 +73,12 @@ pub(crate) async fn accept(listener: &TcpListener) -> TcpStream {
 /// What the connections of one port share.
 pub(super) struct HttpListener {
     http: Builder<TokioExecutor>,
-    tls: Option<TlsAcceptor>,
+    tls: Option<TlsContext>,
     router: Router,
 }
 
 impl HttpListener {
-    pub(super) fn new(
-        router: Router,
-        tls: Option<TlsAcceptor>,
-        limits: ConnectionSettings,
-    ) -> Self {
+    pub(super) fn new(router: Router, tls: Option<TlsContext>, limits: ConnectionSettings) -> Self {
         let mut http = Builder::new(TokioExecutor::new());
         http.http1().timer(TokioTimer::new()).max_buf_size(HTTP1_BUFFER_BYTES);
         http.http2()
@@ -121,21 +120,33 @@ impl HttpListener {
 
     async fn serve_tls(
         self: Arc<Self>,
-        tls: TlsAcceptor,
+        tls: TlsContext,
         socket: TcpStream,
         stop: watch::Receiver<()>,
     ) {
-        let remote = socket.peer_addr().ok();
+        let remote = socket.peer_addr().ok().map(tracing::field::display);
         // The boxes keep the state of the handshake, and copies of the stream, out of the task.
-        let handshake = Box::pin(async move { tls.accept(socket).await.map(Box::new) });
-        match timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or_else(|it| Err(it.into())) {
-            Ok(stream) => self.serve(stream, stop).await,
-            // Load balancers only check the port, and etcdctl exits before it has used all members.
-            Err(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {}
-            Err(error) => {
-                let remote = remote.map(tracing::field::display);
-                tracing::warn!(remote, %error, "rejected the connection of a client");
-            }
+        let handshake = Box::pin(async move {
+            tls.accept(socket).await.map(|(stream, certificate)| (Box::new(stream), certificate))
+        });
+        let (error, rejected) = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
+            Ok(Ok((stream, certificate))) => tokio::select! {
+                () = self.serve(stream, stop) => return,
+                error = wait_for_distrust(certificate) => (error, None),
+            },
+            Ok(Err((error, socket))) => (error, Some(socket)),
+            Err(elapsed) => (elapsed.into(), None),
+        };
+        // Load balancers only check the port, and etcdctl exits before it has used all members.
+        if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) {
+            return;
+        }
+        tracing::warn!(remote, %error, "rejected the connection of a client");
+        if let Some(mut socket) = rejected {
+            // With TLS 1.3, the client is sending its request already. If that stayed unread, the
+            // system would reset the connection, and the client would miss the alert.
+            let _ = socket.shutdown().await;
+            let _ = timeout(LINGER_TIMEOUT, copy(&mut socket, &mut sink())).await;
         }
     }
 

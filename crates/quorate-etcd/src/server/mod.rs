@@ -44,6 +44,9 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
     let recorder = crate::prometheus::install()?;
     open::prepare_directories(&settings.member)?;
     let tls = crate::tls::for_clients(&settings)?;
+    if let Some(tls) = tls.clone() {
+        tokio::spawn(tls.monitor());
+    }
     // A port that is in use fails the start before the member takes part in anything.
     let urls = settings.client_urls.iter().chain(&settings.http_urls).chain(&settings.metrics_urls);
     let listeners = urls.map(|url| Ok((url, listener::bind(url)?))).collect::<Result<Vec<_>>>()?;

@@ -26,11 +26,17 @@ pub struct Program {
 impl Program {
     /// Starts the program in `dir`. Spaces separate the arguments.
     pub fn start(dir: &Path, args: &str) -> Self {
+        Self::start_with(dir, args, &[])
+    }
+
+    /// Starts the program with these variables in its environment.
+    pub fn start_with(dir: &Path, args: &str, variables: &[(&str, &str)]) -> Self {
         let mut child = Command::new(env!("CARGO_BIN_EXE_quorate-etcd"))
             .args(args.split_whitespace())
             .current_dir(dir)
             .env_clear()
             .env("NOTIFY_SOCKET", "notify")
+            .envs(variables.iter().copied())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
@@ -49,6 +55,11 @@ impl Program {
             }
             assert!(self.read_line(), "the program has ended without {text:?}:\n{}", self.log);
         }
+    }
+
+    /// Returns how many of the lines that were read so far contain `text`.
+    pub fn count_lines(&self, text: &str) -> usize {
+        self.log.lines().filter(|line| line.contains(text)).count()
     }
 
     /// Waits for the end of the process. Returns its exit code and its log.

@@ -171,7 +171,7 @@ async fn a_client_needs_a_certificate_of_the_authority() {
     program.wait_for(READY);
     let client = |identity| connect_tls(dir.path(), member.client_url(), "tls/ca", identity);
     assert!(range(&client(None), 0).await.is_err());
-    program.wait_for("peer sent no certificates");
+    program.wait_for("the other side has sent no certificate");
     assert!(range(&client(Some("tls/a-peer")), 0).await.is_err());
     assert!(range(&connect(&member.client), 0).await.is_err());
     put(&client(Some("tls/client")), "a", 0).await;
@@ -182,7 +182,8 @@ async fn a_client_needs_a_certificate_of_the_authority() {
     // A new authority and a new certificate need no restart.
     fs::rename(dir.path().join("tls"), dir.path().join("old")).unwrap();
     make_certificates(dir.path(), &[&member]);
-    assert_eq!(keys(&client(Some("old/client"))).await, ["a"]);
+    assert_eq!(keys(&client(Some("tls/client"))).await, ["a"]);
+    assert!(range(&client(Some("old/client")), 0).await.is_err());
 }
 
 #[tokio::test]

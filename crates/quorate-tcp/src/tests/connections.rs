@@ -8,7 +8,8 @@ use quorate::{Lane, NodeId};
 
 use super::{CLUSTER, MAX_MESSAGE_BYTES, Stranger, TIMEOUT, TestMember, endpoint};
 use crate::codec::Hello;
-use crate::endpoint::{Endpoint, Resolver};
+use crate::endpoint::Endpoint;
+use crate::resolver::NameLookup;
 
 /// Accepts the next connection of a member. Returns the lane too.
 fn accept(listener: &TcpListener) -> (Lane, Stranger) {
@@ -89,12 +90,12 @@ fn the_name_of_a_member_is_resolved_for_each_connection() {
     let [(old, old_address), (new, new_address)] = [listen(), listen()];
     let current = Arc::new(Mutex::new(old_address));
     let resolved = Arc::clone(&current);
-    let resolve: Resolver = Box::new(move |name: &str| {
+    let lookup: NameLookup = Arc::new(move |name: &str| {
         assert_eq!(name, "m2.example:7000");
         Ok(vec![*resolved.lock()])
     });
     let member =
-        TestMember::start_at("127.0.0.1:0", Endpoint { resolve, ..endpoint(NodeId::new(1)) });
+        TestMember::start_at("127.0.0.1:0", Endpoint { lookup, ..endpoint(NodeId::new(1)) });
     member.set_peers(&[(2, "m2.example:7000")]);
     let connections = accept_both(&old);
     *current.lock() = new_address;

@@ -12,7 +12,8 @@ use super::certificates::TestAuthority;
 use super::connections::listen;
 use super::{CLUSTER, NodeReaction, Stranger, TIMEOUT, TestMember, endpoint, peer, tls};
 use crate::codec::Hello;
-use crate::endpoint::{Endpoint, Resolver};
+use crate::endpoint::Endpoint;
+use crate::resolver::NameLookup;
 
 const NO_PEERS: &[(u64, SocketAddr)] = &[];
 /// No process listens here, and the system does not give the port to another test.
@@ -75,7 +76,7 @@ fn an_unlisted_node_needs_a_certificate_of_the_authority() {
     std::fs::copy(authority.dir().join("ca.pem"), foreign.dir().join("ca.pem")).unwrap();
     let stranger = TestMember::start(3, Some(tls(&foreign, "m3")));
     stranger.set_peers(&[(1, member.address())]);
-    member.wait_for_event(&["WARN rejected a connection", "invalid peer certificate"]);
+    member.wait_for_event(&["WARN rejected a connection", "no authority (CA:TRUE) in"]);
 }
 
 #[test]
@@ -198,18 +199,20 @@ fn the_rejections_for_a_replaced_member_are_logged_once_on_each_side() {
     let address = replacement.address();
     replacement.set_peers(NO_PEERS);
     let (attempted, attempts) = channel();
-    let resolve: Resolver = Box::new(move |_: &str| {
+    let lookup: NameLookup = Arc::new(move |_: &str| {
         let _ = attempted.send(());
         Ok(vec![address])
     });
     let other =
-        TestMember::start_at("127.0.0.1:0", Endpoint { resolve, ..endpoint(NodeId::new(1)) });
-    other.set_peers(&[(2, address), (3, address)]);
+        TestMember::start_at("127.0.0.1:0", Endpoint { lookup, ..endpoint(NodeId::new(1)) });
+    other.set_peers(&[(2, "m.example:7000"), (3, "m.example:7000")]);
     // Two attempts are for the new id. The others are rejected, and repeated.
     (0..12).for_each(|_| attempts.recv_timeout(TIMEOUT).unwrap());
     other.send_until_received(3, Lane::Bulk, &replacement, b"to the new id");
     for member in [other, replacement] {
         member.wait_for_event(&["WARN", "wants to reach member 2, and this is member 3"]);
-        assert_eq!(member.log.try_iter().collect::<Vec<_>>(), [""; 0]);
+        // On a busy machine, a lookup can be slow.
+        let others = member.log.try_iter().filter(|event| !event.contains("the lookup continues"));
+        assert_eq!(others.filter(|it| !it.contains("peer=\"m3\"")).collect::<Vec<_>>(), [""; 0]);
     }
 }

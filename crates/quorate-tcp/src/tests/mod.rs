@@ -1,6 +1,7 @@
 //! Tests of the whole transport: members without nodes, and programs that are no members.
 #![expect(clippy::disallowed_methods, reason = "writes certificates, and measures real time")]
 
+mod addresses;
 mod certificates;
 mod connections;
 mod join;
@@ -74,10 +75,11 @@ impl NodeInbox for TestInbox {
         *self.node.id.lock()
     }
 
-    fn deliver(&self, from: NodeId, envelope: Bytes) {
+    fn deliver(&self, from: NodeId, envelope: Bytes) -> bool {
         let reaction = self.node.on_deliver.lock().take();
         reaction.into_iter().for_each(|react| react());
         let _ = self.deliver.send((from, envelope));
+        true
     }
 
     fn report_unreachable(&self, peer: NodeId) {
@@ -165,7 +167,7 @@ pub(crate) fn endpoint(id: NodeId) -> Endpoint {
         name: format!("m{id}"),
         max_message_bytes: MAX_MESSAGE_BYTES,
         inbox,
-        resolve: Box::new(|address| Ok(vec![address.parse().unwrap()])),
+        lookup: crate::resolver::system_lookup(),
         tls: None,
         peers: watch::Sender::new(None),
         counters: Counters::default(),

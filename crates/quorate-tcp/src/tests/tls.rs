@@ -40,7 +40,7 @@ fn the_certificate_of_another_member_is_rejected() {
     // must be the first event to wait for.
     b.wait_for_event(&[
         "WARN the connection to a member was rejected",
-        "certificate not valid for name \"127.0.0.1\"",
+        "alternative names \"m3\", and needs one of \"127.0.0.1, m1\"",
     ]);
     let reason = "the certificate contains neither the name \"m1\" nor the address";
     b.wait_for_event(&["WARN rejected a connection", "member=\"m2\"", reason]);
@@ -52,8 +52,8 @@ fn an_expired_certificate_is_rejected() {
     let authority = TestAuthority::new();
     authority.issue("m1", 2020);
     let [a, b] = connect([read_tls(&authority, "m1"), tls(&authority, "m2")]);
-    b.wait_for_event(&["WARN rejected a connection", "certificate expired"]);
-    a.wait_for_event(&["WARN the connection to a member was rejected", "CertificateExpired"]);
+    b.wait_for_event(&["WARN rejected a connection", "has expired at 2020-12-31T00:00:00Z"]);
+    a.wait_for_event(&["WARN the connection to a member was rejected", "m1.pem: it has expired"]);
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn a_certificate_of_another_authority_is_rejected() {
     let authorities = [TestAuthority::new(), TestAuthority::new()];
     let [a, b] = connect([tls(&authorities[0], "m1"), tls(&authorities[1], "m2")]);
     for member in &[a, b] {
-        let reason = "BadSignature: the other side probably has a certificate of another authority";
+        let reason = "ca.pem has that key: add the authority to this file";
         member.wait_for_event(&["WARN the connection to a member was rejected", reason]);
     }
 }
@@ -71,7 +71,7 @@ fn replaced_certificates_are_used_without_a_restart() {
     let authority = TestAuthority::new();
     authority.issue("m1", 2020);
     let [a, b] = connect([read_tls(&authority, "m1"), tls(&authority, "m2")]);
-    b.wait_for_event(&["WARN rejected a connection", "certificate expired"]);
+    b.wait_for_event(&["WARN rejected a connection", "has expired at 2020-12-31T00:00:00Z"]);
     authority.issue("m1", 2099);
     a.send_until_received(2, Lane::Bulk, &b, b"with the new certificate");
 }
@@ -85,8 +85,34 @@ fn invalid_files_do_not_replace_the_certificates() {
     std::fs::copy(authority.dir().join("other.key"), authority.dir().join("m1.key")).unwrap();
     b.set_peers(&[(1, a.address())]);
     a.set_peers(&[(2, b.address())]);
-    a.wait_for_event(&["WARN cannot load the certificates", "m1.pem: keys may not be consistent"]);
+    a.wait_for_event(&["WARN cannot load the certificates", "m1.key does not belong to the first"]);
     a.send_until_received(2, Lane::Bulk, &b, b"with the previous certificate");
+}
+
+#[test]
+fn a_removed_authority_ends_the_open_connections_in_both_directions() {
+    let (authority, next) = (TestAuthority::new(), TestAuthority::new());
+    let [certificate, key] = ["m1.pem", "m1.key"].map(|name| authority.dir().join(name));
+    let (trusted, next) = (next.dir().join("trusted.pem"), next.dir().join("ca.pem"));
+    std::fs::copy(authority.dir().join("ca.pem"), &trusted).unwrap();
+    authority.issue("m1", 2090);
+    let own = Tls::from_pem_files(&trusted, certificate, key).unwrap();
+    let [a, b] = connect([own, tls(&authority, "m2")]);
+    for lane in [Lane::Urgent, Lane::Bulk] {
+        a.send_until_received(2, lane, &b, b"from 1");
+        b.send_until_received(1, lane, &a, b"from 2");
+    }
+    std::fs::rename(next, trusted).unwrap();
+    a.wait_for_event(&["WARN the connection to a member was rejected", "trusted.pem has that key"]);
+    b.wait_for_event(&["WARN the connection to a member was rejected", "is not trusted there"]);
+}
+
+#[test]
+fn an_expired_certificate_is_logged_without_a_connection() {
+    let authority = TestAuthority::new();
+    authority.issue("m1", 2020);
+    let member = TestMember::start(1, Some(read_tls(&authority, "m1")));
+    member.wait_for_event(&["ERROR a certificate has expired", "m1.pem", "2020-12-31"]);
 }
 
 #[test]

@@ -1,0 +1,157 @@
+//! Resolves the name of a host, although the name server may be slow or dead.
+//!
+//! A lookup has no time limit, because the system has its own ones: it asks the second name server
+//! only after the first one has been silent for five seconds. Callers do not wait that long. They
+//! continue with the last known addresses, and a later call receives the result.
+
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::dial::connect_socket;
+use crate::logging::{LoggedReasons, log_event};
+
+/// How long a caller waits for a lookup.
+const LOOKUP_WAIT: Duration = Duration::from_millis(500);
+
+/// Returns the current socket addresses of a host with a port. It may block. The tests replace it.
+pub(crate) type NameLookup = Arc<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
+
+pub(crate) fn system_lookup() -> NameLookup {
+    Arc::new(|host| Ok(host.to_socket_addrs()?.collect()))
+}
+
+/// Finds and remembers the addresses of one host. At most one lookup runs at a time.
+pub struct HostResolver {
+    /// The name or the IP address, and the port.
+    host: String,
+    lookup: NameLookup,
+    state: watch::Sender<LookupState>,
+    logged: Mutex<LoggedReasons>,
+}
+
+#[derive(Clone, Default)]
+struct LookupState {
+    is_running: bool,
+    /// The result of the last successful lookup.
+    addresses: Vec<SocketAddr>,
+    /// The error of the last lookup that has ended.
+    failure: Option<String>,
+}
+
+/// The addresses of a host.
+pub(crate) struct ResolvedHost {
+    pub(crate) addresses: Vec<SocketAddr>,
+    /// Whether the addresses are from an earlier lookup, or missing.
+    pub(crate) is_stale: bool,
+}
+
+impl HostResolver {
+    /// Creates a resolver for `HOST:PORT`.
+    pub fn new(host: &str) -> Self {
+        Self::with_lookup(host, system_lookup())
+    }
+
+    pub(crate) fn with_lookup(host: &str, lookup: NameLookup) -> Self {
+        let state = watch::Sender::new(LookupState::default());
+        Self { host: host.to_owned(), lookup, state, logged: Mutex::default() }
+    }
+
+    /// Returns `HOST:PORT`.
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    /// Connects to the first address that accepts the connection.
+    ///
+    /// # Errors
+    ///
+    /// If the name has never been resolved, or if no address accepts the connection.
+    pub async fn connect(&self) -> io::Result<TcpStream> {
+        let mut result = Err(io::ErrorKind::NotFound.into());
+        for address in self.wait_for_addresses().await? {
+            result = connect_socket(address).await;
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
+    /// Resolves the name. If no address is known, this waits for the end of the lookup.
+    pub(crate) async fn wait_for_addresses(&self) -> io::Result<Vec<SocketAddr>> {
+        let known = self.resolve().await.addresses;
+        if !known.is_empty() {
+            return Ok(known);
+        }
+        self.wait_for_lookup().await;
+        let LookupState { addresses, failure, .. } = self.state.borrow().clone();
+        match failure.filter(|_| addresses.is_empty()) {
+            Some(failure) => Err(io::Error::other(format!("resolving {}: {failure}", self.host))),
+            None => Ok(addresses),
+        }
+    }
+
+    /// Resolves the name. If this fails or is slow, it logs why, and returns the last addresses.
+    pub(crate) async fn resolve(&self) -> ResolvedHost {
+        if let Ok(address) = self.host.parse() {
+            return ResolvedHost { addresses: vec![address], is_stale: false };
+        }
+        self.start_lookup();
+        let is_slow = timeout(LOOKUP_WAIT, self.wait_for_lookup()).await.is_err();
+        let LookupState { addresses, failure, .. } = self.state.borrow().clone();
+        let slow = || format!("no response within {LOOKUP_WAIT:?}: the lookup continues");
+        let Some(reason) = failure.or_else(|| is_slow.then(slow)) else {
+            self.logged.lock().clear();
+            return ResolvedHost { addresses, is_stale: false };
+        };
+        if self.logged.lock().insert(&reason) {
+            let (host, last_known) = (&*self.host, &addresses);
+            log_event(|| tracing::warn!(host, %reason, ?last_known, "cannot resolve a name"));
+        }
+        ResolvedHost { addresses, is_stale: true }
+    }
+
+    fn start_lookup(&self) {
+        if !self.state.send_if_modified(|state| !std::mem::replace(&mut state.is_running, true)) {
+            return;
+        }
+        let (host, lookup, state) =
+            (self.host.clone(), Arc::clone(&self.lookup), self.state.clone());
+        spawn_blocking(move || {
+            let result = lookup(&host);
+            state.send_modify(|state| {
+                (state.is_running, state.failure) = (false, None);
+                match result {
+                    Ok(found) if found.is_empty() => {
+                        state.failure = Some("the name has no address".to_owned());
+                    }
+                    Ok(found) => state.addresses = found,
+                    Err(error) => state.failure = Some(error.to_string()),
+                }
+            });
+        });
+    }
+
+    /// Waits for the end of the current lookup. Another caller may start the next one at once.
+    async fn wait_for_lookup(&self) {
+        let mut state = self.state.subscribe();
+        if state.borrow_and_update().is_running {
+            // This fails only if `self.state` is dropped.
+            let _ = state.changed().await;
+        }
+    }
+}
+
+impl fmt::Debug for HostResolver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("HostResolver").field(&self.host).finish()
+    }
+}

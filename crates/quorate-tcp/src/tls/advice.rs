@@ -1,0 +1,120 @@
+//! The causes of rejections, and their remedies. rustls has only names, such as `UnknownIssuer`.
+//!
+//! A text never contains the current time, because callers log each text only once.
+
+use std::path::Path;
+use std::time::Duration;
+
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use webpki::Error;
+use x509_cert::der::DateTime;
+use x509_cert::der::oid::db::DB;
+
+use super::certificate::{CertificateFields, KeyPurpose};
+
+/// The remedy for every certificate that is rejected.
+pub(crate) const CREATE_CERTIFICATE: &str = "create a certificate with `openssl req -x509 -newkey \
+    ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 365 -subj /CN=NAME -addext \
+    subjectAltName=DNS:NAME -addext basicConstraints=critical,CA:FALSE -CA ca.pem -CAkey ca.key \
+    -keyout NAME.key -out NAME.pem`";
+
+pub(super) const SUPPORTED_KEYS: &str =
+    "RSA with at least 2048 bits, ECDSA with P-256, P-384 or P-521, or Ed25519";
+
+/// The limit for each text that the other side has chosen.
+const MAX_QUOTED_CHARS: usize = 200;
+
+/// Returns why the first certificate of `chain` is rejected, and what to do.
+pub(super) fn explain_rejection(
+    error: &Error,
+    chain: &[CertificateDer<'_>],
+    purpose: KeyPurpose,
+    authorities: &Path,
+) -> String {
+    let fields = chain.first().and_then(|first| CertificateFields::parse(first));
+    let quoted = |text: fn(&CertificateFields) -> String| {
+        quote(&fields.as_ref().map(text).unwrap_or_default())
+    };
+    let file = authorities.display();
+    let add_it = format!("add the certificate itself to {file}, or ");
+    let (cause, other_remedy) = match error {
+        Error::UnsupportedCertVersion => (
+            "has X.509 version 1, which `openssl x509 -req` writes if there are no extensions"
+                .into(),
+            &*add_it,
+        ),
+        Error::UnsupportedCriticalExtension => {
+            let names = fields.as_ref().map(unsupported_extensions).unwrap_or_default();
+            (format!("has a critical extension that is not supported: {}", quote(&names)), &*add_it)
+        }
+        Error::CaUsedAsEndEntity => ("is marked as an authority (CA:TRUE)".into(), &*add_it),
+        // A signature is invalid if two authorities have the same name.
+        Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => {
+            let issuer = quoted(|it| it.0.issuer().to_string());
+            (
+                format!("is signed by {issuer}, and no authority (CA:TRUE) in {file} has that key"),
+                "add the authority to this file, append the intermediate certificates to the \
+                 certificate, or ",
+            )
+        }
+        Error::CertExpired { not_after, .. } => {
+            (format!("or one in its chain has expired at {}", date(not_after.as_secs())), "")
+        }
+        Error::CertNotValidYet { not_before, .. } => {
+            (format!("is not valid before {}", date(not_before.as_secs())), "check the clocks, or ")
+        }
+        Error::RequiredEkuNotFoundContext(_) => (
+            match purpose {
+                KeyPurpose::Client => "has an extendedKeyUsage without clientAuth".into(),
+                KeyPurpose::Server => "has an extendedKeyUsage without serverAuth".into(),
+            },
+            "",
+        ),
+        Error::UnsupportedSignatureAlgorithmContext(_)
+        | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => (
+            format!("is not signed with SHA-256 or better, by a key with {SUPPORTED_KEYS}"),
+            &*add_it,
+        ),
+        Error::NameConstraintViolation => ("has a name that its authority may not sign".into(), ""),
+        other => (format!("is invalid ({other})"), ""),
+    };
+    let subject = quoted(|it| it.0.subject().to_string());
+    format!("the certificate {subject} {cause}: {other_remedy}{CREATE_CERTIFICATE}")
+}
+
+/// Returns the text for a certificate that contains none of the `expected` names.
+pub(super) fn explain_wrong_name(certificate: &CertificateDer<'_>, expected: &[String]) -> String {
+    let names = CertificateFields::parse(certificate).map(|it| it.names()).unwrap_or_default();
+    format!(
+        "the certificate has the subject alternative names {}, and needs one of {}: check the \
+         address, or {CREATE_CERTIFICATE}",
+        quote(&names.join(", ")),
+        quote(&expected.join(", "))
+    )
+}
+
+/// Returns the names of the critical extensions that rustls does not know.
+fn unsupported_extensions(fields: &CertificateFields) -> String {
+    const SUPPORTED: [&str; 6] = [
+        "basicConstraints",
+        "cRLDistributionPoints",
+        "extKeyUsage",
+        "keyUsage",
+        "nameConstraints",
+        "subjectAltName",
+    ];
+    let names = fields.critical_extensions().map(|id| {
+        DB.by_oid(&id).map_or_else(|| id.to_string(), |it| it.trim_start_matches("id-ce-").into())
+    });
+    names.filter(|name| !SUPPORTED.contains(&name.as_str())).collect::<Vec<_>>().join(", ")
+}
+
+fn quote(text: &str) -> String {
+    format!("{:?}", text.chars().take(MAX_QUOTED_CHARS).collect::<String>())
+}
+
+/// Formats the seconds since 1970.
+pub(super) fn date(seconds: u64) -> String {
+    let date = DateTime::from_unix_duration(Duration::from_secs(seconds));
+    date.map_or_else(|_| format!("{seconds} seconds after 1970"), |date| date.to_string())
+}

@@ -1,0 +1,197 @@
+//! Parses the files, and decides whether a certificate is trusted.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tokio_rustls::rustls::crypto::CryptoProvider;
+use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
+use tokio_rustls::rustls::pki_types::{
+    CertificateDer, PrivateKeyDer, SignatureVerificationAlgorithm, TrustAnchor, UnixTime,
+};
+use tokio_rustls::rustls::sign::CertifiedKey;
+use tokio_rustls::rustls::{CertificateError, DistinguishedName};
+use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
+use x509_cert::der::Encode;
+
+use super::advice::{CREATE_CERTIFICATE, SUPPORTED_KEYS, explain_rejection};
+use super::certificate::{CertificateFields, KeyPurpose, ValidityPeriod, public_key};
+
+/// The path and the content of a file.
+pub(super) type FileContent<'a> = (&'a Path, &'a [u8]);
+
+/// The certificate of this side with its intermediate certificates, and its key.
+#[derive(Debug)]
+pub(super) struct OwnCertificate {
+    pub(super) path: PathBuf,
+    pub(super) key: Arc<CertifiedKey>,
+    pub(super) periods: Vec<ValidityPeriod>,
+}
+
+impl OwnCertificate {
+    pub(super) fn parse(
+        certificate: FileContent<'_>,
+        key: FileContent<'_>,
+        provider: &CryptoProvider,
+    ) -> Result<Self, String> {
+        let (path, key_path) = (certificate.0.display(), key.0.display());
+        let chain = parse_certificates(certificate)?;
+        let key = PrivateKeyDer::from_pem_slice(key.1).map_err(|error| match error {
+            pem::Error::NoItemsFound => format!(
+                "{key_path} contains no unencrypted key in the PEM format: convert the key with \
+                 `openssl pkey -in {key_path} -out new.key`"
+            ),
+            error => damaged(key.0, &error),
+        })?;
+        let key = provider.key_provider.load_private_key(key).map_err(|_| {
+            format!(
+                "the key in {key_path} must be unencrypted, and {SUPPORTED_KEYS}: \
+                 {CREATE_CERTIFICATE}"
+            )
+        })?;
+        // The check of rustls fails for certificates that it cannot read, but other programs can.
+        let certified = chain.first().and_then(public_key);
+        let certified = certified.ok_or_else(|| unreadable(certificate.0))?;
+        if key.public_key().is_some_and(|own| own != certified) {
+            return Err(format!(
+                "the key in {key_path} does not belong to the first certificate in {path}: replace \
+                 both files"
+            ));
+        }
+        let (path, periods) = (certificate.0.to_owned(), periods_of(&chain));
+        Ok(Self { path, key: Arc::new(CertifiedKey::new(chain, key)), periods })
+    }
+}
+
+/// The content of the file of the authorities.
+#[derive(Debug)]
+pub(super) struct TrustedCertificates {
+    pub(super) path: PathBuf,
+    pub(super) periods: Vec<ValidityPeriod>,
+    /// The issuers that are named to a client, so that it can choose its certificate.
+    pub(super) issuers: Vec<DistinguishedName>,
+    /// Each of these is accepted itself.
+    certificates: Vec<CertificateDer<'static>>,
+    /// Those that may sign other certificates.
+    authorities: Vec<TrustAnchor<'static>>,
+    algorithms: &'static [&'static dyn SignatureVerificationAlgorithm],
+}
+
+/// Why a certificate is not trusted.
+#[derive(Debug)]
+pub(super) struct CertificateRejection {
+    /// Determines the alert that the other side receives.
+    pub(super) kind: CertificateError,
+    pub(super) text: String,
+}
+
+impl TrustedCertificates {
+    pub(super) fn parse(file: FileContent<'_>, provider: &CryptoProvider) -> Result<Self, String> {
+        let certificates = parse_certificates(file)?;
+        let (mut authorities, mut issuers) = (Vec::new(), Vec::new());
+        for certificate in &certificates {
+            // rustls would let every certificate sign others, even one with CA:FALSE.
+            if let Some(leaf) =
+                CertificateFields::parse(certificate).filter(|it| !it.is_authority())
+            {
+                issuers.extend(leaf.0.issuer().to_der().map(DistinguishedName::from));
+            } else {
+                let anchor =
+                    anchor_from_trusted_cert(certificate).map_err(|_| unreadable(file.0))?;
+                issuers.push(DistinguishedName::in_sequence(&anchor.subject));
+                authorities.push(anchor.to_owned());
+            }
+        }
+        let (path, periods) = (file.0.to_owned(), periods_of(&certificates));
+        let algorithms = provider.signature_verification_algorithms.all;
+        Ok(Self { path, periods, issuers, certificates, authorities, algorithms })
+    }
+
+    /// Checks that the first certificate of `chain` is in the file, or has an authority in it.
+    pub(super) fn verify(
+        &self,
+        chain: &[CertificateDer<'_>],
+        purpose: KeyPurpose,
+        time: UnixTime,
+    ) -> Result<(), CertificateRejection> {
+        self.find_error(chain, purpose, time).map_err(|error| CertificateRejection {
+            text: explain_rejection(&error, chain, purpose, &self.path),
+            kind: match error {
+                webpki::Error::CertExpired { .. } => CertificateError::Expired,
+                webpki::Error::CertNotValidYet { .. } => CertificateError::NotValidYet,
+                webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey => {
+                    CertificateError::UnknownIssuer
+                }
+                _ => CertificateError::InvalidPurpose, // the alert "unsupported certificate"
+            },
+        })
+    }
+
+    fn find_error(
+        &self,
+        chain: &[CertificateDer<'_>],
+        purpose: KeyPurpose,
+        time: UnixTime,
+    ) -> Result<(), webpki::Error> {
+        let (first, intermediates) = chain.split_first().ok_or(webpki::Error::BadDer)?;
+        if let Some(fields) = self.find(first) {
+            fields.validity().check(time)?;
+            // Otherwise, the check below fails too, and reports the purpose.
+            if fields.allows(purpose) {
+                return Ok(());
+            }
+        }
+        let usage = match purpose {
+            KeyPurpose::Client => KeyUsage::client_auth(),
+            KeyPurpose::Server => KeyUsage::server_auth(),
+        };
+        let (first, anchors) = (EndEntityCert::try_from(first)?, &self.authorities);
+        let algorithms = self.algorithms;
+        first.verify_for_usage(algorithms, anchors, intermediates, time, usage, None, None)?;
+        Ok(())
+    }
+
+    /// Fails if a side with these authorities could not even read `own`.
+    pub(super) fn check_form(&self, own: &OwnCertificate) -> Result<(), String> {
+        let chain = &own.key.cert;
+        let unlisted = chain.first().filter(|first| self.find(first).is_none());
+        let Some(Err(error)) = unlisted.map(EndEntityCert::try_from) else { return Ok(()) };
+        let text = explain_rejection(&error, chain, KeyPurpose::Server, &self.path);
+        Err(format!("{}: {text}", own.path.display()))
+    }
+
+    fn find(&self, certificate: &CertificateDer<'_>) -> Option<CertificateFields> {
+        let listed = self.certificates.iter().find(|it| it.as_ref() == certificate.as_ref())?;
+        CertificateFields::parse(listed)
+    }
+}
+
+fn parse_certificates(file: FileContent<'_>) -> Result<Vec<CertificateDer<'static>>, String> {
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(file.1).collect();
+    let certificates = certificates.map_err(|error| damaged(file.0, &error))?;
+    if certificates.is_empty() {
+        let path = file.0.display();
+        return Err(format!(
+            "{path} contains no certificate in the PEM format: convert a binary certificate with \
+             `openssl x509 -inform DER -in {path} -out new.pem`"
+        ));
+    }
+    Ok(certificates)
+}
+
+fn periods_of(certificates: &[CertificateDer<'_>]) -> Vec<ValidityPeriod> {
+    certificates.iter().filter_map(|it| Some(CertificateFields::parse(it)?.validity())).collect()
+}
+
+fn damaged(path: &Path, error: &pem::Error) -> String {
+    let cause = match error {
+        pem::Error::MissingSectionEnd { .. } | pem::Error::IllegalSectionStart { .. } => {
+            "is incomplete"
+        }
+        _ => "is damaged or encrypted",
+    };
+    format!("{} {cause}: replace the file", path.display())
+}
+
+fn unreadable(path: &Path) -> String {
+    format!("{} contains a damaged certificate: replace the file", path.display())
+}

@@ -1,0 +1,241 @@
+//! Reads the files again and again, and warns before a certificate expires.
+//!
+//! Only the content of a file shows a change. Its time and its size can stay the same, and its path
+//! can lead to another file.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
+use tokio_rustls::rustls::pki_types::UnixTime;
+
+use super::TlsOptions;
+use super::advice::date;
+use super::certificate::ValidityPeriod;
+use super::credentials::{OwnCertificate, TrustedCertificates};
+use crate::codec::invalid_data;
+use crate::logging::log_event;
+
+/// How often the files are read if there is no new connection.
+const READ_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a connection waits for the files, before it uses their previous content.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+const DAY_SECONDS: u64 = 24 * 60 * 60;
+/// The earliest warning before a certificate expires.
+const WARNING_SECONDS: u64 = 30 * DAY_SECONDS;
+
+/// What the files contained when they were last valid.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Credentials {
+    pub(super) trusted: Option<Arc<TrustedCertificates>>,
+    pub(super) own: Option<Arc<OwnCertificate>>,
+}
+
+pub(super) struct CertificateFiles {
+    pub(super) options: TlsOptions,
+    pub(super) provider: Arc<CryptoProvider>,
+    /// Changes when new authorities have lasted for a whole interval. A file that is being written
+    /// can be valid and incomplete, and this must not end open connections.
+    pub(super) settled: watch::Sender<Option<Arc<TrustedCertificates>>>,
+    current: Mutex<Credentials>,
+    /// Locked during a read, so that an older content never replaces a newer one.
+    last_read: Arc<tokio::sync::Mutex<Option<FileContents>>>,
+    started_reads: AtomicU64,
+}
+
+/// The content of each file, or why it cannot be read.
+#[derive(PartialEq)]
+struct FileContents {
+    authorities: Option<Result<Vec<u8>, String>>,
+    identity: Option<Result<(Vec<u8>, Vec<u8>), String>>,
+}
+
+impl CertificateFiles {
+    pub(super) fn load(options: TlsOptions) -> io::Result<Self> {
+        let files = Self {
+            options,
+            provider: Arc::new(aws_lc_rs::default_provider()),
+            settled: watch::Sender::new(None),
+            current: Mutex::default(),
+            last_read: Arc::default(),
+            started_reads: AtomicU64::new(0),
+        };
+        let mut last_read = files.last_read.try_lock().map_err(io::Error::other)?;
+        if let Some(error) = files.read(&mut last_read).into_iter().next() {
+            return Err(invalid_data(error));
+        }
+        drop(last_read);
+        files.settled.send_replace(files.current.lock().trusted.clone());
+        Ok(files)
+    }
+
+    /// Returns the content of the files at a time after the start of the call, if that is valid.
+    pub(super) async fn reload(self: &Arc<Self>) -> Credentials {
+        let reads_before = self.started_reads.load(Ordering::SeqCst);
+        let read = async {
+            let mut last_read = Arc::clone(&self.last_read).lock_owned().await;
+            // Many connections that arrive together share one read, and one thread.
+            if self.started_reads.load(Ordering::SeqCst) != reads_before {
+                return;
+            }
+            let files = Arc::clone(self);
+            let read = move || {
+                for error in files.read(&mut last_read) {
+                    log_event(|| {
+                        tracing::warn!(
+                            %error, "cannot load the certificates: using the previous ones"
+                        );
+                    });
+                }
+            };
+            // This fails only while the runtime shuts down.
+            let _ = spawn_blocking(read).await;
+        };
+        let _ = timeout(READ_TIMEOUT, read).await;
+        self.current.lock().clone()
+    }
+
+    /// Reads the files, and adopts the valid ones. Returns the errors if the content has changed.
+    ///
+    /// An invalid key does not keep a removed authority trusted: both parts change independently.
+    fn read(&self, last_read: &mut Option<FileContents>) -> Vec<String> {
+        self.started_reads.fetch_add(1, Ordering::SeqCst);
+        let TlsOptions { authorities, identity, .. } = &self.options;
+        let read_both = |(certificate, key): &(PathBuf, PathBuf)| {
+            Ok((read_file(certificate)?, read_file(key)?))
+        };
+        let contents = FileContents {
+            authorities: authorities.as_deref().map(read_file),
+            identity: identity.as_ref().map(read_both),
+        };
+        if last_read.as_ref() == Some(&contents) {
+            return Vec::new();
+        }
+        let (mut new, mut errors) = (self.current.lock().clone(), Vec::new());
+        if let Some((path, content)) = authorities.as_ref().zip(contents.authorities.clone())
+            && last_read.as_ref().is_none_or(|last| last.authorities != contents.authorities)
+        {
+            match content.and_then(|it| TrustedCertificates::parse((path, &it), &self.provider)) {
+                Ok(trusted) => new.trusted = Some(Arc::new(trusted)),
+                Err(error) => errors.push(error),
+            }
+        }
+        if let Some((paths, content)) = identity.as_ref().zip(contents.identity.clone()) {
+            let own = content.and_then(|(certificate, key)| {
+                let own = OwnCertificate::parse(
+                    (&paths.0, &certificate),
+                    (&paths.1, &key),
+                    &self.provider,
+                )?;
+                let shared = new.trusted.as_ref().filter(|_| self.options.shares_authorities);
+                shared.map_or(Ok(()), |trusted| trusted.check_form(&own)).map(|()| own)
+            });
+            match own {
+                Ok(own) => new.own = Some(Arc::new(own)),
+                Err(error) => errors.push(error),
+            }
+        }
+        (*self.current.lock(), *last_read) = (new, Some(contents));
+        errors
+    }
+
+    /// Reads the files once a second, announces new authorities, and reports the times to expiry.
+    pub(super) async fn monitor(self: Arc<Self>) -> Infallible {
+        let mut interval = interval(READ_INTERVAL);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut previous, mut warnings) = (None, BTreeMap::new());
+        loop {
+            interval.tick().await;
+            let Credentials { trusted, own } = self.reload().await;
+            let is_same = |other: &Option<Arc<TrustedCertificates>>| {
+                other.as_ref().map(Arc::as_ptr) == trusted.as_ref().map(Arc::as_ptr)
+            };
+            if is_same(&previous) && !is_same(&self.settled.borrow()) {
+                self.settled.send_replace(trusted.clone());
+            }
+            let now = UnixTime::now().as_secs();
+            let own = own.iter().map(|it| (&it.path, &it.periods));
+            let mut files = BTreeMap::<_, Vec<_>>::new();
+            // One file can have both roles.
+            for (path, periods) in own.chain(trusted.iter().map(|it| (&it.path, &it.periods))) {
+                files.entry(path).or_default().extend(periods);
+            }
+            for (path, periods) in files {
+                report_expiry(path, &periods, now, warnings.entry(path.clone()).or_default());
+            }
+            previous = trusted;
+        }
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "certificates are not data of the node")]
+fn read_file(path: &Path) -> Result<Vec<u8>, String> {
+    std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+}
+
+/// The time at which a certificate expires, and the whole days until then. They can be negative.
+type ExpiryWarning = (u64, i128);
+
+/// Publishes the time until the first certificate of a file expires, and logs a due warning.
+fn report_expiry(
+    path: &Path,
+    periods: &[ValidityPeriod],
+    now: u64,
+    logged: &mut Option<ExpiryWarning>,
+) {
+    #[cfg(feature = "metrics")]
+    if let Some(first) = periods.iter().map(|period| period.not_after).min() {
+        crate::metrics_publisher::publish_expiry(path, first, now);
+    }
+    let due = due_warning(periods, now);
+    if let Some((not_after, days)) = due.filter(|_| std::mem::replace(logged, due) != due) {
+        let (file, not_after) = (path.display(), date(not_after));
+        log_event(|| {
+            if days < 0 {
+                tracing::error!(%file, %not_after, "a certificate has expired: replace it");
+            } else {
+                tracing::warn!(%file, %not_after, "a certificate expires soon: replace it");
+            }
+        });
+    }
+}
+
+/// Returns the warning for the first certificate that is about to expire. It changes once a day.
+///
+/// Tools renew a certificate when a third of its lifetime is left, so a quarter is late.
+fn due_warning(periods: &[ValidityPeriod], now: u64) -> Option<ExpiryWarning> {
+    let is_due = |period: &&ValidityPeriod| {
+        let notice = (period.not_after.saturating_sub(period.not_before) / 4).min(WARNING_SECONDS);
+        now >= period.not_after - notice
+    };
+    let not_after = periods.iter().filter(is_due).map(|period| period.not_after).min()?;
+    Some((not_after, (i128::from(not_after) - i128::from(now)).div_euclid(DAY_SECONDS.into())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_warning_is_due_30_days_before_the_end_or_in_the_last_quarter() {
+        let days_left = |lifetime_days: u64, now| {
+            let period = ValidityPeriod { not_before: 0, not_after: lifetime_days * DAY_SECONDS };
+            due_warning(&[period], now).map(|(_, days)| days)
+        };
+        assert_eq!(days_left(365, 335 * DAY_SECONDS - 1), None);
+        assert_eq!(days_left(365, 335 * DAY_SECONDS + 1), Some(29));
+        assert_eq!(days_left(365, 336 * DAY_SECONDS), Some(29));
+        assert_eq!(days_left(365, 365 * DAY_SECONDS + 1), Some(-1));
+        assert_eq!(days_left(1, 17 * 60 * 60), None);
+        assert_eq!(days_left(1, 18 * 60 * 60), Some(0));
+    }
+}

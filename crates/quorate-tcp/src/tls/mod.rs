@@ -1,0 +1,136 @@
+//! TLS between members, and for the clients of `quorate-etcd`.
+//!
+//! | file | content |
+//! |---|---|
+//! | `context.rs` | the handshakes, and the certificate of the other side of a connection |
+//! | `files.rs` | reads the files again and again, and warns before a certificate expires |
+//! | `credentials.rs` | parses the files, and decides whether a certificate is trusted |
+//! | `verifier.rs` | passes this decision to rustls |
+//! | `certificate.rs` | the fields of a certificate |
+//! | `advice.rs` | the causes of rejections, and their remedies |
+
+mod advice;
+mod certificate;
+mod context;
+mod credentials;
+mod files;
+mod verifier;
+
+use std::io;
+use std::path::PathBuf;
+
+use quorate::Peer;
+use tokio_rustls::rustls::version::TLS13;
+
+pub(crate) use self::advice::CREATE_CERTIFICATE;
+pub use self::context::{PeerCertificate, TlsContext, TlsOptions, wait_for_distrust};
+use crate::address::hosts;
+
+/// The certificates with which the members authenticate each other.
+///
+/// All connections use TLS 1.3, and both sides present a certificate. Each certificate must be
+/// signed by the certificate authority of the cluster, and must contain the name of its member, or
+/// the host name or IP address from the member's address, as a *subject alternative name*. A
+/// certificate is accepted only for the members whose name or address it contains. A name that is
+/// not a valid DNS name, such as `1`, does not count: use the address. A member that was invited
+/// without a name is known only by its address until it has joined.
+///
+/// A certificate that is itself in the file of the authorities needs no signature. All members can
+/// therefore share one self-signed certificate that contains all their names.
+///
+/// Prefer names. A member whose certificate contains only its address cannot move to another host,
+/// and members on the same host can speak for each other with such a certificate.
+///
+/// # What a certificate is trusted with
+///
+/// A node with an id that the receiver does not know needs only a certificate of the authority. It
+/// may have joined while the receiver was down, so its name cannot be checked. Up to 64 such
+/// connections are accepted. Each is closed when the receiver learns of a member with its id, and
+/// the next one is checked against that member.
+///
+/// Such a node can tell a member that has no leader about other members, and the member believes
+/// it. The check of the names therefore protects against mistakes, but not against an attacker with
+/// the key of any valid certificate. This includes the certificates of removed members, because
+/// there is no revocation. If a key may have been stolen, replace the authority.
+///
+/// Clones share the certificates.
+#[derive(Clone, Debug)]
+pub struct Tls(pub(crate) TlsContext);
+
+impl Tls {
+    /// Reads certificates and a private key from files in the PEM format.
+    ///
+    /// - `authorities` contains the certificates of the authorities that sign the certificates of
+    ///   the members. Use an authority only for one cluster: it decides which members exist.
+    /// - `certificate` contains the certificate of this member, followed by the intermediate
+    ///   certificates, if there are any. If the certificate is restricted to some purposes, it must
+    ///   allow both server and client authentication.
+    /// - `private_key` contains the key of the certificate.
+    ///
+    /// You can replace the files at any time and in any way: they are read for each new connection,
+    /// and once a second. While the certificate and the key are invalid, for example because only
+    /// one of them has been replaced, the previous pair is used. The same holds for the
+    /// authorities. An open connection ends within three seconds after its authority is removed.
+    ///
+    /// The transport logs a warning once a day if a certificate in the files expires within 30 days
+    /// and is in the last quarter of its lifetime.
+    ///
+    /// ```no_run
+    /// # fn main() -> std::io::Result<()> {
+    /// let tls = quorate_tcp::Tls::from_pem_files("tls/ca.pem", "tls/a.pem", "tls/a.key")?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read or is invalid, if the key does not belong to the certificate, or if
+    /// the certificate has a form that other members reject. The message contains the file, the
+    /// cause and the remedy.
+    pub fn from_pem_files(
+        authorities: impl Into<PathBuf>,
+        certificate: impl Into<PathBuf>,
+        private_key: impl Into<PathBuf>,
+    ) -> io::Result<Self> {
+        Self::load(Some(authorities.into()), (certificate.into(), private_key.into()))
+    }
+
+    /// Reads a certificate and its key for connections that are encrypted, but not authenticated.
+    ///
+    /// **Every program that can reach the port can change all data**, and an attacker between two
+    /// members can read it. This protects only against passive listeners. The certificate may be
+    /// self-signed. All members of the cluster must use this function, or none.
+    ///
+    /// ```no_run
+    /// # fn main() -> std::io::Result<()> {
+    /// let tls = quorate_tcp::Tls::without_verification("tls/a.pem", "tls/a.key")?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`from_pem_files`](Self::from_pem_files).
+    pub fn without_verification(
+        certificate: impl Into<PathBuf>,
+        private_key: impl Into<PathBuf>,
+    ) -> io::Result<Self> {
+        Self::load(None, (certificate.into(), private_key.into()))
+    }
+
+    fn load(authorities: Option<PathBuf>, identity: (PathBuf, PathBuf)) -> io::Result<Self> {
+        let options = TlsOptions {
+            authorities,
+            identity: Some(identity),
+            shares_authorities: true,
+            versions: vec![&TLS13],
+            protocols: Vec::new(),
+        };
+        TlsContext::load(options).map(Self)
+    }
+}
+
+/// Returns the names that identify a member in a certificate, in the order of preference.
+pub(crate) fn names_of(peer: &Peer) -> impl Iterator<Item = &str> {
+    hosts(&peer.address).chain([&*peer.name])
+}

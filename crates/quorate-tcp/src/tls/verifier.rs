@@ -1,0 +1,176 @@
+//! Verifies the other side of one handshake for rustls.
+
+use std::sync::{Arc, OnceLock};
+
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
+use tokio_rustls::rustls::crypto::{
+    WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key,
+};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
+};
+use webpki::RawPublicKeyEntity;
+
+use super::advice::{CREATE_CERTIFICATE, SUPPORTED_KEYS, explain_wrong_name};
+use super::certificate::{KeyPurpose, contains_name, public_key};
+use super::credentials::{CertificateRejection, TrustedCertificates};
+
+/// Accepts the other side if its certificate is trusted, and it has the key of that certificate.
+#[derive(Debug)]
+pub(super) struct HandshakeVerifier {
+    /// If this is `None`, a client needs no certificate, and a server only its key.
+    pub(super) trusted: Option<Arc<TrustedCertificates>>,
+    /// The certificate of a server must contain one of these.
+    pub(super) server_names: Vec<ServerName<'static>>,
+    pub(super) algorithms: WebPkiSupportedAlgorithms,
+    /// The time at which the certificate was accepted.
+    pub(super) verified_at: OnceLock<UnixTime>,
+    /// Why the certificate was rejected. The errors of rustls have no room for this text.
+    pub(super) rejection: OnceLock<String>,
+}
+
+impl HandshakeVerifier {
+    fn verify(
+        &self,
+        (first, intermediates): (&CertificateDer<'_>, &[CertificateDer<'_>]),
+        purpose: KeyPurpose,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let Some(trusted) = &self.trusted else { return Ok(()) };
+        let chain: Vec<_> = [first].into_iter().chain(intermediates).cloned().collect();
+        trusted.verify(&chain, purpose, now).map_err(|rejection| self.reject(rejection))?;
+        let names = &self.server_names;
+        if purpose == KeyPurpose::Server && !names.iter().any(|name| contains_name(first, name)) {
+            let expected: Vec<_> = names.iter().map(|name| name.to_str().into_owned()).collect();
+            let (kind, text) =
+                (CertificateError::NotValidForName, explain_wrong_name(first, &expected));
+            return Err(self.reject(CertificateRejection { kind, text }));
+        }
+        self.verified_at.get_or_init(|| now);
+        Ok(())
+    }
+
+    // The functions of rustls for both versions of TLS cannot read all trusted certificates, so
+    // these two take only the key from the certificate.
+    fn verify_tls12(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let key = public_key(certificate).ok_or(CertificateError::BadEncoding)?;
+        let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
+        let mapping = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+        // In TLS 1.2, a scheme does not determine the curve.
+        let is_valid = mapping
+            .flat_map(|(_, algorithms)| *algorithms)
+            .any(|algorithm| key.verify_signature(*algorithm, message, signed.signature()).is_ok());
+        is_valid.then(HandshakeSignatureValid::assertion).ok_or_else(|| self.reject_signature())
+    }
+
+    fn verify_tls13(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let key = public_key(certificate).ok_or(CertificateError::BadEncoding)?;
+        verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
+            .map_err(|_| self.reject_signature())
+    }
+
+    fn reject_signature(&self) -> Error {
+        let text = format!(
+            "the key of the other side does not belong to its certificate, or is not \
+             {SUPPORTED_KEYS}: {CREATE_CERTIFICATE}"
+        );
+        self.reject(CertificateRejection { kind: CertificateError::BadSignature, text })
+    }
+
+    fn reject(&self, rejection: CertificateRejection) -> Error {
+        self.rejection.get_or_init(|| rejection.text);
+        rejection.kind.into()
+    }
+}
+
+impl ServerCertVerifier for HandshakeVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.verify((certificate, intermediates), KeyPurpose::Server, now)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verify_tls12(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verify_tls13(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+impl ClientCertVerifier for HandshakeVerifier {
+    fn offer_client_auth(&self) -> bool {
+        self.trusted.is_some()
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.trusted.as_ref().map_or(&[], |trusted| &trusted.issuers)
+    }
+
+    fn verify_client_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.verify((certificate, intermediates), KeyPurpose::Client, now)?;
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verify_tls12(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verify_tls13(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

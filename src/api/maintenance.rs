@@ -52,6 +52,9 @@ impl Compact {
     /// This takes a few seconds for a million versions, and longer while a long read still needs
     /// some of them. After the timeout the request fails with
     /// [`is_timeout`](crate::Error::is_timeout), and the member continues to free the memory.
+    ///
+    /// The request never waits for a watcher. Versions that slow watchers still need stay in
+    /// memory, up to [`max_watch_history_bytes`](crate::Config::max_watch_history_bytes).
     pub fn physical(mut self) -> Self {
         self.method_mut().physical = true;
         self

@@ -348,9 +348,19 @@ define_config! {
     /// the revision is compacted meanwhile. The read fails with
     /// [`is_compacted`](crate::Error::is_compacted) if it lags by more than this number of
     /// revisions, or if its old data no longer fits into the [quota](Self::quota_bytes) together
-    /// with the live data. The same limits apply to watchers with undelivered events. Other
-    /// watchers keep no old revisions.
+    /// with the live data. The same limits apply to watchers with undelivered events, and so does
+    /// [`max_watch_history_bytes`](Self::max_watch_history_bytes). Other watchers keep no old
+    /// revisions.
     ///
     /// Default: 1,000,000. With 0, a compaction keeps nothing for reads and watchers.
     max_pinned_revisions(u64): u64 = 1_000_000;
+
+    /// Sets the maximum size of the compacted history that this member keeps for slow watchers.
+    ///
+    /// The limit applies to all watchers together. A watcher that needs older versions ends with
+    /// [`WatchEnd::Compacted`](crate::watch::WatchEnd::Compacted). History that is not compacted
+    /// does not count. The member measures the size in steps of about 1% of its whole history.
+    ///
+    /// Default: 64 MiB.
+    max_watch_history_bytes(u64): u64 = 64 << 20;
 }

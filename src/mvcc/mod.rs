@@ -295,6 +295,12 @@ impl Mvcc {
         self.superseded.oldest_within(bytes)
     }
 
+    /// Returns the oldest revision that can stay in memory if the garbage has at most `bytes`.
+    pub fn oldest_within_garbage(&self, bytes: u64) -> Revision {
+        let readable = self.superseded.after(self.compacted().unwrap_or_default());
+        self.oldest_within(readable.saturating_add(bytes))
+    }
+
     /// Returns the live keys that have a lease, each with its lease id.
     pub fn leased_keys(&self) -> Vec<(Vec<u8>, LeaseId)> {
         // Search the history, because its records are next to each other in memory.

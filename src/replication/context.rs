@@ -30,6 +30,8 @@ pub struct ReplicaSettings {
     /// The maximum number of revisions that a pinned read or a watcher can be behind. Garbage
     /// collection does not wait for slower readers.
     pub max_pinned_revisions: u64,
+    /// The maximum size of the compacted history that only watchers need.
+    pub max_watch_history_bytes: u64,
     pub retention: RetentionPolicy,
     /// The maximum size of the live data. The history may use what the live data leaves.
     pub quota_bytes: u64,
@@ -297,6 +299,7 @@ pub mod tests {
             max_message_bytes: MIN_MESSAGE_BYTES,
             max_request_bytes: MIN_MESSAGE_BYTES,
             max_pinned_revisions: 0,
+            max_watch_history_bytes: 0,
             retention: RetentionPolicy::default(),
             quota_bytes: 0,
             max_changes: 0,

@@ -82,7 +82,7 @@ use self::status::DroppedEnvelopes;
 use self::writes::{PendingWrites, WriteOwner};
 use crate::application_code::log_event;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{LeaseId, NodeId};
+use crate::ids::{LeaseId, NodeId, Revision};
 use crate::managed_lease::{LeaseInfo, LeaseReleases, ManagedLease};
 use crate::mvcc::MvccReader;
 use crate::state_machine::StateMachine;
@@ -301,6 +301,11 @@ impl Replica {
         let mvcc = self.machine.mvcc();
         let limits = self.retention.gc_limits(&self.cx, mvcc, &self.watch_hub, work);
         self.machine.collect_garbage(limits)
+    }
+
+    /// Returns the revision up to which a physical compaction is complete on this member.
+    pub fn physically_compacted(&self) -> Option<Revision> {
+        self.retention.collected_or_watched(self.machine.mvcc())
     }
 
     /// Frees garbage faster than writes create it, if too much of it has accumulated.

@@ -19,6 +19,9 @@
 //! never causes a write to be rejected. The exception is a policy without any limit, under which
 //! the history counts toward the quota (`api/quota.rs`).
 //!
+//! Watchers have a lower limit of their own, `max_watch_history_bytes`, because a consumer that
+//! never reads is common. No compaction waits for them ([`Retention::collected_or_watched`]).
+//!
 //! The node thread frees compacted versions in its idle time. If too many of them accumulate, the
 //! threads that apply writes help ([`Retention::assist_work`]), so that memory does not grow
 //! further.
@@ -234,10 +237,24 @@ impl Retention {
         let fitting = mvcc.revision().get().saturating_sub(oldest.get());
         let max_pinned_revisions = fitting.min(cx.settings.max_pinned_revisions);
         let oldest_watched = mvcc.compacted().filter(|_| !mvcc.is_gc_complete()).and_then(|it| {
-            let min_protected = mvcc.min_protected_revision(max_pinned_revisions);
-            self.oldest_watched(cx, it, min_protected, watch_hub)
+            let oldest = mvcc.oldest_within_garbage(cx.settings.max_watch_history_bytes);
+            let min_protected = mvcc.min_protected_revision(max_pinned_revisions).max(oldest);
+            let watched = self.oldest_watched(cx, it, min_protected, watch_hub)?;
+            // GC also keeps the state before this revision, for previous values. At the limit, that
+            // state does not fit, and it may be huge: one revision can delete all keys.
+            Some(watched.max(oldest.next()))
         });
         GcLimits { work, max_pinned_revisions, oldest_watched }
+    }
+
+    /// Returns the revision up to which all compacted records are freed, or kept for a watcher.
+    pub fn collected_or_watched(&self, mvcc: &Mvcc) -> Option<Revision> {
+        let collected = mvcc.collected();
+        let next = collected.map(Revision::next);
+        let is_reached = |scan: &WatcherScan| {
+            scan.oldest_unread.is_some_and(|oldest_unread| Some(oldest_unread) <= next)
+        };
+        collected.max(self.watcher_scan.filter(is_reached).map(|scan| scan.compacted))
     }
 
     /// Returns the number of records that an iteration must inspect to help free garbage.

@@ -1,9 +1,11 @@
 //! Compaction and hashes with real members.
 
+use std::time::Instant;
+
 use quorate::watch::WatchEnd;
 use quorate::{KeyRange, Revision, Store};
 
-use crate::cluster::TestCluster;
+use crate::cluster::{TIMEOUT, TestCluster};
 
 /// Writes `keys` keys, each of them `times` times.
 fn fill(store: &Store, keys: usize, times: usize) -> Revision {
@@ -13,6 +15,14 @@ fn fill(store: &Store, keys: usize, times: usize) -> Revision {
         last = store.put(key, number.to_string()).wait().unwrap().header.revision;
     }
     last
+}
+
+fn wait_for_data_below(cluster: &TestCluster, bytes: u64) {
+    let deadline = Instant::now() + TIMEOUT;
+    while cluster.node(0).status().data_bytes > bytes {
+        assert!(Instant::now() < deadline, "compacted versions are still in memory");
+        std::thread::yield_now();
+    }
 }
 
 /// `ALM-1`: history is discarded to make room for new data, even if there are idle watchers.
@@ -41,6 +51,42 @@ fn alm_1_history_and_slow_readers_do_not_fill_the_store() {
     assert_eq!(cache.len().unwrap(), 1);
     assert!(matches!(slow.try_next(), Err(WatchEnd::Compacted(_))));
     assert!(chunks.next().unwrap().unwrap_err().is_compacted());
+}
+
+/// `CMP-9`, `CMP-12`: a watcher that is not read delays no compaction, and keeps a limited history.
+#[test]
+fn cmp_12_a_stalled_watcher_keeps_a_limited_history() {
+    const LIMIT: u64 = 1 << 20;
+    let cluster = TestCluster::open_with(1, |_, config| config.max_watch_history_bytes(LIMIT));
+    let store = cluster.store(0);
+    let write_and_compact = |puts: usize| {
+        let put = |_| store.put("key", vec![7; 100_000]).wait().unwrap().header.revision;
+        store.compact((0..puts).map(put).max().unwrap()).physical().wait().unwrap();
+    };
+    let mut slow = store.watch("key").start().unwrap();
+    write_and_compact(8);
+    assert_eq!(slow.try_next().unwrap().unwrap().events().len(), 8, "within the limit");
+    let mut stalled = store.watch("key").start().unwrap();
+    write_and_compact(40);
+    assert!(matches!(stalled.try_next(), Err(WatchEnd::Compacted(_))));
+    wait_for_data_below(&cluster, LIMIT);
+}
+
+/// `CMP-12`: the previous values of a single revision count towards the limit too.
+#[test]
+fn cmp_12_a_stalled_watcher_does_not_keep_the_values_of_a_large_delete() {
+    const LIMIT: u64 = 1 << 20;
+    let cluster = TestCluster::open_with(1, |_, config| config.max_watch_history_bytes(LIMIT));
+    let store = cluster.store(0);
+    for number in 0..40 {
+        store.put(format!("{number}"), vec![7; 100_000]).wait().unwrap();
+    }
+    let mut stalled = store.watch(..).start().unwrap();
+    store.delete(..).wait().unwrap();
+    let last = store.put("last", "").wait().unwrap().header.revision;
+    store.compact(last).physical().wait().unwrap();
+    wait_for_data_below(&cluster, LIMIT);
+    assert_eq!(stalled.try_next().unwrap().unwrap().events().len(), 41);
 }
 
 /// `ALM-5`: a full store accepts writes again after a delete. In etcd, a client must also disarm an

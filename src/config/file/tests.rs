@@ -25,7 +25,8 @@ fn every_field_is_read() {
         "max_txn_ops": 9, "max_message_bytes": "2 MiB", "max_pending_requests": 9,
         "max_pending_bytes": "32MiB", "max_inflight_appends": 10,
         "retain_revisions": 11, "retain_time": "1h", "retain_bytes": "256MiB",
-        "retain_all": true, "max_pinned_revisions": 12, "quota_bytes": "8GiB"
+        "retain_all": true, "max_pinned_revisions": 12, "quota_bytes": "8GiB",
+        "max_watch_history_bytes": "3MiB"
     }"#;
     let expected = Config::new("b", "d")
         .wal_dir("w")
@@ -52,6 +53,7 @@ fn every_field_is_read() {
         .retain_bytes(256 << 20)
         .retain_all(true)
         .max_pinned_revisions(12)
+        .max_watch_history_bytes(3 << 20)
         .quota_bytes(8 << 30);
     assert_eq!(format!("{:?}", parse(text).unwrap()), format!("{expected:?}"));
     expected.retain_all(false).validate().unwrap();

@@ -237,6 +237,7 @@ fn replica_settings(config: &Config, max_changes: usize) -> ReplicaSettings {
         max_message_bytes: config.max_message_bytes,
         max_request_bytes: config.max_request_bytes,
         max_pinned_revisions: config.max_pinned_revisions,
+        max_watch_history_bytes: config.max_watch_history_bytes,
         retention: RetentionPolicy {
             revisions: config.retain_revisions,
             time: config.retain_time,

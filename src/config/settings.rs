@@ -222,13 +222,17 @@ define_config! {
     /// Sets the size of the log after which the member takes a snapshot.
     ///
     /// The member then takes a snapshot even if the log has fewer entries than
-    /// [`snapshot_count`](Self::snapshot_count). This limits the disk space for large values.
+    /// [`snapshot_count`](Self::snapshot_count). This limits the disk space for large values, and
+    /// the memory for entries that another member lacks.
     /// Default: 256 MiB. Minimum: [`max_request_bytes`](Self::max_request_bytes).
     snapshot_log_bytes(u64): u64 = 256 << 20;
 
     /// Sets how many log entries before a snapshot stay in memory, for members that lag slightly.
-    /// A member that needs older entries receives the snapshot. The leader discards entries earlier
-    /// if all members have them. Default: 5,000. Maximum: 1,000,000.
+    ///
+    /// A member that needs older entries receives the snapshot. Entries are discarded earlier if
+    /// all members have them. For a member that is down, entries stay for 15 to 30 election
+    /// timeouts, but at most 30 s. After that, the newest 8 MiB stay, or an eighth of the data.
+    /// Default: 5,000. Maximum: 1,000,000.
     snapshot_catchup_entries(u64): u64 = 5_000, range (0, 1_000_000);
 
     /// Sets the number of snapshots to keep on disk.

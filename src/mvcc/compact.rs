@@ -54,7 +54,7 @@ pub(super) struct GcProgress {
     goal: Option<Revision>,
     /// GC has freed all records before this position that a compaction at `goal` discards.
     next: Position,
-    /// Blocks of the history to repack, because they have lost at least half of their records.
+    /// Blocks of the history to repack, because at least half of their pages is unused.
     ///
     /// Maps the id of each block to the position at which repacking continues.
     sparse_blocks: BTreeMap<Position, Position>,
@@ -183,7 +183,7 @@ impl Mvcc {
             || (self.gc.is_complete(Some(compacted)) && self.repack_fragmented_blocks(left))
     }
 
-    /// Repacks blocks that lost half of their records, a few records at a time.
+    /// Repacks blocks that use at most half of their pages, a few records at a time.
     ///
     /// Returns the part of `work` that is left.
     fn repack_sparse_blocks(&mut self, work: usize) -> usize {
@@ -202,9 +202,9 @@ impl Mvcc {
 
     /// Repacks fragmented blocks after all garbage is freed.
     ///
-    /// While there is garbage, only blocks that lost half of their records are repacked. After
-    /// that, no block loses more records, so it is enough to repack the other blocks once. Returns
-    /// whether there are more blocks to examine.
+    /// While there is garbage, only blocks that use at most half of their pages are repacked.
+    /// After that, no block loses more records, so it is enough to repack the other blocks once.
+    /// Returns whether there are more blocks to examine.
     fn repack_fragmented_blocks(&mut self, work: usize) -> bool {
         let mut left = work;
         while left > 0 {

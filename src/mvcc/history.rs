@@ -21,6 +21,12 @@ const MERGE_CHECK_INTERVAL: usize = BLOCK_RECORDS / 8;
 /// records usually fill several memory pages.
 const REPACK_RECORDS: usize = 64;
 
+/// The tail becomes a block before it is full if its removed records took this many bytes.
+///
+/// Only blocks are repacked. With frequent compactions, each record that remains in the tail could
+/// otherwise keep a whole page in memory.
+const MAX_TAIL_GAP_BYTES: usize = 256 << 10;
+
 /// A block of consecutive records.
 ///
 /// Pinned histories share blocks. Garbage collection copies a shared block before it changes it.
@@ -28,14 +34,26 @@ const REPACK_RECORDS: usize = 64;
 pub(super) struct HistoryBlock {
     /// Ascending by position.
     records: Vec<Record>,
-    /// The number of records when the block was last packed. Records removed since then have left
-    /// unused space in their pages.
-    packed_len: usize,
+    usage: PageUsage,
 }
 
-impl HistoryBlock {
-    fn new(records: Vec<Record>) -> Self {
-        Self { packed_len: records.len(), records }
+/// How much of the shared pages the records of a block use, in bytes.
+#[derive(Clone, Copy, Default)]
+struct PageUsage {
+    used: usize,
+    /// The space of the records that were removed since the block was last packed.
+    gaps: usize,
+}
+
+impl PageUsage {
+    fn remove(&mut self, record: &Record) {
+        self.used = self.used.saturating_sub(record.page_bytes());
+        self.gaps = self.gaps.saturating_add(record.page_bytes());
+    }
+
+    /// Returns whether there are gaps, and they take at least `1 / divisor` of the space.
+    fn has_gaps(self, divisor: usize) -> bool {
+        self.gaps > 0 && self.gaps.saturating_mul(divisor) >= self.used.saturating_add(self.gaps)
     }
 }
 
@@ -46,8 +64,8 @@ pub(super) struct RecordRemoval {
     pub(super) found: bool,
     /// Whether a block was copied, which takes about ten times as long as the removal itself.
     pub(super) copied: bool,
-    /// The id of the block if it needs [`MvccHistory::repack`], because at most half of its packed
-    /// records are left.
+    /// The id of the block if it needs [`MvccHistory::repack`], because its records use at most
+    /// half of their pages.
     pub(super) sparse_block: Option<Position>,
 }
 
@@ -71,13 +89,14 @@ pub(super) struct FragmentationScan {
     pub(super) next: Option<Position>,
 }
 
-/// All records, ascending by position: full blocks, then the tail, which receives new records.
+/// All records, ascending by position: blocks, then the tail, which receives new records.
 #[derive(Default)]
 pub(super) struct MvccHistory {
-    /// The full blocks by id. The id of a block is the position of its original first record. It
+    /// The blocks by id. The id of a block is the position of its original first record. It
     /// stays the same when that record is removed.
     blocks: BTreeMap<Position, Arc<HistoryBlock>>,
     tail: Vec<Record>,
+    tail_usage: PageUsage,
     len: usize,
 }
 
@@ -85,13 +104,21 @@ impl MvccHistory {
     /// Adds the newest record. Its position must be after all others.
     pub(super) fn push(&mut self, record: Record) {
         self.len = self.len.saturating_add(1);
+        self.tail_usage.used = self.tail_usage.used.saturating_add(record.page_bytes());
         self.tail.push(record);
         if self.tail.len() >= BLOCK_RECORDS {
-            let block = std::mem::replace(&mut self.tail, Vec::with_capacity(BLOCK_RECORDS));
-            if let Some(first) = block.first().map(Record::position) {
-                self.blocks.insert(first, Arc::new(HistoryBlock::new(block)));
-            }
+            self.seal_tail();
         }
+    }
+
+    /// Turns the tail into a block. Returns the id of the block, or `None` if the tail is empty.
+    fn seal_tail(&mut self) -> Option<Position> {
+        let usage = std::mem::take(&mut self.tail_usage);
+        let block_id = self.tail.first()?.position();
+        let mut records = std::mem::replace(&mut self.tail, Vec::with_capacity(BLOCK_RECORDS));
+        records.shrink_to_fit();
+        self.blocks.insert(block_id, Arc::new(HistoryBlock { records, usage }));
+        Some(block_id)
     }
 
     /// Returns the number of records.
@@ -139,19 +166,21 @@ impl MvccHistory {
     /// Removes a record. The cost depends on the size of its block.
     pub(super) fn remove(&mut self, record: &Record) -> RecordRemoval {
         let Some(block_id) = self.block_of(record.position()) else {
-            let found = remove_record(&mut self.tail, record);
+            let found = remove_record(&mut self.tail, &mut self.tail_usage, record);
             self.len = self.len.saturating_sub(usize::from(found));
-            return RecordRemoval { found, ..RecordRemoval::default() };
+            let has_gaps = self.tail_usage.gaps >= MAX_TAIL_GAP_BYTES;
+            let sparse_block = has_gaps.then(|| self.seal_tail()).flatten();
+            return RecordRemoval { found, copied: false, sparse_block };
         };
         let Some(block) = self.blocks.get_mut(&block_id) else { return RecordRemoval::default() };
         let is_shared = Arc::get_mut(block).is_none();
         let block = Arc::make_mut(block);
-        let found = remove_record(&mut block.records, record);
+        let found = remove_record(&mut block.records, &mut block.usage, record);
         let remaining = block.records.len();
         if remaining.saturating_mul(2) <= block.records.capacity() {
             block.records.shrink_to_fit();
         }
-        let is_sparse = remaining > 0 && remaining.saturating_mul(2) <= block.packed_len;
+        let is_sparse = remaining > 0 && block.usage.has_gaps(2);
         self.len = self.len.saturating_sub(usize::from(found));
         // If no record was removed, the block was already checked at this length.
         if found && remaining.is_multiple_of(MERGE_CHECK_INTERVAL) && !is_sparse {
@@ -192,7 +221,7 @@ impl MvccHistory {
         let examined = records.len();
         let next = block.records.get(end).map(Record::position);
         if next.is_none() {
-            block.packed_len = block.records.len();
+            block.usage.gaps = 0;
         }
         RepackStep { examined, next }
     }
@@ -206,14 +235,13 @@ impl MvccHistory {
 
     /// Searches up to `max_blocks` blocks, starting at position `from`, for a fragmented one.
     ///
-    /// A block is fragmented if at least an eighth of its packed records was removed.
+    /// A block is fragmented if removed records have left at least an eighth of its pages unused.
     pub(super) fn find_fragmented(&self, from: Position, max_blocks: usize) -> FragmentationScan {
         let mut scan = FragmentationScan::default();
         for (block_id, block) in self.blocks.range(from..).take(max_blocks) {
             scan.examined = scan.examined.saturating_add(1);
             scan.next = Some((block_id.0, block_id.1.saturating_add(1)));
-            let gaps = block.packed_len.saturating_sub(block.records.len());
-            if gaps.saturating_mul(8) >= block.packed_len {
+            if block.usage.has_gaps(8) {
                 scan.found = Some(*block_id);
                 break;
             }
@@ -241,7 +269,8 @@ impl MvccHistory {
         let Some(left) = self.blocks.get_mut(&left) else { return false };
         let (left, right) = (Arc::make_mut(left), Arc::unwrap_or_clone(right));
         left.records.extend(right.records);
-        left.packed_len = left.packed_len.saturating_add(right.packed_len);
+        left.usage.used = left.usage.used.saturating_add(right.usage.used);
+        left.usage.gaps = left.usage.gaps.saturating_add(right.usage.gaps);
         true
     }
 
@@ -282,9 +311,9 @@ impl HistoryChunk {
 /// Removes a record from a list and returns whether it was there.
 ///
 /// Compares pointers, so that the other records are not fetched from memory.
-fn remove_record(records: &mut Vec<Record>, record: &Record) -> bool {
+fn remove_record(records: &mut Vec<Record>, usage: &mut PageUsage, record: &Record) -> bool {
     let index = records.iter().position(|other| other.ptr_eq(record));
-    index.map(|index| records.remove(index)).is_some()
+    index.map(|index| usage.remove(&records.remove(index))).is_some()
 }
 
 /// The records of the history at one moment.

@@ -119,8 +119,7 @@ impl Default for RecordPages {
 impl RecordPages {
     /// Chooses the size of the next pages for copies of these records, so that they just fit.
     pub(super) fn expect_copies_of(&mut self, records: &[Record]) {
-        let sizes = records.iter().map(|record| record.as_bytes().len());
-        let bytes: usize = sizes.filter(|size| *size < LARGE_BYTES).sum();
+        let bytes: usize = records.iter().map(Record::page_bytes).sum();
         let pages = bytes.div_ceil(MAX_PACKED_BYTES).max(1);
         // The end of a page stays empty if the next record does not fit.
         let unused = if pages > 1 { LARGE_BYTES } else { 0 };
@@ -252,6 +251,11 @@ impl Record {
     pub(super) fn size(&self) -> usize {
         let metadata_bytes = self.key_at();
         self.as_bytes().len().saturating_sub(metadata_bytes).saturating_add(OVERHEAD_BYTES)
+    }
+
+    /// Returns the size that the record takes in a shared page, or 0 if it has its own allocation.
+    pub(super) fn page_bytes(&self) -> usize {
+        Some(self.as_bytes().len()).filter(|bytes| *bytes < LARGE_BYTES).unwrap_or(0)
     }
 
     fn key_at(&self) -> usize {

@@ -19,6 +19,7 @@ use super::consensus::{ConsensusEffect, RoleInfo};
 use super::context::Context;
 use super::envelope::EnvelopeBody;
 use super::io::{Output, Response};
+use super::log_cache::KEPT_QUEUE_ITEMS;
 use super::writes::WriteOwner;
 use super::{LeadershipTransfer, Replica};
 use crate::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
@@ -41,6 +42,11 @@ pub struct ApplyQueue {
 impl ApplyQueue {
     pub fn clear(&mut self) {
         self.committed.clear();
+    }
+
+    /// Frees the memory that a burst has left.
+    pub fn shrink(&mut self) {
+        self.committed.shrink_to(KEPT_QUEUE_ITEMS);
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::consensus::{ConsensusInit, RaftRole, RoleInfo};
 use super::envelope::EnvelopeBody;
 use super::io::{Output, RequestId, Response, SnapshotFile};
+use super::log_cache::KEPT_QUEUE_ITEMS;
 use super::peers::Peers;
 use super::retention::RetentionPolicy;
 use crate::application_code::log_event;
@@ -173,6 +174,11 @@ impl Context {
 
     pub fn next_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
+    }
+
+    /// Frees the memory that a burst of outputs has left.
+    pub fn shrink_outputs(&mut self) {
+        self.outputs.shrink_to(KEPT_QUEUE_ITEMS);
     }
 
     /// Responds to a request.

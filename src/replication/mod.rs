@@ -13,6 +13,7 @@
 //!  │ reads       read rounds for linearizable reads           │
 //!  │ leases      lease clock, keep-alives, managed leases     │
 //!  │ snapshots   taking snapshots, transfers between members  │
+//!  │ log_cache   how long applied entries stay in memory      │
 //!  │ retention   automatic compaction                         │
 //!  │ disk        slow and full disks                          │
 //!  │ consensus   the raft crate and its checks  ──► effects   │
@@ -49,6 +50,7 @@ pub mod inspect;
 pub mod io;
 mod lease_clock;
 mod leases;
+mod log_cache;
 mod managed_leases;
 pub mod members;
 mod peers;
@@ -72,6 +74,7 @@ use self::disk::DiskState;
 use self::envelope::{Envelope, EnvelopeAddress, EnvelopeBody};
 use self::io::{Input, Output, RequestId, Response};
 use self::leases::NodeLeases;
+use self::log_cache::LogCache;
 use self::members::{Admission, ChangeCoordinator, MemberHealth};
 use self::peers::Peers;
 use self::reads::{PendingReads, ReadWaiter};
@@ -104,6 +107,7 @@ pub struct Replica {
     reads: PendingReads,
     leases: NodeLeases,
     snapshots: Snapshots,
+    log_cache: LogCache,
     disk: DiskState,
     retention: Retention,
     timekeeper: Timekeeper,
@@ -150,6 +154,7 @@ impl Replica {
             reads: PendingReads::new(boot),
             leases: NodeLeases::new(now, settings.election, settings.heartbeat),
             snapshots: Snapshots::new(boot),
+            log_cache: LogCache::default(),
             disk: DiskState::default(),
             retention: Retention::new(settings.retention),
             timekeeper,
@@ -333,7 +338,7 @@ impl Replica {
             self.on_tick();
         }
         self.expire();
-        self.consensus.discard_replicated();
+        self.discard_replicated_entries();
         loop {
             for (to, sent) in self.snapshots.results.drain(..) {
                 self.consensus.report_snapshot(to, sent);
@@ -382,6 +387,7 @@ impl Replica {
         self.keep_contact();
         self.report_disk();
         self.snapshots.tick(&mut self.cx);
+        self.release_old_memory();
         self.cx.peers.expire_pieces(self.cx.now, self.cx.settings.stall_timeout());
         self.retention.compact_if_due(&mut self.cx, self.machine.mvcc(), &mut self.writes);
         self.retention.report_quota(&self.cx, self.machine.mvcc());

@@ -30,6 +30,7 @@ use super::context::{Context, NodeIdentity};
 use super::envelope::{Envelope, EnvelopeBody, HEADER_BYTES};
 use super::io::{RequestId, Response};
 use super::leases::LeaseWrite;
+use super::log_cache::KEPT_QUEUE_ITEMS;
 use crate::config::MAX_REQUEST_BYTES;
 use crate::error::{Error, ErrorKind};
 use crate::ids::{Index, Term};
@@ -133,6 +134,11 @@ impl PendingWrites {
             #[cfg(feature = "metrics")]
             durations: DurationHistogram::default(),
         }
+    }
+
+    /// Frees the memory that a burst of writes has left.
+    pub fn shrink(&mut self) {
+        self.window.shrink_to(KEPT_QUEUE_ITEMS);
     }
 
     pub fn len(&self) -> usize {

@@ -259,6 +259,9 @@ impl StateMachine {
     pub fn collect_garbage(&mut self, pace: GcLimits) -> bool {
         if !self.discarded.is_empty() {
             self.discarded.truncate(self.discarded.len().saturating_sub(pace.work));
+            if self.discarded.is_empty() {
+                self.discarded.shrink_to_fit();
+            }
             return true;
         }
         self.mvcc.collect_garbage(pace)

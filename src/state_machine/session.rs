@@ -44,6 +44,9 @@ use crate::ids::{BootId, Incarnation, LeaseId, NodeId, Revision};
 /// bounds the memory that a faulty node can use on every member.
 pub const MAX_WINDOW: usize = 65_536;
 
+/// The number of slots for which a window keeps its memory after a burst of proposals.
+const KEPT_SLOTS: usize = 4_096;
+
 /// The part of a response that a session records.
 ///
 /// It contains no key-value pairs, so that a window is small. The response to a repeat therefore
@@ -183,6 +186,9 @@ impl OriginSession {
         let step = usize::try_from(step).unwrap_or(usize::MAX).min(self.window.len());
         self.window.drain(..step);
         self.base = watermark;
+        if self.window.len() < self.window.capacity() / 4 {
+            self.window.shrink_to(KEPT_SLOTS.max(self.window.len().saturating_mul(2)));
+        }
     }
 
     /// Returns the slot index of a sequence, or `None` if the sequence is below the window.

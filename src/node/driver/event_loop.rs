@@ -30,6 +30,9 @@ const WAKER: &str = "the waker of a call";
 /// Below this number of timers, dropped ones are not removed.
 const MIN_SWEEP_LEN: usize = 64;
 
+/// The number of envelopes for which the queue keeps its memory. Only their bytes have a limit.
+const KEPT_ENVELOPES: usize = 4_096;
+
 /// The replica and the requests that wait for its responses.
 pub struct Driver {
     pub replica: Replica,
@@ -129,6 +132,7 @@ impl Driver {
         while let Some(envelope) = self.batch.envelopes.pop_front() {
             self.replica.handle(now, Input::Deliver(envelope))?;
         }
+        self.batch.envelopes.shrink_to(KEPT_ENVELOPES);
         while let Some(request) = self.batch.requests.pop_front() {
             if let Some(input) = self.register_request(request, mailbox) {
                 self.replica.handle(now, input)?;

@@ -133,19 +133,28 @@ impl LogView {
 
     /// Returns the last entry that can be freed in one step, which begins with the first one.
     ///
-    /// A step frees as many entries as a block has, or fewer if they are large. Returns `None` if
-    /// there are no more entries than that up to `upto`.
-    pub(super) fn first_part(&self, upto: u64) -> Option<u64> {
+    /// A step frees as many entries as a block has, or `max_bytes`. Returns `None` if the entries
+    /// up to `upto` fill no block, and the whole log is not larger than `max_bytes`.
+    pub(super) fn first_part(&self, upto: u64, max_bytes: u64) -> Option<u64> {
         let (base, end) = (self.base.0, self.base.0.saturating_add(BLOCK_ENTRIES));
-        if upto <= end {
+        if upto <= base || (upto <= end && self.entries.bytes <= max_bytes) {
             return None;
         }
         let mut bytes = 0_u64;
         let part = self.entries.iter_from(base.saturating_add(1)).take_while(|entry| {
             bytes = bytes.saturating_add(entry.log_bytes());
-            bytes <= MAX_FREED_BYTES && entry.index.get() <= end
+            bytes <= max_bytes && entry.index.get() <= end.min(upto)
         });
         Some(base.saturating_add(part.count().max(1) as u64))
+    }
+
+    /// Returns the last entry that is not among the newest `bytes`, or the base if there is none.
+    pub(super) fn last_before_newest(&self, bytes: u64) -> u64 {
+        let mut left = bytes;
+        let mut fits = |bytes: u64| left.checked_sub(bytes).map(|rest| left = rest).is_some();
+        let block = self.entries.blocks.iter().rfind(|block| !fits(block.bytes));
+        let entry = block.and_then(|block| block.entries.iter().rfind(|it| !fits(it.log_bytes())));
+        entry.map_or(self.base.0, |entry| entry.index.get())
     }
 
     /// Returns the position before the first entry, and the entries.
@@ -324,9 +333,6 @@ pub(super) fn from_raft(entry: eraftpb::Entry) -> Entry {
 /// The number of entries in a full block.
 const BLOCK_ENTRIES: u64 = 1_024;
 
-/// The maximum size of entries that are freed at once, in bytes.
-const MAX_FREED_BYTES: u64 = 1 << 20;
-
 /// The size of a page, which contains the data of many small entries.
 const PAGE_BYTES: usize = 64 << 10;
 
@@ -337,18 +343,37 @@ const LARGE_BYTES: usize = 4 << 10;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EntryBlocks {
     /// Non-empty blocks. A block contains all entries with the same `index / BLOCK_ENTRIES`.
-    blocks: VecDeque<Vec<Entry>>,
+    blocks: VecDeque<EntryBlock>,
+    /// The sum of the sizes of the blocks.
+    bytes: u64,
     /// The free space of the current page. It has a capacity, but contains no data.
     page: BytesMut,
 }
 
+#[derive(Clone, Debug, Default, PartialEq)]
+struct EntryBlock {
+    entries: Vec<Entry>,
+    /// The sum of [`Entry::log_bytes`].
+    bytes: u64,
+}
+
+impl EntryBlock {
+    /// Removes and returns the entries from position `at` on.
+    fn split_off(&mut self, at: usize) -> Self {
+        let entries = self.entries.split_off(at);
+        let bytes = entries.iter().map(Entry::log_bytes).sum();
+        self.bytes = self.bytes.saturating_sub(bytes);
+        Self { entries, bytes }
+    }
+}
+
 impl EntryBlocks {
     fn first(&self) -> Option<&Entry> {
-        self.blocks.front().and_then(|block| block.first())
+        self.blocks.front().and_then(|block| block.entries.first())
     }
 
     pub fn last(&self) -> Option<&Entry> {
-        self.blocks.back().and_then(|block| block.last())
+        self.blocks.back().and_then(|block| block.entries.last())
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -364,7 +389,7 @@ impl EntryBlocks {
         let first = self.first().map_or(0, |entry| entry.index.get());
         let skipped = (index / BLOCK_ENTRIES).saturating_sub(first / BLOCK_ENTRIES);
         let skipped = usize::try_from(skipped).unwrap_or(usize::MAX).min(self.blocks.len());
-        let blocks = self.blocks.range(skipped..).map(Vec::as_slice);
+        let blocks = self.blocks.range(skipped..).map(|block| block.entries.as_slice());
         blocks.flat_map(move |block| block.get(count_before(block, index)..).unwrap_or_default())
     }
 
@@ -379,9 +404,14 @@ impl EntryBlocks {
         let block_number = |entry: &Entry| entry.index.get() / BLOCK_ENTRIES;
         let fits_last_block =
             self.last().is_some_and(|last| block_number(last) == block_number(&entry));
+        let bytes = entry.log_bytes();
+        self.bytes = self.bytes.saturating_add(bytes);
         match self.blocks.back_mut().filter(|_| fits_last_block) {
-            Some(block) => block.push(entry),
-            None => self.blocks.push_back(vec![entry]),
+            Some(block) => {
+                block.entries.push(entry);
+                block.bytes = block.bytes.saturating_add(bytes);
+            }
+            None => self.blocks.push_back(EntryBlock { entries: vec![entry], bytes }),
         }
     }
 
@@ -400,9 +430,10 @@ impl EntryBlocks {
     /// Removes all entries from `index` on.
     pub(super) fn truncate(&mut self, index: u64) {
         while let Some(block) = self.blocks.back_mut() {
-            let keep = count_before(block, index);
+            let keep = count_before(&block.entries, index);
+            self.bytes = self.bytes.saturating_sub(block.split_off(keep).bytes);
             if keep > 0 {
-                return block.truncate(keep);
+                return;
             }
             self.blocks.pop_back();
         }
@@ -410,15 +441,17 @@ impl EntryBlocks {
 
     /// Frees one block. Returns false if there was none.
     pub fn free_block(&mut self) -> bool {
-        self.blocks.pop_front().is_some()
+        let Some(block) = self.blocks.pop_front() else { return false };
+        self.bytes = self.bytes.saturating_sub(block.bytes);
+        true
     }
 
     /// Removes and returns the entries before `index`. Moves at most one block of entries.
     pub(super) fn take_before(&mut self, index: u64) -> Self {
         let mut blocks = VecDeque::new();
         while let Some(block) = self.blocks.front_mut() {
-            let count = count_before(block, index);
-            if count < block.len() {
+            let count = count_before(&block.entries, index);
+            if count < block.entries.len() {
                 if count > 0 {
                     let kept = block.split_off(count);
                     blocks.push_back(std::mem::replace(block, kept));
@@ -427,7 +460,9 @@ impl EntryBlocks {
             }
             blocks.extend(self.blocks.pop_front());
         }
-        Self { blocks, page: BytesMut::new() }
+        let bytes = blocks.iter().map(|block| block.bytes).sum();
+        self.bytes = self.bytes.saturating_sub(bytes);
+        Self { blocks, bytes, page: BytesMut::new() }
     }
 }
 

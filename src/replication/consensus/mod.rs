@@ -435,19 +435,27 @@ impl Consensus {
         upto.min(self.delivered).min(self.raw_node.raft.raft_log.applied)
     }
 
-    /// Removes log entries from memory that all members have: at most one block of them.
+    /// Removes log entries from memory that all members have: at most a block, or `part_bytes`.
     ///
-    /// Only a leader knows what the others have. They can need these entries again only if they
-    /// lose their data, and then they receive a snapshot.
-    pub fn discard_replicated(&mut self) {
+    /// A leader knows what the others have, and a follower relies on `reported`. They can need
+    /// these entries again only if they lose their data, and then they receive a snapshot.
+    pub fn discard_replicated(&mut self, reported: Index, part_bytes: u64) {
         let raft = &self.raw_node.raft;
-        let replicated = raft.prs().iter().map(|(_, peer)| peer.matched).min().unwrap_or(0);
-        if raft.state == StateRole::Leader
-            && let Some(upto) = self.raw_node.store().first_part(self.removable(replicated))
+        let replicated = if raft.state == StateRole::Leader {
+            raft.prs().iter().map(|(_, peer)| peer.matched).min().unwrap_or(0)
+        } else {
+            reported.get()
+        };
+        if let Some(upto) = self.raw_node.store().first_part(self.removable(replicated), part_bytes)
         {
             // This takes less than a millisecond. A job for another thread would take longer.
             drop(self.raw_node.mut_store().compact(upto));
         }
+    }
+
+    /// Returns the last entry that is not among the newest `bytes` of the log in memory.
+    pub fn last_before_newest(&self, bytes: u64) -> Index {
+        Index::new(self.raw_node.store().last_before_newest(bytes))
     }
 
     fn discard_entries(&mut self, entries: EntryBlocks) {

@@ -22,7 +22,8 @@ fn small_data_is_copied_into_shared_pages() {
     for _ in 0..PAGE_BYTES / LARGE_BYTES {
         entries.iter().for_each(|entry| tail.push(entry));
     }
-    let data: Vec<&Bytes> = tail.blocks.iter().flatten().map(|entry| &entry.data).collect();
+    let data: Vec<&Bytes> =
+        tail.blocks.iter().flat_map(|block| &block.entries).map(|entry| &entry.data).collect();
     let mut pages = 0;
     let mut last = std::ptr::null();
     for (copy, original) in data.iter().zip(entries.iter().cycle()) {
@@ -56,6 +57,9 @@ proptest! {
         prop_assert_eq!(indexes(removed.iter()), (first..begin).collect::<Vec<_>>());
         prop_assert_eq!(indexes(tail.iter()), (begin..end).collect::<Vec<_>>());
         prop_assert!(tail.iter().all(|it| *it == entry(it.index.get())));
+        for part in [&removed, &tail] {
+            prop_assert_eq!(part.bytes, part.iter().map(Entry::log_bytes).sum::<u64>());
+        }
         let expected_rest: Vec<u64> = (probe.clamp(begin, end)..end).collect();
         prop_assert_eq!(indexes(tail.iter_from(probe)), expected_rest.clone());
         let back: Vec<u64> = expected_rest.into_iter().rev().collect();
@@ -67,4 +71,13 @@ proptest! {
         let expected = (begin < end).then(|| [begin, end - 1]);
         prop_assert_eq!(ends, expected.map_or([None; 2], |ends| ends.map(Some)));
     }
+}
+
+#[test]
+fn the_newest_entries_are_found_by_their_size() {
+    let metadata = SnapshotMetadata { index: Index::new(9), ..SnapshotMetadata::default() };
+    let entries = (10..=3_000).map(|index| entry_of(index, vec![7; 36])).collect();
+    let log = LogView::new(metadata, HardState::default(), entries);
+    let found = [0, 199, 200_000, 1 << 20].map(|bytes| log.last_before_newest(bytes));
+    assert_eq!(found, [3_000, 2_999, 1_000, 9]);
 }

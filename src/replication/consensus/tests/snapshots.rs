@@ -211,7 +211,7 @@ fn a_leader_discards_the_entries_that_all_members_have() {
     };
     let discard = |cluster: &mut ConsensusCluster, id| {
         let before = cluster.status(id).first_index.get();
-        cluster.consensus(id).discard_replicated();
+        cluster.consensus(id).discard_replicated(Index::default(), 1 << 20);
         cluster.status(id).first_index.get() - before
     };
     write(&mut cluster);
@@ -225,4 +225,22 @@ fn a_leader_discards_the_entries_that_all_members_have() {
     assert_eq!(cluster.nodes[&3].applied, cluster.committed_index());
     assert_eq!(cluster.nodes[&3].installs, 0, "member 3 caught up from the log");
     assert_eq!(discard(&mut cluster, 1), 1_024);
+}
+
+#[test]
+fn cfg_5_leader_and_followers_discard_a_few_large_entries_too() {
+    let mut cluster = ConsensusCluster::new(5, &conf_of(&[1, 2, 3], &[]), &[]);
+    cluster.elect(1);
+    for _ in 0..10 {
+        cluster.propose(1, &["entry"]).unwrap();
+        cluster.settle();
+    }
+    let last = cluster.status(1).last_index.get();
+    for (id, reported, kept) in [(1, 0, 1), (2, last, 1), (3, last - 5, 5)] {
+        for _ in 0..10 {
+            cluster.consensus(id).discard_replicated(Index::new(reported), 100);
+        }
+        let in_memory = last + 1 - cluster.status(id).first_index.get();
+        assert_eq!(in_memory, kept, "member {id}");
+    }
 }

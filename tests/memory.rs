@@ -101,7 +101,8 @@ fn cmp_13_entries_for_a_member_that_is_down_are_released() {
     cluster.nodes.pop().unwrap().close(MINUTE).wait().unwrap();
     cluster.overwrite_and_compact(100);
     // The renewals of a session keep the log growing.
-    let _session = cluster.nodes.first().unwrap().store().session(Duration::from_secs(5)).wait().unwrap();
+    let _session =
+        cluster.nodes.first().unwrap().store().session(Duration::from_secs(5)).wait().unwrap();
     cluster.wait_for_limit();
 
     let config = cluster.configs.pop().unwrap();

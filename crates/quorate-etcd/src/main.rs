@@ -30,6 +30,11 @@ use tracing::level_filters::LevelFilter;
 
 use self::settings::{ServerSettings, SettingValues, command_line, table};
 
+/// The allocator of glibc keeps freed memory resident.
+#[cfg(target_os = "linux")]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 fn main() -> ExitCode {
     server::process::raise_file_limit();
     let result = tokio::runtime::Runtime::new().map_err(Into::into).and_then(|runtime| {

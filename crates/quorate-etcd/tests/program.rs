@@ -14,6 +14,9 @@ mod backups;
 mod certificates;
 #[path = "program/cluster.rs"]
 mod cluster;
+#[cfg(target_os = "linux")]
+#[path = "program/memory.rs"]
+mod memory;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[path = "program/names.rs"]
 mod names;

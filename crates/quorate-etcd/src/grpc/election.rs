@@ -9,7 +9,7 @@ use quorate::{Compare, KeyRange, KeyValue, Op, Revision, Store};
 use tonic::{Request, Response, Status};
 
 use super::error::EtcdError;
-use super::{RpcResult, Services, convert};
+use super::{ClientConnection, RpcResult, Services, convert};
 use crate::proto::v3electionpb::{self as pb, election_server::Election};
 
 #[tonic::async_trait]
@@ -67,9 +67,10 @@ impl Election for Services {
             let leader =
                 first_candidate(&directory, &all.kvs).ok_or(EtcdError::ElectionNoLeader)?;
             let (header, kv) = (convert::header(all.header), Some(convert::key_value(leader)));
-            Ok(Response::new(pb::LeaderResponse { header, kv }))
+            Ok(pb::LeaderResponse { header, kv })
         };
-        read.await.map_err(EtcdError::without_code)
+        let response = read.await.map_err(EtcdError::without_code)?;
+        Ok(self.send(&ClientConnection::of(&request), response).await)
     }
 
     type ObserveStream = BoxStream<'static, Result<pb::LeaderResponse, Status>>;
@@ -86,7 +87,8 @@ impl Election for Services {
             let response = observer.next().await.map_err(EtcdError::without_code)?;
             Ok(Some((response, observer)))
         });
-        Ok(Response::new(self.leader_guard(&request)?.wrap(responses)))
+        let responses = self.leader_guard(&request)?.wrap(responses);
+        Ok(self.send_stream(ClientConnection::of(&request), responses))
     }
 }
 

@@ -1,12 +1,14 @@
 //! The KV service, and the conversion of its operations, which transactions use too.
 
+use futures_util::FutureExt;
 use metrics::counter;
 use quorate::kv::{Delete, DeleteResponse, Put, PutResponse, RangeRead, RangeResponse};
 use quorate::{Op, Order, SortBy};
 use tonic::{Request, Response};
 
 use super::error::{EtcdError, status};
-use super::{RpcResult, Services, convert};
+use super::sending::{send_reserved, size_of_keys};
+use super::{ClientConnection, RpcResult, Services, convert, txn};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{self as pb, kv_server::Kv};
 
@@ -36,34 +38,53 @@ macro_rules! with_range_options {
 #[tonic::async_trait]
 impl Kv for Services {
     async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
-        let request = request.into_inner();
-        let range = convert::key_range(request.key, request.range_end)?;
-        let read = with_range_options!(self.store.range(range), request);
-        let read = if request.serializable { read.serializable() } else { read };
-        Ok(Response::new(range_response(&read.await.map_err(status)?)))
+        let connection = ClientConnection::of(&request);
+        let mut response = self.read_range(request.get_ref()).await?;
+        let mut bytes = size_of_keys(&response.kvs);
+        let mut reserved = self.reserve(&connection, bytes).now_or_never();
+        if reserved.is_none() {
+            // Many waiting results would take much memory themselves, so read again after the wait.
+            drop(response);
+            let reservation = self.reserve(&connection, bytes).await;
+            response = self.read_range(request.get_ref()).await?;
+            let expected = std::mem::replace(&mut bytes, size_of_keys(&response.kvs));
+            reserved = (bytes <= expected + expected / 8).then_some(reservation);
+        }
+        let reservation = match reserved {
+            Some(reservation) => reservation,
+            None => self.reserve(&connection, bytes).await,
+        };
+        Ok(send_reserved(reservation, range_response(&response)))
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
+        let connection = ClientConnection::of(&request);
         let size = self.check_size(request.get_ref());
         let put = put_op(request.into_inner())?;
         size?;
         let (_, response) = self.write_unless_alarm(put).await?;
-        Ok(Response::new(put_response(&response)))
+        Ok(self.send(&connection, put_response(&response)).await)
     }
 
     async fn delete_range(
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> RpcResult<pb::DeleteRangeResponse> {
+        let connection = ClientConnection::of(&request);
         let request = request.into_inner();
         self.check_size(&request)?;
         let delete = self.store.delete(convert::key_range(request.key, request.range_end)?);
         let delete = if request.prev_kv { delete.prev_values() } else { delete };
-        Ok(Response::new(delete_response(&delete.await.map_err(status)?)))
+        let response = delete.await.map_err(status)?;
+        let reservation = self.reserve(&connection, size_of_keys(&response.prev_kvs)).await;
+        Ok(send_reserved(reservation, delete_response(&response)))
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> RpcResult<pb::TxnResponse> {
-        Ok(Response::new(self.run_txn(request.into_inner()).await?))
+        let connection = ClientConnection::of(&request);
+        let (header, branch) = self.run_txn(request.into_inner()).await?;
+        let reservation = self.reserve(&connection, txn::response_size(&branch)).await;
+        Ok(send_reserved(reservation, txn::txn_response(header, branch)?))
     }
 
     async fn compact(
@@ -78,6 +99,14 @@ impl Kv for Services {
         let compact = if physical { compact.physical() } else { compact };
         let header = convert::header(compact.await.map_err(status)?.header);
         Ok(Response::new(pb::CompactionResponse { header }))
+    }
+}
+
+impl Services {
+    async fn read_range(&self, request: &pb::RangeRequest) -> Result<RangeResponse, EtcdError> {
+        let range = convert::key_range(request.key.clone(), request.range_end.clone())?;
+        let read = with_range_options!(self.store.range(range), request);
+        Ok(if request.serializable { read.serializable() } else { read }.await?)
     }
 }
 

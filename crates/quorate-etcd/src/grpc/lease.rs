@@ -8,7 +8,7 @@ use quorate::{LeaseId, Store};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::error::{EtcdError, status};
-use super::{RpcResult, Services, convert};
+use super::{ClientConnection, RpcResult, Services, convert};
 use crate::proto::etcdserverpb::{self as pb, lease_server::Lease};
 
 const MAX_TTL_SECONDS: i64 = 9_000_000_000;
@@ -55,26 +55,28 @@ impl Lease for Services {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> RpcResult<pb::LeaseTimeToLiveResponse> {
-        let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
+        let pb::LeaseTimeToLiveRequest { id, keys } = *request.get_ref();
         let query = self.store.time_to_live(convert::lease(id));
         let lease = if keys { query.keys() } else { query }.await.map_err(status)?;
-        Ok(Response::new(pb::LeaseTimeToLiveResponse {
+        let response = pb::LeaseTimeToLiveResponse {
             header: convert::header(lease.header),
             id,
             ttl: lease.remaining.map_or(-1, seconds),
             granted_ttl: lease.granted.map_or(0, seconds),
             keys: lease.keys,
-        }))
+        };
+        Ok(self.send(&ClientConnection::of(&request), response).await)
     }
 
     async fn lease_leases(
         &self,
-        _: Request<pb::LeaseLeasesRequest>,
+        request: Request<pb::LeaseLeasesRequest>,
     ) -> RpcResult<pb::LeaseLeasesResponse> {
         let all = self.store.leases().await.map_err(status)?;
         let leases = all.leases.iter().map(|id| pb::LeaseStatus { id: id.get().cast_signed() });
         let (header, leases) = (convert::header(all.header), leases.collect());
-        Ok(Response::new(pb::LeaseLeasesResponse { header, leases }))
+        let response = pb::LeaseLeasesResponse { header, leases };
+        Ok(self.send(&ClientConnection::of(&request), response).await)
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::error::EtcdError;
-use super::leader;
+use super::{leader, sending};
 
 /// The services with their type of call and their methods. Only these become labels of metrics.
 const METHODS: &[(&str, &str, &[&str])] = &[
@@ -87,6 +87,7 @@ async fn handle(
         let bytes = metrics.received_bytes.clone();
         next.run(request.map(|body| Body::new(CountedBody { body, bytes, call: None }))).await
     };
+    sending::replace_body(&mut response);
     // A call that fails before its first response has its status in the headers.
     if code_in(response.headers()) == Some(Code::OutOfRange)
         && let Some(status) = oversized_message(response.headers())

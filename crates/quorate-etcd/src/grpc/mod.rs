@@ -6,6 +6,7 @@
 
 mod alarm;
 mod auth;
+mod budget;
 mod cluster;
 mod convert;
 mod election;
@@ -17,6 +18,7 @@ mod lease;
 mod lock;
 mod maintenance;
 mod middleware;
+mod sending;
 pub mod snapshot;
 mod txn;
 mod watch;
@@ -29,6 +31,8 @@ use tokio::sync::Semaphore;
 use tonic::service::Routes;
 
 pub use self::alarm::alarms;
+pub use self::budget::ClientConnection;
+use self::budget::ResponseBudget;
 pub use self::cluster::publish_client_urls;
 use self::error::EtcdError;
 use crate::proto::etcdserverpb::{
@@ -80,11 +84,13 @@ impl ServiceSettings {
 /// Returns the routes of all services.
 ///
 /// Any other gRPC call fails with `Unimplemented`, and any other HTTP request with status 404.
+/// The responses share a memory budget: see [`ClientConnection`].
 pub fn router(node: Arc<Node>, settings: ServiceSettings) -> axum::Router {
     let services = Arc::new(Services {
         store: node.store(),
         node: Arc::clone(&node),
         settings,
+        budget: ResponseBudget::new(),
         downloads: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
         hashing: Arc::new(Semaphore::new(1)),
     });
@@ -115,6 +121,7 @@ struct Services {
     node: Arc<Node>,
     store: Store,
     settings: ServiceSettings,
+    budget: ResponseBudget,
     /// Limits the threads that write snapshots.
     downloads: Arc<Semaphore>,
     /// Limits the threads that compute hashes.

@@ -6,6 +6,7 @@ use quorate::{Compare, Header, Op};
 use tonic::Code;
 
 use super::error::EtcdError;
+use super::sending::size_of_keys;
 use super::{Services, convert, kv};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -15,11 +16,13 @@ use crate::proto::etcdserverpb::response_op::Response;
 /// The maximum nesting depth. The check of the alarm takes one of the library's 16 levels.
 const MAX_DEPTH: usize = 15;
 
+type BranchResponses = Branch<Vec<OpResponse>, Vec<OpResponse>>;
+
 impl Services {
     pub(super) async fn run_txn(
         &self,
         request: pb::TxnRequest,
-    ) -> Result<pb::TxnResponse, EtcdError> {
+    ) -> Result<(Header, BranchResponses), EtcdError> {
         let size = self.check_size(&request);
         let mut contents = TxnContents::default();
         let parts = contents.convert(request, self.settings.max_txn_ops, MAX_DEPTH)?;
@@ -28,8 +31,7 @@ impl Services {
         }
         metrics::counter!("etcd_mvcc_txn_total").increment(1);
         if contents.has_put {
-            let (header, branch) = self.write_unless_alarm(parts.into_op()).await?;
-            return txn_response(header, branch);
+            return self.write_unless_alarm(parts.into_op()).await;
         }
         let txn = self.store.txn().then(parts.success).or_else(parts.failure);
         let mut txn = parts.compares.into_iter().fold(txn, quorate::txn::Txn::when);
@@ -37,7 +39,7 @@ impl Services {
             txn = txn.serializable();
         }
         let response = txn.await?;
-        txn_response(response.header, response.branch)
+        Ok((response.header, response.branch))
     }
 }
 
@@ -151,9 +153,22 @@ fn condition(compare: pb::Compare) -> Result<Compare, EtcdError> {
     })
 }
 
-fn txn_response(
+/// Returns the memory that the response to a transaction needs.
+pub(super) fn response_size(branch: &BranchResponses) -> usize {
+    let (Branch::Then(responses) | Branch::Else(responses)) = branch;
+    let size = |response: &OpResponse| match response {
+        OpResponse::Range(range) => size_of_keys(&range.kvs),
+        OpResponse::Put(put) => size_of_keys(&put.prev_kv),
+        OpResponse::Delete(delete) => size_of_keys(&delete.prev_kvs),
+        OpResponse::Txn(branch) => response_size(branch),
+        _ => 0,
+    };
+    responses.iter().map(size).sum()
+}
+
+pub(super) fn txn_response(
     header: Header,
-    branch: Branch<Vec<OpResponse>, Vec<OpResponse>>,
+    branch: BranchResponses,
 ) -> Result<pb::TxnResponse, EtcdError> {
     let succeeded = branch.succeeded();
     let convert_op = |response| {

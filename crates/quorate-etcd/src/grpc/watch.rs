@@ -1,7 +1,7 @@
 //! The Watch service: each stream is a [`WatchSet`].
 //!
 //! A stream has no task and no queue. The connection polls it when the client has room for more, so
-//! a client that does not read costs only the cursors of its watchers.
+//! a client that does not read costs only the cursors of its watchers, and one response.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -12,10 +12,10 @@ use futures_util::stream::{BoxStream, Stream, StreamExt};
 use prost::Message;
 use quorate::watch::{WatchEnd, WatchSet, WatchUpdate};
 use quorate::{Event, EventKind, KeyRange, Revision, Store, WatchId};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use super::error::EtcdError;
-use super::{RpcResult, ServiceSettings, Services, convert};
+use super::{ClientConnection, RpcResult, ServiceSettings, Services, convert};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{self as pb, watch_server::Watch};
@@ -36,14 +36,16 @@ impl Watch for Services {
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> RpcResult<Self::WatchStream> {
         let guard = self.leader_guard(&request)?;
-        Ok(Response::new(guard.wrap(WatchResponses {
+        let connection = ClientConnection::of(&request);
+        let responses = guard.wrap(WatchResponses {
             requests: Some(request.into_inner()),
             store: self.store.clone(),
             settings: self.settings,
             watchers: self.store.watch_set(),
             fragmenting: BTreeSet::new(),
             fragments: VecDeque::new(),
-        })))
+        });
+        Ok(self.send_stream(connection, responses))
     }
 }
 

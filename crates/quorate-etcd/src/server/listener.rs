@@ -6,15 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use axum::Router;
+use axum::{Extension, Router};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
+use quorate_etcd::grpc::ClientConnection;
 use quorate_tcp::internals::{TlsContext, wait_for_distrust};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy, join, sink};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{interval, timeout};
+use tower::Layer;
 
 use super::authority::AuthorityRepair;
 use crate::settings::{ConnectionSettings, Url};
@@ -154,10 +156,15 @@ impl HttpListener {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let service = TowerToHyperService::new(self.router.clone());
+        let client = ClientConnection::default();
+        let service =
+            TowerToHyperService::new(Extension(client.clone()).layer(self.router.clone()));
         let mut connection = pin!(self.http.serve_connection(TokioIo::new(stream), service));
         let result = tokio::select! {
             result = &mut connection => result,
+            () = client.stalled() => {
+                return tracing::warn!("closed the connection of a client that reads too slowly");
+            }
             _ = stop.changed() => {
                 connection.as_mut().graceful_shutdown();
                 connection.await

@@ -47,6 +47,11 @@ impl Program {
         Self { child, lines, log: String::new(), deadline: Instant::now() + PATIENCE }
     }
 
+    #[cfg(target_os = "linux")]
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Returns the first line of the log that contains `text`.
     pub fn wait_for(&mut self, text: &str) -> String {
         loop {

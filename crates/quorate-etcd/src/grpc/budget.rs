@@ -1,0 +1,286 @@
+//! The memory budget that all responses in flight share.
+//!
+//! A response reserves its size before it is encoded, and releases it when its last byte is written
+//! to the socket. It takes the bytes from two pools, first from the share of its connection, then
+//! from the budget of the member. Both serve waiting responses in order. A response that is larger
+//! than a pool takes all of it, and so runs alone.
+//!
+//! Each [`ResponseClass`] has its own pools, so that a huge range delays no read of a single key,
+//! and stalled watchers delay no other call.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::task::AbortHandle;
+use tokio::time::{MissedTickBehavior, interval};
+use tonic::Request;
+
+/// Responses up to this size need no reservation.
+pub(super) const MAX_EXEMPT_BYTES: usize = 32 << 10;
+
+/// Responses above this size are in [`ResponseClass::Large`].
+const MAX_REGULAR_BYTES: usize = 4 << 20;
+
+/// The share of a connection is the budget divided by this.
+const SHARE_DIVISOR: u32 = 4;
+
+/// The time between two checks of the progress of a response.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A response that makes no progress in this many checks is stalled, even if no other one waits.
+const MAX_IDLE_CHECKS: u32 = 4;
+
+/// What a connection must read between two checks while responses wait for the budget: 1 MiB/s.
+const MIN_PROGRESS_BYTES: u64 = 5 << 20;
+
+/// The responses that share pools.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ResponseClass {
+    Unary,
+    Stream,
+    Large,
+}
+
+#[derive(Debug)]
+struct BytePool {
+    free: Arc<Semaphore>,
+    capacity: u32,
+    waiting: AtomicUsize,
+}
+
+impl BytePool {
+    fn new(capacity: u32) -> Self {
+        let free = Arc::new(Semaphore::new(capacity as usize));
+        Self { free, capacity, waiting: AtomicUsize::new(0) }
+    }
+
+    /// Waits for `bytes`, or for the whole pool. The result is always `Some`: no pool is closed.
+    async fn take(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.capacity);
+        if let Ok(permit) = Arc::clone(&self.free).try_acquire_many_owned(bytes) {
+            return Some(permit);
+        }
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        let _waiter = PoolWaiter(&self.waiting);
+        Arc::clone(&self.free).acquire_many_owned(bytes).await.ok()
+    }
+
+    fn has_waiters(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed) > 0
+    }
+}
+
+/// Ends a wait when it is dropped, also if the client cancels its call.
+struct PoolWaiter<'a>(&'a AtomicUsize);
+
+impl Drop for PoolWaiter<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// One pool for each class.
+#[derive(Debug)]
+struct ClassPools([BytePool; 3]);
+
+impl ClassPools {
+    fn new(divisor: u32) -> Self {
+        Self([64 << 20, 64 << 20, 128 << 20].map(|bytes| BytePool::new(bytes / divisor)))
+    }
+
+    fn of(&self, class: ResponseClass) -> &BytePool {
+        let [unary, stream, large] = &self.0;
+        match class {
+            ResponseClass::Unary => unary,
+            ResponseClass::Stream => stream,
+            ResponseClass::Large => large,
+        }
+    }
+}
+
+/// The share that the connection of a client has of the budget for responses.
+///
+/// A server creates one for each connection, adds a clone to the extensions of each request, and
+/// closes the connection when [`stalled`](Self::stalled) completes. A request without this
+/// extension counts as a connection of its own, which is never closed.
+///
+/// ```
+/// let connection = quorate_etcd::grpc::ClientConnection::default();
+/// let mut request = axum::http::Request::new(());
+/// request.extensions_mut().insert(connection.clone());
+/// ```
+#[derive(Clone, Debug)]
+pub struct ClientConnection(Arc<ConnectionShare>);
+
+#[derive(Debug)]
+struct ConnectionShare {
+    pools: ClassPools,
+    /// The bytes of reserved responses that were written to the socket.
+    sent_bytes: AtomicU64,
+    stall: Notify,
+}
+
+impl Default for ClientConnection {
+    fn default() -> Self {
+        let (pools, sent_bytes) = (ClassPools::new(SHARE_DIVISOR), AtomicU64::new(0));
+        Self(Arc::new(ConnectionShare { pools, sent_bytes, stall: Notify::new() }))
+    }
+}
+
+impl ClientConnection {
+    pub(super) fn of<T>(request: &Request<T>) -> Self {
+        request.extensions().get::<Self>().cloned().unwrap_or_default()
+    }
+
+    /// Completes when the client holds a part of the budget, and reads too slowly.
+    pub async fn stalled(&self) {
+        self.0.stall.notified().await;
+    }
+}
+
+/// The budget of a member.
+#[derive(Clone, Debug)]
+pub(super) struct ResponseBudget(Arc<ClassPools>);
+
+impl ResponseBudget {
+    pub(super) fn new() -> Self {
+        Self(Arc::new(ClassPools::new(1)))
+    }
+
+    /// Waits until a response of `bytes` fits. Returns `None` if it needs no reservation.
+    pub(super) async fn reserve(
+        &self,
+        connection: &ClientConnection,
+        class: ResponseClass,
+        bytes: usize,
+    ) -> Option<Reservation> {
+        if bytes <= MAX_EXEMPT_BYTES {
+            return None;
+        }
+        let class = if bytes > MAX_REGULAR_BYTES { ResponseClass::Large } else { class };
+        let permits =
+            [connection.0.pools.of(class).take(bytes).await?, self.0.of(class).take(bytes).await?];
+        let (budget, connection) = (self.clone(), connection.clone());
+        Some(Reservation { budget, connection, class, _permits: permits })
+    }
+}
+
+/// A part of the budget, which is released when this is dropped.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    budget: ResponseBudget,
+    connection: ClientConnection,
+    class: ResponseClass,
+    _permits: [OwnedSemaphorePermit; 2],
+}
+
+impl Reservation {
+    /// Returns whether the connection must be closed, given its progress since the last check.
+    fn is_stalled(&self, idle_checks: u32, connection_bytes: u64) -> bool {
+        if self.budget.0.of(self.class).has_waiters() {
+            return idle_checks > 0 || connection_bytes < MIN_PROGRESS_BYTES;
+        }
+        // A client may pause a stream for as long as that delays no other response.
+        let may_pause = self.class == ResponseClass::Stream
+            && !self.connection.0.pools.of(self.class).has_waiters();
+        idle_checks >= MAX_IDLE_CHECKS && !may_pause
+    }
+}
+
+/// An encoded response on its way to the client. A task checks its progress.
+#[derive(Debug)]
+pub(super) struct ResponseInFlight {
+    reservation: Reservation,
+    sent_bytes: AtomicU64,
+    checks: AbortHandle,
+}
+
+impl ResponseInFlight {
+    pub(super) fn start(reservation: Reservation) -> Arc<Self> {
+        Arc::new_cyclic(|response| {
+            let connection = reservation.connection.clone();
+            let checks = tokio::spawn(check_progress(Weak::clone(response), connection));
+            Self { reservation, sent_bytes: AtomicU64::new(0), checks: checks.abort_handle() }
+        })
+    }
+
+    pub(super) fn record_sent(&self, bytes: usize) {
+        for sent in [&self.sent_bytes, &self.reservation.connection.0.sent_bytes] {
+            sent.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for ResponseInFlight {
+    fn drop(&mut self) {
+        self.checks.abort();
+    }
+}
+
+async fn check_progress(response: Weak<ResponseInFlight>, connection: ClientConnection) {
+    let mut checks = interval(CHECK_INTERVAL);
+    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    checks.reset();
+    let connection_bytes = || connection.0.sent_bytes.load(Ordering::Relaxed);
+    let mut idle_checks = 0_u32;
+    loop {
+        let before = connection_bytes();
+        checks.tick().await;
+        let Some(response) = response.upgrade() else { return };
+        let is_idle = response.sent_bytes.swap(0, Ordering::Relaxed) == 0;
+        idle_checks = if is_idle { idle_checks.saturating_add(1) } else { 0 };
+        if response.reservation.is_stalled(idle_checks, connection_bytes().wrapping_sub(before)) {
+            return connection.0.stall.notify_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::ResponseClass::{Stream, Unary};
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn one_connection_cannot_take_the_whole_budget() {
+        let (budget, [greedy, other]) = (ResponseBudget::new(), <[_; 2]>::default());
+        let reserve = |connection| budget.reserve(connection, Unary, MIB).now_or_never();
+        let held: Vec<_> = (0..100).map_while(|_| reserve(&greedy)).collect();
+        assert_eq!(held.len(), 16);
+        assert!(reserve(&other).is_some());
+    }
+
+    #[test]
+    fn a_response_above_the_budget_runs_alone_among_the_large_ones() {
+        let (budget, [one, other]) = (ResponseBudget::new(), <[_; 2]>::default());
+        let reserve = |connection, bytes| budget.reserve(connection, Unary, bytes).now_or_never();
+        let large = reserve(&one, 5 * MIB).unwrap();
+        assert!(reserve(&other, 900 * MIB).is_none());
+        drop(large);
+        let _huge = reserve(&other, 900 * MIB).unwrap();
+        assert!(reserve(&one, 5 * MIB).is_none());
+        assert!(reserve(&other, MIB).is_some());
+    }
+
+    #[test]
+    fn a_client_may_be_slow_only_while_it_delays_no_other_response() {
+        let (budget, [one, other]) = (ResponseBudget::new(), <[_; 2]>::default());
+        let reserve = |class, bytes| budget.reserve(&one, class, bytes).now_or_never().flatten();
+        let (huge, events) = (reserve(Unary, 900 * MIB).unwrap(), reserve(Stream, MIB).unwrap());
+        assert!(!huge.is_stalled(MAX_IDLE_CHECKS - 1, 0) && huge.is_stalled(MAX_IDLE_CHECKS, 0));
+        assert!(!events.is_stalled(u32::MAX, 0));
+
+        let mut waiting = Box::pin(budget.reserve(&other, Unary, 5 * MIB));
+        assert!((&mut waiting).now_or_never().is_none());
+        assert!(huge.is_stalled(0, MIN_PROGRESS_BYTES - 1), "the client reads a trickle");
+        assert!(huge.is_stalled(1, MIN_PROGRESS_BYTES), "the client reads only other responses");
+        assert!(!huge.is_stalled(0, MIN_PROGRESS_BYTES));
+        drop(waiting);
+        assert!(!huge.is_stalled(0, 1));
+    }
+}

@@ -1,0 +1,209 @@
+//! Encodes the responses that can be large, and sends them within the budget (`budget.rs`).
+//!
+//! tonic cannot encode these responses: it does not report when their memory is freed, and a stream
+//! keeps the buffer of its largest message until it ends. A handler therefore returns an empty
+//! response to tonic, with the real body as an extension, and the middleware calls
+//! [`replace_body`].
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use axum::body::Body;
+use axum::http::HeaderMap;
+use bytes::{BufMut, Bytes};
+use futures_util::FutureExt;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use http_body::Frame;
+use parking_lot::Mutex;
+use prost::Message;
+use quorate::KeyValue;
+use tonic::{Response, Status};
+
+use super::Services;
+use super::budget::{
+    ClientConnection, MAX_EXEMPT_BYTES, Reservation, ResponseClass, ResponseInFlight,
+};
+
+/// The size of the prefix of a gRPC message: a flag for compression, and the length.
+const PREFIX_BYTES: usize = 5;
+
+/// The size of the parts in which the progress of a response is measured.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// The approximate memory that the conversion of a key takes, beyond its encoded key and value.
+const KEY_OVERHEAD_BYTES: usize = 256;
+
+type MessageStream<T> = BoxStream<'static, Result<T, Status>>;
+
+impl Services {
+    /// Waits until a unary response of `bytes` fits into the budget.
+    pub(super) async fn reserve(
+        &self,
+        connection: &ClientConnection,
+        bytes: usize,
+    ) -> Option<Reservation> {
+        self.budget.reserve(connection, ResponseClass::Unary, bytes).await
+    }
+
+    /// Returns a unary response, when it fits into the budget.
+    pub(super) async fn send<T: Message + Default + 'static>(
+        &self,
+        connection: &ClientConnection,
+        message: T,
+    ) -> Response<T> {
+        send_reserved(self.reserve(connection, message.encoded_len()).await, message)
+    }
+
+    /// Returns a stream of responses, each of which waits until it fits into the budget.
+    pub(super) fn send_stream<T: Message + 'static>(
+        &self,
+        connection: ClientConnection,
+        messages: MessageStream<T>,
+    ) -> Response<MessageStream<T>> {
+        let state = (messages, self.budget.clone(), connection);
+        let batches = stream::unfold(Some(state), |state| async move {
+            let (mut messages, budget, connection) = state?;
+            let (batch, bytes, end) = next_batch(&mut messages).await;
+            // The box keeps the state of the wait out of idle streams.
+            let reservation =
+                Box::pin(budget.reserve(&connection, ResponseClass::Stream, bytes)).await;
+            let state = end.is_none().then_some((messages, budget, connection));
+            Some((stream::iter(frames(&batch, reservation, end)), state))
+        });
+        with_body(stream::empty().boxed(), batches.flatten().boxed())
+    }
+}
+
+/// Returns the memory that a response needs for these keys.
+pub(super) fn size_of_keys<'a>(kvs: impl IntoIterator<Item = &'a KeyValue>) -> usize {
+    kvs.into_iter().map(|kv| kv.key().len() + kv.value().len() + KEY_OVERHEAD_BYTES).sum()
+}
+
+/// Returns a unary response for which the caller has reserved memory.
+pub(super) fn send_reserved<T: Message + Default + 'static>(
+    reservation: Option<Reservation>,
+    message: T,
+) -> Response<T> {
+    if reservation.is_none() {
+        return Response::new(message);
+    }
+    let frames = frames(&[message], reservation, Some(Status::ok("")));
+    with_body(T::default(), stream::iter(frames).boxed())
+}
+
+/// Waits for a message, and adds those that are ready too, as long as the batch is small.
+///
+/// Returns the messages, their size, and the final status if the stream has ended.
+async fn next_batch<T: Message>(
+    messages: &mut MessageStream<T>,
+) -> (Vec<T>, usize, Option<Status>) {
+    let first = messages.next().await;
+    let (mut batch, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+    while let Some(item) = next {
+        match item {
+            Some(Ok(message)) => {
+                bytes += PREFIX_BYTES + message.encoded_len();
+                batch.push(message);
+            }
+            Some(Err(status)) => return (batch, bytes, Some(status)),
+            None => return (batch, bytes, Some(Status::ok(""))),
+        }
+        next = if bytes < MAX_EXEMPT_BYTES / 2 { messages.next().now_or_never() } else { None };
+    }
+    (batch, bytes, None)
+}
+
+/// Encodes messages, and then the final status if there is one.
+fn frames<T: Message>(
+    messages: &[T],
+    reservation: Option<Reservation>,
+    end: Option<Status>,
+) -> impl Iterator<Item = Frame<Bytes>> + use<T> {
+    let (mut rest, end) = match encode(messages) {
+        Ok(encoded) => (encoded, end),
+        Err(status) => (Bytes::new(), Some(status)),
+    };
+    let response = reservation.map(ResponseInFlight::start);
+    let chunks = std::iter::from_fn(move || {
+        let data = Some(rest.split_to(rest.len().min(CHUNK_BYTES))).filter(|it| !it.is_empty())?;
+        Some(Frame::data(match response.clone() {
+            Some(response) => Bytes::from_owner(ResponseChunk { data, response }),
+            None => data,
+        }))
+    });
+    chunks.chain(end.into_iter().map(|status| {
+        let mut trailers = HeaderMap::new();
+        // This fails only for a message that is no valid header value, and the code comes first.
+        let _ = status.add_header(&mut trailers);
+        Frame::trailers(trailers)
+    }))
+}
+
+fn encode<T: Message>(messages: &[T]) -> Result<Bytes, Status> {
+    let lengths = messages.iter().map(|message| {
+        let bytes = message.encoded_len();
+        u32::try_from(bytes).map_err(|_| {
+            let text = format!("the response has {bytes} bytes (limit 4 GiB): request fewer keys");
+            Status::resource_exhausted(text)
+        })
+    });
+    let lengths = lengths.collect::<Result<Vec<u32>, Status>>()?;
+    let mut buffer = Vec::with_capacity(lengths.iter().map(|it| PREFIX_BYTES + *it as usize).sum());
+    for (message, length) in messages.iter().zip(lengths) {
+        buffer.put_u8(0);
+        buffer.put_u32(length);
+        message.encode(&mut buffer).map_err(|error| Status::internal(error.to_string()))?;
+    }
+    Ok(buffer.into())
+}
+
+/// A part of a response. The connection drops it when it has written it to the socket.
+struct ResponseChunk {
+    data: Bytes,
+    response: Arc<ResponseInFlight>,
+}
+
+impl AsRef<[u8]> for ResponseChunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+impl Drop for ResponseChunk {
+    fn drop(&mut self) {
+        self.response.record_sent(self.data.len());
+    }
+}
+
+/// The real body of a response. An extension must be `Clone` and `Sync`.
+#[derive(Clone)]
+struct BodyExtension(Arc<Mutex<Body>>);
+
+fn with_body<T>(empty: T, frames: BoxStream<'static, Frame<Bytes>>) -> Response<T> {
+    let (mut response, body) = (Response::new(empty), Body::new(EncodedBody(frames)));
+    response.extensions_mut().insert(BodyExtension(Arc::new(Mutex::new(body))));
+    response
+}
+
+/// Replaces the body of a response by the one that its handler has encoded, if there is one.
+pub(super) fn replace_body(response: &mut axum::response::Response) {
+    if let Some(BodyExtension(body)) = response.extensions_mut().remove() {
+        *response.body_mut() = std::mem::take(&mut *body.lock());
+    }
+}
+
+struct EncodedBody(BoxStream<'static, Frame<Bytes>>);
+
+impl http_body::Body for EncodedBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        self.0.poll_next_unpin(context).map(|frame| frame.map(Ok))
+    }
+}

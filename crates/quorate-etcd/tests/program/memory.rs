@@ -1,0 +1,155 @@
+//! The resident memory of the program, and its budget for responses.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt};
+use quorate_etcd::proto::etcdserverpb::watch_client::WatchClient;
+use quorate_etcd::proto::etcdserverpb::watch_request::RequestUnion;
+use quorate_etcd::proto::etcdserverpb::{self as pb, kv_client::KvClient, request_op};
+use tempfile::TempDir;
+use tonic::Streaming;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::transport::Channel;
+use tonic_prost::ProstCodec;
+
+use crate::process::{MemberAddresses, PATIENCE, Program, connect, initial_cluster};
+
+const MIB: usize = 1 << 20;
+
+struct MeasuredMember {
+    program: Program,
+    channel: Channel,
+    address: String,
+    _dir: TempDir,
+}
+
+impl MeasuredMember {
+    fn start() -> Self {
+        let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
+        let (program, channel) = member.start_ready(dir.path(), &initial_cluster([&member]));
+        Self { program, channel, address: member.client, _dir: dir }
+    }
+
+    /// Writes a value of 1 MiB to each key, and returns the last revision.
+    async fn put_all(&self, keys: impl Iterator<Item = usize>) -> i64 {
+        let mut revision = 0;
+        for key in keys {
+            let (key, value) = (format!("{key}").into(), vec![7; MIB].into());
+            let request = pb::PutRequest { key, value, ..pb::PutRequest::default() };
+            let response = KvClient::new(self.channel.clone()).put(request).await.unwrap();
+            revision = response.into_inner().header.unwrap().revision;
+        }
+        revision
+    }
+
+    /// Returns a size in the status file of the process, in MiB.
+    fn mebibytes(&self, field: &str) -> usize {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.program.id()));
+        let status = status.unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
+        line.split_whitespace().nth(1).unwrap().parse::<usize>().unwrap() / 1024
+    }
+
+    /// Fails unless the memory falls to the limit for `data` MiB within a minute.
+    ///
+    /// The code of the program does not count, because it is much larger without optimization.
+    async fn wait_for_limit(&self, data: usize) {
+        let (limit, deadline) = (data * 3 / 2 + 32, Instant::now() + PATIENCE);
+        let mut checks = tokio::time::interval(Duration::from_millis(100));
+        loop {
+            let resident = self.mebibytes("RssAnon");
+            if resident <= limit {
+                return;
+            }
+            assert!(Instant::now() < deadline, "{resident} MiB are resident (limit {limit})");
+            checks.tick().await;
+        }
+    }
+}
+
+fn all_keys() -> pb::RangeRequest {
+    pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..pb::RangeRequest::default() }
+}
+
+fn kv_client(channel: Channel) -> KvClient<Channel> {
+    KvClient::new(channel).max_decoding_message_size(usize::MAX)
+}
+
+async fn watch_key(channel: Channel) -> Streaming<pb::WatchResponse> {
+    let create = pb::WatchCreateRequest { key: "0".into(), ..pb::WatchCreateRequest::default() };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let requests = stream::iter([request]).chain(stream::pending());
+    let mut responses = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
+    assert!(responses.message().await.unwrap().unwrap().created);
+    responses
+}
+
+/// Requests all keys on a new connection, and reads only the headers of the response.
+async fn start_range(address: &str) -> Streaming<pb::RangeResponse> {
+    let mut client = Grpc::new(connect(address)).max_decoding_message_size(usize::MAX);
+    client.ready().await.unwrap();
+    let path = PathAndQuery::from_static("/etcdserverpb.KV/Range");
+    let call =
+        client.server_streaming(tonic::Request::new(all_keys()), path, ProstCodec::default());
+    call.await.unwrap().into_inner()
+}
+
+#[tokio::test]
+async fn a_watch_stream_that_is_not_read_does_not_defeat_a_compaction() {
+    let member = MeasuredMember::start();
+    let mut unread = watch_key(connect(&member.address)).await;
+    let revision = member.put_all(std::iter::repeat_n(0, 300)).await;
+    let request = pb::CompactionRequest { revision, physical: true };
+    kv_client(member.channel.clone()).compact(request).await.unwrap();
+    member.wait_for_limit(1).await;
+    while unread.message().await.unwrap().unwrap().compact_revision != revision {}
+}
+
+#[tokio::test]
+async fn idle_watch_streams_keep_no_buffers() {
+    let member = MeasuredMember::start();
+    let mut streams = join_all((0..100).map(|_| watch_key(member.channel.clone()))).await;
+    member.put_all(0..1).await;
+    for response in join_all(streams.iter_mut().map(Streaming::message)).await {
+        assert_eq!(response.unwrap().unwrap().events.len(), 1);
+    }
+    member.wait_for_limit(1).await;
+}
+
+#[tokio::test]
+async fn concurrent_ranges_and_transactions_share_a_budget() {
+    const DATA: usize = 140;
+    let member = MeasuredMember::start();
+    member.put_all(0..DATA).await;
+    let read = async |number: usize| {
+        let mut client = kv_client(connect(&member.address));
+        if number.is_multiple_of(2) {
+            return assert_eq!(client.range(all_keys()).await.unwrap().get_ref().kvs.len(), DATA);
+        }
+        let range = pb::RequestOp { request: Some(request_op::Request::RequestRange(all_keys())) };
+        let txn = pb::TxnRequest { success: vec![range], ..pb::TxnRequest::default() };
+        assert!(prost::Message::encoded_len(client.txn(txn).await.unwrap().get_ref()) > DATA * MIB);
+    };
+    join_all((0..10).map(read)).await;
+    let peak = member.mebibytes("VmHWM");
+    assert!(peak < 4 * DATA, "{peak} MiB were resident");
+    member.wait_for_limit(DATA).await;
+}
+
+#[tokio::test]
+async fn a_connection_that_does_not_read_its_response_is_closed() {
+    const DATA: usize = 140;
+    let member = MeasuredMember::start();
+    member.put_all(0..DATA).await;
+    let mut delaying = start_range(&member.address).await;
+    let mut client = kv_client(member.channel.clone());
+    let one_key = pb::RangeRequest { limit: 1, ..all_keys() };
+    assert_eq!(client.range(one_key).await.unwrap().get_ref().kvs.len(), 1);
+    // This response gets the budget when the first connection is closed.
+    let mut alone = start_range(&member.address).await;
+    assert!(delaying.message().await.is_err());
+    member.wait_for_limit(DATA).await;
+    assert!(alone.message().await.is_err());
+}

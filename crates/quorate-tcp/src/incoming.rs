@@ -164,7 +164,7 @@ impl Incoming {
         }
         drop(listener);
         // The tasks end by themselves. Dropping them could deadlock: see `ConnectionLimit`.
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     async fn wait_for_halt(&self) {

@@ -260,7 +260,7 @@ fn a_rejection_names_the_client_the_cause_and_a_command_that_works() {
     for (name, cause) in cases {
         assert_contains(&guarded.request("ca", name, "").unwrap_err(), &["alert"]);
         let line = program.wait_for(&format!("CN={name}")).replace('\\', "");
-        assert_contains(&line, &["remote=127.", cause]);
+        assert_contains(&line, &[r#""remote":"127."#, cause]);
         run(dir, line.rsplit('`').nth(1).unwrap());
         guarded.request("ca", "NAME", "").unwrap();
     }

@@ -168,7 +168,7 @@ async fn the_gateway_an_import_and_a_new_member_use_slow_lookups() {
         (format!("--endpoints client.cluster.test:{client_port}"), free_address());
     let import = hosts.run(&format!("import {endpoints} --output copy"));
     let mut gateway = hosts.run(&format!("gateway start {endpoints} --listen-addr {address}"));
-    hosts.flags = hosts.initial_cluster(2) + " --initial-cluster-state existing";
+    hosts.flags = format!("{} --initial-cluster-state existing", hosts.initial_cluster(2));
     let (mut second, _) = hosts.start("b", &ips[1]);
     gateway.wait_for("ready to proxy");
     assert_eq!(keys(&connect(&address)).await, ["key"]);

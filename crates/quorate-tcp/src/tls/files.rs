@@ -55,9 +55,11 @@ pub(super) struct CertificateFiles {
 /// The content of each file, or why it cannot be read.
 #[derive(PartialEq)]
 struct FileContents {
-    authorities: Option<Result<Vec<u8>, String>>,
-    identity: Option<Result<(Vec<u8>, Vec<u8>), String>>,
+    authorities: Option<ReadResult<Vec<u8>>>,
+    identity: Option<ReadResult<[Vec<u8>; 2]>>,
 }
+
+type ReadResult<T> = Result<T, String>;
 
 impl CertificateFiles {
     pub(super) fn load(options: TlsOptions) -> io::Result<Self> {
@@ -111,7 +113,7 @@ impl CertificateFiles {
         self.started_reads.fetch_add(1, Ordering::SeqCst);
         let TlsOptions { authorities, identity, .. } = &self.options;
         let read_both = |(certificate, key): &(PathBuf, PathBuf)| {
-            Ok((read_file(certificate)?, read_file(key)?))
+            Ok([read_file(certificate)?, read_file(key)?])
         };
         let contents = FileContents {
             authorities: authorities.as_deref().map(read_file),
@@ -130,7 +132,7 @@ impl CertificateFiles {
             }
         }
         if let Some((paths, content)) = identity.as_ref().zip(contents.identity.clone()) {
-            let own = content.and_then(|(certificate, key)| {
+            let own = content.and_then(|[certificate, key]| {
                 let own = OwnCertificate::parse(
                     (&paths.0, &certificate),
                     (&paths.1, &key),
@@ -178,7 +180,7 @@ impl CertificateFiles {
 }
 
 #[expect(clippy::disallowed_methods, reason = "certificates are not data of the node")]
-fn read_file(path: &Path) -> Result<Vec<u8>, String> {
+fn read_file(path: &Path) -> ReadResult<Vec<u8>> {
     std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 

@@ -12,7 +12,7 @@ pub use crate::ids::BootId;
 pub use crate::managed_lease::{
     LeaseReleases, ManagedLease, ManagedLeaseId, PendingDeletion, deadline,
 };
-pub use crate::membership::ClusterView;
+pub use crate::membership::{ClusterView, ViewMember};
 pub use crate::mvcc::{
     GcLimits, MvccReader, Query, RangePage, Record, RevisionBounds, RevisionPin,
 };
@@ -211,7 +211,7 @@ pub fn open(
     config: &Config,
     now: Instant,
     max_changes: usize,
-    new_incarnation: impl FnOnce() -> Result<Incarnation>,
+    new_incarnation: impl Fn() -> Result<Incarnation>,
 ) -> Result<OpenedMember> {
     crate::node::driver::open(
         config,

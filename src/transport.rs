@@ -64,12 +64,16 @@ impl Peer {
 /// cluster stays correct. Envelopes must not be forged: authenticate the peers and protect the
 /// connections as your network requires.
 ///
-/// Also deliver the envelopes of authenticated nodes that are not in the list of peers. A member
-/// that was down does not know the members that have joined meanwhile, and learns of them in this
-/// way. The node ignores everything else that such a sender says. Also deliver urgent envelopes
-/// that were sent to another id at this address: a member that [rejoins](crate::Config::rejoin) may
-/// know only former ids. Do not keep such a connection, because its address may be outdated: close
-/// it soon, and resolve the address again.
+/// Accept an id from the list of peers only from a node that has proved the name or the address of
+/// that peer. Accept no id before the first list. When the list changes, check the open connections
+/// again.
+///
+/// Also deliver the envelopes of authenticated nodes whose ids are not in the list. A member that
+/// was down does not know the members that have joined meanwhile, and learns of them in this way.
+/// Such a sender must prove to the node that it is a member. Also deliver urgent envelopes that
+/// were sent to another id at this address: a member that [rejoins](crate::Config::rejoin) may know
+/// only former ids. Do not keep such a connection, because its address may be outdated: close it
+/// soon, and resolve the address again.
 ///
 /// When the node is [closed](crate::Node::close), it drops the transport after the last `send`.
 /// Implement `Drop` to close connections and ports.
@@ -129,8 +133,8 @@ pub trait Transport: Send + Sync + 'static {
     ///
     /// The node calls this once before the first `send`, and whenever the list changes. If the
     /// address of a peer has changed, later envelopes must go to the new address. While one member
-    /// replaces another, two peers can have the same name and address. A removed member returns to
-    /// the list for a short time, so that the node can tell it about its removal.
+    /// replaces another, two peers can have the same name and address. A node that is not a member
+    /// can be in the list for a short time, so that this node can verify or reject it.
     fn members_changed(&self, peers: &[Peer]);
 
     /// Sends an envelope to the member `to` without blocking, or drops it if its queue is full.

@@ -20,8 +20,9 @@ const PREFIX: &str = "quorate1-";
 /// new machine, and pass it to [`Config::invitation`](crate::Config::invitation) there.
 ///
 /// The first data directory that uses an invitation becomes the member. An unused invitation
-/// expires after [`invitation_ttl`](crate::Config::invitation_ttl). It is not a password: the
-/// [`Transport`](crate::Transport) authenticates the new member like every other one.
+/// expires after [`invitation_ttl`](crate::Config::invitation_ttl). The
+/// [`Transport`](crate::Transport) authenticates the new member like every other one. Keep the text
+/// private nevertheless: it contains the secrets by which members recognize a newer member list.
 ///
 /// ```no_run
 /// # fn example(node: quorate::Node) -> quorate::Result<()> {
@@ -167,7 +168,7 @@ mod tests {
             ..ViewMember::default()
         };
         let (founders, members) = (vec![Incarnation::new(5)], vec![member(1, "a"), member(2, "b")]);
-        let view = ClusterView { version: Index::new(9), founders, members };
+        let view = ClusterView { version: Index::new(9), founders, secrets: vec![3], members };
         Invitation::new(ClusterId::new(7), NodeId::new(2), view).unwrap()
     }
 

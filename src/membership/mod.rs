@@ -19,6 +19,9 @@ pub const MAX_MEMBERS: usize = 32;
 /// A [`ClusterView`] of this size fits into the smallest envelope.
 pub const MAX_LISTED_MEMBERS: usize = MAX_MEMBERS + 8;
 
+/// The number of [secrets](ClusterView::secrets) that a cluster keeps.
+pub const MAX_SECRETS: usize = MAX_MEMBERS;
+
 /// The maximum length of names and tokens, in bytes.
 pub const MAX_NAME_BYTES: usize = 255;
 
@@ -36,6 +39,9 @@ pub struct ClusterView {
     /// The incarnations of the founding members, in the order of their ids. They distinguish
     /// clusters that were founded with the same settings. Empty before the cluster is founded.
     pub founders: Vec<Incarnation>,
+    /// A random number for each of the last removals, the oldest first. The removed member never
+    /// receives it. Until the first removal, `founders` is the secret of the members.
+    pub secrets: Vec<u64>,
     pub members: Vec<ViewMember>,
 }
 
@@ -49,7 +55,7 @@ pub struct ViewMember {
     pub is_voter: bool,
 }
 
-impl_encode!(struct ClusterView { version, founders, members });
+impl_encode!(struct ClusterView { version, founders, secrets, members });
 impl_encode!(struct ViewMember { id, name, address, incarnation, is_voter });
 
 impl ClusterView {
@@ -65,6 +71,7 @@ impl ClusterView {
     /// Returns whether a view from outside is within the limits.
     pub(crate) fn is_valid(&self) -> bool {
         self.founders.len() <= MAX_MEMBERS
+            && self.secrets.len() <= MAX_SECRETS
             && self.members.len() <= MAX_LISTED_MEMBERS
             && self.members.is_sorted_by(|a, b| a.id < b.id)
             && self.members.iter().all(|it| it.id.get() != 0 && fits(&it.name, &it.address))

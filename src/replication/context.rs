@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::consensus::{ConsensusInit, RaftRole, RoleInfo};
-use super::envelope::EnvelopeBody;
+use super::envelope::{EnvelopeAddress, EnvelopeBody};
 use super::io::{Output, RequestId, Response, SnapshotFile};
 use super::log_cache::KEPT_QUEUE_ITEMS;
 use super::peers::Peers;
@@ -93,6 +93,8 @@ pub struct RestoredMember {
     pub view: ClusterView,
     /// Whether an earlier boot has found that the data directory went back in time.
     pub is_outdated: bool,
+    /// A random number from which this node derives the [secrets](ClusterView::secrets).
+    pub secret_seed: u64,
 }
 
 /// The numbers of rare events since the replica was opened, for the simulator.
@@ -196,6 +198,13 @@ impl Context {
         self.peers.send(to, body, &mut self.outputs);
     }
 
+    /// Sends a short message without the incarnation of this member.
+    pub fn send_anonymously(&mut self, to: NodeId, body: &EnvelopeBody) {
+        let from = EnvelopeAddress { incarnation: Incarnation::default(), ..self.peers.address };
+        let envelope = body.seal(&from, to, Incarnation::default());
+        self.push(Output::Send { to, lane: body.lane(), envelope });
+    }
+
     /// Passes the list of the other members to the transport, if it has changed.
     pub fn publish_peers(&mut self) {
         self.peers.publish(&mut self.outputs);
@@ -289,7 +298,6 @@ pub mod tests {
     use super::*;
     use crate::config::MIN_MESSAGE_BYTES;
     use crate::ids::Term;
-    use crate::replication::envelope::EnvelopeAddress;
     use crate::state_machine::{Member, Membership};
 
     /// Returns the default timers, and the lowest value of every limit.
@@ -330,6 +338,7 @@ pub mod tests {
         let mut peers = Peers::new(address, ClusterView::default());
         let member = |id| Member {
             id: NodeId::new(id),
+            address: id.to_string(),
             incarnation: Some(incarnation),
             ..Member::default()
         };

@@ -4,14 +4,15 @@ use super::Replica;
 use super::consensus::LogInspection;
 pub use super::context::ReplicaCounters;
 use super::managed_leases::MAX_MANAGED_LEASES;
-use super::peers::{MAX_FORMER_MEMBERS, MAX_INCOMPLETE_MESSAGES, MAX_LARGE_MESSAGE_BYTES};
+use super::peers::{MAX_INCOMPLETE_MESSAGES, MAX_LARGE_MESSAGE_BYTES, MAX_STRANGERS};
 use super::pending_deletions::MAX_PROPOSED;
 use super::reads::ReadWaiter;
 use super::retention::TIME_SAMPLES;
 use super::snapshots::{MAX_PENDING_CHUNKS, MAX_PENDING_READS};
 use crate::entry::ConfState;
-use crate::ids::{Incarnation, Index, NodeId, Term};
+use crate::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::managed_lease::MAX_PENDING_DELETIONS;
+use crate::membership::ClusterView;
 use crate::state_machine::MAX_WINDOW;
 
 /// A view of a member's internal state at one moment.
@@ -97,6 +98,20 @@ impl Replica {
         self.cx.peers.by_id.get(&id).map(|peer| peer.acknowledged.0).unwrap_or_default()
     }
 
+    /// Returns the newest view that this member believes.
+    pub fn known_view(&self) -> &ClusterView {
+        &self.cx.peers.view
+    }
+
+    pub fn boot(&self) -> BootId {
+        self.cx.identity.boot
+    }
+
+    /// Returns whether this node believes that it has lost its data, even if it does not halt.
+    pub fn has_lost_data(&self) -> bool {
+        self.admission.has_lost_data()
+    }
+
     pub fn counters(&self) -> ReplicaCounters {
         self.cx.counters
     }
@@ -166,7 +181,7 @@ impl Replica {
             ),
             ("sessions", sessions, members),
             ("stored responses of one member", max_responses, MAX_WINDOW),
-            ("known nodes", self.cx.peers.by_id.len(), MAX_FORMER_MEMBERS + members),
+            ("known nodes", self.cx.peers.by_id.len(), MAX_STRANGERS + members),
             ("unprocessed effects", unprocessed, 0),
         ];
         out.extend(sizes.map(|(name, value, limit)| BoundedSize::new(name, value, limit)));

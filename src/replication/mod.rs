@@ -149,7 +149,7 @@ impl Replica {
             apply_queue: ApplyQueue::default(),
             admission: Admission::new(now),
             health: MemberHealth::default(),
-            changes: ChangeCoordinator::default(),
+            changes: ChangeCoordinator::new(restored.secret_seed),
             writes: PendingWrites::new(),
             reads: PendingReads::new(boot),
             leases: NodeLeases::new(now, settings.election, settings.heartbeat),
@@ -428,7 +428,9 @@ impl Replica {
     fn deliver(&mut self, mut envelope: Envelope) -> Result<()> {
         // This node may have rejoined with another id since the envelope arrived.
         let is_expected = if envelope.is_hello() {
+            let peers = &self.cx.peers;
             envelope.from != self.cx.identity.node
+                && (!peers.is_member(envelope.from) || peers.is_verified(envelope.from))
         } else {
             envelope.to == self.cx.identity.node
                 && self.cx.peers.check_sender(&envelope, self.cx.now)

@@ -23,13 +23,19 @@ use super::envelope::{Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, Mes
 use super::io::Output;
 use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES};
 use crate::ids::{BootId, Incarnation, Index, NodeId, Term};
-use crate::membership::ClusterView;
+use crate::membership::{ClusterView, ViewMember};
 use crate::state_machine::Membership;
 use crate::time::Instant;
 use crate::transport::Peer;
 
-/// The maximum number of former members to which this member responds at the same time.
-pub const MAX_FORMER_MEMBERS: usize = 8;
+/// The maximum number of nodes outside the view that this member lists at the same time.
+pub const MAX_STRANGERS: usize = 8;
+
+/// For how many ticks the envelopes of a newly listed node do not count.
+///
+/// The transport may have accepted them while it did not know the node, so any other node can have
+/// sent them. The first tick can be in the iteration that lists the node, but the second cannot.
+const UNVERIFIED_TICKS: u8 = 2;
 
 /// The size of the largest message that any member sends, in bytes, with space for its headers.
 pub const MAX_LARGE_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + (4 << 10);
@@ -37,15 +43,17 @@ pub const MAX_LARGE_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + (4 << 10);
 /// The maximum number of incomplete messages from one member.
 pub const MAX_INCOMPLETE_MESSAGES: usize = 1_024;
 
-/// A member, or a former member that must be told about its removal.
+/// A member, or a stranger that receives a reply (`members/strangers.rs`).
 #[derive(Debug, Default)]
 pub struct PeerInfo {
     pub name: String,
     pub address: String,
     /// The data directory that it is bound to.
     pub incarnation: Option<Incarnation>,
-    /// For a former member, the time at which this member forgets it again.
+    /// For a stranger, the time at which this member forgets it again.
     forget_at: Option<Instant>,
+    /// See [`UNVERIFIED_TICKS`].
+    unverified_ticks: u8,
     /// Until when its messages go to the address from its last hello instead of the recorded one.
     pub detour: Option<(Instant, String)>,
     /// When its last envelope arrived, not counting hellos.
@@ -68,11 +76,17 @@ pub struct PeerInfo {
     pub disk_full_at: Option<Instant>,
 }
 
+impl PeerInfo {
+    fn is_at(&self, name: &str, address: &str) -> bool {
+        self.address == address && self.name == name
+    }
+}
+
 /// The nodes that this member knows, itself included.
 #[derive(Debug)]
 pub struct Peers {
     pub address: EnvelopeAddress,
-    /// The members in the state of this member and in `view`, and some former members.
+    /// The members in the state of this member and in `view`, and some strangers.
     pub by_id: BTreeMap<NodeId, PeerInfo>,
     /// The newest view that this member has seen. It may be newer than its own state.
     pub view: ClusterView,
@@ -102,7 +116,13 @@ impl Peers {
         // Members that only the older list contains may still be needed for an election.
         for member in own.members.iter().filter(|it| view.get(it.id).is_none()).chain(&view.members)
         {
-            let peer = self.by_id.entry(member.id).or_default();
+            // The first list is there before the transport delivers anything.
+            let unverified_ticks = self.published.as_ref().map_or(0, |_| UNVERIFIED_TICKS);
+            let new = || PeerInfo { unverified_ticks, ..PeerInfo::default() };
+            let peer = self.by_id.entry(member.id).or_insert_with(new);
+            if peer.forget_at.is_some() && !peer.is_at(&member.name, &member.address) {
+                *peer = new();
+            }
             peer.detour.take_if(|_| peer.address != member.address);
             peer.name.clone_from(&member.name);
             peer.address.clone_from(&member.address);
@@ -110,19 +130,48 @@ impl Peers {
         }
     }
 
-    /// Makes a removed member reachable until `forget_at`, unless there are too many.
-    pub fn add_former_member(&mut self, former: Peer, forget_at: Instant) {
-        let count = self.by_id.values().filter(|peer| peer.forget_at.is_some()).count();
-        if count < MAX_FORMER_MEMBERS || self.by_id.contains_key(&former.id) {
-            let (Peer { id, name, address }, forget_at) = (former, Some(forget_at));
-            self.by_id.insert(id, PeerInfo { name, address, forget_at, ..PeerInfo::default() });
+    /// Adopts the view of another member if it is newer. [`update`](Self::update) must follow.
+    pub fn adopt(&mut self, view: &ClusterView) {
+        if view.version > self.view.version {
+            let known = std::mem::replace(&mut self.view, view.clone());
+            if view.secrets.is_empty() {
+                self.view.secrets = known.secrets;
+            }
         }
     }
 
-    /// Forgets the expired former members and detours. Returns whether there were any.
+    /// Returns the view for a hello to `to`, without the secrets if that node has left.
+    pub fn view_for(&self, to: NodeId) -> ClusterView {
+        let mut view = self.view.clone();
+        let peer = self.by_id.get(&to);
+        let is_receiver = |it: &ViewMember| {
+            it.id == to || peer.is_some_and(|peer| peer.is_at(&it.name, &it.address))
+        };
+        if !view.members.iter().any(is_receiver) {
+            view.secrets.clear();
+        }
+        view
+    }
+
+    /// Lists a node that is not a member until `forget_at`, unless there are too many.
+    pub fn add_stranger(&mut self, Peer { id, name, address }: Peer, forget_at: Instant) {
+        let count = self.by_id.values().filter(|peer| peer.forget_at.is_some()).count();
+        let (forget_at, unverified_ticks) = (Some(forget_at), UNVERIFIED_TICKS);
+        match self.by_id.get_mut(&id) {
+            Some(known) if known.is_at(&name, &address) => known.forget_at = forget_at,
+            None if count >= MAX_STRANGERS => {}
+            _ => {
+                let new = PeerInfo { forget_at, unverified_ticks, ..PeerInfo::default() };
+                self.by_id.insert(id, PeerInfo { name, address, ..new });
+            }
+        }
+    }
+
+    /// Counts a tick, and forgets expired strangers and detours. Returns whether there were any.
     pub fn expire_routes(&mut self, now: Instant) -> bool {
         let mut has_expired = false;
         self.by_id.retain(|_, peer| {
+            peer.unverified_ticks = peer.unverified_ticks.saturating_sub(1);
             let is_forgotten = peer.forget_at.is_some_and(|at| at <= now);
             has_expired |= is_forgotten | peer.detour.take_if(|(until, _)| *until <= now).is_some();
             !is_forgotten
@@ -132,11 +181,7 @@ impl Peers {
 
     /// Passes the list of the other nodes to the transport, if it has changed.
     pub fn publish(&mut self, out: &mut VecDeque<Output>) {
-        // The member that this one replaces in place would lead back to this node.
-        let own = self.by_id.get(&self.address.node).map(|own| (&own.name, &own.address));
-        let others = self.by_id.iter().filter(|(id, peer)| {
-            **id != self.address.node && own != Some((&peer.name, &peer.address))
-        });
+        let others = self.by_id.iter().filter(|(_, peer)| !self.leads_back(peer));
         let others = others.map(|(id, peer)| {
             let trial = self.trial.as_ref().filter(|(tried, _)| tried == id).map(|(_, at)| at);
             let detour = peer.detour.as_ref().map(|(_, address)| address);
@@ -147,6 +192,20 @@ impl Peers {
             out.push_back(Output::Members(current.1.clone()));
             self.published = Some(current);
         }
+    }
+
+    /// Returns whether `peer` is this member, or the member that this one replaces in place.
+    fn leads_back(&self, peer: &PeerInfo) -> bool {
+        self.by_id.get(&self.address.node).is_some_and(|own| own.is_at(&peer.name, &peer.address))
+    }
+
+    /// Returns whether the transport has checked that the envelopes of `id` are from that node.
+    pub fn is_verified(&self, id: NodeId) -> bool {
+        self.by_id.get(&id).is_some_and(|peer| peer.unverified_ticks == 0 && !self.leads_back(peer))
+    }
+
+    pub fn has_member_at(&self, name: &str, address: &str) -> bool {
+        self.by_id.values().any(|peer| peer.forget_at.is_none() && peer.is_at(name, address))
     }
 
     pub fn is_member(&self, id: NodeId) -> bool {
@@ -174,8 +233,10 @@ impl Peers {
     ///
     /// A member with another incarnation has lost its disk, and could vote twice in one term.
     pub fn check_sender(&mut self, envelope: &Envelope, now: Instant) -> bool {
+        let is_verified = self.is_verified(envelope.from);
         let Some(peer) = self.by_id.get_mut(&envelope.from) else { return false };
-        if peer.incarnation != Some(envelope.from_incarnation)
+        if !is_verified
+            || peer.incarnation != Some(envelope.from_incarnation)
             || envelope.to_incarnation != self.address.incarnation
         {
             return false;

@@ -70,6 +70,8 @@ pub enum Command {
         requested_at: Index,
         /// Why the leader has not carried out the change.
         refusal: Option<Box<MemberRejection>>,
+        /// The next secret of the members, if the change removes one of them. Otherwise unused.
+        secret: u64,
     },
     /// Creates a lease.
     Grant {
@@ -129,7 +131,7 @@ impl_encode!(enum Command {
     13: Continue,
     14: Found(founders),
     15: ChangeMembers(change),
-    16: FinishChange { requested_at, refusal },
+    16: FinishChange { requested_at, refusal, secret },
     17: SetAttribute { key, value },
 });
 

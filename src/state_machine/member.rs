@@ -68,11 +68,13 @@ pub struct Membership {
     founders: Vec<Incarnation>,
     /// The ids of all removed members, in the order of their removal.
     removed: Vec<NodeId>,
+    /// See [`ClusterView::secrets`].
+    secrets: Vec<u64>,
     /// The change that is in progress. There is at most one.
     pending: Option<PendingChange>,
 }
 
-impl_encode!(struct Membership { by_id, version, founders, removed, pending });
+impl_encode!(struct Membership { by_id, version, founders, removed, secrets, pending });
 
 impl Membership {
     pub fn new(members: impl IntoIterator<Item = Member>) -> Self {
@@ -198,8 +200,8 @@ impl Membership {
             incarnation: member.incarnation,
             is_voter: !member.learner,
         });
-        let founders = self.founders.clone();
-        ClusterView { version: self.version, founders, members: members.collect() }
+        let (founders, secrets) = (self.founders.clone(), self.secrets.clone());
+        ClusterView { version: self.version, founders, secrets, members: members.collect() }
     }
 
     /// Returns whether the list contains all members of the configuration, with their roles.

@@ -234,8 +234,8 @@ impl StateMachine {
             match decode_committed(entry)? {
                 (_, Command::Continue) => self.continue_command(entry.index)?,
                 (_, Command::Found(founders)) => self.found(founders, entry.index),
-                (_, Command::FinishChange { requested_at, refusal }) => {
-                    self.finish_change((requested_at, refusal.map(|it| *it)), entry.index)
+                (_, Command::FinishChange { requested_at, refusal, secret }) => {
+                    self.finish_change((requested_at, refusal.map(|it| *it), secret), entry.index)
                 }
                 (origin, command) => {
                     let response = self.execute_once(&origin, command, entry)?;

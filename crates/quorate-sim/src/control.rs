@@ -57,6 +57,9 @@ pub struct ControlledCluster {
 }
 
 impl ControlledCluster {
+    /// The name and the address of a node that is not a member.
+    pub const STRANGER_NAME: &str = super::stranger::STRANGER_NAME;
+
     /// Builds a cluster in which all links are held and all disks are stalled.
     ///
     /// # Errors
@@ -147,6 +150,12 @@ impl ControlledCluster {
     /// Delivers an envelope with any sender and content.
     pub fn deliver(&self, from: NodeId, to: usize, envelope: Bytes) {
         self.cluster.shared.world.lock().deliver(from, to, envelope);
+        self.run();
+    }
+
+    /// Delivers an envelope of a node that is not a member, if a transport would accept its id.
+    pub fn deliver_from_stranger(&self, from: NodeId, to: usize, envelope: Bytes) {
+        self.cluster.shared.world.lock().deliver_from_stranger(from, to, envelope);
         self.run();
     }
 

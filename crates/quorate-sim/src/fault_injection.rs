@@ -51,6 +51,7 @@ impl World {
     /// Pauses of processes and stalls of disks last as long as planned.
     pub(super) fn end_faults(&mut self) {
         self.unruly = false;
+        self.stranger = None;
         self.faults = Faults::none();
         self.network.behave(&self.faults);
         self.heal();

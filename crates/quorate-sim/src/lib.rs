@@ -162,6 +162,7 @@ mod scenarios;
 mod script;
 mod seen;
 mod simulation;
+mod stranger;
 mod tasks;
 mod trace;
 mod watched;

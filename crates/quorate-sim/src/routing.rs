@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::network::Fate;
 use super::node::Node;
+use super::stranger::STRANGER_NAME;
 use super::trace::Event;
 use super::world::{Next, World};
 use quorate::NodeId;
@@ -27,7 +28,11 @@ pub(super) fn named_ends(envelope: &[u8]) -> [NodeId; 2] {
 
 impl World {
     pub(super) fn send(&mut self, from: usize, address: &str, envelope: Bytes) {
+        if address == STRANGER_NAME {
+            return self.check_disclosure(from, envelope);
+        }
         let Some(to) = self.machine_at(address) else { return };
+        self.attack((from, to), &envelope);
         if let Some(body) = decode_if_rare(&envelope) {
             self.rare_paths.said(from, to, &body);
         }

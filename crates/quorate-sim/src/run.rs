@@ -20,6 +20,7 @@ use super::operator::Operator;
 use super::rare_paths::RarePath;
 use super::rng::{Seed, SimRng};
 use super::simulation::panic_text;
+use super::stranger::{ATTACK_RATE, Stranger};
 use super::watched::{Notes, Phase};
 use super::workload::{CallRecorder, Holders, Watchers, Workload};
 use quorate::internals::{PutCommand, Settings};
@@ -299,6 +300,9 @@ impl Run {
         if self.faults.is_some() || !self.profile.changes_members(self.seed) {
             return cluster.run_for(span);
         }
+        let mut rng = SimRng::of_part(self.seed, "stranger");
+        cluster.shared.world.lock().stranger =
+            rng.chance(300_000).then(|| Stranger::new(rng, ATTACK_RATE));
         let rng = SimRng::of_part(self.seed, "operator");
         let activity = Operator::start(cluster, rng, setting.election, span);
         cluster.run_for(span)?;

@@ -20,6 +20,7 @@ use super::rare_paths::RarePathCounter;
 use super::rng::{Seed, SimRng};
 use super::seen::{Checker, Clocks, MemberEvent};
 use super::simulation::Simulation;
+use super::stranger::Stranger;
 use super::trace::{Event, Trace};
 use quorate::internals::{Instant, LogWrite, MAX_CHANGES, ReadStep, nanos};
 use quorate::{Error, Incarnation, NodeId};
@@ -124,6 +125,8 @@ pub(super) struct World {
     pub(super) held: Vec<HeldEnvelope>,
     /// Whether members may halt, because one of them received a forged message.
     pub(super) is_distrusted: bool,
+    /// The attacker, if there is one.
+    pub(super) stranger: Option<Stranger>,
     pub(super) trace: Trace,
     pub(super) rare_paths: RarePathCounter,
     checkers: Vec<Box<dyn Checker>>,
@@ -159,6 +162,7 @@ impl World {
             max_changes: MAX_CHANGES,
             held: Vec::new(),
             is_distrusted: false,
+            stranger: None,
             checkers: Vec::new(),
             failure: None,
             replay: None,

@@ -52,14 +52,14 @@ pub struct OpenedMember {
 ///
 /// When this returns, the member has applied all entries that its disk proves to be committed.
 ///
-/// `new_incarnation` returns a random number. It identifies this boot, and the directory if that is
-/// new.
+/// `new_incarnation` returns random numbers. The first one identifies this boot, and the directory
+/// if that is new. The second one stays secret.
 pub fn open(
     config: &Config,
     now: Instant,
     max_changes: usize,
     read_ahead: ReadAhead,
-    new_incarnation: impl FnOnce() -> Result<Incarnation>,
+    new_incarnation: impl Fn() -> Result<Incarnation>,
 ) -> Result<OpenedMember> {
     // Validate every setting before touching the file system.
     config.validate()?;
@@ -75,7 +75,8 @@ pub fn open(
     let mut recovery = StateRecovery::new(plan.genesis.clone(), max_changes, max_newest_bytes);
     let mut storage =
         open_storage(config, (vfs, options), (&plan, random), (&mut recovery, read_ahead))?;
-    let restored = restore(config, (plan, random), recovery, &mut storage)?;
+    let secret_seed = new_incarnation()?.get();
+    let restored = restore(config, (plan, random, secret_seed), recovery, &mut storage)?;
     let replica = Replica::new(replica_settings(config, max_changes), restored, now)?;
     report_open(config, &replica);
     let (snapshots, lock) = (storage.snapshots, Arc::new(storage.lock));
@@ -151,7 +152,7 @@ fn open_storage(
 /// Combines the recovered state with the rest of the log.
 fn restore(
     config: &Config,
-    (plan, random): (StartPlan, Incarnation),
+    (plan, random, secret_seed): (StartPlan, Incarnation, u64),
     recovery: StateRecovery,
     storage: &mut OpenedStorage,
 ) -> Result<RestoredMember> {
@@ -205,6 +206,7 @@ fn restore(
         applied_bytes,
         view: plan.view,
         is_outdated: storage::is_outdated(storage.snapshots.vfs(), &config.data_dir, node)?,
+        secret_seed,
     })
 }
 

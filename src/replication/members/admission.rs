@@ -106,7 +106,7 @@ impl Admission {
         self.announcement == Announcement::Applied
     }
 
-    pub(super) fn has_lost_data(&self) -> bool {
+    pub fn has_lost_data(&self) -> bool {
         matches!(self.stage, AdmissionStage::DataLost(_))
     }
 
@@ -175,6 +175,7 @@ impl Replica {
         let is_invited = self.machine.conf().voters.is_empty();
         match (&mut self.admission.stage, &reply.verdict) {
             (_, Verdict::Removed) => self.on_removed(),
+            (_, Verdict::OtherCluster) => self.on_other_cluster(true, false),
             (AdmissionStage::DataLost(new_id), Verdict::Rejoin(id)) => *new_id = Some(*id),
             (_, Verdict::OtherDirectory) if is_invited => self.lose_data(
                 "its data directory is empty, and another directory has used its id or invitation",
@@ -209,14 +210,19 @@ impl Replica {
     }
 
     /// Handles the hello of another cluster that was founded with the same settings.
-    pub(super) fn on_foreign_hello(&mut self, hello: &Hello) {
+    ///
+    /// `is_verified` tells whether the sender is a member, and `has_state` whether it has data.
+    pub(super) fn on_other_cluster(&mut self, is_verified: bool, has_state: bool) {
         let period = self.cx.settings.election * PROBATION_TIMEOUTS;
         let is_new = self.admission.founded_at.is_some_and(|at| self.cx.now.since(at) < period);
-        if self.machine.conf().voters.is_empty() {
+        // One lost disk lets a sole founder found its cluster again, and only strangers can tell.
+        let view = &self.cx.peers.view;
+        let was_always_alone = view.members.len() == 1 && view.secrets.is_empty();
+        if is_verified && self.machine.conf().voters.is_empty() {
             let text = "the invitation is from another cluster, which had the same addresses: \
                         delete the data directory, and get a new invitation";
             self.admission.halt = Some(Error::new(ErrorKind::Foreign, text));
-        } else if is_new && hello.has_state {
+        } else if is_new && has_state && (is_verified || was_always_alone) {
             // All founders have lost their disks, but members that joined later have the data.
             self.mark_outdated();
             self.leave_consensus(FOUNDED_AGAIN, Some(DELETE_FIRST));

@@ -6,8 +6,8 @@
 //!
 //! A cluster therefore begins only when every founder is there and has no data. Members that have
 //! lost their disks cannot begin another cluster while a founder with data exists: that one either
-//! does not respond, or tells them that they have lost their data. If only members that joined
-//! later are left, their hellos halt the new cluster (`admission.rs`).
+//! does not respond, or tells them that they have lost their data. If a sole founder has lost its
+//! disk, the hellos of members that joined later halt the new cluster (`admission.rs`).
 //!
 //! All founders write the same list, even if a disk is replaced meanwhile. A founder that sees a
 //! second incarnation of another one starts a new round, and counts only replies to that round. A

@@ -11,6 +11,8 @@
 //! Each side adopts the other's view if it is newer, so a member that has missed changes finds the
 //! current leader. The reply goes to the address that the hello names. A member that has moved is
 //! therefore admitted only if it is reachable there.
+//!
+//! All this holds between members. `strangers.rs` describes the hellos of other nodes.
 
 use super::super::Replica;
 use super::super::envelope::{Envelope, EnvelopeBody};
@@ -18,13 +20,14 @@ use crate::codec::impl_encode;
 use crate::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::membership::{ClusterView, fits};
 use crate::state_machine::{InviteCommand, Member, MemberChange};
-use crate::transport::Peer;
 
 /// For how many election timeouts after a hello its address is used instead of the recorded one.
 const DETOUR_TIMEOUTS: u32 = 3;
 
 /// The introduction of a node. The envelope contains its id and its incarnation.
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// The rejection of a stranger has the incarnation 0, and only a name, an address and a reply.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hello {
     pub name: String,
     pub address: String,
@@ -86,6 +89,15 @@ pub enum Verdict {
     Rejoin(NodeId),
     /// The node was invited without a name, and another member has the one that it has chosen.
     NameInUse,
+    /// The node belongs to another cluster, which was founded with the same settings.
+    OtherCluster,
+}
+
+impl Verdict {
+    /// Returns whether the verdict may go to a stranger, because it reveals nothing.
+    fn is_rejection(&self) -> bool {
+        matches!(self, Self::OtherDirectory | Self::Outdated | Self::Removed | Self::OtherCluster)
+    }
 }
 
 impl_encode!(enum Verdict {
@@ -97,10 +109,11 @@ impl_encode!(enum Verdict {
     6: Removed,
     7: Rejoin(id),
     8: NameInUse,
+    9: OtherCluster,
 });
 
 impl Replica {
-    /// Sends the hellos that are due, and forgets former members. Runs once per tick.
+    /// Sends the hellos that are due, and forgets strangers. Runs once per tick.
     pub(in crate::replication) fn keep_contact(&mut self) {
         if self.cx.peers.expire_routes(self.cx.now) {
             self.cx.publish_peers();
@@ -150,7 +163,7 @@ impl Replica {
             has_lost_data: admission.has_lost_data(),
             wants_rejoin: admission.wants_rejoin(),
             wants_reply,
-            view: self.cx.peers.view.clone(),
+            view: self.cx.peers.view_for(to),
             reply,
         };
         self.cx.send(to, &EnvelopeBody::Hello(Box::new(hello)));
@@ -162,23 +175,31 @@ impl Replica {
         let is_reply = reply.is_some();
         let own = (self.cx.identity.node, self.cx.identity.boot);
         let reply = reply.filter(|reply| (envelope.to, reply.boot) == own);
+        let is_verified = self.verify_sender(from, &hello);
+        let reply = reply.filter(|_| is_verified);
+        if incarnation == Incarnation::default() {
+            let rejection = reply.filter(|reply| reply.verdict.is_rejection());
+            rejection.into_iter().for_each(|it| self.on_reply((from, incarnation), &hello, it));
+            return;
+        }
+        let is_genuine = is_verified || self.is_genuine_offer(&hello);
         let bound = self.cx.peers.by_id.get(&from).and_then(|peer| peer.incarnation);
         let is_other_directory = bound.is_some_and(|bound| bound != incarnation);
         if is_other_directory || hello.has_lost_data {
             self.report_lost_data(from, (incarnation, hello.boot));
         }
         if hello.view.is_foreign_to(&self.cx.peers.view) {
-            self.on_foreign_hello(&hello);
-        } else if self.is_overtaken_by(&hello) {
+            self.on_other_cluster(is_verified, hello.has_state);
+        } else if is_genuine && self.is_overtaken_by(&hello) {
             self.on_outdated();
-        } else if !is_other_directory {
+        } else if is_genuine && !is_other_directory {
             self.learn_from(from, &hello);
             reply.into_iter().for_each(|reply| self.on_reply((from, incarnation), &hello, reply));
         }
         if hello.wants_reply && !self.admission.has_lost_data() {
             // Ask back at once, so that two nodes that start together need no second interval.
             let asks_back = !is_reply && !self.admission.is_admitted();
-            self.reply((from, incarnation), &hello, asks_back);
+            self.reply((from, incarnation), &hello, is_verified, asks_back);
         }
     }
 
@@ -186,20 +207,22 @@ impl Replica {
         &mut self,
         (from, incarnation): (NodeId, Incarnation),
         hello: &Hello,
+        is_verified: bool,
         asks_back: bool,
     ) {
         let is_foreign = hello.view.is_foreign_to(&self.cx.peers.view);
-        let verdict =
-            if is_foreign { Verdict::Unknown } else { self.verdict((from, incarnation), hello) };
-        if !self.cx.peers.is_member(from) {
-            if verdict == Verdict::Unknown && !is_foreign {
-                return;
+        let verdict = if is_foreign {
+            Verdict::OtherCluster
+        } else {
+            self.verdict((from, incarnation), hello)
+        };
+        let Hello { boot, round, .. } = *hello;
+        if !is_verified {
+            // If the view of the stranger has made it a member, its next hello is verified.
+            if verdict.is_rejection() && !self.cx.peers.is_member(from) {
+                self.reject_stranger(from, hello, HelloReply { boot, round, verdict });
             }
-            let forget_at = self.cx.now.after(self.cx.settings.stall_timeout());
-            self.cx
-                .peers
-                .add_former_member(Peer::new(from, &hello.name, &hello.address), forget_at);
-            self.cx.publish_peers();
+            return;
         }
         // The rejection must reach a node at another address, but a stray node must not divert the
         // messages of a running member.
@@ -212,7 +235,6 @@ impl Replica {
         if self.cx.is_leader() && !is_foreign {
             self.let_in((from, incarnation), hello, &verdict);
         }
-        let Hello { boot, round, .. } = *hello;
         self.send_hello(from, asks_back, Some(HelloReply { boot, round, verdict }));
     }
 
@@ -232,9 +254,8 @@ impl Replica {
     /// Adopts the view of a hello if it is newer, and the address that it claims.
     fn learn_from(&mut self, from: NodeId, hello: &Hello) {
         // A member that hears its leader learns of all changes from the log, and ignores strangers.
-        let is_trusted = self.cx.peers.is_member(from) || !self.has_contact();
-        if is_trusted && hello.view.version > self.cx.peers.view.version {
-            self.cx.peers.view.clone_from(&hello.view);
+        if self.cx.peers.is_member(from) || !self.has_contact() {
+            self.cx.peers.adopt(&hello.view);
         }
         self.on_members_changed();
         let announced = self.machine.members().get(from).map(|it| it.boot).unwrap_or_default();

@@ -3,6 +3,7 @@
 //! | file | content |
 //! |---|---|
 //! | `hello.rs` | nodes introduce themselves, and say what they know about each other |
+//! | `strangers.rs` | what a node that is not a member can achieve and learn |
 //! | `admission.rs` | what this node concludes from these responses |
 //! | `founding.rs` | the founders of a new cluster agree on their data directories |
 //! | `health.rs` | the leader measures all members, reports this, and promotes learners |
@@ -27,6 +28,7 @@ mod changes;
 mod founding;
 mod health;
 mod hello;
+mod strangers;
 
 pub use self::admission::Admission;
 pub use self::changes::ChangeCoordinator;

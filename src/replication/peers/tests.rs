@@ -150,7 +150,7 @@ fn only_envelopes_between_bound_directories_are_accepted() {
     let mut peers = Peers::new(receiver, ClusterView::default());
     let member = |id, incarnation| Member { id: NodeId::new(id), incarnation, ..Member::default() };
     peers.update(&Membership::new([member(2, Some(Incarnation::new(9))), member(3, None)]));
-    peers.add_former_member(Peer::new(NodeId::new(4), "d", "d:1"), NOW);
+    peers.add_stranger(Peer::new(NodeId::new(4), "d", "d:1"), NOW);
     let mut accepts = |sender: EnvelopeAddress, meant| {
         let sealed = EnvelopeBody::DiskFull.seal(&sender, receiver.node, Incarnation::new(meant));
         peers.check_sender(&Envelope::open(&receiver, sender.node, sealed).unwrap(), NOW)
@@ -163,15 +163,54 @@ fn only_envelopes_between_bound_directories_are_accepted() {
     }
 }
 
+/// MEM-34. The id of the next member can be guessed, and used before the transport knows it.
 #[test]
-fn few_former_members_are_remembered_and_only_for_a_while() {
+fn a_node_counts_only_after_the_transport_has_known_it_for_a_tick() {
+    let mut peers = crate::replication::context::tests::context().peers;
+    peers.publish(&mut VecDeque::new());
+    let member = |id, address: &str| Member {
+        id: NodeId::new(id),
+        address: address.to_owned(),
+        ..Member::default()
+    };
+    let later = NOW.after(Duration::from_secs(1));
+    let verified =
+        |peers: &Peers| Vec::from_iter((2..=7).filter(|id| peers.is_verified(NodeId::new(*id))));
+    let pass_ticks = |peers: &mut Peers| (0..2).for_each(|_| assert!(!peers.expire_routes(NOW)));
+    for id in [5, 6] {
+        peers.add_stranger(Peer::new(NodeId::new(id), "", "x"), later);
+    }
+    pass_ticks(&mut peers);
+    assert_eq!(verified(&peers), [2, 3, 5, 6]);
+
+    // 4 is new, 5 and 6 have another address now, and the transport never lists 7.
+    peers.add_stranger(Peer::new(NodeId::new(6), "", "2"), later);
+    let members = [(1, "1"), (2, "2"), (4, "4"), (5, "5"), (7, "1")];
+    peers.update(&Membership::new(members.map(|(id, address)| member(id, address))));
+    assert_eq!(verified(&peers), [2]);
+    pass_ticks(&mut peers);
+    assert_eq!(verified(&peers), [2, 4, 5, 6]);
+}
+
+/// MEM-35. The state of this member still lists a member whose removal it knows from a newer view.
+#[test]
+fn a_member_that_has_left_receives_no_secret() {
+    let mut peers = crate::replication::context::tests::context().peers;
+    let mut view = ClusterView { version: Index::new(9), secrets: vec![7], ..peers.view.clone() };
+    view.members.pop();
+    peers.adopt(&view);
+    assert_eq!([2, 3].map(|id| peers.view_for(NodeId::new(id)).secrets), [vec![7], vec![]]);
+}
+
+#[test]
+fn few_strangers_are_remembered_and_only_for_a_while() {
     let mut peers = crate::replication::context::tests::context().peers;
     peers.by_id.clear();
     let later = NOW.after(Duration::from_secs(1));
     for id in 10..100 {
-        peers.add_former_member(Peer::new(NodeId::new(id), "d", "d:1"), later);
+        peers.add_stranger(Peer::new(NodeId::new(id), "d", "d:1"), later);
     }
     assert!(!peers.expire_routes(NOW));
-    assert_eq!((peers.by_id.len(), peers.others().len()), (MAX_FORMER_MEMBERS, 0));
+    assert_eq!((peers.by_id.len(), peers.others().len()), (MAX_STRANGERS, 0));
     assert!(peers.expire_routes(later) && peers.by_id.is_empty());
 }

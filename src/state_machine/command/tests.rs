@@ -156,8 +156,8 @@ fn member_samples() -> Vec<Command> {
         Command::Announce { address: None, version: text() },
         Command::Announce { address: Some(text()), version: String::new() },
         Command::Found(vec![Member { id, incarnation: Some(incarnation), ..Member::default() }]),
-        Command::FinishChange { requested_at: index, refusal: None },
-        Command::FinishChange { requested_at: index, refusal },
+        Command::FinishChange { requested_at: index, refusal: None, secret: 5 },
+        Command::FinishChange { requested_at: index, refusal, secret: 0 },
     ];
     changes.into_iter().map(Box::new).map(Command::ChangeMembers).chain(others).collect()
 }

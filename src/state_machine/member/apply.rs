@@ -52,7 +52,7 @@ impl StateMachine {
 
     pub(in crate::state_machine) fn finish_change(
         &mut self,
-        decision: (Index, Option<MemberRejection>),
+        decision: (Index, Option<MemberRejection>, u64),
         index: Index,
     ) -> AppliedEntry {
         let MachineState { metadata, members, sessions, .. } = &mut self.state;

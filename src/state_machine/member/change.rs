@@ -20,7 +20,7 @@ use crate::codec::impl_encode;
 use crate::entry::{ConfState, ConfStep};
 use crate::error::{Error, ErrorKind};
 use crate::ids::{BootId, ClusterId, Incarnation, Index, NodeId};
-use crate::membership::{MAX_LISTED_MEMBERS, MAX_MEMBERS, fits};
+use crate::membership::{MAX_LISTED_MEMBERS, MAX_MEMBERS, MAX_SECRETS, fits};
 use crate::state_machine::Origin;
 
 /// The maximum number of additional members that join at the same time. Each needs a snapshot.
@@ -244,10 +244,10 @@ impl Membership {
 
     /// Ends the change that was requested at `requested_at`, if it is the pending one.
     ///
-    /// Returns the origin of the request, and its result.
+    /// Returns the origin of the request, and its result. A removal adds `secret` to the secrets.
     pub(in crate::state_machine) fn finish(
         &mut self,
-        (requested_at, refusal): (Index, Option<MemberRejection>),
+        (requested_at, refusal, secret): (Index, Option<MemberRejection>, u64),
         conf: &ConfState,
         index: Index,
     ) -> Option<(Origin, Result<NodeId, MemberRejection>)> {
@@ -265,6 +265,10 @@ impl Membership {
             _ => {}
         }
         let is_member = |id: &NodeId| conf.contains(*id);
+        if !self.by_id.keys().all(is_member) {
+            self.secrets.push(secret);
+            self.secrets.drain(..self.secrets.len().saturating_sub(MAX_SECRETS));
+        }
         self.removed.extend(self.by_id.keys().filter(|id| !is_member(id)));
         self.by_id.retain(|id, _| is_member(id));
         for member in self.by_id.values_mut() {

@@ -79,7 +79,8 @@ impl TestLog {
 
     fn finish(&mut self, refusal: Option<MemberRejection>) -> AppliedEntry {
         let requested_at = self.members().pending().unwrap().requested_at;
-        self.propose(&Command::FinishChange { requested_at, refusal: refusal.map(Box::new) })
+        let (refusal, secret) = (refusal.map(Box::new), requested_at.get());
+        self.propose(&Command::FinishChange { requested_at, refusal, secret })
     }
 
     fn change(&mut self, change: MemberChange) -> ChangeResult {
@@ -169,6 +170,21 @@ fn a_request_waits_for_the_pending_one_and_is_applied_once() {
     log.change(MemberChange::Promote { id: THREE, is_automatic: false }).unwrap();
     assert_eq!(log.apply(&origin, &demote).response, CommandResponse::MemberChanged(THREE));
     assert!(!log.members().get(THREE).unwrap().learner, "the copy has changed nothing");
+}
+
+/// MEM-35.
+#[test]
+fn each_removal_adds_a_secret_and_only_the_newest_are_kept() {
+    let mut log = TestLog::new();
+    let mut secrets = Vec::new();
+    for _ in 0..=crate::membership::MAX_SECRETS {
+        let id = log.invite("d", "d:1", None).unwrap();
+        assert_eq!(log.members().view().secrets.last(), secrets.last());
+        log.change(MemberChange::Remove { id }).unwrap();
+        secrets.extend(log.members().view().secrets.last());
+    }
+    assert!(secrets.is_sorted_by(|a, b| a < b));
+    assert_eq!(log.members().view().secrets, secrets[1..]);
 }
 
 #[test]

@@ -345,7 +345,7 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> MachineScriptRe
         }
         "finish" => {
             let requested_at = Index::new(args.next_pos().ok_or("finish needs an index")?.parse()?);
-            Ok(Command::FinishChange { requested_at, refusal: None })
+            Ok(Command::FinishChange { requested_at, refusal: None, secret: 0 })
         }
         name => parse_lease_command(name, args),
     }

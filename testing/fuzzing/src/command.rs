@@ -270,7 +270,7 @@ fn member_command(input: &mut Input<'_>) -> Command {
         8 => MemberChange::CheckStop { id },
         9 => {
             let refusal = flag.then(|| Box::new(MemberRejection::NoQuorum(vec![name])));
-            return Command::FinishChange { requested_at: index, refusal };
+            return Command::FinishChange { requested_at: index, refusal, secret: index.get() };
         }
         _ => return Command::Announce { address: flag.then_some(address), version: name },
     };

@@ -16,7 +16,8 @@
 //!    address, unless one replaces the other.
 //! 10. A cluster is founded once, by all founders. Until then, each one says for whom it waits.
 //! 11. A member that has lost its data never takes part with its old id again. No other member
-//!     halts with lost data.
+//!     believes that it has lost its data.
+//! 12. A node that is not a member receives only a bare rejection (`stranger.rs`).
 
 mod changes;
 
@@ -73,6 +74,9 @@ impl MembersChecker {
         let (id, members) = (replica.address().node, replica.machine().members());
         let observed = self.machines.entry(node).or_default();
         observed.id = id;
+        if replica.has_lost_data() && !observed.has_new_disk {
+            return Err(format!("invariant 11: member {id} has its data, but reports it as lost"));
+        }
         if (observed.has_new_disk || self.lost.contains(&id)) && is_active(replica) {
             if self.lost.contains(&id) {
                 return Err(format!("invariant 11: member {id} takes part without its data"));

@@ -4,6 +4,7 @@ mod changes;
 mod disks;
 mod founding;
 mod known_bugs;
+mod strangers;
 
 use std::ops::Deref;
 use std::sync::Arc;

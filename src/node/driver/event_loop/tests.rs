@@ -87,6 +87,7 @@ impl SingleMember {
             applied_bytes: 0,
             view: ClusterView::default(),
             is_outdated: false,
+            secret_seed: 0,
         };
         let limits = MailboxLimits {
             max_requests: 10,

@@ -7,18 +7,20 @@ use super::super::members::{frame, parts};
 use super::MEMBERS;
 use quorate::internals::{
     BootId, Command, DeleteCommand, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, Origin,
-    PutCommand, Replica, Verdict, put_bytes, set_origin,
+    PutCommand, Replica, Verdict, ViewMember, put_bytes, set_origin,
 };
 use quorate::{Incarnation, Index, KeyRange, LeaseId, NodeId, Revision, Term};
+use quorate_sim::ControlledCluster;
 
 pub(super) const RAFT: u8 = 1;
 const FORWARD: u8 = 2;
 pub(super) const OFFER: u8 = 5;
+const PIECE: u8 = 8;
 pub(super) const HELLO: u8 = 10;
 pub(super) const PROGRESS: u8 = 11;
 
 /// A node that is not a member.
-const STRANGER: NodeId = NodeId::new(9);
+pub(super) const STRANGER: NodeId = NodeId::new(9);
 
 /// A forged envelope and its claimed sender.
 pub(super) struct Forged {
@@ -50,13 +52,17 @@ impl Forger {
         let stranger = EnvelopeAddress { node: STRANGER, ..to };
         let from = self.addresses.get(sender).copied().unwrap_or(stranger);
         // No envelope has the kind 0.
-        let kind = if shape % 16 == 8 { HELLO } else { shape % 8 };
+        let kind = match shape % 16 {
+            8 | 12.. => HELLO,
+            10 => PIECE,
+            kind => kind,
+        };
         let mut body = BytesMut::new();
         match kind {
             _ if shape & 0x80 != 0 => body.put_slice(input.bytes()),
             RAFT => message(self, input, replica, &mut body),
             FORWARD => self.forward(input, &from, &mut body),
-            HELLO => body.put_slice(&self.hello(input, replica)),
+            HELLO => body.put_slice(&self.hello(input, replica, &from)),
             OFFER => offer(self, input, replica, &mut body),
             // Reads, their responses, snapshot chunks and their acknowledgements start with
             // numbers.
@@ -89,23 +95,35 @@ impl Forger {
     }
 
     /// Returns a hello with a view like that of the receiver, and maybe a reply to its boot.
-    fn hello(&self, input: &mut Input<'_>, replica: &Replica) -> Bytes {
+    ///
+    /// The stranger lists itself as a member, and knows everything except the founders.
+    fn hello(&self, input: &mut Input<'_>, replica: &Replica, from: &EnvelopeAddress) -> Bytes {
         let (_, mut view) = replica.member_list();
         view.version = Index::new(near(input, replica));
         view.members.truncate(input.below(8));
         view.founders.truncate(input.below(8));
+        let own_name = ControlledCluster::STRANGER_NAME.to_owned();
+        if from.node == STRANGER {
+            view.founders.fill(Incarnation::new(1));
+            let (name, address) = (own_name.clone(), own_name.clone());
+            let incarnation = Some(from.incarnation);
+            let itself = ViewMember { id: STRANGER, name, address, incarnation, is_voter: true };
+            view.members.insert(0, itself);
+        }
         let acknowledged = (Index::new(near(input, replica)), Term::new(near(input, replica)));
-        let verdict = match input.byte() % 8 {
+        let verdict = match input.byte() % 10 {
             0 => Verdict::Founding(self.addresses.map(|it| it.incarnation).to_vec()),
             1 => Verdict::OtherDirectory,
             2 => Verdict::Outdated,
             3 => Verdict::Removed,
             4 => Verdict::Rejoin(self.id(input.byte() % 5)),
+            5 => Verdict::NameInUse,
+            6 => Verdict::OtherCluster,
             _ => Verdict::Welcome { acknowledged, is_from_leader: input.flag() },
         };
-        let receiver = replica.machine().members().get(replica.address().node);
-        let boot = receiver.map(|member| member.boot).unwrap_or_default();
-        let name = char::from(b'a' + input.byte() % 4).to_string();
+        let (boot, letter) = (replica.boot(), input.byte() % 5);
+        let is_own = letter == 4 && from.node == STRANGER;
+        let name = if is_own { own_name } else { char::from(b'a' + letter).to_string() };
         let hello = Hello {
             address: name.clone(),
             name,

@@ -11,6 +11,8 @@
 //! - Without a *lie*, which is a forged or changed message of the consensus protocol or about the
 //!   members, no member halts, whatever other envelopes it receives, and the checkers of the
 //!   simulator find no violation.
+//! - Nothing that a node outside the cluster sends is a lie. It changes neither the stage, the
+//!   view, the term nor the log of a member, and the response reveals nothing.
 //! - After a lie, a member may halt with an error that describes the contradiction, but must not
 //!   panic. Raft cannot protect the log from lies of a member (R13 in
 //!   `replication/consensus/mod.rs`).
@@ -156,6 +158,18 @@ impl Network {
         self.finish_jobs();
     }
 
+    fn arrive_from_stranger(&mut self, to: usize, envelope: Bytes) {
+        let observe = |replica: &Replica| {
+            let status = replica.status();
+            (status.state, status.term, status.last_index, replica.known_view().clone())
+        };
+        // An iteration can finish earlier work, so run one before.
+        self.act(|members| members.report(to, ReplicaInput::Time));
+        let before = self.members.inspect(to, observe);
+        self.act(|members| members.deliver_from_stranger(forge::STRANGER, to, envelope));
+        assert_eq!(self.members.inspect(to, observe), before, "a stranger has changed a member");
+    }
+
     fn finish_jobs(&mut self) {
         for member in 0..MEMBERS {
             while !self.slow && self.work_left > 0 && self.act(|members| members.work(member)) {}
@@ -264,6 +278,9 @@ impl Network {
                 let forger = Forger { addresses, to: member };
                 let forged = self.members.inspect(member, |replica| forger.forge(input, replica));
                 let Some(forged) = forged.flatten().filter(|_| !self.cut[member]) else { return };
+                if forged.from == forge::STRANGER {
+                    return self.arrive_from_stranger(member, forged.envelope);
+                }
                 self.note_lie(forged.kind);
                 self.act(|members| members.deliver(forged.from, member, forged.envelope));
                 self.finish_jobs();
@@ -327,6 +344,25 @@ pub(super) fn heard(data: &[u8]) -> Vec<(u8, Bytes)> {
 mod tests {
     use super::*;
     use quorate_sim::rng::SimRng;
+
+    /// MEM-34: every kind of envelope, at leaders and at members without one.
+    #[test]
+    fn a_stranger_changes_no_member() {
+        for seed in 0..16 {
+            let (mut rng, mut network) = (SimRng::new(Seed::new(seed)), Network::new(false));
+            if seed % 4 > 0 {
+                network.settle();
+            }
+            if seed % 4 > 1 {
+                network.elect(0);
+            }
+            for shape in (0..16).chain([8; 200]) {
+                let mut case = vec![u8::try_from(MEMBERS).unwrap(), shape];
+                case.extend((0..64).map(|_| rng.number().to_le_bytes()[0]));
+                network.at(rng.place(MEMBERS), step::FORGE, &mut Input::new(&case));
+            }
+        }
+    }
 
     /// Cases that consist mostly of forged messages, at leaders, candidates and followers.
     #[test]

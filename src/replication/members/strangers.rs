@@ -1,0 +1,71 @@
+//! What a node outside the view of this member, a *stranger*, can achieve and learn.
+//!
+//! The transport verifies that a listed id speaks with the name and address of that id. It delivers
+//! the envelopes of all other ids unverified, so a stranger can claim anything. Only its hellos are
+//! handled, and only as far as it proves one of two facts:
+//!
+//! | proven fact | proof | permits |
+//! |---|---|---|
+//! | it has the name and address of a member | listed so, it still gets through | all hellos |
+//! | it was a member at or after this view | the newest secret of this view | a newer view |
+//! | none | | to learn that it is rejected |
+//!
+//! The first case is a member that was replaced in place, seen by a node that knows only its former
+//! id, or the reverse. The second lets a member return after all others were replaced. Each removal
+//! creates a secret that the removed member never receives, so a former member proves nothing.
+//!
+//! A sole founder knows no other member that it could ask, so it believes a stranger in two cases:
+//! while it has no data and may rejoin, and when a stranger has the data of the cluster that it has
+//! just founded again (`admission.rs`).
+
+use super::super::Replica;
+use super::super::envelope::EnvelopeBody;
+use super::hello::{Hello, HelloReply};
+use crate::ids::NodeId;
+use crate::transport::Peer;
+
+impl Replica {
+    /// Returns whether the sender of a hello is a member, or has the name and address of one.
+    ///
+    /// If a stranger claims the latter, this asks the transport to verify its later hellos.
+    pub(super) fn verify_sender(&mut self, from: NodeId, hello: &Hello) -> bool {
+        let peers = &self.cx.peers;
+        if peers.is_member(from) {
+            return true;
+        }
+        if !peers.has_member_at(&hello.name, &hello.address) {
+            return false;
+        }
+        self.list_stranger(from, hello);
+        self.cx.peers.is_verified(from)
+    }
+
+    /// Returns whether the view in the hello of a stranger is a later view of this cluster.
+    pub(super) fn is_genuine_offer(&self, hello: &Hello) -> bool {
+        let (own, offered) = (&self.cx.peers.view, &hello.view);
+        if own.founders.is_empty() {
+            let is_alone = self.cx.settings.rejoin && self.cx.peers.others().is_empty();
+            return is_alone || offered.founders.contains(&self.cx.identity.incarnation);
+        }
+        own.founders == offered.founders
+            && own.secrets.last().is_none_or(|secret| offered.secrets.contains(secret))
+    }
+
+    /// Tells a stranger why it is rejected, and nothing about the cluster or this node.
+    pub(super) fn reject_stranger(&mut self, to: NodeId, hello: &Hello, reply: HelloReply) {
+        self.list_stranger(to, hello);
+        let rejection = Hello {
+            name: self.cx.settings.name.clone(),
+            address: self.admission.address.clone(),
+            reply: Some(reply),
+            ..Hello::default()
+        };
+        self.cx.send_anonymously(to, &EnvelopeBody::Hello(Box::new(rejection)));
+    }
+
+    fn list_stranger(&mut self, id: NodeId, hello: &Hello) {
+        let forget_at = self.cx.now.after(self.cx.settings.stall_timeout());
+        self.cx.peers.add_stranger(Peer::new(id, &hello.name, &hello.address), forget_at);
+        self.cx.publish_peers();
+    }
+}

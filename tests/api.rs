@@ -59,6 +59,8 @@ mod members;
 mod message_sizes;
 #[path = "api/operations.rs"]
 mod operations;
+#[path = "api/readiness.rs"]
+mod readiness;
 #[path = "api/refused_changes.rs"]
 mod refused_changes;
 #[path = "api/routed.rs"]

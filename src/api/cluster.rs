@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use super::call::Call;
-use crate::api::Store;
-use crate::error::Error;
+use crate::api::{Members, Store};
+use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::node::node_api::Request;
+use crate::time::Instant;
 
 /// Creates a call that transfers the leadership to another member.
 pub(crate) fn transfer_leader(store: &Store, to: NodeId) -> Call<()> {
@@ -22,8 +23,37 @@ pub(crate) fn wait_ready(
     explain: impl FnOnce(Error) -> Error + Send + 'static,
 ) -> Call<()> {
     let wait = Call::new(store, async move |context| {
+        let deadline = context.store.node().now().after(timeout);
         let read = context.submit(|response, timeout| Request::Read { timeout, response });
-        read.await.map_err(explain)
+        read.await.map_err(explain)?;
+        wait_for_final_role(&context.store, deadline).await
     });
     wait.timeout(timeout)
+}
+
+/// Waits until this member is a voter, unless it is meant to stay a learner.
+async fn wait_for_final_role(store: &Store, deadline: Instant) -> Result<()> {
+    let (node, members) = (store.node(), Members::new(store.clone()));
+    let changes = members.watch();
+    loop {
+        let list = members.list_local().await?;
+        let own = list.get(node.node_info().member);
+        if own.is_some_and(|own| own.has_final_role) {
+            return Ok(());
+        }
+        let left = deadline.since(node.now());
+        if left.is_zero() {
+            let delay = own.and_then(|own| own.promotion_delay);
+            let reason = delay.map_or("waits for a change".to_owned(), |delay| delay.to_string());
+            let text = format!(
+                "the deadline passed before this member counted for the quorum: it {reason}: do \
+                 not stop another member yet"
+            );
+            return Err(Error::new(ErrorKind::Timeout, text));
+        }
+        match changes.next().timeout(left).await {
+            Err(error) if !error.is_timeout() => return Err(error),
+            _ => {}
+        }
+    }
 }

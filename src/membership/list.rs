@@ -58,6 +58,10 @@ pub struct MemberInfo {
     pub address: String,
     /// Whether the member votes.
     pub role: MemberRole,
+    /// Whether the member counts for the quorum, or has started and is meant to stay a learner.
+    ///
+    /// This is false while the member joins or replaces another one, and while it is removed.
+    pub has_final_role: bool,
     /// The version of this library that the member has last started with; `None` until then.
     pub version: Option<String>,
     /// The member that leaves the cluster when this one becomes a voter.

@@ -131,7 +131,12 @@ impl Node {
         transfer_leader(&self.store(), to)
     }
 
-    /// Waits until there is a leader and this member is current.
+    /// Waits until there is a leader, and this member is current and counts for the quorum.
+    ///
+    /// Use this for readiness probes, and before you stop the next member of a rolling update. A
+    /// member that joins or [rejoins](Config::rejoin) counts only after its promotion, which takes
+    /// at least [`promotion_delay`](Config::promotion_delay). A member that is meant to
+    /// [stay a learner](Members::invite_learner) is ready when it is current.
     ///
     /// Reads through this member then see every write that any member acknowledged before this
     /// call. Call this after [`open`](Self::open) if serializable reads, or watchers that start
@@ -140,9 +145,9 @@ impl Node {
     /// # Errors
     ///
     /// - [`is_timeout`](Error::is_timeout) if the member is not ready in time. The message contains
-    ///   what is missing: a leader, its confirmation by a quorum, or entries that this member has
-    ///   yet to apply. If there is no leader and this member receives messages of another cluster,
-    ///   the message names the settings to compare.
+    ///   what is missing: a leader, its confirmation by a quorum, entries that this member has
+    ///   yet to apply, or its promotion. If there is no leader and this member receives messages of
+    ///   another cluster, the message names the settings to compare.
     /// - [`is_overloaded`](Error::is_overloaded), [`is_closed`](Error::is_closed) or
     ///   [`is_halted`](Error::is_halted) if the node cannot complete the request.
     pub fn wait_ready(&self, timeout: Duration) -> Call<()> {

@@ -44,6 +44,11 @@ pub struct Status {
     pub cluster: ClusterId,
     /// Whether the node takes part in the cluster, and if not, why.
     pub state: MemberState,
+    /// Whether the node is running, knows a leader and counts for the quorum.
+    ///
+    /// A member that is meant to stay a learner need not count. This is what the member knows by
+    /// itself: [`Node::wait_ready`](crate::Node::wait_ready) also asks a quorum.
+    pub is_ready: bool,
     /// The Raft role of the member.
     pub role: Role,
     /// The leader, as far as this member knows; `None` if there is none.
@@ -160,6 +165,7 @@ impl Status {
             id: shared.id.get(),
             cluster: shared.address.cluster,
             state: replica.state,
+            is_ready: replica.is_ready && !shared.has_ended(),
             role: match replica.role {
                 consensus::RaftRole::Leader => Role::Leader,
                 consensus::RaftRole::Follower => Role::Follower,

@@ -8,6 +8,7 @@ use crate::ids::{Index, NodeId, Revision, Term};
 use crate::membership::MemberState;
 #[cfg(feature = "metrics")]
 use crate::replication::duration_histogram::DurationHistogram;
+use crate::state_machine::Member;
 use crate::time::Instant;
 
 /// The numbers of dropped envelopes, by reason.
@@ -47,6 +48,8 @@ pub struct ReplicaStatus {
     /// Whether the disk has no room for new entries.
     pub is_disk_full: bool,
     pub state: MemberState,
+    /// See [`Status::is_ready`](crate::Status::is_ready).
+    pub is_ready: bool,
 }
 
 impl Replica {
@@ -55,6 +58,7 @@ impl Replica {
             self.consensus.status();
         let (applied, _) = self.machine.applied();
         let reader = self.machine.reader();
+        let own = self.machine.members().get(self.cx.identity.node);
         ReplicaStatus {
             role,
             term,
@@ -74,6 +78,9 @@ impl Replica {
             dropped: self.dropped,
             is_disk_full: self.disk.is_full,
             state: self.member_state(),
+            is_ready: self.admission.is_admitted()
+                && leader.is_some()
+                && own.is_some_and(Member::has_final_role),
         }
     }
 

@@ -58,6 +58,14 @@ impl_encode!(struct Member {
     id, name, address, incarnation, learner, boot, version, invited_at, stays_learner, replaces
 });
 
+impl Member {
+    /// Returns whether the member votes in place of no other, or is meant to stay a learner.
+    pub fn has_final_role(&self) -> bool {
+        let is_final = if self.learner { self.stays_learner } else { self.replaces.is_none() };
+        is_final && self.incarnation.is_some()
+    }
+}
+
 /// The members by id, the same on all members that applied the same entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {

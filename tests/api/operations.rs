@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use quorate::members::{MemberInfo, MemberRole, Members};
+use quorate::members::{MemberInfo, Members};
 use quorate::{Backup, Config, Node, Transport};
 
 use super::cluster::{TIMEOUT, value};
@@ -35,11 +35,7 @@ fn invite(members: &Members, name: &str, address: &str) -> Result<String> {
 }
 
 fn join(config: Config, invitation: &str, transport: impl Transport) -> Result<Node> {
-    let node = Node::open(config.invitation(invitation.parse()?), transport).wait()?;
-    let is_done = |own: &MemberInfo| own.role == MemberRole::Voter && own.replaces.is_none();
-    let changes = node.members().watch();
-    while !changes.next().wait_timeout(TIMEOUT)?.get(node.id()).is_some_and(is_done) {}
-    Ok(node)
+    start(config.invitation(invitation.parse()?), transport)
 }
 
 fn replace(members: &Members, name: &str, address: &str) -> Result<String> {
@@ -55,7 +51,7 @@ fn remove(members: &Members, name: &str) -> Result<()> {
 }
 
 fn start_moved(config: Config, address: &str, transport: impl Transport) -> Result<Node> {
-    let node = Node::open(config.address(address), transport).wait()?;
+    let node = start(config.address(address), transport)?;
     let is_done = |own: &MemberInfo| own.address == address;
     let changes = node.members().watch();
     while !changes.next().wait_timeout(TIMEOUT)?.get(node.id()).is_some_and(is_done) {}

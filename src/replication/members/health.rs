@@ -278,6 +278,7 @@ impl Replica {
                 name: member.name.clone(),
                 address: member.address.clone(),
                 role,
+                has_final_role: member.has_final_role(),
                 version: Some(member.version.clone()).filter(|version| !version.is_empty()),
                 replaces: member.replaces,
                 lag: progress.and_then(|it| it.lag),

@@ -323,7 +323,9 @@ impl Membership {
                 Some([ConfStep::Voter(id)].into_iter().chain(removal).collect())
             }
             MemberChange::Demote { .. } if member.learner => {
-                member.stays_learner = true;
+                if !std::mem::replace(&mut member.stays_learner, true) {
+                    self.version = index;
+                }
                 None
             }
             MemberChange::Demote { .. } => Some(vec![ConfStep::Learner(id)]),

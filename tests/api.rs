@@ -17,6 +17,8 @@ mod attributes;
 mod backups;
 #[path = "api/basics.rs"]
 mod basics;
+#[path = "api/closing.rs"]
+mod closing;
 #[path = "api/cluster.rs"]
 mod cluster;
 #[path = "api/directories.rs"]

@@ -150,13 +150,14 @@ impl<Q: ReadQuery> Method for Read<Q> {
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         self.query.prepare(context.store)?;
         if self.freshness.allows_local_read(&**context.store.node())? {
+            context.store.node().intact_reader()?;
             return self.finish(context.store, ()).map(Submitted::Ready);
         }
         context.read()
     }
 
     fn finish(&mut self, store: &Store, (): ()) -> Result<Q::Response> {
-        let reader = store.node().intact_reader()?;
+        let reader = store.node().response_reader()?;
         self.freshness.check(reader)?;
         self.query.run(store, reader)
     }

@@ -252,16 +252,20 @@ impl Node {
 
     /// Closes the member and releases its data directory, which can be opened again at once.
     ///
-    /// If this member is the leader, it first transfers leadership to another voter, if there is
-    /// one. Then the node ends its [sessions](crate::Session) and revokes their leases, so that
-    /// other sessions can acquire their locks and leaderships at once. A session that was given up
-    /// with [`orphan`](crate::Session::orphan) keeps its lease. The transfer and the end of the
-    /// sessions each take at most a quarter of the timeout. Finally all pending calls return, the
-    /// log records what this member has applied, all threads are joined, all files are closed, and
-    /// the transport is dropped.
+    /// 1. New writes and linearizable reads fail with [`is_closed`](Error::is_closed), and have no
+    ///    effect. This includes the next request of a call with several, such as a transaction
+    ///    function.
+    /// 2. A leader transfers its leadership to another voter, within a quarter of the timeout.
+    /// 3. The pending requests complete, within half of the timeout. The node does not wait for
+    ///    them once it has had no leader for three election timeouts. Meanwhile it ends its
+    ///    [sessions](crate::Session) and revokes their leases, so that other sessions can acquire
+    ///    their locks and leaderships at once. A session that was given up with
+    ///    [`orphan`](crate::Session::orphan) keeps its lease.
+    /// 4. All remaining calls fail, the log records what this member has applied, all threads are
+    ///    joined, all files are closed, and the transport is dropped.
     ///
-    /// Dropping the node does not transfer leadership and does not end the sessions. They last
-    /// until their leases expire.
+    /// Dropping the node fails the pending requests at once, and does not transfer leadership. Its
+    /// sessions last until their leases expire.
     ///
     /// After a timeout, the call can be repeated. On a closed node it returns at once.
     ///
@@ -329,13 +333,14 @@ impl NodeShared {
     /// Implements [`Node::close`].
     fn close(&self, timeout: Duration) -> Result<()> {
         let until = self.clock.now().after(timeout);
+        self.mailbox.start_drain();
         // The leadership comes first: a leader whose disk hangs can revoke no lease, but the next
         // leader can.
         if let Some(to) = self.with_replica(Replica::successor) {
             let timeout = timeout / 4;
             self.request(timeout, |response| Request::Transfer { to, timeout, response });
         }
-        self.request(timeout / 4, |response| Request::EndSessions { response });
+        self.request(timeout / 2, |response| Request::EndSessions { response });
         self.shut_down(until)?;
         match self.halted.get() {
             Some(cause) if !cause.is_removed() => Err(self.shutdown_error()),

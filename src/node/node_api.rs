@@ -63,7 +63,7 @@ pub enum Request {
     /// A timer. The response is sent when the timeout expires. Dropping the receiver cancels it.
     Timer { timeout: Duration, response: ResponseSender<()> },
     /// Ends the sessions of this node before it closes. The response is sent when their leases are
-    /// revoked.
+    /// revoked, and all other requests have their responses or have waited too long for a leader.
     EndSessions { response: ResponseSender<()> },
     /// Transfers leadership to another member.
     Transfer { to: NodeId, timeout: Duration, response: ResponseSender<()> },
@@ -150,6 +150,11 @@ pub trait NodeApi: Send + Sync + 'static {
     /// [`reader`](Self::reader).
     fn intact_reader(&self) -> Result<&MvccReader> {
         self.reader()
+    }
+
+    /// Returns a reader for a request that has its response, also if the node has closed since.
+    fn response_reader(&self) -> Result<&MvccReader> {
+        self.intact_reader()
     }
 
     /// Returns the hub that manages the watchers of this node.

@@ -540,6 +540,10 @@ impl NodeApi for NodeShared {
         self.reader()
     }
 
+    fn response_reader(&self) -> Result<&MvccReader> {
+        if self.halted.get().is_none() { Ok(&self.reader) } else { self.intact_reader() }
+    }
+
     fn watch_hub(&self) -> &Arc<WatchHub> {
         &self.watch_hub
     }

@@ -99,6 +99,11 @@ impl Replica {
         !self.apply_queue.committed.is_empty()
     }
 
+    /// Returns whether there has been no leader for three election timeouts.
+    pub fn is_leaderless(&self) -> bool {
+        self.leader_history.is_missing
+    }
+
     /// Applies and publishes the committed entries of the recovered log.
     pub(super) fn replay(&mut self) -> Result<()> {
         self.consensus.drain(&mut self.effects)?;

@@ -165,7 +165,8 @@ pub(crate) fn effective_ttl(ttl: Duration, min: Duration) -> Result<u64> {
     Ok(effective)
 }
 
-/// Returns the response header for a request that creates no revision.
+/// Returns the response header for a write that was applied, but creates no revision.
 fn current_header(store: &Store) -> Result<Header> {
-    Ok(Header::new(store, store.node().reader()?.revision()))
+    let reader = store.node().response_reader().map_err(Error::with_unknown_outcome)?;
+    Ok(Header::new(store, reader.revision()))
 }

@@ -43,6 +43,8 @@ pub struct Driver {
     batch: MailboxBatch,
     /// Applied compactions that wait for garbage collection.
     pending_compactions: Vec<PendingCompaction>,
+    /// Requests to end the sessions, which wait until no other request is pending.
+    closers: Vec<PendingRequest>,
     timers: Timers<Instant>,
     /// Timers that expire at a version of the members instead of a time.
     member_watchers: Timers<Index>,
@@ -102,6 +104,7 @@ impl Driver {
             free_slots: Vec::new(),
             batch: MailboxBatch::default(),
             pending_compactions: Vec::new(),
+            closers: Vec::new(),
             timers: Timers::default(),
             member_watchers: Timers::default(),
             responses: Responses::default(),
@@ -147,6 +150,7 @@ impl Driver {
             }
         }
         self.finish_compactions(now);
+        self.finish_drain();
         let version = self.replica.machine().members().version();
         while let Some(timer) =
             self.timers.take_expired(now).or_else(|| self.member_watchers.take_expired(version))
@@ -198,6 +202,7 @@ impl Driver {
         let timers = timers.chain(std::mem::take(&mut self.member_watchers.pending).into_values());
         let in_replica = self.pending_requests.drain(..).flatten().chain(compactions);
         let in_replica = in_replica
+            .chain(self.closers.drain(..))
             .chain(responses.into_iter().map(|(request, _)| request))
             .chain(timers.map(PendingRequest::timer));
         let mut unanswered = Responses::default();
@@ -324,6 +329,7 @@ impl Driver {
                 });
                 return;
             }
+            (Request::EndSessions { .. }, Response::Done) => return self.closers.push(pending),
             // Read leases now, while the state is recent enough. It may change before the response
             // is sent.
             (Request::LeaseInfo { lease, scope, with_keys, .. }, Response::Done) => {
@@ -342,6 +348,15 @@ impl Driver {
             (_, response) => RequestResult::Response(response),
         };
         self.responses.responses.push((pending, result));
+    }
+
+    /// Lets a closing node continue once no request is pending, or none can complete.
+    fn finish_drain(&mut self) {
+        let is_idle = self.free_slots.len() == self.pending_requests.len()
+            && self.pending_compactions.is_empty();
+        while let Some(closer) = self.closers.pop_if(|_| is_idle || self.replica.is_leaderless()) {
+            self.responses.push(closer, Response::Done);
+        }
     }
 
     /// Responds to compactions whose garbage is collected or whose deadline has passed.

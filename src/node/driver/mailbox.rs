@@ -67,14 +67,22 @@ impl PendingRequest {
 
     /// Returns whether the request can take effect although it gets no response.
     pub fn is_write(&self) -> bool {
-        matches!(
-            self.request,
-            Request::Write { .. }
-                | Request::Compact { .. }
-                | Request::KeepAlive { .. }
-                | Request::OpenLease { .. }
-        )
+        is_write(&self.request)
     }
+}
+
+fn is_write(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Write { .. }
+            | Request::Compact { .. }
+            | Request::KeepAlive { .. }
+            | Request::OpenLease { .. }
+    )
+}
+
+fn needs_quorum(request: &Request) -> bool {
+    is_write(request) || matches!(request, Request::Read { .. } | Request::LeaseInfo { .. })
 }
 
 impl MailboxBatch {
@@ -99,6 +107,8 @@ pub struct Mailbox {
     pending_bytes: AtomicUsize,
     /// The number of further [`Mailbox::is_busy`] calls that return true without a pending request.
     busy_calls: AtomicU32,
+    /// Whether new requests that need other members are rejected.
+    is_draining: AtomicBool,
     /// Whether new requests and envelopes are rejected.
     closed: AtomicBool,
 }
@@ -113,6 +123,7 @@ impl Mailbox {
             pending: AtomicU64::new(0),
             pending_bytes: AtomicUsize::new(0),
             busy_calls: AtomicU32::new(0),
+            is_draining: AtomicBool::new(false),
             closed: AtomicBool::new(false),
         }
     }
@@ -126,7 +137,8 @@ impl Mailbox {
         };
         let MailboxLimits { max_requests, max_request_bytes, .. } = self.limits;
         let mut queues = self.queues.lock();
-        if self.closed.load(Ordering::Relaxed) {
+        let is_late = self.is_draining.load(Ordering::Relaxed) && needs_quorum(&request);
+        if is_late || self.closed.load(Ordering::Relaxed) {
             return Err(Error::new(ErrorKind::Closed, "the node is closed"));
         }
         let pending = usize::try_from(self.pending.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
@@ -151,6 +163,12 @@ impl Mailbox {
         queues.requests.push_back(PendingRequest { request, received_at, bytes });
         self.has_input.store(true, Ordering::Release);
         Ok(())
+    }
+
+    /// Rejects further writes and linearizable reads, so that the pending ones come to an end.
+    pub fn start_drain(&self) {
+        let _queues = self.queues.lock();
+        self.is_draining.store(true, Ordering::Relaxed);
     }
 
     /// Rejects all further requests and envelopes. Queued input can still be taken.

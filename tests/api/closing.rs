@@ -1,0 +1,63 @@
+//! What a closing node does with its pending requests.
+
+use futures_executor::block_on;
+use quorate::{Node, WriteOutcome};
+
+use super::cluster::{TIMEOUT, value};
+use super::routed::{RoutedCluster, address};
+
+/// Polls a call once, so that its node receives it.
+fn begin<F: Future + Unpin>(mut call: F) -> F {
+    let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+    assert!(std::pin::Pin::new(&mut call).poll(&mut context).is_pending());
+    call
+}
+
+/// Closes a node, and calls `meanwhile` once the node rejects new requests.
+fn close(node: &Node, meanwhile: impl FnOnce()) {
+    std::thread::scope(|scope| {
+        let closed = scope.spawn(|| node.close(TIMEOUT).wait());
+        let read = || node.store().get("k").wait_timeout(std::time::Duration::from_millis(1));
+        while !read().is_err_and(|error| error.is_closed()) {}
+        let error = node.store().put("late", "v").wait().unwrap_err();
+        assert!(error.is_closed() && error.outcome() == WriteOutcome::NotApplied, "{error:?}");
+        meanwhile();
+        closed.join().unwrap().unwrap();
+    });
+}
+
+/// Returns a cluster that does not miss its leader while a test blocks the responses.
+fn patient_cluster() -> RoutedCluster {
+    let timeout = std::time::Duration::from_secs(2);
+    RoutedCluster::found_with(&["a", "b", "c"], |config| config.election_timeout(timeout))
+}
+
+/// `BST-18`
+#[test]
+fn a_closing_follower_completes_its_writes_and_reads() {
+    let cluster = patient_cluster();
+    let [leader, _, follower] = cluster.roles();
+    let store = cluster.store(follower);
+    cluster.network.block(&address(follower));
+    let puts: Vec<_> = (0..8).map(|key| begin(store.put(key.to_string(), "v"))).collect();
+    let read = begin(store.get("0"));
+    close(cluster.node(follower), || cluster.network.unblock(&address(follower)));
+    puts.into_iter().for_each(|put| drop(block_on(put).unwrap()));
+    block_on(read).unwrap();
+    assert_eq!(value(&cluster.store(leader), "late"), None);
+}
+
+/// `BST-18`: the pending requests continue with the next leader.
+#[test]
+fn a_closing_leader_completes_a_transaction_and_a_grant() {
+    let cluster = patient_cluster();
+    let [leader, other, _] = cluster.roles();
+    let store = cluster.store(leader);
+    cluster.network.block(&address(leader));
+    let txn = begin(store.txn().then(quorate::Op::put("k", "v")));
+    let grant = begin(store.grant(TIMEOUT));
+    close(cluster.node(leader), || cluster.network.unblock(&address(leader)));
+    block_on(txn).unwrap();
+    block_on(grant).unwrap();
+    assert_eq!(value(&cluster.store(other), "k").unwrap(), b"v");
+}

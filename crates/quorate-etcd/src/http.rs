@@ -12,7 +12,8 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use quorate::Node;
 use quorate_etcd::grpc;
 use serde_json::json;
-use tokio::sync::watch;
+
+use crate::server::availability::Availability;
 
 const JSON: &str = "application/json";
 
@@ -20,14 +21,13 @@ const JSON: &str = "application/json";
 struct HttpState {
     node: Arc<Node>,
     recorder: PrometheusHandle,
-    /// Whether the member admits clients.
-    ready: watch::Receiver<bool>,
+    availability: Arc<Availability>,
 }
 
 pub(crate) fn router(
     node: Arc<Node>,
     recorder: PrometheusHandle,
-    ready: watch::Receiver<bool>,
+    availability: Arc<Availability>,
 ) -> Router {
     Router::new()
         .route("/health", get(health))
@@ -35,7 +35,7 @@ pub(crate) fn router(
         .route("/readyz", get(ready_for_clients))
         .route("/version", get(version))
         .route("/metrics", get(metrics))
-        .with_state(HttpState { node, recorder, ready })
+        .with_state(HttpState { node, recorder, availability })
 }
 
 async fn health(State(state): State<HttpState>, uri: Uri) -> impl IntoResponse {
@@ -46,7 +46,7 @@ async fn health(State(state): State<HttpState>, uri: Uri) -> impl IntoResponse {
     } else if has("serializable=true") {
         state.node.status().halted
     } else {
-        state.check_quorum().await
+        state.check_ready().await
     };
     let (code, counter) = match problem {
         None => (StatusCode::OK, "etcd_server_health_success"),
@@ -63,7 +63,7 @@ async fn live(State(state): State<HttpState>) -> impl IntoResponse {
 }
 
 async fn ready_for_clients(State(state): State<HttpState>) -> impl IntoResponse {
-    probe_response(state.check_quorum().await)
+    probe_response(state.check_ready().await)
 }
 
 fn probe_response(problem: Option<String>) -> (StatusCode, String) {
@@ -84,11 +84,9 @@ async fn metrics(State(state): State<HttpState>) -> impl IntoResponse {
 }
 
 impl HttpState {
-    /// Returns why the member cannot serve a linearizable read, or `None` if it can.
-    async fn check_quorum(&self) -> Option<String> {
-        if self.node.status().leader.is_none() || !*self.ready.borrow() {
-            return Some("RAFT NO LEADER".to_owned());
-        }
-        self.node.store().get("health").await.err().map(|error| format!("RANGE ERROR:{error}"))
+    /// Returns why the member is not ready, or `None` if it is.
+    async fn check_ready(&self) -> Option<String> {
+        let problem = grpc::check_ready(&self.node).await.err();
+        problem.or_else(|| (!self.availability.has_started()).then(|| "starting".to_owned()))
     }
 }

@@ -9,6 +9,8 @@
     reason = "a test may panic, and uses files and threads"
 )]
 
+#[path = "program/availability.rs"]
+mod availability;
 #[path = "program/backups.rs"]
 mod backups;
 #[path = "program/certificates.rs"]

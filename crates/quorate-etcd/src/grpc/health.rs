@@ -1,6 +1,11 @@
-//! The standard health service of gRPC. As in etcd, a member serves even without a leader.
+//! The standard health service of gRPC, and the check behind all readiness probes.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, StreamExt};
+use quorate::Node;
+use tokio::time::{MissedTickBehavior, interval};
 use tonic::{Request, Response, Status};
 
 use super::{RpcResult, Services};
@@ -8,32 +13,71 @@ use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::health_server::Health;
 use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
 
+/// How long a probe waits for a quorum.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time between the checks for a client that watches the health.
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Checks that a member counts for the quorum, or stays a learner, and is current.
+///
+/// # Errors
+///
+/// The reason why the member is not ready, in the words of etcd where it has them.
+pub async fn check_ready(node: &Node) -> Result<(), String> {
+    let status = node.status();
+    match status.halted {
+        Some(cause) => Err(cause),
+        None if status.leader.is_none() => Err("RAFT NO LEADER".to_owned()),
+        None if !status.is_ready => Err("the member does not count for the quorum".to_owned()),
+        None => node.wait_ready(PROBE_TIMEOUT).await.map_err(|it| format!("RANGE ERROR:{it}")),
+    }
+}
+
 #[tonic::async_trait]
 impl Health for Services {
     async fn check(&self, request: Request<HealthCheckRequest>) -> RpcResult<HealthCheckResponse> {
-        match self.serving_status(request.get_ref()) {
-            ServingStatus::ServiceUnknown => Err(Status::not_found("unknown service")),
-            status => Ok(Response::new(HealthCheckResponse { status: status.into() })),
+        if !request.get_ref().service.is_empty() {
+            return Err(Status::not_found("unknown service"));
         }
+        Ok(Response::new(response(serving_status(&self.node).await)))
     }
 
     type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> RpcResult<Self::WatchStream> {
-        // The only item of an empty set is the end of its node.
-        let end = self.store.watch_set().map(|_| ServingStatus::NotServing);
-        let statuses = stream::iter([self.serving_status(request.get_ref())]).chain(end);
-        let responses = statuses.map(|status| Ok(HealthCheckResponse { status: status.into() }));
-        Ok(Response::new(responses.boxed()))
+        let statuses = if request.get_ref().service.is_empty() {
+            status_changes(Arc::clone(&self.node))
+        } else {
+            // The only item of an empty set is the end of its node.
+            let end = self.store.watch_set().map(|_| ServingStatus::NotServing);
+            stream::iter([ServingStatus::ServiceUnknown]).chain(end).boxed()
+        };
+        Ok(Response::new(statuses.map(|status| Ok(response(status))).boxed()))
     }
 }
 
-impl Services {
-    fn serving_status(&self, request: &HealthCheckRequest) -> ServingStatus {
-        match self.store.header() {
-            _ if !request.service.is_empty() => ServingStatus::ServiceUnknown,
-            Ok(_) => ServingStatus::Serving,
-            Err(_) => ServingStatus::NotServing,
+/// Returns the current status and each change of it, until the node has ended.
+fn status_changes(node: Arc<Node>) -> BoxStream<'static, ServingStatus> {
+    let mut ticks = interval(WATCH_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let changes = stream::unfold((node, ticks, None), async |(node, mut ticks, last)| {
+        while last != Some(ServingStatus::NotServing) || node.store().header().is_ok() {
+            ticks.tick().await;
+            let status = serving_status(&node).await;
+            if last != Some(status) {
+                return Some((status, (node, ticks, Some(status))));
+            }
         }
-    }
+        None
+    });
+    changes.boxed()
+}
+
+async fn serving_status(node: &Node) -> ServingStatus {
+    check_ready(node).await.map_or(ServingStatus::NotServing, |()| ServingStatus::Serving)
+}
+
+fn response(status: ServingStatus) -> HealthCheckResponse {
+    HealthCheckResponse { status: status.into() }
 }

@@ -18,7 +18,7 @@ use crate::process::{
 use crate::single::{connect_tls, make_certificates, tls_flags};
 
 /// Returns the ids of a member and of its leader.
-async fn own_and_leader(channel: &Channel) -> (u64, u64) {
+pub async fn own_and_leader(channel: &Channel) -> (u64, u64) {
     let status = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await;
     let status = status.unwrap().into_inner();
     (status.header.unwrap().member_id, status.leader)

@@ -75,8 +75,12 @@ impl Program {
 
     /// Sends a signal, and expects the exit code 0.
     pub fn stop(self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        self.signal(signal);
         self.succeeds();
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
     pub fn succeeds(self) {

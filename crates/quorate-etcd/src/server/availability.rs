@@ -1,0 +1,174 @@
+//! Decides which calls the member accepts, and sends the clients of the others to another member.
+//!
+//! The member cannot hide from clients as etcd does, by not completing the handshake of HTTP/2:
+//! `etcdctl snapshot save` must reach it. It refuses a call instead, before the node sees it.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::{Request, State};
+use axum::http::{StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use prost::Message;
+use quorate::Node;
+use quorate_etcd::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op};
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tonic::Status;
+
+/// The text with which etcd's client repeats even a write, on its next endpoint.
+///
+/// The client then assumes that the call has had no effect, so no other error may have this text.
+const REFUSAL: &str = "there is no connection available";
+
+/// The calls that save the data of a member that has restarted without a quorum.
+const RESCUE_CALLS: [&str; 2] =
+    ["/etcdserverpb.Maintenance/Status", "/etcdserverpb.Maintenance/Snapshot"];
+
+/// The calls that wait for other clients. A member that stops does not wait for them.
+const WAITING_CALLS: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
+
+/// The services whose calls need a quorum, except for serializable reads.
+const QUORUM_SERVICES: [&str; 4] =
+    ["/etcdserverpb.KV/", "/etcdserverpb.Lease/", "/v3lockpb.Lock/", "/v3electionpb.Election/"];
+
+/// After this many election timeouts without being ready, a member counts as cut off.
+const CUT_OFF_TIMEOUTS: u32 = 3;
+
+/// The size of the largest serializable read that a member accepts while it is cut off.
+const MAX_READ_BYTES: usize = 64 << 10;
+
+/// The length of the prefix of a gRPC message.
+const PREFIX_BYTES: usize = 5;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ServicePhase {
+    /// The member has not been ready yet. Its data may be old or missing, so it serves none.
+    Starting,
+    Serving,
+    /// The member has lost the quorum. It refuses the calls that could only time out.
+    CutOff,
+    Stopping,
+}
+
+/// Whether the member accepts calls, and which calls are in progress.
+pub(crate) struct Availability {
+    node: Arc<Node>,
+    phase: watch::Sender<ServicePhase>,
+    /// Each call holds a receiver until its response begins.
+    calls: watch::Sender<()>,
+}
+
+impl Availability {
+    pub(super) fn new(node: Arc<Node>) -> Self {
+        let (phase, calls) = (watch::Sender::new(ServicePhase::Starting), watch::Sender::new(()));
+        Self { node, phase, calls }
+    }
+
+    /// Accepts all calls from now on.
+    pub(super) fn start(&self) {
+        self.phase.send_replace(ServicePhase::Serving);
+    }
+
+    /// Notices when a member that has started is cut off, and when it is back.
+    pub(super) async fn monitor(&self, election_timeout: Duration) -> Infallible {
+        let (mut ticks, mut ready_at) = (interval(election_timeout / 2), Instant::now());
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            if self.node.status().is_ready {
+                ready_at = Instant::now();
+            }
+            let is_cut_off = ready_at.elapsed() >= election_timeout * CUT_OFF_TIMEOUTS;
+            let phase = if is_cut_off { ServicePhase::CutOff } else { ServicePhase::Serving };
+            self.phase.send_replace(phase);
+        }
+    }
+
+    /// Refuses further calls, and waits for those in progress.
+    pub(super) async fn drain(&self) {
+        self.phase.send_replace(ServicePhase::Stopping);
+        let calls = self.calls.receiver_count();
+        if calls > 0 {
+            tracing::info!(calls, "waiting for the calls in progress");
+        }
+        self.calls.closed().await;
+    }
+
+    pub(super) async fn wait_for_start(&self) {
+        // This fails only without the sender, which `self` owns.
+        let _ = self.phase.subscribe().wait_for(|phase| *phase != ServicePhase::Starting).await;
+    }
+
+    pub(crate) fn has_started(&self) -> bool {
+        *self.phase.borrow() != ServicePhase::Starting
+    }
+
+    /// Returns the request if the member accepts it.
+    async fn accept(&self, request: Request) -> Option<Request> {
+        let (phase, path) = (*self.phase.borrow(), request.uri().path());
+        let is_accepted = match phase {
+            ServicePhase::Serving => true,
+            ServicePhase::Starting | ServicePhase::Stopping => {
+                path.starts_with("/grpc.health.")
+                    || (RESCUE_CALLS.contains(&path) && self.node.status().keys > 0)
+            }
+            ServicePhase::CutOff => {
+                // A client that requires a leader expects the error of etcd.
+                if QUORUM_SERVICES.iter().any(|service| path.starts_with(service))
+                    && !request.headers().contains_key("hasleader")
+                    && !self.node.status().is_ready
+                {
+                    return Box::pin(keep_if_serializable(request)).await;
+                }
+                true
+            }
+        };
+        is_accepted.then_some(request)
+    }
+}
+
+/// Passes a call to the services, or refuses it.
+pub(super) async fn filter_calls(
+    State(availability): State<Arc<Availability>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    if !content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
+        return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
+    }
+    // The call counts before it reads the phase, so `drain` cannot miss an accepted one.
+    let is_short = !WAITING_CALLS.contains(&request.uri().path());
+    let _call = is_short.then(|| availability.calls.subscribe());
+    match availability.accept(request).await {
+        Some(request) => next.run(request).await,
+        None => Status::unavailable(REFUSAL).into_http(),
+    }
+}
+
+/// Returns the request if it consists of serializable reads.
+async fn keep_if_serializable(request: Request) -> Option<Request> {
+    let is_serializable: fn(&[u8]) -> bool = match request.uri().path() {
+        "/etcdserverpb.KV/Range" => |it| RangeRequest::decode(it).is_ok_and(|it| it.serializable),
+        "/etcdserverpb.KV/Txn" => |it| TxnRequest::decode(it).is_ok_and(|it| reads_locally(&it)),
+        _ => return None,
+    };
+    let (head, body) = request.into_parts();
+    let bytes = to_bytes(body, MAX_READ_BYTES).await.ok()?;
+    is_serializable(bytes.get(PREFIX_BYTES..)?)
+        .then(|| Request::from_parts(head, Body::from(bytes)))
+}
+
+fn reads_locally(txn: &TxnRequest) -> bool {
+    let is_local = |op: &RequestOp| match &op.request {
+        Some(request_op::Request::RequestRange(range)) => range.serializable,
+        Some(request_op::Request::RequestTxn(txn)) => reads_locally(txn),
+        _ => false,
+    };
+    let mut ops = txn.success.iter().chain(&txn.failure).peekable();
+    ops.peek().is_some() && ops.all(is_local)
+}

@@ -23,6 +23,8 @@ mod closing;
 mod cluster;
 #[path = "api/directories.rs"]
 mod directories;
+#[path = "api/dropped_calls.rs"]
+mod dropped_calls;
 #[path = "api/envelopes.rs"]
 mod envelopes;
 #[path = "api/executors.rs"]

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-pub(crate) use self::background::on_response;
+pub(crate) use self::background::{on_delivery, on_response};
 pub(crate) use self::method_call::{Method, MethodCall, PlainMethod, SubmitContext, Submitted};
 pub use self::notice::Notice;
 use super::kv::encode_command;

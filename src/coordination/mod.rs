@@ -20,6 +20,8 @@ mod queue;
 mod rwlock;
 mod semaphore;
 mod session;
+#[cfg(test)]
+mod tests;
 pub(crate) mod wait_queue;
 
 pub use barrier::{Barrier, BarrierGuard, DoubleBarrier};

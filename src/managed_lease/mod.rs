@@ -29,10 +29,14 @@ use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::time::Instant;
 
+mod dequeues;
 #[cfg(test)]
 mod tests;
 mod waker_set;
 
+#[cfg(test)]
+pub use self::dequeues::RETURN_DELAY;
+pub use self::dequeues::{DequeueId, Dequeues, UndeliveredItem, report_unknown_outcome};
 pub use self::waker_set::{WakerSet, WakerSlot};
 
 /// Returns how long before the end of the TTL a holder stops relying on its lease.
@@ -118,7 +122,7 @@ pub struct ManagedLease {
     pub releases: Arc<LeaseReleases>,
 }
 
-/// The reports of lease holders to their node: the released leases, and the keys to delete.
+/// The reports of callers to their node: released leases, keys to delete and items to return.
 ///
 /// A released lease may be reported twice.
 #[derive(Debug, Default)]
@@ -137,6 +141,7 @@ pub struct LeaseReleases {
     pending_count: AtomicUsize,
     /// The encoded size of all unfinished deletions.
     pending_bytes: AtomicUsize,
+    pub dequeues: Arc<Dequeues>,
 }
 
 /// The maximum number of pending deletions. At the limit, calls that could add another one fail.
@@ -178,6 +183,7 @@ impl LeaseReleases {
     /// Records that the node is closing. It manages no leases from now on.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
+        self.dequeues.close();
     }
 
     pub fn is_closed(&self) -> bool {

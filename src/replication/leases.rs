@@ -25,12 +25,12 @@ use super::io::{Output, RequestId, Response};
 use super::lease_clock::LeaseTicker;
 use super::managed_leases::{DueLease, MAX_MANAGED_LEASES, ManagedLeases};
 use super::pending_deletions::PendingDeletions;
-use super::writes::{PendingWrites, WriteOwner};
+use super::writes::{MAX_WAIT, PendingWrites, WriteOwner};
 use crate::error::{Error, ErrorKind};
 use crate::ids::{LeaseId, Term};
 use crate::managed_lease::{
     LeaseInfo, LeaseOpened, LeaseOpening, LeaseRelease, LeaseReleases, ManagedLease,
-    PendingDeletion, UnclaimedLease, closing_error,
+    PendingDeletion, UnclaimedLease, UndeliveredItem, closing_error, report_unknown_outcome,
 };
 use crate::state_machine::lease::LeaseTable;
 use crate::state_machine::{Command, CommandResponse, MAX_RENEWALS, Rejection, StateMachine};
@@ -43,6 +43,8 @@ pub enum LeaseWrite {
     Renewals(Vec<u64>),
     /// Deletes a key that has no holder any more. Contains the encoded command.
     Deletion(Bytes),
+    /// Returns an item to its queue (`managed_lease/dequeues.rs`).
+    Return(Box<UndeliveredItem>),
     /// Grants a lease to manage, or renews the existing lease `adopted`.
     Opening { request_id: RequestId, requested_at: Instant, adopted: Option<LeaseId> },
 }
@@ -78,6 +80,8 @@ pub struct NodeLeases {
     /// The released leases and the failed deletions that holders have reported.
     pub releases: Arc<LeaseReleases>,
     pub deletions: PendingDeletions,
+    /// The number of pending writes that return items to their queues.
+    returning: usize,
     /// The pending request to end all sessions.
     sessions_end: Option<RequestId>,
 }
@@ -93,6 +97,7 @@ impl NodeLeases {
             managed: ManagedLeases::new(heartbeat),
             deletions: PendingDeletions::new(&releases),
             releases,
+            returning: 0,
             sessions_end: None,
         }
     }
@@ -232,9 +237,13 @@ impl NodeLeases {
         self.sessions_end = Some(request_id);
     }
 
-    /// Responds to the request to end all sessions once nothing is left to revoke or delete.
+    /// Responds to the request to end all sessions once nothing is left to revoke, delete or return.
     pub fn respond_if_sessions_ended(&mut self, cx: &mut Context) {
-        if let Some(request_id) = self.sessions_end.take_if(|_| self.deletions.is_empty()) {
+        let is_done = |_: &mut RequestId| {
+            let has_items = self.returning > 0 || self.releases.dequeues.may_hold_items();
+            self.deletions.is_empty() && !has_items
+        };
+        if let Some(request_id) = self.sessions_end.take_if(is_done) {
             cx.respond(request_id, Response::Done);
         }
     }
@@ -257,6 +266,7 @@ impl NodeLeases {
         // writes. More renewals can join the same write until there is a leader.
         if cx.role.leader.is_some() {
             self.write_deletions(cx, writes);
+            self.return_items(cx, writes);
             self.write_renewals(cx, writes);
         }
     }
@@ -279,6 +289,35 @@ impl NodeLeases {
             if !writes.push_internal(cx, owner, (&deletion[..]).into()) {
                 return self.deletions.finish(deletion, false);
             }
+        }
+    }
+
+    /// Returns the items that no consumer has received to their queues.
+    fn return_items(&mut self, cx: &mut Context, writes: &mut PendingWrites) {
+        for item in self.releases.dequeues.take_due(cx.now) {
+            let write = LeaseWrite::Return(Box::new(item.clone()));
+            // The write cannot be repeated after a timeout, so it waits as long as possible.
+            let (payload, deadline) = (item.command().encode(), cx.now.after(MAX_WAIT));
+            match writes.push(cx, WriteOwner::Lease(write), payload, deadline) {
+                Ok(()) => self.returning += 1,
+                Err(_) => self.releases.dequeues.give_back(cx.now, item),
+            }
+        }
+    }
+
+    fn complete_return(&mut self, now: Instant, item: UndeliveredItem, response: Response) {
+        self.returning = self.returning.saturating_sub(1);
+        let error = match response {
+            // The item would have been deleted with its lease.
+            Response::Applied(CommandResponse::Rejected(Rejection::LeaseNotFound(_))) => return,
+            Response::Applied(CommandResponse::Rejected(rejection)) => rejection.into(),
+            Response::Failed(error) => error,
+            _ => return,
+        };
+        if error.is_unknown() {
+            report_unknown_outcome(&item.queue, &error);
+        } else {
+            self.releases.dequeues.give_back(now, item);
         }
     }
 
@@ -327,6 +366,7 @@ impl NodeLeases {
                 cx.counters.deletions += 1;
                 self.deletions.finish(deletion, matches!(response, Response::Applied(_)));
             }
+            LeaseWrite::Return(item) => self.complete_return(cx.now, *item, response),
             LeaseWrite::Opening { request_id, requested_at, adopted } => {
                 self.managed.free_slot();
                 let response = match response {

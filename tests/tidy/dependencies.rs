@@ -13,7 +13,7 @@ const MODULES: &[(&str, &[&str])] = &[
     ("mvcc", &["base"]),
     ("state_machine", &["base", "mvcc"]),
     ("watch_hub", &["base", "mvcc"]),
-    ("managed_lease", &["base", "state_machine"]),
+    ("managed_lease", &["base", "mvcc", "state_machine"]),
     ("replication", &["base", "mvcc", "state_machine", "watch_hub", "managed_lease"]),
     ("storage", &["base"]),
     // requests and responses contain types of the core, and reads use an `MvccReader`

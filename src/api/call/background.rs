@@ -20,16 +20,22 @@ pub(crate) fn on_response<T, F>(
     F: FnOnce(Result<Result<T>, RecvError>) + Send + 'static,
 {
     let node = Arc::clone(node);
-    let response_callback = ResponseCallback {
-        node,
-        wakes: AtomicUsize::new(0),
-        pending: Mutex::new(Some((receiver, callback))),
-    };
-    Arc::new(response_callback).wake();
+    on_delivery(receiver, move |result| node.defer(Box::new(move || callback(result))));
+}
+
+/// Like [`on_response`], but `callback` runs while the node delivers the response.
+///
+/// It must therefore not submit requests.
+pub(crate) fn on_delivery<T, F>(receiver: AsyncReceiver<Result<T>>, callback: F)
+where
+    T: Send + 'static,
+    F: FnOnce(Result<Result<T>, RecvError>) + Send + 'static,
+{
+    let pending = Mutex::new(Some((receiver, callback)));
+    Arc::new(ResponseCallback { wakes: AtomicUsize::new(0), pending }).wake();
 }
 
 struct ResponseCallback<T, F> {
-    node: Arc<dyn NodeApi>,
     /// The number of `wake` calls since polling began. The call that raises it from 0 polls the
     /// receiver, and polls again if more calls arrived meanwhile. So only one thread polls at a
     /// time, and `wake` may be called during a poll.
@@ -55,7 +61,7 @@ where
                 let callback = pending.take();
                 drop(pending);
                 if let Some((_, callback)) = callback {
-                    self.node.defer(Box::new(move || callback(result)));
+                    callback(result);
                 }
                 return;
             }

@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
 use crate::managed_lease::{
     LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases, ManagedLease, ManagedLeaseId,
-    PendingDeletion, UnclaimedLease, deadline,
+    PendingDeletion, RETURN_DELAY, UnclaimedLease, deadline,
 };
 use crate::mvcc::{GcLimits, MvccReader};
 use crate::node::node_api::{
@@ -210,6 +210,17 @@ impl FakeNode {
     /// Takes the keys that the node has to delete.
     pub(crate) fn take_keys_to_delete(&self) -> Vec<PendingDeletion> {
         self.lease_releases.take_deletions()
+    }
+
+    /// Does the background work of a real node: deletes abandoned keys and returns items.
+    pub(crate) fn clean_up(&self) {
+        self.advance_clock(RETURN_DELAY);
+        for item in self.lease_releases.dequeues.take_due(self.now()) {
+            self.apply_write(&item.command());
+        }
+        for deletion in self.take_keys_to_delete() {
+            self.apply_write(&deletion.command);
+        }
     }
 
     /// Applies a write of another client.

@@ -24,10 +24,11 @@ use std::future::poll_fn;
 use bytes::Bytes;
 
 pub use self::double::{BarrierGuard, DoubleBarrier};
+use super::wait_queue::hold_key;
 use super::{Session, map_missing_lease, session_lease};
+use crate::api::Store;
 use crate::api::call::Call;
 use crate::api::watch::Watch;
-use crate::api::{Compare, Op, Store};
 use crate::error::Result;
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{Event, KeyValue};
@@ -64,6 +65,9 @@ impl Barrier {
     /// Returns `false` if the barrier was already held. That is not an error. The barrier is held
     /// until a client releases it, even if this process ends: see [`hold_with`](Self::hold_with).
     ///
+    /// If the call is dropped, its hold is undone in the background. However, the barrier stays
+    /// held if another call has found it held meanwhile, because that caller relies on it.
+    ///
     /// # Errors
     ///
     /// The errors of [`Put`](crate::kv::Put). After an error that
@@ -87,17 +91,16 @@ impl Barrier {
     }
 
     fn hold_with_lease(&self, lease: Result<LeaseId>) -> Call<bool> {
-        let Self { store, name } = self.clone();
+        let name = self.name.clone();
         Call::new(&self.store, async move |context| {
-            let put = Op::put(name.clone(), "").lease(lease?);
-            let txn = store.txn().when(Compare::absent(name)).then(put);
-            Ok(context.run(txn).await.map_err(map_missing_lease)?.succeeded())
+            hold_key(&context, name, lease?).await.map_err(map_missing_lease)
         })
     }
 
     /// Releases the barrier, so that all waiting callers continue.
     ///
-    /// Returns whether the barrier was held. Any client can release it.
+    /// Returns whether the barrier was held. Any client can release it. If the call is dropped
+    /// after it was polled, the barrier may still be released.
     ///
     /// # Errors
     ///
@@ -110,7 +113,7 @@ impl Barrier {
     /// Waits until the barrier is not held.
     ///
     /// The first check is linearizable. If the barrier is released and held again while the call
-    /// waits, the call completes.
+    /// waits, the call completes. The call writes nothing, so dropping it has no effect.
     ///
     /// # Errors
     ///

@@ -71,6 +71,8 @@ impl Leadership {
 
     /// Changes the value of this leader without a new election.
     ///
+    /// If the call is dropped after it was polled, the value may still change.
+    ///
     /// # Errors
     ///
     /// [`is_lost`](crate::Error::is_lost) if the candidate no longer leads. The value is then

@@ -184,7 +184,7 @@ impl Election {
     /// It is for a process that has stored the lease id, the key and the token of its leadership.
     /// Before the lease expires, the process must open a session that
     /// [adopts](crate::lease::OpenSession::lease) it. The candidate keeps the priority with which
-    /// it campaigned.
+    /// it campaigned. The call writes nothing, so dropping it leaves the key unchanged.
     ///
     /// **Use this only if the old process has certainly ended.** If it was only suspended or
     /// disconnected, there are two leaders with the same lease, key and token. Neither detects the

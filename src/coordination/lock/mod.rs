@@ -63,7 +63,8 @@ impl Lock {
     ///
     /// The caller enters the wait queue when the call is first polled. That costs one write. No
     /// further write is needed to become the holder. If the call is dropped or times out, the
-    /// caller leaves the wait queue in the background.
+    /// caller leaves the wait queue in the background, even if its turn has come. To keep the
+    /// position in a loop with `select!`, create the call before the loop and poll it by `&mut`.
     ///
     /// # Errors
     ///
@@ -83,7 +84,8 @@ impl Lock {
     ///
     /// The call first reads the wait queue, with a linearizable read, and enters it with one write
     /// if the lock is free. So a failed attempt usually blocks no other caller. If another caller
-    /// enters the queue between the read and the write, this caller leaves it again.
+    /// enters the queue between the read and the write, this caller leaves it again. So it does if
+    /// the call is dropped.
     ///
     /// # Errors
     ///
@@ -104,8 +106,9 @@ impl Lock {
     ///
     /// If the call is dropped or times out while it waits, the key is deleted in the background.
     /// Earlier calls with the lease that still wait then fail, but a key that a call has returned
-    /// is never deleted. The key may also stay if the call is dropped during its write. So after
-    /// a cancelled call, either repeat it, or delete the key or revoke the lease.
+    /// is never deleted. So if the call is dropped during its write and finds that the lease holds
+    /// the lock already, the key stays. After a cancelled call that has overlapped with another
+    /// one, either repeat it, or delete the key or revoke the lease.
     ///
     /// # Errors
     ///

@@ -16,6 +16,7 @@ use crate::coordination::SessionRef;
 use crate::coordination::guard::LockGuard;
 use crate::coordination::wait_queue::QueueEntry;
 use crate::error::Result;
+use crate::ids::Revision;
 use crate::state_machine::queue::claim_key;
 
 /// A claimed item of a queue. No other consumer receives it while the claim is valid.
@@ -56,10 +57,11 @@ impl ClaimedItem {
         queue: &SharedQueue,
         session_ref: SessionRef,
         taken: TakenItem,
+        token: Revision,
     ) -> Result<Self> {
-        let item_key = queue.store.scope().strip_key(&taken.full_key);
+        let item_key = queue.store.scope().strip_key(&Bytes::copy_from_slice(taken.kv.key()));
         let claim_key = claim_key(&queue.directory, &item_key);
-        let entry = QueueEntry::new(&queue.store, session_ref, claim_key, taken.taken_at)?;
+        let entry = QueueEntry::new(&queue.store, session_ref, claim_key, token)?;
         Ok(Self { guard: LockGuard::new(entry), item: taken.item, item_key })
     }
 
@@ -80,7 +82,8 @@ impl ClaimedItem {
 
     /// Ends the claim without deleting the item, so that other consumers can take it.
     ///
-    /// Returns whether the claim was still valid.
+    /// Returns whether the claim was still valid. If the call is dropped, the item is released in
+    /// the background.
     ///
     /// # Errors
     ///

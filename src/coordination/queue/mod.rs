@@ -3,23 +3,26 @@
 //! To *take* an item means to dequeue it, which deletes it, or to claim it, which marks it until
 //! the consumer acknowledges it or its session ends. The state machine chooses the item
 //! (`state_machine/queue.rs`, which also describes the keys). Here, `shared_queue.rs` orders the
-//! consumers that share a handle, and `take.rs` sends their requests.
+//! consumers that share a handle, and `dequeue.rs` and `claim.rs` send their requests.
 //!
 //! # Invariants
 //!
-//! - Items are ordered by priority, and within a priority by create revision, which is the order in
-//!   which they were enqueued. No clock is involved.
+//! - Items are ordered by priority, and within a priority by the revision at which they were
+//!   enqueued. No clock is involved.
 //! - An item goes to one consumer at a time. The command that returns the item also deletes it, or
 //!   creates its claim, which is a key with the lease of the consumer's session.
 //! - A consumer sends a request only if its member has an available item. Consumers that share a
 //!   handle have at most one pending request for each item.
 //! - Dropping a request loses no item. An item that was being dequeued goes to the next consumer
-//!   that dequeues with the same handle. An item that was being claimed is released.
+//!   that dequeues on the same node, or returns to its position. An item that was being claimed is
+//!   released.
 //! - A claim that its caller has dropped or never received is deleted in the background, like an
 //!   entry of a wait queue. That never deletes another claim on the same item, because it compares
 //!   the create revision of the claim or, if that is unknown, its claim ID and lease.
 
+mod claim;
 mod claimed_item;
+mod dequeue;
 mod enqueue;
 mod shared_queue;
 mod take;
@@ -188,9 +191,16 @@ impl Queue {
     /// delivered *at most once*. Waiting calls of one handle receive items in the order in
     /// which they were first polled.
     ///
-    /// If the call is dropped or times out, no item is lost, as long as the handle or a
-    /// clone of it remains in use: an item that is already being dequeued goes to the next
-    /// call of that handle.
+    /// # Dropping the call
+    ///
+    /// The call can be dropped at any time, for example in `select!`, and so can the handle. If an
+    /// item is already being dequeued, the next dequeue from this queue on this node receives it,
+    /// through any handle. If there is none within 50 ms, the item returns to its old position
+    /// with the next heartbeat. [`Node::close`](crate::Node::close) waits for that. The same
+    /// applies after a [`timeout`](Call::timeout).
+    ///
+    /// As for every dequeue, the item can be lost if the node ends without `close`, or if it cannot
+    /// learn the outcome of its write. If no call receives that error, the node logs a warning.
     ///
     /// # Errors
     ///
@@ -198,10 +208,22 @@ impl Queue {
     /// Otherwise the errors of [`Txn`](crate::txn::Txn).
     ///
     /// After an error that [`is_unknown`](crate::Error::is_unknown), the first item may
-    /// have been deleted. After any other error, the queue is unchanged. The outcome of a
+    /// have been deleted. After any other error, the queue has all its items. The outcome of a
     /// timeout is unknown only if an item was being dequeued at that moment.
+    ///
+    /// ```no_run
+    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// let mut ticks = tokio::time::interval(std::time::Duration::from_millis(1));
+    /// loop {
+    ///     tokio::select! {
+    ///         job = store.queue("jobs").dequeue() => println!("{:?}", job?.value),
+    ///         _ = ticks.tick() => println!("still waiting"),
+    ///     }
+    /// }
+    /// # }
+    /// ```
     pub fn dequeue(&self) -> Call<QueueItem> {
-        self.take_call(WAIT_GOAL, async |queue, request| Ok(queue.take(request).await?.item))
+        self.take_call(WAIT_GOAL, async |queue, request| Ok(queue.dequeue(&request).await?.item))
     }
 
     /// Dequeues the first item, or returns `None` if there is none.
@@ -210,7 +232,7 @@ impl Queue {
     /// found if its [`Enqueue`] completed before this call started.
     pub fn try_dequeue(&self) -> Call<Option<QueueItem>> {
         self.take_call(TRY_GOAL, async |queue, request| {
-            Ok(queue.try_take(request).await?.map(|taken| taken.item))
+            Ok(queue.try_dequeue(&request).await?.map(|taken| taken.item))
         })
     }
 
@@ -222,7 +244,8 @@ impl Queue {
     /// old position. So it is delivered *at least once*, even if the consumer crashes.
     ///
     /// If the call is dropped, no item stays claimed. An item that is already being claimed
-    /// is released in the background.
+    /// is released in the background. A loop that always drops the call sooner than a write
+    /// commits therefore receives no item: create the call before the loop, and poll it by `&mut`.
     ///
     /// # Errors
     ///
@@ -235,8 +258,7 @@ impl Queue {
     /// claimed.
     pub fn claim(&self, session: &Session) -> Call<ClaimedItem> {
         self.claim_call(session, WAIT_GOAL, async |queue, session_ref, request| {
-            let taken = Arc::clone(&queue).take(request).await?;
-            ClaimedItem::new(&queue, session_ref, taken)
+            queue.claim(&session_ref, &request).await
         })
     }
 
@@ -245,8 +267,7 @@ impl Queue {
     /// It works like [`claim`](Self::claim).
     pub fn try_claim(&self, session: &Session) -> Call<Option<ClaimedItem>> {
         self.claim_call(session, TRY_GOAL, async |queue, session_ref, request| {
-            let taken = Arc::clone(&queue).try_take(request).await?;
-            taken.map(|taken| ClaimedItem::new(&queue, session_ref, taken)).transpose()
+            queue.try_claim(&session_ref, &request).await
         })
     }
 
@@ -274,9 +295,8 @@ impl Queue {
         claim: impl FnOnce(Arc<SharedQueue>, SessionRef, TakeRequest) -> F + Send + 'static,
     ) -> Call<T> {
         let session_ref = SessionRef::new(&self.shared.store, session);
-        self.take_call(goal, async move |queue, mut request: TakeRequest| {
+        self.take_call(goal, async move |queue, request| {
             let session_ref = session_ref?;
-            request.session_ref = Some(session_ref.clone());
             session_ref.run(claim(queue, session_ref.clone(), request)).await
         })
     }

@@ -5,21 +5,26 @@
 //! to take one, the first consumer stops waiting and sends another request. The next consumer then
 //! becomes the first. So a new item wakes one consumer and causes one request.
 //!
-//! If a consumer is dropped while it dequeues, its item is stored here for the next consumer that
-//! dequeues.
+//! The first consumer that dequeues also adopts the requests of dropped consumers (`dequeue.rs`).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 
-use super::take::{PendingTake, TakeRequest, TakenItem};
+use super::ClaimedItem;
+use super::claim::PendingClaim;
+use super::dequeue::PendingDequeue;
+use super::take::{TakeRequest, TakenItem};
 use crate::api::Store;
 use crate::api::watch::Watcher;
 use crate::application_code::contain_panics;
+use crate::coordination::SessionRef;
 use crate::error::Result;
 use crate::ids::Revision;
+use crate::managed_lease::Dequeues;
 use crate::mvcc::{KeyRange, MvccView, Query, ReadError};
 use crate::state_machine::queue::{claim_range, find_available, item_range};
 use crate::sync::Mutex;
@@ -35,17 +40,18 @@ pub(super) struct SharedQueue {
 }
 
 #[derive(Default)]
-pub(super) struct ConsumerState {
+struct ConsumerState {
     /// The last ticket that was assigned.
     last_ticket: u64,
     /// The waiting consumers, by ticket.
     waiting: BTreeMap<u64, WaitingConsumer>,
-    /// The number of pending requests to take an item, including abandoned ones.
-    pub(super) pending_takes: usize,
-    /// The number of pending requests to dequeue whose consumers were dropped.
-    pub(super) abandoned_dequeues: usize,
-    /// The items of abandoned requests to dequeue.
-    pub(super) returned: VecDeque<TakenItem>,
+    /// The number of pending requests to take an item.
+    pending_takes: usize,
+}
+
+/// Counts as a pending request to take an item until it is dropped.
+pub(super) struct CountedTake {
+    pub(super) queue: Arc<SharedQueue>,
 }
 
 struct WaitingConsumer {
@@ -61,10 +67,9 @@ struct ConsumerSlot<'a> {
     is_dequeue: bool,
 }
 
-/// What a consumer does after it has waited.
-enum ConsumerStep {
-    /// Returns an item that an abandoned request has dequeued.
-    Return(TakenItem),
+/// What a consumer that dequeues does after it has waited.
+enum DequeueStep<'a> {
+    Adopt(PendingDequeue<'a>),
     /// Requests an item. The queue contained an available one, with this key.
     Request(Bytes),
 }
@@ -83,64 +88,96 @@ impl SharedQueue {
         crate::coordination::wait_queue::directory(&name).map(drop)
     }
 
-    /// Takes an item, after waiting until there is one.
-    pub(super) async fn take(self: Arc<Self>, request: TakeRequest) -> Result<TakenItem> {
-        let slot = ConsumerSlot::join(&self, request.session_ref.is_none());
+    /// Dequeues an item, after waiting until there is one.
+    pub(super) async fn dequeue(self: &Arc<Self>, request: &TakeRequest) -> Result<TakenItem> {
+        let slot = ConsumerSlot::join(self, true);
         loop {
             let mut watcher = None;
-            let step = std::future::poll_fn(|context| slot.poll_step(&mut watcher, context));
-            let hint = match step.await? {
-                ConsumerStep::Return(taken) => return Ok(taken),
-                ConsumerStep::Request(hint) => hint,
-            };
-            let take = PendingTake::new(&self, &request, hint)?;
+            let step = poll_fn(|context| slot.poll_dequeue(&mut watcher, context)).await?;
+            let _counted = CountedTake::new(self);
+            drop(watcher);
             slot.leave();
-            if let Some(taken) = take.run(&request).await? {
+            let pending = match step {
+                DequeueStep::Adopt(adopted) => adopted,
+                DequeueStep::Request(hint) => PendingDequeue::send(self, hint)?,
+            };
+            if let Some(taken) = request.attempt(pending.receive()).await? {
                 return Ok(taken);
             }
         }
     }
 
-    /// Takes an item if there is one.
-    pub(super) async fn try_take(
-        self: Arc<Self>,
-        request: TakeRequest,
+    /// Dequeues an item if there is one.
+    pub(super) async fn try_dequeue(
+        self: &Arc<Self>,
+        request: &TakeRequest,
     ) -> Result<Option<TakenItem>> {
-        if request.session_ref.is_none()
-            && let Some(taken) = self.next_returned().await
-        {
-            return Ok(Some(taken));
-        }
         let mut is_recent = false;
         loop {
-            if let (_, Some(hint)) = self.find_available(0)? {
-                let take = PendingTake::new(&self, &request, hint)?;
-                if let Some(taken) = take.run(&request).await? {
-                    return Ok(Some(taken));
-                }
-            } else if is_recent {
-                return Ok(None);
-            } else {
-                // A linearizable read. This member may not have applied the newest items yet.
-                self.store.range(self.full_range()).count_only().await?;
+            let pending = match PendingDequeue::adopt(self) {
+                Some(adopted) => adopted,
+                None => match self.find_recent(&mut is_recent).await? {
+                    Some(hint) => PendingDequeue::send(self, hint)?,
+                    None => return Ok(None),
+                },
+            };
+            let _counted = CountedTake::new(self);
+            if let Some(taken) = request.attempt(pending.receive()).await? {
+                return Ok(Some(taken));
             }
-            is_recent = true;
         }
     }
 
-    /// Returns the item of an abandoned request to dequeue, after waiting for these requests.
-    async fn next_returned(&self) -> Option<TakenItem> {
-        let slot = ConsumerSlot::join(self, true);
-        std::future::poll_fn(|context| {
-            let mut state = self.state.lock();
-            slot.register(&mut state, context);
-            let returned = state.take_returned(slot.ticket);
-            if returned.is_none() && state.abandoned_dequeues > 0 {
-                return Poll::Pending;
+    /// Claims an item, after waiting until there is one.
+    pub(super) async fn claim(
+        self: &Arc<Self>,
+        session_ref: &SessionRef,
+        request: &TakeRequest,
+    ) -> Result<ClaimedItem> {
+        let slot = ConsumerSlot::join(self, false);
+        loop {
+            let mut watcher = None;
+            let hint = poll_fn(|context| slot.poll_item(&mut watcher, context)).await?;
+            let pending = PendingClaim::new(self, session_ref, hint)?;
+            drop(watcher);
+            slot.leave();
+            if let Some(claimed) = request.attempt(pending.run()).await? {
+                return Ok(claimed);
             }
-            Poll::Ready(returned)
-        })
-        .await
+        }
+    }
+
+    /// Claims an item if there is one.
+    pub(super) async fn try_claim(
+        self: &Arc<Self>,
+        session_ref: &SessionRef,
+        request: &TakeRequest,
+    ) -> Result<Option<ClaimedItem>> {
+        let mut is_recent = false;
+        while let Some(hint) = self.find_recent(&mut is_recent).await? {
+            let pending = PendingClaim::new(self, session_ref, hint)?;
+            if let Some(claimed) = request.attempt(pending.run()).await? {
+                return Ok(Some(claimed));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the key of an available item. `None` is linearizable.
+    ///
+    /// `is_recent` is whether this member has applied all writes from before the consumer's call.
+    /// It is true afterwards, because the consumer sends a request if there is an item.
+    async fn find_recent(&self, is_recent: &mut bool) -> Result<Option<Bytes>> {
+        let (_, hint) = self.find_available(0)?;
+        if std::mem::replace(is_recent, true) || hint.is_some() {
+            return Ok(hint);
+        }
+        self.store.get(self.directory.clone()).await?;
+        Ok(self.find_available(0)?.1)
+    }
+
+    pub(super) fn dequeues(&self) -> &Arc<Dequeues> {
+        &self.store.node().lease_releases().dequeues
     }
 
     /// Returns the key of the first available item in the state of this member, and its revision.
@@ -165,23 +202,30 @@ impl SharedQueue {
         KeyRange::prefix(self.directory.clone())
     }
 
-    /// Counts a new request to take an item. No consumer can continue because of that.
-    pub(super) fn count_take(&self) {
-        self.state.lock().pending_takes += 1;
-    }
-
-    /// Changes the state, and then wakes the consumers that may continue.
-    pub(super) fn update(&self, change: impl FnOnce(&mut ConsumerState)) {
+    /// Changes the state, and then wakes the first consumer and the first one that dequeues.
+    fn update(&self, change: impl FnOnce(&mut ConsumerState)) {
         let mut state = self.state.lock();
-        let abandoned_before = state.abandoned_dequeues;
         change(&mut state);
-        let concerns_all =
-            !state.returned.is_empty() || state.abandoned_dequeues < abandoned_before;
-        let count = if concerns_all { usize::MAX } else { 1 };
-        let concerned = state.waiting.values_mut().take(count);
-        let wakers: Vec<Waker> = concerned.filter_map(|consumer| consumer.waker.take()).collect();
+        let first = state.waiting.values_mut().next().and_then(|first| first.waker.take());
+        let first_dequeue = state.waiting.values_mut().find(|consumer| consumer.is_dequeue);
+        let first_dequeue = first_dequeue.and_then(|consumer| consumer.waker.take());
         drop(state);
+        let wakers: Vec<Waker> = first.into_iter().chain(first_dequeue).collect();
         contain_panics("a waker", wakers, Waker::wake);
+    }
+}
+
+impl CountedTake {
+    /// Counts a request. No consumer can continue because of that.
+    pub(super) fn new(queue: &Arc<SharedQueue>) -> Self {
+        queue.state.lock().pending_takes += 1;
+        Self { queue: Arc::clone(queue) }
+    }
+}
+
+impl Drop for CountedTake {
+    fn drop(&mut self) {
+        self.queue.update(|state| state.pending_takes -= 1);
     }
 }
 
@@ -195,15 +239,6 @@ fn count_available(view: &MvccView<'_>, queue: &[u8]) -> Result<usize, ReadError
     };
     let available = count(item_range(queue))?.saturating_sub(count(claim_range(queue))?);
     Ok(usize::try_from(available).unwrap_or(usize::MAX))
-}
-
-impl ConsumerState {
-    /// Returns a returned item if this consumer is the first of those that dequeue.
-    fn take_returned(&mut self, ticket: u64) -> Option<TakenItem> {
-        let mut waiting = self.waiting.iter().filter(|(_, consumer)| consumer.is_dequeue);
-        let is_first = waiting.next().is_some_and(|(first, _)| *first == ticket);
-        if is_first { self.returned.pop_front() } else { None }
-    }
 }
 
 impl<'a> ConsumerSlot<'a> {
@@ -220,19 +255,33 @@ impl<'a> ConsumerSlot<'a> {
         state.waiting.insert(self.ticket, consumer);
     }
 
-    /// Waits until this consumer can return or request an item.
-    fn poll_step(
+    /// Waits until this consumer can adopt a request or send its own.
+    fn poll_dequeue(
         &self,
         watcher: &mut Option<Watcher>,
         context: &mut Context<'_>,
-    ) -> Poll<Result<ConsumerStep>> {
+    ) -> Poll<Result<DequeueStep<'a>>> {
+        let mut state = self.queue.state.lock();
+        self.register(&mut state, context);
+        let first = state.waiting.iter().find(|(_, consumer)| consumer.is_dequeue);
+        let is_first = first.is_some_and(|(ticket, _)| *ticket == self.ticket);
+        drop(state);
+        if is_first && let Some(adopted) = PendingDequeue::adopt(self.queue) {
+            return Poll::Ready(Ok(DequeueStep::Adopt(adopted)));
+        }
+        self.poll_item(watcher, context).map_ok(DequeueStep::Request)
+    }
+
+    /// Waits until this consumer can request an item. Returns the key of an available one.
+    fn poll_item(
+        &self,
+        watcher: &mut Option<Watcher>,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<Bytes>> {
         loop {
             let mut state = self.queue.state.lock();
             // Every later change of the state wakes this consumer, if it may continue then.
             self.register(&mut state, context);
-            if let Some(taken) = state.take_returned(self.ticket) {
-                return Poll::Ready(Ok(ConsumerStep::Return(taken)));
-            }
             let is_first = state.waiting.keys().next() == Some(&self.ticket);
             let pending_takes = state.pending_takes;
             drop(state);
@@ -241,7 +290,7 @@ impl<'a> ConsumerSlot<'a> {
             }
             let (revision, hint) = self.queue.find_available(pending_takes)?;
             if let Some(hint) = hint {
-                return Poll::Ready(Ok(ConsumerStep::Request(hint)));
+                return Poll::Ready(Ok(hint));
             }
             let changes = match watcher {
                 Some(watcher) => watcher,

@@ -27,7 +27,8 @@ use crate::error::Result;
 ///
 /// As with a [`Lock`](crate::lock::Lock), write the protected data through [`LockGuard::txn`], or
 /// send the token to the system that stores the data. All methods have the errors of
-/// [`Lock::acquire`](crate::lock::Lock::acquire).
+/// [`Lock::acquire`](crate::lock::Lock::acquire). If a call is dropped or times out, the caller
+/// leaves the wait queue in the background.
 ///
 /// The keys of readers are under `name/read/`, and those of writers under `name/write/`. A lock, an
 /// election or a semaphore named `name/read` or `name/write` shares that wait queue, so do not use

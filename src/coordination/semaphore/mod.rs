@@ -64,6 +64,8 @@ impl Semaphore {
 
     /// Acquires a permit, after waiting until one is free.
     ///
+    /// If the call is dropped or times out, the caller leaves the wait queue in the background.
+    ///
     /// # Errors
     ///
     /// [`is_invalid`](crate::Error::is_invalid) if the number of permits is 0, or if an earlier
@@ -76,7 +78,8 @@ impl Semaphore {
     /// Acquires a permit if one is free, and otherwise returns `None`.
     ///
     /// Like [`Lock::try_acquire`](crate::lock::Lock::try_acquire), a failed attempt usually writes
-    /// nothing. The errors are those of [`acquire`](Self::acquire).
+    /// nothing. Errors and the effect of dropping the call are those of
+    /// [`acquire`](Self::acquire).
     pub fn try_acquire(&self, session: &Session) -> Call<Option<LockGuard>> {
         LockRule::try_acquire(self.rule(), session)
     }

@@ -97,11 +97,11 @@ impl LeasedEntry {
         let full_key = queue.store.scope().full_key(key.into())?;
         queue.store.node().lease_releases().check_pending_deletions()?;
         let txn = enter_txn(&full_key, lease, value);
-        let (store, abandoned) = (queue.store.clone(), full_key.clone());
-        // A key that this write has not created may belong to a holder, so it stays.
+        let (left, abandoned) = (queue.clone(), full_key.clone());
+        // A key that this write has not created may belong to a holder, unless it still waits.
         let undo = move |result: Result<&TxnCommandResponse, &Error>| {
-            if let Some(done) = result.ok().filter(|done| done.succeeded) {
-                delete_abandoned(&store, &abandoned, done.revision);
+            if let Some(done) = result.ok().filter(|it| it.succeeded || waits(&left, &abandoned)) {
+                delete_abandoned(&left.store, &abandoned, done.revision);
             }
         };
         let done = TrackedTxn::new(&context.store, txn, undo)?.run(context).await?;
@@ -179,6 +179,39 @@ impl Drop for LeasedEntry {
             delete_abandoned(&self.queue.store, &self.full_key, self.entered_at);
         }
     }
+}
+
+/// Returns whether the queue has an entry that is older than this key.
+fn waits(queue: &WaitQueue, full_key: &Bytes) -> bool {
+    let found = queue.store.node().reader().and_then(|reader| reader.get(full_key, None));
+    let Ok((_, Some(own))) = found else { return false };
+    let first = queue.inspect(|view| view.first(&queue.directory));
+    matches!(first, Ok((_, Some(first))) if first.create_revision() < own.create_revision())
+}
+
+/// Creates the key of a barrier. Returns `false` if it exists.
+///
+/// If the call is dropped, a key that it has created is deleted. Another call that finds the key
+/// writes it again, and so prevents that deletion.
+pub(in crate::coordination) async fn hold_key(
+    context: &CallContext,
+    key: Bytes,
+    lease: LeaseId,
+) -> Result<bool> {
+    let store = context.store.clone();
+    let full_key = store.scope().full_key(key)?;
+    store.node().lease_releases().check_pending_deletions()?;
+    let empty = PutCommand::new(full_key.clone(), Bytes::new());
+    let keep = PutCommand { ignore_value: true, ignore_lease: true, ..empty };
+    let create = put(&full_key, lease, Some(Bytes::new()));
+    let failure = vec![OpCommand::Put(keep)];
+    let txn = TxnCommand { failure, ..guarded(&full_key, [CompareTarget::Version(0)], create) };
+    let undo = move |result: Result<&TxnCommandResponse, &Error>| {
+        if let Some(done) = result.ok().filter(|done| done.succeeded) {
+            delete_abandoned(&store, &full_key, done.revision);
+        }
+    };
+    Ok(TrackedTxn::new(&context.store, txn, undo)?.run(context).await?.succeeded)
 }
 
 /// Returns a transaction that succeeds if it creates the key, and otherwise writes it again.

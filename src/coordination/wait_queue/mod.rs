@@ -54,7 +54,7 @@ pub(super) use self::changes::WaitQueueChanged;
 pub(super) use self::enter::EnterOptions;
 pub(crate) use self::entry::QueueEntry;
 pub use self::leased::LeasedKey;
-pub(super) use self::leased::wait_with_lease;
+pub(super) use self::leased::{hold_key, wait_with_lease};
 pub(super) use self::leave::{delete_in_background, leave};
 pub(super) use self::rule::LockRule;
 pub(super) use self::view::{WaitQueueView, key_range};

@@ -91,7 +91,11 @@ struct Ack {
 }
 
 /// An item in the event log, with its creation and deletion.
+///
+/// An item that was dequeued but not delivered is created again, so it has several lives.
 struct Life<'a> {
+    /// The revision at which the item was enqueued, from its key.
+    enqueued: Revision,
     made: &'a Change,
     gone: Option<Revision>,
     priority: u16,
@@ -99,7 +103,7 @@ struct Life<'a> {
 
 impl Life<'_> {
     fn rank(&self) -> (u16, Revision) {
-        (self.priority, self.made.at.0)
+        (self.priority, self.enqueued)
     }
 
     /// Returns whether the item existed just before a revision.
@@ -127,7 +131,7 @@ impl Queues {
 
     /// Checks an item that a consumer dequeued. The consumer read the queue at `since` or later.
     pub fn taken(&mut self, model: &Model, item: &Item, since: Revision) -> Result<(), String> {
-        let life = of(model, item)?;
+        let life = of(model, item, Revision::new(u64::MAX))?;
         let Some(at) = life.gone else {
             return Err(format!("REC-40: {item:?} was taken, but still exists"));
         };
@@ -137,6 +141,8 @@ impl Queues {
         if let Some(ack) = self.ack_at(model, at) {
             return Err(format!("REC-40: {item:?} was taken, but also acknowledged: {ack:?}"));
         }
+        // The consumer may have adopted an earlier request of its member.
+        let since = since.min(Revision::new(at.get() - 1));
         was_first(model, &life, (item, at), since)
     }
 
@@ -148,7 +154,7 @@ impl Queues {
         token: Revision,
         since: Revision,
     ) -> Result<(), String> {
-        let life = of(model, item)?;
+        let life = of(model, item, token)?;
         let key = claim_key(&item.queue, &life.made.key);
         if model.find(&key, token).is_none_or(|change| change.kv.is_none()) {
             return Err(format!("REC-40: {item:?} was claimed at {token}, but has no claim key"));
@@ -161,7 +167,7 @@ impl Queues {
 
     /// Returns whether the item was already claimed before revision `token`.
     pub fn is_claimed_again(model: &Model, item: &Item, token: Revision) -> bool {
-        let Ok(life) = of(model, item) else { return false };
+        let Ok(life) = of(model, item, token) else { return false };
         let mut claims = model.generations(claim_key(&item.queue, &life.made.key));
         claims.any(|(made, _)| made.at.0 < token)
     }
@@ -191,22 +197,27 @@ impl Queues {
         let mut seen: BTreeMap<&Bytes, Revision> = BTreeMap::new();
         for queue in queues {
             let mut lost = Vec::new();
-            for life in lives(model, queue) {
+            let last_lives: BTreeMap<_, _> =
+                lives(model, queue).map(|life| (&life.made.key, life)).collect();
+            for life in last_lives.into_values() {
                 let Some(kv) = &life.made.kv else { continue };
-                let made = life.made.at.0;
+                let made = life.enqueued;
                 let Some(put) = self.puts.get(&kv.value).filter(|put| put.queue == queue) else {
                     return Err(format!("REC-40: {:?} in {queue:?} was not enqueued", kv.value));
                 };
                 if seen.insert(&kv.value, made).is_some() {
                     return Err(format!("INV-6: {:?} was enqueued twice", kv.value));
                 }
+                let is_taken = self.taken.contains(&(queue.clone(), made));
                 let Some(gone) = life.gone else {
+                    if is_taken {
+                        return Err(format!("REC-48: {kv:?} was delivered, and has returned"));
+                    }
                     if is_emptied {
                         return Err(format!("REC-40: {:?} of {queue:?} was not delivered", kv));
                     }
                     continue;
                 };
-                let is_taken = self.taken.contains(&(queue.clone(), made));
                 if !is_taken && !put.leased && self.ack_at(model, gone).is_none() {
                     lost.push((made, gone));
                 }
@@ -246,7 +257,7 @@ impl Ack {
             return Err(format!("REC-40: wrong response to acknowledging {item:?}: {self:?}"));
         }
         let Some(at) = at else { return Ok(()) };
-        let life = of(model, item)?;
+        let life = of(model, item, *token)?;
         let claim = claim_key(&item.queue, &life.made.key);
         let claimed = model.generations(claim).find(|(made, _)| made.at.0 == *token);
         let is_held = claimed.is_some_and(|(_, gone)| gone == Some(at));
@@ -284,18 +295,25 @@ fn lives<'a>(model: &'a Model, queue: &Queue) -> impl Iterator<Item = Life<'a>> 
         }
         let digits = rest.strip_prefix(b"p").and_then(|rest| rest.get(..5));
         let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
-        Some(Life { made, gone, priority: digits.unwrap_or_default() })
+        let enqueued = u64::from_str_radix(std::str::from_utf8(rest.get(7..23)?).ok()?, 16).ok()?;
+        Some(Life {
+            enqueued: Revision::new(enqueued),
+            made,
+            gone,
+            priority: digits.unwrap_or_default(),
+        })
     })
 }
 
-/// Finds an item that a consumer received in the event log.
-fn of<'a>(model: &'a Model, item: &Item) -> Result<Life<'a>, String> {
-    let mut all = lives(model, &item.queue).filter(|life| life.made.at.0 == item.revision);
+/// Finds the last life before `at` of an item that a consumer received.
+fn of<'a>(model: &'a Model, item: &Item, at: Revision) -> Result<Life<'a>, String> {
+    let all = lives(model, &item.queue);
+    let all = all.filter(|life| life.enqueued == item.revision && life.made.at.0 < at);
     let is_same = |life: &Life<'_>| {
         let kv = life.made.kv.as_ref();
         life.priority == item.priority && kv.is_some_and(|kv| kv.value == item.value)
     };
-    let found = all.find(is_same);
+    let found = all.filter(is_same).last();
     found.ok_or_else(|| format!("REC-40: {item:?} was delivered, but never enqueued"))
 }
 
@@ -327,6 +345,6 @@ fn was_first(
         let rank = first.rank();
         return Err(format!("REC-41: at {at} {item:?} was delivered, but {rank:?} is more urgent"));
     }
-    let made = first.made.at.0;
+    let made = first.enqueued;
     Err(format!("REC-40: at {at} {item:?} was delivered, but {made} was before it"))
 }

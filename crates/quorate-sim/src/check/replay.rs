@@ -31,8 +31,8 @@ use super::model::{Change, Model};
 use crate::history::{CallError, CallResponse, Operation};
 use crate::seen::{Checker, Clocks, MemberEvent};
 use quorate::internals::{
-    BootId, Command, CommandResponse, ConfState, Entry, EntryKind, Origin, Replica, StateMachine,
-    decode_command,
+    BootId, Command, CommandResponse, ConfState, Entry, EntryKind, OpCommand, Origin, Replica,
+    StateMachine, decode_command,
 };
 use quorate::{Incarnation, Index, NodeId, Revision};
 
@@ -224,7 +224,7 @@ impl Replay {
             }
             _ => {}
         }
-        let op = command.and_then(Operation::of_command);
+        let op = command.filter(|command| !enqueues(command)).and_then(Operation::of_command);
         let Some((op, response)) = op.zip(CallResponse::of_command(response)) else {
             self.adopt(revision);
             self.record(origin);
@@ -279,6 +279,12 @@ impl Replay {
             None => Ok(()),
         }
     }
+}
+
+/// Returns whether a transaction adds an item to a queue. `queue.rs` checks queues, not the model.
+fn enqueues(command: &Command) -> bool {
+    let is_enqueue = |op: &OpCommand| matches!(op, OpCommand::Enqueue(_));
+    matches!(command, Command::Txn(txn) if txn.success.iter().any(is_enqueue))
 }
 
 /// The checker that observes members for the replay.

@@ -254,7 +254,8 @@ fn an_abandoned_attempt_without_a_response_does_not_block_other_consumers() {
     assert!(poll_once(&mut next).is_none());
     drop(node.take_held());
     node.set_mode(FakeMode::RespondAtOnce);
-    assert_eq!(poll_once(&mut next).unwrap().unwrap().unwrap().value, "a");
+    assert!(poll_once(&mut next).unwrap().unwrap_err().is_closed());
+    assert_eq!(try_value(&queue).as_deref(), Some("a"));
 }
 
 #[test]

@@ -131,7 +131,12 @@ impl Holder {
             Some(session) => call.session(session),
             None => call,
         };
-        let told = told(call.timeout(timeout).await.map(|done| done.revision));
+        let done = if value.last().is_some_and(|byte| byte % 2 == 0) {
+            place.store.txn().then(call).timeout(timeout).await.map(|done| done.header.revision)
+        } else {
+            call.timeout(timeout).await.map(|done| done.revision)
+        };
+        let told = told(done);
         self.checks.record(|it| it.queues.enqueued(&value, told));
     }
 
@@ -172,18 +177,34 @@ impl Holder {
         let Handle { queue, since, what, .. } = handle;
         let waits = self.rng.chance(700_000);
         let call = what.dequeue(waits, self.holders.timeout);
-        match self.wait_for_item(&queue, call).await {
+        if waits && since.get() % 4 == 0 {
+            // Gives up while the write is pending, so that the item returns or is adopted.
+            let call = within(&self.cluster.clock(), Duration::from_micros(200), call).await;
+            return self.check_dequeued(&queue, since, call);
+        }
+        let result = self.wait_for_item(&queue, call).await;
+        self.check_dequeued(&queue, since, result);
+    }
+
+    /// Checks the result of a dequeue, which is `None` if the call was dropped.
+    fn check_dequeued(
+        &self,
+        queue: &Bytes,
+        since: Revision,
+        result: Option<Result<Option<QueueItem>>>,
+    ) {
+        match result {
             Some(Ok(Some(item))) => {
-                let item = item_of(&queue, item);
+                let item = item_of(queue, item);
                 self.checks.check(|it, model| it.queues.taken(model, &item, since));
             }
             Some(Ok(None)) => {}
             Some(Err(error)) if !error.is_unknown() => {}
-            // An item may have been dequeued. It goes to another user of the handle, or to no
-            // client.
+            // An item may have been dequeued. It is lost if the member crashes before it has
+            // returned the item, or does not learn the outcome of its write.
             Some(Err(_)) | None => {
                 self.cluster.reached(RarePath::DequeueUnknown);
-                self.checks.record(|it| it.queues.doubt(&queue));
+                self.checks.record(|it| it.queues.doubt(queue));
             }
         }
     }
@@ -205,8 +226,8 @@ impl Holder {
 
     async fn claim(&mut self, held: &mut Held, handle: Handle) {
         let Handle { queue, what, .. } = handle;
-        // A claim always starts now. A dequeue may return an item that an earlier, dropped call on
-        // the same handle has taken.
+        // A claim always starts now. A dequeue may return an item that an earlier, dropped call at
+        // the same member has taken.
         let since = seen_by(&held.place.store);
         let waits = self.rng.chance(700_000);
         let call = what.claim(&held.session, waits, self.holders.timeout);

@@ -1,0 +1,211 @@
+//! Drops each call of this module after every number of steps, and checks what stays behind.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::time::Duration;
+
+use crate::api::tests::fake::stepping::{all_keys, open_session, poll_once, responding_node};
+use crate::api::tests::fake::{FakeMode, FakeNode};
+use crate::error::{Error, Result};
+use crate::{Session, Store};
+
+/// Enough for every call to complete or to wait for another client.
+const MAX_STEPS: usize = 14;
+
+const TTL: Duration = Duration::from_secs(10);
+
+type AnyCall = Pin<Box<dyn Future<Output = Result<()>>>>;
+type MakeCall = fn(&Store, &Session) -> AnyCall;
+
+/// Erases the type of a call. Its result, such as a guard, is dropped.
+fn any<T>(call: impl Future<Output = Result<T>> + 'static) -> AnyCall {
+    Box::pin(async { call.await.map(drop) })
+}
+
+/// Polls and responds in turn for `steps` steps, drops the call, and lets the node clean up.
+///
+/// Returns whether the call had completed.
+fn drop_after(node: &FakeNode, steps: usize, mut call: AnyCall) -> bool {
+    node.set_mode(FakeMode::Hold);
+    let has_completed = (0..steps).any(|step| {
+        if step % 2 == 1 {
+            node.respond();
+            return false;
+        }
+        poll_once(&mut call).map(Result::unwrap).is_some()
+    });
+    drop(call);
+    node.set_mode(FakeMode::RespondAtOnce);
+    node.respond();
+    node.clean_up();
+    has_completed
+}
+
+const ACQUISITIONS: [(&str, MakeCall); 13] = [
+    ("acquire", |store, session| any(store.lock("l").acquire(session))),
+    ("try_acquire", |store, session| any(store.lock("l").try_acquire(session))),
+    ("read", |store, session| any(store.rw_lock("rw").read(session))),
+    ("write", |store, session| any(store.rw_lock("rw").write(session))),
+    ("try_read", |store, session| any(store.rw_lock("rw").try_read(session))),
+    ("try_write", |store, session| any(store.rw_lock("rw").try_write(session))),
+    ("permit", |store, session| any(store.semaphore("s", 1).acquire(session))),
+    ("try permit", |store, session| any(store.semaphore("s", 1).try_acquire(session))),
+    ("campaign", |store, session| any(store.election("l").campaign(session, ""))),
+    ("lead", |store, _| any(store.election("l").lead(TTL, "", async |_| Ok::<_, Error>(())))),
+    ("enter alone", |store, session| any(store.double_barrier("d", 1).enter(session))),
+    ("enter first", |store, session| any(store.double_barrier("d", 2).enter(session))),
+    ("session", |store, _| any(store.session(TTL))),
+];
+
+/// Returns all keys except the ready key of a double barrier, which blocks nothing (`REC-38`).
+fn blocking_keys(store: &Store) -> Vec<String> {
+    all_keys(store).into_iter().filter(|key| key != "d/ready").collect()
+}
+
+#[test]
+fn rec_10_no_dropped_acquisition_leaves_a_key_or_a_lease() {
+    for (name, call) in ACQUISITIONS {
+        for (steps, is_held) in (0..MAX_STEPS).flat_map(|steps| [(steps, false), (steps, true)]) {
+            let (node, store) = responding_node();
+            let (session, other) = (open_session(&store), open_session(&store));
+            let (lock, rw_lock, permits) =
+                (store.lock("l"), store.rw_lock("rw"), store.semaphore("s", 1));
+            let held = [lock.acquire(&other), rw_lock.write(&other), permits.acquire(&other)];
+            let _guards = is_held.then(|| held.map(|call| call.wait().unwrap()));
+            let before = all_keys(&store);
+            drop_after(&node, steps, call(&store, &session));
+            assert_eq!(blocking_keys(&store), before, "{name}, {steps} steps, held: {is_held}");
+            let leases = store.leases().wait().unwrap().leases.len();
+            assert_eq!(leases - node.take_leases_to_revoke().len(), 2, "{name}, {steps} steps");
+        }
+    }
+}
+
+#[test]
+fn rec_12_no_dropped_release_leaves_a_key() {
+    let releases: [MakeCall; 4] = [
+        |store, session| any(store.lock("l").acquire(session).wait().unwrap().release()),
+        |store, session| any(store.double_barrier("d", 1).enter(session).wait().unwrap().leave()),
+        |store, session| {
+            let leadership = store.election("e").campaign(session, "").wait().unwrap();
+            any(async move { leadership.resign().await })
+        },
+        |store, session| {
+            any(store.election("e").campaign(session, "").wait().unwrap().run(async |_| ()))
+        },
+    ];
+    for (number, release) in releases.iter().enumerate() {
+        for steps in 0..MAX_STEPS {
+            let (node, store) = responding_node();
+            let session = open_session(&store);
+            drop_after(&node, steps, release(&store, &session));
+            assert_eq!(blocking_keys(&store), [""; 0], "release {number}, {steps} steps");
+        }
+    }
+}
+
+/// These calls return no guard, so their key stays exactly if they complete.
+#[test]
+fn rec_37_a_dropped_call_without_a_guard_holds_nothing() {
+    let holds: [MakeCall; 4] = [
+        |store, _| any(store.barrier("b").hold()),
+        |store, session| any(store.barrier("b").hold_with(session)),
+        |store, session| any(store.lock("l").acquire_with_lease(session.lease())),
+        |store, session| any(store.election("e").campaign_with_lease(session.lease(), "")),
+    ];
+    for (number, hold) in holds.iter().enumerate() {
+        for steps in 0..MAX_STEPS {
+            let (node, store) = responding_node();
+            let session = open_session(&store);
+            let has_completed = drop_after(&node, steps, hold(&store, &session));
+            let keys = all_keys(&store).len();
+            assert_eq!(keys, usize::from(has_completed), "hold {number}, {steps} steps");
+        }
+    }
+}
+
+#[test]
+fn rec_37_a_dropped_hold_does_not_release_a_barrier_that_another_call_has_found() {
+    let (node, store) = responding_node();
+    node.set_mode(FakeMode::Hold);
+    let [mut dropped, mut repeated] = [(); 2].map(|()| store.barrier("b").hold());
+    assert!(poll_once(&mut dropped).is_none() && poll_once(&mut repeated).is_none());
+    drop(dropped);
+    node.set_mode(FakeMode::RespondAtOnce);
+    node.respond();
+    assert!(!poll_once(&mut repeated).unwrap().unwrap());
+    assert_eq!(all_keys(&store), ["b"]);
+}
+
+#[test]
+fn rec_46_two_dropped_calls_of_one_lease_leave_the_queue() {
+    for steps in 1..MAX_STEPS {
+        let (node, store) = responding_node();
+        let (session, other) = (open_session(&store), open_session(&store));
+        let _guard = store.lock("l").acquire(&other).wait().unwrap();
+        let mut earlier = store.lock("l").acquire_with_lease(session.lease());
+        assert!(poll_once(&mut earlier).is_none());
+        drop_after(&node, steps, any(store.lock("l").acquire_with_lease(session.lease())));
+        drop(earlier);
+        assert_eq!(all_keys(&store).len(), 1, "{steps} steps");
+    }
+}
+
+#[test]
+fn rec_48_no_dropped_consumer_loses_an_item_or_changes_its_position() {
+    // Each call, and whether it removes the item if it completes.
+    let takes: [(MakeCall, bool); 4] = [
+        (|store, _| any(store.queue("q").dequeue()), true),
+        (|store, _| any(store.queue("q").try_dequeue()), true),
+        (|store, session| any(store.queue("q").claim(session)), false),
+        (|store, session| any(store.queue("q").try_claim(session)), false),
+    ];
+    for (number, (take, removes)) in takes.iter().enumerate() {
+        for steps in 0..MAX_STEPS {
+            let (node, store) = responding_node();
+            let (session, queue) = (open_session(&store), store.priority_queue("q"));
+            let enqueue = |priority, value| queue.enqueue(priority, value).session(&session);
+            let revisions = [(7, "b"), (3, "a")]
+                .map(|(priority, value)| enqueue(priority, value).wait().unwrap().revision);
+            let keys = all_keys(&store);
+            let is_removed = drop_after(&node, steps, take(&store, &session)) && *removes;
+            let context = format!("call {number}, {steps} steps");
+            assert_eq!(all_keys(&store), keys[usize::from(is_removed)..], "{context}");
+            let kvs = store.range(..).wait().unwrap().kvs;
+            assert!(kvs.iter().all(|kv| kv.lease() == session.lease()), "{context}");
+            let item = queue.dequeue().wait().unwrap();
+            let expected = if is_removed { (7, revisions[0]) } else { (3, revisions[1]) };
+            assert_eq!((item.priority, item.revision), expected, "{context}");
+        }
+    }
+}
+
+#[test]
+fn rec_48_a_loop_that_polls_each_dequeue_once_receives_all_items_in_order() {
+    let (node, store) = responding_node();
+    for value in ["a", "b", "c"] {
+        store.queue("s/q").enqueue(value).wait().unwrap();
+    }
+    node.set_mode(FakeMode::Hold);
+    let mut values = Vec::new();
+    for round in 0..12 {
+        let queue = if round % 2 == 0 { store.queue("s/q") } else { store.scoped("s/").queue("q") };
+        values.extend(poll_once(&mut queue.dequeue()).map(|item| item.unwrap().value));
+        if round % 3 == 1 {
+            node.respond();
+        }
+    }
+    assert_eq!(values, ["a", "b", "c"]);
+}
+
+#[test]
+fn rec_48_the_next_consumer_learns_that_an_item_may_be_lost() {
+    let (node, store) = responding_node();
+    store.queue("q").enqueue("a").wait().unwrap();
+    node.set_mode(FakeMode::Hold);
+    assert!(poll_once(&mut store.queue("q").dequeue()).is_none());
+    let mut next = store.queue("q").dequeue();
+    assert!(poll_once(&mut next).is_none());
+    drop(node.take_held());
+    assert!(poll_once(&mut next).unwrap().unwrap_err().is_unknown());
+}

@@ -1,0 +1,97 @@
+//! Consumers of queues that are dropped, with real members.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use quorate::{KeyRange, Store};
+
+use super::cluster::{TIMEOUT, TestCluster};
+
+async fn fill(store: &Store, count: usize) -> Vec<String> {
+    let values: Vec<String> = (0..count).map(|number| number.to_string()).collect();
+    for some in values.chunks(100) {
+        let items: Vec<_> = some.iter().map(|value| store.queue("q").enqueue(value)).collect();
+        store.txn().then(items).await.unwrap();
+    }
+    values
+}
+
+/// Polls a future once, and returns its output if it is ready.
+async fn poll_once<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
+    match poll_fn(|context| Poll::Ready(Pin::new(&mut *future).poll(context))).await {
+        Poll::Ready(output) => Some(output),
+        Poll::Pending => None,
+    }
+}
+
+#[tokio::test]
+async fn rec_48_a_dequeue_in_select_with_a_new_handle_receives_every_item() {
+    for members in [1, 3] {
+        let cluster = TestCluster::open(members);
+        let store = cluster.store(members - 1);
+        let values = fill(&store, 200).await;
+        let mut received = Vec::new();
+        let mut ticks = tokio::time::interval(Duration::from_millis(1));
+        let receive = async {
+            while received.len() < values.len() {
+                tokio::select! {
+                    item = store.queue("q").dequeue() => received.push(item.unwrap().value),
+                    _ = ticks.tick() => {}
+                }
+            }
+        };
+        let ended = tokio::time::timeout(TIMEOUT * 2, receive).await;
+        assert!(ended.is_ok(), "{} of 200 items have arrived", received.len());
+        // The order is not checked: if this thread is delayed, an item returns to the queue.
+        received.sort_by_key(|value| (value.len(), value.clone()));
+        assert_eq!(received, values);
+        assert!(store.queue("q").is_empty().await.unwrap());
+    }
+}
+
+#[tokio::test]
+async fn rec_48_an_undelivered_item_returns_to_its_position_for_other_members() {
+    let cluster = TestCluster::open(3);
+    let (here, there) = (cluster.store(0), cluster.store(1));
+    let values = fill(&here, 3).await;
+    let listing = there.watch(KeyRange::prefix("q/")).list().await.unwrap();
+    let (first, mut changes) = (listing.kvs[0].clone(), listing.watcher);
+    let mut dropped = here.queue("q").dequeue();
+    if poll_once(&mut dropped).await.is_some() {
+        // The write has committed within the first poll, so nothing can be dropped.
+        return;
+    }
+    drop(dropped);
+    let mut events = 0;
+    while events < 2 {
+        let batch = tokio::time::timeout(TIMEOUT, changes.next()).await.expect("no item returns");
+        events += batch.unwrap().unwrap().events().len();
+    }
+    for value in values {
+        let item = there.queue("q").dequeue().await.unwrap();
+        assert_eq!((item.value, item.revision), (value.into(), first.create_revision()));
+    }
+}
+
+/// A program that shuts down leaves its loop and closes the node, often with the future in scope.
+#[tokio::test]
+async fn rec_48_a_node_that_closes_returns_its_undelivered_items() {
+    for is_dropped in [true, false] {
+        let mut cluster = TestCluster::open(1);
+        let store = cluster.store(0);
+        fill(&store, 2).await;
+        let mut dequeue = store.queue("q").dequeue();
+        let mut delivered = u64::from(poll_once(&mut dequeue).await.is_some());
+        let kept = (!is_dropped && delivered == 0).then_some(dequeue);
+        cluster.close(0);
+        if let Some(kept) = kept {
+            let error = kept.await.unwrap_err();
+            assert!(error.is_closed() && !error.is_unknown(), "{error}");
+        }
+        cluster.reopen(0);
+        delivered += cluster.store(0).queue("q").len().await.unwrap();
+        assert_eq!(delivered, 2, "dropped: {is_dropped}");
+    }
+}

@@ -114,7 +114,7 @@ fn main() -> Result<(), BoxError> {
     println!("four threads added one worker each");
 
     // Old versions stay readable, and can be restored as a new version.
-    let old = billing.get("db").with(|get| get.at(created)).wait()?.ok_or("there is no version")?;
+    let old = billing.get("db").at(created).wait()?.ok_or("there is no version")?;
     assert_eq!(old.value, first);
     billing.put("db", &old.value).wait()?;
     println!("version {} equals version {}", current(&billing)?.kv.version(), old.kv.version());

@@ -26,7 +26,7 @@ async fn work(store: Store) -> quorate::Result<usize> {
     let mut count = 0;
     // `claim` instead of `try_claim` would wait for further items.
     while let Some(item) = store.queue("numbers").try_claim(&session).await? {
-        let text = String::from_utf8_lossy(item.value()).into_owned();
+        let text = item.value_str()?.to_owned();
         let square = text.parse::<u64>().map_or(0, |number| number * number);
         item.ack().then(Op::put(format!("squares/{text}"), square.to_string())).await?;
         count += 1;
@@ -53,7 +53,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let squares = store.range(KeyRange::prefix("squares/")).await?;
     for kv in &squares.kvs {
-        println!("{} = {}", kv.key().escape_ascii(), kv.value().escape_ascii());
+        println!("{} = {}", kv.key_str()?, kv.value_str()?);
     }
     assert_eq!(squares.count, NUMBERS);
     node.close(Duration::from_secs(5)).await?;

@@ -1,12 +1,33 @@
 //! Identifier types. They are distinct, so a revision cannot be passed as an index.
 
 use std::fmt;
+use std::num::ParseIntError;
+use std::str::FromStr;
 
-/// Defines an identifier type that wraps a `u64`.
+/// Defines an identifier type that wraps a `u64`, and is printed with the trait `$format`.
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
+        id!($(#[$doc])* $name, Display);
+    };
+    ($(#[$doc:meta])* $name:ident in hexadecimal) => {
+        id! {
+            $(#[$doc])*
+            ///
+            /// It is printed and parsed in hexadecimal, as in keys and by `etcdctl`.
+            $name, LowerHex
+        }
+
+        impl FromStr for $name {
+            type Err = ParseIntError;
+
+            fn from_str(text: &str) -> Result<Self, ParseIntError> {
+                u64::from_str_radix(text, 16).map(Self)
+            }
+        }
+    };
+    ($(#[$doc:meta])* $name:ident, $format:ident) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
         #[cfg_attr(feature = "serde", serde(transparent))]
         pub struct $name(u64);
@@ -25,7 +46,13 @@ macro_rules! id {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                fmt::Display::fmt(&self.0, f)
+                fmt::$format::fmt(&self.0, f)
+            }
+        }
+
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{}({self})", stringify!($name))
             }
         }
     };
@@ -37,14 +64,14 @@ id! {
     /// The id of a founding member is computed from its first address and the cluster token, so
     /// every founder derives the same ids. A member that joins later gets its id from the cluster.
     /// No id is used twice.
-    NodeId
+    NodeId in hexadecimal
 }
 id! {
     /// The id of a cluster, which never changes.
     ///
     /// It is computed from the ids of the founding members, and from the backup if the cluster
     /// started from one.
-    ClusterId
+    ClusterId in hexadecimal
 }
 id! {
     /// A Raft term. It increases with every election and is 0 before the first one.
@@ -65,7 +92,7 @@ id! {
 }
 id! {
     /// The id of a lease. 0 means "no lease".
-    LeaseId
+    LeaseId in hexadecimal
 }
 id! {
     /// The id of a watcher within a [`WatchSet`](crate::watch::WatchSet).

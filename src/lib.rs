@@ -147,6 +147,7 @@
 //! - Delete keys when their owner fails: [`Store::session`], [`Store::grant`]
 //! - Lock: [`Store::lock`], [`LockGuard::txn`](lock::LockGuard::txn),
 //!   [`LockGuard::token`](lock::LockGuard::token)
+//! - Find out why a lock is not granted: [`Lock::contenders`](lock::Lock::contenders)
 //! - Allow several readers or one writer: [`Store::rw_lock`]; up to `n` holders:
 //!   [`Store::semaphore`]
 //! - Elect a leader: [`Store::election`], [`Election::lead`](election::Election::lead),
@@ -359,7 +360,9 @@ pub mod lease {
 /// # }
 /// ```
 pub mod lock {
-    pub use crate::coordination::{LeasedKey, Lock, LockGuard, RwLock, Semaphore};
+    pub use crate::coordination::{
+        Contender, Contenders, LeasedKey, Lock, LockGuard, RwLock, Semaphore,
+    };
 }
 
 /// The members of a cluster, which can join, move and leave while it runs.
@@ -428,8 +431,10 @@ pub mod txn {
 #[cfg(feature = "serde")]
 pub mod typed {
     pub use crate::api::{
-        Codec, CodecError, Json, Typed, TypedRangeResponse, TypedRead, TypedStore,
+        Codec, CodecError, Json, Typed, TypedCache, TypedRangeResponse, TypedRead, TypedStore,
+        TypedTransaction,
     };
+    pub use crate::coordination::{TypedClaim, TypedItem, TypedPriorityQueue, TypedQueue};
 }
 
 /// Watchers, which receive every change of a range, and caches, which keep a copy of it.

@@ -21,6 +21,8 @@ mod basics;
 mod closing;
 #[path = "api/cluster.rs"]
 mod cluster;
+#[path = "api/contenders.rs"]
+mod contenders;
 #[path = "api/directories.rs"]
 mod directories;
 #[path = "api/dropped_calls.rs"]
@@ -73,6 +75,9 @@ mod routed;
 mod startup;
 #[path = "api/transactions.rs"]
 mod transactions;
+#[cfg(feature = "serde")]
+#[path = "api/typed_values.rs"]
+mod typed_values;
 #[path = "api/unnamed_members.rs"]
 mod unnamed_members;
 #[path = "api/watch.rs"]

@@ -78,7 +78,7 @@ pub(crate) fn run(options: &LoadOptions) -> BoxResult<()> {
     println!("open");
     for line in lines {
         // This fails on a follower. The other process repeats the line until its member leads.
-        drop(node.transfer_leader(NodeId::new(line?.parse()?)).wait());
+        drop(node.transfer_leader(line?.parse::<NodeId>()?).wait());
     }
     Ok(())
 }

@@ -47,7 +47,7 @@ pub(crate) mod tests;
 mod transact;
 pub(crate) mod txn;
 #[cfg(feature = "serde")]
-mod typed;
+pub(crate) mod typed;
 pub(crate) mod watch;
 
 pub use attributes::Attributes;
@@ -73,7 +73,10 @@ pub use store::Store;
 pub use transact::{Isolation, Transact, TransactResponse, Transaction};
 pub use txn::{Branch, Compare, Op, OpResponse, Operand, Txn, TxnOp, TxnOps, TxnResponse};
 #[cfg(feature = "serde")]
-pub use typed::{Codec, CodecError, Json, Typed, TypedRangeResponse, TypedRead, TypedStore};
+pub use typed::{
+    Codec, CodecError, Json, Typed, TypedCache, TypedRangeResponse, TypedRead, TypedStore,
+    TypedTransaction,
+};
 pub use watch::{
     ListAndWatch, Listing, Next, Watch, WatchBatch, WatchCanceller, WatchCompacted, WatchEnd,
     WatchIter, WatchSet, WatchUpdate, Watcher,

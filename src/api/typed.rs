@@ -4,21 +4,25 @@
 //! untyped read. Typed requests have the options of the untyped ones, and send no additional
 //! requests.
 
+mod cache;
+#[expect(private_bounds, reason = "no user implements these traits")]
+mod read;
 #[cfg(test)]
 mod tests;
+mod transaction;
 
 use std::fmt;
-use std::future::Future;
 use std::marker::PhantomData;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::call::Method;
+pub use self::cache::TypedCache;
+pub use self::read::TypedRead;
+pub use self::transaction::TypedTransaction;
+use super::CacheBuilder;
 use super::kv::{Delete, Put};
-use super::operation::Operation;
 use super::read::{Get, RangeRead};
 use super::response::{GetResponse, Header, RangeResponse};
 use super::watch::Watch;
@@ -97,6 +101,10 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 /// Reads decode the values: see [`TypedRead`]. To decode a [`KeyValue`] from
 /// another source, such as a stream, an event or a previous value, use [`decode`](Self::decode).
 ///
+/// Puts, deletions and reads can also be operations of a transaction. The handle creates
+/// [queues](Self::queue) and [caches](Self::cache) of `T` too. For a function that runs as a
+/// transaction, see [`Transaction::typed`](crate::txn::Transaction::typed).
+///
 /// The handle reaches the same keys as the [`Store`] that it was created from, which may be
 /// [scoped](crate::Store::scoped).
 ///
@@ -116,6 +124,9 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 /// if let Some(job) = jobs.get("7").await? {
 ///     println!("{} since revision {}", job.value.command, job.kv.create_revision());
 /// }
+/// let next = Job { command: "water the plants".into(), tries: 0 };
+/// store.txn().then((jobs.put("8", &next), jobs.queue("due").enqueue(&next))).await?;
+///
 /// let mut watcher = jobs.watch("7").start()?;
 /// jobs.delete("7").await?;
 /// let count = jobs.store().range(..).count_only().await?.count;
@@ -161,27 +172,24 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// If the value cannot be encoded, the put fails with [`is_invalid`](crate::Error::is_invalid),
     /// and nothing is written.
     pub fn put(&self, key: impl IntoBytes, value: &T) -> Put {
-        match C::encode(value) {
+        match self.encode(value) {
             Ok(encoded) => self.store.put(key, encoded),
-            Err(cause) => {
-                let error = Error::invalid("cannot encode the value").because(cause);
-                self.store.put(key, "").with_encoding_error(error)
-            }
+            Err(error) => self.store.put(key, "").with_encoding_error(error),
         }
     }
 
     /// Reads `key` and decodes its value. Returns `None` if the key does not exist.
     pub fn get(&self, key: impl IntoBytes) -> TypedRead<Get, Option<Typed<T>>> {
-        TypedRead { read: self.store.get(key), decode: decode_get::<T, C> }
+        TypedRead::new(self.store.get(key), decode_get::<T, C>)
     }
 
     /// Reads the keys of `range` and decodes their values.
     ///
     /// If one value cannot be decoded, the whole read fails. To skip such values, use an untyped
     /// read and [`decode`](Self::decode) the values one by one. Also use an untyped read for
-    /// [`keys_only`](Operation::keys_only), because there are no values to decode.
+    /// [`keys_only`](RangeRead::keys_only), because there are no values to decode.
     pub fn range(&self, range: impl Into<KeyRange>) -> TypedRead<RangeRead, TypedRangeResponse<T>> {
-        TypedRead { read: self.store.range(range), decode: decode_range::<T, C> }
+        TypedRead::new(self.store.range(range), decode_range::<T, C>)
     }
 
     /// Deletes a key, or the keys of a range: see [`Delete`].
@@ -194,6 +202,20 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// Use [`decode`](Self::decode) for the values in the events.
     pub fn watch(&self, range: impl Into<KeyRange>) -> Watch {
         self.store.watch(range)
+    }
+
+    /// Creates a copy of a range that stays up to date: see [`TypedCache`].
+    pub fn cache(&self, range: impl Into<KeyRange>) -> TypedRead<CacheBuilder, TypedCache<T, C>> {
+        TypedRead::new(self.store.cache(range), |cache| cache.map(TypedCache::new))
+    }
+
+    /// Encodes a value, for example for a [condition](crate::Compare::value).
+    ///
+    /// # Errors
+    ///
+    /// [`is_invalid`](crate::Error::is_invalid) if the codec cannot encode the value.
+    pub fn encode(&self, value: &T) -> Result<Bytes> {
+        encode::<T, C>(value)
     }
 
     /// Decodes a key-value pair from the response to an untyped request.
@@ -228,15 +250,25 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     }
 }
 
+pub(crate) fn encode<T, C: Codec<T>>(value: &T) -> Result<Bytes> {
+    let encoded = C::encode(value).map(Bytes::from);
+    encoded.map_err(|cause| Error::invalid("cannot encode the value").because(cause))
+}
+
+/// Decodes a value. `what` names it in the error.
+pub(crate) fn decode_value<T, C: Codec<T>>(bytes: &[u8], what: fmt::Arguments<'_>) -> Result<T> {
+    C::decode(bytes).map_err(|cause| {
+        Error::new(ErrorKind::Undecodable, format!("cannot decode {what}")).because(cause)
+    })
+}
+
 fn decode<T, C: Codec<T>>(kv: KeyValue) -> Result<Typed<T>> {
-    match C::decode(kv.value()) {
-        Ok(value) => Ok(Typed { value, kv }),
-        Err(cause) => {
-            let (key, revision) = (kv.key().escape_ascii(), kv.mod_revision());
-            let text = format!("cannot decode the value of \"{key}\" at revision {revision}");
-            Err(Error::new(ErrorKind::Undecodable, text).because(cause))
-        }
-    }
+    let (key, revision) = (kv.key().escape_ascii(), kv.mod_revision());
+    let value = decode_value::<T, C>(
+        kv.value(),
+        format_args!("the value of \"{key}\" at revision {revision}"),
+    )?;
+    Ok(Typed { value, kv })
 }
 
 fn decode_get<T, C: Codec<T>>(response: Result<GetResponse>) -> Result<Option<Typed<T>>> {
@@ -247,63 +279,6 @@ fn decode_range<T, C: Codec<T>>(response: Result<RangeResponse>) -> Result<Typed
     let RangeResponse { header, kvs, more, count } = response?;
     let kvs = kvs.into_iter().map(decode::<T, C>).collect::<Result<_>>()?;
     Ok(TypedRangeResponse { header, kvs, more, count })
-}
-
-/// A read that decodes the values in its response.
-///
-/// Created by [`TypedStore::get`] and [`TypedStore::range`].
-///
-/// # Errors
-///
-/// The errors of the untyped read, and [`is_undecodable`](crate::Error::is_undecodable) if a value
-/// cannot be decoded.
-#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
-pub struct TypedRead<R: Future, V> {
-    read: R,
-    decode: fn(R::Output) -> Result<V>,
-}
-
-impl<R: Future, V> TypedRead<R, V> {
-    /// Changes the options of the untyped read.
-    ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) {
-    /// let sizes = store.typed::<Vec<u32>>();
-    /// let shoes = sizes.get("shoes").with(|read| read.serializable()).wait();
-    /// # }
-    /// ```
-    pub fn with(self, options: impl FnOnce(R) -> R) -> Self {
-        Self { read: options(self.read), decode: self.decode }
-    }
-}
-
-#[expect(private_bounds, reason = "no user implements this trait")]
-impl<R, M: Method<Response = R>, V> TypedRead<Operation<R, M>, V> {
-    /// Blocks the thread until the read completes.
-    ///
-    /// Do not call this on a thread of an async runtime: await the read there.
-    ///
-    /// # Errors
-    ///
-    /// See [`TypedRead`].
-    pub fn wait(self) -> Result<V> {
-        (self.decode)(self.read.wait())
-    }
-}
-
-impl<R: Future + Unpin, V> Future for TypedRead<R, V> {
-    type Output = Result<V>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<V>> {
-        let response = Pin::new(&mut self.read).poll(context);
-        response.map(|response| (self.decode)(response))
-    }
-}
-
-impl<R: Future + fmt::Debug, V> fmt::Debug for TypedRead<R, V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("TypedRead").field(&self.read).finish()
-    }
 }
 
 impl<T, C> Clone for TypedStore<T, C> {

@@ -31,8 +31,10 @@ pub use lock::Lock;
 pub use queue::{
     Ack, AckResponse, ClaimedItem, Enqueue, EnqueueResponse, PriorityQueue, Queue, QueueItem,
 };
+#[cfg(feature = "serde")]
+pub use queue::{TypedClaim, TypedItem, TypedPriorityQueue, TypedQueue};
 pub use rwlock::RwLock;
 pub use semaphore::Semaphore;
 pub use session::{OpenMethod, OpenSession, Session};
 pub(in crate::coordination) use session::{SessionRef, map_missing_lease, session_lease};
-pub use wait_queue::LeasedKey;
+pub use wait_queue::{Contender, Contenders, LeasedKey};

@@ -385,8 +385,8 @@ impl Error {
 
     /// Returns whether a stored value cannot be decoded as the requested type.
     ///
-    /// The text names the key and the revision that wrote the value. Only reads of typed values
-    /// return this error (feature `serde`).
+    /// The text names the key, or the item of a queue. Reads of typed values (feature
+    /// `serde`) and methods such as [`value_str`](crate::KeyValue::value_str) return this error.
     pub fn is_undecodable(&self) -> bool {
         self.0.kind == ErrorKind::Undecodable
     }

@@ -5,6 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::record::{Position, Record, fmt_version};
+use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
 
 /// A key and its value at some revision.
@@ -74,6 +75,32 @@ impl KeyValue {
     /// ```
     pub fn value(&self) -> &[u8] {
         if self.hides_value { &[] } else { self.record.value() }
+    }
+
+    /// Returns the key as text.
+    ///
+    /// # Errors
+    ///
+    /// [`is_undecodable`](crate::Error::is_undecodable) if the key is not valid UTF-8.
+    pub fn key_str(&self) -> Result<&str> {
+        decode_text(self.key(), format_args!("the key \"{}\"", self.key().escape_ascii()))
+    }
+
+    /// Returns the value as text.
+    ///
+    /// # Errors
+    ///
+    /// [`is_undecodable`](crate::Error::is_undecodable) if the value is not valid UTF-8.
+    ///
+    /// ```no_run
+    /// # fn example(store: quorate::Store) -> anyhow::Result<()> {
+    /// let Some(kv) = store.get("port").wait()?.kv else { return Ok(()) };
+    /// let port: u16 = kv.value_str()?.parse()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn value_str(&self) -> Result<&str> {
+        decode_text(self.value(), format_args!("the value of \"{}\"", self.key().escape_ascii()))
     }
 
     /// Returns the value as [`Bytes`], without copying it.
@@ -150,6 +177,13 @@ impl KeyValue {
     pub fn lease(&self) -> LeaseId {
         self.record.lease()
     }
+}
+
+/// Returns bytes as text. `what` names them in the error.
+pub(crate) fn decode_text<'a>(bytes: &'a [u8], what: fmt::Arguments<'_>) -> Result<&'a str> {
+    std::str::from_utf8(bytes).map_err(|cause| {
+        Error::new(ErrorKind::Undecodable, format!("{what} is not text")).because(cause)
+    })
 }
 
 impl PartialEq for KeyValue {

@@ -139,6 +139,7 @@ use self::sizes::SupersededSizes;
 pub use self::changes::{ChangesPage, ChangesQuery, Event, EventFilter, EventKind};
 pub use self::compact::GcLimits;
 pub use self::key_value::KeyValue;
+pub(crate) use self::key_value::decode_text;
 pub use self::keys::{IntoBytes, KeyRange};
 pub use self::pinned::PinnedHistory;
 pub use self::pins::RevisionPin;

@@ -180,6 +180,9 @@ pub trait NodeApi: Send + Sync + 'static {
 
     fn node_info(&self) -> NodeInfo;
 
+    /// Returns the name of a member, as far as this member knows.
+    fn member_name(&self, member: NodeId) -> Option<String>;
+
     fn limits(&self) -> Limits;
 
     /// Returns a number of at least `least` that this node has not returned since it was opened.

@@ -578,6 +578,10 @@ impl NodeApi for NodeShared {
         }
     }
 
+    fn member_name(&self, member: NodeId) -> Option<String> {
+        self.with_replica(|replica| Some(replica.machine().members().get(member)?.name.clone()))
+    }
+
     fn limits(&self) -> Limits {
         self.limits
     }

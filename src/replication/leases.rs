@@ -237,7 +237,7 @@ impl NodeLeases {
         self.sessions_end = Some(request_id);
     }
 
-    /// Responds to the request to end all sessions once nothing is left to revoke, delete or return.
+    /// Responds to the request to end all sessions once no key is left to delete or to return.
     pub fn respond_if_sessions_ended(&mut self, cx: &mut Context) {
         let is_done = |_: &mut RequestId| {
             let has_items = self.returning > 0 || self.releases.dequeues.may_hold_items();

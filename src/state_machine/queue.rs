@@ -3,7 +3,7 @@
 //! ```text
 //!   jobs/p00000-00000000000000a7        an item with priority 0, enqueued at revision 167 (hex a7)
 //!   jobs/p00000-00000000000000a7-0001   the second item that the same transaction has enqueued
-//!   jobs/p00005-0000000000000031        an item with priority 5: it comes later, although it is older
+//!   jobs/p00005-0000000000000031        an item with priority 5: older, but it comes later
 //!   jobs/~p00000-00000000000000a7       the claim on the first item, with the consumer's lease
 //! ```
 //!

@@ -223,3 +223,15 @@ async fn rec_3_a_session_ends_with_its_last_clone_or_when_one_is_closed() -> any
     assert!(session.is_lost() && store.leases().await?.leases.is_empty());
     Ok(())
 }
+
+#[tokio::test]
+async fn a_value_is_available_as_text() -> anyhow::Result<()> {
+    let cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    store.txn().then((Op::put("port", "80"), Op::put("raw", vec![0xff]))).await?;
+    let kvs = store.range(..).await?.kvs;
+    assert_eq!(kvs[0].value_str()?.parse::<u16>()?, 80);
+    let error = kvs[1].value_str().unwrap_err();
+    assert!(error.is_undecodable() && error.to_string().contains("\"raw\""), "{error}");
+    Ok(())
+}

@@ -84,7 +84,7 @@ fn record_status(status: &Status, is_learner: bool) {
     }
     counter!("etcd_server_leader_changes_seen_total").absolute(status.leader_changes);
     counter!("etcd_server_proposals_failed_total").absolute(status.failed_writes);
-    gauge!("etcd_server_id", "server_id" => format!("{:x}", status.id.get())).set(1);
+    gauge!("etcd_server_id", "server_id" => status.id.to_string()).set(1);
     gauge!("etcd_server_version", "server_version" => grpc::VERSION).set(1);
     gauge!("etcd_cluster_version", "cluster_version" => grpc::CLUSTER_VERSION).set(1);
 }

@@ -1,5 +1,6 @@
 //! The [`NodeApi`] of a simulated member, which its handles use.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use quorate::internals::{
     EnvelopeAddress, ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits, Mailbox,
     MvccReader, NodeApi, NodeInfo, Replica, Request, SubmitMode, WatchHub, next_unique_number,
 };
-use quorate::{ClusterId, Error, NodeId, Result, Term};
+use quorate::{ClusterId, Error, Index, NodeId, Result, Term};
 
 /// The API of a member, from one start of its process to the end of this process.
 ///
@@ -38,6 +39,8 @@ pub(super) struct SimulatedNode {
     member: AtomicU64,
     /// The time of the member's own clock at its last event loop iteration, in nanoseconds.
     turned_at: AtomicU64,
+    /// The version of the members, and their names.
+    names: Mutex<(Index, BTreeMap<NodeId, String>)>,
     wakeups: Arc<Wakeups>,
 }
 
@@ -81,6 +84,7 @@ impl SimulatedNode {
             term: AtomicU64::new(0),
             member: AtomicU64::new(0),
             turned_at: AtomicU64::new(0),
+            names: Mutex::default(),
             wakeups: Arc::clone(wakeups),
         }
     }
@@ -104,6 +108,11 @@ impl SimulatedNode {
         self.current_as_of.store(replica.current_as_of().nanos(), Ordering::Relaxed);
         self.member.store(replica.address().node.get(), Ordering::Relaxed);
         self.term.store(replica.term().get(), Ordering::Relaxed);
+        let (members, mut names) = (replica.machine().members(), self.names.lock());
+        if names.0 != members.version() || names.1.is_empty() {
+            *names =
+                (members.version(), members.iter().map(|it| (it.id, it.name.clone())).collect());
+        }
     }
 
     /// Rejects all further requests. `cause` is the error if the member halted.
@@ -217,6 +226,10 @@ impl NodeApi for SimulatedNode {
             member: NodeId::new(self.member.load(Ordering::Relaxed)),
             term: Term::new(self.term.load(Ordering::Relaxed)),
         }
+    }
+
+    fn member_name(&self, member: NodeId) -> Option<String> {
+        self.names.lock().1.get(&member).cloned()
     }
 
     fn limits(&self) -> Limits {

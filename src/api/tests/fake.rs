@@ -545,6 +545,10 @@ impl NodeApi for FakeNode {
         NodeInfo { cluster: ClusterId::new(9), member: MEMBER, term: Term::new(3) }
     }
 
+    fn member_name(&self, member: NodeId) -> Option<String> {
+        Some(self.state.lock().machine.members().get(member)?.name.clone())
+    }
+
     fn limits(&self) -> Limits {
         *self.limits.lock()
     }

@@ -151,8 +151,8 @@ impl<'a> Transaction<'a> {
     ///
     /// # Errors
     ///
-    /// [`is_invalid`](crate::Error::is_invalid) for an empty key. If the lease does not exist, the commit
-    /// fails with [`is_lease_not_found`](crate::Error::is_lease_not_found).
+    /// [`is_invalid`](crate::Error::is_invalid) for an empty key. If the lease does not exist, the
+    /// commit fails with [`is_lease_not_found`](crate::Error::is_lease_not_found).
     pub fn put_leased(
         &mut self,
         key: impl IntoBytes,

@@ -19,7 +19,7 @@ use std::time::Duration;
 pub(super) use self::call::{TxnCall, TxnRequest};
 pub use self::compare::{Compare, Operand};
 pub(super) use self::ops::request_command;
-use self::ops::{BranchCommands, BranchOps, BranchResponses, impl_and_as_pair};
+pub(super) use self::ops::{BranchCommands, BranchOps, BranchResponses, impl_and_as_pair};
 pub use self::ops::{Op, OpResponse, TxnOps};
 pub(crate) use self::ops::{OpMethod, mismatch_error};
 use super::call::impl_call;

@@ -219,7 +219,7 @@ macro_rules! impl_and_as_pair {
     };
 }
 
-pub(super) use impl_and_as_pair;
+pub(in crate::api) use impl_and_as_pair;
 
 impl<R, M: OpMethod<Response = R>> BranchOps for Operation<R, M, ()> {
     type Response = R;

@@ -48,11 +48,11 @@ fn typed_reads_accept_the_options_of_untyped_reads() {
     let first = jobs.put("a", &job(1)).wait().unwrap().header.revision;
     let before = jobs.put("a", &job(2)).prev_value().wait().unwrap().prev_kv.unwrap();
     assert_eq!(jobs.decode(before).unwrap().value, job(1));
-    let then = jobs.get("a").with(|get| get.at(first)).wait().unwrap().unwrap();
+    let then = jobs.get("a").at(first).wait().unwrap().unwrap();
     assert_eq!(then.value, job(1));
-    let page = block_on(jobs.range(..).with(|range| range.limit(1).at(first))).unwrap();
+    let page = block_on(jobs.range(..).limit(1).at(first)).unwrap();
     assert_eq!((page.kvs.len(), page.more), (1, false));
-    let count = jobs.range(..).with(RangeRead::count_only).wait().unwrap();
+    let count = jobs.range(..).count_only().wait().unwrap();
     assert_eq!((count.kvs.len(), count.count), (0, 1));
     assert!(jobs.get("").wait().unwrap_err().is_invalid(), "SEL-4");
 }
@@ -67,11 +67,7 @@ fn a_decoding_error_names_the_key_and_the_revision() {
         jobs.get("2").wait().unwrap_err(),
         jobs.range(..).wait().unwrap_err(),
         block_on(jobs.get("2")).unwrap_err(),
-        jobs.range(..).with(RangeRead::keys_only).wait().unwrap_err(),
-    ]
-    .iter()
-    .take(3)
-    {
+    ] {
         assert!(error.is_undecodable() && !error.is_unknown() && !error.is_corrupt());
         let text = error.to_string();
         assert!(
@@ -80,7 +76,8 @@ fn a_decoding_error_names_the_key_and_the_revision() {
         );
         assert!(error.codec_error().unwrap().is::<serde_json::Error>());
     }
-    assert!(jobs.range(..).with(RangeRead::keys_only).wait().unwrap_err().is_undecodable());
+    let without_value = jobs.store().range("1").keys_only().wait().unwrap().kvs.remove(0);
+    assert!(jobs.decode(without_value).unwrap_err().is_undecodable());
     assert!(jobs.get("1").wait().unwrap().is_some(), "other keys are readable");
 }
 

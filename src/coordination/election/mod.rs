@@ -35,15 +35,15 @@ pub use self::observe::{Observed, Observer};
 pub use self::work_error::WorkError;
 use super::guard::LockGuard;
 use super::wait_queue::{
-    EnterOptions, LeasedKey, QueueEntry, WaitQueue, WaitQueueChanged, WaitQueueView,
-    is_queue_entry, wait_with_lease,
+    ContenderQuery, Contenders, EnterOptions, LeasedKey, QueueEntry, Sharing, WaitQueue,
+    WaitQueueChanged, WaitQueueView, is_queue_entry, wait_with_lease,
 };
 use super::{Session, SessionRef};
 use crate::api::Store;
 use crate::api::call::{Call, CallContext};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
-use crate::mvcc::{IntoBytes, KeyValue};
+use crate::mvcc::{IntoBytes, KeyValue, decode_text};
 
 /// An election, in which one candidate leads at a time.
 ///
@@ -86,6 +86,15 @@ pub struct Leader {
 }
 
 impl Leader {
+    /// Returns the value as text.
+    ///
+    /// # Errors
+    ///
+    /// [`is_undecodable`](crate::Error::is_undecodable) if the value is not valid UTF-8.
+    pub fn value_str(&self) -> Result<&str> {
+        decode_text(&self.value, format_args!("the value of \"{}\"", self.key.escape_ascii()))
+    }
+
     fn from_key_value(kv: &KeyValue) -> Self {
         let bytes = Bytes::copy_from_slice;
         Self { token: kv.create_revision(), value: bytes(kv.value()), key: bytes(kv.key()) }
@@ -125,7 +134,8 @@ impl Election {
             let (queue, session_ref) = prepared?;
             session_ref.run(campaign(queue, &session_ref, (value, priority), &context)).await
         };
-        Call::new(&self.store, campaign).waits_until("this caller was elected")
+        let call = Call::new(&self.store, campaign).waits_until("this caller was elected");
+        self.contender_query().explain(call, session.lease())
     }
 
     /// Campaigns for a lease that the caller renews itself, and waits until it is elected.
@@ -233,6 +243,22 @@ impl Election {
             let guard = LockGuard::new(QueueEntry::new(&queue.store, session_ref, key, token)?);
             Ok(Leadership::new(guard, queue, priority))
         })
+    }
+
+    /// Returns the leader and the other candidates, with the names of their members.
+    ///
+    /// The read is linearizable. The timeout error of a call that waits names the holders too.
+    ///
+    /// # Errors
+    ///
+    /// [`is_invalid`](crate::Error::is_invalid) if the name is empty. Otherwise the errors of
+    /// [`Get`](crate::kv::Get).
+    pub fn contenders(&self) -> Call<Contenders> {
+        self.contender_query().call()
+    }
+
+    fn contender_query(&self) -> ContenderQuery {
+        ContenderQuery::new(&self.store, &self.name, Sharing::Permits(1))
     }
 
     fn prepare(&self, session: &Session) -> Result<(WaitQueue, SessionRef)> {

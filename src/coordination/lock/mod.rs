@@ -7,7 +7,9 @@ use bytes::Bytes;
 
 use super::Session;
 use super::guard::LockGuard;
-use super::wait_queue::{LeasedKey, LockRule, directory, wait_with_lease};
+use super::wait_queue::{
+    ContenderQuery, Contenders, LeasedKey, LockRule, Sharing, directory, wait_with_lease,
+};
 use crate::api::Store;
 use crate::api::call::Call;
 use crate::error::Result;
@@ -77,7 +79,7 @@ impl Lock {
     ///
     /// The lock is not held after an error.
     pub fn acquire(&self, session: &Session) -> Call<LockGuard> {
-        LockRule::acquire(self.rule(), session)
+        LockRule::acquire(self.rule(), session, self.contender_query())
     }
 
     /// Acquires the lock if no other caller holds it or waits for it, and otherwise returns `None`.
@@ -120,6 +122,22 @@ impl Lock {
     ///   repeat the call, or revoke the lease.
     pub fn acquire_with_lease(&self, lease: LeaseId) -> Call<LeasedKey> {
         wait_with_lease(&self.store, &self.name, lease, None).waits_until("the lock was acquired")
+    }
+
+    /// Returns the holder and the waiting callers, with the names of their members.
+    ///
+    /// The read is linearizable. The timeout error of a call that waits names the holders too.
+    ///
+    /// # Errors
+    ///
+    /// [`is_invalid`](crate::Error::is_invalid) if the name is empty. Otherwise the errors of
+    /// [`Get`](crate::kv::Get).
+    pub fn contenders(&self) -> Call<Contenders> {
+        self.contender_query().call()
+    }
+
+    fn contender_query(&self) -> ContenderQuery {
+        ContenderQuery::new(&self.store, &self.name, Sharing::Permits(1))
     }
 
     /// Each caller waits for the one directly before it.

@@ -321,7 +321,9 @@ fn errors_name_the_lock_and_the_cause() {
         acquire.wait_timeout(Duration::ZERO).unwrap_err().to_string()
     };
     assert!(acquire(&sessions[0]).contains("this session already holds \"l\""));
-    assert!(acquire(&sessions[1]).contains("2 callers hold \"l\" or wait for it"));
+    let (lease, token) = (sessions[0].lease(), guard.token());
+    let held = format!("\"l\" is held by member \"a\" (lease {lease}, token {token})");
+    assert!(acquire(&sessions[1]).ends_with(&format!("{held}; waiting callers: 1")));
     drop(sessions);
     let error = guard.txn().then(Op::put("k", "v")).wait().unwrap_err().to_string();
     assert!(error.starts_with("\"l\" is no longer held, because its session has ended"), "{error}");

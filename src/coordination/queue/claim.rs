@@ -42,7 +42,7 @@ impl PendingClaim {
         session_ref.managed_lease.releases.check_pending_deletions()?;
         // An adopted lease can have claims from before a restart. Their numbers are lower.
         let number = node.unique_number(node.reader()?.revision().get());
-        let id = format!("{:x}-{number:x}", node.node_info().member.get());
+        let id = format!("{}-{number:x}", node.node_info().member);
         let tag = ClaimTag { lease: session_ref.managed_lease.lease(), id: id.into() };
         let (counted, session_ref) = (Arc::new(CountedTake::new(queue)), session_ref.clone());
         let method = ClaimMethod { counted, hint, session_ref, tag };

@@ -70,6 +70,15 @@ impl ClaimedItem {
         &self.item.value
     }
 
+    /// Returns the value as text.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`QueueItem::value_str`].
+    pub fn value_str(&self) -> Result<&str> {
+        self.item.value_str()
+    }
+
     /// Returns the item.
     pub fn item(&self) -> &QueueItem {
         &self.item

@@ -24,7 +24,7 @@ pub(super) struct PendingDequeue<'a> {
     id: DequeueId,
     /// Whether a consumer that was dropped has sent the request.
     is_adopted: bool,
-    /// Whether the request waits for this consumer to run the event loop (`api/call/method_call.rs`).
+    /// Whether this consumer must still run the event loop (`api/call/method_call.rs`).
     is_batched: bool,
 }
 

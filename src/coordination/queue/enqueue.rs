@@ -74,7 +74,8 @@ pub struct EnqueueMethod {
     /// The directory of the queue, with the prefix of the store handle, or the error for its name.
     queue: Result<Bytes>,
     priority: u16,
-    value: Bytes,
+    /// The value, or the error of the codec.
+    value: Result<Bytes>,
     /// The lease of the item, or the reason why the session cannot be used.
     lease: Result<LeaseId>,
     /// Whether the lease belongs to a session.
@@ -82,14 +83,15 @@ pub struct EnqueueMethod {
 }
 
 impl EnqueueMethod {
-    pub(super) fn new(queue: Result<Bytes>, priority: u16, value: Bytes) -> Self {
+    pub(super) fn new(queue: Result<Bytes>, priority: u16, value: Result<Bytes>) -> Self {
         Self { queue, priority, value, lease: Ok(LeaseId::default()), has_session: false }
     }
 
     fn command(&self) -> Result<EnqueueCommand> {
         let lease = self.lease.as_ref().copied().map_err(Error::duplicate)?;
         let queue = self.queue.as_ref().map_err(Error::duplicate)?.clone();
-        Ok(EnqueueCommand { queue, priority: self.priority, value: self.value.clone(), lease })
+        let value = self.value.as_ref().map_err(Error::duplicate)?.clone();
+        Ok(EnqueueCommand { queue, priority: self.priority, value, lease })
     }
 }
 

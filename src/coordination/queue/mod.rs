@@ -28,6 +28,8 @@ mod shared_queue;
 mod take;
 #[cfg(test)]
 mod tests;
+#[cfg(feature = "serde")]
+mod typed;
 
 use std::fmt;
 use std::future::Future;
@@ -41,13 +43,15 @@ use self::enqueue::EnqueueMethod;
 pub use self::enqueue::{Enqueue, EnqueueResponse};
 use self::shared_queue::SharedQueue;
 use self::take::TakeRequest;
+#[cfg(feature = "serde")]
+pub use self::typed::{TypedClaim, TypedItem, TypedPriorityQueue, TypedQueue};
 use super::{Session, SessionRef};
 use crate::api::Store;
 use crate::api::call::{Call, CallContext};
 use crate::api::operation::Operation;
 use crate::error::Result;
 use crate::ids::Revision;
-use crate::mvcc::IntoBytes;
+use crate::mvcc::{IntoBytes, decode_text};
 use crate::state_machine::queue::item_range;
 
 /// The end of the error "the deadline passed before ..", for calls that wait for an item.
@@ -133,6 +137,17 @@ pub struct QueueItem {
     pub value: Bytes,
 }
 
+impl QueueItem {
+    /// Returns the value as text.
+    ///
+    /// # Errors
+    ///
+    /// [`is_undecodable`](crate::Error::is_undecodable) if the value is not valid UTF-8.
+    pub fn value_str(&self) -> Result<&str> {
+        decode_text(&self.value, format_args!("the item of revision {}", self.revision))
+    }
+}
+
 impl Queue {
     pub(crate) fn new(store: &Store, name: &Bytes) -> Self {
         Self { shared: SharedQueue::new(store, name) }
@@ -140,10 +155,10 @@ impl Queue {
 
     /// Adds an item at the end of the queue: see [`Enqueue`].
     pub fn enqueue(&self, value: impl IntoBytes) -> Enqueue {
-        self.enqueue_with_priority(0, value.into_bytes())
+        self.enqueue_with_priority(0, Ok(value.into_bytes()))
     }
 
-    fn enqueue_with_priority(&self, priority: u16, value: Bytes) -> Enqueue {
+    fn enqueue_with_priority(&self, priority: u16, value: Result<Bytes>) -> Enqueue {
         let directory = self.shared.check_name().map(|()| self.shared.full_directory.clone());
         Operation::request(&self.shared.store, EnqueueMethod::new(directory, priority, value))
     }
@@ -315,7 +330,7 @@ impl PriorityQueue {
 
     /// Adds an item after all items with the same or a smaller priority number: see [`Enqueue`].
     pub fn enqueue(&self, priority: u16, value: impl IntoBytes) -> Enqueue {
-        self.queue.enqueue_with_priority(priority, value.into_bytes())
+        self.queue.enqueue_with_priority(priority, Ok(value.into_bytes()))
     }
 }
 

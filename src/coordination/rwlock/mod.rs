@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::Session;
 use super::guard::LockGuard;
-use super::wait_queue::{LockRule, directory};
+use super::wait_queue::{ContenderQuery, Contenders, LockRule, Sharing, directory};
 use crate::api::Store;
 use crate::api::call::Call;
 use crate::error::Result;
@@ -57,12 +57,12 @@ impl RwLock {
 
     /// Acquires the lock for reading, after all earlier writers.
     pub fn read(&self, session: &Session) -> Call<LockGuard> {
-        LockRule::acquire(self.read_rule(), session)
+        LockRule::acquire(self.read_rule(), session, self.contender_query())
     }
 
     /// Acquires the lock for writing, after all earlier callers.
     pub fn write(&self, session: &Session) -> Call<LockGuard> {
-        LockRule::acquire(self.write_rule(), session)
+        LockRule::acquire(self.write_rule(), session, self.contender_query())
     }
 
     /// Acquires the lock for reading if no writer holds it or waits for it, and otherwise returns
@@ -75,6 +75,22 @@ impl RwLock {
     /// `None`.
     pub fn try_write(&self, session: &Session) -> Call<Option<LockGuard>> {
         LockRule::try_acquire(self.write_rule(), session)
+    }
+
+    /// Returns the holders and the waiting callers, with the names of their members.
+    ///
+    /// The read is linearizable. The timeout error of a call that waits names the holders too.
+    ///
+    /// # Errors
+    ///
+    /// [`is_invalid`](crate::Error::is_invalid) if the name is empty. Otherwise the errors of
+    /// [`Get`](crate::kv::Get).
+    pub fn contenders(&self) -> Call<Contenders> {
+        self.contender_query().call()
+    }
+
+    fn contender_query(&self) -> ContenderQuery {
+        ContenderQuery::new(&self.store, &self.name, Sharing::ReadWrite)
     }
 
     fn read_rule(&self) -> Result<LockRule> {

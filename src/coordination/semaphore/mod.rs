@@ -18,7 +18,10 @@ use bytes::Bytes;
 
 use super::Session;
 use super::guard::LockGuard;
-use super::wait_queue::{LockRule, WaitQueueView, directory, entry_suffix, key_range};
+use super::wait_queue::{
+    ContenderQuery, Contenders, LockRule, Sharing, WaitQueueView, directory, entry_suffix,
+    key_range,
+};
 use crate::api::Store;
 use crate::api::call::Call;
 use crate::error::{Error, Result};
@@ -72,7 +75,7 @@ impl Semaphore {
     /// caller has specified a different number. Otherwise the errors of
     /// [`Lock::acquire`](crate::lock::Lock::acquire).
     pub fn acquire(&self, session: &Session) -> Call<LockGuard> {
-        LockRule::acquire(self.rule(), session)
+        LockRule::acquire(self.rule(), session, self.contender_query())
     }
 
     /// Acquires a permit if one is free, and otherwise returns `None`.
@@ -82,6 +85,22 @@ impl Semaphore {
     /// [`acquire`](Self::acquire).
     pub fn try_acquire(&self, session: &Session) -> Call<Option<LockGuard>> {
         LockRule::try_acquire(self.rule(), session)
+    }
+
+    /// Returns the holders of permits and the waiting callers, with the names of their members.
+    ///
+    /// The read is linearizable. The timeout error of a call that waits names the holders too.
+    ///
+    /// # Errors
+    ///
+    /// [`is_invalid`](crate::Error::is_invalid) if the name is empty. Otherwise the errors of
+    /// [`Get`](crate::kv::Get).
+    pub fn contenders(&self) -> Call<Contenders> {
+        self.contender_query().call()
+    }
+
+    fn contender_query(&self) -> ContenderQuery {
+        ContenderQuery::new(&self.store, &self.name, Sharing::Permits(self.permits))
     }
 
     fn rule(&self) -> Result<LockRule> {

@@ -170,10 +170,10 @@ fn rec_1_a_session_may_adopt_a_lease() {
     let lease = store.grant(secs(30)).wait().unwrap().id;
     let session = store.session(Duration::ZERO).lease(lease).wait().unwrap();
     assert_eq!((session.lease(), session.ttl()), (lease, secs(30)), "as it was granted");
-    let refused = store.session(secs(10)).lease(id(99)).wait().unwrap_err();
+    let refused = store.session(secs(10)).lease(id(0x63)).wait().unwrap_err();
     assert!(refused.is_lease_not_found());
     let log = node.take_log();
-    assert!(log.iter().any(|line| line.starts_with("adopt 99")), "{log:?}");
+    assert!(log.iter().any(|line| line.starts_with("adopt 63")), "{log:?}");
 }
 
 #[test]

@@ -93,7 +93,7 @@ impl WaitQueue {
         let seen_revision = node.reader()?.revision();
         let number = node.unique_number(seen_revision.get());
         let member = node.node_info().member;
-        let name = format!("{:x}-{:x}-{number:x}{}", lease.get(), member.get(), options.suffix);
+        let name = format!("{lease}-{member}-{number:x}{}", options.suffix);
         let key = Bytes::from([&self.directory[..], name.as_bytes()].concat());
         let full_key = self.store.scope().full_key(key.clone())?;
         let put = PutCommand { lease, ..PutCommand::new(full_key.clone(), options.value.clone()) };

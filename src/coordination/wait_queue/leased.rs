@@ -16,7 +16,7 @@ use std::task::Poll;
 use bytes::Bytes;
 
 use super::leave::{TrackedTxn, run_deletion};
-use super::{WaitQueue, is_entry_of_any_queue, view};
+use super::{ContenderQuery, Sharing, WaitQueue, is_entry_of_any_queue, view};
 use crate::api::call::{Call, CallContext};
 use crate::api::{Header, Store};
 use crate::error::{Error, ErrorKind, Result};
@@ -78,9 +78,10 @@ pub(in crate::coordination) fn wait_with_lease(
     value: Option<Bytes>,
 ) -> Call<LeasedKey> {
     let queue = WaitQueue::new(store, name);
-    Call::new(store, async move |context| {
+    let call = Call::new(store, async move |context| {
         LeasedEntry::enter(queue?, lease, value, &context).await?.wait_turn(&context).await
-    })
+    });
+    ContenderQuery::new(store, name, Sharing::Permits(1)).explain(call, lease)
 }
 
 impl LeasedEntry {
@@ -93,7 +94,7 @@ impl LeasedEntry {
         if lease == LeaseId::new(0) {
             return Err(Error::invalid("the lease is 0: grant a lease first"));
         }
-        let key = [&queue.directory[..], format!("{:x}", lease.get()).as_bytes()].concat();
+        let key = [&queue.directory[..], lease.to_string().as_bytes()].concat();
         let full_key = queue.store.scope().full_key(key.into())?;
         queue.store.node().lease_releases().check_pending_deletions()?;
         let txn = enter_txn(&full_key, lease, value);

@@ -65,7 +65,7 @@ pub(super) fn delete_later(session_ref: &SessionRef, full_key: &Bytes, generatio
 /// Deletes the key that was created at `create_revision`, without waiting for the result.
 ///
 /// If the deletion is rejected or fails, the node retries it.
-pub(in crate::coordination) fn delete_in_background(
+pub(super) fn delete_in_background(
     session_ref: &SessionRef,
     full_key: &Bytes,
     create_revision: Revision,

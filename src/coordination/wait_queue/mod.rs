@@ -38,6 +38,7 @@
 //!   attaches the key to the lease again before the holder checks.
 
 mod changes;
+mod contenders;
 mod enter;
 mod entry;
 mod leased;
@@ -51,11 +52,13 @@ mod tests;
 use bytes::{BufMut, Bytes, BytesMut};
 
 pub(super) use self::changes::WaitQueueChanged;
+pub use self::contenders::{Contender, Contenders};
+pub(super) use self::contenders::{ContenderQuery, Sharing};
 pub(super) use self::enter::EnterOptions;
 pub(crate) use self::entry::QueueEntry;
 pub use self::leased::LeasedKey;
 pub(super) use self::leased::{hold_key, wait_with_lease};
-pub(super) use self::leave::{delete_in_background, leave};
+pub(super) use self::leave::leave;
 pub(super) use self::rule::LockRule;
 pub(super) use self::view::{WaitQueueView, key_range};
 use crate::api::Store;
@@ -101,20 +104,6 @@ impl WaitQueue {
     }
 }
 
-impl WaitQueue {
-    /// Describes, for an error, why an entry with this lease still waits.
-    fn describe_holder(&self, lease: LeaseId) -> String {
-        let name = self.directory.strip_suffix(b"/").unwrap_or_default().escape_ascii();
-        let entries = self.inspect(|view| view.older(&self.directory));
-        let entries = entries.map(|(_, entries)| entries).unwrap_or_default();
-        if entries.iter().filter(|kv| kv.lease() == lease).count() > 1 {
-            format!("this session already holds \"{name}\" or waits for it, and blocks itself")
-        } else {
-            format!("{} callers hold \"{name}\" or wait for it", entries.len())
-        }
-    }
-}
-
 /// Returns the directory of the wait queue `name`. Fails if the name is empty.
 pub(super) fn directory(name: &Bytes) -> Result<Bytes> {
     if name.is_empty() {
@@ -137,7 +126,7 @@ pub(super) fn is_queue_entry(directory: &[u8], kv: &KeyValue) -> bool {
         return false;
     }
     let mut parts = name.split(|byte| *byte == b'-');
-    if parts.next() != Some(format!("{:x}", kv.lease().get()).as_bytes()) {
+    if parts.next() != Some(kv.lease().to_string().as_bytes()) {
         return false;
     }
     let is_hex = |part: &[u8]| {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{EnterOptions, QueueEntry, WaitQueue, WaitQueueView};
+use super::{ContenderQuery, EnterOptions, QueueEntry, WaitQueue, WaitQueueView};
 use crate::api::Store;
 use crate::api::call::{Call, CallContext};
 use crate::coordination::guard::LockGuard;
@@ -44,8 +44,8 @@ impl LockRule {
     pub(in crate::coordination) fn acquire(
         rule: Result<Self>,
         session: &Session,
+        contenders: ContenderQuery,
     ) -> Call<LockGuard> {
-        let obstacle = rule.as_ref().ok().map(|rule| (rule.queue.clone(), session.lease()));
         let prepared = rule.and_then(|rule| Ok((rule.session_ref(session)?, rule)));
         let acquire = async move |context: CallContext| {
             let (session_ref, rule) = prepared?;
@@ -63,10 +63,7 @@ impl LockRule {
             session_ref.run(steps).await
         };
         let call = Call::new(session.store(), acquire).waits_until("the lock was acquired");
-        match obstacle {
-            Some((queue, lease)) => call.explain_timeout(move || queue.describe_holder(lease)),
-            None => call,
-        }
+        contenders.explain(call, session.lease())
     }
 
     /// Creates a call that acquires a lock only if its turn comes at once.

@@ -10,7 +10,7 @@ use quorate::{Compare, Header, KeyRange, Node, NodeId};
 use super::Services;
 use super::error::EtcdError;
 
-/// The prefix of the attributes. The id of the member follows as a decimal number.
+/// The prefix of the attributes. The id of the member follows.
 const PREFIX: &str = "nospace/";
 
 /// Returns the members that have a NOSPACE alarm, as far as this member knows. It needs no quorum.
@@ -75,5 +75,5 @@ impl Services {
 
 fn members_of(attributes: &[(Bytes, Bytes)]) -> Vec<NodeId> {
     let member = |key: &[u8]| str::from_utf8(key).ok()?.strip_prefix(PREFIX)?.parse().ok();
-    attributes.iter().filter_map(|(key, _)| member(key)).map(NodeId::new).collect()
+    attributes.iter().filter_map(|(key, _)| member(key)).collect()
 }

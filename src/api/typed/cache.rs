@@ -1,0 +1,94 @@
+//! Caches that decode their values.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::ops::Deref;
+
+use super::{Codec, Json, Typed, decode};
+use crate::api::{Cache, CacheChange};
+use crate::error::Result;
+use crate::mvcc::KeyRange;
+
+/// A [`Cache`] whose values have the type `T`.
+///
+/// Created by [`TypedStore::cache`](crate::typed::TypedStore::cache). It has the methods of a
+/// `Cache`. Each read decodes the values that it returns, so an invalid value affects only the
+/// reads of its key.
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// let ports = store.scoped("ports/").typed::<u16>().cache(..).await?;
+/// let web = ports.get("web")?.map_or(80, |port| port.value);
+/// ports.on_change(|key, port| println!("{}: {port:?}", key.escape_ascii()))?;
+/// # Ok(())
+/// # }
+/// ```
+pub struct TypedCache<T, C = Json> {
+    cache: Cache,
+    codec: PhantomData<fn() -> (T, C)>,
+}
+
+impl<T, C: Codec<T>> TypedCache<T, C> {
+    pub(super) fn new(cache: Cache) -> Self {
+        Self { cache, codec: PhantomData }
+    }
+
+    /// Returns a key and its decoded value, or `None` if the key does not exist.
+    ///
+    /// # Errors
+    ///
+    /// [`is_undecodable`](crate::Error::is_undecodable), and the errors of [`Cache::get`].
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Typed<T>>> {
+        self.cache.get(key)?.map(decode::<T, C>).transpose()
+    }
+
+    /// Returns the keys of `range` with their decoded values, in ascending order.
+    ///
+    /// # Errors
+    ///
+    /// [`is_undecodable`](crate::Error::is_undecodable), and the errors of [`Cache::range`].
+    pub fn range(&self, range: impl Into<KeyRange>) -> Result<Vec<Typed<T>>> {
+        self.cache.range(range)?.into_iter().map(decode::<T, C>).collect()
+    }
+
+    /// Adds a function that is called for every change, like [`Cache::on_change`].
+    ///
+    /// It receives the key, and what [`get`](Self::get) returns right after the change.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Cache`].
+    pub fn on_change(
+        &self,
+        mut callback: impl FnMut(&[u8], Result<Option<Typed<T>>>) + Send + 'static,
+    ) -> Result<()>
+    where
+        T: 'static,
+        C: 'static,
+    {
+        self.cache.on_change(move |_, change| match change {
+            CacheChange::Put { kv, .. } => callback(kv.key(), decode::<T, C>(kv.clone()).map(Some)),
+            CacheChange::Delete { prev, .. } => callback(prev.key(), Ok(None)),
+        })
+    }
+}
+
+impl<T, C> Deref for TypedCache<T, C> {
+    type Target = Cache;
+
+    fn deref(&self) -> &Cache {
+        &self.cache
+    }
+}
+
+impl<T, C> Clone for TypedCache<T, C> {
+    fn clone(&self) -> Self {
+        Self { cache: self.cache.clone(), codec: PhantomData }
+    }
+}
+
+impl<T, C> fmt::Debug for TypedCache<T, C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("TypedCache").field(&self.cache).finish()
+    }
+}

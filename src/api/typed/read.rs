@@ -1,0 +1,142 @@
+//! Reads that decode their response, and their options.
+
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use crate::api::call::Method;
+use crate::api::operation::{Operation, Read, ReadQuery};
+use crate::api::read::{Get, RangeRead};
+use crate::api::txn::{BranchCommands, BranchOps, BranchResponses, impl_and_as_pair};
+use crate::error::Result;
+use crate::ids::Revision;
+use crate::mvcc::{Order, SortBy};
+
+/// A read that decodes the values in its response. It has the options of the untyped read.
+///
+/// Created by [`TypedStore::get`](crate::typed::TypedStore::get),
+/// [`range`](crate::typed::TypedStore::range) and [`cache`](crate::typed::TypedStore::cache).
+///
+/// A get or a range can also be an operation of a transaction. Its response is then a `Result`,
+/// because the transaction has committed even if a value cannot be decoded.
+///
+/// # Errors
+///
+/// The errors of the untyped read, and [`is_undecodable`](crate::Error::is_undecodable) if a value
+/// cannot be decoded.
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// use std::time::Duration;
+///
+/// let sizes = store.typed::<Vec<u32>>();
+/// let shoes = sizes.get("shoes").serializable().await?;
+/// let some = sizes.range(..).limit(10).timeout(Duration::from_secs(1)).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct TypedRead<R: Future, V> {
+    read: R,
+    decode: fn(R::Output) -> Result<V>,
+}
+
+impl<R: Future, V> TypedRead<R, V> {
+    pub(super) fn new(read: R, decode: fn(R::Output) -> Result<V>) -> Self {
+        Self { read, decode }
+    }
+}
+
+/// Defines options that call the method with the same name of the untyped read.
+macro_rules! forward_options {
+    ($untyped:ident: $($name:ident($($argument:ident: $type:ty)?)),+ $(,)?) => {$(
+        #[doc = concat!("Sets the option [`", stringify!($untyped), "::", stringify!($name), "`].")]
+        pub fn $name(self $(, $argument: $type)?) -> Self {
+            Self { read: self.read.$name($($argument)?), decode: self.decode }
+        }
+    )+};
+}
+
+impl<R, M: Method<Response = R>, V> TypedRead<Operation<R, M>, V> {
+    forward_options!(Operation: timeout(timeout: Duration));
+
+    /// Blocks the thread until the read completes.
+    ///
+    /// Do not call this on a thread of an async runtime: await the read there.
+    ///
+    /// # Errors
+    ///
+    /// See [`TypedRead`].
+    pub fn wait(self) -> Result<V> {
+        (self.decode)(self.read.wait())
+    }
+
+    /// Sets the timeout and blocks: the same as `.timeout(timeout).wait()`.
+    ///
+    /// # Errors
+    ///
+    /// See [`TypedRead`].
+    pub fn wait_timeout(self, timeout: Duration) -> Result<V> {
+        self.timeout(timeout).wait()
+    }
+}
+
+impl<R, Q: ReadQuery<Response = R>, V> TypedRead<Operation<R, Read<Q>>, V> {
+    forward_options!(Operation:
+        serializable(),
+        at_least(revision: Revision),
+        max_staleness(age: Duration),
+    );
+}
+
+impl<V> TypedRead<Get, V> {
+    forward_options!(Get: at(revision: Revision));
+}
+
+impl<V> TypedRead<RangeRead, V> {
+    forward_options!(RangeRead:
+        at(revision: Revision),
+        limit(keys: usize),
+        sort_by(by: SortBy),
+        order(order: Order),
+        min_mod_revision(revision: Revision),
+        max_mod_revision(revision: Revision),
+        min_create_revision(revision: Revision),
+        max_create_revision(revision: Revision),
+        count_only(),
+    );
+}
+
+impl<R: Future + Unpin, V> Future for TypedRead<R, V> {
+    type Output = Result<V>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<V>> {
+        let response = Pin::new(&mut self.read).poll(context);
+        response.map(|response| (self.decode)(response))
+    }
+}
+
+impl<R, V> BranchOps for TypedRead<R, V>
+where
+    R: BranchOps + Future<Output = Result<<R as BranchOps>::Response>>,
+{
+    type Response = Result<V>;
+
+    impl_and_as_pair!();
+
+    fn add_commands(&self, commands: &mut BranchCommands<'_>) -> Result<()> {
+        self.read.add_commands(commands)
+    }
+
+    fn take_response(&self, responses: &mut BranchResponses<'_>) -> Result<Result<V>> {
+        Ok((self.decode)(Ok(self.read.take_response(responses)?)))
+    }
+}
+
+impl<R: Future + fmt::Debug, V> fmt::Debug for TypedRead<R, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("TypedRead").field(&self.read).finish()
+    }
+}

@@ -1,0 +1,97 @@
+//! Typed values in a function that runs as a transaction.
+
+use std::fmt;
+use std::marker::PhantomData;
+
+use bytes::Bytes;
+
+use super::{Codec, Json, decode_value, encode};
+use crate::api::Transaction;
+use crate::error::Result;
+use crate::ids::LeaseId;
+use crate::mvcc::{IntoBytes, KeyRange};
+
+/// Reads and writes values of the type `T` in a [`Transaction`].
+///
+/// Created by [`Transaction::typed`] and [`Transaction::typed_with`].
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// let counted = store.transact(|tx| {
+///     let mut counters = tx.typed::<u64>();
+///     let visits = counters.get("visits")?.unwrap_or(0);
+///     counters.put("visits", &(visits + 1))
+/// });
+/// counted.await?;
+/// # Ok(())
+/// # }
+/// ```
+pub struct TypedTransaction<'t, 'a, T, C = Json> {
+    tx: &'t mut Transaction<'a>,
+    codec: PhantomData<fn() -> (T, C)>,
+}
+
+impl<'a> Transaction<'a> {
+    /// Returns a view of this transaction whose values have the type `T` and are stored as JSON.
+    pub fn typed<T>(&mut self) -> TypedTransaction<'_, 'a, T>
+    where
+        T: serde::Serialize + serde::de::DeserializeOwned,
+    {
+        self.typed_with()
+    }
+
+    /// Returns a view of this transaction whose values have the type `T`, encoded by `C`.
+    pub fn typed_with<T, C: Codec<T>>(&mut self) -> TypedTransaction<'_, 'a, T, C> {
+        TypedTransaction { tx: self, codec: PhantomData }
+    }
+}
+
+impl<T, C: Codec<T>> TypedTransaction<'_, '_, T, C> {
+    /// Returns the decoded value of a key.
+    ///
+    /// # Errors
+    ///
+    /// [`is_undecodable`](crate::Error::is_undecodable), and the errors of [`Transaction::get`].
+    pub fn get(&mut self, key: impl IntoBytes) -> Result<Option<T>> {
+        let key = key.into_bytes();
+        self.tx.get(key.clone())?.map(|value| Self::decode(&key, &value)).transpose()
+    }
+
+    /// Returns the keys and decoded values of a range, in order.
+    ///
+    /// # Errors
+    ///
+    /// [`is_undecodable`](crate::Error::is_undecodable), and the errors of [`Transaction::range`].
+    pub fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, T)>> {
+        let pairs = self.tx.range(range)?.into_iter();
+        pairs.map(|(key, value)| Self::decode(&key, &value).map(|value| (key, value))).collect()
+    }
+
+    /// Writes a key when the transaction commits.
+    ///
+    /// # Errors
+    ///
+    /// [`is_invalid`](crate::Error::is_invalid) for an empty key, or if the codec fails.
+    pub fn put(&mut self, key: impl IntoBytes, value: &T) -> Result<()> {
+        self.tx.put(key, encode::<T, C>(value)?)
+    }
+
+    /// Like [`put`](Self::put), but attaches the key to a lease.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`put`](Self::put) and [`Transaction::put_leased`].
+    pub fn put_leased(&mut self, key: impl IntoBytes, value: &T, lease: LeaseId) -> Result<()> {
+        self.tx.put_leased(key, encode::<T, C>(value)?, lease)
+    }
+
+    fn decode(key: &[u8], value: &[u8]) -> Result<T> {
+        decode_value::<T, C>(value, format_args!("the value of \"{}\"", key.escape_ascii()))
+    }
+}
+
+impl<T, C> fmt::Debug for TypedTransaction<'_, '_, T, C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("TypedTransaction").field(&self.tx).finish()
+    }
+}

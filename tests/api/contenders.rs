@@ -1,0 +1,99 @@
+//! Finding out why a lock is not granted.
+
+use std::time::Duration;
+
+use quorate::lock::{Contender, Contenders};
+use quorate::{Call, KeyRange, LeaseId, NodeId};
+
+use super::cluster::{TIMEOUT, TestCluster};
+
+const TTL: Duration = Duration::from_secs(60);
+
+/// Returns the names of the members of the holders and of the waiters.
+fn names(contenders: &Contenders) -> [String; 2] {
+    let name = |it: &Contender| it.member_name.clone().unwrap_or_else(|| "-".to_owned());
+    [&contenders.holders, &contenders.waiters].map(|list| list.iter().map(name).collect())
+}
+
+/// Runs a call in the background, and waits until its key exists.
+async fn enter<T: Send + 'static>(cluster: &TestCluster, call: Call<T>) {
+    let mut keys = cluster.store(0).watch(..).list().await.unwrap().watcher;
+    tokio::spawn(async move {
+        let _guard = call.await;
+        std::future::pending::<()>().await;
+    });
+    tokio::time::timeout(TIMEOUT, keys.next()).await.unwrap();
+}
+
+#[tokio::test]
+async fn rec_49_holders_and_waiters_are_listed_with_their_members() -> anyhow::Result<()> {
+    let cluster = TestCluster::open(3);
+    let [a, b, c] = [0, 1, 2].map(|member| cluster.store(member));
+    let (at_a, at_b, at_c) = (a.session(TTL).await?, b.session(TTL).await?, c.session(TTL).await?);
+    assert_eq!(a.lock("l").contenders().await?, Contenders::default());
+
+    let guard = b.lock("l").acquire(&at_b).await?;
+    enter(&cluster, c.lock("l").acquire(&at_c)).await;
+    enter(&cluster, a.lock("l").acquire_with_lease(a.grant(TTL).await?.id)).await;
+    let contenders = a.lock("l").contenders().await?;
+    assert_eq!(names(&contenders), ["b", "c-"]);
+    let Contender { member, lease, token, key, .. } = &contenders.holders[0];
+    assert_eq!((*member, *lease), (Some(cluster.id(1)), at_b.lease()));
+    assert_eq!((*token, key), (guard.token(), guard.key()));
+
+    enter(&cluster, c.rw_lock("rw").read(&at_c)).await;
+    enter(&cluster, a.rw_lock("rw").read(&at_a)).await;
+    enter(&cluster, b.rw_lock("rw").write(&at_b)).await;
+    enter(&cluster, c.rw_lock("rw").read(&at_c)).await;
+    assert_eq!(names(&b.rw_lock("rw").contenders().await?), ["ca", "bc"]);
+
+    for (store, session) in [(&b, &at_b), (&a, &at_a), (&c, &at_c)] {
+        enter(&cluster, store.semaphore("s", 2).acquire(session)).await;
+        enter(&cluster, store.election("e").campaign(session, "value")).await;
+    }
+    assert_eq!(names(&c.semaphore("s", 2).contenders().await?), ["ba", "c"]);
+    assert_eq!(names(&c.election("e").contenders().await?), ["b", "ac"]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn rec_49_a_timeout_names_the_holder() -> anyhow::Result<()> {
+    let cluster = TestCluster::open(3);
+    let (a, b) = (cluster.store(0), cluster.store(1));
+    let (at_a, at_b) = (a.session(TTL).await?, b.session(TTL).await?);
+    let _lock = b.lock("l").acquire(&at_b).await?;
+    let _writer = b.rw_lock("rw").write(&at_b).await?;
+    let _permit = b.semaphore("s", 1).acquire(&at_b).await?;
+    cluster.catch_up(0);
+    let short = Duration::from_millis(1);
+    let errors = [
+        a.lock("l").acquire(&at_a).timeout(short).await.unwrap_err(),
+        a.lock("l").acquire_with_lease(at_a.lease()).timeout(short).await.unwrap_err(),
+        a.election("l").campaign(&at_a, "").timeout(short).await.unwrap_err(),
+        a.rw_lock("rw").read(&at_a).timeout(short).await.unwrap_err(),
+        a.semaphore("s", 1).acquire(&at_a).wait_timeout(short).unwrap_err(),
+    ];
+    for error in errors {
+        let holder = format!("is held by member \"b\" (lease {}, token ", at_b.lease());
+        assert!(error.is_timeout() && error.to_string().contains(&holder), "{error}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_id_has_the_same_text_in_keys_errors_and_debug_output() -> anyhow::Result<()> {
+    let cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    let session = store.session(TTL).await?;
+    let (lease, member) = (session.lease(), cluster.id(0));
+    let _guard = store.lock("l").acquire(&session).await?;
+    let keys = store.range(KeyRange::prefix(format!("l/{lease}-{member}-"))).await?;
+    assert_eq!(keys.count, 1);
+    // `etcdctl` pads the id of a lease to 16 digits, but not that of a member.
+    assert_eq!(lease.to_string(), format!("{:016x}", lease.get()));
+    assert_eq!(format!("{member:?}"), format!("NodeId({:x})", member.get()));
+    assert_eq!(member.to_string().parse::<NodeId>()?, member);
+    let error = store.revoke(LeaseId::new(0xabc)).await.unwrap_err();
+    assert_eq!(error.to_string(), "lease abc does not exist");
+    Ok(())
+}

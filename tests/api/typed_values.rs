@@ -1,0 +1,99 @@
+//! Typed values in queues, caches and transactions.
+
+use std::collections::BTreeMap;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use quorate::{Compare, Order};
+use serde::{Deserialize, Serialize};
+
+use super::cluster::{TIMEOUT, TestCluster};
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Resize {
+    width: u32,
+}
+
+#[tokio::test]
+async fn a_typed_queue_delivers_values() -> anyhow::Result<()> {
+    let cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    let session = store.session(Duration::from_secs(60)).await?;
+    let (jobs, done) = (store.typed::<Resize>().priority_queue("jobs"), store.typed::<u32>());
+    jobs.enqueue(5, &Resize { width: 2 }).await?;
+    store.txn().then(jobs.enqueue(1, &Resize { width: 1 })).await?;
+    assert_eq!(jobs.len().await?, 2);
+    assert_eq!(tokio::spawn(jobs.dequeue()).await??.value.width, 1);
+    let job = jobs.claim(&session).await?;
+    let record = done.put("done", &job.value.width);
+    job.ack().then(record).await?;
+    assert_eq!(done.get("done").await?.unwrap().value, 2);
+    assert!(jobs.try_claim(&session).await?.is_none() && jobs.try_dequeue().await?.is_none());
+    Ok(())
+}
+
+#[tokio::test]
+async fn rec_48_an_item_that_cannot_be_decoded_is_not_lost() -> anyhow::Result<()> {
+    let cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    let session = store.session(Duration::from_secs(60)).await?;
+    let jobs = store.typed::<Resize>().queue("jobs");
+    jobs.untyped().enqueue("crop").await?;
+    assert!(jobs.dequeue().await.unwrap_err().is_undecodable());
+    assert!(jobs.claim(&session).timeout(TIMEOUT).await.unwrap_err().is_undecodable());
+    assert_eq!(jobs.untyped().dequeue().timeout(TIMEOUT).await?.value_str()?, "crop");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_typed_cache_decodes_reads_and_changes() -> anyhow::Result<()> {
+    let cluster = TestCluster::open(1);
+    let ports = cluster.store(0).scoped("ports/").typed::<u16>();
+    ports.put("web", &80).await?;
+    let cache = ports.cache(..).serializable().await?;
+    let (sender, changes) = mpsc::channel();
+    cache.on_change(move |_, port| {
+        sender.send(port.ok().map(|port| port.map(|port| port.value))).unwrap();
+    })?;
+    ports.store().put("ssh", "twenty-two").await?;
+    assert_eq!(cache.get("web")?.unwrap().value, 80);
+    assert!(cache.get("ssh").unwrap_err().is_undecodable());
+    ports.delete("ssh").await?;
+    assert_eq!((cache.range(..)?.len(), cache.len()?), (1, 1));
+    assert_eq!(changes.try_iter().collect::<Vec<_>>(), [Some(Some(80)), None, Some(None)]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn typed_requests_have_options_and_are_operations_of_transactions() -> anyhow::Result<()> {
+    let cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    let sizes = store.scoped("sizes/").typed::<Resize>();
+    let (small, large) = (Resize { width: 1 }, Resize { width: 9 });
+    let first = sizes.put("a", &small).await?.header.revision;
+    let done = store
+        .txn()
+        .when(Compare::value("sizes/a").equals(sizes.encode(&small)?))
+        .then((sizes.put("a", &large), sizes.put("b", &small), sizes.get("a")))
+        .await?;
+    let got = done.branch.then().unwrap().2?.unwrap();
+    assert_eq!((got.kv.key_str()?, &got.value), ("a", &large));
+
+    assert_eq!(sizes.get("a").at(first).serializable().await?.unwrap().value, small);
+    let last = sizes.range(..).order(Order::Descending).limit(1).timeout(TIMEOUT).await?;
+    assert_eq!((last.kvs[0].kv.key_str()?, last.more), ("b", true));
+
+    let sum = store.transact(|tx| -> quorate::Result<_> {
+        let all = tx.typed::<Resize>().range("sizes/".."sizes0")?;
+        tx.typed::<u32>().put("sum", &all.iter().map(|(_, size)| size.width).sum())?;
+        tx.typed::<u32>().get("sum")
+    });
+    assert_eq!(sum.await?.value, Some(10));
+
+    // JSON has no keys that are lists.
+    let (maps, map) = (store.typed::<BTreeMap<Vec<u8>, u8>>(), BTreeMap::from([(vec![1], 1)]));
+    assert!(store.txn().then(maps.put("map", &map)).await.unwrap_err().is_invalid());
+    assert!(maps.queue("maps").enqueue(&map).await.unwrap_err().is_invalid());
+    assert_eq!(store.range("map".."mb").await?.count, 0);
+    Ok(())
+}

@@ -14,7 +14,8 @@ pub use crate::managed_lease::{
 };
 pub use crate::membership::{ClusterView, ViewMember};
 pub use crate::mvcc::{
-    GcLimits, MvccReader, Query, RangePage, Record, RevisionBounds, RevisionPin,
+    GcLimits, LongRead, MvccReader, Query, RangePage, RangeScan, Record, RevisionBounds,
+    RevisionPin,
 };
 pub use crate::node::driver::{
     Driver, LogStorage, MAX_SNAPSHOT_JOBS, Mailbox, OpenedMember, SnapshotWorker,
@@ -65,10 +66,6 @@ use crate::{
 
 /// Private methods of public types. Import the traits to call them.
 pub trait ErrorInternals {
-    fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
-        Error::new(kind, message)
-    }
-
     fn invalid(message: impl Into<String>) -> Error {
         Error::invalid(message)
     }
@@ -96,15 +93,9 @@ pub trait ErrorInternals {
     fn future_revision(asked: Revision, current: Revision) -> Error {
         Error::future_revision(asked, current)
     }
-
-    fn with_unknown_outcome(self) -> Error;
 }
 
-impl ErrorInternals for Error {
-    fn with_unknown_outcome(self) -> Error {
-        Self::with_unknown_outcome(self)
-    }
-}
+impl ErrorInternals for Error {}
 
 pub fn key_value(record: Record) -> KeyValue {
     KeyValue::new(record)

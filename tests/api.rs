@@ -47,6 +47,8 @@ mod hanging;
 mod history;
 #[path = "api/invalid_requests.rs"]
 mod invalid_requests;
+#[path = "api/large_requests.rs"]
+mod large_requests;
 #[path = "api/leased_locks.rs"]
 mod leased_locks;
 #[path = "api/leases.rs"]

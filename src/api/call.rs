@@ -11,6 +11,7 @@
 mod background;
 mod method_call;
 mod notice;
+mod steps;
 
 use std::fmt;
 use std::future::Future;
@@ -22,6 +23,7 @@ use std::time::Duration;
 pub(crate) use self::background::{on_delivery, on_response};
 pub(crate) use self::method_call::{Method, MethodCall, PlainMethod, SubmitContext, Submitted};
 pub use self::notice::Notice;
+pub(crate) use self::steps::{Steps, yield_now};
 use super::kv::encode_command;
 use crate::api::Store;
 use crate::error::{Error, ErrorKind, Result};

@@ -12,6 +12,7 @@ use std::iter::FusedIterator;
 
 use super::operation::{Operation, Read, ReadQuery};
 use crate::api::Store;
+use crate::api::call::Steps;
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::{KeyRange, KeyValue, MvccReader, RevisionPin};
@@ -150,9 +151,9 @@ impl ReadQuery for ChunksQuery {
         Ok(())
     }
 
-    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<RangeChunks> {
+    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<RangeChunks>> {
         let pin = reader.pin(self.at)?;
-        Ok(RangeChunks {
+        Ok(Steps::Done(RangeChunks {
             store: store.clone(),
             range: self.range.clone(),
             limits: self.limits,
@@ -160,7 +161,7 @@ impl ReadQuery for ChunksQuery {
             after: None,
             next_keys: self.limits.max_keys.min(FIRST_CHUNK_KEYS),
             pin: Some(pin),
-        })
+        }))
     }
 }
 

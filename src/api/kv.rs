@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use std::mem;
 use std::sync::Arc;
 
-use super::call::{Method, SubmitContext, Submitted};
+use super::call::{Method, Steps, SubmitContext, Submitted};
 use super::operation::{Operation, Target};
 use super::quota;
 use super::response::{DeleteResponse, Header, PutResponse};
@@ -126,8 +126,8 @@ impl Method for PutMethod {
         context.write(&Command::Put(put))
     }
 
-    fn finish(&mut self, store: &Store, response: CommandResponse) -> Result<PutResponse> {
-        Self::convert_response(store, op_response("put", response)?)
+    fn finish(&mut self, store: &Store, response: CommandResponse) -> Result<Steps<PutResponse>> {
+        Self::convert_response(store, op_response("put", response)?).map(Steps::Done)
     }
 }
 
@@ -216,8 +216,12 @@ impl Method for DeleteMethod {
         context.write(&Command::Delete(self.full_command(context.store.scope())?))
     }
 
-    fn finish(&mut self, store: &Store, response: CommandResponse) -> Result<DeleteResponse> {
-        Self::convert_response(store, op_response("delete", response)?)
+    fn finish(
+        &mut self,
+        store: &Store,
+        response: CommandResponse,
+    ) -> Result<Steps<DeleteResponse>> {
+        Self::convert_response(store, op_response("delete", response)?).map(Steps::Done)
     }
 }
 

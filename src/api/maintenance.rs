@@ -1,13 +1,13 @@
 //! Compactions and hashes.
 
-use super::call::{Method, SubmitContext, Submitted};
+use super::call::{Method, Steps, SubmitContext, Submitted, yield_now};
 use super::kv::{encode_command, write_error};
 use super::operation::Operation;
 use super::response::{CompactResponse, HashResponse, Header};
 use crate::api::Store;
 use crate::error::Result;
 use crate::ids::Revision;
-use crate::mvcc::PinnedHistory;
+use crate::mvcc::{PinnedHistory, STEP_KEYS};
 use crate::node::node_api::Request;
 use crate::state_machine::{Command, CommandResponse};
 
@@ -77,10 +77,14 @@ impl Method for CompactMethod {
         context.submit(|response, timeout| Request::Compact { payload, timeout, response })
     }
 
-    fn finish(&mut self, store: &Store, response: CommandResponse) -> Result<CompactResponse> {
+    fn finish(
+        &mut self,
+        store: &Store,
+        response: CommandResponse,
+    ) -> Result<Steps<CompactResponse>> {
         match response {
             CommandResponse::Compacted { revision } => {
-                Ok(CompactResponse { header: Header::new(store, revision) })
+                Ok(Steps::Done(CompactResponse { header: Header::new(store, revision) }))
             }
             other => Err(write_error("compaction", other)),
         }
@@ -94,10 +98,10 @@ impl Method for CompactMethod {
 /// the same hash for the same revision. If the hashes differ, the data differs. Discarded versions
 /// are never included, even if their memory is not freed yet.
 ///
-/// The thread that polls the future or calls `wait` computes the hash, at about 1 GB/s and without
-/// yielding. If the history is long, do not use a thread that runs other futures. Reads and writes
-/// continue meanwhile. No leader is required. To make sure that the hash includes a recent write,
-/// set its revision with [`at`](HashRead::at).
+/// The thread that polls the future or calls `wait` computes the hash, at about 1 GB/s. The future
+/// lets other tasks run after every few thousand versions. Reads and writes continue meanwhile. No
+/// leader is required. To make sure that the hash includes a recent write, set its revision with
+/// [`at`](HashRead::at).
 ///
 /// # Errors
 ///
@@ -144,10 +148,17 @@ impl Method for HashMethod {
         context.submit(|response, _| Request::Pin { response })
     }
 
-    fn finish(&mut self, store: &Store, history: PinnedHistory) -> Result<HashResponse> {
-        let header = Header::new(store, history.revision());
-        let hash = history.hash(self.at)?;
-        let (revision, compacted) = (hash.revision, hash.compacted);
-        Ok(HashResponse { header, hash: hash.value, revision, compacted })
+    fn finish(&mut self, store: &Store, history: PinnedHistory) -> Result<Steps<HashResponse>> {
+        let (header, at) = (Header::new(store, history.revision()), self.at);
+        Ok(Steps::of(async move {
+            let mut progress = history.start_hash(at)?;
+            loop {
+                if let Some(hash) = progress.step(STEP_KEYS) {
+                    let (revision, compacted) = (hash.revision, hash.compacted);
+                    return Ok(HashResponse { header, hash: hash.value, revision, compacted });
+                }
+                yield_now().await;
+            }
+        }))
     }
 }

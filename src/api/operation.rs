@@ -9,16 +9,16 @@
 //! The options of an operation are methods for both kinds (`kv.rs`, `read.rs`).
 //!
 //! All reads have the same [`Method`]: [`Read`] waits until the state of this member is recent
-//! enough, and then runs its [`ReadQuery`] on the caller's thread.
+//! enough, and then runs its [`ReadQuery`] on the caller's thread, in steps if it is large.
 
 use std::fmt;
 use std::time::Duration;
 
-use super::call::{Method, MethodCall, SubmitContext, Submitted, impl_call};
+use super::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call, yield_now};
 use crate::api::Store;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
-use crate::mvcc::MvccReader;
+use crate::mvcc::{LongRead, MvccReader, ReadInSteps, STEP_KEYS};
 use crate::node::node_api::NodeApi;
 
 /// A request to a [`Store`], or an operation of a [transaction](crate::txn::Txn).
@@ -132,7 +132,32 @@ pub(crate) trait ReadQuery: Unpin {
     fn prepare(&mut self, store: &Store) -> Result<()>;
 
     /// Runs the query. The state is as recent as the caller requires. Called once.
-    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Self::Response>;
+    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<Self::Response>>;
+}
+
+/// Runs the first step of a read, and returns the others. `convert` receives the result.
+pub(crate) fn read_in_steps<Q, R>(
+    store: &Store,
+    reader: &MvccReader,
+    query: &Q,
+    convert: impl FnOnce(&Store, Q::Output) -> R + Send + 'static,
+) -> Result<Steps<R>>
+where
+    Q: ReadInSteps<Progress: Send> + Clone + Send + 'static,
+{
+    let mut read = LongRead::default();
+    if let Some(output) = read.step(query, reader, STEP_KEYS)? {
+        return Ok(Steps::Done(convert(store, output)));
+    }
+    let (store, query) = (store.clone(), query.clone());
+    Ok(Steps::of(async move {
+        loop {
+            yield_now().await;
+            if let Some(output) = read.step(&query, store.node().response_reader()?, STEP_KEYS)? {
+                return Ok(convert(&store, output));
+            }
+        }
+    }))
 }
 
 impl<Q> Read<Q> {
@@ -156,7 +181,7 @@ impl<Q: ReadQuery> Method for Read<Q> {
         context.read()
     }
 
-    fn finish(&mut self, store: &Store, (): ()) -> Result<Q::Response> {
+    fn finish(&mut self, store: &Store, (): ()) -> Result<Steps<Q::Response>> {
         let reader = store.node().response_reader()?;
         self.freshness.check(reader)?;
         self.query.run(store, reader)

@@ -7,11 +7,12 @@ use std::mem;
 
 use bytes::Bytes;
 
-use super::operation::{Operation, Read, ReadQuery, Target};
+use super::operation::{Operation, Read, ReadQuery, Target, read_in_steps};
 use super::response::{GetResponse, Header, RangeResponse};
 use super::scope::Scope;
 use super::txn::{OpMethod, mismatch_error};
 use crate::api::Store;
+use crate::api::call::Steps;
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::{KeyRange, MvccReader, Order, Query, RangePage, SortBy};
@@ -78,10 +79,11 @@ impl ReadQuery for GetQuery {
         Ok(())
     }
 
-    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<GetResponse> {
+    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<GetResponse>> {
         let (read_revision, kv) = reader.get(&self.key, self.at)?;
-        let header = Header::new(store, current_revision(reader, self.at, read_revision));
-        Ok(GetResponse { header, kv: kv.map(|kv| store.scope().strip_kv(kv)) })
+        // The header has the current revision, also for a read of an older one.
+        let header = Header::new(store, self.at.map_or(read_revision, |_| reader.revision()));
+        Ok(Steps::Done(GetResponse { header, kv: kv.map(|kv| store.scope().strip_kv(kv)) }))
     }
 }
 
@@ -103,6 +105,9 @@ impl OpMethod for Read<GetQuery> {
 /// The response is a consistent snapshot, however many keys it contains. The keys are in ascending
 /// order by default. The whole response is held in memory. If the range may be large, set a
 /// [`limit`](Operation::limit), or read it in chunks with [`Store::chunks`].
+///
+/// The read runs on the caller's thread. Its future lets other tasks run after every few thousand
+/// keys, and dropping it ends the read.
 ///
 /// The options take effect in this order, regardless of the order in which they are set: select the
 /// keys of the range at the revision, filter them, sort them, apply the limit, remove the values.
@@ -232,9 +237,11 @@ impl ReadQuery for Query {
         Ok(())
     }
 
-    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<RangeResponse> {
-        let page = reader.query(self)?;
-        Ok(range_response(store, current_revision(reader, self.at, page.revision), page))
+    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<RangeResponse>> {
+        let current = self.at.map(|_| reader.revision());
+        read_in_steps(store, reader, self, move |store, page| {
+            range_response(store, page.revision.max(current.unwrap_or_default()), page)
+        })
     }
 }
 
@@ -251,20 +258,5 @@ impl OpMethod for Read<Query> {
             }
             other => Err(mismatch_error(&other)),
         }
-    }
-}
-
-/// Returns the current revision of the store, for the response header of a read.
-///
-/// `at` is the requested revision, and `read_revision` is the revision that was read.
-fn current_revision(
-    reader: &MvccReader,
-    at: Option<Revision>,
-    read_revision: Revision,
-) -> Revision {
-    match at {
-        // The newest state was read, so the header has the same revision as the data.
-        None => read_revision,
-        Some(_) => reader.revision(),
     }
 }

@@ -13,7 +13,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use crate::api::Store;
-use crate::api::call::{Call, CallContext, Method, Notice, SubmitContext, Submitted};
+use crate::api::call::{Call, CallContext, Method, Notice, Steps, SubmitContext, Submitted};
 use crate::api::kv::{encode_command, write_error};
 use crate::api::lease::{effective_ttl, renew_command};
 use crate::api::operation::Operation;
@@ -108,13 +108,13 @@ impl Method for OpenMethod {
         context.submit(|response, timeout| Request::OpenLease { opening, timeout, response })
     }
 
-    fn finish(&mut self, store: &Store, opened: LeaseOpened) -> Result<Session> {
+    fn finish(&mut self, store: &Store, opened: LeaseOpened) -> Result<Steps<Session>> {
         match opened {
             LeaseOpened::Managed(unclaimed) => {
                 let lease = unclaimed.claim().ok_or_else(|| store.node().shutdown_error())?;
                 let session_ref = SessionRef { store: store.clone(), managed_lease: lease };
                 let owner = Arc::new(SessionOwner(session_ref.clone()));
-                Ok(Session { session_ref, _owner: Some(owner) })
+                Ok(Steps::Done(Session { session_ref, _owner: Some(owner) }))
             }
             LeaseOpened::Failed(response) => {
                 Err(write_error("request to open a session", response))

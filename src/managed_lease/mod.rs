@@ -85,8 +85,6 @@ pub struct LeaseInfo {
     pub granted_ttl: Duration,
     /// The remaining TTL. If it is 0, the lease is about to expire.
     pub remaining_ttl: Duration,
-    /// The attached keys, in order. Empty if they were not requested.
-    pub keys: Vec<Bytes>,
 }
 
 /// The identity of a managed lease.

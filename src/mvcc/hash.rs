@@ -1,9 +1,16 @@
 //! A hash for comparing the data of two members.
 
-use super::PinnedHistory;
+use super::query::resolve_revision;
+use super::{PinnedHistory, Record};
 use crate::codec::checksum;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::ids::Revision;
+
+/// Deciding whether a record is garbage costs as much as examining this many keys.
+const SEARCH_COST: usize = 8;
+
+/// A record costs one more key for each this many bytes.
+const HASHED_BYTES_PER_KEY: usize = 256;
 
 /// The hash of a member's data, with the revisions that it covers.
 ///
@@ -17,26 +24,64 @@ pub struct DataHash {
 }
 
 impl PinnedHistory {
-    /// Hashes all records at or before `at`, in order. `None` or 0 stands for the newest revision.
+    /// Starts to hash all records at or before `at`. `None` or 0 stands for the newest revision.
     ///
     /// Records that the compaction discards are left out, whether they are garbage collected or
     /// not. A tombstone exactly at the compacted revision is left out too, as in etcd. The hash
     /// uses quorate's own record format and the checksum of its files, so it cannot be compared
     /// with an etcd hash.
+    pub fn start_hash(&self, at: Option<Revision>) -> Result<HashProgress<'_>> {
+        let compacted = self.compacted();
+        let revision = resolve_revision(at, compacted, self.revision())?;
+        Ok(HashProgress {
+            hash: DataHash { value: 0, revision, compacted },
+            search: Box::new(self.find_garbage().fuse()),
+            garbage: Vec::new(),
+            records: Box::new(self.all_records()),
+        })
+    }
+
+    /// Returns the hash of [`start_hash`](Self::start_hash) at once.
+    #[cfg(any(test, feature = "internals"))]
     pub fn hash(&self, at: Option<Revision>) -> Result<DataHash> {
-        let (current, compacted) = (self.revision(), self.compacted());
-        let revision = at.filter(|at| at.get() > 0).unwrap_or(current);
-        if let Some(compacted) = compacted.filter(|compacted| revision < *compacted) {
-            return Err(Error::compacted(revision, compacted));
+        let mut progress = self.start_hash(at)?;
+        loop {
+            if let Some(hash) = progress.step(usize::MAX) {
+                return Ok(hash);
+            }
         }
-        if revision > current {
-            return Err(Error::future_revision(revision, current));
+    }
+}
+
+/// A hash that is computed in steps: first the search for garbage, then the records in order.
+pub struct HashProgress<'a> {
+    hash: DataHash,
+    search: Box<dyn Iterator<Item = bool> + Send + 'a>,
+    /// Whether each of the next records is garbage. The next one is last.
+    garbage: Vec<bool>,
+    records: Box<dyn Iterator<Item = &'a Record> + Send + 'a>,
+}
+
+impl HashProgress<'_> {
+    /// Does as much work as examining `budget` keys. Returns the hash if it is complete.
+    pub fn step(&mut self, mut budget: usize) -> Option<DataHash> {
+        let DataHash { revision, compacted, .. } = self.hash;
+        while budget > 0 {
+            if let Some(is_garbage) = self.search.next() {
+                self.garbage.push(is_garbage);
+                budget = budget.saturating_sub(SEARCH_COST);
+                continue;
+            }
+            let Some(record) = self.records.next().filter(|record| record.main() <= revision)
+            else {
+                return Some(self.hash);
+            };
+            let is_garbage = self.garbage.pop() == Some(true);
+            if !(is_garbage || (record.is_tombstone() && Some(record.main()) == compacted)) {
+                self.hash.value = checksum(self.hash.value, record.as_bytes());
+            }
+            budget = budget.saturating_sub(1 + record.size() / HASHED_BYTES_PER_KEY);
         }
-        let value = self
-            .records()
-            .take_while(|record| record.main() <= revision)
-            .filter(|record| !(record.is_tombstone() && Some(record.main()) == compacted))
-            .fold(0, |hash, record| checksum(hash, record.as_bytes()));
-        Ok(DataHash { value, revision, compacted })
+        None
     }
 }

@@ -53,7 +53,7 @@ pub(super) struct IndexReplaced;
 /// The range, starting point and direction of a walk over the leaves, see [`KeyIndex::walk`].
 pub(super) struct WalkRange<'a> {
     range: &'a KeyRange,
-    /// Keys up to and including this one are skipped.
+    /// The keys up to and including this one, in the order of the walk, are skipped.
     after: Option<&'a [u8]>,
     /// The order in which the keys are visited.
     order: Order,
@@ -68,8 +68,9 @@ impl<'a> WalkRange<'a> {
         Self { range, after: None, order }
     }
 
-    pub(super) fn after(range: &'a KeyRange, after: Option<&'a [u8]>) -> Self {
-        Self { after: after.filter(|after| *after >= range.start()), ..Self::new(range) }
+    /// Skips the keys up to and including `key`, in the order of the walk.
+    pub(super) fn after(self, key: Option<&'a [u8]>) -> Self {
+        Self { after: key, ..self }
     }
 }
 
@@ -158,8 +159,10 @@ impl KeyIndex {
             end = Some(successor(key).into());
         }
         let mut start = Cow::Borrowed(span.range.start());
-        if let Some(key) = span.after {
-            start = successor(key).into();
+        match (span.after, span.order) {
+            (Some(key), Order::Ascending) => start = start.max(successor(key).into()),
+            (Some(key), Order::Descending) if span.range.contains(key) => end = Some(key.into()),
+            _ => {}
         }
         let mut epoch = None;
         while end.as_ref().is_none_or(|end| start.as_ref() < end.as_ref()) {

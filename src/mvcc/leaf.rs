@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::older_versions::{KeyHistory, OlderVersions};
 use super::record::{Position, Record, Stamp};
+use super::scan::ReadPoint;
 use crate::ids::Revision;
 
 /// The maximum number of keys in a leaf.
@@ -64,6 +65,19 @@ impl<'a> KeyVersions<'a> {
         older.get(visible.checked_sub(1)?).filter(|record| !record.is_tombstone())
     }
 
+    /// Returns the version that a read at `at` sees, which can be in the middle of a revision.
+    fn live_at_point(self, at: ReadPoint) -> Option<&'a Record> {
+        if at.changes == 0 {
+            return self.live_at(at.revision);
+        }
+        let next = at.revision.next();
+        let changes = self.versions((next, 0));
+        match changes.take_while(|record| record.position() < (next, at.changes)).last() {
+            Some(changed) => Some(changed).filter(|record| !record.is_tombstone()),
+            None => self.live_at(at.revision),
+        }
+    }
+
     /// Returns all versions from position `first` on, in ascending order.
     pub(super) fn versions(self, first: Position) -> impl Iterator<Item = &'a Record> {
         let older = self.older.get(self.at).into_iter().flat_map(move |older| {
@@ -72,11 +86,11 @@ impl<'a> KeyVersions<'a> {
         older.chain(Some(&self.slot.newest).filter(|newest| newest.position() >= first))
     }
 
-    fn is_live_at(self, at: Revision) -> bool {
-        if self.slot.stamp.main() <= at.get() {
+    fn is_live_at(self, at: ReadPoint) -> bool {
+        if self.slot.stamp.main() <= at.revision.get() {
             return self.slot.stamp.is_live();
         }
-        self.live_at(at).is_some()
+        self.live_at_point(at).is_some()
     }
 }
 
@@ -284,13 +298,14 @@ impl Leaf {
     pub(super) fn live_records(
         &self,
         span: Range<usize>,
-        at: Revision,
+        at: impl Into<ReadPoint>,
     ) -> impl DoubleEndedIterator<Item = &Record> {
-        self.slots(span).filter_map(move |slot| slot.live_at(at))
+        let at = at.into();
+        self.slots(span).filter_map(move |slot| slot.live_at_point(at))
     }
 
     /// Counts the slots in `span` that are live at `at`. Reads as few records as possible.
-    pub(super) fn count_live(&self, span: Range<usize>, at: Revision) -> usize {
+    pub(super) fn count_live(&self, span: Range<usize>, at: ReadPoint) -> usize {
         self.slots(span).filter(|slot| slot.is_live_at(at)).count()
     }
 

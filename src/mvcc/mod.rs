@@ -102,8 +102,8 @@
 //! - All readers update the same memory word, the reader count of the tree's lock. On dozens of
 //!   cores, this limits the throughput of reads.
 //! - There is no lease table here: a record only stores the id of its lease.
-//! - A range read that sorts by anything but the key, or that has filters, first collects all keys
-//!   of the range.
+//! - A range read that sorts by anything but the key examines all keys of the range, regardless of
+//!   its limit.
 
 mod changes;
 mod compact;
@@ -115,6 +115,7 @@ mod key_value;
 mod keys;
 mod leaf;
 mod live_count;
+mod long_read;
 mod older_versions;
 mod pinned;
 mod pins;
@@ -122,6 +123,7 @@ mod query;
 mod read;
 mod record;
 mod restore;
+mod scan;
 mod sizes;
 mod sort;
 #[cfg(test)]
@@ -141,11 +143,13 @@ pub use self::compact::GcLimits;
 pub use self::key_value::KeyValue;
 pub(crate) use self::key_value::decode_text;
 pub use self::keys::{IntoBytes, KeyRange};
+pub use self::long_read::{DeferredRange, LongRead, ReadInSteps, STEP_KEYS};
 pub use self::pinned::PinnedHistory;
 pub use self::pins::RevisionPin;
 pub use self::query::{Order, Query, RangePage, RevisionBounds, SortBy};
 pub use self::read::MvccReader;
 pub use self::record::{Position, Record, RecordPages};
+pub use self::scan::RangeScan;
 pub use self::view::{MvccView, ReadError};
 use self::write::SuspendedTxn;
 pub use self::write::WriteTxn;

@@ -19,6 +19,8 @@ pub struct PinnedHistory {
     records: PinnedRecords,
     revision: Revision,
     compacted: Option<Revision>,
+    /// Whether `records` is known to contain no garbage.
+    is_clean: bool,
     /// The indexes of the garbage in `records`. Computed on first use.
     garbage: OnceLock<BitSet>,
 }
@@ -31,11 +33,7 @@ impl PinnedHistory {
         compacted: Option<Revision>,
         is_clean: bool,
     ) -> Self {
-        let garbage = OnceLock::new();
-        if is_clean {
-            drop(garbage.set(BitSet::default()));
-        }
-        Self { records, revision, compacted, garbage }
+        Self { records, revision, compacted, is_clean, garbage: OnceLock::new() }
     }
 
     /// Returns the newest revision.
@@ -64,29 +62,31 @@ impl PinnedHistory {
     }
 
     fn garbage(&self) -> &BitSet {
-        self.garbage.get_or_init(|| self.find_garbage())
+        self.garbage.get_or_init(|| {
+            let mut garbage = BitSet::default();
+            let indexes = (0..self.records.len()).rev().zip(self.find_garbage());
+            indexes.filter(|(_, is_garbage)| *is_garbage).for_each(|(at, _)| garbage.insert(at));
+            garbage
+        })
     }
 
-    /// Finds the garbage in `records`.
+    /// Returns all records by position, including garbage.
+    pub(super) fn all_records(&self) -> impl Iterator<Item = &Record> {
+        self.records.iter()
+    }
+
+    /// Returns whether each record is garbage, from the newest on. Empty if there is no garbage.
     ///
-    /// Scans from the newest record to the oldest. At or before the compacted revision, only the
-    /// newest record of each key is kept, unless it is a tombstone before that revision.
-    fn find_garbage(&self) -> BitSet {
-        let mut garbage = BitSet::default();
-        let Some(at) = self.compacted else { return garbage };
+    /// At or before the compacted revision, only the newest record of each key is kept, unless it
+    /// is a tombstone before that revision.
+    pub(super) fn find_garbage(&self) -> impl Iterator<Item = bool> {
+        let at = self.compacted.filter(|_| !self.is_clean);
         let mut seen = BTreeSet::new();
-        let mut index = self.records.len();
-        for record in self.records.iter().rev() {
-            index = index.saturating_sub(1);
-            if record.main() > at {
-                continue;
-            }
-            let is_newest = seen.insert(record.key());
-            if !is_newest || (record.is_tombstone() && record.main() < at) {
-                garbage.insert(index);
-            }
-        }
-        garbage
+        self.records.iter().rev().map_while(move |record| {
+            let at = at?;
+            let is_discarded = || record.is_tombstone() && record.main() < at;
+            Some(record.main() <= at && (!seen.insert(record.key()) || is_discarded()))
+        })
     }
 }
 

@@ -113,6 +113,18 @@ impl RevisionPin {
         self.revision
     }
 
+    pub(super) fn index(&self) -> &KeyIndex {
+        &self.index
+    }
+
+    /// Fails if GC may have freed records that a read at `at` needs. Call this after the read.
+    pub(super) fn check(&self, at: Revision) -> Result<()> {
+        if self.index.pins.is_available(at) {
+            return Ok(());
+        }
+        Err(Error::compacted(at, self.index.compacted().unwrap_or_default()))
+    }
+
     /// Reads at the pinned revision, even if it has been compacted meanwhile.
     pub(super) fn read<T>(
         &self,
@@ -120,16 +132,29 @@ impl RevisionPin {
     ) -> Result<T> {
         loop {
             let found = read(&self.index, self.revision);
-            if !self.index.pins.is_available(self.revision) {
-                let compacted = self.index.compacted().unwrap_or_default();
-                return Err(Error::compacted(self.revision, compacted));
-            }
+            self.check(self.revision)?;
             if let Ok(found) = found {
                 return Ok(found);
             }
         }
     }
 }
+
+impl Clone for RevisionPin {
+    fn clone(&self) -> Self {
+        *self.index.pins.counts.lock().entry(self.revision).or_default() += 1;
+        Self { index: Arc::clone(&self.index), revision: self.revision }
+    }
+}
+
+/// Pins are equal if they pin the same revision, also of different members.
+impl PartialEq for RevisionPin {
+    fn eq(&self, other: &Self) -> bool {
+        self.revision == other.revision
+    }
+}
+
+impl Eq for RevisionPin {}
 
 impl Drop for RevisionPin {
     fn drop(&mut self) {

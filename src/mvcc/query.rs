@@ -4,9 +4,7 @@
 //! limit therefore applies to the keys that pass the filters, in the requested order. The count
 //! always covers the whole range.
 
-use std::cmp::Ordering;
-
-use super::KeyValue;
+use super::{KeyValue, Record};
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::KeyRange;
@@ -100,68 +98,20 @@ impl Query {
         self.range.check()
     }
 
-    /// Returns whether the query returns keys in index order, in either direction, without filters.
-    ///
-    /// The read can then stop collecting keys at the limit.
-    pub(super) fn is_index_order(&self) -> bool {
-        self.sort == SortBy::Key && !self.has_filters()
-    }
-
-    fn has_filters(&self) -> bool {
+    pub(super) fn has_filters(&self) -> bool {
         let none = RevisionBounds::default();
         (self.mod_revision, self.create_revision) != (none, none)
     }
 
     /// Returns whether the key passes the filters.
-    pub(super) fn matches_filters(&self, kv: &KeyValue) -> bool {
-        self.mod_revision.contains(kv.mod_revision())
-            && self.create_revision.contains(kv.create_revision())
+    pub(super) fn matches_filters(&self, record: &Record) -> bool {
+        self.mod_revision.contains(record.main())
+            && self.create_revision.contains(record.create_revision())
     }
 
-    /// Compares two keys in the requested order. Ties are in ascending order of the key.
-    fn compare(&self, a: &KeyValue, b: &KeyValue) -> Ordering {
-        let by = match self.sort {
-            SortBy::Key => a.key().cmp(b.key()),
-            SortBy::Version => a.version().cmp(&b.version()),
-            SortBy::CreateRevision => a.create_revision().cmp(&b.create_revision()),
-            SortBy::ModRevision => a.mod_revision().cmp(&b.mod_revision()),
-            SortBy::Value => a.value().cmp(b.value()),
-        };
-        match self.order {
-            Order::Ascending => by,
-            Order::Descending => by.reverse(),
-        }
-        .then_with(|| a.key().cmp(b.key()))
-    }
-
-    /// Sorts and limits the keys that pass the filters. `count` is the number of keys in the range.
-    pub(super) fn build_page(
-        &self,
-        revision: Revision,
-        mut kvs: Vec<KeyValue>,
-        count: u64,
-    ) -> RangePage {
-        let limit = if self.limit == 0 { usize::MAX } else { self.limit };
-        let more = kvs.len() > limit;
-        if self.sort != SortBy::Key {
-            if more {
-                kvs.select_nth_unstable_by(limit, |a, b| self.compare(a, b));
-                kvs.truncate(limit);
-            }
-            kvs.sort_unstable_by(|a, b| self.compare(a, b));
-        } else if self.order == Order::Descending {
-            kvs.reverse();
-        }
-        kvs.truncate(limit);
-        self.hide_values(RangePage { revision, kvs, more, count })
-    }
-
-    /// Hides the values if only keys were requested.
-    pub(super) fn hide_values(&self, mut page: RangePage) -> RangePage {
-        if self.keys_only {
-            page.kvs = page.kvs.into_iter().map(KeyValue::without_value).collect();
-        }
-        page
+    /// Hides the value if only keys were requested.
+    pub(super) fn hide_value(&self, kv: KeyValue) -> KeyValue {
+        if self.keys_only { kv.without_value() } else { kv }
     }
 }
 

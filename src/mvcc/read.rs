@@ -1,18 +1,13 @@
 //! Reads on any thread, concurrent with the writer.
 
-use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use smallvec::SmallVec;
-
+use super::KeyValue;
 use super::index::{IndexReplaced, KeyIndex, WalkRange};
-use super::leaf::{LEAF_SLOTS, Leaf};
-use super::live_count::LiveCount;
 use super::pins::RevisionPin;
-use super::query::{Order, Query, RangePage};
-use super::tree::Visitor;
+use super::query::{Query, RangePage};
+use super::scan::RangeScan;
 use super::view::{MvccView, ReadError};
-use super::{KeyValue, Record};
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::KeyRange;
@@ -60,9 +55,9 @@ impl MvccReader {
         Ok((revision, record.map(KeyValue::new)))
     }
 
-    /// Runs a range query.
+    /// Runs a range query at once. [`LongRead`](super::LongRead) runs it in steps.
     pub fn query(&self, query: &Query) -> Result<RangePage> {
-        Ok(self.index.read(query.at, |at| run_query(&self.index, query, at))?.1)
+        Ok(self.index.read(query.at, |at| RangeScan::run(&self.index, query, at))?.1)
     }
 
     /// Runs several reads on the newest state.
@@ -90,7 +85,8 @@ impl MvccReader {
     /// Returns the revision that was read and the number of live keys in `range`.
     #[cfg(any(test, feature = "internals"))]
     pub fn count(&self, range: &KeyRange, at: Option<Revision>) -> Result<(Revision, u64)> {
-        self.index.read(at, |at| count_keys(&self.index, range, at))
+        let page = self.query(&Query { at, count_only: true, ..Query::new(range.clone()) })?;
+        Ok((page.revision, page.count))
     }
 }
 
@@ -105,98 +101,8 @@ impl RevisionPin {
         after: Option<&[u8]>,
         max_keys: usize,
     ) -> Result<Vec<KeyValue>> {
-        self.read(|index, at| {
-            let mut collector = KeyCollector::new(at, max_keys, Order::Ascending);
-            collector.counts_all = false;
-            index.walk(&WalkRange::after(range, after), at, &mut collector)?;
-            Ok(collector.kvs)
-        })
+        let span = WalkRange::new(range).after(after);
+        let records = self.read(|index, at| index.live_records(&span, at, max_keys))?;
+        Ok(records.into_iter().map(KeyValue::new).collect())
     }
-}
-
-/// Runs a query at a readable revision.
-pub(super) fn run_query(
-    index: &KeyIndex,
-    query: &Query,
-    at: Revision,
-) -> Result<RangePage, IndexReplaced> {
-    if query.count_only {
-        let count = count_keys(index, &query.range, at)?;
-        return Ok(RangePage { revision: at, kvs: Vec::new(), more: false, count });
-    }
-    if query.is_index_order() {
-        let limit = if query.limit == 0 { usize::MAX } else { query.limit };
-        let mut collector = KeyCollector::new(at, limit, query.order);
-        index.walk(&WalkRange::ordered(&query.range, query.order), at, &mut collector)?;
-        let KeyCollector { kvs, count, .. } = collector;
-        let more = count > u64::try_from(kvs.len()).unwrap_or(u64::MAX);
-        return Ok(query.hide_values(RangePage { revision: at, kvs, more, count }));
-    }
-    let (mut kvs, mut count) = (Vec::new(), 0);
-    index.walk(&WalkRange::new(&query.range), at, &mut |leaf: &Leaf, slots| {
-        let live = leaf.live_records(slots, at).inspect(|_| add_keys(&mut count, 1));
-        kvs.extend(live.cloned().map(KeyValue::new).filter(|kv| query.matches_filters(kv)));
-        ControlFlow::Continue(())
-    })?;
-    Ok(query.build_page(at, kvs, count))
-}
-
-fn count_keys(index: &KeyIndex, range: &KeyRange, at: Revision) -> Result<u64, IndexReplaced> {
-    let mut collector = KeyCollector::new(at, 0, Order::Ascending);
-    index.walk(&WalkRange::new(range), at, &mut collector)?;
-    Ok(collector.count)
-}
-
-/// Collects the first keys of a walk at one revision. Keys beyond the limit are only counted.
-struct KeyCollector {
-    at: Revision,
-    /// The number of keys still to collect.
-    remaining: usize,
-    order: Order,
-    kvs: Vec<KeyValue>,
-    count: u64,
-    /// Whether to count the keys beyond the limit. If not, the walk ends at the limit.
-    counts_all: bool,
-}
-
-impl KeyCollector {
-    fn new(at: Revision, limit: usize, order: Order) -> Self {
-        let kvs = Vec::with_capacity(if limit == usize::MAX { 0 } else { limit.min(1024) });
-        Self { at, remaining: limit, order, kvs, count: 0, counts_all: true }
-    }
-}
-
-impl Visitor for KeyCollector {
-    fn visit_leaf(&mut self, leaf: &Leaf, slots: Range<usize>) -> ControlFlow<()> {
-        let live = leaf.live_records(slots.clone(), self.at);
-        let mut records = SmallVec::<[&Record; LEAF_SLOTS]>::new();
-        match self.order {
-            _ if self.remaining == 0 => {}
-            Order::Ascending => records.extend(live.take(self.remaining)),
-            Order::Descending => records.extend(live.rev().take(self.remaining)),
-        }
-        // A slice has a known length, so `extend` builds each `KeyValue` in place. With `live`, it
-        // copies each one from the stack, which takes longer than the clone.
-        self.kvs.extend(records.iter().map(|&record| KeyValue::new(record.clone())));
-        let taken = records.len();
-        self.remaining = self.remaining.saturating_sub(taken);
-        add_keys(
-            &mut self.count,
-            if self.remaining > 0 { taken } else { leaf.count_live(slots, self.at) },
-        );
-        if self.remaining > 0 || self.counts_all {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
-    }
-
-    fn visit_node(&mut self, count: &LiveCount) -> bool {
-        let live = count.live_at(self.at).filter(|_| self.remaining == 0);
-        live.map(|live| add_keys(&mut self.count, live)).is_some()
-    }
-}
-
-fn add_keys(count: &mut u64, keys: usize) {
-    *count = count.saturating_add(u64::try_from(keys).unwrap_or(u64::MAX));
 }

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use super::index::{IndexReplaced, KeyIndex, WalkRange};
 use super::leaf::Leaf;
 use super::query::{Query, RangePage, resolve_revision};
-use super::read::run_query;
+use super::scan::RangeScan;
 use super::{KeyValue, Record};
 use crate::error::{Error, Result};
 use crate::ids::Revision;
@@ -13,7 +13,7 @@ use crate::mvcc::KeyRange;
 
 /// The state of the store at one revision. Concurrent writes do not change it.
 pub struct MvccView<'a> {
-    index: &'a KeyIndex,
+    pub(super) index: &'a KeyIndex,
     at: Revision,
     compacted: Option<Revision>,
 }
@@ -70,28 +70,23 @@ impl<'a> MvccView<'a> {
     /// Runs a query on this state or on an older one.
     pub fn query(&self, query: &Query) -> Result<RangePage, ReadError> {
         let at = self.resolve_revision(query.at).map_err(ReadError::Unreadable)?;
-        Ok(run_query(self.index, query, at)?)
+        Ok(RangeScan::run(self.index, query, at)?)
     }
 
-    /// Returns whether `test` holds for all live keys of a range, or `None` if there are none.
-    pub fn all_match(
+    /// Calls `visit` with the live keys of a range after the key `after`, until it breaks.
+    pub fn for_each_live(
         &self,
         range: &KeyRange,
-        test: impl Fn(&Record) -> bool,
-    ) -> Result<Option<bool>, ReadError> {
-        if let Some(key) = range.single() {
-            return Ok(self.index.get(key, self.at).as_ref().map(test));
+        after: Option<&[u8]>,
+        mut visit: impl FnMut(&Record) -> ControlFlow<()>,
+    ) -> Result<(), ReadError> {
+        if let (Some(key), None) = (range.single(), after) {
+            let _ = self.index.get(key, self.at).iter().try_for_each(visit);
+            return Ok(());
         }
-        let mut all = None;
-        self.index.walk(&WalkRange::new(range), self.at, &mut |leaf: &Leaf, slots| {
-            for record in leaf.live_records(slots, self.at) {
-                all = Some(test(record));
-                if all == Some(false) {
-                    return ControlFlow::Break(());
-                }
-            }
-            ControlFlow::Continue(())
-        })?;
-        Ok(all)
+        let span = WalkRange::new(range).after(after);
+        Ok(self.index.walk(&span, self.at, &mut |leaf: &Leaf, slots| {
+            leaf.live_records(slots, self.at).try_for_each(&mut visit)
+        })?)
     }
 }

@@ -2,7 +2,9 @@
 
 use super::index::WalkRange;
 use super::record::{Record, RecordFields};
-use super::{KeyValue, Mvcc, MvccView};
+use super::scan::ReadPoint;
+use super::{DeferredRange, KeyValue, Mvcc, MvccView, Query, RevisionPin};
+use crate::error::Result;
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::KeyRange;
 
@@ -99,6 +101,21 @@ impl<'a> WriteTxn<'a> {
     /// Returns a view of the state that includes the changes of this transaction.
     pub fn view(&self) -> MvccView<'_> {
         self.mvcc.view()
+    }
+
+    /// Returns a read of the state as it is now, which another thread can run later.
+    ///
+    /// Fails if the query requests a revision that cannot be read.
+    pub fn defer(&self, query: Query) -> Result<DeferredRange> {
+        let at = match self.view().resolve_revision(query.at)? {
+            at if at == self.main => {
+                ReadPoint { revision: Revision::new(at.get() - 1), changes: self.sub }
+            }
+            at => at.into(),
+        };
+        let index = &self.mvcc.index;
+        let pin = RevisionPin::new(index, Some(at.revision.min(index.published())))?;
+        Ok(DeferredRange { query, at, pin })
     }
 
     /// Ends the transaction. Returns its revision, or the previous one if it changed nothing.

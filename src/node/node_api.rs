@@ -13,7 +13,8 @@ use crate::ids::{ClusterId, Index, LeaseId, NodeId, Revision, Term};
 use crate::managed_lease::{LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases};
 use crate::membership::{ClusterView, MemberList};
 use crate::mvcc::{KeyRange, MvccReader, PinnedHistory};
-use crate::state_machine::CommandResponse;
+use crate::state_machine::lease::LeasePage;
+use crate::state_machine::{CommandResponse, LeaseKeys};
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::oneshot;
 use crate::time::Instant;
@@ -49,10 +50,10 @@ pub enum Request {
         scope: Bytes,
         with_keys: bool,
         timeout: Duration,
-        response: ResponseSender<(Revision, Option<LeaseInfo>)>,
+        response: ResponseSender<LeaseState>,
     },
-    /// Returns the leases in `scope` (a key prefix) that this member knows, in order of expiry.
-    ListLeases { scope: Bytes, response: ResponseSender<(Revision, Vec<LeaseId>)> },
+    /// Returns a page of the leases in `scope` (a key prefix) that this member knows.
+    ListLeases { scope: Bytes, after: LeaseId, response: ResponseSender<(Revision, LeasePage)> },
     /// Returns the keys and values of the attributes in a range, as this member knows them.
     ListAttributes { range: KeyRange, response: ResponseSender<Vec<(Bytes, Bytes)>> },
     /// Returns the members that this member knows.
@@ -67,6 +68,14 @@ pub enum Request {
     EndSessions { response: ResponseSender<()> },
     /// Transfers leadership to another member.
     Transfer { to: NodeId, timeout: Duration, response: ResponseSender<()> },
+}
+
+/// The response to [`Request::LeaseInfo`].
+#[derive(Debug)]
+pub struct LeaseState {
+    pub revision: Revision,
+    pub info: Option<LeaseInfo>,
+    pub keys: LeaseKeys,
 }
 
 /// What the calling thread does after submitting a request.

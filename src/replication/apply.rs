@@ -11,7 +11,8 @@
 //! An iteration applies entries until it has made
 //! [`MAX_CHANGES`](crate::state_machine::MAX_CHANGES) changes to the store. Each entry counts as
 //! one additional change. The last entry can exceed the limit, so an iteration makes less than
-//! twice as many changes.
+//! twice as many changes. An iteration also ends after it has examined as many keys as one entry
+//! may.
 
 use std::collections::VecDeque;
 
@@ -25,7 +26,7 @@ use super::{LeadershipTransfer, Replica};
 use crate::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, Revision, Term};
-use crate::state_machine::CommandResponse;
+use crate::state_machine::{CommandResponse, KEYS_PER_CHANGE};
 use crate::time::Instant;
 
 /// The committed entries that are not applied yet, and the progress of this iteration.
@@ -35,6 +36,8 @@ pub struct ApplyQueue {
     committed: VecDeque<(Entry, Option<ConfState>)>,
     /// The number of changes to the store in this event-loop iteration, plus one for each entry.
     pub work_done: usize,
+    /// The number of keys that the entries of this iteration have examined.
+    examined: usize,
     /// Some applied changes are not visible to readers yet.
     has_unpublished: bool,
 }
@@ -47,6 +50,10 @@ impl ApplyQueue {
     /// Frees the memory that a burst has left.
     pub fn shrink(&mut self) {
         self.committed.shrink_to(KEPT_QUEUE_ITEMS);
+    }
+
+    pub fn start_iteration(&mut self) {
+        (self.work_done, self.examined) = (0, 0);
     }
 }
 
@@ -109,7 +116,7 @@ impl Replica {
         self.consensus.drain(&mut self.effects)?;
         self.execute_effects()?;
         while self.has_unapplied() {
-            self.apply_queue.work_done = 0;
+            self.apply_queue.start_iteration();
             self.apply_committed()?;
         }
         self.publish();
@@ -157,9 +164,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Applies committed entries in order, until this iteration has made enough changes.
+    /// Applies committed entries in order, until this iteration has done enough work.
     pub(super) fn apply_committed(&mut self) -> Result<()> {
         while self.apply_queue.work_done < self.cx.settings.max_changes
+            && self.apply_queue.examined < self.cx.settings.max_changes * KEYS_PER_CHANGE
             && let Some((entry, conf)) = self.apply_queue.committed.pop_front()
         {
             let versions = self.machine.mvcc().stats().versions;
@@ -187,6 +195,7 @@ impl Replica {
         let previous = self.machine.mvcc().revision();
         let version = self.machine.members().version();
         let applied = self.machine.apply(entry)?;
+        self.apply_queue.examined += self.machine.examined_keys();
         if applied.response == CommandResponse::Announced
             || self.machine.members().version() != version
         {

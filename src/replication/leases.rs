@@ -107,14 +107,14 @@ impl NodeLeases {
         [self.clock.next_due(leases), self.managed.next_due()].into_iter().flatten().min()
     }
 
-    /// Returns the state of a lease, with its keys if `with_keys` is set.
+    /// Returns the state of a lease.
     ///
     /// `None` if there is no such lease in `scope`, the key prefix of the caller's store handle.
     pub fn info(
         &self,
         machine: &StateMachine,
-        (id, scope): (LeaseId, &[u8]),
-        with_keys: bool,
+        id: LeaseId,
+        scope: &[u8],
         now: Instant,
     ) -> Option<LeaseInfo> {
         let lease = machine.leases().get_visible(id, scope)?;
@@ -123,7 +123,6 @@ impl NodeLeases {
         Some(LeaseInfo {
             granted_ttl: Duration::from_millis(lease.ttl),
             remaining_ttl: Duration::from_millis(remaining),
-            keys: if with_keys { machine.lease_keys(id) } else { Vec::new() },
         })
     }
 

@@ -287,11 +287,11 @@ impl Replica {
         &self.cx.peers.address
     }
 
-    /// Returns the state of a lease, with its keys if `with_keys` is set.
+    /// Returns the state of a lease.
     ///
     /// `None` if there is no such lease in `scope`, the key prefix of the caller's store handle.
-    pub fn lease_info(&self, id: LeaseId, scope: &[u8], with_keys: bool) -> Option<LeaseInfo> {
-        self.leases.info(&self.machine, (id, scope), with_keys, self.cx.now)
+    pub fn lease_info(&self, id: LeaseId, scope: &[u8]) -> Option<LeaseInfo> {
+        self.leases.info(&self.machine, id, scope, self.cx.now)
     }
 
     /// Ends all managed leases when the node stops. The caller must wake the waiters of each one.
@@ -328,7 +328,7 @@ impl Replica {
     fn settle(&mut self) -> Result<()> {
         self.dirty = false;
         self.admission.check_running()?;
-        self.apply_queue.work_done = 0;
+        self.apply_queue.start_iteration();
         self.apply_committed()?;
         let ticks = self.timekeeper.take_due(self.cx.now);
         if self.admission.is_admitted() {

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::{CommandResponse, Rejection};
-use crate::codec::impl_encode;
+use crate::codec::{ByteReader, Encode, Malformed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyRange;
 
@@ -30,21 +30,35 @@ const OVERHEAD_BYTES: usize = 64;
 #[derive(Debug, Default)]
 pub struct AttributeTable {
     by_key: BTreeMap<Bytes, Bytes>,
+    /// The size of all attributes together.
+    bytes: usize,
 }
 
-impl_encode!(struct AttributeTable { by_key });
+impl Encode for AttributeTable {
+    fn encode_to(&self, out: &mut BytesMut) {
+        self.by_key.encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        let by_key: BTreeMap<Bytes, Bytes> = Encode::decode_from(reader, what)?;
+        let bytes = by_key.iter().map(|(key, value)| size_of_attribute(key, value)).sum();
+        Ok(Self { by_key, bytes })
+    }
+}
 
 impl AttributeTable {
     /// Writes an attribute, or deletes it if there is no value.
     pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> CommandResponse {
+        let replaced = self.by_key.get(key).map_or(0, |old| size_of_attribute(key, old));
         let Some(value) = value else {
+            self.bytes -= replaced;
             return CommandResponse::AttributeSet { existed: self.by_key.remove(key).is_some() };
         };
-        let replaced = self.by_key.get(key).map_or(0, |old| size_of_attribute(key, old));
-        let bytes = self.bytes() - replaced + size_of_attribute(key, value);
+        let bytes = self.bytes - replaced + size_of_attribute(key, value);
         if bytes > MAX_ATTRIBUTES_BYTES {
             return CommandResponse::Rejected(Rejection::AttributesFull(bytes));
         }
+        self.bytes = bytes;
         // Copies, because a slice would keep the whole message that contained the command.
         let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
         CommandResponse::AttributeSet { existed: self.by_key.insert(key, value).is_some() }
@@ -63,16 +77,12 @@ impl AttributeTable {
     /// Returns whether a table from a snapshot is within the limits.
     pub(super) fn is_valid(&self) -> bool {
         self.by_key.iter().all(|(key, value)| check_attribute(key, value).is_ok())
-            && self.bytes() <= MAX_ATTRIBUTES_BYTES
+            && self.bytes <= MAX_ATTRIBUTES_BYTES
     }
 
     fn range(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         let from_start = self.by_key.range::<[u8], _>((Included(range.start()), Unbounded));
         from_start.take_while(|(key, _)| range.contains(key))
-    }
-
-    fn bytes(&self) -> usize {
-        self.by_key.iter().map(|(key, value)| size_of_attribute(key, value)).sum()
     }
 }
 

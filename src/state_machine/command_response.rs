@@ -3,7 +3,7 @@
 use super::attributes::MAX_ATTRIBUTES_BYTES;
 use super::member::MemberRejection;
 use super::session::MAX_WINDOW;
-use super::txn::TxnCommandResponse;
+use super::txn::{MAX_TXN_KEYS, TxnCommandResponse};
 use crate::codec::impl_encode;
 use crate::error::{Error, ErrorKind};
 use crate::ids::{Incarnation, LeaseId, NodeId, Revision};
@@ -101,6 +101,8 @@ pub enum Rejection {
     Members(Box<MemberRejection>),
     /// All attributes together would have this size, which is above their limit.
     AttributesFull(usize),
+    /// The conditions of a transaction cover more than [`MAX_TXN_KEYS`] keys.
+    TooManyCompared,
 }
 
 impl_encode!(enum Rejection {
@@ -115,6 +117,7 @@ impl_encode!(enum Rejection {
     9: BootRepeated(node),
     10: Members(rejection),
     11: AttributesFull(bytes),
+    12: TooManyCompared,
 });
 
 impl Rejection {
@@ -170,6 +173,13 @@ impl From<Rejection> for Error {
                 format!("the data directory of member {node} is an old copy: replace the member"),
             ),
             Rejection::Members(rejection) => Self::from(*rejection),
+            Rejection::TooManyCompared => Self::new(
+                ErrorKind::TooLarge,
+                format!(
+                    "the conditions of a transaction cover more than {MAX_TXN_KEYS} keys in \
+                     total: compare smaller or fewer ranges"
+                ),
+            ),
             Rejection::AttributesFull(bytes) => Self::new(
                 ErrorKind::TooLarge,
                 format!(

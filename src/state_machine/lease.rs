@@ -67,14 +67,14 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Included, Unbounded};
+use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use bytes::{Bytes, BytesMut};
 
 use super::command_response::Rejection;
 use crate::codec::{ByteReader, Encode, Malformed, impl_encode};
 use crate::ids::{Index, LeaseId, Term};
-use crate::mvcc::{KeyRange, KeyValue};
+use crate::mvcc::{KeyRange, KeyValue, STEP_KEYS};
 
 /// The maximum TTL of a lease, in milliseconds: 9,000,000,000 seconds.
 pub const MAX_TTL_MS: u64 = 9_000_000_000_000;
@@ -100,6 +100,17 @@ pub struct LeaseTable {
     by_expiry: BTreeSet<(u64, LeaseId)>,
     /// True while a command is unfinished (`unfinished.rs`). Ticks then delete no leases.
     is_expiry_paused: bool,
+}
+
+/// A part of the list of leases.
+#[derive(Debug, Default)]
+pub struct LeasePage {
+    /// The ids, each after a number that orders the leases by expiry.
+    pub leases: Vec<(u64, LeaseId)>,
+    /// The id after which the next page begins, or `None` if this is the last page.
+    pub last: Option<LeaseId>,
+    /// The number of leases that were examined, including those of other scopes.
+    pub examined: usize,
 }
 
 /// A lease and its attached keys.
@@ -159,10 +170,19 @@ impl LeaseTable {
         self.by_expiry.iter().map(|(_, id)| *id)
     }
 
-    /// Returns the ids of the leases that are visible in a scope, in order of expiry.
-    pub fn visible_ids(&self, scope: &[u8]) -> impl Iterator<Item = LeaseId> {
-        self.ids_by_expiry()
-            .filter(move |id| scope.is_empty() || self.get_visible(*id, scope).is_some())
+    /// Returns those of the next [`STEP_KEYS`] leases after `after` that are visible in a scope.
+    pub fn page(&self, scope: &[u8], after: LeaseId) -> LeasePage {
+        let mut page = LeasePage::default();
+        for (id, lease) in self.by_id.range((Excluded(after), Unbounded)) {
+            page.examined += 1;
+            if lease.scope.starts_with(scope) {
+                page.leases.push((lease.expiry_key(), *id));
+            }
+            if page.examined == STEP_KEYS {
+                return LeasePage { last: Some(*id), ..page };
+            }
+        }
+        page
     }
 
     /// Returns a lease if it is visible in the scope.

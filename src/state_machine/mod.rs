@@ -49,7 +49,8 @@
 //! 5. If a live key names a lease, the lease exists and the key is attached to it (`lease.rs`).
 //! 6. A state snapshot contains everything that a later `apply` depends on (`state_snapshot.rs`),
 //!    unless a command is unfinished (`unfinished.rs`).
-//! 7. An entry makes at most [`MAX_CHANGES`] changes to the store.
+//! 7. An entry makes at most [`MAX_CHANGES`] changes to the store, and examines a limited number
+//!    of keys.
 //!
 //! # Errors
 //!
@@ -66,6 +67,7 @@ mod attributes;
 mod command;
 mod command_response;
 pub mod lease;
+mod lease_keys;
 mod member;
 pub mod queue;
 mod session;
@@ -75,7 +77,6 @@ mod tests;
 pub mod txn;
 mod unfinished;
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use bytes::Bytes;
@@ -85,19 +86,20 @@ pub use attributes::{AttributeTable, check_attribute};
 pub use command::COMMAND_HEADER_BYTES;
 pub use command::{Command, MAX_RENEWALS, Origin, decode_command, encoded_sequence, set_origin};
 pub use command_response::{CommandResponse, Rejection};
+pub use lease_keys::LeaseKeys;
 pub use member::{InviteCommand, Member, MemberChange, MemberRejection, Membership, PendingChange};
 pub use session::MAX_WINDOW;
 pub use state_snapshot::StateSnapshot;
-pub use unfinished::MAX_CHANGES;
+pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};
 
 use crate::codec::impl_encode;
 use crate::entry::{ConfState, Entry, EntryKind, Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{BootId, ClusterId, Index, LeaseId, NodeId, Revision, Term};
+use crate::ids::{BootId, ClusterId, Index, NodeId, Revision, Term};
 use crate::mvcc::{GcLimits, KeyValue, Mvcc, MvccReader};
 use lease::LeaseTable;
 use session::{Execution, OriginSessions};
-use txn::DeleteProgress;
+use txn::{DeleteProgress, TxnRun};
 use unfinished::{ChangeStep, LargeCommand, UnfinishedCommand};
 
 /// How far a restore from a backup advances the revision and the log index.
@@ -129,6 +131,8 @@ pub struct StateMachine {
     /// Old versions that a large command kept until its end. GC steps free them, because freeing
     /// all of them at once would delay other entries.
     discarded: Vec<KeyValue>,
+    /// The number of keys that the last entry has examined on this member.
+    examined: usize,
 }
 
 /// The replicated state except the store.
@@ -178,6 +182,7 @@ impl StateMachine {
             unfinished: None,
             max_changes: MAX_CHANGES,
             discarded: Vec::new(),
+            examined: 0,
         }
     }
 
@@ -228,6 +233,7 @@ impl StateMachine {
     /// documentation.
     pub fn apply(&mut self, entry: &Entry) -> Result<AppliedEntry> {
         self.check_order(entry, EntryKind::Normal)?;
+        self.examined = 0;
         let applied = if entry.data.is_empty() {
             AppliedEntry { origin: None, response: CommandResponse::Empty }
         } else {
@@ -245,6 +251,11 @@ impl StateMachine {
         };
         self.set_applied(entry.index, entry.term);
         Ok(applied)
+    }
+
+    /// Returns the number of keys that the last call of `apply` has examined on this member.
+    pub fn examined_keys(&self) -> usize {
+        self.examined
     }
 
     /// Makes everything applied so far visible to readers. Called once per batch of entries.
@@ -277,13 +288,11 @@ impl StateMachine {
     /// Existing readers stay valid. Each read sees the old state or the new one, never a mix.
     /// Freeing the old state takes time, so drop it on a thread that no caller waits for.
     pub fn replace(&mut self, other: Self) -> Self {
+        let state = std::mem::replace(&mut self.state, other.state);
         Self {
-            state: std::mem::replace(&mut self.state, other.state),
-            mvcc: self.mvcc.replace(other.mvcc),
-            respond_to: self.respond_to,
             unfinished: self.unfinished.take(),
-            max_changes: self.max_changes,
             discarded: std::mem::take(&mut self.discarded),
+            ..Self::from_parts(state, self.mvcc.replace(other.mvcc))
         }
     }
 
@@ -310,21 +319,6 @@ impl StateMachine {
 
     pub fn attributes(&self) -> &AttributeTable {
         &self.state.attributes
-    }
-
-    /// Returns the keys of a lease in order, as of the newest revision.
-    pub fn lease_keys(&self, id: LeaseId) -> Vec<Bytes> {
-        let attached = self.state.leases.get(id).into_iter().flat_map(lease::Lease::keys);
-        let Some(unfinished) = &self.unfinished else {
-            return attached.map(Bytes::copy_from_slice).collect();
-        };
-        // The unfinished command has changed the attachments, but the view is older. So add the
-        // keys that the command has detached, and keep only those that have this lease in the view.
-        let detached = unfinished.detached.iter().filter(|before| before.lease() == id);
-        let keys: BTreeSet<&[u8]> = attached.chain(detached.map(KeyValue::key)).collect();
-        let view = self.mvcc.view();
-        let is_attached = |key: &&[u8]| view.get(key).is_some_and(|kv| kv.lease() == id);
-        keys.into_iter().filter(is_attached).map(Bytes::copy_from_slice).collect()
     }
 
     /// Returns the index of the entry with the latest step of the unfinished command.
@@ -441,7 +435,7 @@ impl StateMachine {
         entry: &Entry,
     ) -> Result<CommandResponse> {
         let with_responses = self.respond_to.is_none_or(|it| it == (origin.node, origin.boot));
-        let Self { mvcc, state: MachineState { leases, attributes, .. }, .. } = self;
+        let Self { mvcc, state: MachineState { leases, attributes, .. }, examined, .. } = self;
         match command {
             Command::Put(put) => Ok(put.apply(mvcc, leases)),
             Command::Delete(delete) => {
@@ -450,14 +444,14 @@ impl StateMachine {
             }
             Command::Txn(mut txn) => {
                 txn.name_items(mvcc.revision().next());
-                match txn.start((mvcc, leases), attributes, with_responses)? {
-                    Ok(run) => self.start(Some(origin), LargeCommand::Txn(run), entry.index),
-                    Err(rejection) => Ok(CommandResponse::Rejected(rejection)),
-                }
+                let run = TxnRun::new(txn, with_responses);
+                self.start(Some(origin), LargeCommand::Txn(run), entry.index)
             }
             Command::Enqueue(enqueue) => Ok(enqueue.apply(mvcc, leases)),
-            Command::Take(take) => take.apply(mvcc, leases),
-            Command::Unclaim(unclaim) => Ok(unclaim.apply(mvcc, leases)),
+            Command::Take(take) => take.apply(mvcc, leases, examined),
+            Command::Unclaim(unclaim) => {
+                self.start(Some(origin), LargeCommand::Unclaim(unclaim, Bytes::new()), entry.index)
+            }
             Command::Grant { lease, ttl, scope } => {
                 let granted = leases.grant((lease, entry.index), ttl, &scope, entry.term);
                 Ok(granted.map_or_else(CommandResponse::Rejected, |lease| {
@@ -537,7 +531,9 @@ impl StateMachine {
         let UnfinishedCommand { command, detached, .. } = &mut unfinished;
         let mut step =
             ChangeStep::new(&mut self.mvcc, &mut self.state.leases, detached, self.max_changes);
-        if let Some(response) = command.run(&mut step)? {
+        let response = command.run(&mut step, &self.state.attributes)?;
+        self.examined += step.examined();
+        if let Some(response) = response {
             step.finish();
             self.state.leases.pause_expiry(false);
             if unfinished.detached.len() > self.max_changes {

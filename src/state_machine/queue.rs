@@ -31,7 +31,7 @@ use bytes::Bytes;
 use super::command_response::CommandResponse;
 use super::lease::LeaseTable;
 use super::txn::{OpCommand, PutCommand, TxnCommand};
-use super::unfinished::ChangeStep;
+use super::unfinished::{ChangeStep, LOOKUP_COST};
 use crate::codec::impl_encode;
 use crate::error::Result;
 use crate::ids::{LeaseId, Revision};
@@ -39,7 +39,7 @@ use crate::mvcc::{KeyRange, KeyValue, Mvcc, MvccView, Query, ReadError};
 
 /// The maximum number of items that one search in the state machine examines.
 ///
-/// This takes some 100 microseconds.
+/// This takes less than a millisecond.
 pub const MAX_EXAMINED: usize = 1024;
 
 /// The number of items that a search reads first. Each further page is larger.
@@ -140,12 +140,13 @@ impl ItemName {
 
 /// Returns the first item without a claim, among the first `max` keys from `from` on.
 ///
-/// An empty `from` is the start of the queue.
+/// An empty `from` is the start of the queue. Adds the cost of the search to `examined`.
 pub fn find_available(
     view: &MvccView<'_>,
     queue: &[u8],
     from: &[u8],
     max: usize,
+    examined: &mut usize,
 ) -> Result<Option<KeyValue>, ReadError> {
     let range = item_range(queue);
     let end = Bytes::copy_from_slice(range.end().unwrap_or_default());
@@ -155,16 +156,13 @@ pub fn find_available(
         let limit = page_size.min(remaining);
         let query = Query { limit, ..Query::new((start..end.clone()).into()) };
         let page = view.query(&query)?;
-        let (Some(first), Some(last)) = (page.kvs.first(), page.kvs.last()) else { break };
+        let Some(last) = page.kvs.last() else { break };
         start = [last.key(), b"\0"].concat().into();
-        // Claims have the same order as their items, so one pass over both is sufficient.
-        let claims = claim_key(queue, first.key())..claim_key(queue, &start);
-        let claims = view.query(&Query { keys_only: true, ..Query::new(claims.into()) })?.kvs;
-        let mut claims = claims.iter().map(KeyValue::key).peekable();
+        // A read of the range of the claims could meet any number of other keys.
         let found = page.kvs.into_iter().find(|kv| {
-            let claim = claim_key(queue, kv.key());
-            while claims.next_if(|other| **other < *claim).is_some() {}
-            ItemName::parse(queue, kv.key()).is_some() && claims.peek() != Some(&&*claim)
+            *examined += LOOKUP_COST;
+            ItemName::parse(queue, kv.key()).is_some()
+                && view.get(&claim_key(queue, kv.key())).is_none()
         });
         if found.is_some() || !page.more {
             return Ok(found);
@@ -208,8 +206,13 @@ impl TxnCommand {
 }
 
 impl TakeCommand {
-    pub(super) fn apply(self, mvcc: &mut Mvcc, leases: &mut LeaseTable) -> Result<CommandResponse> {
-        let Some(item) = self.find(&mvcc.view())? else {
+    pub(super) fn apply(
+        self,
+        mvcc: &mut Mvcc,
+        leases: &mut LeaseTable,
+        examined: &mut usize,
+    ) -> Result<CommandResponse> {
+        let Some(item) = self.find(&mvcc.view(), examined)? else {
             return Ok(CommandResponse::Taken { revision: mvcc.revision(), item: None });
         };
         let revision = match self.claim {
@@ -225,31 +228,47 @@ impl TakeCommand {
         Ok(CommandResponse::Taken { revision, item: Some(item) })
     }
 
-    fn find(&self, view: &MvccView<'_>) -> Result<Option<KeyValue>, ReadError> {
-        let first = find_available(view, &self.queue, b"", MAX_EXAMINED)?;
+    fn find(
+        &self,
+        view: &MvccView<'_>,
+        examined: &mut usize,
+    ) -> Result<Option<KeyValue>, ReadError> {
+        let first = find_available(view, &self.queue, b"", MAX_EXAMINED, examined)?;
         if first.is_some() {
             return Ok(first);
         }
-        find_available(view, &self.queue, &self.hint, MAX_EXAMINED)
+        find_available(view, &self.queue, &self.hint, MAX_EXAMINED, examined)
     }
 }
 
 impl UnclaimCommand {
-    /// Finds the claim among the keys of its lease, and deletes it.
-    pub(super) fn apply(self, mvcc: &mut Mvcc, leases: &mut LeaseTable) -> CommandResponse {
-        let Self { queue, claim: ClaimTag { lease, id } } = self;
-        let is_claim = |key: &&[u8]| {
-            let view = mvcc.view();
-            view.get(key).is_some_and(|kv| kv.value() == id)
+    /// Searches the keys of the lease for the claim, and deletes it. Returns the response if the
+    /// search is complete.
+    ///
+    /// `next` is the key at which the search continues. It is empty at first.
+    pub(super) fn run(
+        &self,
+        step: &mut ChangeStep<'_>,
+        next: &mut Bytes,
+    ) -> Option<CommandResponse> {
+        let (claims, view) = (claim_range(&self.queue), step.view());
+        let rest = (next.as_ref().max(claims.start())..claims.end().unwrap_or_default()).into();
+        let (max, mut searched) = (step.keys_left() / LOOKUP_COST, 0);
+        let keys = step.leases().get(self.claim.lease).into_iter().flat_map(|it| it.keys_in(&rest));
+        let end = keys.map(Bytes::copy_from_slice).find(|key| {
+            searched += 1;
+            searched > max || view.get(key).is_some_and(|kv| kv.value() == self.claim.id)
+        });
+        step.count_examined(searched * LOOKUP_COST);
+        let count = match end {
+            Some(key) if searched > max => {
+                *next = key;
+                return None;
+            }
+            Some(claim) => step.delete(&KeyRange::key(claim)).0.len() as u64,
+            None => 0,
         };
-        let lease = leases.get(lease);
-        let claim = lease.and_then(|lease| lease.keys_in(&claim_range(&queue)).find(is_claim));
-        let count = u64::from(claim.is_some());
-        let revision = match claim.map(<[u8]>::to_vec) {
-            Some(claim) => delete(&claim, mvcc, leases),
-            None => mvcc.revision(),
-        };
-        CommandResponse::Deleted { revision, count, prev: Vec::new() }
+        Some(CommandResponse::Deleted { revision: step.revision(), count, prev: Vec::new() })
     }
 }
 

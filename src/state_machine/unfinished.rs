@@ -1,9 +1,10 @@
-//! Commands with too many changes for one log entry: later entries carry out the rest.
+//! Commands with too much work for one log entry: later entries carry out the rest.
 //!
 //! While an entry is applied, its member does nothing else. Messages, reads and the renewals of
-//! leases wait. One entry therefore makes at most [`MAX_CHANGES`] changes to the store. A command
-//! with more changes is *unfinished* after its entry. The leader then proposes entries that
-//! *continue* it, one step each:
+//! leases wait. One entry therefore makes at most [`MAX_CHANGES`] changes to the store, and
+//! examines at most [`KEYS_PER_CHANGE`] times as many keys. A command with more work is
+//! *unfinished* after its entry. The leader then proposes entries that *continue* it, one step
+//! each:
 //!
 //! ```text
 //!   index  entry                    response            store, as readers see it
@@ -26,24 +27,36 @@
 //! replicated state. State snapshots do not contain it: a member takes none before the command
 //! ends.
 
+use bytes::Bytes;
+
+use super::AttributeTable;
 use super::command::Origin;
 use super::command_response::CommandResponse;
 use super::lease::LeaseTable;
-use super::txn::{DeleteCommand, DeleteProgress, TxnRun};
+use super::queue::UnclaimCommand;
+use super::txn::{DeleteCommand, DeleteProgress, OpCommandResponse, TxnRun};
 use crate::error::Result;
 use crate::ids::{Index, LeaseId, Revision};
-use crate::mvcc::{KeyRange, KeyValue, Mvcc, MvccView, WriteTxn};
+use crate::mvcc::{KeyRange, KeyValue, Mvcc, MvccView, Query, RangeScan, ReadInSteps, WriteTxn};
 
 /// The maximum number of changes that one entry makes to the store.
 ///
 /// Applying them takes about 10 milliseconds.
 pub const MAX_CHANGES: usize = 5000;
 
-/// A command that can have any number of changes.
+/// The number of keys that can be examined in the time of one change.
+pub const KEYS_PER_CHANGE: usize = 16;
+
+/// Finding a key, or the start of a range, costs as much as examining this many keys.
+pub(super) const LOOKUP_COST: usize = 4;
+
+/// A command that can have any amount of work.
 #[derive(Debug)]
 pub(super) enum LargeCommand {
     Delete(DeleteCommand, DeleteProgress),
     Txn(TxnRun),
+    /// With the key at which the search for the claim continues.
+    Unclaim(UnclaimCommand, Bytes),
     /// Deletes a lease and its keys.
     EndLease(LeaseId),
 }
@@ -67,11 +80,22 @@ pub(super) struct ChangeStep<'a> {
     detached: &'a mut Vec<KeyValue>,
     /// The number of changes that the entry may still make.
     left: usize,
+    /// The number of keys that the entry may examine.
+    max_keys: usize,
+    /// The number of keys that the entry may still examine on all members.
+    keys_left: usize,
+    /// The number of keys that the entry may still examine for the caller on this member. It
+    /// differs between members, so it must not affect the state.
+    reads_left: usize,
 }
 
 impl LargeCommand {
     /// Continues the command. Returns its response if it is complete.
-    pub(super) fn run(&mut self, step: &mut ChangeStep<'_>) -> Result<Option<CommandResponse>> {
+    pub(super) fn run(
+        &mut self,
+        step: &mut ChangeStep<'_>,
+        attributes: &AttributeTable,
+    ) -> Result<Option<CommandResponse>> {
         match self {
             Self::Delete(delete, progress) => {
                 let is_complete = delete.run(step, progress);
@@ -80,7 +104,8 @@ impl LargeCommand {
                     CommandResponse::Deleted { revision: step.revision(), count, prev }
                 }))
             }
-            Self::Txn(txn) => Ok(txn.run(step)?.map(CommandResponse::Txn)),
+            Self::Txn(txn) => txn.run(step, attributes),
+            Self::Unclaim(unclaim, next) => Ok(unclaim.run(step, next)),
             Self::EndLease(lease) => Ok(step.end_lease(*lease).then(|| {
                 let revision = step.revision();
                 CommandResponse::Revoked { lease: *lease, revision }
@@ -96,12 +121,47 @@ impl<'a> ChangeStep<'a> {
         detached: &'a mut Vec<KeyValue>,
         max_changes: usize,
     ) -> Self {
-        Self { write: mvcc.begin(), leases, detached, left: max_changes }
+        let (write, left, max_keys) = (mvcc.begin(), max_changes, max_changes * KEYS_PER_CHANGE);
+        Self { write, leases, detached, left, max_keys, keys_left: max_keys, reads_left: max_keys }
     }
 
-    /// Returns whether the entry can make no more changes, so that the next one must continue.
+    /// Returns whether the entry can do no more work, so that the next one must continue.
     pub(super) fn is_full(&self) -> bool {
-        self.left == 0
+        self.left == 0 || self.keys_left == 0
+    }
+
+    /// Returns the number of keys that the entry may still examine.
+    pub(super) fn keys_left(&self) -> usize {
+        self.keys_left
+    }
+
+    /// Counts examined keys. All members must count the same number.
+    pub(super) fn count_examined(&mut self, keys: usize) {
+        self.keys_left = self.keys_left.saturating_sub(keys);
+    }
+
+    /// Returns the number of keys that the entry has examined on this member.
+    pub(super) fn examined(&self) -> usize {
+        2 * self.max_keys - self.keys_left - self.reads_left
+    }
+
+    pub(super) fn leases(&self) -> &LeaseTable {
+        self.leases
+    }
+
+    /// Runs a read of a transaction, or defers it if the entry cannot examine that many keys.
+    pub(super) fn read(&mut self, query: Query) -> Result<OpCommandResponse> {
+        let (revision, view) = (self.write.revision(), self.write.view());
+        let page = match query.range.single() {
+            Some(_) => Some(view.query(&query)?),
+            None => query.step(&mut RangeScan::default(), &view, &mut self.reads_left)?,
+        };
+        Ok(match page {
+            Some(page) => OpCommandResponse::Range { revision, page },
+            None => {
+                OpCommandResponse::Deferred { revision, range: Box::new(self.write.defer(query)?) }
+            }
+        })
     }
 
     /// Returns the revision of the state that [`view`](Self::view) returns.

@@ -368,7 +368,7 @@ impl Cluster {
         let mut replicas = world.nodes.iter().filter_map(Node::replica);
         let leads = |replica: &&Replica| replica.status().role == RaftRole::Leader;
         let Some(leader) = replicas.find(leads) else { return Vec::new() };
-        let left = |lease| Some((lease, leader.lease_info(lease, b"", false)?.remaining_ttl));
+        let left = |lease| Some((lease, leader.lease_info(lease, b"")?.remaining_ttl));
         leader.machine().leases().ids_by_expiry().filter_map(left).collect()
     }
 

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use crate::check::replay::CallStart;
 use quorate::internals::{
     Command, CommandResponse, DeleteCommand, ErrorKind, Instant, OpCommand, OpCommandResponse,
-    PutCommand, Query, RangePage, TxnCommand, TxnCommandResponse,
+    PutCommand, Query, RangePage, RangeScan, TxnCommand, TxnCommandResponse,
 };
 use quorate::kv::{CompactResponse, DeleteResponse, GetResponse, PutResponse, RangeResponse};
 use quorate::txn::{Branch, OpResponse, TxnResponse};
@@ -302,6 +302,12 @@ impl CallResponse {
     pub fn of_txn(txn: &TxnCommandResponse, revision: Revision) -> Self {
         let responses = txn.responses.iter().map(|response| match response {
             OpCommandResponse::Range { revision, page } => Self::of_page(page, *revision),
+            OpCommandResponse::Deferred { revision, range } => {
+                match range.step(&mut RangeScan::default(), &mut { usize::MAX }) {
+                    Ok(Some(page)) => Self::of_page(&page, *revision),
+                    other => panic!("a deferred read is not complete at once: {other:?}"),
+                }
+            }
             OpCommandResponse::Put { revision, prev } => {
                 Self::Put { revision: *revision, prev: prev.as_ref().map(Kv::from) }
             }

@@ -35,6 +35,7 @@ use super::call::Call;
 use super::operation::{Operation, Read, ReadQuery};
 use super::watch::{ListQuery, Watch};
 use crate::api::Store;
+use crate::api::call::Steps;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::managed_lease::WakerSet;
@@ -75,14 +76,14 @@ impl ReadQuery for CacheQuery {
         self.list.prepare(store)
     }
 
-    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Cache> {
-        let shared = CacheShared {
-            store: store.clone(),
-            range: self.range.clone(),
-            state: Mutex::new(CacheState::new(self.list.run(store, reader)?)),
-            wakers: Arc::default(),
-        };
-        Ok(Cache { shared: Arc::new(shared) })
+    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<Cache>> {
+        let listing = self.list.run(store, reader)?;
+        let (store, range) = (store.clone(), self.range.clone());
+        Ok(Steps::of(async move {
+            let state = Mutex::new(CacheState::new(listing.complete().await?).await);
+            let shared = CacheShared { store, range, state, wakers: Arc::default() };
+            Ok(Cache { shared: Arc::new(shared) })
+        }))
     }
 }
 

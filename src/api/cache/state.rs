@@ -8,10 +8,11 @@ use std::ops::Bound;
 use std::task::Waker;
 
 use super::callbacks::{CacheCallback, CacheChange, CacheNotification, CallbackQueue};
+use crate::api::call::yield_now;
 use crate::api::watch::{Listing, WatchEnd, Watcher};
 use crate::error::Result;
 use crate::ids::Revision;
-use crate::mvcc::{Event, EventKind, KeyRange, KeyValue};
+use crate::mvcc::{Event, EventKind, KeyRange, KeyValue, STEP_KEYS};
 
 /// The part of a cache that its lock protects.
 pub(super) struct CacheState {
@@ -42,11 +43,19 @@ pub(super) fn key_bounds(range: &KeyRange) -> Option<KeyBounds<'_>> {
 }
 
 impl CacheState {
-    pub(super) fn new(listing: Listing) -> Self {
-        let Listing { header, kvs, watcher } = listing;
+    /// Creates the state from a listing, and lets other tasks run meanwhile.
+    pub(super) async fn new(listing: Listing) -> Self {
+        let Listing { header, kvs: listed, watcher } = listing;
+        let mut kvs = BTreeSet::new();
+        for kv in listed {
+            kvs.insert(CacheEntry(kv));
+            if kvs.len().is_multiple_of(STEP_KEYS) {
+                yield_now().await;
+            }
+        }
         Self {
             watcher,
-            kvs: kvs.into_iter().map(CacheEntry).collect(),
+            kvs,
             revision: header.revision,
             last_change: header.revision,
             callback_queue: CallbackQueue::default(),

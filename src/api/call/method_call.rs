@@ -13,6 +13,9 @@
 //!     Waiting ────────── response, or the node is gone ───┘
 //! ```
 //!
+//! A response that takes long to produce, such as a large range, adds the state `Stepping` before
+//! `Ended`. Each poll then runs one step.
+//!
 //! If no other request is pending, a call runs the event loop of the node as soon as it is
 //! submitted. Otherwise a future first lets the other tasks of its thread run, because they may
 //! submit requests too: it wakes itself and returns. The first future that is polled again and
@@ -26,6 +29,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use super::steps::{Steps, StepsLeft};
 use super::{CallContext, MAX_RESPONSE_DELAY, block_on, polled_after_completion};
 use crate::api::Store;
 use crate::api::kv::encode_command;
@@ -48,7 +52,11 @@ pub(crate) trait Method: Unpin {
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>>;
 
     /// Converts the response of the node. Called at most once, after [`Method::start`].
-    fn finish(&mut self, store: &Store, response: Self::NodeResponse) -> Result<Self::Response>;
+    fn finish(
+        &mut self,
+        store: &Store,
+        response: Self::NodeResponse,
+    ) -> Result<Steps<Self::Response>>;
 }
 
 /// The store to which a request is submitted, and the timeout and mode of the submission.
@@ -60,7 +68,7 @@ pub(crate) struct SubmitContext<'a> {
 
 /// The result of [`Method::start`].
 pub(crate) enum Submitted<M: Method + ?Sized> {
-    Ready(M::Response),
+    Ready(Steps<M::Response>),
     Pending(Receiver<Result<M::NodeResponse>>),
 }
 
@@ -70,14 +78,15 @@ pub(crate) struct MethodCall<M: Method> {
     /// `None` for the `request_timeout` of the node.
     timeout: Option<Duration>,
     method: M,
-    state: MethodCallState<M::NodeResponse>,
+    state: MethodCallState<M::NodeResponse, M::Response>,
 }
 
-enum MethodCallState<T> {
+enum MethodCallState<T, R> {
     New,
     /// Submitted, but this call has not yet run the event loop.
     Batching(AsyncReceiver<Result<T>>),
     Waiting(AsyncReceiver<Result<T>>),
+    Stepping(StepsLeft<R>),
     Ended,
 }
 
@@ -123,8 +132,8 @@ impl<M: Method> MethodCall<M> {
             });
         }
         match self.start_blocking()? {
-            Submitted::Ready(response) => Ok(response),
-            Submitted::Pending(receiver) => self.finish(receiver.recv()),
+            Submitted::Ready(steps) => steps.wait(),
+            Submitted::Pending(receiver) => self.finish(receiver.recv())?.wait(),
         }
     }
 
@@ -133,7 +142,7 @@ impl<M: Method> MethodCall<M> {
         self.timeout = context.timeout;
         if context.runs_log_io {
             match self.start_blocking()? {
-                Submitted::Ready(response) => return Ok(response),
+                Submitted::Ready(steps) => return steps.wait(),
                 Submitted::Pending(receiver) => {
                     self.state = MethodCallState::Waiting(receiver.into_future());
                 }
@@ -152,7 +161,7 @@ impl<M: Method> MethodCall<M> {
                 Some(receiver)
             }
             MethodCallState::Waiting(receiver) => Some(receiver),
-            MethodCallState::New | MethodCallState::Ended => None,
+            MethodCallState::New | MethodCallState::Stepping(_) | MethodCallState::Ended => None,
         }
     }
 
@@ -168,14 +177,13 @@ impl<M: Method> MethodCall<M> {
                 Ok(Submitted::Pending(receiver)) => {
                     self.state = MethodCallState::Waiting(receiver.into_future());
                 }
-                Ok(Submitted::Ready(response)) => return Poll::Ready(Ok(response)),
+                Ok(Submitted::Ready(steps)) => return self.poll_steps(steps, context),
                 Err(error) => return Poll::Ready(Err(error)),
             }
             return self.poll_receiver(context);
         }
-        let was_batching = matches!(self.state, MethodCallState::Batching(_));
         let result = self.poll_receiver(context);
-        if !was_batching || result.is_ready() {
+        if !matches!(self.state, MethodCallState::Batching(_)) {
             return result;
         }
         // No response has arrived yet, so run the event loop for all requests of the batch. With a
@@ -190,11 +198,31 @@ impl<M: Method> MethodCall<M> {
         let (MethodCallState::Batching(receiver) | MethodCallState::Waiting(receiver)) =
             &mut self.state
         else {
-            return Poll::Ready(Err(mark_unknown_if_write::<M>(polled_after_completion())));
+            return match std::mem::replace(&mut self.state, MethodCallState::Ended) {
+                MethodCallState::Stepping(steps) => self.poll_steps(Steps::Left(steps), context),
+                _ => Poll::Ready(Err(mark_unknown_if_write::<M>(polled_after_completion()))),
+            };
         };
         let Poll::Ready(result) = Pin::new(receiver).poll(context) else { return Poll::Pending };
         self.state = MethodCallState::Ended;
-        Poll::Ready(self.finish(result))
+        let steps = self.finish(result)?;
+        self.poll_steps(steps, context)
+    }
+
+    fn poll_steps(
+        &mut self,
+        steps: Steps<M::Response>,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<M::Response>> {
+        let mut steps = match steps {
+            Steps::Done(response) => return Poll::Ready(Ok(response)),
+            Steps::Left(steps) => steps,
+        };
+        let result = steps.poll(context);
+        if result.is_pending() {
+            self.state = MethodCallState::Stepping(steps);
+        }
+        result
     }
 
     /// Submits the request, and writes the log on this thread until the response has arrived.
@@ -215,7 +243,7 @@ impl<M: Method> MethodCall<M> {
     fn finish(
         &mut self,
         result: Result<Result<M::NodeResponse>, RecvError>,
-    ) -> Result<M::Response> {
+    ) -> Result<Steps<M::Response>> {
         match result {
             Ok(response) => self.method.finish(&self.store, response?),
             Err(RecvError) => {
@@ -242,6 +270,7 @@ impl<M: Method + fmt::Debug> fmt::Debug for MethodCall<M> {
         let state = match self.state {
             MethodCallState::New => "new",
             MethodCallState::Batching(_) | MethodCallState::Waiting(_) => "waiting",
+            MethodCallState::Stepping(_) => "reading",
             MethodCallState::Ended => "ended",
         };
         f.debug_struct("MethodCall")
@@ -311,7 +340,7 @@ impl<R: Unpin, const IS_WRITE: bool> Method for PlainMethod<R, IS_WRITE> {
         context.submit(self.build.take().ok_or_else(polled_after_completion)?)
     }
 
-    fn finish(&mut self, _: &Store, response: R) -> Result<R> {
-        Ok(response)
+    fn finish(&mut self, _: &Store, response: R) -> Result<Steps<R>> {
+        Ok(Steps::Done(response))
     }
 }

@@ -1,13 +1,19 @@
 //! Requests that read leases.
 
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
 use crate::api::Store;
-use crate::api::call::{Call, Method, SubmitContext, Submitted};
+use crate::api::call::{Call, Method, Steps, SubmitContext, Submitted, yield_now};
 use crate::api::operation::Operation;
 use crate::api::response::{Header, LeasesResponse, TimeToLiveResponse};
+use crate::api::scope::Scope;
 use crate::error::Result;
-use crate::ids::{LeaseId, Revision};
-use crate::managed_lease::LeaseInfo;
-use crate::node::node_api::Request;
+use crate::ids::LeaseId;
+use crate::mvcc::{KeyRange, KeyValue, RevisionPin, STEP_KEYS};
+use crate::node::node_api::{LeaseState, Request};
+use crate::state_machine::LeaseKeys;
 
 /// A request for the remaining time of a lease, created by
 /// [`Store::time_to_live`](crate::Store::time_to_live).
@@ -49,6 +55,9 @@ impl TimeToLiveMethod {
 
 impl TimeToLive {
     /// Also requests the keys that are attached to the lease, in ascending order.
+    ///
+    /// If the lease has tens of thousands of keys, the caller's thread searches all keys in the
+    /// scope of the handle for them, like a [range read](crate::kv::RangeRead).
     pub fn keys(mut self) -> Self {
         self.method_mut().keys = true;
         self
@@ -56,7 +65,7 @@ impl TimeToLive {
 }
 
 impl Method for TimeToLiveMethod {
-    type NodeResponse = (Revision, Option<LeaseInfo>);
+    type NodeResponse = LeaseState;
     type Response = TimeToLiveResponse;
 
     const IS_WRITE: bool = false;
@@ -73,26 +82,56 @@ impl Method for TimeToLiveMethod {
         })
     }
 
-    fn finish(
-        &mut self,
-        store: &Store,
-        (revision, info): (Revision, Option<LeaseInfo>),
-    ) -> Result<TimeToLiveResponse> {
-        let (header, id) = (Header::new(store, revision), self.lease);
-        let (granted, remaining) =
-            info.as_ref().map(|info| (info.granted_ttl, info.remaining_ttl)).unzip();
-        let keys = info.map(|info| info.keys).unwrap_or_default();
-        let keys = keys.iter().map(|key| store.scope().strip_key(key)).collect();
-        Ok(TimeToLiveResponse { header, id, granted, remaining, keys })
+    fn finish(&mut self, store: &Store, state: LeaseState) -> Result<Steps<TimeToLiveResponse>> {
+        let LeaseState { revision, info, keys } = state;
+        let (header, id, scope) = (Header::new(store, revision), self.lease, store.scope().clone());
+        let (granted, remaining) = info.map(|info| (info.granted_ttl, info.remaining_ttl)).unzip();
+        let respond = move |keys| TimeToLiveResponse { header, id, granted, remaining, keys };
+        Ok(match keys {
+            LeaseKeys::Listed(keys) => {
+                Steps::Done(respond(keys.iter().map(|key| scope.strip_key(key)).collect()))
+            }
+            LeaseKeys::Pinned(pin) => {
+                Steps::of(async move { search_keys(&pin, &scope, id).await.map(respond) })
+            }
+        })
+    }
+}
+
+/// Searches the whole scope for the keys of a lease.
+async fn search_keys(pin: &RevisionPin, scope: &Scope, lease: LeaseId) -> Result<Vec<Bytes>> {
+    let range = scope.full_range(KeyRange::all())?;
+    let (mut keys, mut last) = (Vec::new(), None::<KeyValue>);
+    loop {
+        let mut chunk = pin.chunk(&range, last.as_ref().map(KeyValue::key), STEP_KEYS)?;
+        let attached = chunk.iter().filter(|kv| kv.lease() == lease);
+        keys.extend(attached.map(|kv| scope.strip_key(&Bytes::copy_from_slice(kv.key()))));
+        last = chunk.pop();
+        if last.is_none() {
+            return Ok(keys);
+        }
+        yield_now().await;
     }
 }
 
 /// Creates a call that returns the leases that this member knows.
 pub(crate) fn leases(store: &Store) -> Call<LeasesResponse> {
     Call::new(store, async move |context| {
-        let scope = context.store.scope().lease_scope();
-        let build = move |response, _| Request::ListLeases { scope, response };
-        let (revision, leases) = context.submit(build).await?;
-        Ok(LeasesResponse { header: Header::new(&context.store, revision), leases })
+        let (mut by_expiry, mut after) = (BTreeSet::new(), LeaseId::new(0));
+        loop {
+            let scope = context.store.scope().lease_scope();
+            let build = move |response, _| Request::ListLeases { scope, after, response };
+            let (revision, page) = context.submit(build).await?;
+            by_expiry.extend(page.leases);
+            let Some(last) = page.last else {
+                let leases = by_expiry.into_iter().map(|(_, id)| id).collect();
+                return Ok(LeasesResponse {
+                    header: Header::new(&context.store, revision),
+                    leases,
+                });
+            };
+            after = last;
+            yield_now().await;
+        }
     })
 }

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 pub(crate) use self::lease_queries::leases;
 pub use self::lease_queries::{TimeToLive, TimeToLiveMethod};
-use super::call::{Call, Method, SubmitContext, Submitted};
+use super::call::{Call, Method, Steps, SubmitContext, Submitted};
 use super::kv::write_error;
 use super::operation::Operation;
 use super::response::{GrantResponse, Header, KeepAliveResponse, RevokeResponse};
@@ -100,13 +100,13 @@ impl Method for GrantMethod {
         context.write(&Command::Grant { lease, ttl, scope })
     }
 
-    fn finish(&mut self, store: &Store, response: CommandResponse) -> Result<GrantResponse> {
+    fn finish(&mut self, store: &Store, response: CommandResponse) -> Result<Steps<GrantResponse>> {
         match response {
-            CommandResponse::Granted { lease, ttl } => Ok(GrantResponse {
+            CommandResponse::Granted { lease, ttl } => Ok(Steps::Done(GrantResponse {
                 header: current_header(store)?,
                 id: lease,
                 ttl: Duration::from_millis(ttl),
-            }),
+            })),
             other => Err(write_error("grant", other)),
         }
     }

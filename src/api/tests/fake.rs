@@ -18,7 +18,7 @@ use crate::managed_lease::{
 };
 use crate::mvcc::{GcLimits, MvccReader};
 use crate::node::node_api::{
-    Limits, NodeApi, NodeInfo, Request, ResponseSender, SubmitMode, next_unique_number,
+    LeaseState, Limits, NodeApi, NodeInfo, Request, ResponseSender, SubmitMode, next_unique_number,
 };
 use crate::state_machine::lease::Lease;
 use crate::state_machine::{
@@ -306,13 +306,17 @@ impl FakeNodeState {
             }
             Request::LeaseInfo { lease, scope, with_keys, response, .. } => {
                 self.queue_response(response, |state| {
-                    (state.machine.mvcc().revision(), state.lease_info(lease, &scope, with_keys))
+                    let (machine, info) = (&state.machine, state.lease_info(lease, &scope));
+                    let keys = (with_keys && info.is_some()).then(|| machine.lease_keys(lease));
+                    let keys = keys.transpose().unwrap().unwrap_or_default();
+                    LeaseState { revision: machine.mvcc().revision(), info, keys }
                 });
             }
-            Request::ListLeases { scope, response } => self.queue_response(response, |state| {
-                let leases = state.machine.leases().visible_ids(&scope).collect();
-                (state.machine.mvcc().revision(), leases)
-            }),
+            Request::ListLeases { scope, after, response } => {
+                self.queue_response(response, |state| {
+                    (state.machine.mvcc().revision(), state.machine.leases().page(&scope, after))
+                })
+            }
             Request::ListAttributes { range, response } => {
                 self.queue_response(response, |state| state.machine.attributes().list(&range));
             }
@@ -405,14 +409,12 @@ impl FakeNodeState {
         LeaseOpened::Managed(UnclaimedLease::granted(managed))
     }
 
-    fn lease_info(&self, id: LeaseId, scope: &[u8], with_keys: bool) -> Option<LeaseInfo> {
+    fn lease_info(&self, id: LeaseId, scope: &[u8]) -> Option<LeaseInfo> {
         let leases = self.machine.leases();
         let lease = leases.get_visible(id, scope)?;
-        let attached = lease.keys().filter(|_| with_keys).map(Bytes::copy_from_slice);
         Some(LeaseInfo {
             granted_ttl: Duration::from_millis(lease.ttl),
             remaining_ttl: Duration::from_millis(leases.remaining(lease)),
-            keys: attached.collect(),
         })
     }
 

@@ -7,14 +7,14 @@ use std::{fmt, mem};
 
 use super::{TxnOp, TxnOps, TxnResponse};
 use crate::api::Store;
-use crate::api::call::{Method, MethodCall, SubmitContext, Submitted};
+use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, yield_now};
 use crate::api::kv::write_error;
-use crate::api::operation::{Freshness, Read, ReadQuery};
+use crate::api::operation::{Freshness, Read, ReadQuery, read_in_steps};
 use crate::api::response::Header;
 use crate::coordination::wait_queue::QueueEntry;
-use crate::error::{Error, Result};
-use crate::mvcc::MvccReader;
-use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::{MvccReader, STEP_KEYS};
+use crate::state_machine::txn::{RangeReads, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{Command, CommandResponse};
 
 /// A transaction with its options, and its request once it is submitted.
@@ -140,8 +140,8 @@ impl ReadQuery for TxnCommand {
         Ok(())
     }
 
-    fn run(&mut self, _: &Store, reader: &MvccReader) -> Result<TxnCommandResponse> {
-        self.read(reader)
+    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<TxnCommandResponse>> {
+        read_in_steps(store, reader, self, |_, response| response)
     }
 }
 
@@ -156,12 +156,37 @@ impl Method for TxnMethod {
         context.write(&Command::Txn(txn))
     }
 
-    fn finish(&mut self, _: &Store, response: CommandResponse) -> Result<TxnCommandResponse> {
-        match response {
-            CommandResponse::Txn(response) => Ok(response),
-            other => Err(write_error("transaction", other)),
+    fn finish(
+        &mut self,
+        _: &Store,
+        response: CommandResponse,
+    ) -> Result<Steps<TxnCommandResponse>> {
+        let CommandResponse::Txn(mut response) = response else {
+            return Err(write_error("transaction", response));
+        };
+        let mut reads = RangeReads::default();
+        if continue_reads(&mut reads, &mut response)? {
+            return Ok(Steps::Done(response));
         }
+        Ok(Steps::of(async move {
+            loop {
+                yield_now().await;
+                if continue_reads(&mut reads, &mut response)? {
+                    return Ok(response);
+                }
+            }
+        }))
     }
+}
+
+/// Runs a step of the reads that the state machine has deferred. Returns whether none is left.
+fn continue_reads(reads: &mut RangeReads, response: &mut TxnCommandResponse) -> Result<bool> {
+    reads.complete(response, &mut { STEP_KEYS }).map_err(|cause| {
+        // The usual kinds of these errors would tell the caller that nothing was written.
+        let revision = response.revision;
+        let text = format!("the transaction was applied at revision {revision}, but a read failed");
+        Error::new(ErrorKind::Unavailable, text).because(cause).with_unknown_outcome()
+    })
 }
 
 impl<T: fmt::Debug, E: fmt::Debug> fmt::Debug for TxnCall<T, E> {

@@ -2,7 +2,8 @@
 
 use super::{Watch, Watcher};
 use crate::api::Store;
-use crate::api::operation::{Operation, Read, ReadQuery};
+use crate::api::call::Steps;
+use crate::api::operation::{Operation, Read, ReadQuery, read_in_steps};
 use crate::api::response::Header;
 use crate::error::Result;
 use crate::mvcc::{KeyValue, MvccReader};
@@ -77,12 +78,14 @@ impl ReadQuery for ListQuery {
         Ok(())
     }
 
-    fn run(&mut self, store: &Store, _: &MvccReader) -> Result<Listing> {
+    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<Listing>> {
         let mut watcher = match self.watcher.take() {
             Some(watcher) => watcher,
             None => self.watch.start()?,
         };
-        let (revision, kvs) = watcher.list()?;
-        Ok(Listing { header: Header::new(store, revision), kvs, watcher })
+        read_in_steps(store, reader, &watcher.list_query(), move |store, page| {
+            let (revision, kvs) = watcher.continue_after(page);
+            Listing { header: Header::new(store, revision), kvs, watcher }
+        })
     }
 }

@@ -9,7 +9,7 @@ use super::pull::{Next, Pull, PullResult, WatchEndState, WatchIter, impl_stream}
 use super::{Watch, WatchBatch, WatchCompacted, WatchEnd};
 use crate::api::{Scope, Store};
 use crate::ids::{Revision, WatchId};
-use crate::mvcc::{Event, KeyValue, Query};
+use crate::mvcc::{Event, KeyValue, Query, RangePage};
 use crate::watch_hub::{CursorOutput, WatchCanceller, WatchCursor};
 
 /// Delivers every change in a key range exactly once and in order.
@@ -125,20 +125,23 @@ impl Watcher {
         self.cursor.canceller()
     }
 
-    /// Reads the range at the current revision, and makes the watcher continue after this revision.
+    /// Returns the query for the keys of the range at the current revision.
+    pub(crate) fn list_query(&self) -> Query {
+        Query::new(self.cursor.range())
+    }
+
+    /// Makes the watcher continue after the result of its `list_query`, and returns the keys.
     ///
     /// The current revision never decreases, so no change since the start of the watcher is lost.
-    pub(crate) fn list(&mut self) -> crate::Result<(Revision, Vec<KeyValue>)> {
-        let query = Query::new(self.cursor.range());
-        let page = self.store.node().reader()?.query(&query)?;
+    pub(crate) fn continue_after(&mut self, page: RangePage) -> (Revision, Vec<KeyValue>) {
         self.cursor.skip_to(page.revision.next());
-        Ok((page.revision, self.store.scope().strip_kvs(page.kvs)))
+        (page.revision, self.store.scope().strip_kvs(page.kvs))
     }
 
     /// Reads the range again and continues from there, after a compaction has removed changes.
     pub(crate) fn relist(&mut self) -> crate::Result<(Revision, Vec<KeyValue>)> {
         let mut watcher = Watch::from_cursor(&self.store, &self.cursor).start()?;
-        let listed = watcher.list()?;
+        let listed = watcher.continue_after(self.store.node().reader()?.query(&self.list_query())?);
         *self = watcher;
         Ok(listed)
     }

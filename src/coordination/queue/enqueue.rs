@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::api::call::{Method, SubmitContext, Submitted};
+use crate::api::call::{Method, Steps, SubmitContext, Submitted};
 use crate::api::kv::op_response;
 use crate::api::operation::Operation;
 use crate::api::txn::{OpMethod, mismatch_error};
@@ -126,10 +126,14 @@ impl Method for EnqueueMethod {
         context.write(&Command::Enqueue(self.command()?))
     }
 
-    fn finish(&mut self, store: &Store, response: CommandResponse) -> Result<EnqueueResponse> {
+    fn finish(
+        &mut self,
+        store: &Store,
+        response: CommandResponse,
+    ) -> Result<Steps<EnqueueResponse>> {
         let response = op_response("enqueue", response)
             .map_err(|error| if self.has_session { map_missing_lease(error) } else { error })?;
-        Self::convert_response(store, response)
+        Self::convert_response(store, response).map(Steps::Done)
     }
 }
 

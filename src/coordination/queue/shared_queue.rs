@@ -188,7 +188,7 @@ impl SharedQueue {
         self.store.node().reader()?.view(|view| {
             let is_sufficient = pending_takes == 0 || count_available(view, queue)? > pending_takes;
             let max = if is_sufficient { usize::MAX } else { 0 };
-            let first = find_available(view, queue, b"", max)?;
+            let first = find_available(view, queue, b"", max, &mut 0)?;
             Ok((view.revision(), first.map(|kv| Bytes::copy_from_slice(kv.key()))))
         })
     }

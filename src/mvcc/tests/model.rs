@@ -8,7 +8,7 @@ use crate::ids::{LeaseId, Revision};
 use crate::mvcc::KeyRange;
 use crate::mvcc::record::{RecordFields, RecordPages};
 use crate::mvcc::{
-    GcLimits, KeyValue, Mvcc, MvccReader, Order, PinnedHistory, Query, RangePage, Record,
+    GcLimits, KeyValue, LongRead, Mvcc, MvccReader, Order, PinnedHistory, Query, RangePage, Record,
     RevisionBounds, RevisionPin, SortBy,
 };
 
@@ -307,6 +307,9 @@ impl MvccHarness {
                 let query = read.query(range.clone(), at, current);
                 let page = self.reader.query(&query).unwrap();
                 assert_eq!(page, self.model.query(&query, at), "{query:?}");
+                let mut read = LongRead::default();
+                let mut steps = std::iter::repeat_with(|| read.step(&query, &self.reader, 20));
+                assert_eq!(steps.find_map(Result::unwrap), Some(page), "SEL-16: {query:?}");
             }
             let wanted = self.model.range(&range, at.get());
             let count = self.reader.count(&range, Some(at)).unwrap().1;

@@ -57,7 +57,7 @@ struct WalkCounter {
 impl Visitor for WalkCounter {
     fn visit_leaf(&mut self, leaf: &Leaf, slots: Range<usize>) -> ControlFlow<()> {
         self.leaves += 1;
-        self.live += leaf.count_live(slots, self.at);
+        self.live += leaf.count_live(slots, self.at.into());
         ControlFlow::Continue(())
     }
 

@@ -3,7 +3,7 @@
 //! An iteration never waits for a disk. The mailbox limits the input, and thus the duration, of an
 //! iteration.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,15 +11,16 @@ use bytes::{Bytes, BytesMut};
 
 use crate::application_code::contain_panics;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{Index, LeaseId, Revision};
-use crate::managed_lease::{LeaseInfo, LeaseOpening, ManagedLease};
+use crate::ids::{Index, Revision};
+use crate::managed_lease::{LeaseOpening, ManagedLease};
 use crate::membership::{ClusterView, MemberList};
-use crate::node::node_api::{Request, ResponseSender};
+use crate::node::node_api::{LeaseState, Request, ResponseSender};
 use crate::replication::Replica;
 #[cfg(any(test, feature = "internals"))]
 use crate::replication::inspect::BoundedSize;
 use crate::replication::io::{Input, Output, RequestId, Response};
-use crate::state_machine::CommandResponse;
+use crate::state_machine::lease::LeasePage;
+use crate::state_machine::{CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES};
 use crate::time::Instant;
 
 use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
@@ -45,6 +46,8 @@ pub struct Driver {
     pending_compactions: Vec<PendingCompaction>,
     /// Requests to end the sessions, which wait until no other request is pending.
     closers: Vec<PendingRequest>,
+    /// Requests for parts of the state, which is now recent enough for them.
+    lookups: VecDeque<PendingRequest>,
     timers: Timers<Instant>,
     /// Timers that expire at a version of the members instead of a time.
     member_watchers: Timers<Index>,
@@ -73,8 +76,8 @@ pub struct Responses {
 /// The result of a request: the response of the replica, or what was then read from its state.
 enum RequestResult {
     Response(Response),
-    Lease((Revision, Option<LeaseInfo>)),
-    Leases((Revision, Vec<LeaseId>)),
+    Lease(LeaseState),
+    Leases((Revision, LeasePage)),
     Attributes(Vec<(Bytes, Bytes)>),
     Members(Box<(MemberList, ClusterView)>),
 }
@@ -105,6 +108,7 @@ impl Driver {
             batch: MailboxBatch::default(),
             pending_compactions: Vec::new(),
             closers: Vec::new(),
+            lookups: VecDeque::new(),
             timers: Timers::default(),
             member_watchers: Timers::default(),
             responses: Responses::default(),
@@ -150,6 +154,7 @@ impl Driver {
             }
         }
         self.finish_compactions(now);
+        self.finish_lookups();
         self.finish_drain();
         let version = self.replica.machine().members().version();
         while let Some(timer) =
@@ -162,7 +167,7 @@ impl Driver {
 
     /// Returns the time at which the next iteration must run at the latest.
     pub fn wake_at(&self) -> Instant {
-        let at = self.replica.wake_at();
+        let at = self.lookups.front().map_or(self.replica.wake_at(), |next| next.received_at);
         self.timers.pending.first_key_value().map_or(at, |((due, _), _)| at.min(*due))
     }
 
@@ -203,6 +208,7 @@ impl Driver {
         let in_replica = self.pending_requests.drain(..).flatten().chain(compactions);
         let in_replica = in_replica
             .chain(self.closers.drain(..))
+            .chain(self.lookups.drain(..))
             .chain(responses.into_iter().map(|(request, _)| request))
             .chain(timers.map(PendingRequest::timer));
         let mut unanswered = Responses::default();
@@ -229,6 +235,7 @@ impl Driver {
         out.extend([
             BoundedSize::new("registered requests", self.pending_requests.len(), limit),
             BoundedSize::new("compactions waiting for GC", self.pending_compactions.len(), limit),
+            BoundedSize::new("waiting lookups", self.lookups.len(), limit),
             BoundedSize::new("pending timers", self.timers.pending.len(), limit),
             BoundedSize::new("watchers of the members", self.member_watchers.pending.len(), limit),
             BoundedSize::new("unsent responses", self.responses.responses.len(), 0),
@@ -312,8 +319,7 @@ impl Driver {
         };
         self.free_slots.push(index);
         let machine = self.replica.machine();
-        let revision = machine.mvcc().revision();
-        let result = match (&pending.request, response) {
+        match (&pending.request, response) {
             (
                 Request::Compact { timeout, .. },
                 Response::Applied(command_response @ CommandResponse::Compacted { .. }),
@@ -327,33 +333,44 @@ impl Driver {
                     command_response,
                     gc_target,
                 });
-                return;
             }
-            (Request::EndSessions { .. }, Response::Done) => return self.closers.push(pending),
-            // Read leases now, while the state is recent enough. It may change before the response
-            // is sent.
-            (Request::LeaseInfo { lease, scope, with_keys, .. }, Response::Done) => {
-                let lease = self.replica.lease_info(*lease, scope, *with_keys);
-                RequestResult::Lease((revision, lease))
-            }
-            (Request::ListLeases { scope, .. }, Response::Done) => {
-                RequestResult::Leases((revision, machine.leases().visible_ids(scope).collect()))
-            }
-            (Request::ListAttributes { range, .. }, Response::Done) => {
-                RequestResult::Attributes(machine.attributes().list(range))
-            }
-            (Request::ListMembers { .. }, Response::Done) => {
-                RequestResult::Members(Box::new(self.replica.member_list()))
-            }
-            (_, response) => RequestResult::Response(response),
-        };
-        self.responses.responses.push((pending, result));
+            (Request::EndSessions { .. }, Response::Done) => self.closers.push(pending),
+            (
+                Request::LeaseInfo { .. }
+                | Request::ListLeases { .. }
+                | Request::ListAttributes { .. }
+                | Request::ListMembers { .. },
+                Response::Done,
+            ) => self.lookups.push_back(pending),
+            (_, response) => self.responses.push(pending, response),
+        }
+    }
+
+    /// Responds to lookups, until they have copied as many items as one entry may examine.
+    fn finish_lookups(&mut self) {
+        let mut items = 0;
+        while items < MAX_CHANGES * KEYS_PER_CHANGE
+            && let Some(pending) = self.lookups.pop_front()
+        {
+            let result = look_up(&self.replica, &pending.request);
+            let result = result.unwrap_or_else(|it| RequestResult::Response(Response::Failed(it)));
+            items += match &result {
+                RequestResult::Lease(LeaseState { keys: LeaseKeys::Listed(keys), .. }) => {
+                    keys.len()
+                }
+                RequestResult::Leases((_, page)) => page.examined,
+                RequestResult::Attributes(attributes) => attributes.len(),
+                _ => 1,
+            };
+            self.responses.responses.push((pending, result));
+        }
     }
 
     /// Lets a closing node continue once no request is pending, or none can complete.
     fn finish_drain(&mut self) {
         let is_idle = self.free_slots.len() == self.pending_requests.len()
-            && self.pending_compactions.is_empty();
+            && self.pending_compactions.is_empty()
+            && self.lookups.is_empty();
         while let Some(closer) = self.closers.pop_if(|_| is_idle || self.replica.is_leaderless()) {
             self.responses.push(closer, Response::Done);
         }
@@ -375,6 +392,27 @@ impl Driver {
             self.responses.push(compaction.request, response);
         }
     }
+}
+
+/// Reads what a lookup requests from the state of this member.
+fn look_up(replica: &Replica, request: &Request) -> Result<RequestResult> {
+    let machine = replica.machine();
+    let revision = machine.mvcc().revision();
+    Ok(match request {
+        Request::LeaseInfo { lease, scope, with_keys, .. } => {
+            let info = replica.lease_info(*lease, scope);
+            let has_keys = *with_keys && info.is_some();
+            let keys = if has_keys { machine.lease_keys(*lease)? } else { LeaseKeys::default() };
+            RequestResult::Lease(LeaseState { revision, info, keys })
+        }
+        Request::ListLeases { scope, after, .. } => {
+            RequestResult::Leases((revision, machine.leases().page(scope, *after)))
+        }
+        Request::ListAttributes { range, .. } => {
+            RequestResult::Attributes(machine.attributes().list(range))
+        }
+        _ => RequestResult::Members(Box::new(replica.member_list())),
+    })
 }
 
 impl Responses {

@@ -436,6 +436,9 @@ fn format_txn(response: &TxnCommandResponse) -> String {
                 format_delete(*revision, *count, prev)
             }
             OpCommandResponse::Txn(response) => format_txn(response),
+            OpCommandResponse::Deferred { revision, .. } => {
+                format!("deferred, revision {revision}")
+            }
             OpCommandResponse::Range { revision, page } => {
                 let mut text = format!("count {}, revision {revision}", page.count);
                 if page.more {

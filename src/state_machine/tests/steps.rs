@@ -1,6 +1,9 @@
 //! Tests of commands that several log entries carry out.
 
 use super::*;
+use crate::mvcc::{Order, Query, SortBy};
+use crate::state_machine::queue::{ClaimTag, UnclaimCommand};
+use crate::state_machine::txn::{OpCommandResponse, RangeReads};
 
 /// Applies a proposal, and continues it until it is complete.
 fn apply_in_steps(machine: &mut StateMachine, proposal: &Proposal) -> CommandResponse {
@@ -52,9 +55,161 @@ proptest! {
             prop_assert_eq!(whole.mvcc().stats(), divided.mvcc().stats());
         }
         prop_assert_eq!(&whole.state.sessions, &divided.state.sessions);
-        let keys = |machine: &StateMachine| machine.lease_keys(LeaseId::new(1));
+        let keys = |machine: &StateMachine| machine.lease_keys(LeaseId::new(1)).unwrap();
         prop_assert_eq!(keys(&whole), keys(&divided));
         let hash = |machine: &StateMachine| machine.mvcc().pin_history().hash(None).unwrap();
         prop_assert_eq!(hash(&whole), hash(&divided));
+    }
+}
+
+/// The number of keys in [`filled`]. They take several leaves of the index.
+const KEYS: u8 = 200;
+
+fn write(machine: &mut StateMachine, command: Command) -> CommandResponse {
+    let sequence = machine.applied().0.get();
+    apply_in_steps(machine, &Proposal { origin: origin(1, 1, sequence, 1), command })
+}
+
+fn txn(success: Vec<OpCommand>) -> Command {
+    Command::Txn(TxnCommand { success, ..TxnCommand::default() })
+}
+
+fn put_op(key: u8, value: u8) -> OpCommand {
+    OpCommand::Put(PutCommand::new(vec![b'k', key].into(), vec![value].into()))
+}
+
+fn filled(max_changes: usize) -> StateMachine {
+    let mut machine = StateMachine::new(genesis());
+    machine.limit_changes(max_changes);
+    write(&mut machine, txn((0..KEYS).map(|key| put_op(key, key % 7)).collect()));
+    machine
+}
+
+fn wide_range() -> impl Strategy<Value = KeyRange> {
+    (0..KEYS, 0..=u8::MAX).prop_map(|(start, end)| (vec![b'k', start]..vec![b'k', end]).into())
+}
+
+/// Generates a transaction whose conditions and reads cover many keys.
+fn wide_txn() -> impl Strategy<Value = TxnCommand> {
+    let compares = || {
+        let compare = (wide_range(), 5_u8..9).prop_map(|(range, value)| CompareCondition {
+            range,
+            operator: CompareOperator::Less,
+            target: CompareTarget::Value(vec![value].into()),
+        });
+        proptest::collection::vec(compare, 0..3)
+    };
+    let sort = proptest::sample::select(vec![SortBy::Key, SortBy::Value, SortBy::ModRevision]);
+    let order = proptest::sample::select(vec![Order::Ascending, Order::Descending]);
+    let read = (wide_range(), sort, order, 0_usize..3).prop_map(|(range, sort, order, limit)| {
+        OpCommand::Range(Query { sort, order, limit: limit * 9, ..Query::new(range) })
+    });
+    let op = prop_oneof![
+        3 => read,
+        3 => (0..=u8::MAX, 0_u8..9).prop_map(|(key, value)| put_op(key, value)),
+        1 => wide_range().prop_map(|range| OpCommand::Delete(DeleteCommand { range, prev: false })),
+    ];
+    let of_ops = move |op: BoxedStrategy<OpCommand>| {
+        let ops = || proptest::collection::vec(op.clone(), 0..5);
+        (compares(), ops(), ops()).prop_map(|(compares, success, failure)| TxnCommand {
+            compares,
+            success,
+            failure,
+        })
+    };
+    of_ops(op.prop_recursive(2, 8, 3, move |op| of_ops(op).prop_map(OpCommand::Txn)).boxed())
+}
+
+fn collect_all(machine: &mut StateMachine, max_pinned_revisions: u64) {
+    let revision = machine.mvcc().revision();
+    write(machine, Command::Compact { revision });
+    let limits = GcLimits { work: 1000, max_pinned_revisions, oldest_watched: None };
+    while machine.collect_garbage(limits) {}
+}
+
+fn delete_all() -> Command {
+    Command::Delete(DeleteCommand { range: KeyRange::all(), prev: false })
+}
+
+proptest! {
+    /// `SEL-15`, `TXN-22`: neither the steps of conditions nor deferred reads change the response,
+    /// whatever happens to the store before the caller reads.
+    #[test]
+    fn sel_15_conditions_and_reads_in_steps_have_the_result_of_one_entry(
+        txn in wide_txn(),
+        max_changes in 1_usize..5,
+    ) {
+        let (mut whole, mut divided) = (filled(MAX_CHANGES), filled(max_changes));
+        let expected = write(&mut whole, Command::Txn(txn.clone()));
+        let CommandResponse::Txn(mut response) = write(&mut divided, Command::Txn(txn)) else {
+            panic!("the transaction is rejected");
+        };
+        write(&mut divided, delete_all());
+        collect_all(&mut divided, 1000);
+        let mut reads = RangeReads::default();
+        while !reads.complete(&mut response, &mut 10).unwrap() {}
+        prop_assert_eq!(CommandResponse::Txn(response), expected);
+    }
+
+    /// `SEL-15`: deleted keys that only one member still holds do not change the number of entries.
+    #[test]
+    fn sel_15_all_members_need_the_same_entries(txn in wide_txn(), deleted in wide_range()) {
+        let [here, there] = [false, true].map(|has_collected| {
+            let mut machine = filled(1);
+            let delete = DeleteCommand { range: deleted.clone(), prev: false };
+            write(&mut machine, Command::Delete(delete));
+            write(&mut machine, put(0, Vec::new()).command);
+            if has_collected {
+                collect_all(&mut machine, 0);
+                machine.respond_only_to(NodeId::default(), BootId::default());
+            }
+            let before = machine.applied().0.get();
+            write(&mut machine, Command::Txn(txn.clone()));
+            machine.applied().0.get() - before
+        });
+        prop_assert_eq!(here, there);
+    }
+}
+
+#[test]
+fn txn_22_a_deferred_read_fails_if_its_state_is_gone() {
+    let mut machine = filled(1);
+    let read = OpCommand::Range(Query::new(KeyRange::all()));
+    let CommandResponse::Txn(mut response) = write(&mut machine, txn(vec![put_op(0, 1), read]))
+    else {
+        panic!("the transaction is rejected");
+    };
+    assert!(matches!(response.responses[1], OpCommandResponse::Deferred { .. }));
+    write(&mut machine, delete_all());
+    collect_all(&mut machine, 0);
+    let error = RangeReads::default().complete(&mut response, &mut 1000).unwrap_err();
+    assert!(error.is_compacted(), "{error}");
+}
+
+/// `SEL-15`: the search for one of many claims takes steps too, and a search for an item counts.
+#[test]
+fn sel_15_queue_commands_count_the_keys_that_they_examine() {
+    const ITEMS: u8 = 40;
+    let mut machine = filled(1);
+    let (queue, lease) = (Bytes::from_static(b"q/"), LeaseId::new(1));
+    write(&mut machine, Command::Grant { lease, ttl: 1000, scope: Bytes::new() });
+    let tag = |id: u8| ClaimTag { lease, id: vec![id].into() };
+    for id in 0..ITEMS {
+        let (queue, empty) = (queue.clone(), Bytes::new());
+        let item =
+            EnqueueCommand { queue: queue.clone(), priority: 0, value: empty.clone(), lease };
+        write(&mut machine, Command::Enqueue(item));
+        write(
+            &mut machine,
+            Command::Take(TakeCommand { queue, hint: empty, claim: Some(tag(id)) }),
+        );
+        assert!(machine.examined_keys() > usize::from(id));
+    }
+    for (id, deleted) in [(ITEMS - 1, 1), (ITEMS - 1, 0), (ITEMS - 4, 1)] {
+        let before = machine.applied().0.get();
+        let unclaim = UnclaimCommand { queue: queue.clone(), claim: tag(id) };
+        let response = write(&mut machine, Command::Unclaim(unclaim));
+        assert!(matches!(response, CommandResponse::Deleted { count, .. } if count == deleted));
+        assert!(machine.applied().0.get() - before >= 9, "an entry examines four claims");
     }
 }

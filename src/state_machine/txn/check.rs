@@ -1,6 +1,6 @@
 //! The checks of a transaction before it is proposed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
 
 use super::{CompareCondition, MAX_DEPTH, MAX_ITEMS, OpCommand, PutCommand, TxnCommand};
@@ -95,7 +95,9 @@ impl TxnCommand {
 #[derive(Default)]
 struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
-    deletes: Vec<&'a KeyRange>,
+    /// The deleted ranges by their first key. None ends before one that starts earlier, so only the
+    /// last one that starts at or before a key can contain it.
+    deletes: BTreeMap<&'a [u8], &'a KeyRange>,
 }
 
 /// The error for a key that is written twice.
@@ -107,10 +109,10 @@ impl<'a> WriteSet<'a> {
     /// Fails if one operation puts a key that another one puts or deletes. Deletes may overlap.
     fn add(&mut self, other: Self) -> Result<(), DuplicateWrite<'a>> {
         let duplicate = other.puts.iter().find(|key| {
-            self.puts.contains(*key) || self.deletes.iter().any(|range| range.contains(key))
+            self.puts.contains(*key) || self.last_delete(key).is_some_and(|it| it.contains(key))
         });
         let duplicate = duplicate.copied().or_else(|| {
-            other.deletes.iter().find_map(|range| {
+            other.deletes.values().find_map(|range| {
                 let mut from = self.puts.range::<[u8], _>((Included(range.start()), Unbounded));
                 from.next().copied().filter(|key| range.contains(key))
             })
@@ -122,9 +124,37 @@ impl<'a> WriteSet<'a> {
         Ok(())
     }
 
-    fn merge(&mut self, mut other: Self) {
-        self.puts.append(&mut other.puts);
-        self.deletes.append(&mut other.deletes);
+    fn merge(&mut self, other: Self) {
+        // `append` would rebuild the whole set for each operation.
+        self.puts.extend(other.puts);
+        other.deletes.into_values().for_each(|range| self.add_delete(range));
+    }
+
+    fn add_delete(&mut self, range: &'a KeyRange) {
+        let start = range.start();
+        if self.last_delete(start).is_some_and(|other| end_of(other) >= end_of(range)) {
+            return;
+        }
+        while let Some((&next, other)) = self.deletes.range(start..).next()
+            && end_of(other) <= end_of(range)
+        {
+            self.deletes.remove(next);
+        }
+        self.deletes.insert(start, range);
+    }
+
+    /// Returns the last deleted range that starts at or before `key`.
+    fn last_delete(&self, key: &'a [u8]) -> Option<&'a KeyRange> {
+        self.deletes.range(..=key).next_back().map(|(_, range)| *range)
+    }
+}
+
+/// Returns a value that orders ranges by their end: no end, a key, and whether it is included.
+fn end_of(range: &KeyRange) -> (bool, &[u8], bool) {
+    match (range.single(), range.end()) {
+        (Some(key), _) => (false, key, true),
+        (None, Some(end)) => (false, end, false),
+        (None, None) => (true, &[], false),
     }
 }
 
@@ -135,7 +165,7 @@ fn write_set(ops: &[OpCommand]) -> Result<WriteSet<'_>, DuplicateWrite<'_>> {
         match op {
             OpCommand::Range(_) | OpCommand::Enqueue(_) => {}
             OpCommand::Put(put) => drop(writes.puts.insert(put.key.as_ref())),
-            OpCommand::Delete(delete) => writes.deletes.push(&delete.range),
+            OpCommand::Delete(delete) => writes.add_delete(&delete.range),
             OpCommand::Txn(txn) => {
                 writes = write_set(&txn.success)?;
                 // Only one of the branches runs, so both may write the same key.

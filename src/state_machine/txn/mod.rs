@@ -9,13 +9,15 @@
 //! A transaction is applied in three steps. Only the last one changes the state:
 //!
 //! 1. *Decide*. All conditions are evaluated on the state before the transaction, including those
-//!    of nested transactions in the chosen branches. This fixes the branches to run.
+//!    of nested transactions in the chosen branches. This fixes the branches to run. If the
+//!    conditions cover too many keys for one log entry, later entries continue (`unfinished.rs`).
 //! 2. *Validate*. Every operation in these branches that can fail is checked, also on the state
 //!    before the transaction: leases, keys that must exist, revisions to read. Any failure rejects
 //!    the whole transaction.
 //! 3. *Run*. The operations run in order. Each one sees the changes of those before it. All changes
 //!    get the same revision. This step cannot fail. If it makes too many changes for one log entry,
-//!    later entries continue it (`unfinished.rs`).
+//!    later entries continue it. Only the member of the caller runs the reads, and it leaves those
+//!    of too many keys to the caller's thread (`read.rs`).
 //!
 //! `check.rs` checks a transaction before it is proposed: its number of operations, its nesting
 //! depth, and that it writes no key twice. When the transaction is decoded from the log, only
@@ -26,17 +28,20 @@
 //! recent enough.
 
 mod check;
+mod decide;
+mod read;
 mod run;
 #[cfg(test)]
 mod tests;
 
+pub use self::read::RangeReads;
 pub(super) use self::run::{DeleteProgress, TxnRun};
 
 use bytes::Bytes;
 
 use super::queue::EnqueueCommand;
 use crate::ids::{LeaseId, Revision};
-use crate::mvcc::{KeyRange, KeyValue, Query, RangePage};
+use crate::mvcc::{DeferredRange, KeyRange, KeyValue, Query, RangePage};
 
 /// The maximum nesting depth of transactions. Each level takes a stack frame on every member.
 pub const MAX_DEPTH: usize = 16;
@@ -46,6 +51,12 @@ pub const MAX_DEPTH: usize = 16;
 /// This limits the memory for decoding: a transaction can take 100 times more space in memory than
 /// in the log.
 pub const MAX_ITEMS: usize = 65_536;
+
+/// The maximum number of keys that a transaction compares, and also the number that it returns.
+///
+/// Other writes wait for the conditions, which take about a second at this limit. Each returned key
+/// takes memory, and the ranges of a transaction can overlap.
+pub const MAX_TXN_KEYS: usize = 10_000_000;
 
 /// A request that writes a new version of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,9 +154,24 @@ pub struct TxnCommandResponse {
 /// The response to an operation of a transaction, with the revision right after it ran.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpCommandResponse {
-    Range { revision: Revision, page: RangePage },
-    Put { revision: Revision, prev: Option<KeyValue> },
-    Deleted { revision: Revision, count: u64, prev: Vec<KeyValue> },
+    Range {
+        revision: Revision,
+        page: RangePage,
+    },
+    /// A read of too many keys for one log entry. [`RangeReads`] turns it into `Range`.
+    Deferred {
+        revision: Revision,
+        range: Box<DeferredRange>,
+    },
+    Put {
+        revision: Revision,
+        prev: Option<KeyValue>,
+    },
+    Deleted {
+        revision: Revision,
+        count: u64,
+        prev: Vec<KeyValue>,
+    },
     Txn(TxnCommandResponse),
 }
 

@@ -1,81 +1,15 @@
-//! Deciding, validating and running a transaction.
+//! Validating and running a transaction.
 
-use std::cmp::Ordering;
-
+use super::decide::{Decision, DecisionStep, PlanError};
 use super::{
-    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
-    PutCommand, TxnCommand, TxnCommandResponse,
+    DeleteCommand, OpCommand, OpCommandResponse, PutCommand, TxnCommand, TxnCommandResponse,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
-use crate::mvcc::{KeyValue, Mvcc, MvccReader, MvccView, Query, ReadError, Record};
+use crate::mvcc::{KeyValue, Mvcc, MvccView, Query, ReadError};
 use crate::state_machine::lease::LeaseTable;
-use crate::state_machine::unfinished::ChangeStep;
+use crate::state_machine::unfinished::{ChangeStep, LOOKUP_COST};
 use crate::state_machine::{AttributeTable, CommandResponse, Rejection};
-
-/// The branches to run, in the order in which the transaction reaches them. True means `success`.
-struct BranchPath(Vec<bool>);
-
-/// The reason why a transaction cannot run.
-enum PlanError {
-    Rejected(Rejection),
-    Read(ReadError),
-}
-
-impl From<ReadError> for PlanError {
-    fn from(error: ReadError) -> Self {
-        Self::Read(error)
-    }
-}
-
-impl From<Rejection> for PlanError {
-    fn from(rejection: Rejection) -> Self {
-        Self::Rejected(rejection)
-    }
-}
-
-impl CompareCondition {
-    /// Returns whether the condition holds in this state.
-    fn holds(&self, view: &MvccView<'_>, attributes: &AttributeTable) -> Result<bool, ReadError> {
-        if let CompareTarget::Attribute(value) = &self.target {
-            return Ok(self.accepts(attributes.first_value(&self.range).cmp(&value.as_ref())));
-        }
-        let all = view.all_match(&self.range, |record| self.holds_for(Some(record)))?;
-        // A range without live keys is treated as one missing key.
-        Ok(all.unwrap_or_else(|| self.holds_for(None)))
-    }
-
-    fn holds_for(&self, record: Option<&Record>) -> bool {
-        let ordering = match &self.target {
-            CompareTarget::Version(version) => record.map_or(0, Record::version).cmp(version),
-            CompareTarget::CreateRevision(revision) => {
-                record.map(Record::create_revision).unwrap_or_default().cmp(revision)
-            }
-            CompareTarget::ModRevision(revision) => {
-                record.map(Record::main).unwrap_or_default().cmp(revision)
-            }
-            CompareTarget::Lease(lease) => record.map(Record::lease).unwrap_or_default().cmp(lease),
-            // A missing key has no value. No comparison with a value holds, not even `NotEqual`.
-            CompareTarget::Value(value) => match record {
-                Some(record) => record.value().cmp(value),
-                None => return false,
-            },
-            // A key is not an attribute.
-            CompareTarget::Attribute(_) => return false,
-        };
-        self.accepts(ordering)
-    }
-
-    /// Returns whether the operator accepts this order of the stored value and the target.
-    fn accepts(&self, ordering: Ordering) -> bool {
-        match self.operator {
-            CompareOperator::Equal => ordering.is_eq(),
-            CompareOperator::NotEqual => ordering.is_ne(),
-            CompareOperator::Greater => ordering.is_gt(),
-            CompareOperator::Less => ordering.is_lt(),
-        }
-    }
-}
 
 impl PutCommand {
     /// Checks everything that can fail, on the state before the transaction.
@@ -149,104 +83,27 @@ impl DeleteCommand {
 }
 
 impl TxnCommand {
-    /// Decides and validates: steps 1 and 2 of the module documentation.
-    fn plan(
+    /// Checks that the chosen branches can run: step 2 of the module documentation.
+    fn validate(
         &self,
+        path: &mut impl Iterator<Item = bool>,
         view: &MvccView<'_>,
         leases: &LeaseTable,
-        attributes: &AttributeTable,
-    ) -> Result<BranchPath, PlanError> {
-        let mut path = BranchPath(Vec::new());
-        self.decide(view, leases, attributes, &mut path)?;
-        Ok(path)
-    }
-
-    /// Returns whether all conditions hold.
-    fn succeeds(
-        &self,
-        view: &MvccView<'_>,
-        attributes: &AttributeTable,
-    ) -> Result<bool, ReadError> {
-        for compare in &self.compares {
-            if !compare.holds(view, attributes)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    fn decide(
-        &self,
-        view: &MvccView<'_>,
-        leases: &LeaseTable,
-        attributes: &AttributeTable,
-        path: &mut BranchPath,
     ) -> Result<(), PlanError> {
-        let succeeded = self.succeeds(view, attributes)?;
-        path.0.push(succeeded);
-        for op in self.branch(succeeded) {
-            match op {
-                OpCommand::Range(query) => validate_read(query, view)?,
-                OpCommand::Put(put) => put.validate(view, leases)?,
-                OpCommand::Delete(_) | OpCommand::Enqueue(_) => {}
-                OpCommand::Txn(txn) => txn.decide(view, leases, attributes, path)?,
-            }
-        }
-        Ok(())
-    }
-
-    /// Chooses the branches, checks that they can run, and prepares to run them.
-    ///
-    /// If `with_responses` is false, the transaction skips reads and returns no responses.
-    ///
-    /// # Errors
-    ///
-    /// Fails with a [`Rejection`] if the transaction cannot run, or with an [`Error`] if the data
-    /// of this member is inconsistent. After an [`Error`], the node must halt.
-    pub(in super::super) fn start(
-        self,
-        (mvcc, leases): (&mut Mvcc, &mut LeaseTable),
-        attributes: &AttributeTable,
-        with_responses: bool,
-    ) -> Result<Result<TxnRun, Rejection>> {
-        let path = match self.plan(&mvcc.view(), leases, attributes) {
-            Ok(path) => path,
-            Err(PlanError::Rejected(rejection)) => return Ok(Err(rejection)),
-            Err(PlanError::Read(error)) => return Err(error.into()),
-        };
-        let path = path.0.into_iter();
-        let mut run = TxnRun { path, branches: Vec::new(), deletion: None, with_responses };
-        run.enter(self, &mvcc.view())?;
-        Ok(Ok(run))
-    }
-
-    /// Runs a read-only transaction on the published state, which must be recent enough.
-    pub fn read(&self, reader: &MvccReader) -> Result<TxnCommandResponse> {
-        reader.view(|view| {
-            // A read-only transaction needs neither leases nor attributes.
-            let path = match self.plan(view, &LeaseTable::default(), &AttributeTable::default()) {
-                Ok(path) => path,
-                Err(PlanError::Read(error)) => return Err(error),
-                Err(PlanError::Rejected(rejection)) => {
-                    return Err(ReadError::Unreadable(rejection.into()));
-                }
-            };
-            let succeeded = path.0.first().is_none_or(|succeeded| *succeeded);
-            let reads = self.branch(succeeded).iter().map(|op| match op {
-                OpCommand::Range(query) => run_range(query, view),
-                _ => Err(ReadError::Unreadable(Error::corrupt(
-                    "a read-only transaction contains a write",
-                ))),
-            });
-            let responses = reads.collect::<Result<_, _>>()?;
-            Ok(TxnCommandResponse { revision: view.revision(), succeeded, responses })
+        self.branch(path.next() == Some(true)).iter().try_for_each(|op| match op {
+            OpCommand::Range(query) => validate_read(query, view),
+            OpCommand::Put(put) => Ok(put.validate(view, leases)?),
+            OpCommand::Delete(_) | OpCommand::Enqueue(_) => Ok(()),
+            OpCommand::Txn(txn) => txn.validate(path, view, leases),
         })
     }
 }
 
-/// The progress of a running transaction: step 3 of the module documentation.
+/// The progress of a transaction that the state machine applies.
 #[derive(Debug)]
 pub(in super::super) struct TxnRun {
+    /// The transaction, until its branches are chosen.
+    undecided: Option<(TxnCommand, Decision)>,
     /// For each branch that is not entered yet, in order, whether it is `success`.
     path: std::vec::IntoIter<bool>,
     /// The running branches: that of the transaction, and those of nested transactions.
@@ -264,7 +121,13 @@ struct RunningBranch {
 }
 
 impl TxnRun {
-    /// Runs more operations. Returns the response if the transaction is complete.
+    /// Prepares a transaction. Without `with_responses`, it skips reads and returns no responses.
+    pub(in super::super) fn new(txn: TxnCommand, with_responses: bool) -> Self {
+        let (undecided, path) = (Some((txn, Decision::default())), Vec::new().into_iter());
+        Self { undecided, path, branches: Vec::new(), deletion: None, with_responses }
+    }
+
+    /// Continues the transaction. Returns the response if it is complete or rejected.
     ///
     /// # Errors
     ///
@@ -272,7 +135,28 @@ impl TxnRun {
     pub(in super::super) fn run(
         &mut self,
         step: &mut ChangeStep<'_>,
-    ) -> Result<Option<TxnCommandResponse>> {
+        attributes: &AttributeTable,
+    ) -> Result<Option<CommandResponse>> {
+        if let Some((txn, mut decision)) = self.undecided.take() {
+            match plan(&txn, &mut decision, step, attributes) {
+                Ok(true) => {}
+                Ok(false) => {
+                    self.undecided = Some((txn, decision));
+                    return Ok(None);
+                }
+                Err(PlanError::Rejected(rejection)) => {
+                    return Ok(Some(CommandResponse::Rejected(rejection)));
+                }
+                Err(PlanError::Read(error)) => return Err(error.into()),
+            }
+            self.path = decision.path.into_iter();
+            self.enter(txn, &step.view())?;
+        }
+        Ok(self.run_ops(step)?.map(CommandResponse::Txn))
+    }
+
+    /// Runs more operations: step 3 of the module documentation.
+    fn run_ops(&mut self, step: &mut ChangeStep<'_>) -> Result<Option<TxnCommandResponse>> {
         loop {
             if let Some((delete, mut progress)) = self.deletion.take() {
                 if step.is_full() || !delete.run(step, &mut progress) {
@@ -300,10 +184,13 @@ impl TxnRun {
     }
 
     fn run_op(&mut self, op: OpCommand, step: &mut ChangeStep<'_>) -> Result<()> {
+        if matches!(op, OpCommand::Range(_) | OpCommand::Delete(_)) {
+            step.count_examined(LOOKUP_COST);
+        }
         match op {
             OpCommand::Range(_) if !self.with_responses => {}
             OpCommand::Range(query) => {
-                let response = run_range(&query, &step.view())?;
+                let response = step.read(query)?;
                 self.respond(|| Some(response));
             }
             OpCommand::Put(put) => {
@@ -319,7 +206,7 @@ impl TxnRun {
         Ok(())
     }
 
-    /// Starts a branch of a transaction. `TxnCommand::plan` chose it before the first change.
+    /// Starts a branch of a transaction. [`plan`] chose it before the first change.
     fn enter(&mut self, txn: TxnCommand, view: &MvccView<'_>) -> Result<()> {
         let next = self.path.next();
         let succeeded = next.ok_or_else(|| Error::corrupt("a transaction has no branch to run"))?;
@@ -344,6 +231,23 @@ impl TxnRun {
     }
 }
 
+/// Continues to choose the branches, and then validates them. Returns whether both are complete.
+fn plan(
+    txn: &TxnCommand,
+    decision: &mut Decision,
+    step: &mut ChangeStep<'_>,
+    attributes: &AttributeTable,
+) -> Result<bool, PlanError> {
+    let (view, mut budget) = (&step.view(), step.keys_left());
+    let is_decided =
+        decision.step(txn, &mut DecisionStep { view, attributes, budget: &mut budget })?;
+    step.count_examined(step.keys_left() - budget);
+    if is_decided {
+        txn.validate(&mut decision.path.iter().copied(), &step.view(), step.leases())?;
+    }
+    Ok(is_decided)
+}
+
 /// Checks that the revision to read exists and is not compacted.
 fn validate_read(query: &Query, view: &MvccView<'_>) -> Result<(), PlanError> {
     view.resolve_revision(query.at).map_err(|error| read_rejection(query, error))?;
@@ -359,8 +263,4 @@ fn read_rejection(query: &Query, error: Error) -> PlanError {
         }
         _ => PlanError::Read(ReadError::Unreadable(error)),
     }
-}
-
-fn run_range(query: &Query, view: &MvccView<'_>) -> Result<OpCommandResponse, ReadError> {
-    Ok(OpCommandResponse::Range { revision: view.revision(), page: view.query(query)? })
 }

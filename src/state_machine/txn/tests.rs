@@ -7,7 +7,7 @@ use crate::ids::{Index, Term};
 use crate::mvcc::Mvcc;
 use crate::state_machine::lease::LeaseTable;
 use crate::state_machine::unfinished::ChangeStep;
-use crate::state_machine::{AttributeTable, CommandResponse, Rejection};
+use crate::state_machine::{AttributeTable, CommandResponse};
 
 /// Generates one of a few keys, so that operations often use the same key.
 fn key() -> impl Strategy<Value = Bytes> {
@@ -70,7 +70,7 @@ fn writes_twice(ops: &[OpCommand]) -> bool {
 proptest! {
     #[test]
     fn txn_9_no_key_is_written_twice_on_any_path(
-        success in proptest::collection::vec(op(), 0..4),
+        success in proptest::collection::vec(op(), 0..7),
         failure in proptest::collection::vec(op(), 0..4),
     ) {
         let twice = writes_twice(&success) || writes_twice(&failure);
@@ -162,12 +162,12 @@ fn txn_18_skipping_reads_changes_nothing_else() {
     let (mut here, mut there) = (Mvcc::new(), Mvcc::new());
     let run = |txn: &TxnCommand, mvcc: &mut Mvcc, with_responses| {
         let (mut leases, mut detached) = (LeaseTable::default(), Vec::new());
-        let mut started = txn
-            .clone()
-            .start((mvcc, &mut leases), &AttributeTable::default(), with_responses)
-            .unwrap()?;
         let mut step = ChangeStep::new(mvcc, &mut leases, &mut detached, 2);
-        Ok::<_, Rejection>(started.run(&mut step).unwrap().unwrap())
+        let mut run = TxnRun::new(txn.clone(), with_responses);
+        match run.run(&mut step, &AttributeTable::default()).unwrap().unwrap() {
+            CommandResponse::Txn(response) => Ok(response),
+            other => Err(other),
+        }
     };
     let [full, bare] =
         [run(&txn, &mut here, true), run(&txn, &mut there, false)].map(Result::unwrap);
@@ -176,5 +176,6 @@ fn txn_18_skipping_reads_changes_nothing_else() {
     assert_eq!(here.pin_history().hash(None).unwrap(), there.pin_history().hash(None).unwrap());
     let refusal = [run(&refused, &mut here, true), run(&refused, &mut there, false)];
     let [here, there] = refusal.map(Result::unwrap_err);
+    assert!(matches!(here, CommandResponse::Rejected(_)));
     assert_eq!(here, there);
 }

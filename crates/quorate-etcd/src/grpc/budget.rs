@@ -177,6 +177,10 @@ pub(super) struct Reservation {
 }
 
 impl Reservation {
+    pub(super) fn is_large(&self) -> bool {
+        self.class == ResponseClass::Large
+    }
+
     /// Returns whether the connection must be closed, given its progress since the last check.
     fn is_stalled(&self, idle_checks: u32, connection_bytes: u64) -> bool {
         if self.budget.0.of(self.class).has_waiters() {

@@ -4,13 +4,17 @@ use futures_util::FutureExt;
 use metrics::counter;
 use quorate::kv::{Delete, DeleteResponse, Put, PutResponse, RangeRead, RangeResponse};
 use quorate::{Op, Order, SortBy};
-use tonic::{Request, Response};
+use tonic::{Request, Response, Status};
 
 use super::error::{EtcdError, status};
-use super::sending::{send_reserved, size_of_keys};
+use super::sending::{convert_and_send, size_of_keys};
 use super::{ClientConnection, RpcResult, Services, convert, txn};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{self as pb, kv_server::Kv};
+
+/// The ranges of a transaction can overlap, so the size of the store does not limit its response.
+/// etcd sends no larger message either.
+const MAX_TXN_RESPONSE_BYTES: usize = 2 << 30;
 
 /// Sets the options of a range read. The read has another type inside a transaction than outside.
 macro_rules! with_range_options {
@@ -54,7 +58,7 @@ impl Kv for Services {
             Some(reservation) => reservation,
             None => self.reserve(&connection, bytes).await,
         };
-        Ok(send_reserved(reservation, range_response(&response)))
+        convert_and_send(reservation, move || Ok(range_response(&response))).await
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
@@ -77,14 +81,21 @@ impl Kv for Services {
         let delete = if request.prev_kv { delete.prev_values() } else { delete };
         let response = delete.await.map_err(status)?;
         let reservation = self.reserve(&connection, size_of_keys(&response.prev_kvs)).await;
-        Ok(send_reserved(reservation, delete_response(&response)))
+        convert_and_send(reservation, move || Ok(delete_response(&response))).await
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> RpcResult<pb::TxnResponse> {
         let connection = ClientConnection::of(&request);
         let (header, branch) = self.run_txn(request.into_inner()).await?;
-        let reservation = self.reserve(&connection, txn::response_size(&branch)).await;
-        Ok(send_reserved(reservation, txn::txn_response(header, branch)?))
+        let bytes = txn::response_size(&branch);
+        if bytes > MAX_TXN_RESPONSE_BYTES {
+            return Err(Status::resource_exhausted(format!(
+                "the transaction has run, but its response needs {bytes} bytes (limit \
+                 {MAX_TXN_RESPONSE_BYTES}): read fewer keys"
+            )));
+        }
+        let reservation = self.reserve(&connection, bytes).await;
+        convert_and_send(reservation, move || txn::txn_response(header, branch)).await
     }
 
     async fn compact(

@@ -21,10 +21,11 @@ use prost::Message;
 use quorate::KeyValue;
 use tonic::{Response, Status};
 
-use super::Services;
 use super::budget::{
     ClientConnection, MAX_EXEMPT_BYTES, Reservation, ResponseClass, ResponseInFlight,
 };
+use super::error::EtcdError;
+use super::{RpcResult, Services};
 
 /// The size of the prefix of a gRPC message: a flag for compression, and the length.
 const PREFIX_BYTES: usize = 5;
@@ -81,8 +82,23 @@ pub(super) fn size_of_keys<'a>(kvs: impl IntoIterator<Item = &'a KeyValue>) -> u
     kvs.into_iter().map(|kv| kv.key().len() + kv.value().len() + KEY_OVERHEAD_BYTES).sum()
 }
 
-/// Returns a unary response for which the caller has reserved memory.
-pub(super) fn send_reserved<T: Message + Default + 'static>(
+/// Returns the unary response that `convert` creates, for which the caller has reserved memory.
+///
+/// A large one takes up to seconds, so another thread creates it. The threads of the runtime also
+/// carry the heartbeats of the members and the renewals of leases.
+pub(super) async fn convert_and_send<T: Message + Default + 'static>(
+    reservation: Option<Reservation>,
+    convert: impl FnOnce() -> Result<T, EtcdError> + Send + 'static,
+) -> RpcResult<T> {
+    let is_large = reservation.as_ref().is_some_and(Reservation::is_large);
+    let send = move || Ok::<_, EtcdError>(send_reserved(reservation, convert()?));
+    if !is_large {
+        return Ok(send()?);
+    }
+    Ok(tokio::task::spawn_blocking(send).await.map_err(EtcdError::from)??)
+}
+
+fn send_reserved<T: Message + Default + 'static>(
     reservation: Option<Reservation>,
     message: T,
 ) -> Response<T> {

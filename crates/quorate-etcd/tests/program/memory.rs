@@ -153,3 +153,16 @@ async fn a_connection_that_does_not_read_its_response_is_closed() {
     member.wait_for_limit(DATA).await;
     assert!(alone.message().await.is_err());
 }
+
+#[tokio::test]
+async fn overlapping_ranges_of_a_transaction_cannot_multiply_the_memory() {
+    const DATA: usize = 20;
+    let member = MeasuredMember::start();
+    member.put_all(0..DATA).await;
+    let range = pb::RequestOp { request: Some(request_op::Request::RequestRange(all_keys())) };
+    let txn = pb::TxnRequest { success: vec![range; 128], ..pb::TxnRequest::default() };
+    let status = kv_client(member.channel.clone()).txn(txn).await.unwrap_err();
+    assert_eq!(status.code(), tonic::Code::ResourceExhausted, "{status}");
+    let peak = member.mebibytes("VmHWM");
+    assert!(peak < 20 * DATA, "{peak} MiB were resident");
+}

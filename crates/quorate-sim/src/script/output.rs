@@ -251,7 +251,7 @@ fn leases(replica: &Replica) -> String {
     let leases = replica.machine().leases();
     let mut text = format!(" lease clock {}", leases.clock());
     for id in leases.ids_by_expiry() {
-        let Some(info) = replica.lease_info(id, b"", false) else { continue };
+        let Some(info) = replica.lease_info(id, b"") else { continue };
         let (remaining, granted) = (info.remaining_ttl.as_millis(), info.granted_ttl.as_millis());
         let _ = write!(text, ", {id}: {remaining} of {granted} ms");
     }

@@ -1,5 +1,7 @@
 //! Tests of the event loop: the clock, timers, and the memory for history.
 
+mod scans;
+
 use std::cell::Cell;
 use std::time::Duration;
 
@@ -7,7 +9,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::entry::{ConfState, HardState, SnapshotMetadata};
-use crate::ids::{BootId, ClusterId, Incarnation, Index, NodeId, Term};
+use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Term};
 use crate::mvcc::{EventFilter, KeyRange};
 use crate::node::driver::mailbox::MailboxLimits;
 use crate::replication::consensus::{ConsensusInit, Ticket};

@@ -41,8 +41,8 @@ pub(super) use self::step::{Draw, Horizon, NESTED};
 use super::input::Input;
 use super::members::{VOTERS, genesis};
 use quorate::internals::{
-    BootId, Command, CommandResponse, Entry, EntryKind, GcLimits, Lease, MvccReader, Origin, Query,
-    Record, RevisionPin, StateMachine, TxnCommandResponse, checksum, set_origin,
+    BootId, Command, CommandResponse, Entry, EntryKind, GcLimits, Lease, LongRead, MvccReader,
+    Origin, Query, Record, RevisionPin, StateMachine, TxnCommandResponse, checksum, set_origin,
 };
 use quorate::{Error, Incarnation, Index, KeyRange, KeyValue, LeaseId, Result, Revision};
 use quorate_sim::check::model::{Change, Model};
@@ -174,7 +174,13 @@ impl Stores {
                 Ok(self.write(&Command::Compact { revision: *revision }))
             }
             Operation::Txn { txn, .. } if txn.is_read_only() => {
-                txn.read(&self.reader).map(|it| CallResponse::of_txn(&it, it.revision))
+                let mut read = LongRead::default();
+                loop {
+                    // Tiny steps, so that the few keys of a case need several.
+                    if let Some(result) = read.step(txn, &self.reader, 3).transpose() {
+                        break result.map(|it| CallResponse::of_txn(&it, it.revision));
+                    }
+                }
             }
             Operation::Txn { txn, .. } => Ok(self.write(&Command::Txn(txn.clone()))),
             Operation::Get { key, at, .. } => {

@@ -1,0 +1,138 @@
+//! Reads that take several steps on the caller's thread, while the writer continues.
+
+use super::index::IndexReplaced;
+use super::pins::RevisionPin;
+use super::query::{Query, RangePage};
+use super::scan::{RangeScan, ReadPoint};
+use super::view::{MvccView, ReadError};
+use super::{MvccReader, Revision};
+use crate::error::Result;
+
+/// The number of keys that a read examines before it lets other tasks of its thread run.
+///
+/// This takes some 100 microseconds. An async runtime can run dozens of steps before it polls its
+/// sockets again, and the transport may use the same runtime.
+pub const STEP_KEYS: usize = 4096;
+
+/// A read that can run in steps on one view of the store.
+pub trait ReadInSteps {
+    /// The default has not started.
+    type Progress: Default;
+    type Output;
+
+    /// Returns the oldest revision that the read requests, or `None` if it reads only the newest.
+    fn oldest_revision(&self) -> Option<Revision>;
+
+    /// Continues the read until it is complete or `budget` is 0. Returns the result if complete.
+    fn step(
+        &self,
+        progress: &mut Self::Progress,
+        view: &MvccView<'_>,
+        budget: &mut usize,
+    ) -> Result<Option<Self::Output>, ReadError>;
+}
+
+impl ReadInSteps for Query {
+    type Progress = RangeScan;
+    type Output = RangePage;
+
+    fn oldest_revision(&self) -> Option<Revision> {
+        self.at.filter(|at| at.get() > 0)
+    }
+
+    fn step(
+        &self,
+        scan: &mut RangeScan,
+        view: &MvccView<'_>,
+        budget: &mut usize,
+    ) -> Result<Option<RangePage>, ReadError> {
+        let at = view.resolve_revision(self.at).map_err(ReadError::Unreadable)?;
+        Ok(scan.step(view.index, self, at.into(), budget)?)
+    }
+}
+
+/// The progress of a read of the published state.
+///
+/// Most reads need one step. The others pin their revision after it, so that a compaction does not
+/// disturb them. If the pin falls too far behind, the read starts again.
+pub struct LongRead<R: ReadInSteps> {
+    started: Option<StartedRead<R::Progress>>,
+}
+
+struct StartedRead<P> {
+    /// The newest and the compacted revision when the read started.
+    revision: Revision,
+    compacted: Option<Revision>,
+    /// `None` during the first step.
+    pin: Option<RevisionPin>,
+    progress: P,
+}
+
+impl<R: ReadInSteps> Default for LongRead<R> {
+    fn default() -> Self {
+        Self { started: None }
+    }
+}
+
+impl<R: ReadInSteps> LongRead<R> {
+    /// Examines about `budget` keys. Returns the result if the read is complete.
+    pub fn step(
+        &mut self,
+        read: &R,
+        reader: &MvccReader,
+        mut budget: usize,
+    ) -> Result<Option<R::Output>> {
+        let mut started = self.started.take().unwrap_or_else(|| {
+            // In this order, the compacted revision is not after the newest one.
+            let (compacted, revision) = (reader.compacted(), reader.revision());
+            StartedRead { revision, compacted, pin: None, progress: R::Progress::default() }
+        });
+        let view = MvccView::new(&reader.index, started.revision, started.compacted);
+        let output = match read.step(&mut started.progress, &view, &mut budget) {
+            Ok(output) => output,
+            Err(ReadError::Unreadable(error)) => return Err(error),
+            Err(ReadError::Replaced) => return Ok(None),
+        };
+        let oldest = || {
+            let oldest = read.oldest_revision().unwrap_or(started.revision);
+            oldest.min(started.revision).max(started.compacted.unwrap_or_default())
+        };
+        let is_intact = match &started.pin {
+            Some(pin) => pin.check(pin.revision()).is_ok(),
+            None => reader.compacted() == started.compacted || reader.compacted() <= Some(oldest()),
+        };
+        if !is_intact {
+            return Ok(None);
+        }
+        if output.is_none() {
+            let pin = started.pin.or_else(|| reader.pin(Some(oldest())).ok());
+            self.started = pin.map(|pin| StartedRead { pin: Some(pin), ..started });
+        }
+        Ok(output)
+    }
+}
+
+/// A range read of a write transaction that the writer leaves to the caller's thread.
+///
+/// It reads the state at its place in the transaction, which it keeps readable with a pin.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeferredRange {
+    pub(super) query: Query,
+    pub(super) at: ReadPoint,
+    pub(super) pin: RevisionPin,
+}
+
+impl DeferredRange {
+    /// Continues the read until it is complete or `budget` is 0. Returns the result if complete.
+    ///
+    /// Fails if the pin has fallen too far behind.
+    pub fn step(&self, scan: &mut RangeScan, budget: &mut usize) -> Result<Option<RangePage>> {
+        let page = scan.step(self.pin.index(), &self.query, self.at, budget);
+        // The pin can be older than the read, because only published revisions can be pinned.
+        self.pin.check(self.at.revision)?;
+        Ok(page.unwrap_or_else(|IndexReplaced| {
+            *scan = RangeScan::default();
+            None
+        }))
+    }
+}

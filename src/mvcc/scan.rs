@@ -1,0 +1,273 @@
+//! Range reads in steps.
+//!
+//! A [`RangeScan`] is the progress of one query. Each step has a *budget*: the number of keys that
+//! it may examine. Deleted keys that the index still holds count too. The scan then remembers the
+//! last key, and the next step continues after it.
+//!
+//! A query that sorts by another field than the key passes its keys through a heap, so that the
+//! sort takes steps too. With a limit, the heap holds only that many keys.
+
+use std::cmp::Ordering;
+use std::collections::BinaryHeap;
+use std::ops::{ControlFlow, Range};
+
+use smallvec::SmallVec;
+
+use super::index::{IndexReplaced, KeyIndex, WalkRange};
+use super::leaf::{LEAF_SLOTS, Leaf, key_head};
+use super::live_count::LiveCount;
+use super::query::{Order, Query, RangePage, SortBy};
+use super::tree::Visitor;
+use super::{KeyValue, Record};
+use crate::ids::Revision;
+
+/// Adding a key to the heap, or taking one out, costs as much as examining this many keys.
+const HEAP_COST: usize = 8;
+
+/// In a sort by value, a key costs one more for each this many bytes of its value.
+const SORTED_BYTES_PER_KEY: usize = 64;
+
+/// The state that a scan reads: a revision, and the first `changes` changes of the next one.
+///
+/// `changes` is 0, except for a read that a transaction makes after its first write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ReadPoint {
+    pub(super) revision: Revision,
+    pub(super) changes: u32,
+}
+
+impl From<Revision> for ReadPoint {
+    fn from(revision: Revision) -> Self {
+        Self { revision, changes: 0 }
+    }
+}
+
+/// The progress of a query. The default has not started.
+#[derive(Default)]
+pub struct RangeScan {
+    /// The last key that the walk has examined.
+    last_key: Option<Vec<u8>>,
+    is_walk_complete: bool,
+    /// The number of live keys so far.
+    count: usize,
+    /// The number of keys so far that pass the filters. It can stop at one more than the limit.
+    matches: usize,
+    /// The result so far. A sort fills it from the last key to the first.
+    kvs: Vec<KeyValue>,
+    /// The keys that a sort has not added to `heap` yet.
+    unsorted: Vec<SortedKey>,
+    /// The first keys in the order of a sort. The top is the last of them.
+    heap: BinaryHeap<SortedKey>,
+}
+
+impl RangeScan {
+    /// Continues the query until it is complete or `budget` is 0. Returns the result if complete.
+    ///
+    /// A step can exceed its budget by the keys of one leaf.
+    pub(super) fn step(
+        &mut self,
+        index: &KeyIndex,
+        query: &Query,
+        at: ReadPoint,
+        budget: &mut usize,
+    ) -> Result<Option<RangePage>, IndexReplaced> {
+        let limit = if query.limit == 0 { usize::MAX } else { query.limit };
+        while !(self.is_walk_complete && self.unsorted.is_empty() && self.heap.is_empty()) {
+            if *budget == 0 {
+                return Ok(None);
+            }
+            if let Some(key) = self.unsorted.pop() {
+                *budget = budget.saturating_sub(key.cost());
+                self.add_to_heap(key, limit);
+            } else if !self.is_walk_complete {
+                self.walk(index, query, at, budget)?;
+            } else if let Some(key) = self.heap.pop() {
+                *budget = budget.saturating_sub(key.cost());
+                self.kvs.push(query.hide_value(key.kv));
+            }
+        }
+        let Self { count, matches, mut kvs, .. } = std::mem::take(self);
+        if query.sort != SortBy::Key {
+            kvs.reverse();
+        }
+        let matches = if query.has_filters() { matches } else { count };
+        let more = matches > limit && !query.count_only;
+        let revision = if at.changes == 0 { at.revision } else { at.revision.next() };
+        Ok(Some(RangePage { revision, kvs, more, count: count as u64 }))
+    }
+
+    /// Runs a whole query in one step.
+    pub(super) fn run(
+        index: &KeyIndex,
+        query: &Query,
+        at: Revision,
+    ) -> Result<RangePage, IndexReplaced> {
+        let mut scan = Self::default();
+        loop {
+            let mut budget = usize::MAX;
+            if let Some(page) = scan.step(index, query, at.into(), &mut budget)? {
+                return Ok(page);
+            }
+        }
+    }
+
+    fn walk(
+        &mut self,
+        index: &KeyIndex,
+        query: &Query,
+        at: ReadPoint,
+        budget: &mut usize,
+    ) -> Result<(), IndexReplaced> {
+        let order = if query.sort == SortBy::Key { query.order } else { Order::Ascending };
+        let wanted = match query.limit {
+            _ if query.count_only => 0,
+            limit if limit == 0 || query.sort != SortBy::Key => usize::MAX,
+            limit => limit,
+        };
+        let after = self.last_key.take();
+        if after.is_none() && wanted < usize::MAX {
+            self.kvs.reserve(wanted.min(1024));
+        }
+        let span = WalkRange::ordered(&query.range, order).after(after.as_deref());
+        let mut visitor = ScanVisitor { scan: self, query, at, order, wanted, budget };
+        index.walk(&span, at.revision, &mut visitor)?;
+        self.is_walk_complete = self.last_key.is_none();
+        Ok(())
+    }
+
+    fn add_to_heap(&mut self, key: SortedKey, limit: usize) {
+        if self.heap.len() < limit {
+            self.heap.push(key);
+        } else if let Some(mut last) = self.heap.peek_mut().filter(|last| key < **last) {
+            *last = key;
+        }
+    }
+}
+
+/// Collects and counts the keys of a walk, until the budget is used up.
+struct ScanVisitor<'a> {
+    scan: &'a mut RangeScan,
+    query: &'a Query,
+    at: ReadPoint,
+    order: Order,
+    /// The number of keys to collect in the whole scan.
+    wanted: usize,
+    budget: &'a mut usize,
+}
+
+impl ScanVisitor<'_> {
+    /// Returns the number of keys that must still pass the filters. After them, keys only count.
+    fn missing(&self) -> usize {
+        // With filters, only one more match shows that the limit has cut off some keys.
+        let extra = usize::from(self.query.has_filters() && !self.query.count_only);
+        self.wanted.saturating_add(extra).saturating_sub(self.scan.matches)
+    }
+
+    fn collect(&mut self, leaf: &Leaf, slots: Range<usize>) {
+        let (query, missing) = (self.query, self.missing());
+        let live = leaf.live_records(slots, self.at);
+        let mut records = SmallVec::<[&Record; LEAF_SLOTS]>::new();
+        match self.order {
+            Order::Ascending => records.extend(live),
+            Order::Descending => records.extend(live.rev()),
+        }
+        let scan = &mut *self.scan;
+        scan.count += records.len();
+        if query.has_filters() {
+            records.retain(|record| query.matches_filters(record));
+        }
+        records.truncate(missing);
+        let first = scan.matches;
+        scan.matches += records.len();
+        records.truncate(self.wanted.saturating_sub(first));
+        // A slice has a known length, so `extend` builds each `KeyValue` in place. With `live`, it
+        // copies each one from the stack, which takes longer than the clone.
+        let kvs = records.iter().map(|&record| KeyValue::new(record.clone()));
+        match query.sort {
+            SortBy::Key if query.keys_only => scan.kvs.extend(kvs.map(KeyValue::without_value)),
+            SortBy::Key => scan.kvs.extend(kvs),
+            _ => {
+                let keys = kvs.zip(first..).map(|(kv, nth)| SortedKey::new(kv, nth, query));
+                scan.unsorted.extend(keys);
+            }
+        }
+    }
+}
+
+impl Visitor for ScanVisitor<'_> {
+    fn visit_leaf(&mut self, leaf: &Leaf, slots: Range<usize>) -> ControlFlow<()> {
+        if self.missing() > 0 {
+            self.collect(leaf, slots.clone());
+        } else {
+            self.scan.count += leaf.count_live(slots.clone(), self.at);
+        }
+        *self.budget = self.budget.saturating_sub(slots.len());
+        let last = if self.order == Order::Ascending { slots.max() } else { slots.min() };
+        match last.and_then(|last| leaf.slot(last)) {
+            Some(last) if *self.budget == 0 => {
+                self.scan.last_key = Some(last.key().to_vec());
+                ControlFlow::Break(())
+            }
+            _ => ControlFlow::Continue(()),
+        }
+    }
+
+    fn visit_node(&mut self, count: &LiveCount) -> bool {
+        let live = count.live_at(self.at.revision).filter(|_| self.missing() == 0);
+        live.map(|live| self.scan.count += live).is_some()
+    }
+}
+
+/// A key in a sort. It is ordered as the query requests, and ties ascend by key.
+struct SortedKey {
+    /// The field to sort by, or the first bytes of the value. Inverted in a descending sort.
+    rank: u64,
+    /// The order of the values, in a sort by value.
+    value_order: Option<Order>,
+    /// The position of the key in the range.
+    nth: usize,
+    kv: KeyValue,
+}
+
+impl SortedKey {
+    fn new(kv: KeyValue, nth: usize, query: &Query) -> Self {
+        let rank = match query.sort {
+            SortBy::Key => nth as u64,
+            SortBy::Version => kv.version(),
+            SortBy::CreateRevision => kv.create_revision().get(),
+            SortBy::ModRevision => kv.mod_revision().get(),
+            SortBy::Value => key_head(kv.value(), 0),
+        };
+        let rank = if query.order == Order::Descending { !rank } else { rank };
+        Self { rank, value_order: (query.sort == SortBy::Value).then_some(query.order), nth, kv }
+    }
+
+    fn cost(&self) -> usize {
+        HEAP_COST + self.value_order.map_or(0, |_| self.kv.value().len() / SORTED_BYTES_PER_KEY)
+    }
+}
+
+impl Ord for SortedKey {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let by_value = || match self.value_order {
+            None => Ordering::Equal,
+            Some(Order::Ascending) => self.kv.value().cmp(other.kv.value()),
+            Some(Order::Descending) => other.kv.value().cmp(self.kv.value()),
+        };
+        self.rank.cmp(&other.rank).then_with(by_value).then(self.nth.cmp(&other.nth))
+    }
+}
+
+impl PartialOrd for SortedKey {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for SortedKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for SortedKey {}

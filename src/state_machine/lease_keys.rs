@@ -1,0 +1,49 @@
+//! The keys of a lease, for a caller that asks for them.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::{KEYS_PER_CHANGE, StateMachine};
+use crate::error::Result;
+use crate::ids::LeaseId;
+use crate::mvcc::{KeyValue, RevisionPin};
+
+/// The keys of a lease at one revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LeaseKeys {
+    /// The keys in order.
+    Listed(Vec<Bytes>),
+    /// The keys are too many to copy while the node waits. The caller searches this state for them.
+    Pinned(RevisionPin),
+}
+
+impl Default for LeaseKeys {
+    fn default() -> Self {
+        Self::Listed(Vec::new())
+    }
+}
+
+impl StateMachine {
+    /// Returns the keys of a lease as of the newest revision, which must be published.
+    pub fn lease_keys(&self, id: LeaseId) -> Result<LeaseKeys> {
+        let Some(lease) = self.state.leases.get(id) else { return Ok(LeaseKeys::default()) };
+        let detached = self.unfinished.as_ref().map(|unfinished| unfinished.detached.as_slice());
+        // During an unfinished command, each key takes a lookup, which costs as much as a change.
+        let max_keys = self.max_changes * if detached.is_some() { 1 } else { KEYS_PER_CHANGE };
+        if lease.keys().len() + detached.map_or(0, <[_]>::len) > max_keys {
+            return self.reader().pin(None).map(LeaseKeys::Pinned);
+        }
+        let Some(detached) = detached else {
+            return Ok(LeaseKeys::Listed(lease.keys().map(Bytes::copy_from_slice).collect()));
+        };
+        // The unfinished command has changed the attachments, but the view is older. So add the
+        // keys that the command has detached, and keep only those that have this lease in the view.
+        let detached = detached.iter().filter(|before| before.lease() == id);
+        let keys: BTreeSet<&[u8]> = lease.keys().chain(detached.map(KeyValue::key)).collect();
+        let view = self.mvcc.view();
+        let is_attached = |key: &&[u8]| view.get(key).is_some_and(|kv| kv.lease() == id);
+        let keys = keys.into_iter().filter(is_attached);
+        Ok(LeaseKeys::Listed(keys.map(Bytes::copy_from_slice).collect()))
+    }
+}

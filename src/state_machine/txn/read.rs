@@ -1,0 +1,107 @@
+//! The parts of transactions that run on the caller's thread, in steps.
+
+use super::decide::{Decision, DecisionStep, PlanError};
+use super::{MAX_TXN_KEYS, OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::Revision;
+use crate::mvcc::{MvccView, Query, RangePage, RangeScan, ReadError, ReadInSteps};
+use crate::state_machine::AttributeTable;
+use crate::state_machine::unfinished::LOOKUP_COST;
+
+/// The progress of the range reads of a transaction. The default has not started.
+#[derive(Default)]
+pub struct RangeReads {
+    scan: RangeScan,
+    /// The number of keys that the complete reads have returned.
+    returned: usize,
+}
+
+impl RangeReads {
+    /// Counts the keys of a complete read. Fails if all reads together have returned too many.
+    fn count(&mut self, page: &RangePage) -> Result<()> {
+        self.returned += page.kvs.len();
+        if self.returned <= MAX_TXN_KEYS {
+            return Ok(());
+        }
+        let text = format!(
+            "the reads of a transaction return too many keys: at least {} (limit {MAX_TXN_KEYS}): \
+             set a limit on them, or read the ranges one by one",
+            self.returned
+        );
+        Err(Error::new(ErrorKind::TooLarge, text))
+    }
+
+    /// Runs the deferred reads in a response until `budget` is 0. Returns whether none is left.
+    pub fn complete(
+        &mut self,
+        response: &mut TxnCommandResponse,
+        budget: &mut usize,
+    ) -> Result<bool> {
+        for response in &mut response.responses {
+            let is_complete = match response {
+                OpCommandResponse::Txn(nested) => self.complete(nested, budget)?,
+                OpCommandResponse::Deferred { revision, range } => {
+                    let Some(page) = range.step(&mut self.scan, budget)? else { return Ok(false) };
+                    *budget = budget.saturating_sub(LOOKUP_COST);
+                    self.count(&page)?;
+                    *response = OpCommandResponse::Range { revision: *revision, page };
+                    true
+                }
+                _ => true,
+            };
+            if !is_complete {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// The progress of a read-only transaction. The default has not started.
+#[derive(Default)]
+pub struct TxnRead {
+    decision: Decision,
+    reads: RangeReads,
+    responses: Vec<OpCommandResponse>,
+}
+
+/// Only for a transaction that is [read-only](TxnCommand::is_read_only).
+impl ReadInSteps for TxnCommand {
+    type Progress = TxnRead;
+    type Output = TxnCommandResponse;
+
+    fn oldest_revision(&self) -> Option<Revision> {
+        queries(&self.success)
+            .chain(queries(&self.failure))
+            .filter_map(Query::oldest_revision)
+            .min()
+    }
+
+    fn step(
+        &self,
+        TxnRead { decision, reads, responses }: &mut TxnRead,
+        view: &MvccView<'_>,
+        budget: &mut usize,
+    ) -> Result<Option<TxnCommandResponse>, ReadError> {
+        let attributes = &AttributeTable::default();
+        decision.step(self, &mut DecisionStep { view, attributes, budget }).map_err(|error| {
+            match error {
+                PlanError::Read(error) => error,
+                PlanError::Rejected(rejection) => ReadError::Unreadable(rejection.into()),
+            }
+        })?;
+        let Some(&succeeded) = decision.path.first() else { return Ok(None) };
+        let revision = view.revision();
+        for query in queries(self.branch(succeeded)).skip(responses.len()) {
+            let Some(page) = query.step(&mut reads.scan, view, budget)? else { return Ok(None) };
+            *budget = budget.saturating_sub(LOOKUP_COST);
+            reads.count(&page).map_err(ReadError::Unreadable)?;
+            responses.push(OpCommandResponse::Range { revision, page });
+        }
+        Ok(Some(TxnCommandResponse { revision, succeeded, responses: std::mem::take(responses) }))
+    }
+}
+
+fn queries(ops: &[OpCommand]) -> impl Iterator<Item = &Query> {
+    ops.iter().filter_map(|op| if let OpCommand::Range(query) = op { Some(query) } else { None })
+}

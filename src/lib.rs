@@ -5,7 +5,8 @@
 //! members has synced it, so three members continue to work when one of them fails.
 //!
 //! A [`Node`] is a running member, and a [`Store`] is a handle to the data. The members exchange
-//! messages through a [`Transport`], which you implement: this crate opens no sockets.
+//! messages through a [`Transport`]: this crate opens no sockets. For members in several processes,
+//! use the crate `quorate-tcp`, which connects them over TCP with TLS, or your own transport.
 //!
 //! ```
 //! use quorate::{Config, LocalNetwork, Node};
@@ -69,10 +70,11 @@
 //!
 //! - Open a member: [`Node::open`], [`Config::initial_cluster`]
 //! - Run all members in one process: [`LocalNetwork`], which can also inject faults
-//! - Connect members in several processes: [`Transport`], [`Lane`], [`Inbox`]
+//! - Connect members in several processes: the crate `quorate-tcp`; your own transport:
+//!   [`Transport`], [`Lane`], [`Inbox`]
 //! - Wait for a leader, and in a new cluster for all founders: [`Node::wait_ready`]
 //! - Put the log on a separate disk: [`Config::wal_dir`]
-//! - Monitor a member: [`Node::status`], [`Status`]
+//! - Monitor a member: [`Node::status`], [`Status`]; wait for its failure: [`Node::halted`]
 //! - Check that members have the same data: [`Node::hash`], [`Store::hash`]
 //! - Transfer the leadership to another member: [`Node::transfer_leader`]
 //! - Back up the data, and start a new cluster from a backup: [`Node::backup`], [`Backup::read`],
@@ -186,10 +188,12 @@
 //! # Features
 //!
 //! - `serde`: [`Config`] implements `Deserialize`. Ids such as [`Revision`] implement `Serialize`
-//!   and `Deserialize`. `Store::typed` stores Rust types as values.
+//!   and `Deserialize`. [`Status`] and the [list of members](members::MemberList) implement
+//!   `Serialize`. `Store::typed` stores Rust types as values.
 //! - `metrics`: each node publishes [metrics](Node#metrics) for an operator.
+//! - `test-util`: `LocalCluster::open(3)` starts a throwaway cluster for a test.
 //!
-//! The crate `quorate-sim` simulates whole clusters, for your tests.
+//! The crate `quorate-sim` simulates whole clusters with faults, also for your tests.
 //!
 //! # Source code
 //!
@@ -268,8 +272,10 @@ pub use coordination::Session;
 pub use error::{Error, ErrorKind, Result, WriteOutcome};
 pub use ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term, WatchId};
 pub use mvcc::{Event, EventKind, IntoBytes, KeyRange, KeyValue, Order, SortBy};
+#[cfg(feature = "test-util")]
+pub use node::LocalCluster;
 pub use node::{
-    Backup, BlockingCall, LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Node, Role,
+    Backup, BlockingCall, Halted, LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Node, Role,
     StateHash, Status,
 };
 pub use storage::vfs::{Disk, OpenMode, Vfs, VfsFile, VfsLock};

@@ -152,6 +152,31 @@ pub trait Transport: Send + Sync + 'static {
     fn send(&self, to: NodeId, lane: Lane, envelope: Bytes);
 }
 
+/// Lets a program choose its transport at run time.
+///
+/// ```no_run
+/// use quorate::{Config, LocalNetwork, Node, Transport};
+///
+/// # fn example(config: Config) -> quorate::Result<()> {
+/// let transport: Box<dyn Transport> = Box::new(LocalNetwork::new().endpoint());
+/// let node = Node::open(config, transport).wait()?;
+/// # Ok(())
+/// # }
+/// ```
+impl<T: Transport + ?Sized> Transport for Box<T> {
+    fn start(&self, inbox: Inbox) {
+        (**self).start(inbox);
+    }
+
+    fn members_changed(&self, peers: &[Peer]) {
+        (**self).members_changed(peers);
+    }
+
+    fn send(&self, to: NodeId, lane: Lane, envelope: Bytes) {
+        (**self).send(to, lane, envelope);
+    }
+}
+
 /// The node behind an [`Inbox`].
 pub(crate) trait EnvelopeReceiver: Send + Sync {
     fn deliver(&self, from: NodeId, envelope: Bytes) -> Result<()>;

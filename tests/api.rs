@@ -75,6 +75,8 @@ mod refused_changes;
 mod routed;
 #[path = "api/startup.rs"]
 mod startup;
+#[path = "api/supervision.rs"]
+mod supervision;
 #[path = "api/transactions.rs"]
 mod transactions;
 #[cfg(feature = "serde")]

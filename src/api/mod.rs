@@ -52,6 +52,7 @@ pub(crate) mod watch;
 
 pub use attributes::Attributes;
 pub use cache::{Cache, CacheBuilder, CacheChange, CacheQuery};
+pub(crate) use call::block_on;
 pub use call::{Call, Notice};
 pub use chunks::{ChunkedRead, ChunksQuery, RangeChunks};
 pub(crate) use cluster::{transfer_leader, wait_ready};

@@ -101,7 +101,22 @@ pub enum WriteOutcome {
 }
 
 impl Error {
-    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+    /// Creates an error, for example to test how your code handles it.
+    ///
+    /// Its [outcome](Self::outcome) is [`WriteOutcome::NotApplied`].
+    ///
+    /// ```
+    /// use quorate::{Error, ErrorKind};
+    ///
+    /// fn may_repeat(error: &Error) -> bool {
+    ///     error.is_timeout() && !error.is_unknown()
+    /// }
+    ///
+    /// let timeout = || Error::new(ErrorKind::Timeout, "the deadline has passed");
+    /// assert!(may_repeat(&timeout()));
+    /// assert!(!may_repeat(&timeout().with_unknown_outcome()));
+    /// ```
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self(Box::new(Inner {
             kind,
             message: message.into(),
@@ -160,8 +175,9 @@ impl Error {
         self
     }
 
-    /// Marks the write as one that may have been applied.
-    pub(crate) fn with_unknown_outcome(mut self) -> Self {
+    /// Sets the [outcome](Self::outcome) to [`WriteOutcome::Unknown`]: the write may be applied.
+    #[must_use]
+    pub fn with_unknown_outcome(mut self) -> Self {
         self.0.outcome = WriteOutcome::Unknown;
         self
     }

@@ -17,6 +17,7 @@ use crate::ids::{Index, NodeId};
 /// # }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct MemberList {
     /// The index of the last log entry that changed the members, their roles, their addresses or
@@ -48,6 +49,7 @@ impl MemberList {
 /// The leader measures `lag`, `last_heard` and `promotion_delay`, and reports them to the other
 /// members four times in each election timeout.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct MemberInfo {
     /// The id. No other member of the cluster ever gets it.
@@ -78,6 +80,7 @@ pub struct MemberInfo {
 
 /// The role of a member. [`MemberList::leader`] tells which voter leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum MemberRole {
     /// Has an invitation, but has not started yet.
@@ -100,6 +103,7 @@ impl fmt::Display for MemberRole {
 
 /// The reason why a member is not a voter yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum PromotionDelay {
     /// It has not used its invitation.
@@ -132,6 +136,7 @@ impl fmt::Display for PromotionDelay {
 
 /// Whether a node takes part in its cluster: see [`Status::state`](crate::Status::state).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum MemberState {
     /// The cluster is new, and needs every founding member once.

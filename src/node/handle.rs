@@ -22,6 +22,7 @@ use crate::transport::Transport;
 
 use super::backup::Backup;
 use super::blocking_call::BlockingCall;
+use super::halted::Halted;
 use super::shared::NodeShared;
 use super::snapshot_pace::SnapshotPace;
 use super::status::{StateHash, Status};
@@ -158,6 +159,27 @@ impl Node {
     /// Returns the current status of this member. It needs no quorum.
     pub fn status(&self) -> Status {
         Status::new(&self.shared)
+    }
+
+    /// Waits until the node stops, and returns the reason.
+    ///
+    /// A node halts after a failure from which it cannot continue, such as a failed sync of its
+    /// log, or after its member was removed. The error is then the one that all calls return
+    /// ([`is_halted`](Error::is_halted)). Most services should exit, so that their supervisor
+    /// restarts them. If the node is closed or dropped instead, the error is
+    /// [`is_closed`](Error::is_closed).
+    ///
+    /// ```no_run
+    /// # async fn serve(_: quorate::Store) -> quorate::Result<()> { Ok(()) }
+    /// # async fn example(node: quorate::Node) -> quorate::Result<()> {
+    /// tokio::select! {
+    ///     result = serve(node.store()) => result,
+    ///     error = node.halted() => Err(error),
+    /// }
+    /// # }
+    /// ```
+    pub fn halted(&self) -> Halted {
+        Halted::new(&self.shared)
     }
 
     /// Returns a hash of the whole state, with the revision and log index of that state.

@@ -17,7 +17,10 @@ mod backup;
 mod blocking_call;
 mod clock;
 pub(crate) mod driver;
+mod halted;
 mod handle;
+#[cfg(feature = "test-util")]
+mod local_cluster;
 mod local_network;
 mod log_queue;
 #[cfg(feature = "metrics")]
@@ -30,6 +33,9 @@ mod threads;
 
 pub use self::backup::Backup;
 pub use self::blocking_call::BlockingCall;
+pub use self::halted::Halted;
 pub use self::handle::Node;
+#[cfg(feature = "test-util")]
+pub use self::local_cluster::LocalCluster;
 pub use self::local_network::{LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork};
 pub use self::status::{Role, StateHash, Status};

@@ -12,7 +12,7 @@ use crate::application_code::{
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Incarnation, NodeId, Term};
-use crate::managed_lease::LeaseReleases;
+use crate::managed_lease::{LeaseReleases, WakerSet};
 use crate::membership::Invitation;
 use crate::mvcc::MvccReader;
 use crate::node::driver::{self, Driver, MAX_SNAPSHOT_JOBS, Mailbox, stuck_worker_error};
@@ -79,6 +79,8 @@ pub(super) struct NodeShared {
     pub(super) is_closing: AtomicBool,
     /// Whether the node is closing or halted, and rejects all requests and reads.
     has_ended: AtomicBool,
+    /// The tasks that wait for `has_ended`.
+    pub(super) end_wakers: Arc<WakerSet>,
     pub(super) node_thread: Unparker,
     /// When the next iteration must run at the latest, in nanoseconds.
     pub(super) wake_at: AtomicU64,
@@ -177,6 +179,7 @@ impl NodeShared {
             halted: OnceLock::new(),
             is_closing: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
+            end_wakers: Arc::default(),
             node_thread,
             wake_at: AtomicU64::new(0),
             parked_until: AtomicU64::new(0),
@@ -388,6 +391,7 @@ impl NodeShared {
         let unanswered = driver.take_unanswered(&self.mailbox, || self.shutdown_error());
         drop(driver);
         unanswered.send(&self.mailbox);
+        WakerSet::wake(&self.end_wakers);
     }
 }
 

@@ -12,6 +12,7 @@ use super::shared::NodeShared;
 
 /// The Raft role of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum Role {
     /// Follows a leader, or waits for one to be elected.
@@ -34,6 +35,7 @@ impl std::fmt::Display for Role {
 
 /// The status of a member at one moment. Sizes are in bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Status {
     /// The name from the configuration.

@@ -68,6 +68,7 @@ mod node {
     #[path = "../../testing/shuttle/src/clock.rs"]
     mod clock;
     pub(crate) mod driver;
+    mod halted;
     mod handle;
     mod local_network;
     mod log_queue;
@@ -81,6 +82,7 @@ mod node {
 
     pub use self::backup::Backup;
     pub use self::blocking_call::BlockingCall;
+    pub use self::halted::Halted;
     pub use self::handle::Node;
     pub use self::local_network::{LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork};
     pub use self::status::{Role, StateHash, Status};
@@ -95,7 +97,8 @@ pub use error::{Error, Result, WriteOutcome};
 pub use ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
 pub use mvcc::{Event, EventKind, KeyRange, KeyValue, Order, SortBy};
 pub use node::{
-    LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Node, Role, StateHash, Status, scenario,
+    Halted, LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Node, Role, StateHash, Status,
+    scenario,
 };
 pub use storage::vfs::{Disk, OpenMode, Vfs, VfsFile, VfsLock};
 pub use transport::{Inbox, Lane, Peer, Transport};

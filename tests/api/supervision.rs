@@ -1,0 +1,78 @@
+//! What an application does with its node: supervise it, report it, and test with it.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::mpsc::{Sender, channel};
+use std::task::{Context, Wake, Waker};
+use std::time::Duration;
+
+use quorate::{Config, LocalNetwork, Node, Transport};
+
+use super::cluster::{TIMEOUT, TestCluster};
+use super::faults::FaultyDisk;
+
+struct WakeSignal(Sender<()>);
+
+impl Wake for WakeSignal {
+    fn wake(self: Arc<Self>) {
+        self.0.send(()).unwrap();
+    }
+}
+
+#[test]
+fn halted_wakes_its_task_and_returns_the_cause() {
+    let (disk, faults) = FaultyDisk::new();
+    let cluster = TestCluster::open_with(1, |_, config| config.vfs(disk.clone()));
+    cluster.store(0).put("k", "v").wait().unwrap();
+    let (sender, woken) = channel();
+    let waker = Waker::from(Arc::new(WakeSignal(sender)));
+    let mut halted = pin!(cluster.node(0).halted());
+    assert!(halted.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+
+    faults.fail_syncs("injected failure of the disk");
+    cluster.store(0).put("k", "v").wait().unwrap_err();
+    woken.recv_timeout(TIMEOUT).unwrap();
+    for error in [futures_executor::block_on(halted), cluster.node(0).halted().wait()] {
+        assert!(error.is_halted() && error.to_string().contains("injected failure"), "{error}");
+    }
+}
+
+#[test]
+fn halted_also_ends_with_a_dropped_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = Config::new("a", dir.path()).initial_cluster([("a", "here")]);
+    let transport: Box<dyn Transport> = Box::new(LocalNetwork::new().endpoint());
+    let node = Node::open(config.clone(), transport).wait().unwrap();
+    assert!(node.halted().wait_timeout(Duration::ZERO).is_none());
+    let halted = node.halted();
+    drop(node);
+    Node::open(config, LocalNetwork::new().endpoint()).wait().expect("the directory is free");
+    assert!(halted.wait().is_closed());
+}
+
+#[cfg(feature = "serde")]
+#[test]
+fn the_status_and_the_members_can_be_serialized() {
+    let cluster = TestCluster::open(1);
+    let node = cluster.node(0);
+    node.wait_ready(TIMEOUT).wait().unwrap();
+    let status = serde_json::to_value(node.status()).unwrap();
+    assert_eq!((&status["role"], &status["state"]), (&"leader".into(), &"active".into()));
+    assert_eq!(status["revision"], 1);
+    let list = serde_json::to_value(node.members().list().wait().unwrap()).unwrap();
+    assert_eq!((&list["members"][0]["role"], &list["leader"]), (&"voter".into(), &status["id"]));
+}
+
+#[cfg(feature = "test-util")]
+#[test]
+fn local_clusters_are_independent_and_check_their_size() {
+    use quorate::LocalCluster;
+
+    let [one, other] = [3, 1].map(|members| LocalCluster::open(members).wait().unwrap());
+    one.store().put("k", "v").wait().unwrap();
+    assert!(one.nodes()[2].store().get("k").wait().unwrap().kv.is_some());
+    assert!(other.store().get("k").wait().unwrap().kv.is_none());
+    for members in [0, 33, usize::MAX] {
+        assert!(LocalCluster::open(members).wait().unwrap_err().is_config());
+    }
+}

@@ -1,7 +1,7 @@
 //! Three members in one process import a directory, lose their leader and verify their data.
 //!
 //! ```sh
-//! cargo run --release --example quickstart            # imports /etc
+//! cargo run --release --example quickstart            # imports the folder src of this repository
 //! cargo run --release --example quickstart -- DIR
 //! ```
 //!
@@ -41,8 +41,9 @@ const MAX_VALUE_BYTES: u64 = 900 << 10;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn main() -> Result<(), BoxError> {
-    let dir = env::args_os().nth(1).map_or_else(|| PathBuf::from("/etc"), PathBuf::from);
-    let files = read_files(&dir)?;
+    let dir = env::args_os().nth(1).map_or_else(|| PathBuf::from("src"), PathBuf::from);
+    let files = read_files(&dir)
+        .map_err(|error| format!("cannot read {}: {error}: pass a directory", dir.display()))?;
     println!("importing {} files under {} into three members", files.len(), dir.display());
 
     let (network, data) = (LocalNetwork::new(), tempfile::tempdir()?);

@@ -266,6 +266,18 @@ fn every_path_that_a_page_names_exists() {
 }
 
 #[test]
+fn the_readme_is_short_and_shows_the_commands_that_ci_runs() {
+    let (readme, ci) = (include_str!("../../README.md"), include_str!("../../.ci/run"));
+    assert!(readme.lines().count() <= 170, "{} lines", readme.lines().count());
+    let ci = ci.replace(" --locked", "");
+    for command in ["cargo run --release --example quickstart", "cargo test --workspace"] {
+        let shows = |line: &str| line.split('#').next().map(str::trim) == Some(command);
+        assert!(readme.lines().any(shows), "README.md does not show `{command}`");
+        assert!(ci.contains(command), ".ci/run does not run `{command}`");
+    }
+}
+
+#[test]
 fn files_contain_no_machine_paths() {
     assert_no_errors(&check_machine_paths(&SourceTree::load()));
 }

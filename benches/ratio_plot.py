@@ -1,0 +1,57 @@
+#!/usr/bin/env python3
+"""ratio_plot.py: plots the ratios to etcd in docs/performance.md, for the README.
+
+Run it in the root of the repository after the tables have changed. Requires matplotlib.
+"""
+
+import re
+
+import matplotlib
+
+matplotlib.use("svg")
+from matplotlib import pyplot
+
+PAGE, IMAGE = "docs/performance.md", "docs/images/ratios-to-etcd.svg"
+SECTIONS = {"One member": "#9ecae1", "Three members": "#2171b5"}
+# The label of each pair of bars, and the first two cells of its row.
+ROWS = {
+    "put, 1 caller": ("put", "1 task"),
+    "put, 64 callers": ("put", "64 tasks"),
+    "delete, 64 callers": ("delete", "64"),
+    "linearizable get, 1 caller": ("get, linearizable", "1"),
+    "linearizable get, 64 callers": ("get, linearizable", "64"),
+}
+
+
+def ratios(page, section):
+    """Returns the ratio of each row to the newest etcd, which is the last one in the row."""
+    text = page.split(f"## {section}\n")[1].split("\n## ")[0]
+    table = [re.split(r" *\| *", line)[1:-1] for line in text.splitlines() if "×" in line]
+    last = {tuple(cells[:2]): cells[-1].split(", ")[-1] for cells in table if cells}
+    return [float(last[row].rstrip("×")) for row in ROWS.values()]
+
+
+def main():
+    with open(PAGE, encoding="utf-8") as file:
+        page = file.read()
+    # Text stays text, and equal data gives an equal file.
+    pyplot.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "ratios", "font.size": 9})
+    figure, axis = pyplot.subplots(figsize=(7.5, 2.9), layout="constrained")
+    for nth, (section, color) in enumerate(SECTIONS.items()):
+        values = ratios(page, section)
+        rows = [row + 0.38 * (nth - 0.5) for row in range(len(ROWS))]
+        widths = [value - 1 for value in values]
+        bars = axis.barh(rows, widths, 0.38, left=1, color=color, label=section.lower())
+        axis.bar_label(bars, [f"{value:g}×" for value in values], padding=3)
+    axis.set(xscale="log", xlim=(1, 50), xlabel="operations per second, relative to etcd 3.5.16")
+    axis.set_xticks([1, 2, 5, 10, 20, 50], ["1×", "2×", "5×", "10×", "20×", "50×"])
+    axis.set_yticks(range(len(ROWS)), ROWS)
+    axis.minorticks_off()
+    axis.invert_yaxis()
+    axis.spines[["top", "right"]].set_visible(False)
+    axis.legend(frameon=False)
+    figure.savefig(IMAGE, metadata={"Date": None, "Creator": None})
+
+
+if __name__ == "__main__":
+    main()

@@ -9,7 +9,7 @@ use crate::ids::Revision;
 /// Deciding whether a record is garbage costs as much as examining this many keys.
 const SEARCH_COST: usize = 8;
 
-/// A record costs one more key for each this many bytes.
+/// The number of hashed bytes that cost as much as one key.
 const HASHED_BYTES_PER_KEY: usize = 256;
 
 /// The hash of a member's data, with the revisions that it covers.

@@ -14,6 +14,9 @@ use crate::error::Result;
 /// sockets again, and the transport may use the same runtime.
 pub const STEP_KEYS: usize = 4096;
 
+/// How often a read can lose its pin before it fails.
+const MAX_ATTEMPTS: u32 = 3;
+
 /// A read that can run in steps on one view of the store.
 pub trait ReadInSteps {
     /// The default has not started.
@@ -54,9 +57,10 @@ impl ReadInSteps for Query {
 /// The progress of a read of the published state.
 ///
 /// Most reads need one step. The others pin their revision after it, so that a compaction does not
-/// disturb them. If the pin falls too far behind, the read starts again.
+/// disturb them. If the pin falls too far behind, the read starts again, up to [`MAX_ATTEMPTS`].
 pub struct LongRead<R: ReadInSteps> {
     started: Option<StartedRead<R::Progress>>,
+    lost_pins: u32,
 }
 
 struct StartedRead<P> {
@@ -70,7 +74,7 @@ struct StartedRead<P> {
 
 impl<R: ReadInSteps> Default for LongRead<R> {
     fn default() -> Self {
-        Self { started: None }
+        Self { started: None, lost_pins: 0 }
     }
 }
 
@@ -98,7 +102,14 @@ impl<R: ReadInSteps> LongRead<R> {
             oldest.min(started.revision).max(started.compacted.unwrap_or_default())
         };
         let is_intact = match &started.pin {
-            Some(pin) => pin.check(pin.revision()).is_ok(),
+            Some(pin) => match pin.check(pin.revision()) {
+                Ok(()) => true,
+                Err(error) if self.lost_pins + 1 == MAX_ATTEMPTS => return Err(error),
+                Err(_) => {
+                    self.lost_pins += 1;
+                    false
+                }
+            },
             None => reader.compacted() == started.compacted || reader.compacted() <= Some(oldest()),
         };
         if !is_intact {

@@ -24,7 +24,7 @@ use crate::ids::Revision;
 /// Adding a key to the heap, or taking one out, costs as much as examining this many keys.
 const HEAP_COST: usize = 8;
 
-/// In a sort by value, a key costs one more for each this many bytes of its value.
+/// The number of sorted bytes that cost as much as one key.
 const SORTED_BYTES_PER_KEY: usize = 64;
 
 /// The state that a scan reads: a revision, and the first `changes` changes of the next one.

@@ -14,7 +14,7 @@ use crate::mvcc::{KeyValue, RevisionPin};
 pub enum LeaseKeys {
     /// The keys in order.
     Listed(Vec<Bytes>),
-    /// The keys are too many to copy while the node waits. The caller searches this state for them.
+    /// The lease has too many keys to copy in the event loop. The caller searches this state.
     Pinned(RevisionPin),
 }
 

@@ -68,7 +68,9 @@ fn sel_16_every_large_read_lets_other_tasks_run() {
     assert!(in_steps(compare_all(&store, 2)).succeeded());
     in_steps(store.txn().then(Op::range(jobs())));
     assert_eq!(in_steps(store.watch(jobs()).list()).kvs.len(), KEYS);
-    assert_eq!(in_steps(store.cache(jobs())).len().unwrap(), KEYS);
+    let mut polls = 0;
+    assert_eq!(in_steps_with(store.cache(jobs()), || polls += 1).len().unwrap(), KEYS);
+    assert!(polls >= 2 * MIN_POLLS, "a cache lists the keys and then indexes them");
     assert_eq!(in_steps(store.hash()).hash, store.hash().wait().unwrap().hash);
     store.put("jobs/other", "").wait().unwrap();
     let keys = in_steps(store.time_to_live(lease).keys()).keys;

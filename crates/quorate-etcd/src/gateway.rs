@@ -9,10 +9,13 @@ use parking_lot::Mutex;
 use quorate_tcp::internals::HostResolver;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::server::{listener, process};
 use crate::settings::{SettingValues, Url};
+
+/// How long a client waits for one endpoint, if there is another one to try.
+const NEXT_ENDPOINT_DELAY: Duration = Duration::from_secs(3);
 
 /// Runs a gateway until a signal arrives.
 pub(crate) async fn run(values: &SettingValues) -> Result<()> {
@@ -69,8 +72,11 @@ impl Gateway {
         order.sort_by_cached_key(|(_, failed)| {
             failed.lock().is_some_and(|time| time.elapsed() < self.retry_delay)
         });
-        for (host, failed) in order {
-            match host.connect().await {
+        let last = order.len() - 1;
+        for (nth, (host, failed)) in order.into_iter().enumerate() {
+            // A slow lookup continues after the timeout, so a later connection can use its result.
+            let limit = if nth == last { Duration::MAX } else { NEXT_ENDPOINT_DELAY };
+            match timeout(limit, host.connect()).await.unwrap_or_else(|it| Err(it.into())) {
                 Ok(member) => {
                     *failed.lock() = None;
                     return Some(member);

@@ -1,7 +1,7 @@
 //! Tests of commands that several log entries carry out.
 
 use super::*;
-use crate::mvcc::{Order, Query, SortBy};
+use crate::mvcc::{LongRead, Order, Query, SortBy};
 use crate::state_machine::queue::{ClaimTag, UnclaimCommand};
 use crate::state_machine::txn::{OpCommandResponse, RangeReads};
 
@@ -212,4 +212,17 @@ fn sel_15_queue_commands_count_the_keys_that_they_examine() {
         assert!(matches!(response, CommandResponse::Deleted { count, .. } if count == deleted));
         assert!(machine.applied().0.get() - before >= 9, "an entry examines four claims");
     }
+}
+
+#[test]
+fn sel_16_a_read_that_loses_its_pin_again_and_again_ends() {
+    let mut machine = filled(MAX_CHANGES);
+    let (reader, query, mut read) =
+        (machine.reader(), Query::new(KeyRange::all()), LongRead::default());
+    let error = (0..10).find_map(|_| {
+        write(&mut machine, txn(vec![put_op(0, 0)]));
+        collect_all(&mut machine, 0);
+        read.step(&query, &reader, 1).err()
+    });
+    assert!(error.is_some_and(|error| error.is_compacted()));
 }

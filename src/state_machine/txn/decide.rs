@@ -13,7 +13,7 @@ use crate::mvcc::{MvccView, ReadError, Record};
 use crate::state_machine::unfinished::LOOKUP_COST;
 use crate::state_machine::{AttributeTable, Rejection};
 
-/// In a comparison of values, a key costs one more for each this many bytes.
+/// The number of compared bytes that cost as much as one key.
 const COMPARED_BYTES_PER_KEY: usize = 1024;
 
 /// The reason why a transaction cannot run.

@@ -6,7 +6,7 @@
 //! than a pool takes all of it, and so runs alone.
 //!
 //! Each [`ResponseClass`] has its own pools, so that a huge range delays no read of a single key,
-//! and stalled watchers delay no other call.
+//! and a stalled watcher delays only streams and responses above 4 MiB.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -48,12 +48,14 @@ struct BytePool {
     free: Arc<Semaphore>,
     capacity: u32,
     waiting: AtomicUsize,
+    /// The bytes that were written to the socket. Only the pools of a connection count them.
+    sent_bytes: AtomicU64,
 }
 
 impl BytePool {
     fn new(capacity: u32) -> Self {
         let free = Arc::new(Semaphore::new(capacity as usize));
-        Self { free, capacity, waiting: AtomicUsize::new(0) }
+        Self { free, capacity, waiting: AtomicUsize::new(0), sent_bytes: AtomicU64::new(0) }
     }
 
     /// Waits for `bytes`, or for the whole pool. The result is always `Some`: no pool is closed.
@@ -117,15 +119,13 @@ pub struct ClientConnection(Arc<ConnectionShare>);
 #[derive(Debug)]
 struct ConnectionShare {
     pools: ClassPools,
-    /// The bytes of reserved responses that were written to the socket.
-    sent_bytes: AtomicU64,
     stall: Notify,
 }
 
 impl Default for ClientConnection {
     fn default() -> Self {
-        let (pools, sent_bytes) = (ClassPools::new(SHARE_DIVISOR), AtomicU64::new(0));
-        Self(Arc::new(ConnectionShare { pools, sent_bytes, stall: Notify::new() }))
+        let pools = ClassPools::new(SHARE_DIVISOR);
+        Self(Arc::new(ConnectionShare { pools, stall: Notify::new() }))
     }
 }
 
@@ -159,11 +159,12 @@ impl ResponseBudget {
         if bytes <= MAX_EXEMPT_BYTES {
             return None;
         }
+        let is_stream = class == ResponseClass::Stream;
         let class = if bytes > MAX_REGULAR_BYTES { ResponseClass::Large } else { class };
         let permits =
             [connection.0.pools.of(class).take(bytes).await?, self.0.of(class).take(bytes).await?];
         let (budget, connection) = (self.clone(), connection.clone());
-        Some(Reservation { budget, connection, class, _permits: permits })
+        Some(Reservation { budget, connection, class, is_stream, _permits: permits })
     }
 }
 
@@ -173,6 +174,7 @@ pub(super) struct Reservation {
     budget: ResponseBudget,
     connection: ClientConnection,
     class: ResponseClass,
+    is_stream: bool,
     _permits: [OwnedSemaphorePermit; 2],
 }
 
@@ -181,15 +183,44 @@ impl Reservation {
         self.class == ResponseClass::Large
     }
 
-    /// Returns whether the connection must be closed, given its progress since the last check.
-    fn is_stalled(&self, idle_checks: u32, connection_bytes: u64) -> bool {
-        if self.budget.0.of(self.class).has_waiters() {
-            return idle_checks > 0 || connection_bytes < MIN_PROGRESS_BYTES;
+    /// Returns the pool of the connection from which the bytes are taken.
+    fn share(&self) -> &BytePool {
+        self.connection.0.pools.of(self.class)
+    }
+}
+
+/// What the checks of a response have seen.
+///
+/// Responses of one class share the connection in any order, so their progress counts together.
+#[derive(Debug, Default)]
+struct ProgressChecks {
+    /// The sent bytes of the connection at the last check.
+    sent_bytes: u64,
+    /// The number of checks in a row without progress.
+    idle: u32,
+    /// Whether responses waited for the budget at the last check.
+    had_waiters: bool,
+}
+
+impl ProgressChecks {
+    fn new(reservation: &Reservation) -> Self {
+        let sent_bytes = reservation.share().sent_bytes.load(Ordering::Relaxed);
+        Self { sent_bytes, ..Self::default() }
+    }
+
+    /// Makes a check. Returns whether the connection must be closed.
+    fn is_stalled(&mut self, reservation: &Reservation) -> bool {
+        let sent_bytes = reservation.share().sent_bytes.load(Ordering::Relaxed);
+        let progress = sent_bytes.wrapping_sub(std::mem::replace(&mut self.sent_bytes, sent_bytes));
+        self.idle = if progress == 0 { self.idle.saturating_add(1) } else { 0 };
+        // A burst has waiters for a moment, so one check with waiters is not enough.
+        let has_waiters = reservation.budget.0.of(reservation.class).has_waiters();
+        if std::mem::replace(&mut self.had_waiters, has_waiters) && has_waiters {
+            return progress < MIN_PROGRESS_BYTES;
         }
         // A client may pause a stream for as long as that delays no other response.
-        let may_pause = self.class == ResponseClass::Stream
-            && !self.connection.0.pools.of(self.class).has_waiters();
-        idle_checks >= MAX_IDLE_CHECKS && !may_pause
+        let may_pause = reservation.is_stream && !reservation.share().has_waiters();
+        self.idle >= MAX_IDLE_CHECKS && !may_pause
     }
 }
 
@@ -197,23 +228,20 @@ impl Reservation {
 #[derive(Debug)]
 pub(super) struct ResponseInFlight {
     reservation: Reservation,
-    sent_bytes: AtomicU64,
     checks: AbortHandle,
 }
 
 impl ResponseInFlight {
     pub(super) fn start(reservation: Reservation) -> Arc<Self> {
         Arc::new_cyclic(|response| {
-            let connection = reservation.connection.clone();
-            let checks = tokio::spawn(check_progress(Weak::clone(response), connection));
-            Self { reservation, sent_bytes: AtomicU64::new(0), checks: checks.abort_handle() }
+            let progress = ProgressChecks::new(&reservation);
+            let checks = tokio::spawn(check_progress(Weak::clone(response), progress));
+            Self { reservation, checks: checks.abort_handle() }
         })
     }
 
     pub(super) fn record_sent(&self, bytes: usize) {
-        for sent in [&self.sent_bytes, &self.reservation.connection.0.sent_bytes] {
-            sent.fetch_add(bytes as u64, Ordering::Relaxed);
-        }
+        self.reservation.share().sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 
@@ -223,20 +251,15 @@ impl Drop for ResponseInFlight {
     }
 }
 
-async fn check_progress(response: Weak<ResponseInFlight>, connection: ClientConnection) {
+async fn check_progress(response: Weak<ResponseInFlight>, mut progress: ProgressChecks) {
     let mut checks = interval(CHECK_INTERVAL);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     checks.reset();
-    let connection_bytes = || connection.0.sent_bytes.load(Ordering::Relaxed);
-    let mut idle_checks = 0_u32;
     loop {
-        let before = connection_bytes();
         checks.tick().await;
         let Some(response) = response.upgrade() else { return };
-        let is_idle = response.sent_bytes.swap(0, Ordering::Relaxed) == 0;
-        idle_checks = if is_idle { idle_checks.saturating_add(1) } else { 0 };
-        if response.reservation.is_stalled(idle_checks, connection_bytes().wrapping_sub(before)) {
-            return connection.0.stall.notify_one();
+        if progress.is_stalled(&response.reservation) {
+            return response.reservation.connection.0.stall.notify_one();
         }
     }
 }
@@ -275,16 +298,27 @@ mod tests {
     fn a_client_may_be_slow_only_while_it_delays_no_other_response() {
         let (budget, [one, other]) = (ResponseBudget::new(), <[_; 2]>::default());
         let reserve = |class, bytes| budget.reserve(&one, class, bytes).now_or_never().flatten();
-        let (huge, events) = (reserve(Unary, 900 * MIB).unwrap(), reserve(Stream, MIB).unwrap());
-        assert!(!huge.is_stalled(MAX_IDLE_CHECKS - 1, 0) && huge.is_stalled(MAX_IDLE_CHECKS, 0));
-        assert!(!events.is_stalled(u32::MAX, 0));
+        // Returns the number of the check that closes the connection.
+        let closed_at = |reservation: &Reservation, bytes_per_check: u64| {
+            let mut checks = ProgressChecks::new(reservation);
+            (1..=100).find(|_| {
+                reservation.share().sent_bytes.fetch_add(bytes_per_check, Ordering::Relaxed);
+                checks.is_stalled(reservation)
+            })
+        };
+        for bytes in [MIB, 5 * MIB] {
+            assert_eq!(closed_at(&reserve(Stream, bytes).unwrap(), 0), None);
+        }
+        let huge = reserve(Unary, 900 * MIB).unwrap();
+        assert_eq!((closed_at(&huge, 0), closed_at(&huge, 1)), (Some(MAX_IDLE_CHECKS), None));
 
         let mut waiting = Box::pin(budget.reserve(&other, Unary, 5 * MIB));
         assert!((&mut waiting).now_or_never().is_none());
-        assert!(huge.is_stalled(0, MIN_PROGRESS_BYTES - 1), "the client reads a trickle");
-        assert!(huge.is_stalled(1, MIN_PROGRESS_BYTES), "the client reads only other responses");
-        assert!(!huge.is_stalled(0, MIN_PROGRESS_BYTES));
-        drop(waiting);
-        assert!(!huge.is_stalled(0, 1));
+        assert_eq!(closed_at(&huge, MIN_PROGRESS_BYTES - 1), Some(2), "a trickle");
+        assert_eq!(closed_at(&huge, MIN_PROGRESS_BYTES), None);
+        let (small, mut checks) = (reserve(Unary, MIB).unwrap(), ProgressChecks::new(&huge));
+        checks.is_stalled(&huge);
+        small.share().sent_bytes.fetch_add(MIN_PROGRESS_BYTES, Ordering::Relaxed);
+        assert!(checks.is_stalled(&huge), "the client reads only responses of another class");
     }
 }

@@ -2,7 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "writes certificates, and measures real time")]
 
 mod addresses;
-mod certificates;
+pub(crate) mod certificates;
 mod connections;
 mod join;
 mod members;

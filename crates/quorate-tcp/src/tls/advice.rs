@@ -1,6 +1,6 @@
 //! The causes of rejections, and their remedies. rustls has only names, such as `UnknownIssuer`.
 //!
-//! A text never contains the current time, because callers log each text only once.
+//! A text never contains the current time, so that callers can recognize a repeated failure.
 
 use std::path::Path;
 use std::time::Duration;
@@ -36,7 +36,10 @@ pub(super) fn explain_rejection(
         quote(&fields.as_ref().map(text).unwrap_or_default())
     };
     let file = authorities.display();
-    let add_it = format!("add the certificate itself to {file}, or ");
+    let add_it = format!(
+        "if you trust its holder, add the certificate itself to {file} (a self-signed version 1 \
+         certificate can then sign others), or "
+    );
     let (cause, other_remedy) = match error {
         Error::UnsupportedCertVersion => (
             "has X.509 version 1, which `openssl x509 -req` writes if there are no extensions"
@@ -47,7 +50,8 @@ pub(super) fn explain_rejection(
             let names = fields.as_ref().map(unsupported_extensions).unwrap_or_default();
             (format!("has a critical extension that is not supported: {}", quote(&names)), &*add_it)
         }
-        Error::CaUsedAsEndEntity => ("is marked as an authority (CA:TRUE)".into(), &*add_it),
+        // In the file, this certificate could sign any other.
+        Error::CaUsedAsEndEntity => ("is marked as an authority (CA:TRUE)".into(), ""),
         // A signature is invalid if two authorities have the same name.
         Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => {
             let issuer = quoted(|it| it.0.issuer().to_string());
@@ -87,7 +91,7 @@ pub(super) fn explain_wrong_name(certificate: &CertificateDer<'_>, expected: &[S
     let names = CertificateFields::parse(certificate).map(|it| it.names()).unwrap_or_default();
     format!(
         "the certificate has the subject alternative names {}, and needs one of {}: check the \
-         address, or {CREATE_CERTIFICATE}",
+         address, or {CREATE_CERTIFICATE} (for an IP address, write IP:ADDRESS for DNS:NAME)",
         quote(&names.join(", ")),
         quote(&expected.join(", "))
     )

@@ -89,16 +89,15 @@ impl TrustedCertificates {
         let certificates = parse_certificates(file)?;
         let (mut authorities, mut issuers) = (Vec::new(), Vec::new());
         for certificate in &certificates {
+            let fields = CertificateFields::parse(certificate).ok_or_else(|| unreadable(file.0))?;
             // rustls would let every certificate sign others, even one with CA:FALSE.
-            if let Some(leaf) =
-                CertificateFields::parse(certificate).filter(|it| !it.is_authority())
-            {
-                issuers.extend(leaf.0.issuer().to_der().map(DistinguishedName::from));
-            } else {
+            if fields.is_authority() {
                 let anchor =
                     anchor_from_trusted_cert(certificate).map_err(|_| unreadable(file.0))?;
                 issuers.push(DistinguishedName::in_sequence(&anchor.subject));
                 authorities.push(anchor.to_owned());
+            } else {
+                issuers.extend(fields.0.issuer().to_der().map(DistinguishedName::from));
             }
         }
         let (path, periods) = (file.0.to_owned(), periods_of(&certificates));

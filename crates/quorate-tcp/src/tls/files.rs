@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -50,6 +50,8 @@ pub(super) struct CertificateFiles {
     /// Locked during a read, so that an older content never replaces a newer one.
     last_read: Arc<tokio::sync::Mutex<Option<FileContents>>>,
     started_reads: AtomicU64,
+    /// Whether the last wait for the files has timed out.
+    is_slow: AtomicBool,
 }
 
 /// The content of each file, or why it cannot be read.
@@ -70,6 +72,7 @@ impl CertificateFiles {
             current: Mutex::default(),
             last_read: Arc::default(),
             started_reads: AtomicU64::new(0),
+            is_slow: AtomicBool::new(false),
         };
         let mut last_read = files.last_read.try_lock().map_err(io::Error::other)?;
         if let Some(error) = files.read(&mut last_read).into_iter().next() {
@@ -102,7 +105,12 @@ impl CertificateFiles {
             // This fails only while the runtime shuts down.
             let _ = spawn_blocking(read).await;
         };
-        let _ = timeout(READ_TIMEOUT, read).await;
+        let is_slow = timeout(READ_TIMEOUT, read).await.is_err();
+        if !self.is_slow.swap(is_slow, Ordering::Relaxed) && is_slow {
+            log_event(|| {
+                tracing::warn!("reading the certificates takes too long: using the previous ones");
+            });
+        }
         self.current.lock().clone()
     }
 

@@ -14,6 +14,8 @@ mod certificate;
 mod context;
 mod credentials;
 mod files;
+#[cfg(test)]
+mod tests;
 mod verifier;
 
 use std::io;

@@ -7,13 +7,19 @@ use std::str::FromStr;
 /// Defines an identifier type that wraps a `u64`, and is printed with the trait `$format`.
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
-        id!($(#[$doc])* $name, Display);
+        id! {
+            $(#[$doc])*
+            #[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
+            #[cfg_attr(feature = "serde", serde(transparent))]
+            $name, Display
+        }
     };
     ($(#[$doc:meta])* $name:ident in hexadecimal) => {
         id! {
             $(#[$doc])*
             ///
-            /// It is printed and parsed in hexadecimal, as in keys and by `etcdctl`.
+            /// It is printed and parsed in hexadecimal, as in keys and by `etcdctl`. With the feature
+            /// `serde`, it is serialized as this text too: many programs round large JSON numbers.
             $name, LowerHex
         }
 
@@ -24,12 +30,26 @@ macro_rules! id {
                 u64::from_str_radix(text, 16).map(Self)
             }
         }
+
+        #[cfg(feature = "serde")]
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.collect_str(self)
+            }
+        }
+
+        #[cfg(feature = "serde")]
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+                <String as serde::Deserialize>::deserialize(input)?
+                    .parse()
+                    .map_err(serde::de::Error::custom)
+            }
+        }
     };
     ($(#[$doc:meta])* $name:ident, $format:ident) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        #[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
-        #[cfg_attr(feature = "serde", serde(transparent))]
         pub struct $name(u64);
 
         impl $name {

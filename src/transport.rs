@@ -66,7 +66,7 @@ impl Peer {
 ///
 /// Accept an id from the list of peers only from a node that has proved the name or the address of
 /// that peer. Accept no id before the first list. When the list changes, check the open connections
-/// again.
+/// again, and do not queue envelopes that were accepted with the previous list.
 ///
 /// Also deliver the envelopes of authenticated nodes whose ids are not in the list. A member that
 /// was down does not know the members that have joined meanwhile, and learns of them in this way.

@@ -44,7 +44,8 @@ async fn wait_for_final_role(store: &Store, deadline: Instant) -> Result<()> {
         let left = deadline.since(node.now());
         if left.is_zero() {
             let delay = own.and_then(|own| own.promotion_delay);
-            let reason = delay.map_or("waits for a change".to_owned(), |delay| delay.to_string());
+            let reason = delay
+                .map_or("waits for a change of the members".to_owned(), |delay| delay.to_string());
             let text = format!(
                 "the deadline passed before this member counted for the quorum: it {reason}: do \
                  not stop another member yet"

@@ -11,9 +11,9 @@
 //!           abandoned ── after RETURN_DELAY ──► the node writes the key of the item again
 //! ```
 //!
-//! Adoption guarantees progress to a loop that drops its dequeue faster than a write commits. A
-//! node that closes returns the items of owned requests too, because their futures may never be
-//! polled again.
+//! Adoption guarantees progress to a loop that drops its dequeue faster than a write commits, if
+//! the next dequeue starts within [`RETURN_DELAY`]. A node that closes returns the items of owned
+//! requests too, because their futures may never be polled again.
 //!
 //! An item leaves the table once, under its lock: to a consumer or to the node. A consumer adopts a
 //! request before it starts one, so a queue has at most as many requests as it has had consumers at

@@ -287,7 +287,8 @@ impl Node {
     ///    joined, all files are closed, and the transport is dropped.
     ///
     /// Dropping the node fails the pending requests at once, and does not transfer leadership. Its
-    /// sessions last until their leases expire.
+    /// sessions last until their leases expire, and it loses the items of dropped
+    /// [dequeues](crate::queue::Queue::dequeue) that it has not returned yet.
     ///
     /// After a timeout, the call can be repeated. On a closed node it returns at once.
     ///
@@ -344,7 +345,7 @@ impl NodeShared {
 
     /// Returns the current state for a backup.
     fn intact_snapshot(&self) -> Result<StateSnapshot> {
-        let snapshot = self.with_replica(|replica| replica.machine().snapshot());
+        let snapshot = self.with_replica(|replica| StateSnapshot::for_backup(replica.machine()));
         // After a panic an entry may be partly applied, so the state must not be saved.
         if self.halted.get().is_some_and(|cause| !cause.is_io()) {
             return Err(self.shutdown_error());
@@ -387,12 +388,17 @@ impl NodeShared {
             return Err(Error::new(ErrorKind::Timeout, "another call is still closing the node"));
         };
         let Some(threads) = open_threads.as_mut() else { return Ok(()) };
+        let (cluster, member) = (self.address.cluster, &*self.name);
+        if !self.is_closing.load(Ordering::Acquire)
+            && self.lease_releases().dequeues.may_hold_items()
+        {
+            tracing::warn!(%cluster, member, "the node ends with undelivered items of queues");
+        }
         self.signal_shutdown();
         let joined = threads.join(left());
         let closed = self.log.close(left());
         joined.and(closed).and(self.drop_transport(left()))?;
         *open_threads = None;
-        let (cluster, member) = (self.address.cluster, &*self.name);
         tracing::info!(%cluster, member, "closed the member");
         Ok(())
     }

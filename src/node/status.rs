@@ -167,7 +167,7 @@ impl Status {
             id: shared.id.get(),
             cluster: shared.address.cluster,
             state: replica.state,
-            is_ready: replica.is_ready && !shared.has_ended(),
+            is_ready: replica.is_ready && !shared.has_ended() && !shared.mailbox.is_draining(),
             role: match replica.role {
                 consensus::RaftRole::Leader => Role::Leader,
                 consensus::RaftRole::Follower => Role::Follower,

@@ -237,10 +237,12 @@ impl NodeLeases {
     }
 
     /// Responds to the request to end all sessions once no key is left to delete or to return.
-    pub fn respond_if_sessions_ended(&mut self, cx: &mut Context) {
+    ///
+    /// Without a leader, this cannot happen, so the response is sent at once.
+    pub fn respond_if_sessions_ended(&mut self, cx: &mut Context, is_leaderless: bool) {
         let is_done = |_: &mut RequestId| {
             let has_items = self.returning > 0 || self.releases.dequeues.may_hold_items();
-            self.deletions.is_empty() && !has_items
+            is_leaderless || (self.deletions.is_empty() && !has_items)
         };
         if let Some(request_id) = self.sessions_end.take_if(is_done) {
             cx.respond(request_id, Response::Done);

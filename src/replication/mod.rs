@@ -358,7 +358,8 @@ impl Replica {
             self.snapshots.finish_ignored(&mut self.cx);
         }
         self.publish();
-        self.leases.respond_if_sessions_ended(&mut self.cx);
+        let is_leaderless = self.is_leaderless();
+        self.leases.respond_if_sessions_ended(&mut self.cx, is_leaderless);
         self.reads.on_applied(&mut self.cx, self.machine.applied().0);
         self.snapshots.take_if_due(&mut self.cx, &self.machine);
         self.update_watch_hub();

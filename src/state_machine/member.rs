@@ -90,6 +90,16 @@ impl Membership {
         Self { by_id, ..Self::default() }
     }
 
+    /// Returns the list without the secrets, and without what a node could derive them from.
+    pub(super) fn without_secrets(&self) -> Self {
+        let anonymous = |member: &Member| Member {
+            incarnation: None,
+            boot: BootId::default(),
+            ..member.clone()
+        };
+        Self::new(self.by_id.values().map(anonymous))
+    }
+
     /// Binds all founding members to their data directories. Only the first call has an effect.
     pub(super) fn found(&mut self, founders: Vec<Member>, conf: &ConfState, index: Index) {
         if self.is_founded() {

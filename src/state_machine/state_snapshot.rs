@@ -24,7 +24,7 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{MachineState, StateMachine};
+use super::{MachineState, Membership, OriginSessions, StateMachine};
 use crate::codec::{self, ByteReader, Encode, Malformed, decode_all};
 use crate::entry::{Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
@@ -65,10 +65,30 @@ impl fmt::Debug for StateSnapshot {
 
 impl StateSnapshot {
     pub(super) fn new(machine: &StateMachine) -> Self {
+        Self::with_members(machine, &machine.state.members, &machine.state.sessions)
+    }
+
+    /// Takes a snapshot for a backup. It lacks what lets a node prove that it was a member.
+    pub fn for_backup(machine: &StateMachine) -> Self {
+        let members = machine.state.members.without_secrets();
+        Self::with_members(machine, &members, &OriginSessions::default())
+    }
+
+    fn with_members(
+        machine: &StateMachine,
+        members: &Membership,
+        sessions: &OriginSessions,
+    ) -> Self {
         let (state, history) = (&machine.state, machine.mvcc.pin_history());
         let mut head = BytesMut::new();
         head.put_u8(VERSION);
-        state.encode_to(&mut head);
+        // The fields of `MachineState`, in order.
+        state.cluster.encode_to(&mut head);
+        state.metadata.encode_to(&mut head);
+        members.encode_to(&mut head);
+        sessions.encode_to(&mut head);
+        state.leases.encode_to(&mut head);
+        state.attributes.encode_to(&mut head);
         (history.revision(), history.compacted()).encode_to(&mut head);
         Self {
             cluster: state.cluster,

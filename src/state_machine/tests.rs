@@ -462,6 +462,23 @@ fn a_full_state_is_restored_and_its_format_changes_only_with_its_version() {
 }
 
 #[test]
+fn a_backup_contains_no_incarnation_and_no_secret() {
+    let machine = full_state();
+    let incarnations = |machine: &StateMachine| {
+        machine.members().iter().filter_map(|member| member.incarnation).count()
+    };
+    assert!(incarnations(&machine) > 0 && machine.session_stats().0 > 0);
+    let backup = restored(&StateSnapshot::for_backup(&machine));
+    let view = backup.members().view();
+    assert_eq!((incarnations(&backup), backup.session_stats().0), (0, 0));
+    assert!(view.founders.is_empty() && view.secrets.is_empty());
+    assert_eq!(
+        (backup.leases(), backup.mvcc().stats().keys),
+        (machine.leases(), machine.mvcc().stats().keys)
+    );
+}
+
+#[test]
 fn sections_are_bounded_for_values_of_any_size() {
     let mut machine = StateMachine::new(genesis());
     for sequence in 1..=40 {

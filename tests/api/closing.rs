@@ -21,6 +21,7 @@ fn close(node: &Node, meanwhile: impl FnOnce()) {
         while !read().is_err_and(|error| error.is_closed()) {}
         let error = node.store().put("late", "v").wait().unwrap_err();
         assert!(error.is_closed() && error.outcome() == WriteOutcome::NotApplied, "{error:?}");
+        assert!(!node.status().is_ready);
         meanwhile();
         closed.join().unwrap().unwrap();
     });
@@ -60,4 +61,16 @@ fn a_closing_leader_completes_a_transaction_and_a_grant() {
     block_on(txn).unwrap();
     block_on(grant).unwrap();
     assert_eq!(value(&cluster.store(other), "k").unwrap(), b"v");
+}
+
+/// `BST-18`: half of the timeout would be hours.
+#[test]
+fn a_node_without_a_leader_does_not_wait_for_its_sessions_and_writes() {
+    let mut cluster = super::cluster::TestCluster::open(2);
+    let store = cluster.store(0);
+    let _session = store.session(TIMEOUT).wait().unwrap();
+    cluster.close(1);
+    let put = begin(store.put("k", "v").timeout(TIMEOUT * 1000));
+    cluster.node(0).close(TIMEOUT * 1000).wait().unwrap();
+    assert!(block_on(put).unwrap_err().is_closed());
 }

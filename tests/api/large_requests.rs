@@ -129,3 +129,13 @@ fn sel_16_leases_are_listed_in_pages() {
     granted.reverse();
     assert_eq!(store.leases().wait().unwrap().leases, granted);
 }
+
+#[test]
+fn sel_17_a_lock_refuses_a_name_with_too_many_keys_below_it() {
+    let (cluster, _) = filled(1);
+    let store = cluster.store(0);
+    let session = store.session(Duration::from_secs(3600)).wait().unwrap();
+    let error = store.lock("jobs").acquire(&session).wait().unwrap_err();
+    assert!(error.is_too_large() && error.to_string().contains("65536"), "{error}");
+    assert!(store.election("jobs").campaign(&session, "a").wait().unwrap_err().is_too_large());
+}

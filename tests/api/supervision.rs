@@ -59,6 +59,8 @@ fn the_status_and_the_members_can_be_serialized() {
     let status = serde_json::to_value(node.status()).unwrap();
     assert_eq!((&status["role"], &status["state"]), (&"leader".into(), &"active".into()));
     assert_eq!(status["revision"], 1);
+    assert_eq!(status["id"], node.id().to_string());
+    assert_eq!(serde_json::from_value(status["id"].clone()).ok(), Some(node.id()));
     let list = serde_json::to_value(node.members().list().wait().unwrap()).unwrap();
     assert_eq!((&list["members"][0]["role"], &list["leader"]), (&"voter".into(), &status["id"]));
 }

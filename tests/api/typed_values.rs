@@ -40,6 +40,7 @@ async fn rec_48_an_item_that_cannot_be_decoded_is_not_lost() -> anyhow::Result<(
     let jobs = store.typed::<Resize>().queue("jobs");
     jobs.untyped().enqueue("crop").await?;
     assert!(jobs.dequeue().await.unwrap_err().is_undecodable());
+    assert_eq!(jobs.len().await?, 1, "the item is back before the caller can end the process");
     assert!(jobs.claim(&session).timeout(TIMEOUT).await.unwrap_err().is_undecodable());
     assert_eq!(jobs.untyped().dequeue().timeout(TIMEOUT).await?.value_str()?, "crop");
     Ok(())

@@ -86,8 +86,8 @@ impl Lock {
     ///
     /// The call first reads the wait queue, with a linearizable read, and enters it with one write
     /// if the lock is free. So a failed attempt usually blocks no other caller. If another caller
-    /// enters the queue between the read and the write, this caller leaves it again. So it does if
-    /// the call is dropped.
+    /// enters the queue between the read and the write, this caller leaves it again. It also leaves
+    /// the queue if the call is dropped.
     ///
     /// # Errors
     ///

@@ -8,7 +8,7 @@ use super::ClaimedItem;
 use super::shared_queue::{CountedTake, SharedQueue};
 use super::take::{TakenItem, take_response};
 use crate::api::Store;
-use crate::api::call::{Method, MethodCall, SubmitContext, Submitted, on_response};
+use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, on_response};
 use crate::coordination::SessionRef;
 use crate::error::{Error, Result};
 use crate::managed_lease::PendingDeletion;
@@ -107,7 +107,11 @@ impl Method for ClaimMethod {
         }))
     }
 
-    fn finish(&mut self, _: &Store, response: CommandResponse) -> Result<Option<ClaimedItem>> {
-        self.convert(response)
+    fn finish(
+        &mut self,
+        _: &Store,
+        response: CommandResponse,
+    ) -> Result<Steps<Option<ClaimedItem>>> {
+        self.convert(response).map(Steps::Done)
     }
 }

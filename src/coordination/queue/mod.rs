@@ -212,7 +212,9 @@ impl Queue {
     /// item is already being dequeued, the next dequeue from this queue on this node receives it,
     /// through any handle. If there is none within 50 ms, the item returns to its old position
     /// with the next heartbeat. [`Node::close`](crate::Node::close) waits for that. The same
-    /// applies after a [`timeout`](Call::timeout).
+    /// applies after a [`timeout`](Call::timeout). Until then, the queue lacks the item for other
+    /// nodes and for [`len`](Self::len). If another branch of a `select!` is always ready and takes
+    /// longer than 50 ms, create the call before the loop, and poll it through `&mut`.
     ///
     /// As for every dequeue, the item can be lost if the node ends without `close`, or if it cannot
     /// learn the outcome of its write. If no call receives that error, the node logs a warning.
@@ -244,7 +246,8 @@ impl Queue {
     /// Dequeues the first item, or returns `None` if there is none.
     ///
     /// It works like [`dequeue`](Self::dequeue). The result is linearizable: an item is
-    /// found if its [`Enqueue`] completed before this call started.
+    /// found if its [`Enqueue`] completed before this call started, unless a
+    /// [dropped dequeue](Self::dequeue) still has it.
     pub fn try_dequeue(&self) -> Call<Option<QueueItem>> {
         self.take_call(TRY_GOAL, async |queue, request| {
             Ok(queue.try_dequeue(&request).await?.map(|taken| taken.item))

@@ -4,6 +4,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Deref;
 
+use super::dequeue::return_item;
 use super::shared_queue::SharedQueue;
 use super::take::TakenItem;
 use super::{Ack, ClaimedItem, Enqueue, Queue, QueueItem, TRY_GOAL, WAIT_GOAL};
@@ -98,15 +99,15 @@ impl<T: 'static, C: Codec<T> + 'static> TypedQueue<T, C> {
     pub fn dequeue(&self) -> Call<TypedItem<T>> {
         self.queue.take_call(WAIT_GOAL, async |queue, request| {
             let taken = queue.dequeue(&request).await?;
-            Self::deliver(&queue, taken)
+            Self::deliver(&queue, taken).await
         })
     }
 
     /// Dequeues the first item, or returns `None` if there is none: see [`Queue::try_dequeue`].
     pub fn try_dequeue(&self) -> Call<Option<TypedItem<T>>> {
         self.queue.take_call(TRY_GOAL, async |queue, request| {
-            let taken = queue.try_dequeue(&request).await?;
-            taken.map(|taken| Self::deliver(&queue, taken)).transpose()
+            let Some(taken) = queue.try_dequeue(&request).await? else { return Ok(None) };
+            Self::deliver(&queue, taken).await.map(Some)
         })
     }
 
@@ -140,13 +141,14 @@ impl<T: 'static, C: Codec<T> + 'static> TypedQueue<T, C> {
     }
 
     /// Decodes an item that was dequeued. If that fails, the node returns it to the queue.
-    fn deliver(queue: &SharedQueue, taken: TakenItem) -> Result<TypedItem<T>> {
+    async fn deliver(queue: &SharedQueue, taken: TakenItem) -> Result<TypedItem<T>> {
         let TakenItem { item, kv } = taken;
-        let value = Self::decode(&item).inspect_err(|_| {
-            let item = UndeliveredItem { queue: queue.full_directory.clone(), kv };
-            queue.dequeues().give_back(queue.store.node().now(), item);
-        })?;
-        Ok(TypedItem { value, item })
+        let error = match Self::decode(&item) {
+            Ok(value) => return Ok(TypedItem { value, item }),
+            Err(error) => error,
+        };
+        return_item(queue, UndeliveredItem { queue: queue.full_directory.clone(), kv }).await;
+        Err(error)
     }
 
     fn decode_claim(claim: ClaimedItem) -> Result<TypedClaim<T>> {

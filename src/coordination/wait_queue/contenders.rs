@@ -1,5 +1,6 @@
 //! Listing the holders and the waiters of a wait queue.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
@@ -7,7 +8,7 @@ use bytes::Bytes;
 use super::{WaitQueue, directory};
 use crate::api::Store;
 use crate::api::call::Call;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ids::{LeaseId, NodeId, Revision};
 use crate::mvcc::KeyValue;
 
@@ -96,11 +97,14 @@ impl ContenderQuery {
 
     /// Reads them from the state of this member.
     fn read(&self) -> Result<Contenders> {
-        let parent = directory(&self.name)?;
+        let (parent, revision) = (directory(&self.name)?, self.store.node().reader()?.revision());
         let entries = |child: &[u8]| {
             let directory = Bytes::from([&parent[..], child].concat());
             let queue = WaitQueue { store: self.store.clone(), directory };
-            queue.inspect(|view| view.older(&queue.directory)).map(|(_, entries)| entries)
+            let (_, mut entries) = queue.inspect(|view| view.older(&queue.directory))?;
+            // Otherwise a writer could be listed without a reader that has entered before it.
+            entries.retain(|kv| kv.create_revision() <= revision);
+            Ok::<_, Error>(entries)
         };
         let (mut entries, holders) = match self.sharing {
             Sharing::Permits(permits) => (entries(b"")?, permits),
@@ -113,7 +117,12 @@ impl ContenderQuery {
             }
         };
         entries.sort_by_key(KeyValue::create_revision);
-        let mut all = entries.iter().map(|kv| Contender::new(&self.store, kv));
+        // Each name takes the lock of the node once, however many waiters its member has.
+        let mut names = BTreeMap::new();
+        let mut name_of = |member| {
+            names.entry(member).or_insert_with(|| self.store.node().member_name(member)).clone()
+        };
+        let mut all = entries.iter().map(|kv| Contender::new(kv, &mut name_of));
         Ok(Contenders { holders: all.by_ref().take(holders).collect(), waiters: all.collect() })
     }
 
@@ -139,14 +148,14 @@ impl ContenderQuery {
 }
 
 impl Contender {
-    fn new(store: &Store, kv: &KeyValue) -> Self {
+    fn new(kv: &KeyValue, name_of: impl FnOnce(NodeId) -> Option<String>) -> Self {
         // The name of an entry is its lease, optionally followed by "-" and its member.
         let name = kv.key().rsplit(|byte| *byte == b'/').next().unwrap_or_default();
         let member = std::str::from_utf8(name).ok().and_then(|name| name.split('-').nth(1));
         let member = member.and_then(|member| member.parse().ok());
         Self {
             member,
-            member_name: member.and_then(|member| store.node().member_name(member)),
+            member_name: member.and_then(name_of),
             lease: kv.lease(),
             token: kv.create_revision(),
             key: Bytes::copy_from_slice(kv.key()),

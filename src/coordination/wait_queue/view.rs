@@ -5,13 +5,16 @@ use bytes::Bytes;
 use super::is_queue_entry;
 use crate::api::Store;
 use crate::api::scope::Scope;
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
 use crate::mvcc::{KeyRange, KeyValue, MvccReader, Order, Query, RevisionBounds, SortBy};
 
 /// The factor by which the page size grows while a read finds no queue entry. The first page has
 /// one key, which is enough if the directory contains only entries.
 const PAGE_GROWTH: usize = 16;
+
+/// The maximum number of keys in the directory of a queue, because a read sorts them in one step.
+const MAX_KEYS: u64 = 65_536;
 
 /// The wait queues in the state of this member, as one entry sees them.
 ///
@@ -115,6 +118,15 @@ impl WaitQueueView<'_> {
 
     fn query(&self, directory: &Bytes, bounds: RevisionBounds) -> Result<Query> {
         let mut query = Query::new(self.scope.full_range(KeyRange::prefix(directory.clone()))?);
+        let count = self.reader.query(&Query { count_only: true, ..query.clone() })?.count;
+        if count > MAX_KEYS {
+            let name = directory.escape_ascii();
+            let text = format!(
+                "too many keys below \"{name}\": {count} (limit {MAX_KEYS}): give the lock or \
+                 election a name that is not a prefix of other keys"
+            );
+            return Err(Error::new(ErrorKind::TooLarge, text));
+        }
         (query.create_revision, query.sort) = (bounds, SortBy::CreateRevision);
         Ok(query)
     }

@@ -171,6 +171,10 @@ impl Mailbox {
         self.is_draining.store(true, Ordering::Relaxed);
     }
 
+    pub fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Relaxed)
+    }
+
     /// Rejects all further requests and envelopes. Queued input can still be taken.
     pub fn close(&self) {
         let _queues = self.queues.lock();

@@ -253,8 +253,9 @@ impl Replica {
 
     /// Adopts the view of a hello if it is newer, and the address that it claims.
     fn learn_from(&mut self, from: NodeId, hello: &Hello) {
-        // A member that hears its leader learns of all changes from the log, and ignores strangers.
-        if self.cx.peers.is_member(from) || !self.has_contact() {
+        // A member that hears its leader learns of all changes from it. Another member may have
+        // adopted the view of a removed one.
+        if self.cx.role.leader == Some(from) || !self.has_contact() {
             self.cx.peers.adopt(&hello.view);
         }
         self.on_members_changed();

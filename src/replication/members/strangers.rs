@@ -6,7 +6,7 @@
 //!
 //! | proven fact | proof | permits |
 //! |---|---|---|
-//! | it has the name and address of a member | listed so, it still gets through | all hellos |
+//! | it has the name and address of a member | the transport accepts it with them | all hellos |
 //! | it was a member at or after this view | the newest secret of this view | a newer view |
 //! | none | | to learn that it is rejected |
 //!
@@ -64,6 +64,12 @@ impl Replica {
     }
 
     fn list_stranger(&mut self, id: NodeId, hello: &Hello) {
+        // The id may belong to a member that has joined while this one was down. The transport
+        // would reject that member as long as the id is listed with the name of the stranger.
+        let members = self.machine.members();
+        if members.is_founded() && !members.is_removed(id) && !self.has_contact() {
+            return;
+        }
         let forget_at = self.cx.now.after(self.cx.settings.stall_timeout());
         self.cx.peers.add_stranger(Peer::new(id, &hello.name, &hello.address), forget_at);
         self.cx.publish_peers();

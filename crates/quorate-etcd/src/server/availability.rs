@@ -1,4 +1,4 @@
-//! Decides which calls the member accepts, and sends the clients of the others to another member.
+//! Decides which calls the member accepts. Clients repeat a refused call on another member.
 //!
 //! The member cannot hide from clients as etcd does, by not completing the handshake of HTTP/2:
 //! `etcdctl snapshot save` must reach it. It refuses a call instead, before the node sees it.
@@ -14,7 +14,9 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use prost::Message;
 use quorate::Node;
-use quorate_etcd::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op};
+use quorate_etcd::proto::etcdserverpb::{
+    MemberListRequest, RangeRequest, RequestOp, TxnRequest, request_op,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tonic::Status;
@@ -32,8 +34,13 @@ const RESCUE_CALLS: [&str; 2] =
 const WAITING_CALLS: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
 /// The services whose calls need a quorum, except for serializable reads.
-const QUORUM_SERVICES: [&str; 4] =
-    ["/etcdserverpb.KV/", "/etcdserverpb.Lease/", "/v3lockpb.Lock/", "/v3electionpb.Election/"];
+const QUORUM_SERVICES: [&str; 5] = [
+    "/etcdserverpb.Cluster/",
+    "/etcdserverpb.KV/",
+    "/etcdserverpb.Lease/",
+    "/v3lockpb.Lock/",
+    "/v3electionpb.Election/",
+];
 
 /// After this many election timeouts without being ready, a member counts as cut off.
 const CUT_OFF_TIMEOUTS: u32 = 3;
@@ -119,7 +126,7 @@ impl Availability {
             ServicePhase::CutOff => {
                 // A client that requires a leader expects the error of etcd.
                 if QUORUM_SERVICES.iter().any(|service| path.starts_with(service))
-                    && !request.headers().contains_key("hasleader")
+                    && request.headers().get("hasleader").is_none_or(|value| value != "true")
                     && !self.node.status().is_ready
                 {
                     return Box::pin(keep_if_serializable(request)).await;
@@ -155,6 +162,9 @@ async fn keep_if_serializable(request: Request) -> Option<Request> {
     let is_serializable: fn(&[u8]) -> bool = match request.uri().path() {
         "/etcdserverpb.KV/Range" => |it| RangeRequest::decode(it).is_ok_and(|it| it.serializable),
         "/etcdserverpb.KV/Txn" => |it| TxnRequest::decode(it).is_ok_and(|it| reads_locally(&it)),
+        "/etcdserverpb.Cluster/MemberList" => {
+            |it| MemberListRequest::decode(it).is_ok_and(|it| !it.linearizable)
+        }
         _ => return None,
     };
     let (head, body) = request.into_parts();

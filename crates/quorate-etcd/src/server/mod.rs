@@ -92,7 +92,7 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
         () = wait_for_halt(&node) => {}
         never = serve => match never {},
     }
-    // This closes the ports, and tells clients to send no more calls. Some are on their way.
+    // This closes the ports, and tells clients to send no more calls. Earlier ones still arrive.
     stop.send_replace(());
     let _ = timeout(CLIENT_TIMEOUT, stop.closed()).await;
     let _ = timeout(DRAIN_TIMEOUT, availability.drain()).await;

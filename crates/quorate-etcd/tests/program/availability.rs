@@ -72,11 +72,13 @@ async fn a_rolling_update_without_volumes_keeps_the_quorum() {
             path => http_get(&member.client, path).contains("200 OK"),
         })
         .await;
-        program.wait_for(READY);
-        let request = pb::MemberListRequest { linearizable: false };
-        let list = ClusterClient::new(channel.clone()).member_list(request).await.unwrap();
+        // Another member answers at once, so a probe that passes too early is detected.
+        let other = members.iter().find(|other| other.name != member.name).unwrap();
+        let request = pb::MemberListRequest { linearizable: true };
+        let list = ClusterClient::new(connect(&other.client)).member_list(request).await.unwrap();
         let learners = Vec::from_iter(list.get_ref().members.iter().map(|it| it.is_learner));
         assert_eq!(learners, [false; 3], "{probe}");
+        program.wait_for(READY);
         assert_eq!(keys(&channel).await, ["a"]);
         programs.push(program);
     }

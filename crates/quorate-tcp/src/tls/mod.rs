@@ -50,12 +50,9 @@ use crate::address::hosts;
 /// connections are accepted. Each is closed when the receiver learns of a member with its id, and
 /// the next one is checked against that member.
 ///
-/// Such a node can tell a member that has no leader about other members, and the member believes
-/// it. The check of the names therefore protects against mistakes, but not against an attacker with
-/// the key of any valid certificate. This includes the certificates of removed members, because
-/// there is no revocation. If a key may have been stolen, replace the authority.
-///
-/// Clones share the certificates.
+/// A member believes such a node only if the node proves that it is a member. `docs/guarantees.md`
+/// in the repository lists the limits. Certificates cannot be revoked: if the key of a current
+/// member may have been stolen, replace the authority.
 #[derive(Clone, Debug)]
 pub struct Tls(pub(crate) TlsContext);
 

@@ -62,7 +62,7 @@ fn main() -> Result<(), BoxError> {
     let started = Instant::now();
     nodes.insert(lost, open(NAMES[lost])?);
     catch_up(&nodes[lost].store())?;
-    println!("{} is open again, and has caught up after {:?}", NAMES[lost], started.elapsed());
+    println!("{} is open again, and has caught up after {:.0?}", NAMES[lost], started.elapsed());
 
     for node in &nodes {
         compare(&node.store(), &files)?;
@@ -116,7 +116,7 @@ fn import(files: &BTreeMap<Vec<u8>, Vec<u8>>, nodes: &mut Vec<Node>) -> Result<u
         let started = Instant::now();
         drop(nodes.remove(leader));
         catch_up(&nodes[0].store())?;
-        println!("  there is another leader after {:?}", started.elapsed());
+        println!("  there is another leader after {:.2?}", started.elapsed());
         results.iter().collect::<quorate::Result<()>>()?;
         Ok(leader)
     })

@@ -18,8 +18,8 @@ macro_rules! id {
         id! {
             $(#[$doc])*
             ///
-            /// It is printed and parsed in hexadecimal, as in keys and by `etcdctl`. With the feature
-            /// `serde`, it is serialized as this text too: many programs round large JSON numbers.
+            /// It is printed and parsed in hexadecimal, as in keys and by `etcdctl`. It is
+            /// serialized as this text too, because many programs round large JSON numbers.
             $name, LowerHex
         }
 

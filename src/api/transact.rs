@@ -77,6 +77,9 @@ pub enum Isolation {
 /// The timeout applies to each attempt separately. If the request is dropped, the function does not
 /// run again. An attempt that was submitted may still commit.
 ///
+/// The compiler cannot infer the error type of the function from `?` alone. Name it once, for
+/// example with `anyhow::Ok` or `quorate::Result::Ok`.
+///
 /// # Errors
 ///
 /// - The error of the function.

@@ -57,7 +57,9 @@ impl LocalCluster {
     /// Like [`open`](Self::open), but `configure` changes the settings of each member first.
     ///
     /// ```
-    /// let cluster = quorate::LocalCluster::open_with(1, |config| config.retain_all()).wait()?;
+    /// use quorate::LocalCluster;
+    ///
+    /// let cluster = LocalCluster::open_with(1, |config| config.retain_all(true)).wait()?;
     /// # Ok::<(), quorate::Error>(())
     /// ```
     ///

@@ -77,7 +77,7 @@ pub struct PeerInfo {
 }
 
 impl PeerInfo {
-    fn is_at(&self, name: &str, address: &str) -> bool {
+    pub fn is_at(&self, name: &str, address: &str) -> bool {
         self.address == address && self.name == name
     }
 }

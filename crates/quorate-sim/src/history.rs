@@ -303,9 +303,13 @@ impl CallResponse {
         let responses = txn.responses.iter().map(|response| match response {
             OpCommandResponse::Range { revision, page } => Self::of_page(page, *revision),
             OpCommandResponse::Deferred { revision, range } => {
-                match range.step(&mut RangeScan::default(), &mut { usize::MAX }) {
-                    Ok(Some(page)) => Self::of_page(&page, *revision),
-                    other => panic!("a deferred read is not complete at once: {other:?}"),
+                let mut scan = RangeScan::default();
+                loop {
+                    match range.step(&mut scan, &mut { usize::MAX }) {
+                        Ok(Some(page)) => return Self::of_page(&page, *revision),
+                        Ok(None) => {}
+                        Err(error) => return (&error).into(),
+                    }
                 }
             }
             OpCommandResponse::Put { revision, prev } => {

@@ -315,7 +315,7 @@ impl FakeNodeState {
             Request::ListLeases { scope, after, response } => {
                 self.queue_response(response, |state| {
                     (state.machine.mvcc().revision(), state.machine.leases().page(&scope, after))
-                })
+                });
             }
             Request::ListAttributes { range, response } => {
                 self.queue_response(response, |state| state.machine.attributes().list(&range));

@@ -36,6 +36,9 @@ impl Election {
     /// `lead` with such an error, return it inside `Ok`. The node logs these errors at the level
     /// `warn`, each kind at most once a minute.
     ///
+    /// The compiler cannot infer the error type from `?` alone. Name it once: end the closure with
+    /// `anyhow::Ok(())`, or write `async |leadership| -> anyhow::Result<()> { .. }`.
+    ///
     /// `work` must be able to continue what an earlier leader has begun. Write shared data through
     /// [`txn`](crate::lock::LockGuard::txn). The closure can change what it has captured, and these
     /// changes last from one leadership to the next.

@@ -12,7 +12,7 @@ use super::take::{TakenItem, take_response};
 use crate::api::call::on_delivery;
 use crate::api::kv::encode_command;
 use crate::error::{Error, ErrorKind, Result};
-use crate::managed_lease::{DequeueId, UndeliveredItem, report_unknown_outcome};
+use crate::managed_lease::DequeueId;
 use crate::node::node_api::{Request, SubmitMode};
 use crate::state_machine::Command;
 use crate::state_machine::queue::TakeCommand;
@@ -89,27 +89,4 @@ impl Drop for PendingDequeue<'_> {
             node.process_submitted();
         }
     }
-}
-
-/// Writes an item back to its queue at once, and waits for the outcome.
-///
-/// If the write is not applied, the node retries it. This also holds if the future is dropped.
-pub(super) async fn return_item(queue: &SharedQueue, item: UndeliveredItem) {
-    let node = queue.store.node();
-    let (payload, timeout) = (item.command().encode(), node.limits().request_timeout);
-    let (response, receiver) = oneshot::channel();
-    let (dequeues, now) = (queue.dequeues().clone(), node.now());
-    if node.submit(Request::Write { payload, timeout, response }, SubmitMode::Async).is_err() {
-        return dequeues.give_back(now, item);
-    }
-    let (end_signal, ended) = oneshot::channel::<()>();
-    on_delivery(receiver.into_future(), move |result| {
-        match result {
-            Ok(Err(error)) if error.is_unknown() => report_unknown_outcome(&item.queue, &error),
-            Ok(Err(_)) => dequeues.give_back(now, item),
-            _ => {}
-        }
-        drop(end_signal);
-    });
-    let _ = ended.into_future().await;
 }

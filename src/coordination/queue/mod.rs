@@ -216,6 +216,8 @@ impl Queue {
     /// nodes and for [`len`](Self::len). If another branch of a `select!` is always ready and takes
     /// longer than 50 ms, create the call before the loop, and poll it through `&mut`.
     ///
+    /// A delete of the keys of the queue does not include such an item, which returns afterwards.
+    ///
     /// As for every dequeue, the item can be lost if the node ends without `close`, or if it cannot
     /// learn the outcome of its write. If no call receives that error, the node logs a warning.
     ///

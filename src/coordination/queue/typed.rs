@@ -4,17 +4,18 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Deref;
 
-use super::dequeue::return_item;
 use super::shared_queue::SharedQueue;
 use super::take::TakenItem;
 use super::{Ack, ClaimedItem, Enqueue, Queue, QueueItem, TRY_GOAL, WAIT_GOAL};
-use crate::api::call::Call;
+use crate::api::call::{Call, on_delivery};
 use crate::api::typed::{decode_value, encode};
 use crate::api::{Codec, Json, TypedStore};
 use crate::coordination::Session;
 use crate::error::Result;
-use crate::managed_lease::UndeliveredItem;
+use crate::managed_lease::{UndeliveredItem, report_unknown_outcome};
 use crate::mvcc::IntoBytes;
+use crate::node::node_api::{Request, SubmitMode};
+use crate::sync::oneshot;
 
 /// A [`Queue`] whose items have the type `T`, created by [`TypedStore::queue`].
 ///
@@ -158,6 +159,29 @@ impl<T: 'static, C: Codec<T> + 'static> TypedQueue<T, C> {
     fn decode(item: &QueueItem) -> Result<T> {
         decode_value::<T, C>(&item.value, format_args!("the item of revision {}", item.revision))
     }
+}
+
+/// Writes an item back to its queue at once, and waits for the outcome.
+///
+/// If the write is not applied, the node retries it. This also holds if the future is dropped.
+async fn return_item(queue: &SharedQueue, item: UndeliveredItem) {
+    let node = queue.store.node();
+    let (payload, timeout) = (item.command().encode(), node.limits().request_timeout);
+    let (response, receiver) = oneshot::channel();
+    let (dequeues, now) = (queue.dequeues().clone(), node.now());
+    if node.submit(Request::Write { payload, timeout, response }, SubmitMode::Async).is_err() {
+        return dequeues.give_back(now, item);
+    }
+    let (end_signal, ended) = oneshot::channel::<()>();
+    on_delivery(receiver.into_future(), move |result| {
+        match result {
+            Ok(Err(error)) if error.is_unknown() => report_unknown_outcome(&item.queue, &error),
+            Ok(Err(_)) => dequeues.give_back(now, item),
+            _ => {}
+        }
+        drop(end_signal);
+    });
+    let _ = ended.into_future().await;
 }
 
 impl<T, C: Codec<T>> TypedPriorityQueue<T, C> {

@@ -37,7 +37,9 @@ impl Replica {
             return false;
         }
         self.list_stranger(from, hello);
-        self.cx.peers.is_verified(from)
+        let peers = &self.cx.peers;
+        let listed = peers.by_id.get(&from);
+        listed.is_some_and(|it| it.is_at(&hello.name, &hello.address)) && peers.is_verified(from)
     }
 
     /// Returns whether the view in the hello of a stranger is a later view of this cluster.

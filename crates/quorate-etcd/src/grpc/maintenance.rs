@@ -47,7 +47,7 @@ impl Maintenance for Services {
         let alarms = alarms(&self.node).await.map_err(status)?;
         let node = self.node.status();
         let no_leader = node.leader.is_none().then(|| EtcdError::NoLeader.text().to_owned());
-        let alarms = alarms.iter().map(|id| format!("memberID:{id} alarm:NOSPACE "));
+        let alarms = alarms.iter().map(|id| format!("memberID:{} alarm:NOSPACE ", id.get()));
         Ok(Response::new(pb::StatusResponse {
             header: self.current_header()?,
             version: VERSION.to_owned(),

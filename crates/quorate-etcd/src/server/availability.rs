@@ -30,7 +30,7 @@ const REFUSAL: &str = "there is no connection available";
 const RESCUE_CALLS: [&str; 2] =
     ["/etcdserverpb.Maintenance/Status", "/etcdserverpb.Maintenance/Snapshot"];
 
-/// The calls that wait for other clients. A member that stops does not wait for them.
+/// The calls that wait for other clients. A member that stops cancels them.
 const WAITING_CALLS: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
 /// The services whose calls need a quorum, except for serializable reads.
@@ -149,11 +149,22 @@ pub(super) async fn filter_calls(
         return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
     }
     // The call counts before it reads the phase, so `drain` cannot miss an accepted one.
-    let is_short = !WAITING_CALLS.contains(&request.uri().path());
-    let _call = is_short.then(|| availability.calls.subscribe());
-    match availability.accept(request).await {
-        Some(request) => next.run(request).await,
-        None => Status::unavailable(REFUSAL).into_http(),
+    let _call = availability.calls.subscribe();
+    let is_waiting = WAITING_CALLS.contains(&request.uri().path());
+    let Some(request) = availability.accept(request).await else {
+        return Status::unavailable(REFUSAL).into_http();
+    };
+    if !is_waiting {
+        return next.run(request).await;
+    }
+    // Dropping the call deletes its key while the node still runs. Otherwise the lease of the
+    // client would get the lock later, without the knowledge of the client.
+    let mut phase = availability.phase.subscribe();
+    let stop = async { phase.wait_for(|phase| *phase == ServicePhase::Stopping).await.map(drop) };
+    tokio::select! {
+        biased;
+        response = next.run(request) => response,
+        _ = stop => Status::unavailable("etcdserver: server stopped").into_http(),
     }
 }
 

@@ -8,6 +8,7 @@ use quorate_etcd::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_etcd::proto::etcdserverpb::{self as pb, kv_client::KvClient};
 use quorate_etcd::proto::health::health_check_response::ServingStatus;
 use quorate_etcd::proto::health::{HealthCheckRequest, health_client::HealthClient};
+use quorate_etcd::proto::v3lockpb::{LockRequest, lock_client::LockClient};
 use rustix::process::Signal;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -159,4 +160,23 @@ async fn a_follower_completes_its_writes_at_sigterm() {
 #[tokio::test]
 async fn a_leader_completes_its_writes_at_sigint() {
     stop_with_pending_writes(true, Signal::INT).await;
+}
+
+#[tokio::test]
+async fn a_member_that_stops_withdraws_its_waiting_clients() {
+    let dir = tempfile::tempdir().unwrap();
+    let (members, mut programs) = start_cluster(dir.path(), ["a", "b", "c"], "");
+    let (staying, stopping) = (connect(&members[0].client), connect(&members[2].client));
+    let lock = async |channel: Channel| {
+        let grant = pb::LeaseGrantRequest { ttl: 3600, id: 0 };
+        let lease = LeaseClient::new(channel.clone()).lease_grant(grant).await?.into_inner().id;
+        LockClient::new(channel).lock(LockRequest { name: "stock".into(), lease }).await
+    };
+    let held = lock(staying.clone()).await.unwrap().into_inner().key;
+    let waiter = tokio::spawn(lock(stopping));
+    wait_until(async || keys(&staying).await.len() == 2).await;
+    let stopped = programs.pop().unwrap();
+    tokio::task::spawn_blocking(|| stopped.stop(Signal::TERM)).await.unwrap();
+    assert_eq!(waiter.await.unwrap().unwrap_err().code(), Code::Unavailable);
+    assert_eq!(keys(&staying).await, [held]);
 }

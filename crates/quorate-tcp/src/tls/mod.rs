@@ -53,6 +53,8 @@ use crate::address::hosts;
 /// A member believes such a node only if the node proves that it is a member. `docs/guarantees.md`
 /// in the repository lists the limits. Certificates cannot be revoked: if the key of a current
 /// member may have been stolen, replace the authority.
+///
+/// Clones share the certificates.
 #[derive(Clone, Debug)]
 pub struct Tls(pub(crate) TlsContext);
 

@@ -3,6 +3,7 @@
 use super::{ELECTION, MemberScenario, with_snapshots};
 use crate::rng::{Seed, SimRng};
 use crate::stranger::Stranger;
+use quorate::internals::Replica;
 use quorate::members::MemberState;
 
 fn attack(it: &MemberScenario) {
@@ -20,7 +21,7 @@ fn no_envelope_of_a_stranger_harms_a_healthy_cluster() {
     let it = MemberScenario::with(3, |config| {
         with_snapshots(config).max_message_bytes(quorate::internals::MIN_MESSAGE_BYTES)
     });
-    let term = it.look("a", |replica| replica.term());
+    let term = it.look("a", Replica::term);
     attack(&it);
     it.crash("c").unwrap();
     it.put("b", 20);
@@ -29,7 +30,7 @@ fn no_envelope_of_a_stranger_harms_a_healthy_cluster() {
     it.block_on(store.put("large", vec![0; 200 << 10])).unwrap().unwrap();
     it.block_on(store.get("key")).unwrap().unwrap();
     it.pass(ELECTION * 2);
-    assert_eq!(it.look("a", |replica| replica.term()), term);
+    assert_eq!(it.look("a", Replica::term), term);
     it.with_machine("c", |node| node.disk.set_capacity(Some(node.disk.used()))).unwrap();
     let (store, large) = (it.store("a").unwrap(), vec![0; 200 << 10]);
     (0..20).for_each(|_| drop(it.block_on(store.put("large", large.clone())).unwrap().unwrap()));

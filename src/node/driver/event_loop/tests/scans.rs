@@ -93,7 +93,7 @@ fn sel_15_many_small_transactions_share_the_limit_of_an_iteration() {
     let success = vec![OpCommand::Range(Query::new(KeyRange::all()))];
     for txn in [compare, TxnCommand { success, ..TxnCommand::default() }] {
         let txns = [(); 10].map(|()| member.start(&Command::Txn(txn.clone())));
-        assert!(member.iterations_until(|| txns.iter().all(|txn| txn.has_message())) >= 5);
+        assert!(member.iterations_until(|| txns.iter().all(oneshot::Receiver::has_message)) >= 5);
     }
 }
 

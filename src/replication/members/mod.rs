@@ -42,6 +42,7 @@ impl Replica {
     /// Adopts the current members, and passes the other ones to the transport.
     pub(super) fn on_members_changed(&mut self) {
         self.cx.peers.update(self.machine.members());
+        self.snapshots.outgoing.retain(|id, _| self.cx.peers.is_member(*id));
         if let Some(own) = self.cx.peers.by_id.get(&self.cx.identity.node) {
             self.admission.address.clone_from(&own.address);
         }

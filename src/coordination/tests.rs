@@ -1,4 +1,4 @@
-//! Drops each call of this module after every number of steps, and checks what stays behind.
+//! Drops each call of this module after every number of steps, and checks what remains.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! The standard health service of gRPC, and the check behind all readiness probes.
+//! The standard health service of gRPC, and the check that all readiness probes use.
 
 use std::sync::Arc;
 use std::time::Duration;

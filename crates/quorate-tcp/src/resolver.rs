@@ -104,12 +104,15 @@ impl HostResolver {
         if let Ok(address) = self.host.parse() {
             return ResolvedHost { addresses: vec![address], is_stale: false };
         }
-        self.start_lookup();
+        let is_own_lookup = self.start_lookup();
         let is_slow = timeout(LOOKUP_WAIT, self.wait_for_lookup()).await.is_err();
         let LookupState { addresses, failure, .. } = self.state.borrow().clone();
         let slow = || format!("no response within {LOOKUP_WAIT:?}: the lookup continues");
         let Some(reason) = failure.or_else(|| is_slow.then(slow)) else {
-            self.logged.lock().clear();
+            // The lookup of an earlier call may have been slow, although this call saw it end.
+            if is_own_lookup {
+                self.logged.lock().clear();
+            }
             return ResolvedHost { addresses, is_stale: false };
         };
         if self.logged.lock().insert(&reason) {
@@ -119,9 +122,10 @@ impl HostResolver {
         ResolvedHost { addresses, is_stale: true }
     }
 
-    fn start_lookup(&self) {
+    /// Starts a lookup. Returns false if one is running already.
+    fn start_lookup(&self) -> bool {
         if !self.state.send_if_modified(|state| !std::mem::replace(&mut state.is_running, true)) {
-            return;
+            return false;
         }
         let (host, lookup, state) =
             (self.host.clone(), Arc::clone(&self.lookup), self.state.clone());
@@ -138,6 +142,7 @@ impl HostResolver {
                 }
             });
         });
+        true
     }
 
     /// Waits for the end of the current lookup. Another caller may start the next one at once.

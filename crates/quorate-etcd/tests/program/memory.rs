@@ -53,10 +53,13 @@ impl MeasuredMember {
     }
 
     /// Fails unless the memory falls to the limit for `data` MiB within a minute.
-    ///
-    /// The code of the program does not count, because it is much larger without optimization.
     async fn wait_for_limit(&self, data: usize) {
-        let (limit, deadline) = (data * 3 / 2 + 32, Instant::now() + PATIENCE);
+        self.wait_for_resident(data * 3 / 2 + 32).await;
+    }
+
+    /// The code of the program does not count, because it is much larger without optimization.
+    async fn wait_for_resident(&self, limit: usize) {
+        let deadline = Instant::now() + PATIENCE;
         let mut checks = tokio::time::interval(Duration::from_millis(100));
         loop {
             let resident = self.mebibytes("RssAnon");
@@ -165,4 +168,26 @@ async fn overlapping_ranges_of_a_transaction_cannot_multiply_the_memory() {
     assert_eq!(status.code(), tonic::Code::ResourceExhausted, "{status}");
     let peak = member.mebibytes("VmHWM");
     assert!(peak < 20 * DATA, "{peak} MiB were resident");
+}
+
+/// With small values, the memory depends on the overhead of each version, and on fragmentation.
+#[tokio::test]
+async fn small_keys_stay_within_the_limit_for_each_version() {
+    const KEYS: usize = 256_000;
+    const PAIR_BYTES: usize = 32;
+    let member = MeasuredMember::start();
+    let mut client = kv_client(member.channel.clone());
+    let put = |key: usize| {
+        let (key, value) = (format!("{:016}", key * 7919 % KEYS).into(), vec![7; 16].into());
+        let put = pb::PutRequest { key, value, ..pb::PutRequest::default() };
+        pb::RequestOp { request: Some(request_op::Request::RequestPut(put)) }
+    };
+    let mut revision = 0;
+    for first in (0..3 * KEYS).step_by(128) {
+        let success = (first..first + 128).map(put).collect();
+        let response = client.txn(pb::TxnRequest { success, ..Default::default() }).await;
+        revision = response.unwrap().into_inner().header.unwrap().revision;
+    }
+    client.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+    member.wait_for_resident(KEYS * (PAIR_BYTES * 3 / 2 + 130) / MIB + 32).await;
 }

@@ -8,6 +8,7 @@ mod join;
 mod members;
 mod nodes;
 mod rejections;
+mod stranger;
 mod tls;
 
 use std::cell::RefCell;

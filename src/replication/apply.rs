@@ -40,6 +40,8 @@ pub struct ApplyQueue {
     examined: usize,
     /// Some applied changes are not visible to readers yet.
     has_unpublished: bool,
+    /// The unfinished command is from a snapshot, so its response will be incomplete.
+    is_command_restored: bool,
 }
 
 impl ApplyQueue {
@@ -202,6 +204,9 @@ impl Replica {
             self.on_members_changed();
         }
         self.on_response(entry.term, previous, &applied.response);
+        if self.apply_queue.is_command_restored && self.machine.unfinished_since().is_none() {
+            self.complete_recorded_writes();
+        }
         let Some(origin) = applied.origin else { return Ok(()) };
         if let Some((owner, response)) = self.writes.on_applied(&self.cx, &origin, applied.response)
         {
@@ -253,15 +258,21 @@ impl Replica {
         let old = Box::new(self.machine.replace(machine));
         self.cx.push(Output::DropState(old));
         self.on_members_changed();
+        self.complete_recorded_writes();
+        self.leases.on_state_replaced(&mut self.cx, self.machine.leases());
+        Ok(())
+    }
+
+    /// Completes the writes of this node that a snapshot contains, instead of their log entries.
+    fn complete_recorded_writes(&mut self) {
         let (machine, identity) = (&self.machine, self.cx.identity);
+        self.apply_queue.is_command_restored = machine.unfinished_since().is_some();
         let completed = self.writes.on_snapshot_installed(|sequence| {
             machine.recorded_response(identity.node, identity.boot, sequence)
         });
         for (owner, response) in completed {
             self.complete_write(owner, response);
         }
-        self.leases.on_state_replaced(&mut self.cx, self.machine.leases());
-        Ok(())
     }
 
     fn on_role_changed(&mut self, role: RoleInfo) {

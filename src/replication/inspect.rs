@@ -67,8 +67,8 @@ pub struct RetainedLog {
     pub snapshot_index: Index,
     /// The number of outgoing snapshot transfers. Each retains the entries after its snapshot.
     pub outgoing_transfers: usize,
-    /// A snapshot is being written or received, or cannot be taken because a large command is
-    /// incomplete or because the last one failed recently. No snapshot is started meanwhile.
+    /// A snapshot is being written or received, or the last one failed recently. No snapshot is
+    /// started meanwhile.
     pub is_snapshot_in_progress: bool,
     /// The maximum number of entries that are retained before a snapshot.
     pub max_catchup_entries: u64,
@@ -136,7 +136,7 @@ impl Replica {
             base: self.consensus.inspect_log().base.0,
             snapshot_index: self.snapshots.index(),
             outgoing_transfers: self.snapshots.outgoing.len(),
-            is_snapshot_in_progress: self.snapshots.is_busy(&self.cx, &self.machine),
+            is_snapshot_in_progress: self.snapshots.is_busy(&self.cx),
             max_catchup_entries: self.cx.settings.snapshot_catchup_entries,
             log_bytes: self.snapshots.log_bytes,
             snapshot_log_bytes: self.cx.settings.snapshot_log_bytes,

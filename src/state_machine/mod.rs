@@ -47,8 +47,7 @@
 //!    id are rejected.
 //! 4. A session exists only for a member, and only for the incarnation that the member is bound to.
 //! 5. If a live key names a lease, the lease exists and the key is attached to it (`lease.rs`).
-//! 6. A state snapshot contains everything that a later `apply` depends on (`state_snapshot.rs`),
-//!    unless a command is unfinished (`unfinished.rs`).
+//! 6. A state snapshot contains everything that a later `apply` depends on (`state_snapshot.rs`).
 //! 7. An entry makes at most [`MAX_CHANGES`] changes to the store, and examines a limited number
 //!    of keys.
 //!
@@ -79,8 +78,6 @@ mod unfinished;
 
 use std::fmt;
 
-use bytes::Bytes;
-
 pub use attributes::{AttributeTable, check_attribute};
 #[cfg(test)]
 pub use command::COMMAND_HEADER_BYTES;
@@ -99,8 +96,7 @@ use crate::ids::{BootId, ClusterId, Index, NodeId, Revision, Term};
 use crate::mvcc::{GcLimits, KeyValue, Mvcc, MvccReader};
 use lease::LeaseTable;
 use session::{Execution, OriginSessions};
-use txn::{DeleteProgress, TxnRun};
-use unfinished::{ChangeStep, LargeCommand, UnfinishedCommand};
+use unfinished::{ChangeStep, CommandProgress, CommandSource, LargeCommand, UnfinishedCommand};
 
 /// How far a restore from a backup advances the revision and the log index.
 ///
@@ -215,8 +211,11 @@ impl StateMachine {
     /// the backup. Fencing tokens are revisions, and generated lease ids are derived from log
     /// indexes.
     pub fn into_cluster(mut self, genesis: Genesis) -> Result<Self> {
-        self.mvcc.skip_revisions(RESTORE_BUMP)?;
         let (index, term) = self.applied();
+        while self.unfinished.is_some() {
+            self.continue_command(index)?;
+        }
+        self.mvcc.skip_revisions(RESTORE_BUMP)?;
         let mut restored = Self { mvcc: self.mvcc, ..Self::new(genesis) };
         restored.state.leases = self.state.leases;
         restored.state.attributes = self.state.attributes;
@@ -290,7 +289,7 @@ impl StateMachine {
     pub fn replace(&mut self, other: Self) -> Self {
         let state = std::mem::replace(&mut self.state, other.state);
         Self {
-            unfinished: self.unfinished.take(),
+            unfinished: std::mem::replace(&mut self.unfinished, other.unfinished),
             discarded: std::mem::take(&mut self.discarded),
             ..Self::from_parts(state, self.mvcc.replace(other.mvcc))
         }
@@ -324,9 +323,9 @@ impl StateMachine {
     /// Returns the index of the entry with the latest step of the unfinished command.
     ///
     /// Returns `None` if no command is unfinished. Otherwise the leader must propose
-    /// [`Command::Continue`], and no state snapshot may be taken for members or for the disk.
+    /// [`Command::Continue`].
     pub fn unfinished_since(&self) -> Option<Index> {
-        self.unfinished.as_ref().map(|command| command.last_step)
+        self.unfinished.as_ref().map(|command| command.progress.last_step)
     }
 
     pub fn mvcc(&self) -> &Mvcc {
@@ -434,38 +433,28 @@ impl StateMachine {
         command: Command,
         entry: &Entry,
     ) -> Result<CommandResponse> {
-        let with_responses = self.respond_to.is_none_or(|it| it == (origin.node, origin.boot));
         let Self { mvcc, state: MachineState { leases, attributes, .. }, examined, .. } = self;
         match command {
             Command::Put(put) => Ok(put.apply(mvcc, leases)),
-            Command::Delete(delete) => {
-                let progress = DeleteProgress::new(with_responses);
-                self.start(Some(origin), LargeCommand::Delete(delete, progress), entry.index)
-            }
-            Command::Txn(mut txn) => {
-                txn.name_items(mvcc.revision().next());
-                let run = TxnRun::new(txn, with_responses);
-                self.start(Some(origin), LargeCommand::Txn(run), entry.index)
+            Command::Delete(_) | Command::Txn(_) | Command::Unclaim(_) => {
+                self.start_proposal(origin, command, entry)
             }
             Command::Enqueue(enqueue) => Ok(enqueue.apply(mvcc, leases)),
             Command::Take(take) => take.apply(mvcc, leases, examined),
-            Command::Unclaim(unclaim) => {
-                self.start(Some(origin), LargeCommand::Unclaim(unclaim, Bytes::new()), entry.index)
-            }
             Command::Grant { lease, ttl, scope } => {
                 let granted = leases.grant((lease, entry.index), ttl, &scope, entry.term);
                 Ok(granted.map_or_else(CommandResponse::Rejected, |lease| {
                     CommandResponse::Granted { lease, ttl }
                 }))
             }
-            Command::Revoke { lease, granted_at, scope } => {
-                let found = leases.get_visible(lease, &scope).map(|lease| lease.granted_at);
+            Command::Revoke { lease, granted_at, ref scope } => {
+                let found = leases.get_visible(lease, scope).map(|lease| lease.granted_at);
                 let matching =
                     found.filter(|found| granted_at == Index::default() || granted_at == *found);
                 if matching.is_none() {
                     return Ok(CommandResponse::Rejected(Rejection::LeaseNotFound(lease)));
                 }
-                self.start(Some(origin), LargeCommand::EndLease(lease), entry.index)
+                self.start_proposal(origin, command, entry)
             }
             Command::Renew { leases: ids, scope } => {
                 let renewed = ids.into_iter().map(|id| leases.renew(id, &scope, entry.term));
@@ -494,7 +483,8 @@ impl StateMachine {
     fn tick(&mut self, entry: &Entry, advance: u64) -> Result<CommandResponse> {
         let mut expired = Vec::new();
         for lease in self.state.leases.tick(entry.term, advance, self.max_changes) {
-            self.start(None, LargeCommand::EndLease(lease), entry.index)?;
+            let source = CommandSource::ExpiredLease(lease);
+            self.start(None, LargeCommand::EndLease(lease), source, entry.index)?;
             if self.unfinished.is_some() {
                 break;
             }
@@ -503,15 +493,29 @@ impl StateMachine {
         Ok(CommandResponse::Ticked { expired })
     }
 
+    fn start_proposal(
+        &mut self,
+        origin: &Origin,
+        command: Command,
+        entry: &Entry,
+    ) -> Result<CommandResponse> {
+        let with_responses = self.respond_to.is_none_or(|it| it == (origin.node, origin.boot));
+        let command = LargeCommand::new(command, &self.mvcc, with_responses)
+            .expect("`execute` passes only large commands");
+        self.start(Some(*origin), command, CommandSource::Entry(entry.data.clone()), entry.index)
+    }
+
     /// Runs the first step of a command. Most commands need only one.
     fn start(
         &mut self,
-        origin: Option<&Origin>,
+        origin: Option<Origin>,
         command: LargeCommand,
+        source: CommandSource,
         index: Index,
     ) -> Result<CommandResponse> {
-        let (origin, detached) = (origin.copied(), Vec::new());
-        self.run_step(UnfinishedCommand { origin, command, detached, last_step: index })
+        let max_changes = self.max_changes as u64;
+        let progress = CommandProgress { source, steps: 0, max_changes, last_step: index };
+        self.run_step(UnfinishedCommand { origin, command, detached: Vec::new(), progress }, index)
     }
 
     /// Runs the next step of the unfinished command. Without one, the entry has no effect.
@@ -520,14 +524,18 @@ impl StateMachine {
             return Ok(AppliedEntry { origin: None, response: CommandResponse::Empty });
         };
         let origin = command.origin;
-        let response = self.run_step(UnfinishedCommand { last_step: index, ..command })?;
+        let response = self.run_step(command, index)?;
         if let Some(origin) = &origin {
             self.state.sessions.record(origin, &response);
         }
         Ok(AppliedEntry { origin, response })
     }
 
-    fn run_step(&mut self, mut unfinished: UnfinishedCommand) -> Result<CommandResponse> {
+    fn run_step(
+        &mut self,
+        mut unfinished: UnfinishedCommand,
+        index: Index,
+    ) -> Result<CommandResponse> {
         let UnfinishedCommand { command, detached, .. } = &mut unfinished;
         let mut step =
             ChangeStep::new(&mut self.mvcc, &mut self.state.leases, detached, self.max_changes);
@@ -542,6 +550,8 @@ impl StateMachine {
             return Ok(response);
         }
         step.suspend();
+        unfinished.progress.steps += 1;
+        unfinished.progress.last_step = index;
         self.state.leases.pause_expiry(true);
         self.unfinished = Some(unfinished);
         Ok(CommandResponse::Unfinished)

@@ -3,7 +3,7 @@
 //! ```text
 //!   | length | head | length | record | length | record | ..   | 0 |
 //!              │               every stored version, in order    end
-//!              └─ version, members, sessions, leases, attributes, revisions
+//!              └─ version, members, sessions, leases, attributes, revisions, unfinished command
 //! ```
 //!
 //! The stream is cut into sections of [`MAX_SECTION_BYTES`], at any place. `docs/on-disk.md`
@@ -24,7 +24,7 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{MachineState, Membership, OriginSessions, StateMachine};
+use super::{CommandProgress, MachineState, Membership, OriginSessions, StateMachine};
 use crate::codec::{self, ByteReader, Encode, Malformed, decode_all};
 use crate::entry::{Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
@@ -43,8 +43,13 @@ const LENGTH_BYTES: usize = 4;
 /// The kind of all sections.
 const SECTION_KIND: u8 = 1;
 
-/// The head: the state without the store, the revision of the store and the compacted revision.
-type SnapshotHead = (MachineState, (Revision, Option<Revision>));
+/// Everything in a state snapshot except the records.
+struct SnapshotHead {
+    state: MachineState,
+    revision: Revision,
+    compacted: Option<Revision>,
+    unfinished: Option<CommandProgress>,
+}
 
 /// The replicated state at one log position. Later changes do not affect it.
 pub struct StateSnapshot {
@@ -65,19 +70,23 @@ impl fmt::Debug for StateSnapshot {
 
 impl StateSnapshot {
     pub(super) fn new(machine: &StateMachine) -> Self {
-        Self::with_members(machine, &machine.state.members, &machine.state.sessions)
+        let MachineState { members, sessions, .. } = &machine.state;
+        let unfinished = machine.unfinished.as_ref().map(|command| &command.progress);
+        Self::from_parts(machine, members, sessions, unfinished)
     }
 
-    /// Takes a snapshot for a backup. It lacks what lets a node prove that it was a member.
+    /// Takes a snapshot for a backup. It lacks what lets a node prove that it was a member, and an
+    /// unfinished command.
     pub fn for_backup(machine: &StateMachine) -> Self {
         let members = machine.state.members.without_secrets();
-        Self::with_members(machine, &members, &OriginSessions::default())
+        Self::from_parts(machine, &members, &OriginSessions::default(), None)
     }
 
-    fn with_members(
+    fn from_parts(
         machine: &StateMachine,
         members: &Membership,
         sessions: &OriginSessions,
+        unfinished: Option<&CommandProgress>,
     ) -> Self {
         let (state, history) = (&machine.state, machine.mvcc.pin_history());
         let mut head = BytesMut::new();
@@ -90,6 +99,9 @@ impl StateSnapshot {
         state.leases.encode_to(&mut head);
         state.attributes.encode_to(&mut head);
         (history.revision(), history.compacted()).encode_to(&mut head);
+        if let Some(progress) = unfinished {
+            progress.encode_to(&mut head);
+        }
         Self {
             cluster: state.cluster,
             metadata: state.metadata.clone(),
@@ -158,7 +170,7 @@ pub(super) fn restore(
     metadata: &SnapshotMetadata,
 ) -> Result<StateMachine> {
     let mut items = ItemReader { sections, buffer: Vec::new(), next: 0 };
-    let (mut state, (revision, compacted)) =
+    let SnapshotHead { mut state, revision, compacted, unfinished } =
         decode_head(Bytes::copy_from_slice(items.next_item()?))?;
     let found = &state.metadata;
     if found != metadata {
@@ -184,7 +196,11 @@ pub(super) fn restore(
             return Err(damaged("a key names a lease that does not exist or has another scope"));
         }
     }
-    Ok(StateMachine::from_parts(state, mvcc))
+    let mut machine = StateMachine::from_parts(state, mvcc);
+    if let Some(progress) = unfinished {
+        machine.resume(progress)?;
+    }
+    Ok(machine)
 }
 
 fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {
@@ -195,7 +211,11 @@ fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {
         let text = format!("unknown state snapshot version {version} (newest: {VERSION})");
         return Err(Error::new(ErrorKind::NewerFormat, text));
     }
-    decode_all(reader, "head").map_err(malformed)
+    let (state, (revision, compacted)) =
+        Encode::decode_from(&mut reader, "head").map_err(malformed)?;
+    let unfinished = (reader.remaining() > 0).then(|| decode_all(reader, "unfinished command"));
+    let unfinished = unfinished.transpose().map_err(malformed)?;
+    Ok(SnapshotHead { state, revision, compacted, unfinished })
 }
 
 /// Checks that the members, sessions and leases match each other and the log position.

@@ -24,18 +24,20 @@
 //! - Expired leases are deleted after the command.
 //!
 //! Each entry has the same effect on all members, so the progress of the command is part of the
-//! replicated state. State snapshots do not contain it: a member takes none before the command
-//! ends.
+//! replicated state. A state snapshot contains the store before the command, and a
+//! [`CommandProgress`]. A restore repeats the steps: they read nothing that has changed since.
+//! Without such snapshots, a quorum that depends on a lagging member could never end the command.
 
 use bytes::Bytes;
 
-use super::AttributeTable;
-use super::command::Origin;
+use super::command::{Command, Origin, decode_command};
 use super::command_response::CommandResponse;
 use super::lease::LeaseTable;
 use super::queue::UnclaimCommand;
 use super::txn::{DeleteCommand, DeleteProgress, OpCommandResponse, TxnRun};
-use crate::error::Result;
+use super::{AttributeTable, StateMachine};
+use crate::codec::impl_encode;
+use crate::error::{Error, Result};
 use crate::ids::{Index, LeaseId, Revision};
 use crate::mvcc::{KeyRange, KeyValue, Mvcc, MvccView, Query, RangeScan, ReadInSteps, WriteTxn};
 
@@ -69,9 +71,32 @@ pub(super) struct UnfinishedCommand {
     pub(super) command: LargeCommand,
     /// The versions that the command has replaced or deleted so far, if they had a lease.
     pub(super) detached: Vec<KeyValue>,
+    pub(super) progress: CommandProgress,
+}
+
+/// What a state snapshot contains of an unfinished command.
+#[derive(Clone, Debug)]
+pub(super) struct CommandProgress {
+    pub(super) source: CommandSource,
+    /// The number of steps so far.
+    pub(super) steps: u64,
+    /// The maximum number of changes in a step.
+    pub(super) max_changes: u64,
     /// The entry that carried out the last step.
     pub(super) last_step: Index,
 }
+
+impl_encode!(struct CommandProgress { source, steps, max_changes, last_step });
+
+/// What has started a large command.
+#[derive(Clone, Debug)]
+pub(super) enum CommandSource {
+    /// The data of a log entry.
+    Entry(Bytes),
+    ExpiredLease(LeaseId),
+}
+
+impl_encode!(enum CommandSource { 1: Entry(data), 2: ExpiredLease(lease) });
 
 /// The part of a command that one entry carries out.
 pub(super) struct ChangeStep<'a> {
@@ -87,9 +112,59 @@ pub(super) struct ChangeStep<'a> {
     /// The number of keys that the entry may still examine for the caller on this member. It
     /// differs between members, so it must not affect the state.
     reads_left: usize,
+    /// Whether a restore repeats the step. Its checks have passed, but a lease can have expired.
+    pub(super) is_repeated: bool,
+}
+
+impl StateMachine {
+    /// Repeats the steps of the command that was unfinished when a state snapshot was taken.
+    ///
+    /// The response of this command will lack previous values and the results of reads.
+    pub(super) fn resume(&mut self, progress: CommandProgress) -> Result<()> {
+        let invalid = || Error::corrupt("the state snapshot has an invalid unfinished command");
+        let max_changes = usize::try_from(progress.max_changes).ok();
+        let max_changes = max_changes.filter(|it| (1..=MAX_CHANGES).contains(it));
+        let max_changes = max_changes.ok_or_else(invalid)?;
+        let (origin, mut command) = match &progress.source {
+            CommandSource::ExpiredLease(lease) => (None, LargeCommand::EndLease(*lease)),
+            CommandSource::Entry(data) => {
+                let (origin, command) = decode_command(data.clone()).map_err(|_| invalid())?;
+                (Some(origin), LargeCommand::new(command, &self.mvcc, false).ok_or_else(invalid)?)
+            }
+        };
+        let mut detached = Vec::new();
+        for _ in 0..progress.steps {
+            let leases = &mut self.state.leases;
+            let mut step = ChangeStep::new(&mut self.mvcc, leases, &mut detached, max_changes);
+            step.is_repeated = true;
+            if command.run(&mut step, &self.state.attributes)?.is_some() {
+                return Err(invalid());
+            }
+            step.suspend();
+        }
+        self.state.leases.pause_expiry(true);
+        self.unfinished = Some(UnfinishedCommand { origin, command, detached, progress });
+        Ok(())
+    }
 }
 
 impl LargeCommand {
+    /// Prepares a command for its first step. Returns `None` if it always takes only one.
+    ///
+    /// Without `with_responses`, it skips reads and collects no previous values.
+    pub(super) fn new(command: Command, mvcc: &Mvcc, with_responses: bool) -> Option<Self> {
+        Some(match command {
+            Command::Delete(delete) => Self::Delete(delete, DeleteProgress::new(with_responses)),
+            Command::Txn(mut txn) => {
+                txn.name_items(mvcc.revision().next());
+                Self::Txn(TxnRun::new(txn, with_responses))
+            }
+            Command::Unclaim(unclaim) => Self::Unclaim(unclaim, Bytes::new()),
+            Command::Revoke { lease, .. } => Self::EndLease(lease),
+            _ => return None,
+        })
+    }
+
     /// Continues the command. Returns its response if it is complete.
     pub(super) fn run(
         &mut self,
@@ -122,7 +197,16 @@ impl<'a> ChangeStep<'a> {
         max_changes: usize,
     ) -> Self {
         let (write, left, max_keys) = (mvcc.begin(), max_changes, max_changes * KEYS_PER_CHANGE);
-        Self { write, leases, detached, left, max_keys, keys_left: max_keys, reads_left: max_keys }
+        Self {
+            write,
+            leases,
+            detached,
+            left,
+            max_keys,
+            keys_left: max_keys,
+            reads_left: max_keys,
+            is_repeated: false,
+        }
     }
 
     /// Returns whether the entry can do no more work, so that the next one must continue.

@@ -56,6 +56,15 @@ impl Hello {
     pub fn is_valid(&self) -> bool {
         fits(&self.name, &self.address) && self.view.is_valid()
     }
+
+    /// Returns whether the sender knows itself as a learner beside `other`, which has its place.
+    ///
+    /// Then `other` is its predecessor, and stays if the replacement is withdrawn.
+    fn is_meant_to_replace(&self, id: NodeId, incarnation: Incarnation, other: NodeId) -> bool {
+        let find = |id| self.view.members.iter().find(|member| member.id == id);
+        find(other).is_some()
+            && find(id).is_some_and(|own| !own.is_voter && own.incarnation == Some(incarnation))
+    }
 }
 
 /// The reply to the hello of this boot and round.
@@ -297,6 +306,7 @@ impl Replica {
             // This member may not know yet that the successor has moved to the claimed address.
             let moved = members.iter().find(|it| hello.claims_address && it.name == hello.name);
             let place = self.place_of(hello).or(moved);
+            let place = place.filter(|it| !hello.is_meant_to_replace(id, incarnation, it.id));
             return match place.map(|member| member.incarnation == Some(incarnation)) {
                 Some(_) if !hello.has_state => Verdict::OtherDirectory,
                 Some(true) => Verdict::Outdated,

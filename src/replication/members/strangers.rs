@@ -55,7 +55,12 @@ impl Replica {
 
     /// Tells a stranger why it is rejected, and nothing about the cluster or this node.
     pub(super) fn reject_stranger(&mut self, to: NodeId, hello: &Hello, reply: HelloReply) {
-        self.list_stranger(to, hello);
+        // The id may belong to a member that has joined while this one was down. The transport
+        // would reject that member as long as the id is listed with the name of the stranger.
+        let members = self.machine.members();
+        if !members.is_founded() || members.is_removed(to) || self.has_contact() {
+            self.list_stranger(to, hello);
+        }
         let rejection = Hello {
             name: self.cx.settings.name.clone(),
             address: self.admission.address.clone(),
@@ -66,12 +71,6 @@ impl Replica {
     }
 
     fn list_stranger(&mut self, id: NodeId, hello: &Hello) {
-        // The id may belong to a member that has joined while this one was down. The transport
-        // would reject that member as long as the id is listed with the name of the stranger.
-        let members = self.machine.members();
-        if members.is_founded() && !members.is_removed(id) && !self.has_contact() {
-            return;
-        }
         let forget_at = self.cx.now.after(self.cx.settings.stall_timeout());
         self.cx.peers.add_stranger(Peer::new(id, &hello.name, &hello.address), forget_at);
         self.cx.publish_peers();

@@ -96,11 +96,8 @@ impl Snapshots {
     }
 
     /// Returns whether no snapshot can be taken now.
-    pub fn is_busy(&self, cx: &Context, machine: &StateMachine) -> bool {
-        self.writing.is_some()
-            || self.incoming.is_some()
-            || machine.unfinished_since().is_some()
-            || cx.now < self.retry_at
+    pub fn is_busy(&self, cx: &Context) -> bool {
+        self.writing.is_some() || self.incoming.is_some() || cx.now < self.retry_at
     }
 
     /// Takes a snapshot if the log since the last one is long, or if a follower needs one.
@@ -124,7 +121,7 @@ impl Snapshots {
         let is_due = self.is_requested
             || (entries > 0 && self.log_bytes >= cx.settings.snapshot_log_bytes)
             || (entries > 0 && entries >= cx.settings.snapshot_count && is_long());
-        if is_due && !self.is_busy(cx, machine) {
+        if is_due && !self.is_busy(cx) {
             self.writing = Some(std::mem::take(&mut self.log_bytes));
             cx.push(Output::TakeSnapshot(machine.snapshot()));
         }

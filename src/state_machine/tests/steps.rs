@@ -226,3 +226,44 @@ fn sel_16_a_read_that_loses_its_pin_again_and_again_ends() {
     });
     assert!(error.is_some_and(|error| error.is_compacted()));
 }
+
+/// Generates commands that use the lease 1, end it, or let it expire.
+fn lease_command() -> impl Strategy<Value = Command> {
+    let lease = LeaseId::new(1);
+    let leased = move |key| {
+        let put = PutCommand::new(vec![b'k', key].into(), Bytes::new());
+        OpCommand::Put(PutCommand { lease, ..put })
+    };
+    prop_oneof![
+        Just(Command::Grant { lease, ttl: 1000, scope: Bytes::new() }),
+        (0..KEYS).prop_map(move |first| txn((first..first + 9).map(leased).collect())),
+        (0_u64..1500).prop_map(|advance| Command::Tick { advance }),
+        Just(Command::Revoke { lease, granted_at: Index::default(), scope: Bytes::new() }),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    /// `SEL-14`: a member that restores a snapshot after each entry stays equal to the others.
+    #[test]
+    fn sel_14_a_snapshot_contains_an_unfinished_command(
+        commands in proptest::collection::vec(prop_oneof![
+            6 => Just(Command::Continue),
+            6 => lease_command(),
+            1 => wide_txn().prop_map(Command::Txn),
+            1 => command(),
+        ], 1..100),
+        max_changes in 3_usize..9,
+    ) {
+        let [mut machine, mut restoring] = [(); 2].map(|()| filled(max_changes));
+        for (command, sequence) in commands.into_iter().zip(1..) {
+            let next = entry(&machine, &Proposal { origin: origin(2, 1, sequence, 1), command });
+            machine.apply(&next).unwrap();
+            restoring.apply(&next).unwrap();
+            prop_assert_eq!(restoring.hash(), machine.hash());
+            restoring.replace(restored(&restoring.snapshot()));
+            prop_assert_eq!(restoring.unfinished_since(), machine.unfinished_since());
+        }
+    }
+}

@@ -242,7 +242,7 @@ fn plan(
     let is_decided =
         decision.step(txn, &mut DecisionStep { view, attributes, budget: &mut budget })?;
     step.count_examined(step.keys_left() - budget);
-    if is_decided {
+    if is_decided && !step.is_repeated {
         txn.validate(&mut decision.path.iter().copied(), &step.view(), step.leases())?;
     }
     Ok(is_decided)

@@ -4,6 +4,7 @@ mod changes;
 mod disks;
 mod founding;
 mod known_bugs;
+mod snapshots;
 mod strangers;
 
 use std::ops::Deref;
@@ -47,10 +48,13 @@ impl MemberScenario {
 
     /// Creates a cluster whose founders have opened, but have not sent anything yet.
     fn unfounded(founders: usize, change: fn(Config) -> Config) -> Self {
+        Self::build(Builder::new(Seed::new(7)).members(founders), change)
+    }
+
+    fn build(builder: Builder, change: fn(Config) -> Config) -> Self {
         let configure =
             move |config: Config| change(config.promotion_delay(HEARTBEAT).segment_bytes(64 << 10));
-        let cluster = Builder::new(Seed::new(7)).members(founders).config(configure);
-        let cluster = cluster.build().unwrap();
+        let cluster = builder.config(configure).build().unwrap();
         Notes::new(&cluster, u64::MAX);
         Self(cluster)
     }

@@ -103,3 +103,40 @@ fn a_member_that_has_missed_a_move_does_not_report_a_wiped_member_as_removed() {
     it.await_voter("c");
     it.end_with("a b c");
 }
+
+/// The members that it knows have the same names and addresses, and new ids.
+#[test]
+fn a_removed_member_halts_although_all_members_that_it_knows_have_rejoined() {
+    let it = MemberScenario::with(4, |config| config.rejoin(true));
+    it.put("d", 1);
+    it.crash("d").unwrap();
+    it.remove("a", "d");
+    for name in ["a", "b", "c"] {
+        it.restore_disk(name, &MemoryDisk::new()).unwrap();
+        it.boot_up(name);
+        it.await_voter(name);
+        it.pass(ELECTION);
+    }
+    it.start("d").unwrap();
+    it.await_halt("d", &MemberState::Removed);
+    it.end_with("a b c");
+}
+
+/// Otherwise it would ask to rejoin again, and compete with the member that the operator chose.
+#[test]
+fn a_rejoining_member_is_removed_if_another_replacement_supersedes_it() {
+    for is_copy in [true, false] {
+        let it =
+            MemberScenario::with(3, |config| config.rejoin(true).promotion_delay(ELECTION * 9));
+        let (old, copy) = (it.id_of("c"), copy_between_writes(&it, true));
+        start_with(&it, &if is_copy { copy } else { MemoryDisk::new() });
+        it.until(|| it.is("c", |replica| replica.address().node != old));
+        it.sever("a", "c");
+        let invitation = it.finish(it.at("a").replace(old, "d", "d")).unwrap();
+        it.heal();
+        it.await_halt("c", &MemberState::Removed);
+        it.join(invitation).unwrap();
+        it.await_voter("d");
+        it.end_with("a b d");
+    }
+}

@@ -148,7 +148,7 @@ impl Replica {
     /// The requests of this node's callers are not included: the mailbox limits them.
     pub fn sizes(&self, out: &mut Vec<BoundedSize>) {
         let members = self.cx.peers.others().len() + 1;
-        let (sessions, max_responses) = self.machine.session_stats();
+        let (windows, max_responses) = self.machine.dedup_stats();
         let peer_reads = |waiters: &[ReadWaiter]| {
             waiters.iter().filter(|waiter| matches!(waiter, ReadWaiter::Peer { .. })).count()
         };
@@ -179,7 +179,7 @@ impl Replica {
                 self.apply_queue.work_done,
                 self.cx.settings.max_changes.saturating_mul(2),
             ),
-            ("sessions", sessions, members),
+            ("dedup windows", windows, members),
             ("stored responses of one member", max_responses, MAX_WINDOW),
             ("known nodes", self.cx.peers.by_id.len(), MAX_STRANGERS + members),
             ("unprocessed effects", unprocessed, 0),

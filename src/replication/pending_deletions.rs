@@ -17,7 +17,7 @@
 //! ```
 //!
 //! When the deletion is applied, the write that creates the key has therefore either been applied
-//! already or never will be (`state_machine/session.rs`). The wait is limited, because every write
+//! already or never will be (`state_machine/dedup.rs`). The wait is limited, because every write
 //! ends at its deadline, at most [`MAX_WAIT`](super::writes::MAX_WAIT) after it was accepted.
 //!
 //! Identical deletions are stored once. Each deletion applies to one generation of its key, that

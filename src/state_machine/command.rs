@@ -158,7 +158,7 @@ pub struct Origin {
 impl_encode!(struct Origin { node, incarnation, boot, sequence, watermark });
 
 impl Command {
-    /// Rebuilds the response to this command from the part of it that was recorded (`session.rs`).
+    /// Rebuilds the response to this command from the part of it that was recorded (`dedup.rs`).
     ///
     /// Returns `None` if the response contains data that is not recorded: previous key-value pairs,
     /// read results, items of queues, and the number of keys that a transaction deleted.

@@ -1,8 +1,8 @@
 //! Responses to applied commands.
 
 use super::attributes::MAX_ATTRIBUTES_BYTES;
+use super::dedup::MAX_WINDOW;
 use super::member::MemberRejection;
-use super::session::MAX_WINDOW;
 use super::txn::{MAX_TXN_KEYS, TxnCommandResponse};
 use crate::codec::impl_encode;
 use crate::error::{Error, ErrorKind};

@@ -14,7 +14,7 @@
 //! for a while and sends the proposal again. Both copies reach the log.
 //!
 //! ```text
-//!   index  entry                          response             store          sessions
+//!   index  entry                          response             store          dedup windows
 //!     1    (the initial state)                                 revision 1
 //!     2    empty: a new leader's first    empty                revision 1
 //!     3    from 2, boot 1, #1: put a      put at revision 2    a  2/2 v1      2: #1 put at 2
@@ -27,8 +27,8 @@
 //! `boot 1, #1` is the first proposal that a node made after its first start. `a  2/3 v2` is the
 //! key `a` with create revision 2, modification revision 3 and version 2.
 //!
-//! - Entry 4 is a repeat. Its response comes from the session of node 2, which records the
-//!   responses to its latest proposals (`session.rs`). Nothing changes.
+//! - Entry 4 is a repeat. Its response comes from the dedup window of node 2, which records the
+//!   responses to its latest proposals (`dedup.rs`). Nothing changes.
 //! - Entry 5 is rejected on all members, because revision 9 does not exist yet. A rejected command
 //!   creates no revision.
 //! - Entry 6 is from boot 2, so node 2 has restarted. Entry 7 was proposed before the restart. It
@@ -45,7 +45,7 @@
 //! 3. A member is permanently bound to one data directory (`member.rs`). A random id, the
 //!    incarnation, identifies the directory. Proposals from another directory under the same member
 //!    id are rejected.
-//! 4. A session exists only for a member, and only for the incarnation that the member is bound to.
+//! 4. A dedup window exists only for a member, and only for the incarnation that it is bound to.
 //! 5. If a live key names a lease, the lease exists and the key is attached to it (`lease.rs`).
 //! 6. A state snapshot contains everything that a later `apply` depends on (`state_snapshot.rs`),
 //!    unless a command is unfinished (`unfinished.rs`).
@@ -66,11 +66,11 @@
 mod attributes;
 mod command;
 mod command_response;
+mod dedup;
 pub mod lease;
 mod lease_keys;
 mod member;
 pub mod queue;
-mod session;
 mod state_snapshot;
 #[cfg(test)]
 mod tests;
@@ -86,9 +86,9 @@ pub use attributes::{AttributeTable, check_attribute};
 pub use command::COMMAND_HEADER_BYTES;
 pub use command::{Command, MAX_RENEWALS, Origin, decode_command, encoded_sequence, set_origin};
 pub use command_response::{CommandResponse, Rejection};
+pub use dedup::MAX_WINDOW;
 pub use lease_keys::LeaseKeys;
 pub use member::{InviteCommand, Member, MemberChange, MemberRejection, Membership, PendingChange};
-pub use session::MAX_WINDOW;
 pub use state_snapshot::StateSnapshot;
 pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};
 
@@ -97,8 +97,8 @@ use crate::entry::{ConfState, Entry, EntryKind, Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{BootId, ClusterId, Index, NodeId, Revision, Term};
 use crate::mvcc::{GcLimits, KeyValue, Mvcc, MvccReader};
+use dedup::{DedupWindows, Execution};
 use lease::LeaseTable;
-use session::{Execution, OriginSessions};
 use txn::{DeleteProgress, TxnRun};
 use unfinished::{ChangeStep, LargeCommand, UnfinishedCommand};
 
@@ -142,12 +142,12 @@ struct MachineState {
     metadata: SnapshotMetadata,
     /// Contains the members of the configuration.
     members: Membership,
-    sessions: OriginSessions,
+    windows: DedupWindows,
     leases: LeaseTable,
     attributes: AttributeTable,
 }
 
-impl_encode!(struct MachineState { cluster, metadata, members, sessions, leases, attributes });
+impl_encode!(struct MachineState { cluster, metadata, members, windows, leases, attributes });
 
 /// The result of applying one entry.
 #[derive(Debug)]
@@ -168,9 +168,9 @@ impl StateMachine {
     /// Creates the initial state: an empty store at revision 1.
     pub fn new(genesis: Genesis) -> Self {
         let Genesis { cluster, members, metadata } = genesis;
-        let (members, sessions) = (Membership::new(members), OriginSessions::default());
+        let (members, windows) = (Membership::new(members), DedupWindows::default());
         let (leases, attributes) = Default::default();
-        let state = MachineState { cluster, metadata, members, sessions, leases, attributes };
+        let state = MachineState { cluster, metadata, members, windows, leases, attributes };
         Self::from_parts(state, Mvcc::new())
     }
 
@@ -208,7 +208,7 @@ impl StateMachine {
         state_snapshot::restore(sections, metadata)
     }
 
-    /// Moves the keys, leases and attributes into a new cluster, without members and sessions.
+    /// Moves the keys, leases and attributes into a new cluster, without members and windows.
     ///
     /// The revision and the log index advance by [`RESTORE_BUMP`]. So the new cluster never reuses
     /// a revision, fencing token or generated lease id that the old cluster may have issued after
@@ -347,7 +347,7 @@ impl StateMachine {
         boot: BootId,
         sequence: u64,
     ) -> Option<CommandResponse> {
-        self.state.sessions.recorded_response(node, boot, sequence)
+        self.state.windows.recorded_response(node, boot, sequence)
     }
 
     /// Takes a snapshot of the whole state as it is now.
@@ -367,11 +367,11 @@ impl StateMachine {
         self.snapshot().hash()
     }
 
-    /// Returns the number of sessions and the length of the longest window.
+    /// Returns the number of dedup windows and the length of the longest one.
     #[cfg(any(test, feature = "internals"))]
-    pub fn session_stats(&self) -> (usize, usize) {
-        let windows = self.state.sessions.iter().map(|(_, session)| session.window.len());
-        (self.state.sessions.iter().len(), windows.max().unwrap_or(0))
+    pub fn dedup_stats(&self) -> (usize, usize) {
+        let lengths = self.state.windows.iter().map(|(_, window)| window.slots.len());
+        (self.state.windows.iter().len(), lengths.max().unwrap_or(0))
     }
 
     /// Checks that the entry has the next index, a term that does not decrease, and this kind.
@@ -408,23 +408,23 @@ impl StateMachine {
     ) -> Result<CommandResponse> {
         if let Command::Tick { advance } = command {
             // The leader proposes each tick once, directly to its own log, so ticks need no
-            // session.
+            // deduplication.
             return self.tick(entry, advance);
         }
-        if !self.state.sessions.contains(origin) {
+        if !self.state.windows.contains(origin) {
             // The first command from a data directory binds the directory to its member.
             if let Err(rejection) = self.state.members.bind(origin.node, origin.incarnation) {
                 return Ok(CommandResponse::Rejected(rejection));
             }
         }
-        if let Execution::Skip(response) = self.state.sessions.admit(origin) {
+        if let Execution::Skip(response) = self.state.windows.admit(origin) {
             return Ok(response);
         }
         if self.unfinished.is_some() && command.changes_store() {
             return Ok(CommandResponse::Postponed);
         }
         let response = self.execute(origin, command, entry)?;
-        self.state.sessions.record(origin, &response);
+        self.state.windows.record(origin, &response);
         Ok(response)
     }
 
@@ -522,7 +522,7 @@ impl StateMachine {
         let origin = command.origin;
         let response = self.run_step(UnfinishedCommand { last_step: index, ..command })?;
         if let Some(origin) = &origin {
-            self.state.sessions.record(origin, &response);
+            self.state.windows.record(origin, &response);
         }
         Ok(AppliedEntry { origin, response })
     }

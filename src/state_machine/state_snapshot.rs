@@ -3,7 +3,7 @@
 //! ```text
 //!   | length | head | length | record | length | record | ..   | 0 |
 //!              │               every stored version, in order    end
-//!              └─ version, members, sessions, leases, attributes, revisions
+//!              └─ version, members, dedup windows, leases, attributes, revisions
 //! ```
 //!
 //! The stream is cut into sections of [`MAX_SECTION_BYTES`], at any place. `docs/on-disk.md`
@@ -24,7 +24,7 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{MachineState, Membership, OriginSessions, StateMachine};
+use super::{DedupWindows, MachineState, Membership, StateMachine};
 use crate::codec::{self, ByteReader, Encode, Malformed, decode_all};
 use crate::entry::{Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
@@ -65,20 +65,16 @@ impl fmt::Debug for StateSnapshot {
 
 impl StateSnapshot {
     pub(super) fn new(machine: &StateMachine) -> Self {
-        Self::with_members(machine, &machine.state.members, &machine.state.sessions)
+        Self::with_members(machine, &machine.state.members, &machine.state.windows)
     }
 
     /// Takes a snapshot for a backup. It lacks what lets a node prove that it was a member.
     pub fn for_backup(machine: &StateMachine) -> Self {
         let members = machine.state.members.without_secrets();
-        Self::with_members(machine, &members, &OriginSessions::default())
+        Self::with_members(machine, &members, &DedupWindows::default())
     }
 
-    fn with_members(
-        machine: &StateMachine,
-        members: &Membership,
-        sessions: &OriginSessions,
-    ) -> Self {
+    fn with_members(machine: &StateMachine, members: &Membership, windows: &DedupWindows) -> Self {
         let (state, history) = (&machine.state, machine.mvcc.pin_history());
         let mut head = BytesMut::new();
         head.put_u8(VERSION);
@@ -86,7 +82,7 @@ impl StateSnapshot {
         state.cluster.encode_to(&mut head);
         state.metadata.encode_to(&mut head);
         members.encode_to(&mut head);
-        sessions.encode_to(&mut head);
+        windows.encode_to(&mut head);
         state.leases.encode_to(&mut head);
         state.attributes.encode_to(&mut head);
         (history.revision(), history.compacted()).encode_to(&mut head);
@@ -198,22 +194,22 @@ fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {
     decode_all(reader, "head").map_err(malformed)
 }
 
-/// Checks that the members, sessions and leases match each other and the log position.
+/// Checks that the members, dedup windows and leases match each other and the log position.
 fn check_consistency(state: &MachineState) -> Result<()> {
-    let MachineState { metadata, members, sessions, leases, attributes, .. } = state;
+    let MachineState { metadata, members, windows, leases, attributes, .. } = state;
     if !attributes.is_valid() {
         return Err(damaged("the attributes exceed their limits"));
     }
     if !members.matches(&metadata.conf) {
         return Err(damaged("the members do not match the configuration"));
     }
-    for (node, session) in sessions.iter() {
+    for (node, window) in windows.iter() {
         let member = members.get(node);
-        if member.and_then(|member| member.incarnation) != Some(session.incarnation) {
-            return Err(damaged("a session does not belong to a member"));
+        if member.and_then(|member| member.incarnation) != Some(window.incarnation) {
+            return Err(damaged("a dedup window does not belong to a member"));
         }
-        if !session.is_valid() {
-            return Err(damaged("a session has an invalid window"));
+        if !window.is_valid() {
+            return Err(damaged("a dedup window is invalid"));
         }
     }
     if leases.last_tick_term() > metadata.term

@@ -189,7 +189,7 @@ impl ExactlyOnceModel {
     }
 }
 
-/// Removes the parts of a response that a session does not record.
+/// Removes the parts of a response that a dedup window does not record.
 fn without_unrecorded_parts(response: CommandResponse) -> CommandResponse {
     match response {
         CommandResponse::Put { revision, .. } => CommandResponse::Put { revision, prev: None },
@@ -326,7 +326,7 @@ proptest! {
 }
 
 proptest! {
-    /// A response that is rebuilt from a session equals the original one. It can always be rebuilt
+    /// A response that is rebuilt from a window equals the original one. It can always be rebuilt
     /// for a put or a deletion that does not return previous values, and for a transaction that
     /// runs only such puts.
     #[test]
@@ -456,7 +456,7 @@ fn a_full_state_is_restored_and_its_format_changes_only_with_its_version() {
     let read = restored(&machine.snapshot());
     assert_eq!(read.hash(), machine.hash());
     assert_eq!((read.conf(), read.members()), (machine.conf(), machine.members()));
-    assert_eq!(read.state.sessions, machine.state.sessions);
+    assert_eq!(read.state.windows, machine.state.windows);
     assert_eq!(read.leases(), machine.leases());
     assert_fixture("state-snapshot", &to_bytes(&machine));
 }
@@ -467,10 +467,10 @@ fn a_backup_contains_no_incarnation_and_no_secret() {
     let incarnations = |machine: &StateMachine| {
         machine.members().iter().filter_map(|member| member.incarnation).count()
     };
-    assert!(incarnations(&machine) > 0 && machine.session_stats().0 > 0);
+    assert!(incarnations(&machine) > 0 && machine.dedup_stats().0 > 0);
     let backup = restored(&StateSnapshot::for_backup(&machine));
     let view = backup.members().view();
-    assert_eq!((incarnations(&backup), backup.session_stats().0), (0, 0));
+    assert_eq!((incarnations(&backup), backup.dedup_stats().0), (0, 0));
     assert!(view.founders.is_empty() && view.secrets.is_empty());
     assert_eq!(
         (backup.leases(), backup.mvcc().stats().keys),

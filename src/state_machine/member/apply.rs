@@ -55,13 +55,13 @@ impl StateMachine {
         decision: (Index, Option<MemberRejection>, u64),
         index: Index,
     ) -> AppliedEntry {
-        let MachineState { metadata, members, sessions, .. } = &mut self.state;
+        let MachineState { metadata, members, windows, .. } = &mut self.state;
         let Some((origin, result)) = members.finish(decision, &metadata.conf, index) else {
             return AppliedEntry { origin: None, response: CommandResponse::Empty };
         };
         let response = result.map_or_else(CommandResponse::from, CommandResponse::MemberChanged);
-        sessions.record(&origin, &response);
-        sessions.retain(|node| members.get(node).is_some());
+        windows.record(&origin, &response);
+        windows.retain(|node| members.get(node).is_some());
         AppliedEntry { origin: Some(origin), response }
     }
 }

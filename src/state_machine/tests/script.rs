@@ -176,11 +176,11 @@ impl MachineScriptRunner {
             }
             writeln!(out, "{}", if member.learner { " learner" } else { "" })?;
         }
-        for (node, session) in self.machine.state.sessions.iter() {
-            writeln!(out, "session {node} boot {}, watermark {}", session.boot, session.base)?;
-            for (sequence, slot) in (session.base..).zip(&session.window) {
+        for (node, window) in self.machine.state.windows.iter() {
+            writeln!(out, "window {node} boot {}, watermark {}", window.boot, window.base)?;
+            for (sequence, slot) in (window.base..).zip(&window.slots) {
                 if slot.is_some() {
-                    let outcome = self.machine.recorded_response(node, session.boot, sequence);
+                    let outcome = self.machine.recorded_response(node, window.boot, sequence);
                     let outcome = outcome.as_ref().map(format_response).unwrap_or_default();
                     writeln!(out, "  #{sequence} {outcome}")?;
                 }

@@ -54,7 +54,7 @@ proptest! {
             prop_assert_eq!(apply_in_steps(&mut divided, &proposal), response);
             prop_assert_eq!(whole.mvcc().stats(), divided.mvcc().stats());
         }
-        prop_assert_eq!(&whole.state.sessions, &divided.state.sessions);
+        prop_assert_eq!(&whole.state.windows, &divided.state.windows);
         let keys = |machine: &StateMachine| machine.lease_keys(LeaseId::new(1)).unwrap();
         prop_assert_eq!(keys(&whole), keys(&divided));
         let hash = |machine: &StateMachine| machine.mvcc().pin_history().hash(None).unwrap();

@@ -176,7 +176,7 @@ pub enum OpCommandResponse {
 }
 
 impl TxnCommand {
-    /// Rebuilds the full response from the revision and the branch that a session recorded.
+    /// Rebuilds the full response from the revision and the branch that a dedup window recorded.
     ///
     /// Returns `None` unless the branch contains only puts that do not return the previous pair.
     pub(super) fn rebuild_response(

@@ -20,7 +20,7 @@ use quorate::internals::{
 };
 use quorate::{Incarnation, Index, NodeId, Revision};
 
-/// The maximum number of entries in a case. Each can add a session, and snapshots contain them all.
+/// The maximum number of entries in a case. Each can add a window, and snapshots contain them all.
 const ENTRIES: usize = 100;
 /// The maximum number of snapshots in a case.
 const IMAGES: usize = 6;

@@ -2,7 +2,7 @@
 //!
 //! After each iteration of a member's event loop, the checker compares what is cheap to compare:
 //! the term of the last applied entry, the revision of the store and its compacted revision. At
-//! some indexes it compares the whole state: keys with their history, sessions, members and
+//! some indexes it compares the whole state: keys with their history, dedup windows, members and
 //! configuration. This requires a hash, which reads all of the state. A function of the index alone
 //! selects these indexes, so all members that stop at one of them are hashed there. A member that
 //! restarts applies some entries again, and must have the same state as before.

@@ -10,13 +10,13 @@ fn put(revision: u64) -> CommandResponse {
 }
 
 /// Admits a proposal. If it is new, applies it as a put with the next revision.
-fn apply(sessions: &mut OriginSessions, revision: &mut u64, origin: Origin) -> CommandResponse {
-    match sessions.admit(&origin) {
+fn apply(windows: &mut DedupWindows, revision: &mut u64, origin: Origin) -> CommandResponse {
+    match windows.admit(&origin) {
         Execution::Skip(response) => response,
         Execution::Apply => {
             *revision += 1;
             let response = put(*revision);
-            sessions.record(&origin, &response);
+            windows.record(&origin, &response);
             response
         }
     }
@@ -24,9 +24,9 @@ fn apply(sessions: &mut OriginSessions, revision: &mut u64, origin: Origin) -> C
 
 #[test]
 fn a_repeat_gets_the_first_response_and_a_late_proposal_is_superseded() {
-    let (mut sessions, mut revision) = (OriginSessions::default(), 1);
+    let (mut windows, mut revision) = (DedupWindows::default(), 1);
     let mut apply = |boot, sequence, watermark| {
-        apply(&mut sessions, &mut revision, origin(boot, sequence, watermark))
+        apply(&mut windows, &mut revision, origin(boot, sequence, watermark))
     };
     assert_eq!(apply(1, 1, 1), put(2));
     assert_eq!(apply(1, 3, 1), put(3), "a proposal can overtake another");
@@ -41,50 +41,50 @@ fn a_repeat_gets_the_first_response_and_a_late_proposal_is_superseded() {
 
 #[test]
 fn an_abandoned_proposal_is_never_applied() {
-    let (mut sessions, mut revision) = (OriginSessions::default(), 1);
-    apply(&mut sessions, &mut revision, origin(1, 9, 9));
-    let late = apply(&mut sessions, &mut revision, origin(1, 8, 5));
+    let (mut windows, mut revision) = (DedupWindows::default(), 1);
+    apply(&mut windows, &mut revision, origin(1, 9, 9));
+    let late = apply(&mut windows, &mut revision, origin(1, 8, 5));
     assert_eq!(late, CommandResponse::Superseded);
     assert_eq!(
-        sessions.recorded_response(NodeId::new(1), BootId::new(1), 8),
+        windows.recorded_response(NodeId::new(1), BootId::new(1), 8),
         Some(CommandResponse::Superseded)
     );
 }
 
 #[test]
 fn a_recorded_response_can_be_read_later() {
-    let (mut sessions, mut revision) = (OriginSessions::default(), 1);
-    apply(&mut sessions, &mut revision, origin(2, 3, 1));
+    let (mut windows, mut revision) = (DedupWindows::default(), 1);
+    apply(&mut windows, &mut revision, origin(2, 3, 1));
     let one = NodeId::new(1);
-    assert_eq!(sessions.recorded_response(one, BootId::new(2), 3), Some(put(2)));
-    assert_eq!(sessions.recorded_response(one, BootId::new(2), 1), None, "it may still be applied");
-    assert_eq!(sessions.recorded_response(one, BootId::new(2), 4), None);
+    assert_eq!(windows.recorded_response(one, BootId::new(2), 3), Some(put(2)));
+    assert_eq!(windows.recorded_response(one, BootId::new(2), 1), None, "it may still be applied");
+    assert_eq!(windows.recorded_response(one, BootId::new(2), 4), None);
     assert_eq!(
-        sessions.recorded_response(one, BootId::new(3), 1),
+        windows.recorded_response(one, BootId::new(3), 1),
         None,
         "no proposal of that boot has arrived"
     );
     assert_eq!(
-        sessions.recorded_response(one, BootId::new(1), 3),
+        windows.recorded_response(one, BootId::new(1), 3),
         Some(CommandResponse::Superseded)
     );
-    assert_eq!(sessions.recorded_response(NodeId::new(2), BootId::new(2), 3), None);
+    assert_eq!(windows.recorded_response(NodeId::new(2), BootId::new(2), 3), None);
 }
 
 #[test]
 fn the_window_is_bounded() {
-    let (mut sessions, mut revision) = (OriginSessions::default(), 1);
+    let (mut windows, mut revision) = (DedupWindows::default(), 1);
     let last = u64::try_from(MAX_WINDOW).unwrap();
     let full = CommandResponse::Rejected(Rejection::WindowFull(NodeId::new(1)));
-    assert_eq!(apply(&mut sessions, &mut revision, origin(1, last + 1, 1)), full);
-    assert_eq!(apply(&mut sessions, &mut revision, origin(1, u64::MAX, 1)), full);
-    assert_eq!(apply(&mut sessions, &mut revision, origin(1, last, 1)), put(2));
-    let (_, session) = sessions.iter().next().unwrap();
-    assert_eq!(session.window.len(), MAX_WINDOW);
-    let moved = apply(&mut sessions, &mut revision, origin(1, u64::MAX, u64::MAX));
+    assert_eq!(apply(&mut windows, &mut revision, origin(1, last + 1, 1)), full);
+    assert_eq!(apply(&mut windows, &mut revision, origin(1, u64::MAX, 1)), full);
+    assert_eq!(apply(&mut windows, &mut revision, origin(1, last, 1)), put(2));
+    let (_, window) = windows.iter().next().unwrap();
+    assert_eq!(window.slots.len(), MAX_WINDOW);
+    let moved = apply(&mut windows, &mut revision, origin(1, u64::MAX, u64::MAX));
     assert_eq!(moved, put(3), "the watermark can move any distance");
-    let (_, session) = sessions.iter().next().unwrap();
-    assert_eq!(session.window.len(), 1);
+    let (_, window) = windows.iter().next().unwrap();
+    assert_eq!(window.slots.len(), 1);
 }
 
 #[test]
@@ -95,13 +95,13 @@ fn a_recorded_response_is_small() {
 /// The directory of a node was restored from an image, so it repeats its boot count and sequences.
 #[test]
 fn a_repeated_boot_count_gets_no_response_of_the_first_one() {
-    let (mut sessions, mut revision) = (OriginSessions::default(), 1);
+    let (mut windows, mut revision) = (DedupWindows::default(), 1);
     let first = origin(2, 1, 1);
     let restored = Origin { boot: BootId { random: 7, ..first.boot }, ..first };
-    let response = apply(&mut sessions, &mut revision, first);
+    let response = apply(&mut windows, &mut revision, first);
     let rejected = CommandResponse::Rejected(Rejection::BootRepeated(first.node));
-    assert_eq!(apply(&mut sessions, &mut revision, restored), rejected);
-    let recorded = sessions.recorded_response(first.node, restored.boot, 1);
+    assert_eq!(apply(&mut windows, &mut revision, restored), rejected);
+    let recorded = windows.recorded_response(first.node, restored.boot, 1);
     assert_eq!(recorded, Some(CommandResponse::Superseded));
-    assert_eq!(apply(&mut sessions, &mut revision, first), response);
+    assert_eq!(apply(&mut windows, &mut revision, first), response);
 }

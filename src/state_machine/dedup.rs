@@ -1,8 +1,8 @@
-//! Exactly-once execution: the recorded responses to the latest proposals of each node.
+//! Deduplication: the recorded responses to the latest proposals of each node.
 //!
 //! A proposal can reach the log twice, for example when the leader changes and the node that made
 //! the proposal (its *origin*) sends it again. So each proposal has a unique id:
-//! `(node, incarnation, boot, sequence)`. Each member keeps one session per node, with the
+//! `(node, incarnation, boot, sequence)`. Each member keeps one *dedup window* per node, with the
 //! responses to the proposals that may still be repeated:
 //!
 //! ```text
@@ -47,7 +47,7 @@ pub const MAX_WINDOW: usize = 65_536;
 /// The number of slots for which a window keeps its memory after a burst of proposals.
 const KEPT_SLOTS: usize = 4_096;
 
-/// The part of a response that a session records.
+/// The part of a response that a window records.
 ///
 /// It contains no key-value pairs, so that a window is small. The response to a repeat therefore
 /// contains the revision and the branch that a transaction took, but not the previous key-value
@@ -143,7 +143,7 @@ impl_encode!(enum RecordedResponse {
 
 /// The recorded responses to the proposals of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct OriginSession {
+pub(super) struct DedupWindow {
     /// The incarnation that the member is bound to.
     pub(super) incarnation: Incarnation,
     /// The newest boot seen.
@@ -151,43 +151,43 @@ pub(super) struct OriginSession {
     /// The sequence of the first slot: the highest watermark seen in this boot.
     pub(super) base: u64,
     /// One slot per sequence, up to [`MAX_WINDOW`]. The last slot is never `None`.
-    pub(super) window: VecDeque<Option<RecordedResponse>>,
+    pub(super) slots: VecDeque<Option<RecordedResponse>>,
 }
 
-impl_encode!(struct OriginSession { incarnation, boot, base, window });
+impl_encode!(struct DedupWindow { incarnation, boot, base, slots });
 
 /// Whether to apply a proposal.
 #[derive(Debug)]
 pub(super) enum Execution {
-    /// The proposal is new: apply it, then call [`OriginSessions::record`].
+    /// The proposal is new: apply it, then call [`DedupWindows::record`].
     Apply,
     /// Do not apply the proposal, and return this response.
     Skip(CommandResponse),
 }
 
-impl OriginSession {
+impl DedupWindow {
     fn new(origin: &Origin) -> Self {
         Self {
             incarnation: origin.incarnation,
             boot: origin.boot,
             base: origin.watermark,
-            window: VecDeque::new(),
+            slots: VecDeque::new(),
         }
     }
 
     /// Returns whether the window has at most [`MAX_WINDOW`] slots, and the last one is not empty.
     pub(super) fn is_valid(&self) -> bool {
-        self.window.len() <= MAX_WINDOW && self.window.back() != Some(&None)
+        self.slots.len() <= MAX_WINDOW && self.slots.back() != Some(&None)
     }
 
     /// Moves the window forward to `watermark` and drops the responses below it.
     fn advance(&mut self, watermark: u64) {
         let Some(step) = watermark.checked_sub(self.base) else { return };
-        let step = usize::try_from(step).unwrap_or(usize::MAX).min(self.window.len());
-        self.window.drain(..step);
+        let step = usize::try_from(step).unwrap_or(usize::MAX).min(self.slots.len());
+        self.slots.drain(..step);
         self.base = watermark;
-        if self.window.len() < self.window.capacity() / 4 {
-            self.window.shrink_to(KEPT_SLOTS.max(self.window.len().saturating_mul(2)));
+        if self.slots.len() < self.slots.capacity() / 4 {
+            self.slots.shrink_to(KEPT_SLOTS.max(self.slots.len().saturating_mul(2)));
         }
     }
 
@@ -215,7 +215,7 @@ impl OriginSession {
             Some(index) if index >= MAX_WINDOW => {
                 Execution::Skip(CommandResponse::Rejected(Rejection::WindowFull(origin.node)))
             }
-            Some(index) => match self.window.get(index) {
+            Some(index) => match self.slots.get(index) {
                 Some(Some(stored)) => Execution::Skip(stored.to_response()),
                 Some(None) | None => Execution::Apply,
             },
@@ -226,22 +226,22 @@ impl OriginSession {
         let Some(index) = self.slot_index(sequence).filter(|index| *index < MAX_WINDOW) else {
             return;
         };
-        if index >= self.window.len() {
-            self.window.resize(index.saturating_add(1), None);
+        if index >= self.slots.len() {
+            self.slots.resize(index.saturating_add(1), None);
         }
-        if let Some(slot) = self.window.get_mut(index) {
+        if let Some(slot) = self.slots.get_mut(index) {
             *slot = Some(stored);
         }
     }
 }
 
-/// The sessions of all nodes. Each member has at most one, which limits their number.
+/// The windows of all nodes. Each member has at most one, which limits their number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct OriginSessions {
-    by_node: BTreeMap<NodeId, OriginSession>,
+pub(super) struct DedupWindows {
+    by_node: BTreeMap<NodeId, DedupWindow>,
 }
 
-impl Encode for OriginSessions {
+impl Encode for DedupWindows {
     fn encode_to(&self, out: &mut BytesMut) {
         self.by_node.encode_to(out);
     }
@@ -251,31 +251,31 @@ impl Encode for OriginSessions {
     }
 }
 
-impl OriginSessions {
-    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (NodeId, &OriginSession)> {
-        self.by_node.iter().map(|(node, session)| (*node, session))
+impl DedupWindows {
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (NodeId, &DedupWindow)> {
+        self.by_node.iter().map(|(node, window)| (*node, window))
     }
 
     /// Decides whether to apply a proposal. `Membership::bind` must have accepted its origin.
     pub(super) fn admit(&mut self, origin: &Origin) -> Execution {
-        let session = self.by_node.entry(origin.node);
-        session.or_insert_with(|| OriginSession::new(origin)).admit(origin)
+        let window = self.by_node.entry(origin.node);
+        window.or_insert_with(|| DedupWindow::new(origin)).admit(origin)
     }
 
-    /// Returns whether the origin has a session. If so, `Membership::bind` has accepted it.
+    /// Returns whether the origin has a window. If so, `Membership::bind` has accepted it.
     pub(super) fn contains(&self, origin: &Origin) -> bool {
-        let session = self.by_node.get(&origin.node);
-        session.is_some_and(|session| session.incarnation == origin.incarnation)
+        let window = self.by_node.get(&origin.node);
+        window.is_some_and(|window| window.incarnation == origin.incarnation)
     }
 
     /// Records the response to a proposal that [`admit`](Self::admit) accepted.
     pub(super) fn record(&mut self, origin: &Origin, response: &CommandResponse) {
         let Some(stored) = RecordedResponse::from_response(response) else { return };
-        // The origin may have restarted while its command was unfinished. Its session then has a
+        // The origin may have restarted while its command was unfinished. Its window then has a
         // newer boot, and no caller waits for the response.
-        let session = self.by_node.get_mut(&origin.node);
-        if let Some(session) = session.filter(|session| session.boot == origin.boot) {
-            session.record(origin.sequence, stored);
+        let window = self.by_node.get_mut(&origin.node);
+        if let Some(window) = window.filter(|window| window.boot == origin.boot) {
+            window.record(origin.sequence, stored);
         }
     }
 
@@ -288,17 +288,17 @@ impl OriginSessions {
         boot: BootId,
         sequence: u64,
     ) -> Option<CommandResponse> {
-        let session = self.by_node.get(&node).filter(|it| it.boot.count >= boot.count)?;
-        if session.boot != boot {
+        let window = self.by_node.get(&node).filter(|it| it.boot.count >= boot.count)?;
+        if window.boot != boot {
             return Some(CommandResponse::Superseded);
         }
-        let Some(index) = session.slot_index(sequence) else {
+        let Some(index) = window.slot_index(sequence) else {
             return Some(CommandResponse::Superseded);
         };
-        session.window.get(index)?.as_ref().map(RecordedResponse::to_response)
+        window.slots.get(index)?.as_ref().map(RecordedResponse::to_response)
     }
 
-    /// Removes the sessions of nodes that are no longer members.
+    /// Removes the windows of nodes that are no longer members.
     pub(super) fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.by_node.retain(|node, _| is_member(*node));
     }

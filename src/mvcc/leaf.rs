@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::older_versions::{KeyHistory, OlderVersions};
-use super::record::{Position, Record, Stamp};
+use super::record::{Position, Record, RecordTag};
 use super::scan::ReadPoint;
 use crate::ids::Revision;
 
@@ -16,14 +16,14 @@ pub(super) const LEAF_SLOTS: usize = 64;
 /// A key and its newest version.
 struct KeySlot {
     newest: Record,
-    /// A copy of the stamp of `newest`. With it, a count or a read of the current state can skip
+    /// A copy of the tag of `newest`. With it, a count or a read of the current state can skip
     /// the record without fetching it from memory.
-    stamp: Stamp,
+    tag: RecordTag,
 }
 
 impl KeySlot {
     fn new(newest: Record) -> Self {
-        Self { stamp: newest.stamp(), newest }
+        Self { tag: newest.tag(), newest }
     }
 }
 
@@ -49,7 +49,7 @@ impl<'a> KeyVersions<'a> {
 
     /// Returns the newest version, unless it is a tombstone.
     pub(super) fn newest_live(self) -> Option<&'a Record> {
-        self.slot.stamp.is_live().then_some(&self.slot.newest)
+        self.slot.tag.is_live().then_some(&self.slot.newest)
     }
 
     /// Returns the version that a read at `at` sees.
@@ -57,7 +57,7 @@ impl<'a> KeyVersions<'a> {
     /// That is the last version at or before `at`, unless it is a tombstone. If a revision changed
     /// the key several times, the last change counts.
     pub(super) fn live_at(self, at: Revision) -> Option<&'a Record> {
-        if self.slot.stamp.main() <= at.get() {
+        if self.slot.tag.main() <= at.get() {
             return self.newest_live();
         }
         let older = self.older.get(self.at)?;
@@ -87,8 +87,8 @@ impl<'a> KeyVersions<'a> {
     }
 
     fn is_live_at(self, at: ReadPoint) -> bool {
-        if self.slot.stamp.main() <= at.revision.get() {
-            return self.slot.stamp.is_live();
+        if self.slot.tag.main() <= at.revision.get() {
+            return self.slot.tag.is_live();
         }
         self.live_at_point(at).is_some()
     }
@@ -284,7 +284,7 @@ impl Leaf {
                 let slot = self.slots.get_mut(at)?.as_mut()?;
                 let before = std::mem::replace(slot, KeySlot::new(record));
                 self.older.push(at, before.newest);
-                before.stamp.is_live()
+                before.tag.is_live()
             }
             Err(at) => {
                 self.insert(at, KeySlot::new(record));
@@ -311,12 +311,12 @@ impl Leaf {
 
     /// Counts the slots whose newest version is live.
     pub(super) fn count_live_now(&self) -> usize {
-        self.slots(0..self.len).filter(|key| key.slot.stamp.is_live()).count()
+        self.slots(0..self.len).filter(|key| key.slot.tag.is_live()).count()
     }
 
     /// Returns the main revision of the newest version in the leaf.
     pub(super) fn newest_revision(&self) -> Revision {
-        let newest = self.slots(0..self.len).map(|key| key.slot.stamp.main()).max();
+        let newest = self.slots(0..self.len).map(|key| key.slot.tag.main()).max();
         Revision::new(newest.unwrap_or(0))
     }
 
@@ -331,7 +331,7 @@ impl Leaf {
     ) {
         let Some(Some(slot)) = self.slots.get(slot_index) else { return };
         let is_discarded = |record: &Record| record.is_tombstone() && record.main() < at;
-        let newest_is_old = slot.stamp.main() <= upto.get();
+        let newest_is_old = slot.tag.main() <= upto.get();
         if let Some(older) = self.older.get(slot_index) {
             let old = older.partition_point(|record| record.main() <= upto);
             let last = old.checked_sub(1).and_then(|last| older.get(last));
@@ -451,7 +451,7 @@ impl Leaf {
         assert_eq!(self.heads[..self.len], heads);
         assert!(heads.is_sorted(), "heads have the order of the keys");
         for slot in self.slots(0..self.len) {
-            assert_eq!(slot.slot.stamp, slot.newest().stamp());
+            assert_eq!(slot.slot.tag, slot.newest().tag());
         }
     }
 }

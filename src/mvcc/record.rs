@@ -8,8 +8,8 @@ use bytes::{BufMut, BytesMut};
 use crate::codec::Encode;
 use crate::ids::{LeaseId, Revision};
 
-/// The offset of the stamp in a record.
-const STAMP_AT: usize = 1;
+/// The offset of the tag in a record.
+const TAG_AT: usize = 1;
 
 /// The offset of the first number of variable length.
 const NUMBERS_AT: usize = 9;
@@ -52,11 +52,11 @@ const OVERHEAD_BYTES: usize = 40;
 ///
 /// ```text
 ///   0        1       9                                                  key at
-///   | key at | stamp | key len | age | updates | sub-revision | lease | key | value |
+///   | key at | tag   | key len | age | updates | sub-revision | lease | key | value |
 /// ```
 ///
 /// - `key at` is the offset of the key, in one byte.
-/// - `stamp` is a [`Stamp`], in 8 bytes, little-endian.
+/// - `tag` is a [`RecordTag`], in 8 bytes, little-endian.
 /// - The other numbers have a variable length ([`Encode`]). `age` is the main revision minus the
 ///   create revision, and `updates` is the version minus 1. Zeros at the end of this list are
 ///   omitted, so the first version of a short key takes 10 bytes more than its key and value.
@@ -82,9 +82,9 @@ pub struct RecordFields<'a> {
 ///
 /// 63 bits last for 290,000 years at one change per microsecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stamp(u64);
+pub(super) struct RecordTag(u64);
 
-impl Stamp {
+impl RecordTag {
     fn new(main: Revision, is_live: bool) -> Self {
         Self(main.get() << 1 | u64::from(is_live))
     }
@@ -152,10 +152,10 @@ impl RecordPages {
 }
 
 /// Writes the header of a record to `out`, which is cleared first.
-fn write_header(out: &mut BytesMut, stamp: Stamp, numbers: [u64; LEASE + 1]) {
+fn write_header(out: &mut BytesMut, tag: RecordTag, numbers: [u64; LEASE + 1]) {
     out.clear();
     out.put_u8(0);
-    out.put_u64_le(stamp.0);
+    out.put_u64_le(tag.0);
     let last = numbers.iter().rposition(|number| *number > 0);
     let used = last.map_or(0, |last| last.saturating_add(1));
     numbers.iter().take(used).for_each(|number| number.encode_to(out));
@@ -179,24 +179,24 @@ impl Record {
             u64::from(sub),
             fields.lease.get(),
         ];
-        Self::store(pages, Stamp::new(main, true), numbers, fields.key, fields.value)
+        Self::store(pages, RecordTag::new(main, true), numbers, fields.key, fields.value)
     }
 
     /// Builds a tombstone: the record that marks a key as deleted.
     pub fn tombstone(pages: &mut RecordPages, key: &[u8], (main, sub): Position) -> Self {
         let numbers = [key.len() as u64, 0, 0, u64::from(sub), 0];
-        Self::store(pages, Stamp::new(main, false), numbers, key, &[])
+        Self::store(pages, RecordTag::new(main, false), numbers, key, &[])
     }
 
     fn store(
         pages: &mut RecordPages,
-        stamp: Stamp,
+        tag: RecordTag,
         numbers: [u64; LEASE + 1],
         key: &[u8],
         value: &[u8],
     ) -> Self {
         let mut header = std::mem::take(&mut pages.header);
-        write_header(&mut header, stamp, numbers);
+        write_header(&mut header, tag, numbers);
         let record = pages.store(&[&header, key, value]);
         pages.header = header;
         record
@@ -221,7 +221,7 @@ impl Record {
         // Every record has exactly one encoding.
         let mut numbers = [0; LEASE + 1];
         numbers.iter_mut().zip(record.numbers()).for_each(|(to, number)| *to = number);
-        write_header(&mut pages.header, record.stamp(), numbers);
+        write_header(&mut pages.header, record.tag(), numbers);
         if !bytes.starts_with(&pages.header) || u32::try_from(numbers[SUB]).is_err() {
             return Err("header of a record is malformed");
         }
@@ -275,9 +275,9 @@ impl Record {
         self.numbers().nth(nth).unwrap_or(0)
     }
 
-    pub(super) fn stamp(&self) -> Stamp {
-        let field = self.as_bytes().get(STAMP_AT..).and_then(<[u8]>::first_chunk);
-        Stamp(field.map_or(0, |bytes| u64::from_le_bytes(*bytes)))
+    pub(super) fn tag(&self) -> RecordTag {
+        let field = self.as_bytes().get(TAG_AT..).and_then(<[u8]>::first_chunk);
+        RecordTag(field.map_or(0, |bytes| u64::from_le_bytes(*bytes)))
     }
 
     fn key_len(&self) -> usize {
@@ -295,7 +295,7 @@ impl Record {
     }
 
     pub fn main(&self) -> Revision {
-        Revision::new(self.stamp().main())
+        Revision::new(self.tag().main())
     }
 
     pub fn position(&self) -> Position {
@@ -318,7 +318,7 @@ impl Record {
     }
 
     pub fn is_tombstone(&self) -> bool {
-        !self.stamp().is_live()
+        !self.tag().is_live()
     }
 
     /// Copies a small record to its own allocation, so that it does not keep a page in memory.

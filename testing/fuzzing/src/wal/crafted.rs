@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::super::input::Input;
-use super::history::stamp;
+use super::history::sector_checksum;
 use super::{CLUSTER, VOTERS, incarnation};
 use quorate::internals::checksum;
 
@@ -167,6 +167,6 @@ fn put_sector(file: &mut Vec<u8>, content: &[u8], vouched: u64, tag: u32) {
     file.resize(at + CONTENT, 0);
     file.extend_from_slice(&vouched.to_le_bytes());
     file.extend_from_slice(&tag.to_le_bytes());
-    let stamp = stamp(file, at, &file[at..]);
-    file.extend_from_slice(&stamp);
+    let sum = sector_checksum(file, at, &file[at..]);
+    file.extend_from_slice(&sum);
 }

@@ -7,7 +7,7 @@ use super::super::damage::damage;
 use super::super::disk;
 use super::super::input::Input;
 use super::history::{
-    LogHistory, Moment, RECORDS, SECTOR, end_of, is_whole, sequence, stamp, witnesses,
+    LogHistory, Moment, RECORDS, SECTOR, end_of, is_whole, sector_checksum, sequence, witnesses,
 };
 
 /// Damages the files of a closed log.
@@ -59,7 +59,7 @@ impl<'a> LogDamage<'a> {
                 content.truncate(SECTOR - 4);
                 damage(input, &mut content);
                 content.resize(SECTOR - 4, 0);
-                content.extend_from_slice(&stamp(&bytes, sector, &content));
+                content.extend_from_slice(&sector_checksum(&bytes, sector, &content));
                 copy(Some(content), &mut bytes, sector);
             }
             _ => damage(input, &mut bytes),

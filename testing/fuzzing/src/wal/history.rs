@@ -400,11 +400,11 @@ pub(super) fn witnesses(file: &[u8]) -> impl Iterator<Item = (usize, u64)> {
 /// Returns whether the checksum of the sector at `at` is valid, for any segment in this file.
 pub(super) fn is_whole(file: &[u8], at: usize) -> bool {
     let covered = file.get(at..at + SECTOR).and_then(<[u8]>::split_last_chunk::<4>);
-    covered.is_some_and(|(covered, stored)| stamp(file, at, covered) == *stored)
+    covered.is_some_and(|(covered, stored)| sector_checksum(file, at, covered) == *stored)
 }
 
 /// Returns the valid checksum of the sector at `at`. It depends on the file and the offset.
-pub(super) fn stamp(file: &[u8], at: usize, covered: &[u8]) -> [u8; 4] {
+pub(super) fn sector_checksum(file: &[u8], at: usize, covered: &[u8]) -> [u8; 4] {
     let id = file.get(76..80).and_then(<[u8]>::first_chunk).filter(|_| at > 0);
     let id = id.map_or(0, |id| u32::from_le_bytes(*id));
     let place = u32::try_from(at / SECTOR).unwrap();

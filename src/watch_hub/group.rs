@@ -6,7 +6,7 @@ use std::task::Waker;
 
 use bytes::Bytes;
 
-use super::members::GroupMembers;
+use super::watcher_list::WatcherList;
 use crate::ids::Revision;
 use crate::mvcc::{Event, EventFilter, KeyRange, Position};
 use crate::sync::Mutex;
@@ -40,7 +40,7 @@ struct WatchGroupState {
     /// notified.
     notify_from: Revision,
     /// All watchers of the group. The idle ones come first.
-    members: GroupMembers,
+    watchers: WatcherList,
     idle_count: u32,
 }
 
@@ -61,7 +61,7 @@ pub(super) struct CachedRead {
 pub(super) struct NotifyRound {
     /// The newest change when the round began. 0 before the round begins.
     newest: Revision,
-    /// The number of idle watchers left to examine: the members before this index.
+    /// The number of idle watchers left to examine: those before this index.
     remaining: usize,
 }
 
@@ -73,9 +73,9 @@ pub struct WatcherSlot {
     /// Notifications and GC (`WatchHub::skip_unrelated`) move it past changes that do not concern
     /// the watcher.
     cursor: AtomicU64,
-    /// The watcher's index among the members of its group. Only used under the group's lock.
+    /// The watcher's index in the list of its group. Only used under the group's lock.
     index: AtomicU32,
-    /// The watcher is among the idle members of its group. Changes under the group's lock.
+    /// The watcher is among the idle watchers of its group. Changes under the group's lock.
     is_idle: AtomicBool,
     /// A progress notification is due.
     is_progress_due: AtomicBool,
@@ -309,18 +309,18 @@ impl WatchGroup {
     /// Adds an active watcher.
     pub(super) fn join(&self, slot: &Arc<WatcherSlot>) {
         let mut state = self.state.lock();
-        slot.set_index(state.members.as_slice().len());
-        state.members.push(Arc::clone(slot));
+        slot.set_index(state.watchers.as_slice().len());
+        state.watchers.push(Arc::clone(slot));
     }
 
     /// Removes a watcher. Returns the number of remaining watchers.
     pub(super) fn leave(&self, slot: &WatcherSlot) -> usize {
         let mut state = self.state.lock();
         state.activate(slot);
-        let last = state.members.as_slice().len().saturating_sub(1);
+        let last = state.watchers.as_slice().len().saturating_sub(1);
         state.swap(slot.index(), last);
-        let gone = (state.members.replace_cached_read(None), state.members.pop());
-        let left = state.members.as_slice().len();
+        let gone = (state.watchers.replace_cached_read(None), state.watchers.pop());
+        let left = state.watchers.as_slice().len();
         drop((state, gone));
         left
     }
@@ -370,7 +370,7 @@ impl WatchGroup {
                 return more;
             };
             round.remaining = index;
-            let slot = state.members.as_slice().get(index).map(Arc::clone);
+            let slot = state.watchers.as_slice().get(index).map(Arc::clone);
             if let Some(slot) = slot.filter(|slot| slot.cursor() <= newest) {
                 slot.set_cursor(slot.cursor().max(notify_from));
                 state.activate(&slot);
@@ -388,7 +388,7 @@ impl WatchGroup {
     ) -> Option<Arc<CachedRead>> {
         let state = self.state.lock();
         let read = state
-            .members
+            .watchers
             .cached_read()
             .filter(|read| read.from <= position && position < read.next)?;
         let is_usable = options == (read.filter, read.include_prev);
@@ -396,13 +396,13 @@ impl WatchGroup {
     }
 
     pub(super) fn has_several(&self) -> bool {
-        self.state.lock().members.as_slice().len() > 1
+        self.state.lock().watchers.as_slice().len() > 1
     }
 
     /// Caches a read for the other watchers, if there are any.
     pub(super) fn cache_read(&self, read: CachedRead) {
         let mut state = self.state.lock();
-        let previous = state.members.replace_cached_read(Some(Arc::new(read)));
+        let previous = state.watchers.replace_cached_read(Some(Arc::new(read)));
         drop((state, previous));
     }
 
@@ -437,8 +437,8 @@ impl WatchGroup {
         // No change from `cursor` to `matched` concerns the watcher.
         let cursor = cursor.max(slot.cursor()).max(matched.next());
         slot.set_cursor(cursor);
-        let all_idle = state.idle_count() == state.members.as_slice().len();
-        let read = if all_idle { state.members.replace_cached_read(None) } else { None };
+        let all_idle = state.idle_count() == state.watchers.as_slice().len();
+        let read = if all_idle { state.watchers.replace_cached_read(None) } else { None };
         drop((state, read));
         IdleOutcome::Idle(cursor)
     }
@@ -447,10 +447,10 @@ impl WatchGroup {
     pub(super) fn oldest_unread(&self, min_protected: Revision) -> Option<Revision> {
         let mut state = self.state.lock();
         // The cache must not keep records in memory for long after GC has collected them.
-        if state.members.cached_read().is_some_and(|read| read.from.0 < min_protected) {
-            state.members.replace_cached_read(None);
+        if state.watchers.cached_read().is_some_and(|read| read.from.0 < min_protected) {
+            state.watchers.replace_cached_read(None);
         }
-        let (idle, active) = state.members.as_slice().split_at_checked(state.idle_count())?;
+        let (idle, active) = state.watchers.as_slice().split_at_checked(state.idle_count())?;
         // While the group is queued, a change can activate any of its idle watchers, which then
         // reads on from its cursor. Therefore include the idle watchers, even those that have read
         // everything.
@@ -467,19 +467,19 @@ impl WatchGroup {
     /// Returns an active watcher whose next unread revision is `cursor`.
     pub(super) fn active_at(&self, cursor: Revision) -> Option<Arc<WatcherSlot>> {
         let state = self.state.lock();
-        let active = state.members.as_slice().get(state.idle_count()..)?;
+        let active = state.watchers.as_slice().get(state.idle_count()..)?;
         active.iter().find(|slot| slot.cursor() == cursor).map(Arc::clone)
     }
 
-    /// Notifies all members for which `filter` returns true. Idle members stay idle.
+    /// Notifies all watchers for which `filter` returns true. Idle watchers stay idle.
     pub(super) fn notify_where(
         &self,
         filter: impl Fn(&WatcherSlot) -> bool,
         wakers: &mut Vec<Waker>,
     ) {
         let state = self.state.lock();
-        let members = state.members.as_slice().iter().filter(|slot| filter(slot));
-        wakers.extend(members.filter_map(|slot| slot.notify()));
+        let watchers = state.watchers.as_slice().iter().filter(|slot| filter(slot));
+        wakers.extend(watchers.filter_map(|slot| slot.notify()));
     }
 }
 
@@ -493,9 +493,9 @@ impl WatchGroupState {
     }
 
     fn swap(&mut self, one: usize, other: usize) {
-        self.members.swap(one, other);
+        self.watchers.swap(one, other);
         for index in [one, other] {
-            if let Some(slot) = self.members.as_slice().get(index) {
+            if let Some(slot) = self.watchers.as_slice().get(index) {
                 slot.set_index(index);
             }
         }

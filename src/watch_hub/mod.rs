@@ -37,10 +37,10 @@
 mod cursor;
 mod group;
 mod matcher;
-mod members;
 mod schedule;
 #[cfg(test)]
 mod tests;
+mod watcher_list;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -60,7 +60,7 @@ pub struct WatchSet {
     /// The ID that the node has assigned to `queue`.
     queue_id: u64,
     queue: Arc<NotifierQueue>,
-    members: BTreeMap<WatchId, Box<WatchSetMember>>,
+    watchers: BTreeMap<WatchId, Box<WatchSetEntry>>,
     /// The first candidate for the next automatic ID.
     next_id: u64,
     progress: ProgressRequest,
@@ -68,7 +68,7 @@ pub struct WatchSet {
 }
 
 /// One watcher of a set.
-struct WatchSetMember {
+struct WatchSetEntry {
     cursor: WatchCursor,
     /// The scope of the watch, which may differ from that of the set.
     scope: Scope,
@@ -106,7 +106,7 @@ impl WatchSet {
             store: store.clone(),
             queue_id,
             queue,
-            members: BTreeMap::new(),
+            watchers: BTreeMap::new(),
             next_id: 0,
             progress: ProgressRequest::default(),
             end_state: WatchEndState::default(),
@@ -157,7 +157,7 @@ impl WatchSet {
             return Err(Error::invalid("the watch and the set belong to different nodes"));
         }
         let id = match watch.id {
-            Some(id) if self.members.contains_key(&id) => {
+            Some(id) if self.watchers.contains_key(&id) => {
                 return Err(Error::invalid(format!("watch id already in use in this set: {id}")));
             }
             Some(id) => id,
@@ -171,13 +171,13 @@ impl WatchSet {
             self.next_id = id.get().saturating_add(1);
         }
         let scope = watch.store.scope().clone();
-        self.members.insert(id, Box::new(WatchSetMember { cursor, scope }));
+        self.watchers.insert(id, Box::new(WatchSetEntry { cursor, scope }));
         Ok(id)
     }
 
     /// Ends a watcher and discards its updates. Returns whether it existed.
     pub fn cancel(&mut self, id: WatchId) -> bool {
-        self.members.remove(&id).is_some()
+        self.watchers.remove(&id).is_some()
     }
 
     /// Requests a progress notification for all watchers.
@@ -190,7 +190,7 @@ impl WatchSet {
     /// has delivered nothing. etcd drops the request in this case; here it stays pending. A request
     /// to an empty set has no effect.
     pub fn request_progress(&mut self) {
-        if !self.members.is_empty() {
+        if !self.watchers.is_empty() {
             self.progress = ProgressRequest::Requested;
         }
     }
@@ -208,46 +208,46 @@ impl WatchSet {
     /// # }
     /// ```
     pub fn created_revision(&self, id: WatchId) -> Option<Revision> {
-        self.members.get(&id).map(|member| member.cursor.created_revision())
+        self.watchers.get(&id).map(|entry| entry.cursor.created_revision())
     }
 
     /// Returns the number of watchers.
     pub fn len(&self) -> usize {
-        self.members.len()
+        self.watchers.len()
     }
 
     /// Returns whether the set has no watchers.
     pub fn is_empty(&self) -> bool {
-        self.members.is_empty()
+        self.watchers.is_empty()
     }
 
     fn unused_id(&self) -> WatchId {
         let mut id = self.next_id;
         // Terminates, because there are fewer watchers than IDs.
-        while self.members.contains_key(&WatchId::new(id)) {
+        while self.watchers.contains_key(&WatchId::new(id)) {
             id = id.wrapping_add(1);
         }
         WatchId::new(id)
     }
 
     /// Polls a watcher that was in the queue. `Pending` means that it has nothing now.
-    fn poll_member(&mut self, id: WatchId, waker: Option<&Waker>) -> PullResult<WatchUpdate> {
+    fn poll_watcher(&mut self, id: WatchId, waker: Option<&Waker>) -> PullResult<WatchUpdate> {
         // The watcher may have been cancelled after its notification.
-        let Some(member) = self.members.get_mut(&id) else { return PullResult::Pending };
-        let output = member.cursor.poll(waker);
-        match watcher::convert_output(&self.store, &member.scope, output, &member.cursor) {
+        let Some(entry) = self.watchers.get_mut(&id) else { return PullResult::Pending };
+        let output = entry.cursor.poll(waker);
+        match watcher::convert_output(&self.store, &entry.scope, output, &entry.cursor) {
             PullResult::Item(batch) => {
                 // If the watcher has more to deliver, it goes to the end of the queue.
-                member.cursor.requeue();
+                entry.cursor.requeue();
                 PullResult::Item(WatchUpdate::Batch(id, batch))
             }
             PullResult::Pending => PullResult::Pending,
             PullResult::Yield => {
-                member.cursor.notify();
+                entry.cursor.notify();
                 PullResult::Yield
             }
             PullResult::End(end) => {
-                self.members.remove(&id);
+                self.watchers.remove(&id);
                 PullResult::Item(WatchUpdate::Ended(id, end))
             }
         }
@@ -257,7 +257,7 @@ impl WatchSet {
     ///
     /// Must be called when the queue is empty.
     fn take_progress(&mut self) -> Option<WatchUpdate> {
-        if self.members.is_empty() {
+        if self.watchers.is_empty() {
             self.progress = ProgressRequest::NotRequested;
         }
         if self.progress == ProgressRequest::NotRequested {
@@ -266,17 +266,17 @@ impl WatchSet {
         // No watcher has delivered an event after this revision, so a notification can report it.
         let matched = self.store.node().watch_hub().catch_up();
         if let ProgressRequest::BlockedBy(id) = self.progress {
-            let member = self.members.get_mut(&id);
-            if member.is_some_and(|member| {
-                member.cursor.idle_or_notify(matched) == WatchProgress::NotStarted
+            let entry = self.watchers.get_mut(&id);
+            if entry.is_some_and(|entry| {
+                entry.cursor.idle_or_notify(matched) == WatchProgress::NotStarted
             }) {
                 return None;
             }
             self.progress = ProgressRequest::Requested;
         }
         let mut all_up_to_date = true;
-        for (id, member) in &mut self.members {
-            match member.cursor.idle_or_notify(matched) {
+        for (id, entry) in &mut self.watchers {
+            match entry.cursor.idle_or_notify(matched) {
                 WatchProgress::UpToDate => {}
                 WatchProgress::Behind => all_up_to_date = false,
                 WatchProgress::NotStarted => {
@@ -302,7 +302,7 @@ impl Pull for WatchSet {
                 return PullResult::End(watcher::node_end(&self.store));
             }
             if let Some(id) = self.queue.next(waker) {
-                match self.poll_member(WatchId::new(id), waker) {
+                match self.poll_watcher(WatchId::new(id), waker) {
                     PullResult::Pending => continue,
                     found => return found,
                 }
@@ -339,7 +339,7 @@ impl Drop for WatchSet {
 impl fmt::Debug for WatchSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WatchSet")
-            .field("watchers", &self.members.len())
+            .field("watchers", &self.watchers.len())
             .field("progress", &self.progress)
             .field("end_state", &self.end_state)
             .finish_non_exhaustive()

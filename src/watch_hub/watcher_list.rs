@@ -8,22 +8,22 @@ use std::{mem, slice};
 use super::group::{CachedRead, WatcherSlot};
 
 #[derive(Default)]
-pub(super) enum GroupMembers {
+pub(super) enum WatcherList {
     #[default]
     None,
     One(Arc<WatcherSlot>),
-    Several(Box<SeveralMembers>),
+    Several(Box<SeveralWatchers>),
 }
 
 /// The list of a group with at least two watchers.
-pub(super) struct SeveralMembers {
+pub(super) struct SeveralWatchers {
     slots: Vec<Arc<WatcherSlot>>,
     /// The events that a watcher read last. Other watchers of the group that are notified of the
     /// same change use them too. `None` while all watchers are idle.
     cached_read: Option<Arc<CachedRead>>,
 }
 
-impl GroupMembers {
+impl WatcherList {
     pub(super) fn as_slice(&self) -> &[Arc<WatcherSlot>] {
         match self {
             Self::None => &[],
@@ -35,7 +35,7 @@ impl GroupMembers {
     pub(super) fn push(&mut self, slot: Arc<WatcherSlot>) {
         *self = match mem::take(self) {
             Self::None => Self::One(slot),
-            Self::One(first) => Self::Several(Box::new(SeveralMembers {
+            Self::One(first) => Self::Several(Box::new(SeveralWatchers {
                 slots: vec![first, slot],
                 cached_read: None,
             })),

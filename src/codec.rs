@@ -1,9 +1,10 @@
-//! Binary encoding: checksums, and two kinds of formats.
+//! Binary encoding: checksums, headers and values.
 //!
 //! - The *headers* of files and messages have fixed offsets. They consist of little-endian integers
 //!   and of byte strings with a 32-bit length in front.
-//! - *Values*, such as commands and state snapshots, are compact. A type implements [`Encode`],
-//!   usually by listing its fields once ([`impl_encode`]).
+//! - A *value* implements [`Encode`], usually by listing its fields once ([`impl_encode`]). The
+//!   writer or reader determines the [`IntegerFormat`]: commands and state snapshots are compact,
+//!   and the frequent messages between members have integers of a fixed width.
 //!
 //! Decoding never panics, and never allocates much more than the size of its input. Invalid input
 //! is an error that names the value being read.
@@ -22,10 +23,52 @@ pub struct Malformed {
     pub what: &'static str,
 }
 
+/// How a value stores its integers and lengths.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IntegerFormat {
+    /// Each byte has 7 bits of the number, the lowest first. Its highest bit is set if another
+    /// byte follows.
+    Compact,
+    /// Little-endian: 8 bytes for an integer, and 4 for a length.
+    FixedWidth,
+}
+
+/// A buffer that values are appended to. A plain [`BytesMut`] has the compact format.
+pub trait ByteWriter {
+    fn format(&self) -> IntegerFormat;
+
+    fn buffer(&mut self) -> &mut BytesMut;
+}
+
+impl ByteWriter for BytesMut {
+    fn format(&self) -> IntegerFormat {
+        IntegerFormat::Compact
+    }
+
+    fn buffer(&mut self) -> &mut BytesMut {
+        self
+    }
+}
+
+/// Appends values with integers of a fixed width. [`ByteReader::fixed_width`] reads them.
+#[derive(Debug)]
+pub struct FixedWidthWriter<'a>(pub &'a mut BytesMut);
+
+impl ByteWriter for FixedWidthWriter<'_> {
+    fn format(&self) -> IntegerFormat {
+        IntegerFormat::FixedWidth
+    }
+
+    fn buffer(&mut self) -> &mut BytesMut {
+        self.0
+    }
+}
+
 /// Decodes values from the front of a buffer. Byte strings are slices of the buffer, not copies.
 #[derive(Clone, Debug)]
 pub struct ByteReader {
     rest: Bytes,
+    format: IntegerFormat,
     /// The number of list items that may still be decoded, in all lists together.
     max_items: usize,
     /// The number of levels that may still be nested in the current value.
@@ -33,15 +76,21 @@ pub struct ByteReader {
 }
 
 impl ByteReader {
+    /// Creates a reader of compact values.
     pub fn new(bytes: Bytes) -> Self {
         Self::with_limits(bytes, usize::MAX, 0)
+    }
+
+    /// Creates a reader of values with integers of a fixed width.
+    pub fn fixed_width(bytes: Bytes) -> Self {
+        Self { format: IntegerFormat::FixedWidth, ..Self::new(bytes) }
     }
 
     /// Limits the number of items in all lists together, and the depth of [`nested`](Self::nested).
     ///
     /// An item can take a few bytes when encoded and hundreds of bytes in memory.
     pub fn with_limits(bytes: Bytes, max_items: usize, max_levels: usize) -> Self {
-        Self { rest: bytes, max_items, max_levels }
+        Self { rest: bytes, format: IntegerFormat::Compact, max_items, max_levels }
     }
 
     pub fn remaining(&self) -> usize {
@@ -110,9 +159,14 @@ impl ByteReader {
     }
 }
 
-/// Writes a byte string with a 32-bit length prefix. Callers pass much less than 4 GiB.
+/// Writes a length in 32 bits.
+pub fn put_len(out: &mut impl BufMut, len: usize) {
+    out.put_u32_le(u32::try_from(len).expect("requests and messages are far smaller than 4 GiB"));
+}
+
+/// Writes a byte string with a 32-bit length prefix.
 pub fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
-    out.put_u32_le(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
+    put_len(out, bytes.len());
     out.put_slice(bytes);
 }
 
@@ -129,7 +183,7 @@ pub fn checksum(seed: u32, bytes: &[u8]) -> u32 {
 /// Writes a cluster configuration: four lists of members, each with a length prefix, and a flag.
 pub fn put_conf(out: &mut BytesMut, conf: &ConfState) {
     for list in [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next] {
-        out.put_u32_le(u32::try_from(list.len()).unwrap_or(u32::MAX));
+        put_len(out, list.len());
         for id in list {
             out.put_u64_le(id.get());
         }
@@ -144,20 +198,20 @@ pub fn read_conf(reader: &mut ByteReader) -> Result<ConfState, Malformed> {
         (0..count).map(|_| Ok(NodeId::new(reader.u64("member id")?))).collect()
     };
     let (voters, learners, voters_outgoing, learners_next) = (list()?, list()?, list()?, list()?);
-    let auto_leave = match reader.u8("auto leave")? {
-        0 => false,
-        1 => true,
-        _ => return Err(Malformed { what: "auto leave" }),
-    };
+    let auto_leave = bool::decode_from(reader, "auto leave")?;
     Ok(ConfState { voters, learners, voters_outgoing, learners_next, auto_leave })
 }
 
-/// A type with exactly one encoding for each value.
+/// A type with exactly one encoding for each value, in each [`IntegerFormat`].
 ///
 /// Decoding accepts nothing else, so a decoded value always has its original bytes when it is
 /// encoded again.
 pub trait Encode: Sized {
-    fn encode_to(&self, out: &mut BytesMut);
+    /// A lower bound for the size of a value in the fixed-width format. It limits the items for
+    /// which a list allocates memory.
+    const MIN_BYTES: usize = 1;
+
+    fn encode_to(&self, out: &mut impl ByteWriter);
 
     /// Decodes a value. `what` is its name for errors.
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed>;
@@ -176,7 +230,7 @@ pub fn decode_all<T: Encode>(mut reader: ByteReader, what: &'static str) -> Resu
 macro_rules! impl_encode {
     (struct $name:ident { $($field:ident),+ $(; skip $($skipped:ident),+)? }) => {
         impl $crate::codec::Encode for $name {
-            fn encode_to(&self, out: &mut ::bytes::BytesMut) {
+            fn encode_to(&self, out: &mut impl $crate::codec::ByteWriter) {
                 $($crate::codec::Encode::encode_to(&self.$field, out);)+
             }
 
@@ -196,10 +250,10 @@ macro_rules! impl_encode {
         $($tag:literal: $variant:ident $(($item:ident))? $({ $($field:ident),+ })?),+ $(,)?
     }) => {
         impl $crate::codec::Encode for $name {
-            fn encode_to(&self, out: &mut ::bytes::BytesMut) {
+            fn encode_to(&self, out: &mut impl $crate::codec::ByteWriter) {
                 match self {
                     $(Self::$variant $(($item))? $({ $($field),+ })? => {
-                        ::bytes::BufMut::put_u8(out, $tag);
+                        ::bytes::BufMut::put_u8(out.buffer(), $tag);
                         $($crate::codec::Encode::encode_to($item, out);)?
                         $($($crate::codec::Encode::encode_to($field, out);)+)?
                     })+
@@ -231,10 +285,12 @@ macro_rules! impl_encode {
 
 pub(crate) use impl_encode;
 
-/// An integer takes 7 bits for each byte, the lowest first. The highest bit of a byte is set if
-/// another byte follows.
 impl Encode for u64 {
-    fn encode_to(&self, out: &mut BytesMut) {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        if out.format() == IntegerFormat::FixedWidth {
+            return out.buffer().put_u64_le(*self);
+        }
+        let out = out.buffer();
         let mut rest = *self;
         while rest > 0x7f {
             out.put_u8(rest.to_le_bytes()[0] | 0x80);
@@ -244,6 +300,9 @@ impl Encode for u64 {
     }
 
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        if reader.format == IntegerFormat::FixedWidth {
+            return reader.u64(what);
+        }
         let mut number = 0;
         for shift in (0..64).step_by(7) {
             let byte = reader.u8(what)?;
@@ -263,7 +322,7 @@ impl Encode for u64 {
 macro_rules! impl_encode_as {
     ($as:ty: $($type:ty: $value:ident => $to:expr, $from:expr;)+) => {$(
         impl Encode for $type {
-            fn encode_to(&self, out: &mut BytesMut) {
+            fn encode_to(&self, out: &mut impl ByteWriter) {
                 let $value = self;
                 <$as>::encode_to(&$to, out);
             }
@@ -279,8 +338,7 @@ macro_rules! impl_encode_as {
 impl_encode_as! {
     u64:
     u16: number => u64::from(*number), Self::try_from(number).ok();
-    usize: number => u64::try_from(*number).unwrap_or(u64::MAX), Self::try_from(number).ok();
-    bool: flag => u64::from(*flag), (flag < 2).then_some(flag == 1);
+    usize: number => *number as u64, Self::try_from(number).ok();
     BootId: id => id.get(), Some(Self::new(id));
     ClusterId: id => id.get(), Some(Self::new(id));
     Incarnation: id => id.get(), Some(Self::new(id));
@@ -296,20 +354,47 @@ impl_encode_as! {
     String: text => Bytes::copy_from_slice(text.as_bytes()), Self::from_utf8(text.to_vec()).ok();
 }
 
-impl Encode for Bytes {
-    fn encode_to(&self, out: &mut BytesMut) {
-        self.len().encode_to(out);
-        out.put_slice(self);
+impl Encode for bool {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        out.buffer().put_u8(u8::from(*self));
     }
 
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        match reader.u8(what)? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => Err(Malformed { what }),
+        }
+    }
+}
+
+/// Writes the length of a byte string or of a list.
+fn encode_len(len: usize, out: &mut impl ByteWriter) {
+    match out.format() {
+        IntegerFormat::Compact => len.encode_to(out),
+        IntegerFormat::FixedWidth => put_len(out.buffer(), len),
+    }
+}
+
+impl Encode for Bytes {
+    const MIN_BYTES: usize = 4;
+
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        encode_len(self.len(), out);
+        out.buffer().put_slice(self);
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        if reader.format == IntegerFormat::FixedWidth {
+            return reader.bytes(what);
+        }
         let len = usize::decode_from(reader, what)?;
         reader.take(len, what)
     }
 }
 
 impl<T: Encode> Encode for Option<T> {
-    fn encode_to(&self, out: &mut BytesMut) {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
         self.is_some().encode_to(out);
         self.iter().for_each(|value| value.encode_to(out));
     }
@@ -320,7 +405,7 @@ impl<T: Encode> Encode for Option<T> {
 }
 
 impl<T: Encode> Encode for Box<T> {
-    fn encode_to(&self, out: &mut BytesMut) {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
         T::encode_to(self, out);
     }
 
@@ -330,7 +415,7 @@ impl<T: Encode> Encode for Box<T> {
 }
 
 impl<A: Encode, B: Encode> Encode for (A, B) {
-    fn encode_to(&self, out: &mut BytesMut) {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
         self.0.encode_to(out);
         self.1.encode_to(out);
     }
@@ -340,27 +425,45 @@ impl<A: Encode, B: Encode> Encode for (A, B) {
     }
 }
 
+/// Writes the number of items in a list, and then the items.
+pub fn encode_items<'a, T: Encode + 'a>(
+    items: impl ExactSizeIterator<Item = &'a T>,
+    out: &mut impl ByteWriter,
+) {
+    encode_len(items.len(), out);
+    items.for_each(|item| item.encode_to(out));
+}
+
 /// Decodes the number of items in a list, and then the items.
-fn decode_items<T: Encode, L: FromIterator<T>>(
+fn decode_items<T: Encode>(
     reader: &mut ByteReader,
     what: &'static str,
-) -> Result<L, Malformed> {
-    let count = usize::decode_from(reader, what)?;
+) -> Result<Vec<T>, Malformed> {
+    let (count, capacity) = match reader.format {
+        // Compact items can be far larger in memory, so allocate only for those that exist.
+        IntegerFormat::Compact => (usize::decode_from(reader, what)?, 0),
+        IntegerFormat::FixedWidth => {
+            reader.count(T::MIN_BYTES, what).map(|count| (count, count))?
+        }
+    };
     reader.max_items = reader.max_items.checked_sub(count).ok_or(Malformed { what })?;
-    (0..count).map(|_| T::decode_from(reader, what)).collect()
+    let mut items = Vec::with_capacity(capacity);
+    for _ in 0..count {
+        items.push(T::decode_from(reader, what)?);
+    }
+    Ok(items)
 }
 
 /// Implements [`Encode`] for lists: the number of items, then the items.
 macro_rules! impl_encode_list {
     ($($list:ident),+) => {$(
         impl<T: Encode> Encode for $list<T> {
-            fn encode_to(&self, out: &mut BytesMut) {
-                self.len().encode_to(out);
-                self.iter().for_each(|item| item.encode_to(out));
+            fn encode_to(&self, out: &mut impl ByteWriter) {
+                encode_items(self.iter(), out);
             }
 
             fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-                decode_items(reader, what)
+                decode_items(reader, what).map(Self::from)
             }
         }
     )+};
@@ -369,8 +472,8 @@ macro_rules! impl_encode_list {
 impl_encode_list!(Vec, VecDeque);
 
 impl<K: Encode + Ord, V: Encode> Encode for BTreeMap<K, V> {
-    fn encode_to(&self, out: &mut BytesMut) {
-        self.len().encode_to(out);
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        encode_len(self.len(), out);
         for (key, value) in self {
             key.encode_to(out);
             value.encode_to(out);
@@ -388,8 +491,8 @@ impl<K: Encode + Ord, V: Encode> Encode for BTreeMap<K, V> {
 
 /// A configuration has the same format as in file headers.
 impl Encode for ConfState {
-    fn encode_to(&self, out: &mut BytesMut) {
-        put_conf(out, self);
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        put_conf(out.buffer(), self);
     }
 
     fn decode_from(reader: &mut ByteReader, _what: &'static str) -> Result<Self, Malformed> {
@@ -447,5 +550,17 @@ mod tests {
         }
         let too_large = [&[0xff; 9][..], &[2]].concat();
         assert_eq!(decoded(too_large.into()), None);
+    }
+
+    #[test]
+    fn the_writer_determines_the_format() {
+        let value = (Index::new(300), (true, vec![Bytes::from("k")]));
+        let (mut compact, mut fixed) = (BytesMut::new(), BytesMut::new());
+        value.encode_to(&mut compact);
+        value.encode_to(&mut FixedWidthWriter(&mut fixed));
+        assert_eq!(compact[..], [0xac, 2, 1, 1, 1, b'k']);
+        assert_eq!(fixed[..], [44, 1, 0, 0, 0, 0, 0, 0, 1, 1, 0, 0, 0, 1, 0, 0, 0, b'k']);
+        assert_eq!(decode_all(ByteReader::new(compact.freeze()), "value"), Ok(value.clone()));
+        assert_eq!(decode_all(ByteReader::fixed_width(fixed.freeze()), "value"), Ok(value));
     }
 }

@@ -19,10 +19,9 @@ use super::io::SnapshotFile;
 use super::members::{Hello, ProgressReport};
 use super::peers::MAX_LARGE_MESSAGE_BYTES;
 use crate::codec::{
-    ByteReader, Encode, Malformed, checksum, decode_all, put_bytes, put_conf, read_conf,
+    ByteReader, ByteWriter, Encode, FixedWidthWriter, Malformed, checksum, impl_encode,
 };
 use crate::config::MIN_MESSAGE_BYTES;
-use crate::entry::SnapshotMetadata;
 use crate::error::{Error, ErrorKind};
 use crate::ids::{ClusterId, Incarnation, Index, NodeId, Term};
 use crate::membership::MAX_LISTED_MEMBERS;
@@ -197,17 +196,16 @@ macro_rules! bodies {
                 }
             }
 
-            fn encode(&self, out: &mut BytesMut) {
+            fn encode_fields(&self, out: &mut impl ByteWriter) {
                 match self {
-                    $(Self::$body { $($field: $name),* } => { $($name.put(out);)* })*
+                    $(Self::$body { $($field: $name),* } => { $($name.encode_to(out);)* })*
                 }
             }
 
-            fn decode(kind: u8, body: Bytes) -> Result<Self, Malformed> {
-                let mut reader = ByteReader::new(body);
+            fn decode_fields(kind: u8, mut reader: ByteReader) -> Result<Self, Malformed> {
                 let body = match kind {
                     $($kind => Self::$body {
-                        $($field: WireField::read(&mut reader, stringify!($name))?),*
+                        $($field: Encode::decode_from(&mut reader, stringify!($name))?),*
                     },)*
                     _ => return Err(Malformed { what: "envelope kind" }),
                 };
@@ -232,48 +230,36 @@ bodies! {
     KIND_PROGRESS Progress { 0: report }
 }
 
-/// Implements [`WireField`] for rare messages, with their compact encoding.
-macro_rules! encoded_fields {
-    ($($message:ty),*) => {$(
-        impl WireField for $message {
-            const MIN_BYTES: usize = 1;
-
-            fn put(&self, out: &mut BytesMut) {
-                self.encode_to(out);
-            }
-
-            fn read(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-                let bytes = reader.take(reader.remaining(), what)?;
-                let reader = ByteReader::with_limits(bytes, MAX_LIST_ITEMS, 0);
-                let message: Self = decode_all(reader, what)?;
-                if message.is_valid() { Ok(message) } else { Err(Malformed { what }) }
-            }
-        }
-    )*};
-}
-
-encoded_fields!(Box<Hello>, ProgressReport);
-
-impl WireField for TransferStage {
-    const MIN_BYTES: usize = 1;
-
-    fn put(&self, out: &mut BytesMut) {
-        out.put_u8(match self {
-            Self::Receiving => 0,
-            Self::Done => 1,
-            Self::Rejected => 2,
-        });
+impl EnvelopeBody {
+    /// Returns whether bodies of this kind have the compact format. Only rare messages do.
+    fn is_compact(kind: u8) -> bool {
+        matches!(kind, KIND_HELLO | KIND_PROGRESS)
     }
 
-    fn read(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        match reader.u8(what)? {
-            0 => Ok(Self::Receiving),
-            1 => Ok(Self::Done),
-            2 => Ok(Self::Rejected),
-            _ => Err(Malformed { what }),
+    fn encode(&self, out: &mut BytesMut) {
+        if Self::is_compact(self.kind()) {
+            self.encode_fields(out);
+        } else {
+            self.encode_fields(&mut FixedWidthWriter(out));
+        }
+    }
+
+    fn decode(kind: u8, body: Bytes) -> Result<Self, Malformed> {
+        let reader = if Self::is_compact(kind) {
+            ByteReader::with_limits(body, MAX_LIST_ITEMS, 0)
+        } else {
+            ByteReader::fixed_width(body)
+        };
+        match Self::decode_fields(kind, reader)? {
+            Self::Hello(hello) if !hello.is_valid() => Err(Malformed { what: "hello" }),
+            Self::Progress(report) if !report.is_valid() => Err(Malformed { what: "report" }),
+            body => Ok(body),
         }
     }
 }
+
+impl_encode!(enum TransferStage { 0: Receiving, 1: Done, 2: Rejected });
+impl_encode!(struct SnapshotFile { metadata, file_bytes, hash });
 
 /// A part of a message that is too large for one envelope (see `peers.rs`).
 #[derive(Clone, Debug)]
@@ -326,10 +312,9 @@ impl MessagePiece {
     }
 }
 
-impl WireField for MessagePiece {
-    const MIN_BYTES: usize = Self::HEADER_BYTES;
-
-    fn put(&self, out: &mut BytesMut) {
+impl Encode for MessagePiece {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        let out = out.buffer();
         out.put_u8(self.kind);
         out.put_u32_le(self.total_bytes);
         out.put_u32_le(self.piece_bytes);
@@ -338,7 +323,7 @@ impl WireField for MessagePiece {
         out.put_slice(&self.bytes);
     }
 
-    fn read(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
         let piece = Self {
             kind: reader.u8(what)?,
             total_bytes: reader.u32(what)?,
@@ -441,117 +426,6 @@ impl EnvelopeBody {
 /// Returns the bytes of an envelope before its checksum, as the start value of the checksum.
 fn checksum_seed(envelope: &[u8]) -> u32 {
     envelope.first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes))
-}
-
-/// A value that messages between members contain.
-pub trait WireField: Sized {
-    /// The size of the smallest encoding. It limits the items for which a list allocates memory.
-    const MIN_BYTES: usize;
-
-    fn put(&self, out: &mut BytesMut);
-
-    /// Reads a value. `what` names it in the error.
-    fn read(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed>;
-}
-
-impl WireField for u64 {
-    const MIN_BYTES: usize = 8;
-
-    fn put(&self, out: &mut BytesMut) {
-        out.put_u64_le(*self);
-    }
-
-    fn read(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        reader.u64(what)
-    }
-}
-
-macro_rules! id_fields {
-    ($($id:ident)*) => {$(
-        impl WireField for $id {
-            const MIN_BYTES: usize = 8;
-
-            fn put(&self, out: &mut BytesMut) {
-                self.get().put(out);
-            }
-
-            fn read(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-                reader.u64(what).map(Self::new)
-            }
-        }
-    )*};
-}
-
-id_fields! { Index Term }
-
-impl WireField for bool {
-    const MIN_BYTES: usize = 1;
-
-    fn put(&self, out: &mut BytesMut) {
-        out.put_u8(u8::from(*self));
-    }
-
-    fn read(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        match reader.u8(what)? {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => Err(Malformed { what }),
-        }
-    }
-}
-
-/// A byte string with a length. The result of `read` is a slice of the received buffer.
-impl WireField for Bytes {
-    const MIN_BYTES: usize = 4;
-
-    fn put(&self, out: &mut BytesMut) {
-        put_bytes(out, self);
-    }
-
-    fn read(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        reader.bytes(what)
-    }
-}
-
-impl<T: WireField> WireField for Vec<T> {
-    const MIN_BYTES: usize = 4;
-
-    fn put(&self, out: &mut BytesMut) {
-        put_list(self, out);
-    }
-
-    fn read(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        let count = reader.count(T::MIN_BYTES, what)?;
-        let mut items = Self::with_capacity(count);
-        for _ in 0..count {
-            items.push(T::read(reader, what)?);
-        }
-        Ok(items)
-    }
-}
-
-/// Writes the number of items, then each item.
-pub fn put_list<T: WireField>(items: &[T], out: &mut BytesMut) {
-    out.put_u32_le(u32::try_from(items.len()).unwrap_or(u32::MAX));
-    items.iter().for_each(|item| item.put(out));
-}
-
-impl WireField for SnapshotFile {
-    const MIN_BYTES: usize = 49;
-
-    fn put(&self, out: &mut BytesMut) {
-        self.metadata.index.put(out);
-        self.metadata.term.put(out);
-        put_conf(out, &self.metadata.conf);
-        self.file_bytes.put(out);
-        self.hash.put(out);
-    }
-
-    fn read(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        let (index, term) = (Index::read(reader, what)?, Term::read(reader, what)?);
-        let metadata = SnapshotMetadata { index, term, conf: read_conf(reader)? };
-        Ok(Self { metadata, file_bytes: reader.u64(what)?, hash: reader.u64(what)? })
-    }
 }
 
 #[cfg(any(test, feature = "internals"))]

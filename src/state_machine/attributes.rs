@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::{CommandResponse, Rejection};
-use crate::codec::{ByteReader, Encode, Malformed};
+use crate::codec::{ByteReader, ByteWriter, Encode, Malformed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyRange;
 
@@ -35,7 +35,7 @@ pub struct AttributeTable {
 }
 
 impl Encode for AttributeTable {
-    fn encode_to(&self, out: &mut BytesMut) {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
         self.by_key.encode_to(out);
     }
 

@@ -24,7 +24,7 @@ use super::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, MAX_DEPTH, MAX_ITEMS,
     OpCommand, PutCommand, TxnCommand,
 };
-use crate::codec::{ByteReader, Encode, Malformed, decode_all, impl_encode};
+use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, decode_all, impl_encode};
 use crate::error::{Error, Result};
 use crate::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
 use crate::membership::{MAX_MEMBERS, fits};
@@ -342,7 +342,7 @@ impl_encode!(enum Order { 1: Ascending, 2: Descending });
 impl_encode!(struct RevisionBounds { min, max });
 
 impl Encode for TxnCommand {
-    fn encode_to(&self, out: &mut BytesMut) {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
         self.compares.encode_to(out);
         self.success.encode_to(out);
         self.failure.encode_to(out);
@@ -361,7 +361,7 @@ impl Encode for TxnCommand {
 
 /// As in etcd's requests, a range consists of a key and the end of the range.
 impl Encode for KeyRange {
-    fn encode_to(&self, out: &mut BytesMut) {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
         self.to_wire().encode_to(out);
     }
 

@@ -30,12 +30,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::BytesMut;
-
 use super::command::Origin;
 use super::command_response::{CommandResponse, Rejection};
 use super::txn::TxnCommandResponse;
-use crate::codec::{ByteReader, Encode, Malformed, impl_encode};
+use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::ids::{BootId, Incarnation, LeaseId, NodeId, Revision};
 
 /// The maximum number of sequences in a window, which begins at the watermark.
@@ -242,7 +240,7 @@ pub(super) struct DedupWindows {
 }
 
 impl Encode for DedupWindows {
-    fn encode_to(&self, out: &mut BytesMut) {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
         self.by_node.encode_to(out);
     }
 

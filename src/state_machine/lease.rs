@@ -69,10 +69,10 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::command_response::Rejection;
-use crate::codec::{ByteReader, Encode, Malformed, impl_encode};
+use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::ids::{Index, LeaseId, Term};
 use crate::mvcc::{KeyRange, KeyValue, STEP_KEYS};
 
@@ -344,7 +344,7 @@ impl LeaseTable {
 
 /// The keys are not encoded, because each record names the lease of its key.
 impl Encode for LeaseTable {
-    fn encode_to(&self, out: &mut BytesMut) {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
         self.clock.encode_to(out);
         self.last_tick_term.encode_to(out);
         self.by_id.encode_to(out);

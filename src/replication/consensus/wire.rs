@@ -13,10 +13,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use raft::eraftpb::{self, EntryType, MessageType};
 
 use super::log;
-use crate::codec::{ByteReader, Malformed};
+use crate::codec::{ByteReader, ByteWriter, Encode, FixedWidthWriter, Malformed, encode_items};
 use crate::entry::SnapshotMetadata;
 use crate::ids::Term;
-use crate::replication::envelope::{WireField, put_list};
 use crate::transport::Lane;
 
 /// The length of a heartbeat context that identifies a read round. All other contexts are empty.
@@ -31,9 +30,9 @@ macro_rules! message_kinds {
     ($($code:literal $kind:ident: $($field:ident)*;)*) => {
         const KINDS: &[(u8, MessageType)] = &[$(($code, MessageType::$kind)),*];
 
-        fn put_fields(m: &eraftpb::Message, out: &mut BytesMut) {
+        fn put_fields(m: &eraftpb::Message, out: &mut impl ByteWriter) {
             match m.msg_type {
-                $(MessageType::$kind => { $(m.$field.put(out);)* })*
+                $(MessageType::$kind => { $(m.$field.encode_to(out);)* })*
                 _ => {}
             }
         }
@@ -41,7 +40,7 @@ macro_rules! message_kinds {
         fn read_fields(m: &mut eraftpb::Message, reader: &mut ByteReader) -> Result<(), Malformed> {
             match m.msg_type {
                 $(MessageType::$kind => {
-                    $(m.$field = WireField::read(reader, stringify!($field))?;)*
+                    $(m.$field = Encode::decode_from(reader, stringify!($field))?;)*
                 })*
                 _ => {}
             }
@@ -71,32 +70,30 @@ pub(super) fn is_sent_between_members(kind: MessageType) -> bool {
 }
 
 /// The term, the kind and the data of an entry.
-impl WireField for eraftpb::Entry {
+impl Encode for eraftpb::Entry {
     const MIN_BYTES: usize = 13;
 
-    fn put(&self, out: &mut BytesMut) {
-        self.term.put(out);
-        (self.entry_type != EntryType::EntryNormal).put(out);
-        self.data.put(out);
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.term.encode_to(out);
+        (self.entry_type != EntryType::EntryNormal).encode_to(out);
+        self.data.encode_to(out);
     }
 
-    fn read(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
         let term = reader.u64(what)?;
-        let is_conf_change = bool::read(reader, what)?;
+        let is_conf_change = bool::decode_from(reader, what)?;
         let entry_type =
             if is_conf_change { EntryType::EntryConfChangeV2 } else { EntryType::EntryNormal };
         Ok(Self { term, entry_type, data: reader.bytes(what)?, ..Self::default() })
     }
 }
 
-impl WireField for Message {
-    const MIN_BYTES: usize = 9;
-
-    fn put(&self, out: &mut BytesMut) {
-        self.encode(out);
+impl Encode for Message {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.encode(out.buffer());
     }
 
-    fn read(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
         Self::decode(reader.take(reader.remaining(), what)?)
     }
 }
@@ -161,16 +158,17 @@ impl Message {
         let m = &self.0;
         let Some((code, _)) = KINDS.iter().find(|(_, kind)| *kind == m.msg_type) else { return };
         out.put_u8(*code);
-        m.term.put(out);
+        let out = &mut FixedWidthWriter(out);
+        m.term.encode_to(out);
         put_fields(m, out);
         if self.is_append() {
-            put_list(&m.entries, out);
+            encode_items(m.entries.iter(), out);
         }
     }
 
     /// Decodes a message. [`Consensus::step`](super::Consensus::step) sets its sender and receiver.
     pub fn decode(bytes: Bytes) -> Result<Self, Malformed> {
-        let mut reader = ByteReader::new(bytes);
+        let mut reader = ByteReader::fixed_width(bytes);
         let code = reader.u8("message kind")?;
         let kind = KINDS.iter().find(|(known, _)| *known == code);
         let (_, msg_type) = kind.ok_or(Malformed { what: "message kind" })?;
@@ -178,7 +176,7 @@ impl Message {
         let mut m = eraftpb::Message { msg_type: *msg_type, term, ..Default::default() };
         read_fields(&mut m, &mut reader)?;
         if m.msg_type == MessageType::MsgAppend {
-            let mut entries = Vec::<eraftpb::Entry>::read(&mut reader, "entries")?;
+            let mut entries = Vec::<eraftpb::Entry>::decode_from(&mut reader, "entries")?;
             let mut previous = m.index;
             for entry in &mut entries {
                 previous = previous.saturating_add(1);

@@ -1,7 +1,6 @@
 use super::*;
-use crate::codec::ByteReader;
+use crate::codec::{ByteReader, Encode};
 use crate::ids::ClusterId;
-use crate::replication::envelope::WireField;
 use crate::state_machine::Member;
 
 const NOW: Instant = Instant::from_nanos(0);
@@ -118,8 +117,8 @@ fn an_invalid_piece_is_rejected() {
     let piece = cut_in_attempt(0, (1, 0), &message("", 9_000)).remove(4);
     let decode = |piece: &MessagePiece| {
         let mut out = BytesMut::new();
-        piece.put(&mut out);
-        MessagePiece::read(&mut ByteReader::new(out.freeze()), "piece")
+        piece.encode_to(&mut out);
+        MessagePiece::decode_from(&mut ByteReader::new(out.freeze()), "piece")
     };
     assert_eq!(format!("{:?}", decode(&piece).unwrap()), format!("{piece:?}"));
     let assert_invalid = |change: &dyn Fn(&mut MessagePiece)| {

@@ -13,6 +13,13 @@ pub enum EntryKind {
     ConfChange,
 }
 
+/// The index and the term of an entry, which together identify it in the whole cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LogPosition {
+    pub index: Index,
+    pub term: Term,
+}
+
 /// An entry of the replicated log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
@@ -24,9 +31,13 @@ pub struct Entry {
 }
 
 impl Entry {
+    pub fn position(&self) -> LogPosition {
+        LogPosition { index: self.index, term: self.term }
+    }
+
     /// Returns the approximate size of the entry in the log.
     pub fn log_bytes(&self) -> u64 {
-        (self.data.len() as u64).saturating_add(64)
+        self.data.len() as u64 + 64
     }
 }
 
@@ -87,6 +98,12 @@ pub struct SnapshotMetadata {
     pub term: Term,
     /// The configuration as of `index`.
     pub conf: ConfState,
+}
+
+impl SnapshotMetadata {
+    pub fn position(&self) -> LogPosition {
+        LogPosition { index: self.index, term: self.term }
+    }
 }
 
 /// A part of a snapshot. The state machine writes it, and storage does not interpret it.

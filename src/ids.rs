@@ -4,6 +4,12 @@ use std::fmt;
 use std::num::ParseIntError;
 use std::str::FromStr;
 
+/// The exclusive upper bound of indexes, revisions and other counters that are read from a file.
+///
+/// No cluster counts this far. A file with a higher counter is rejected as damaged, so counting on
+/// from an accepted one never overflows.
+pub(crate) const COUNTER_LIMIT: u64 = 1 << 62;
+
 /// Defines an identifier type that wraps a `u64`, and is printed with the trait `$format`.
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
@@ -161,14 +167,21 @@ impl fmt::Display for BootId {
 
 impl Index {
     /// Returns the next position.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the index is `u64::MAX`. No log reaches this index, and a node rejects messages
+    /// and files that come near it.
     #[must_use]
     pub const fn next(self) -> Self {
-        Self(self.0.saturating_add(1))
+        Self(self.0.checked_add(1).expect("log indexes are far below u64::MAX"))
     }
 }
 
 impl Revision {
     /// Returns the next revision.
+    ///
+    /// `u64::MAX` stays the same. No store reaches it, so as a bound it is after all revisions.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))

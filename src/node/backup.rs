@@ -106,7 +106,7 @@ impl Backup {
         temp_path.push(format!(".{:016x}.part", writer.get()));
         let (temp_path, head) = (PathBuf::from(temp_path), snapshot_head(snapshot));
         let sections = snapshot.sections().inspect(|_| pause()).map(Ok);
-        let info = storage::save(vfs, (&temp_path, path), &head, sections)?;
+        let info = storage::save(vfs, &temp_path, path, &head, sections)?;
         Ok(Self::new(&head, snapshot.keys(), (info.file_bytes, info.hash)))
     }
 

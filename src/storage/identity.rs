@@ -19,7 +19,7 @@ use bytes::BufMut;
 use super::file_header::{self, Magic};
 use super::sector::{self, SECTOR_BYTES, SectorOwner};
 use super::{corrupt_error, io_context, io_error};
-use crate::codec::{ByteReader, Malformed, checksum};
+use crate::codec::{ByteReader, Malformed, checksum, put_len};
 use crate::error::Result;
 use crate::ids::{ClusterId, Incarnation, NodeId};
 use crate::storage::vfs::{OpenMode, Vfs};
@@ -148,7 +148,7 @@ fn encode(identity: &IdentityFile) -> Vec<u8> {
     out.put_u64_le(owner.incarnation.get());
     out.put_u64_le(owner.boot);
     out.put_u64_le(if differs { configured_cluster.get() } else { 0 });
-    out.put_u32_le(u32::try_from(text.len()).unwrap_or(u32::MAX));
+    put_len(&mut out, text.len());
     out.put_u32_le(checksum(0, text));
     [&sector::encode(&out, 0, SectorOwner::default(), 0), text].concat()
 }
@@ -166,7 +166,7 @@ fn decode(mut header: ByteReader, text: &[u8]) -> Result<IdentityFile, Malformed
         0 => owner.cluster,
         other => ClusterId::new(other),
     };
-    let text_bytes = usize::try_from(header.u32("description")?).unwrap_or(usize::MAX);
+    let text_bytes = header.u32("description")? as usize;
     let text_checksum = header.u32("description")?;
     let description = text
         .get(..text_bytes)

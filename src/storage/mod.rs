@@ -66,20 +66,20 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::entry::{Entry, HardState, Section, SnapshotMetadata};
+use crate::entry::{Entry, HardState, LogPosition, Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{ClusterId, Incarnation, Index, NodeId, Term};
+use crate::ids::{ClusterId, Incarnation, Index, NodeId};
 use crate::storage::vfs::Vfs;
 pub use identity::{Identity, IdentityFile, is_outdated, mark_outdated, stored_identity};
 pub use lock::DirLock;
 #[cfg(any(test, feature = "internals"))]
 pub use receiver::read_in_turn;
 pub use receiver::{ReadAhead, ReadLog, StateReceiver};
+use snapshot::SnapshotMatch;
 pub use snapshot::{
     IncomingSnapshot, SnapshotFileId, SnapshotHeader, SnapshotInfo, SnapshotReader, SnapshotStore,
     encode_snapshot, read, save,
 };
-use snapshot::{SnapshotKey, SnapshotMatch};
 pub use wal::{LogRoom, Wal, WalStats};
 use wal::{LogStart, RecoveredLog, WalConfig};
 
@@ -245,7 +245,8 @@ pub fn open(
     vfs: Arc<dyn Vfs>,
     options: StorageOptions,
     bootstrap: Bootstrap<'_>,
-    (receiver, read_ahead): (&mut dyn StateReceiver, ReadAhead),
+    receiver: &mut dyn StateReceiver,
+    read_ahead: ReadAhead,
 ) -> Result<OpenedStorage> {
     let snapshot_dir = options.data_dir.join(SNAPSHOT_DIR);
     create_dir(&*vfs, "data_dir", &options.data_dir)?;
@@ -255,7 +256,7 @@ pub fn open(
     let directory = LockedDirs { vfs, options, snapshot_dir, lock };
     match identity::read(&*directory.vfs, &directory.options.data_dir)? {
         Some(found) if found.owner.boot > 0 => {
-            directory.reopen(&found, &bootstrap, (receiver, read_ahead))
+            directory.reopen(&found, &bootstrap, receiver, read_ahead)
         }
         unfinished => directory.create(unfinished.is_some(), bootstrap, receiver),
     }
@@ -275,7 +276,7 @@ pub fn open_with_entries(
     bootstrap: Bootstrap<'_>,
 ) -> Result<OpenedStorage> {
     let mut collector = receiver::EntryCollector::default();
-    let mut opened = open(vfs, options, bootstrap, (&mut collector, read_in_turn))?;
+    let mut opened = open(vfs, options, bootstrap, &mut collector, read_in_turn)?;
     collector.0.append(&mut opened.entries);
     opened.entries = collector.0;
     Ok(opened)
@@ -353,7 +354,8 @@ impl LockedDirs {
         self,
         found: &IdentityFile,
         bootstrap: &Bootstrap<'_>,
-        (receiver, read_ahead): (&mut dyn StateReceiver, ReadAhead),
+        receiver: &mut dyn StateReceiver,
+        read_ahead: ReadAhead,
     ) -> Result<OpenedStorage> {
         let is_owner =
             (found.configured_cluster, found.owner.node) == (bootstrap.cluster, bootstrap.node);
@@ -371,7 +373,7 @@ impl LockedDirs {
         // Almost always, the newest snapshot is intact and fits the log.
         let newest = snapshots.newest()?;
         let RecoveredState { mut log, mut restored } =
-            self.recover((&owner, &snapshots), newest, (receiver, read_ahead))?;
+            self.recover(&owner, &snapshots, newest, receiver, read_ahead)?;
         vfs.create_dir(&self.snapshot_dir).map_err(io_context("create", &self.snapshot_dir))?;
         let spares = self.remove_leftovers(|_| false)?;
         log.make_durable(vfs)?;
@@ -381,11 +383,12 @@ impl LockedDirs {
         let metadata = self.log_start(&log, snapshot.as_ref())?;
         if restored.as_ref().ok() != Some(&snapshot) {
             let key = snapshot.as_ref().map(SnapshotInfo::key);
-            let again = self.recover((&owner, &snapshots), key, (receiver, read_ahead))?;
+            let again = self.recover(&owner, &snapshots, key, receiver, read_ahead)?;
             (log.entries, restored) = (again.log.entries, again.restored);
         }
         let snapshot = restored?;
-        owner.boot = owner.boot.saturating_add(1);
+        let boot = owner.boot.checked_add(1);
+        owner.boot = boot.ok_or_else(|| corrupt_error(&identity, 0, "boot count out of range"))?;
         let description = Some(bootstrap.description.clone());
         let file = IdentityFile { owner, configured_cluster, description };
         identity::write(vfs, &self.options.data_dir, &file)?;
@@ -394,7 +397,7 @@ impl LockedDirs {
             identity: owner,
             wal,
             snapshots,
-            hard_state: clamp_commit(log.hard_state, metadata.index, log.terms.last().0),
+            hard_state: clamp_commit(log.hard_state, metadata.index, log.terms.last().index),
             metadata,
             snapshot,
             entries: log.entries,
@@ -406,12 +409,14 @@ impl LockedDirs {
     /// Reads the log, and passes its committed entries and the snapshot before them to `receiver`.
     fn recover(
         &self,
-        (owner, snapshots): (&Identity, &SnapshotStore),
-        snapshot: Option<SnapshotKey>,
-        (receiver, read_ahead): (&mut dyn StateReceiver, ReadAhead),
+        owner: &Identity,
+        snapshots: &SnapshotStore,
+        snapshot: Option<LogPosition>,
+        receiver: &mut dyn StateReceiver,
+        read_ahead: ReadAhead,
     ) -> Result<RecoveredState> {
         let (vfs, dir) = (&*self.vfs, &*self.options.wal_dir);
-        let covered = snapshot.map_or(Index::default(), |(index, _)| index);
+        let covered = snapshot.map_or(Index::default(), |snapshot| snapshot.index);
         let (mut log, mut restored) = (None, None);
         read_ahead(
             &mut |pass_on| log = Some(wal::recover(vfs, dir, owner, covered, pass_on)),
@@ -444,7 +449,7 @@ impl LockedDirs {
         }
         let dir = self.snapshot_dir.display();
         let text =
-            format!("the log starts after entry {}, but {dir} contains", log.terms.floor().0);
+            format!("the log starts after entry {}, but {dir} contains", log.terms.floor().index);
         Err(Error::corrupt(format!("{text} no intact snapshot of that entry or a later one")))
     }
 
@@ -485,8 +490,9 @@ impl LockedDirs {
 ///
 /// The snapshot is usable if the log contains the entry with this index and term, or starts
 /// directly after that entry.
-fn match_snapshot(log: &RecoveredLog, (index, term): (Index, Term)) -> SnapshotMatch {
-    if index < log.terms.floor().0 {
+fn match_snapshot(log: &RecoveredLog, snapshot: LogPosition) -> SnapshotMatch {
+    let LogPosition { index, term } = snapshot;
+    if index < log.terms.floor().index {
         return SnapshotMatch::TooOld;
     }
     if log.terms.get(index) == Some(term) { SnapshotMatch::Usable } else { SnapshotMatch::NotInLog }

@@ -54,8 +54,8 @@ impl SectorOwner {
     /// Each sector of a file has a different start value, so equal bytes at another offset have a
     /// different checksum.
     fn checksum(self, offset: u64, covered: &[u8]) -> u32 {
-        let number = (offset / SECTOR_BYTES as u64) & u64::from(u32::MAX);
-        checksum(self.file ^ u32::try_from(number).unwrap_or_default(), covered)
+        let [a, b, c, d, ..] = (offset / SECTOR_BYTES as u64).to_le_bytes();
+        checksum(self.file ^ u32::from_le_bytes([a, b, c, d]), covered)
     }
 }
 
@@ -75,22 +75,20 @@ pub enum SectorStatus {
 /// Returns the sector at `offset` with `content`, which has at most [`CONTENT_BYTES`] bytes.
 pub fn encode(content: &[u8], synced_end: u64, owner: SectorOwner, offset: u64) -> Sector {
     let mut writer = SectorWriter { synced_end, ..SectorWriter::new(offset, owner, &[]) };
-    writer.put(content.get(..CONTENT_BYTES).unwrap_or(content));
+    assert!(content.len() <= CONTENT_BYTES, "the content fits into one sector");
+    writer.put(content);
     let (_, bytes) = writer.finish();
-    bytes.first_chunk().copied().unwrap_or([0; SECTOR_BYTES])
+    *bytes.first_chunk().expect("the writer pads a sector")
 }
 
 /// Returns the status of the sector at `offset`.
 pub fn status(sector: &Sector, owner: SectorOwner, offset: u64) -> SectorStatus {
-    let Some((covered, stored)) = sector.split_last_chunk::<4>() else {
-        return SectorStatus::Corrupt;
-    };
-    if owner.checksum(offset, covered) != u32::from_le_bytes(*stored) {
+    let (covered, stored) = sector.split_at(SECTOR_BYTES - 4);
+    if owner.checksum(offset, covered).to_le_bytes() != stored {
         let blank = sector.iter().all(|&byte| byte == 0);
         return if blank { SectorStatus::Zeroed } else { SectorStatus::Corrupt };
     }
-    let has_tag =
-        covered.last_chunk::<4>().is_some_and(|tag| u32::from_le_bytes(*tag) == owner.tag);
+    let has_tag = covered.ends_with(&owner.tag.to_le_bytes());
     if has_tag { SectorStatus::Valid } else { SectorStatus::Stale }
 }
 
@@ -101,13 +99,12 @@ pub fn start_of(offset: u64) -> u64 {
 
 /// Returns the content of a sector.
 pub fn content(sector: &Sector) -> &[u8] {
-    sector.get(..CONTENT_BYTES).unwrap_or_default()
+    &sector[..CONTENT_BYTES]
 }
 
 /// Returns the offset up to which the file was durable when this sector was written.
 pub fn synced_end(sector: &Sector) -> u64 {
-    let synced_end = sector.get(CONTENT_BYTES..).and_then(<[u8]>::first_chunk);
-    synced_end.copied().map(u64::from_le_bytes).unwrap_or_default()
+    u64::from_le_bytes(*sector[CONTENT_BYTES..].first_chunk().expect("a sector has a footer"))
 }
 
 /// A write buffer that splits a stream of bytes into sectors with footers.
@@ -146,7 +143,7 @@ impl SectorWriter {
 
     /// Returns the file offset of the next byte.
     pub fn position(&self) -> u64 {
-        self.base.saturating_add(self.buf.len() as u64)
+        self.base + self.buf.len() as u64
     }
 
     /// Returns the file offset up to which everything is durable.
@@ -161,7 +158,7 @@ impl SectorWriter {
 
     pub fn put(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let free_bytes = CONTENT_BYTES.saturating_sub(self.buf.len() % SECTOR_BYTES);
+            let free_bytes = CONTENT_BYTES - self.buf.len() % SECTOR_BYTES;
             let (now, later) = bytes.split_at(free_bytes.min(bytes.len()));
             self.buf.extend_from_slice(now);
             bytes = later;
@@ -187,11 +184,11 @@ impl SectorWriter {
     ///
     /// The partial sector stays, because the next batch writes it again.
     pub fn mark_synced(&mut self) {
-        self.synced_end = self.base.saturating_add(self.unpadded_len as u64);
+        self.synced_end = self.base + self.unpadded_len as u64;
         let complete_bytes = self.unpadded_len - self.unpadded_len % SECTOR_BYTES;
         self.buf.truncate(self.unpadded_len);
         self.buf.drain(..complete_bytes);
-        self.base = self.base.saturating_add(complete_bytes as u64);
+        self.base += complete_bytes as u64;
         if self.buf.capacity() > MAX_RETAINED_BYTES {
             self.buf.shrink_to(MAX_RETAINED_BYTES);
         }
@@ -199,17 +196,18 @@ impl SectorWriter {
 
     fn pad_sector(&mut self) {
         let used_bytes = self.buf.len() % SECTOR_BYTES;
-        let full = self.buf.len().saturating_add(CONTENT_BYTES.saturating_sub(used_bytes));
+        let full = self.buf.len() - used_bytes + CONTENT_BYTES;
         self.buf.resize(full, 0);
         self.put_footer();
     }
 
     fn put_footer(&mut self) {
-        let start = self.buf.len().saturating_sub(CONTENT_BYTES);
+        let start = self.buf.len() - CONTENT_BYTES;
+        assert!(start.is_multiple_of(SECTOR_BYTES), "a footer ends its sector");
         self.buf.extend_from_slice(&self.synced_end.to_le_bytes());
         self.buf.extend_from_slice(&self.owner.tag.to_le_bytes());
-        let offset = self.base.saturating_add(start as u64);
-        let crc = self.owner.checksum(offset, self.buf.get(start..).unwrap_or_default());
+        let offset = self.base + start as u64;
+        let crc = self.owner.checksum(offset, &self.buf[start..]);
         self.buf.extend_from_slice(&crc.to_le_bytes());
     }
 }

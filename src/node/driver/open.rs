@@ -132,7 +132,7 @@ fn open_storage(
             sections: Box::new(snapshot.sections().map(Ok)),
         }),
     };
-    let opened = storage::open(vfs, options, bootstrap, (recovery, read_ahead))?;
+    let opened = storage::open(vfs, options, bootstrap, recovery, read_ahead)?;
     if config.initial_backup.is_some()
         && !genesis.members.is_empty()
         && opened.identity.cluster == genesis.cluster

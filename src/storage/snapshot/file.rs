@@ -20,7 +20,7 @@ use twox_hash::XxHash3_64;
 use super::super::file_header::{self, Magic};
 use super::super::snapshot_metadata::{put_metadata, read_metadata};
 use super::super::{corrupt_error, io_context};
-use crate::codec::{ByteReader, Malformed, checksum};
+use crate::codec::{ByteReader, Malformed, checksum, put_len};
 use crate::entry::{Section, SnapshotMetadata};
 use crate::error::{Error, Result};
 use crate::ids::{ClusterId, Revision};
@@ -67,8 +67,8 @@ pub(super) fn write(
     let (mut written, mut synced) = (0_u64, 0_u64);
     let digest = encode(header, sections, |bytes| {
         file.write_at(written, bytes).map_err(io_context("write", path))?;
-        written = written.saturating_add(bytes.len() as u64);
-        if written.saturating_sub(synced) >= SYNC_BYTES {
+        written += bytes.len() as u64;
+        if written - synced >= SYNC_BYTES {
             file.sync().map_err(io_context("sync", path))?;
             synced = written;
         }
@@ -95,7 +95,7 @@ pub fn encode(
             return Err(Error::invalid(format!("invalid {text} (limit {MAX_SECTION_BYTES})")));
         }
         crc = put_section(&mut out.buf, crc, section.kind, &section.bytes);
-        count = count.saturating_add(1);
+        count += 1;
         if out.buf.len() >= BUFFER_BYTES {
             out.flush()?;
         }
@@ -121,7 +121,7 @@ impl<S: FnMut(&[u8]) -> Result<()>> SnapshotWriter<S> {
     fn flush(&mut self) -> Result<()> {
         self.hash.write(&self.buf);
         (self.sink)(&self.buf)?;
-        self.written = self.written.saturating_add(self.buf.len() as u64);
+        self.written += self.buf.len() as u64;
         self.buf.clear();
         Ok(())
     }
@@ -136,7 +136,7 @@ fn put_header(out: &mut BytesMut, header: &SnapshotHeader) -> u32 {
     body.put_u64_le(header.compacted.map_or(0, Revision::get));
     let crc = checksum(0, &body);
     let mut prologue = file_header::encode(MAGIC);
-    prologue.put_u32_le(u32::try_from(body.len()).unwrap_or(u32::MAX));
+    put_len(&mut prologue, body.len());
     prologue.put_u32_le(crc);
     out.put_slice(&prologue);
     out.put_u32_le(checksum(0, &prologue));
@@ -145,7 +145,7 @@ fn put_header(out: &mut BytesMut, header: &SnapshotHeader) -> u32 {
 }
 
 fn put_section(out: &mut BytesMut, crc: u32, kind: u8, bytes: &[u8]) -> u32 {
-    let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+    let length = u32::try_from(bytes.len()).expect("a section has at most MAX_SECTION_BYTES");
     let [a, b, c, d] = length.to_le_bytes();
     let header = [kind, 0, 0, 0, a, b, c, d];
     let crc = checksum(checksum(crc, &header), bytes);
@@ -195,14 +195,14 @@ pub(super) fn open(
         failed: false,
     };
     let prologue = sections.read(PROLOGUE_BYTES)?;
-    let (covered, stored) = prologue.split_at(PROLOGUE_BYTES.saturating_sub(4));
+    let (covered, stored) = prologue.split_at(PROLOGUE_BYTES - 4);
     if stored != checksum(0, covered).to_le_bytes() {
         return Err(corrupt_error(path, 0, "checksum mismatch in the header"));
     }
     let mut reader = ByteReader::new(prologue.clone());
     file_header::check(&mut reader, MAGIC, path)?;
     let length = reader.u32("header length").map_err(|error| corrupt_error(path, 0, error))?;
-    let length = usize::try_from(length).unwrap_or(usize::MAX);
+    let length = length as usize;
     if length > MAX_SECTION_BYTES {
         return Err(corrupt_error(path, 0, format!("the header has {length} bytes")));
     }
@@ -234,7 +234,7 @@ fn decode_header(body: Bytes) -> Result<SnapshotHeader, Malformed> {
 /// Returns the kind and length of a section.
 fn decode_section_header(header: [u8; SECTION_HEADER_BYTES]) -> Result<(u8, usize), Malformed> {
     let [kind, zeros @ .., a, b, c, d, _, _, _, _] = header;
-    let length = usize::try_from(u32::from_le_bytes([a, b, c, d])).unwrap_or(usize::MAX);
+    let length = u32::from_le_bytes([a, b, c, d]) as usize;
     if zeros != [0; 3] || length > MAX_SECTION_BYTES {
         return Err(Malformed { what: "section length" });
     }
@@ -255,7 +255,7 @@ impl SnapshotReader {
         // A copy, because the buffer can be used again only if nothing refers to it.
         let mut header = [0; SECTION_HEADER_BYTES];
         header.copy_from_slice(&self.read(SECTION_HEADER_BYTES)?);
-        let (covered, stored) = header.split_at(SECTION_HEADER_BYTES.saturating_sub(4));
+        let (covered, stored) = header.split_at(SECTION_HEADER_BYTES - 4);
         let (kind, length) = decode_section_header(header)
             .map_err(|error| corrupt_error(&self.path, offset, error))?;
         let bytes = self.read(length)?;
@@ -268,7 +268,7 @@ impl SnapshotReader {
             self.read_trailer(offset, bytes)?;
             return Ok(None);
         }
-        self.count = self.count.saturating_add(1);
+        self.count += 1;
         self.hash.write(&header);
         self.hash.write(&bytes);
         Ok(Some(Section { kind, bytes }))
@@ -296,25 +296,23 @@ impl SnapshotReader {
 
     /// Returns the offset of the next byte to use.
     fn offset(&self) -> u64 {
-        self.next.saturating_sub(self.buf.len() as u64)
+        self.next - self.buf.len() as u64
     }
 
     fn read(&mut self, len: usize) -> Result<Bytes> {
-        let left = self.size.saturating_sub(self.offset());
+        let left = self.size - self.offset();
         if len as u64 > left {
             return Err(corrupt_error(&self.path, self.size, "truncated file"));
         }
         if self.buf.len() < len {
             let buffered = self.buf.len();
-            let more = (len - buffered).max(BUFFER_BYTES) as u64;
-            let more = more.min(self.size.saturating_sub(self.next));
-            let want = buffered.saturating_add(usize::try_from(more).unwrap_or(usize::MAX));
-            self.buf.resize(want, 0);
-            let space = self.buf.get_mut(buffered..).unwrap_or_default();
+            let unread = usize::try_from(self.size - self.next).unwrap_or(usize::MAX);
+            self.buf.resize(buffered + (len - buffered).max(BUFFER_BYTES).min(unread), 0);
+            let space = &mut self.buf[buffered..];
             let read =
                 self.file.read_at(self.next, space).map_err(io_context("read", &self.path))?;
-            self.next = self.next.saturating_add(read as u64);
-            self.buf.truncate(buffered.saturating_add(read));
+            self.next += read as u64;
+            self.buf.truncate(buffered + read);
             if self.buf.len() < len {
                 return Err(corrupt_error(&self.path, self.next, "truncated file"));
             }

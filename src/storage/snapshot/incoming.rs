@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::super::{corrupt_error, io_context};
-use super::{SnapshotDir, SnapshotHeader, SnapshotInfo, SnapshotKey, SnapshotReader, file};
+use super::{SnapshotDir, SnapshotHeader, SnapshotInfo, SnapshotReader, file};
+use crate::entry::LogPosition;
 use crate::error::{Error, Result};
 use crate::ids::{Index, Term};
 use crate::storage::vfs::{OpenMode, VfsFile};
@@ -16,6 +17,12 @@ pub struct SnapshotFileId {
     pub term: Term,
     pub file_bytes: u64,
     pub hash: u64,
+}
+
+impl SnapshotFileId {
+    fn position(&self) -> LogPosition {
+        LogPosition { index: self.index, term: self.term }
+    }
 }
 
 /// A partly received file, which the next transfer of the same snapshot continues.
@@ -50,7 +57,7 @@ impl IncomingSnapshot {
                 if let Some(other) = other {
                     inner.vfs.remove(&other.path).map_err(io_context("remove", &other.path))?;
                 }
-                let path = inner.temp_path((id.index, id.term), "staged");
+                let path = inner.temp_path(id.position(), "staged");
                 inner.vfs.open(&path, OpenMode::Create).map_err(io_context("create", &path))?;
                 (path, 0)
             }
@@ -82,8 +89,7 @@ impl IncomingSnapshot {
                 self.received_bytes, self.id.file_bytes
             )));
         }
-        let skip =
-            usize::try_from(self.received_bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
+        let skip = usize::try_from(self.received_bytes - offset).unwrap_or(usize::MAX);
         if let Some(fresh) = bytes.get(skip..).filter(|fresh| !fresh.is_empty()) {
             let file = self.open(OpenMode::Write)?;
             file.write_at(self.received_bytes, fresh).map_err(io_context("write", &self.path))?;
@@ -131,7 +137,7 @@ impl IncomingSnapshot {
             return Err(Error::invalid(text));
         }
         let (header, sections) = self.open_sections()?;
-        self.inner.check_header(&self.path, (id.index, id.term), &header)?;
+        self.inner.check_header(&self.path, id.position(), &header)?;
         let digest = sections.verify()?;
         if (digest.file_bytes, digest.hash) != (id.file_bytes, id.hash) {
             return Err(corrupt_error(&self.path, 0, "the hash or size is not the announced one"));
@@ -143,12 +149,12 @@ impl IncomingSnapshot {
     /// Renames the checked file to its final name, and makes the name durable.
     ///
     /// If this fails, the call can be repeated.
-    pub(super) fn adopt(&mut self) -> Result<(SnapshotKey, SnapshotInfo)> {
+    pub(super) fn adopt(&mut self) -> Result<(LogPosition, SnapshotInfo)> {
         let Some(header) = &self.verified_header else {
             return Err(Error::invalid("a snapshot must be checked with `finish` before `adopt`"));
         };
         let metadata = header.metadata.clone();
-        let key = (metadata.index, metadata.term);
+        let key = metadata.position();
         if !self.is_finished {
             let path = self.inner.path(key);
             self.inner.vfs.rename(&self.path, &path).map_err(io_context("rename", &self.path))?;

@@ -43,7 +43,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{StateReceiver, corrupt_error, io_context, io_error, list};
-use crate::entry::{Section, SnapshotMetadata};
+use crate::entry::{LogPosition, Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, Index, Term};
 use crate::storage::vfs::{OpenMode, Vfs, parent_dir};
@@ -75,29 +75,26 @@ struct SnapshotDir {
     state: Mutex<SnapshotDirState>,
 }
 
-/// The position of a snapshot, which is also its file name.
-pub(super) type SnapshotKey = (Index, Term);
-
 impl SnapshotInfo {
     fn new(header: SnapshotHeader, digest: SnapshotDigest) -> Self {
         let SnapshotDigest { file_bytes, hash } = digest;
         Self { metadata: header.metadata, file_bytes, hash }
     }
 
-    pub(super) fn key(&self) -> SnapshotKey {
-        (self.metadata.index, self.metadata.term)
+    pub(super) fn key(&self) -> LogPosition {
+        self.metadata.position()
     }
 }
 
 #[derive(Default)]
 struct SnapshotDirState {
-    infos: BTreeMap<SnapshotKey, SnapshotInfo>,
+    infos: BTreeMap<LogPosition, SnapshotInfo>,
     /// The last received snapshot, if its installation may be incomplete. It does not count towards
     /// `max_snapshots`.
-    adopted: Option<SnapshotKey>,
+    adopted: Option<LogPosition>,
     /// The snapshots that another member received parts of since the last one was written. They do
     /// not count either, because a transfer can take longer than the time between two snapshots.
-    sent: BTreeSet<SnapshotKey>,
+    sent: BTreeSet<LogPosition>,
     /// An incomplete received file that no [`IncomingSnapshot`] has open.
     partial: Option<incoming::PartialSnapshot>,
     /// A counter that makes the names of temporary files unique.
@@ -128,7 +125,7 @@ impl SnapshotStore {
     }
 
     /// Returns the position of the newest snapshot file, which may be damaged.
-    pub(super) fn newest(&self) -> Result<Option<SnapshotKey>> {
+    pub(super) fn newest(&self) -> Result<Option<LogPosition>> {
         let names = list(&*self.inner.vfs, &self.inner.dir)?;
         Ok(names.iter().rev().find_map(|name| parse_name(name)))
     }
@@ -138,7 +135,7 @@ impl SnapshotStore {
     /// Without a snapshot, `receiver` restores the initial state.
     pub(super) fn restore(
         &self,
-        key: Option<SnapshotKey>,
+        key: Option<LogPosition>,
         receiver: &mut dyn StateReceiver,
     ) -> Result<Option<SnapshotInfo>> {
         let Some(key) = key else { return receiver.restore(None).map(|()| None) };
@@ -158,7 +155,7 @@ impl SnapshotStore {
     /// newest one and leaves the directory unchanged, so that it can be inspected.
     pub(super) fn load(
         &self,
-        match_snapshot: impl Fn(SnapshotKey) -> SnapshotMatch,
+        match_snapshot: impl Fn(LogPosition) -> SnapshotMatch,
         needed: bool,
         intact: Option<&SnapshotInfo>,
     ) -> Result<Option<SnapshotInfo>> {
@@ -215,12 +212,12 @@ impl SnapshotStore {
         sections: impl Iterator<Item = Result<Section>>,
     ) -> Result<SnapshotInfo> {
         let inner = &*self.inner;
-        let key = (header.metadata.index, header.metadata.term);
-        let names = (&*inner.temp_path(key, "tmp"), &*inner.path(key));
-        let info = write(&*inner.vfs, names, header, sections).inspect_err(|_| {
+        let key = header.metadata.position();
+        let (temp, path) = (inner.temp_path(key, "tmp"), inner.path(key));
+        let info = write(&*inner.vfs, &temp, &path, header, sections).inspect_err(|_| {
             // The name may exist without being durable. Nothing else would remove that file.
             if !inner.state.lock().infos.contains_key(&key) {
-                let _ = inner.vfs.remove(names.1);
+                let _ = inner.vfs.remove(&path);
             }
         })?;
         {
@@ -246,7 +243,7 @@ impl SnapshotStore {
 
     /// Returns the index of the oldest snapshot. Log entries up to this index may be released.
     pub fn oldest_index(&self) -> Option<Index> {
-        self.inner.state.lock().infos.keys().next().map(|(index, _)| *index)
+        self.inner.state.lock().infos.keys().next().map(|key| key.index)
     }
 
     /// Opens the snapshot at `index`.
@@ -297,9 +294,9 @@ impl SnapshotStore {
         Ok(info)
     }
 
-    fn find(&self, index: Index) -> Result<SnapshotKey> {
+    fn find(&self, index: Index) -> Result<LogPosition> {
         let state = self.inner.state.lock();
-        let found = state.infos.keys().rev().find(|key| key.0 == index).copied();
+        let found = state.infos.keys().rev().find(|key| key.index == index).copied();
         found.ok_or_else(|| {
             Error::new(ErrorKind::Unavailable, format!("no snapshot at index {index}"))
         })
@@ -307,18 +304,18 @@ impl SnapshotStore {
 }
 
 impl SnapshotDir {
-    fn path(&self, key: SnapshotKey) -> PathBuf {
-        self.dir.join(format!("{:016x}-{:016x}.snap", key.0.get(), key.1.get()))
+    fn path(&self, key: LogPosition) -> PathBuf {
+        self.dir.join(format!("{:016x}-{:016x}.snap", key.index.get(), key.term.get()))
     }
 
     /// Returns a name for a temporary file that no other writer uses.
-    fn temp_path(&self, key: SnapshotKey, extension: &str) -> PathBuf {
+    fn temp_path(&self, key: LogPosition, extension: &str) -> PathBuf {
         let mut state = self.state.lock();
-        state.temp_counter = state.temp_counter.saturating_add(1);
+        state.temp_counter += 1;
         self.path(key).with_extension(format!("{}.{extension}", state.temp_counter))
     }
 
-    fn open(&self, key: SnapshotKey) -> Result<(SnapshotHeader, SnapshotReader)> {
+    fn open(&self, key: LogPosition) -> Result<(SnapshotHeader, SnapshotReader)> {
         let path = self.path(key);
         let (header, sections) = read(&*self.vfs, &path)?;
         self.check_header(&path, key, &header)?;
@@ -326,13 +323,13 @@ impl SnapshotDir {
     }
 
     /// Checks that the header has the cluster of this node, and the index and term in `key`.
-    fn check_header(&self, path: &Path, key: SnapshotKey, header: &SnapshotHeader) -> Result<()> {
+    fn check_header(&self, path: &Path, key: LogPosition, header: &SnapshotHeader) -> Result<()> {
         if header.cluster != self.cluster {
             let text = format!("{} is a snapshot of another cluster", path.display());
             return Err(Error::new(ErrorKind::Foreign, text));
         }
-        if (header.metadata.index, header.metadata.term) != key {
-            let (index, term) = (header.metadata.index, header.metadata.term);
+        if header.metadata.position() != key {
+            let LogPosition { index, term } = header.metadata.position();
             return Err(corrupt_error(
                 path,
                 0,
@@ -343,7 +340,7 @@ impl SnapshotDir {
     }
 
     /// Checks the header of a snapshot and, if `full` is set, the whole content.
-    fn check(&self, key: SnapshotKey, full: bool) -> Result<SnapshotInfo> {
+    fn check(&self, key: LogPosition, full: bool) -> Result<SnapshotInfo> {
         let (header, sections) = self.open(key)?;
         let digest = if full {
             sections.verify()?
@@ -364,12 +361,11 @@ impl SnapshotDir {
             let (key, info) = {
                 let mut state = self.state.lock();
                 let counted =
-                    |key: &&SnapshotKey| Some(**key) != state.adopted && !sent.contains(*key);
+                    |key: &&LogPosition| Some(**key) != state.adopted && !sent.contains(*key);
                 let count = state.infos.keys().filter(counted).count();
                 let oldest = state.infos.keys().find(counted).copied();
                 let Some(oldest) = oldest.filter(|_| count > self.max_snapshots) else { return };
-                let Some(removed) = state.infos.remove_entry(&oldest) else { return };
-                removed
+                state.infos.remove_entry(&oldest).expect("the key is from this map")
             };
             // A concurrent `read_at` of this snapshot may return fewer bytes. Later calls fail.
             let path = self.path(key);
@@ -388,7 +384,8 @@ impl SnapshotDir {
 /// Writes a snapshot to a temporary file, makes it durable, and renames it to `path`.
 fn write(
     vfs: &dyn Vfs,
-    (temp, path): (&Path, &Path),
+    temp: &Path,
+    path: &Path,
     header: &SnapshotHeader,
     sections: impl Iterator<Item = Result<Section>>,
 ) -> Result<SnapshotInfo> {
@@ -412,7 +409,8 @@ fn write(
 /// `path` never contains an incomplete snapshot. No other caller may use `temp` at the same time.
 pub fn save(
     vfs: &dyn Vfs,
-    (temp, path): (&Path, &Path),
+    temp: &Path,
+    path: &Path,
     header: &SnapshotHeader,
     sections: impl Iterator<Item = Result<Section>>,
 ) -> Result<SnapshotInfo> {
@@ -421,7 +419,7 @@ pub fn save(
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(io_error("remove", temp, error))
         }
-        _ => write(vfs, (temp, path), header, sections),
+        _ => write(vfs, temp, path, header, sections),
     }
 }
 
@@ -431,13 +429,13 @@ pub fn read(vfs: &dyn Vfs, path: &Path) -> Result<(SnapshotHeader, SnapshotReade
 }
 
 /// Returns the index and term in the name of a snapshot, or `None` for any other name.
-pub(super) fn parse_name(name: &str) -> Option<SnapshotKey> {
+pub(super) fn parse_name(name: &str) -> Option<LogPosition> {
     let (index, term) = name.strip_suffix(".snap")?.split_once('-')?;
     let hex = |digits: &str| {
         let value = u64::from_str_radix(digits, 16).ok()?;
         (format!("{value:016x}") == digits).then_some(value)
     };
-    Some((Index::new(hex(index)?), Term::new(hex(term)?)))
+    Some(LogPosition { index: Index::new(hex(index)?), term: Term::new(hex(term)?) })
 }
 
 #[cfg(test)]

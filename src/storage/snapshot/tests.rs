@@ -46,7 +46,7 @@ fn changed_bits_and_truncation_are_detected() {
 fn save_replaces_the_file_completely_or_not_at_all() {
     let (path, temp) = (Path::new("backup"), Path::new("backup.part"));
     let save = |memory: &MemoryDisk, index| {
-        super::save(memory, (temp, path), &test_header(index, 1), sections(index))
+        super::save(memory, temp, path, &test_header(index, 1), sections(index))
     };
     let found = |memory: &MemoryDisk| {
         let (header, read) = super::read(memory, path).unwrap();

@@ -59,7 +59,11 @@ impl Vfs for ContainedVfs {
 
 impl VfsFile for ContainedFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
-        contain(|| self.0.read_at(offset, buf))
+        let (read, len) = (contain(|| self.0.read_at(offset, buf))?, buf.len());
+        if read > len {
+            return Err(io::Error::other(format!("the file system read {read} of {len} bytes")));
+        }
+        Ok(read)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {

@@ -221,7 +221,7 @@ impl VfsFile for DiskFile {
         while let Some(rest) = buf.get_mut(done..).filter(|rest| !rest.is_empty()) {
             match read_part(&self.0, offset.saturating_add(done as u64), rest) {
                 Ok(0) => break,
-                Ok(read) => done = done.saturating_add(read),
+                Ok(read) => done += read,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
@@ -235,8 +235,8 @@ impl VfsFile for DiskFile {
             match write_part(&self.0, offset, rest) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(written) => {
-                    rest = rest.get(written..).unwrap_or_default();
-                    offset = offset.saturating_add(written as u64);
+                    rest = &rest[written..];
+                    offset += written as u64;
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),

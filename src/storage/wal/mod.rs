@@ -81,9 +81,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::{Identity, io_context, unless_exhausted};
-use crate::entry::{Entry, HardState, SnapshotMetadata};
+use crate::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{Index, Term};
+use crate::ids::Index;
 use crate::storage::vfs::Vfs;
 pub(super) use record::LogStart;
 pub(super) use recover::{RecoveredLog, list, recover};
@@ -100,7 +100,7 @@ struct WalState {
     log_start: Arc<LogStart>,
     hard_state: HardState,
     /// The index and term of the last entry, or of the log start if there is no entry.
-    last: (Index, Term),
+    last: LogPosition,
 }
 
 /// The location, owner and segment size of a log.
@@ -158,9 +158,9 @@ impl Wal {
         log_start: LogStart,
         hard_state: HardState,
     ) -> Result<Self> {
-        let last = (log_start.metadata.index, log_start.metadata.term);
+        let last = log_start.metadata.position();
         let state = WalState { log_start: Arc::new(log_start), hard_state, last };
-        let first = ClosedSegment::create(&config, &state, (1, 0), None, false)?;
+        let first = ClosedSegment::create(&config, &state, 1, 0, None, false)?;
         sync_dir(&config)?;
         let current = first.open(&config)?;
         Ok(Self::new(config, VecDeque::new(), current, state))
@@ -183,8 +183,9 @@ impl Wal {
         for path in spares {
             files.extend(SpareFile::read(&*config.vfs, path)?);
         }
-        let next = (recovered.next_sequence, recovered.previous_chain);
-        let next = ClosedSegment::create(&config, &state, next, files.pop().as_ref(), false)?;
+        let (sequence, chain, spare) =
+            (recovered.next_sequence, recovered.previous_chain, files.pop());
+        let next = ClosedSegment::create(&config, &state, sequence, chain, spare.as_ref(), false)?;
         sync_dir(&config)?;
         let mut sealed = VecDeque::from(std::mem::take(&mut recovered.sealed));
         if let Some(last) = recovered.last_segment.take() {
@@ -235,7 +236,7 @@ impl Wal {
             wal.check_entries(entries)?;
             for entry in entries {
                 wal.current.put_entry(entry);
-                wal.pending.last = (entry.index, entry.term);
+                wal.pending.last = entry.position();
             }
             if let Some(state) = hard_state.filter(|state| **state != wal.pending.hard_state) {
                 wal.current.put(|out, chain| record::put_hard_state(out, chain, state));
@@ -255,7 +256,7 @@ impl Wal {
             }
             let log_start = LogStart { metadata: metadata.clone(), is_genesis: false };
             wal.current.put(|out, chain| record::put_log_start(out, chain, &log_start));
-            wal.pending.last = (metadata.index, metadata.term);
+            wal.pending.last = metadata.position();
             wal.pending.log_start = Arc::new(log_start);
             Ok(())
         })
@@ -268,8 +269,9 @@ impl Wal {
                 return Ok(());
             }
             wal.current.sync()?;
+            assert!(wal.is_synced(), "a sync covers all appended records");
             wal.synced = wal.pending.clone();
-            wal.syncs = wal.syncs.saturating_add(1);
+            wal.syncs += 1;
             Ok(())
         })
     }
@@ -321,8 +323,8 @@ impl Wal {
     pub fn stats(&self) -> WalStats {
         let sealed: u64 = self.sealed.iter().map(|segment| segment.end).sum();
         WalStats {
-            segments: (self.sealed.len() as u64).saturating_add(1),
-            bytes: sealed.saturating_add(self.current.synced_end()),
+            segments: self.sealed.len() as u64 + 1,
+            bytes: sealed + self.current.synced_end(),
             syncs: self.syncs,
             rotations: self.rotations,
             reused_files: self.reused_files,
@@ -363,11 +365,12 @@ impl Wal {
             if self.current.position() < self.config.segment_bytes || !self.is_synced() {
                 return Ok(true);
             }
-            let (next, spare) = (self.current.next(), self.spares.last());
-            let created = ClosedSegment::create(&self.config, &self.synced, next, spare, true);
+            let ((sequence, chain), spare) = (self.current.next(), self.spares.last());
+            let created =
+                ClosedSegment::create(&self.config, &self.synced, sequence, chain, spare, true);
             let Some(created) = unless_exhausted(created)? else { return Ok(true) };
             let is_reused = self.spares.pop().is_some();
-            self.reused_files = self.reused_files.saturating_add(u64::from(is_reused));
+            self.reused_files += u64::from(is_reused);
             (self.next, self.has_unsynced_names) = (Some(created), true);
         }
         if !self.sync_names()? {
@@ -376,7 +379,7 @@ impl Wal {
         if let Some(next) = &self.next {
             let Some(opened) = unless_exhausted(next.open(&self.config))? else { return Ok(false) };
             self.next = None;
-            self.rotations = self.rotations.saturating_add(1);
+            self.rotations += 1;
             let full = std::mem::replace(&mut self.current, opened);
             self.sealed.push_back(full.seal(self.synced.last)?);
         }
@@ -399,13 +402,13 @@ impl Wal {
     fn check_entries(&self, entries: &[Entry]) -> Result<()> {
         let (mut last, floor) = (self.pending.last, self.pending.log_start.metadata.index);
         for entry in entries {
-            if entry.index > last.0.next() || entry.index <= floor {
-                let (index, last) = (entry.index, last.0);
+            if entry.index > last.index.next() || entry.index <= floor {
+                let (index, last) = (entry.index, last.index);
                 return Err(misuse_error(format!(
                     "entry {index} follows neither the log start {floor} nor the last entry {last}"
                 )));
             }
-            last = (entry.index, entry.term);
+            last = entry.position();
         }
         Ok(())
     }

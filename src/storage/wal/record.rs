@@ -15,8 +15,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::super::sector::SectorWriter;
 use super::super::snapshot_metadata::{put_metadata, read_metadata};
-use crate::codec::{ByteReader, Malformed, checksum};
-use crate::entry::{Entry, EntryKind, HardState, SnapshotMetadata};
+use crate::codec::{ByteReader, Malformed, checksum, put_len};
+use crate::entry::{Entry, EntryKind, HardState, LogPosition, SnapshotMetadata};
 use crate::ids::{Index, NodeId, Term};
 
 pub(super) const RECORD_HEADER_BYTES: usize = 28;
@@ -58,14 +58,16 @@ pub(super) fn put_entry(out: &mut SectorWriter, chain: u32, entry: &Entry) -> u3
         EntryKind::Normal => KIND_ENTRY,
         EntryKind::ConfChange => KIND_CONF_ENTRY,
     };
-    put_record(out, chain, (kind, entry.index, entry.term), &entry.data)
+    put_record(out, chain, kind, entry.index, entry.term, &entry.data)
 }
 
 pub(super) fn put_hard_state(out: &mut SectorWriter, chain: u32, state: &HardState) -> u32 {
     put_record(
         out,
         chain,
-        (KIND_HARD_STATE, state.commit, state.term),
+        KIND_HARD_STATE,
+        state.commit,
+        state.term,
         &state.vote.get().to_le_bytes(),
     )
 }
@@ -77,26 +79,27 @@ pub(super) fn put_log_start(out: &mut SectorWriter, chain: u32, log_start: &LogS
     put_record(
         out,
         chain,
-        (KIND_LOG_START, log_start.metadata.index, log_start.metadata.term),
+        KIND_LOG_START,
+        log_start.metadata.index,
+        log_start.metadata.term,
         &payload,
     )
 }
 
-pub(super) fn put_seal(out: &mut SectorWriter, chain: u32, last: (Index, Term)) -> u32 {
-    put_record(out, chain, (KIND_SEAL, last.0, last.1), &[])
+pub(super) fn put_seal(out: &mut SectorWriter, chain: u32, last: LogPosition) -> u32 {
+    put_record(out, chain, KIND_SEAL, last.index, last.term, &[])
 }
 
 fn put_record(
     out: &mut SectorWriter,
     chain: u32,
-    header: (u8, Index, Term),
+    kind: u8,
+    index: Index,
+    term: Term,
     payload: &[u8],
 ) -> u32 {
-    let (kind, index, term) = header;
-    // Callers limit the payload to far less than 4 GiB, so the length always fits.
-    let length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
     let mut covered = [0; COVERED_BYTES];
-    (&mut covered[..]).put_u32_le(length);
+    put_len(&mut &mut covered[..], payload.len());
     covered[4] = kind;
     (&mut covered[8..]).put_u64_le(index.get());
     (&mut covered[16..]).put_u64_le(term.get());
@@ -104,7 +107,7 @@ fn put_record(
     out.put(&covered);
     out.put(&chain.to_le_bytes());
     out.put(payload);
-    out.put([0; ALIGN_BYTES].get(..padding(payload.len())).unwrap_or_default());
+    out.put(&[0; ALIGN_BYTES][..padding(payload.len())]);
     chain
 }
 
@@ -124,7 +127,8 @@ pub(super) fn record_bytes(header: &[u8]) -> Option<usize> {
     if length == 0 && rest.first() == Some(&KIND_END) {
         return None;
     }
-    let payload = usize::try_from(length).unwrap_or(usize::MAX);
+    // The length is not verified yet, so the sum can exceed a `usize` of 32 bits.
+    let payload = length as usize;
     Some(payload.saturating_add(RECORD_HEADER_BYTES).saturating_add(padding(payload)))
 }
 
@@ -134,7 +138,7 @@ pub(super) fn record_bytes(header: &[u8]) -> Option<usize> {
 pub(super) fn decode(record: Bytes, chain: u32) -> Result<Option<(WalRecord, u32)>, Malformed> {
     let covered = record.get(..COVERED_BYTES).map(|covered| checksum(chain, covered));
     let mut reader = ByteReader::new(record);
-    let length = usize::try_from(reader.u32("record length")?).unwrap_or(usize::MAX);
+    let length = reader.u32("record length")? as usize;
     let [kind, reserved @ ..] = reader.u32("record kind")?.to_le_bytes();
     let index = Index::new(reader.u64("record index")?);
     let term = Term::new(reader.u64("record term")?);

@@ -25,9 +25,9 @@ use super::record::{LogStart, WalRecord};
 use super::scan::{ScannedSegment, SegmentScanner};
 use super::segment::{self, ClosedSegment, SegmentHeader};
 use super::terms::EntryTerms;
-use crate::entry::{Entry, HardState, SnapshotMetadata};
+use crate::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
 use crate::error::{Error, Result};
-use crate::ids::{Index, NodeId, Term};
+use crate::ids::{COUNTER_LIMIT, Index, NodeId, Term};
 use crate::storage::vfs::{OpenMode, Vfs};
 
 /// The log as it was read from the disk.
@@ -55,7 +55,8 @@ impl RecoveredLog {
     /// Returns the log start if it is genesis, the initial state. The log then needs no snapshot.
     pub(in crate::storage) fn genesis(&self) -> Option<&SnapshotMetadata> {
         let metadata = &self.log_start.metadata;
-        (self.log_start.is_genesis && self.terms.floor().0 == metadata.index).then_some(metadata)
+        (self.log_start.is_genesis && self.terms.floor().index == metadata.index)
+            .then_some(metadata)
     }
 
     /// Makes the recovered log durable. The caller must not rely on the log before this returns.
@@ -99,12 +100,12 @@ pub(in crate::storage) fn recover(
         let follows = previous.map_or(Ok(()), |previous| log.check_link(previous, &header));
         follows.map_err(|cause| corrupt_error(&path, 0, cause))?;
         let mut scan = SegmentScanner::new(&*file, &path, header);
-        let (is_first, mut position) = (previous.is_none(), 0_u32);
+        let (is_first, mut position) = (previous.is_none(), 0);
         while let Some((offset, record)) = scan.next()? {
             let known = log.check_preamble(&record, position, is_first);
             let taken = known.and_then(|()| log.add_record(record, header.last_before));
             taken.map_err(|cause| corrupt_error(&path, offset, cause))?;
-            position = position.saturating_add(1);
+            position += 1;
             if log.has_many_committed() {
                 pass_on(log.take_committed());
             }
@@ -117,7 +118,7 @@ pub(in crate::storage) fn recover(
         segments.push(scanned);
     }
     if let Some(last) = segments.last().filter(|last| last.is_sealed) {
-        let missing = dir.join(segment::file_name(last.segment.header.sequence.saturating_add(1)));
+        let missing = dir.join(segment::file_name(last.segment.header.sequence + 1));
         let text = format!("{} is missing, but the segment before it", missing.display());
         return Err(Error::corrupt(format!("{text} is sealed")));
     }
@@ -126,7 +127,7 @@ pub(in crate::storage) fn recover(
 }
 
 fn check_sequence(dir: &Path, previous: &ScannedSegment, sequence: u64) -> Result<()> {
-    let expected = previous.segment.header.sequence.saturating_add(1);
+    let expected = previous.segment.header.sequence + 1;
     if sequence == expected {
         return Ok(());
     }
@@ -136,7 +137,7 @@ fn check_sequence(dir: &Path, previous: &ScannedSegment, sequence: u64) -> Resul
 }
 
 /// The number of records in the preamble of a segment: the log start and the hard state.
-const PREAMBLE_RECORDS: u32 = 2;
+const PREAMBLE_RECORDS: u64 = 2;
 
 /// The approximate size of the entries that are passed on together, in bytes.
 const PASSED_BYTES: usize = 1 << 20;
@@ -185,7 +186,7 @@ impl LogBuilder {
     /// term without that term's hard state. In that case, the vote is empty. This is safe: a vote
     /// in that term was never durable, so it was never sent.
     fn hard_state(&self) -> HardState {
-        let (_, term) = self.terms.last();
+        let term = self.terms.last().term;
         if self.hard_state.term >= term {
             return self.hard_state;
         }
@@ -197,8 +198,8 @@ impl LogBuilder {
         if header.previous_chain != previous.chain_before_seal {
             return Err("the segment does not continue the previous one".to_owned());
         }
-        let (index, term) = self.terms.last();
-        if header.last_before != (index, term) {
+        if header.last_before != self.terms.last() {
+            let LogPosition { index, term } = self.terms.last();
             return Err(format!("header mismatch: the log ends at index {index}, term {term}"));
         }
         Ok(())
@@ -207,7 +208,7 @@ impl LogBuilder {
     /// Checks that records 0 and 1 of a segment repeat the log start and the hard state.
     ///
     /// In the oldest segment (`first`), there are no earlier records to compare them with.
-    fn check_preamble(&self, record: &WalRecord, position: u32, first: bool) -> Result<(), String> {
+    fn check_preamble(&self, record: &WalRecord, position: u64, first: bool) -> Result<(), String> {
         let same = match (position, record) {
             (0, WalRecord::LogStart(log_start)) => {
                 first || self.log_start.as_ref() == Some(log_start)
@@ -222,7 +223,7 @@ impl LogBuilder {
     /// Adds a record. `last_before` is the last entry before the segment that contains the record.
     ///
     /// Fails with a description of the violated rule.
-    fn add_record(&mut self, record: WalRecord, last_before: (Index, Term)) -> Result<(), String> {
+    fn add_record(&mut self, record: WalRecord, last_before: LogPosition) -> Result<(), String> {
         match record {
             WalRecord::Entry(entry) => return self.add_entry(entry),
             WalRecord::HardState(state) => self.hard_state = state,
@@ -239,9 +240,13 @@ impl LogBuilder {
                         log_start.metadata.index
                     ));
                 }
-                let start = (log_start.metadata.index, log_start.metadata.term);
-                let is_released = current.is_none() && last_before.0 > start.0;
-                self.restart(if is_released { last_before } else { start });
+                let start = log_start.metadata.position();
+                let is_released = current.is_none() && last_before.index > start.index;
+                let floor = if is_released { last_before } else { start };
+                if floor.index.get() >= COUNTER_LIMIT {
+                    return Err(format!("no log reaches index {}", floor.index));
+                }
+                self.restart(floor);
                 self.log_start = Some(log_start);
             }
             WalRecord::Seal => {}
@@ -251,7 +256,7 @@ impl LogBuilder {
 
     fn add_entry(&mut self, entry: Entry) -> Result<(), String> {
         self.lower_floor(entry.index);
-        let (last, _) = self.terms.last();
+        let last = self.terms.last().index;
         let start_index =
             self.log_start.as_ref().map_or(last, |log_start| log_start.metadata.index);
         if entry.index <= start_index || entry.index > last.next() {
@@ -264,13 +269,13 @@ impl LogBuilder {
             return Err(format!("entry {} replaces a committed entry", entry.index));
         }
         self.truncate(entry.index);
-        let (_, term) = self.terms.last();
+        let term = self.terms.last().term;
         if entry.term < term {
             return Err(format!("entry {} lowers term {term} to {}", entry.index, entry.term));
         }
-        self.terms.push((entry.index, entry.term));
+        self.terms.push(entry.position());
         if entry.index > self.covered {
-            self.entry_bytes = self.entry_bytes.saturating_add(entry_bytes(&entry));
+            self.entry_bytes += entry_bytes(&entry);
             self.entries.push(entry);
         }
         Ok(())
@@ -283,7 +288,7 @@ impl LogBuilder {
     }
 
     /// Removes all entries. The next one follows `floor`.
-    fn restart(&mut self, floor: (Index, Term)) {
+    fn restart(&mut self, floor: LogPosition) {
         self.terms = EntryTerms::new(floor);
         self.entries.clear();
     }
@@ -295,10 +300,14 @@ impl LogBuilder {
     /// snapshot at or after the old floor exists.
     fn lower_floor(&mut self, index: Index) {
         let Some(log_start) = &self.log_start else { return };
-        let start = (log_start.metadata.index, log_start.metadata.term);
-        if start.0 < index && index <= self.terms.floor().0 {
-            let before = Index::new(index.get().saturating_sub(1));
-            self.restart(if before == start.0 { start } else { (before, Term::default()) });
+        let start = log_start.metadata.position();
+        if start.index < index && index <= self.terms.floor().index {
+            let before = Index::new(index.get() - 1);
+            self.restart(if before == start.index {
+                start
+            } else {
+                LogPosition { index: before, term: Term::default() }
+            });
         }
     }
 
@@ -316,7 +325,7 @@ impl LogBuilder {
         }
         let next_sequence = match (&empty, &last) {
             (Some(empty), _) => empty.segment.header.sequence,
-            (None, Some(last)) => last.segment.header.sequence.saturating_add(1),
+            (None, Some(last)) => last.segment.header.sequence + 1,
             (None, None) => 1,
         };
         // The torn batch is in the last segment with records, or in the empty segment after it.
@@ -337,7 +346,7 @@ impl LogBuilder {
 }
 
 fn entry_bytes(entry: &Entry) -> usize {
-    entry.data.len().saturating_add(size_of::<Entry>())
+    entry.data.len() + size_of::<Entry>()
 }
 
 #[cfg(test)]

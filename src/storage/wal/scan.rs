@@ -62,7 +62,7 @@ impl StopReason {
 pub(super) struct ScannedSegment {
     pub(super) segment: ClosedSegment,
     /// The number of records, including the seal.
-    pub(super) records: u32,
+    pub(super) records: u64,
     pub(super) is_sealed: bool,
     /// The checksum of the last record before the seal. The next segment contains a copy of it.
     pub(super) chain_before_seal: u32,
@@ -93,7 +93,8 @@ impl ScannedSegment {
         let file = vfs.open(path, OpenMode::Write).map_err(io_context("open", path))?;
         rewrite_last_sector(&*file, path)?;
         let upto = self.segment.end.next_multiple_of(SECTOR_BYTES as u64);
-        let from = upto.saturating_sub(self.unconfirmed.len() as u64);
+        let from =
+            upto.checked_sub(self.unconfirmed.len() as u64).expect("these sectors are in the file");
         file.write_at(from, &self.unconfirmed).map_err(io_context("write", path))?;
         file.sync().map_err(io_context("sync", path))
     }
@@ -112,7 +113,7 @@ pub(super) struct SegmentScanner<'a> {
     stream: BytesMut,
     /// The position of the next record, as the number of content bytes since the first record.
     content_position: u64,
-    records: u32,
+    records: u64,
     chain: u32,
     /// The value of `chain` before the last record.
     previous_chain: u32,
@@ -171,9 +172,9 @@ impl<'a> SegmentScanner<'a> {
             self.stop = Some((StopReason::BrokenChain, sector::start_of(offset)));
             return Ok(None);
         };
-        self.content_position = self.content_position.saturating_add(length as u64);
+        self.content_position += length as u64;
         self.previous_chain = std::mem::replace(&mut self.chain, chain);
-        self.records = self.records.saturating_add(1);
+        self.records += 1;
         match &record {
             WalRecord::Entry(entry) => self.highest = self.highest.max(entry.index),
             WalRecord::Seal => self.is_sealed = true,
@@ -209,13 +210,14 @@ impl<'a> SegmentScanner<'a> {
     /// zeros. Returns the content of the last sector up to `end`.
     fn truncate_unconfirmed(&mut self, end: u64) -> Vec<u8> {
         let last = sector::start_of(end);
-        let complete_bytes =
-            usize::try_from(last.saturating_sub(self.unconfirmed_from)).unwrap_or_default();
-        let used_bytes = usize::try_from(end.saturating_sub(last)).unwrap_or_default();
+        // A sector can claim that more than the records is durable.
+        let complete_bytes = usize::try_from(last.saturating_sub(self.unconfirmed_from))
+            .expect("these sectors are in memory");
+        let used_bytes = usize::try_from(end - last).expect("an offset within a sector");
         let partial = self.unconfirmed.get(complete_bytes..).and_then(<[u8]>::first_chunk).copied();
         self.unconfirmed.truncate(complete_bytes);
         let Some(partial) = partial.filter(|_| used_bytes > 0) else { return Vec::new() };
-        let content = partial.get(..used_bytes).unwrap_or_default();
+        let content = &partial[..used_bytes];
         let (synced_end, owner) = (sector::synced_end(&partial), self.header.sector_owner());
         self.unconfirmed.extend(sector::encode(content, synced_end, owner, last));
         content.to_vec()
@@ -251,8 +253,8 @@ impl<'a> SegmentScanner<'a> {
     /// Returns the file offset of the next record.
     fn offset(&self) -> u64 {
         let content = CONTENT_BYTES as u64;
-        let sectors = (self.content_position / content).saturating_mul(SECTOR_BYTES as u64);
-        RECORDS_OFFSET.saturating_add(sectors).saturating_add(self.content_position % content)
+        let sectors = self.content_position / content * SECTOR_BYTES as u64;
+        RECORDS_OFFSET + sectors + self.content_position % content
     }
 
     /// Reads until `want` bytes are available. Returns `false` if the file has fewer.
@@ -275,15 +277,15 @@ impl<'a> SegmentScanner<'a> {
             .file
             .read_at(self.next_sector, &mut self.window)
             .map_err(io_context("read", self.path))?;
-        let (sectors, _) = self.window.get(..read).unwrap_or_default().as_chunks::<SECTOR_BYTES>();
+        let (sectors, _) = self.window[..read].as_chunks::<SECTOR_BYTES>();
         let is_end = sectors.is_empty();
         if self.stop.is_none() {
             self.stream.reserve(read);
         }
-        let mut valid_bytes = 0_usize;
+        let mut valid_bytes = 0;
         for sector in sectors {
             let offset = self.next_sector;
-            self.next_sector = offset.saturating_add(SECTOR_BYTES as u64);
+            self.next_sector = offset + SECTOR_BYTES as u64;
             let status = sector::status(sector, self.header.sector_owner(), offset);
             if status == SectorStatus::Valid {
                 self.synced_end = self.synced_end.max(sector::synced_end(sector));
@@ -293,7 +295,7 @@ impl<'a> SegmentScanner<'a> {
                 continue;
             }
             if status == SectorStatus::Valid {
-                valid_bytes = valid_bytes.saturating_add(SECTOR_BYTES);
+                valid_bytes += SECTOR_BYTES;
                 self.stream.extend_from_slice(sector::content(sector));
             } else {
                 self.stop = Some((StopReason::InvalidSector(status), offset));
@@ -306,14 +308,14 @@ impl<'a> SegmentScanner<'a> {
     /// Adds the first `len` bytes of the window to `unconfirmed`, and removes all sectors that a
     /// later one proves durable.
     fn add_unconfirmed(&mut self, len: usize) {
-        let known = sector::start_of(self.synced_end).saturating_sub(self.unconfirmed_from);
+        let known = sector::start_of(self.synced_end) - self.unconfirmed_from;
         let known = usize::try_from(known).unwrap_or(usize::MAX);
         let known_before = known.min(self.unconfirmed.len());
         self.unconfirmed.drain(..known_before);
-        let known_new = known.saturating_sub(known_before).min(len);
-        let new = self.window.get(known_new..len).unwrap_or_default();
+        let known_new = (known - known_before).min(len);
+        let new = &self.window[known_new..len];
         self.unconfirmed.extend_from_slice(new);
-        let known = known_before.saturating_add(known_new) as u64;
-        self.unconfirmed_from = self.unconfirmed_from.saturating_add(known);
+        let known = (known_before + known_new) as u64;
+        self.unconfirmed_from += known;
     }
 }

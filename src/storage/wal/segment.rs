@@ -19,9 +19,9 @@ use super::super::sector::{self, SECTOR_BYTES, Sector, SectorOwner, SectorWriter
 use super::super::{Identity, corrupt_error, io_context, io_error, is_exhausted};
 use super::{WalConfig, WalState, record};
 use crate::codec::{ByteReader, Malformed, checksum};
-use crate::entry::Entry;
+use crate::entry::{Entry, LogPosition};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{ClusterId, Incarnation, Index, NodeId, Term};
+use crate::ids::{COUNTER_LIMIT, ClusterId, Incarnation, Index, NodeId, Term};
 use crate::storage::vfs::{OpenMode, Vfs, VfsFile};
 
 /// The offset of the first record. The header is in an earlier page, so syncs do not rewrite it.
@@ -37,7 +37,7 @@ pub(super) struct SegmentHeader {
     pub(super) sequence: u64,
     /// The index and term of the last entry before the segment. The first entry of the segment
     /// follows that entry, or replaces it or an earlier one.
-    pub(super) last_before: (Index, Term),
+    pub(super) last_before: LogPosition,
     /// The checksum of the last record before the seal of the previous segment; 0 if there is none.
     pub(super) previous_chain: u32,
     /// The checksum of the fields above, which differs for each segment in the same file. It is the
@@ -65,8 +65,8 @@ impl SegmentHeader {
         out.put_u64_le(self.owner.incarnation.get());
         out.put_u64_le(self.owner.boot);
         out.put_u64_le(self.sequence);
-        out.put_u64_le(self.last_before.0.get());
-        out.put_u64_le(self.last_before.1.get());
+        out.put_u64_le(self.last_before.index.get());
+        out.put_u64_le(self.last_before.term.get());
         out
     }
 
@@ -90,7 +90,10 @@ impl SegmentHeader {
         Ok(Self {
             owner,
             sequence: reader.u64("sequence")?,
-            last_before: (Index::new(reader.u64("index")?), Term::new(reader.u64("term")?)),
+            last_before: LogPosition {
+                index: Index::new(reader.u64("index")?),
+                term: Term::new(reader.u64("term")?),
+            },
             previous_chain,
             seed: reader.u32("chain seed")?,
             file_id: reader.u32("file")?,
@@ -129,6 +132,9 @@ impl SegmentHeader {
         if header.sequence != sequence {
             let cause = format!("the file contains segment {:016x}", header.sequence);
             return Err(corrupt_error(path, 0, cause));
+        }
+        if sequence >= COUNTER_LIMIT {
+            return Err(corrupt_error(path, 0, "no log has this many segments"));
         }
         let (size, expected) =
             (file.size().map_err(io_context("measure", path))?, header.synced_length);
@@ -198,8 +204,7 @@ pub(super) struct ClosedSegment {
 }
 
 impl ClosedSegment {
-    /// Creates a segment in `spare` or in a new file. `next` contains its sequence number and the
-    /// chain of the previous segment.
+    /// Creates a segment in `spare` or in a new file.
     ///
     /// The file gets its final name only after the beginning of the segment is durable, and
     /// replaces an existing file with that name. A file with a segment name is therefore always
@@ -210,11 +215,12 @@ impl ClosedSegment {
     pub(super) fn create(
         config: &WalConfig,
         state: &WalState,
-        next: (u64, u32),
+        sequence: u64,
+        previous_chain: u32,
         spare: Option<&SpareFile>,
         needs_reserve: bool,
     ) -> Result<Self> {
-        let (vfs, (sequence, previous_chain)) = (&*config.vfs, next);
+        let vfs = &*config.vfs;
         let path = config.dir.join(file_name(sequence));
         let (temp, mode) = match spare {
             Some(spare) => (spare.path.clone(), OpenMode::Write),
@@ -342,7 +348,7 @@ impl Segment {
     }
 
     /// Ends the segment with a durable seal record, and closes the file.
-    pub(super) fn seal(mut self, last: (Index, Term)) -> Result<ClosedSegment> {
+    pub(super) fn seal(mut self, last: LogPosition) -> Result<ClosedSegment> {
         self.put(|out, chain| record::put_seal(out, chain, last));
         self.sync()?;
         Ok(self.close())
@@ -350,6 +356,7 @@ impl Segment {
 
     /// Closes the file. Everything must be synced.
     fn close(self) -> ClosedSegment {
+        assert_eq!(self.position(), self.synced_end(), "a closed segment is durable");
         ClosedSegment {
             end: self.writer.position(),
             partial: self.writer.partial().to_vec(),
@@ -362,7 +369,7 @@ impl Segment {
 
     /// Returns the sequence number and the checksum chain that the next segment continues.
     pub(super) fn next(&self) -> (u64, u32) {
-        (self.header.sequence.saturating_add(1), self.chain)
+        (self.header.sequence + 1, self.chain)
     }
 
     /// Returns the offset of the next record.
@@ -393,7 +400,7 @@ impl Segment {
     /// new length is durable.
     pub(super) fn sync(&mut self) -> Result<()> {
         let (offset, bytes) = self.writer.finish();
-        let reached = offset.saturating_add(bytes.len() as u64);
+        let reached = offset + bytes.len() as u64;
         self.file.write_at(offset, bytes).map_err(io_context("write", &self.path))?;
         self.allocated_end = self.allocated_end.max(reached);
         if self.header.synced_length < self.synced_allocated_end {
@@ -412,10 +419,10 @@ impl Segment {
     ///
     /// If the disk is full, this returns the remaining room instead of an error.
     pub(super) fn allocate(&mut self, bytes: u64) -> Result<LogRoom> {
-        let records_end = self.writer.position().saturating_add(bytes);
-        let reserve_end = records_end.saturating_add(self.step_bytes);
+        let records_end = self.writer.position() + bytes;
+        let reserve_end = records_end + self.step_bytes;
         if self.allocated_end < reserve_end {
-            let until = reserve_end.next_multiple_of(self.step_bytes.max(1));
+            let until = reserve_end.next_multiple_of(self.step_bytes);
             match self.extend(until).map_err(io_context("extend", &self.path)) {
                 Err(error) if !is_exhausted(&error) => return Err(error),
                 _ => {}
@@ -433,7 +440,7 @@ impl Segment {
             let len = usize::try_from(until - self.allocated_end).unwrap_or(usize::MAX);
             let zeros = ZEROS.get(..len).unwrap_or(&ZEROS);
             self.file.write_at(self.allocated_end, zeros)?;
-            self.allocated_end = self.allocated_end.saturating_add(zeros.len() as u64);
+            self.allocated_end += zeros.len() as u64;
         }
         Ok(())
     }
@@ -451,8 +458,7 @@ pub(super) fn rewrite_last_sector(file: &dyn VfsFile, path: &Path) -> Result<()>
     if read < SECTOR_BYTES {
         bytes.fill(0);
     }
-    let bytes = bytes.get(..read).unwrap_or_default();
-    file.write_at(last, bytes).map_err(io_context("write", path))
+    file.write_at(last, &bytes[..read]).map_err(io_context("write", path))
 }
 
 #[cfg(test)]

@@ -1,46 +1,48 @@
 //! The terms of all entries of a log, in a few bytes for each term.
 
+use crate::entry::LogPosition;
 use crate::ids::{Index, Term};
 
 /// The terms of consecutive entries.
 #[derive(Clone, Debug, Default)]
 pub(in crate::storage) struct EntryTerms {
     /// The position before the first entry.
-    floor: (Index, Term),
+    floor: LogPosition,
     /// The first entry of each term, ascending.
-    first: Vec<(Index, Term)>,
-    last: (Index, Term),
+    first: Vec<LogPosition>,
+    last: LogPosition,
 }
 
 impl EntryTerms {
     /// Creates an empty sequence, whose first entry follows `floor`.
-    pub(super) fn new(floor: (Index, Term)) -> Self {
+    pub(super) fn new(floor: LogPosition) -> Self {
         Self { floor, first: Vec::new(), last: floor }
     }
 
     /// Returns the position before the first entry.
-    pub(in crate::storage) fn floor(&self) -> (Index, Term) {
+    pub(in crate::storage) fn floor(&self) -> LogPosition {
         self.floor
     }
 
     /// Returns the last entry, or the position before the first one if there is none.
-    pub(in crate::storage) fn last(&self) -> (Index, Term) {
+    pub(in crate::storage) fn last(&self) -> LogPosition {
         self.last
     }
 
     /// Returns the term at `index`, or `None` if the index is not in the log.
     pub(in crate::storage) fn get(&self, index: Index) -> Option<Term> {
-        if !(self.floor.0..=self.last.0).contains(&index) {
+        if !(self.floor.index..=self.last.index).contains(&index) {
             return None;
         }
-        let terms = self.first.partition_point(|(first, _)| *first <= index);
+        let terms = self.first.partition_point(|first| first.index <= index);
         let found = terms.checked_sub(1).and_then(|at| self.first.get(at));
-        Some(found.map_or(self.floor.1, |(_, term)| *term))
+        Some(found.map_or(self.floor.term, |first| first.term))
     }
 
     /// Adds the entry after the last one.
-    pub(super) fn push(&mut self, entry: (Index, Term)) {
-        if self.first.is_empty() || entry.1 != self.last.1 {
+    pub(super) fn push(&mut self, entry: LogPosition) {
+        assert_eq!(entry.index, self.last.index.next(), "the entries have no gap");
+        if self.first.is_empty() || entry.term != self.last.term {
             self.first.push(entry);
         }
         self.last = entry;
@@ -48,13 +50,13 @@ impl EntryTerms {
 
     /// Removes all entries from `index` on.
     pub(super) fn truncate(&mut self, index: Index) {
-        if index > self.last.0 {
+        if index > self.last.index {
             return;
         }
-        self.first.truncate(self.first.partition_point(|(first, _)| *first < index));
-        let before = Index::new(index.get().saturating_sub(1)).max(self.floor.0);
-        let term = self.first.last().map_or(self.floor.1, |(_, term)| *term);
-        self.last = (before, term);
+        self.first.truncate(self.first.partition_point(|first| first.index < index));
+        let before = Index::new(index.get() - 1).max(self.floor.index);
+        let term = self.first.last().map_or(self.floor.term, |first| first.term);
+        self.last = LogPosition { index: before, term };
     }
 }
 

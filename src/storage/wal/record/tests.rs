@@ -33,7 +33,7 @@ proptest! {
         kind in 0..9u8,
     ) {
         let mut writer = SectorWriter::new(0, SectorOwner::default(), &[]);
-        put_record(&mut writer, 5, (kind, Index::default(), Term::default()), &payload);
+        put_record(&mut writer, 5, kind, Index::default(), Term::default(), &payload);
         let _ = decode(Bytes::copy_from_slice(writer.finish().1), 5);
         let _ = decode(payload.into(), 5);
     }

@@ -5,15 +5,15 @@ use bytes::Bytes;
 
 use crate::entry::{ConfState, EntryKind};
 
-fn at(index: u64, term: u64) -> (Index, Term) {
-    (Index::new(index), Term::new(term))
+fn at(index: u64, term: u64) -> LogPosition {
+    LogPosition { index: Index::new(index), term: Term::new(term) }
 }
 
-const BEFORE: (Index, Term) = (Index::new(39), Term::new(2));
+const BEFORE: LogPosition = LogPosition { index: Index::new(39), term: Term::new(2) };
 
 /// Returns a log whose first remaining segment follows entry 39 of term 2.
 fn log() -> LogBuilder {
-    let (index, term) = at(1, 1);
+    let LogPosition { index, term } = at(1, 1);
     let metadata = SnapshotMetadata { index, term, conf: ConfState::default() };
     let mut log = LogBuilder::default();
     log.add_record(WalRecord::LogStart(LogStart { metadata, is_genesis: true }), BEFORE).unwrap();
@@ -21,9 +21,17 @@ fn log() -> LogBuilder {
     log
 }
 
-fn add_entry(log: &mut LogBuilder, (index, term): (Index, Term)) -> Result<(), String> {
+fn add_entry(log: &mut LogBuilder, position: LogPosition) -> Result<(), String> {
+    let LogPosition { index, term } = position;
     let entry = Entry { index, term, kind: EntryKind::Normal, data: Bytes::new() };
     log.add_record(WalRecord::Entry(entry), BEFORE)
+}
+
+#[test]
+fn an_index_that_no_log_reaches_is_rejected() {
+    let start = LogStart { metadata: SnapshotMetadata::default(), is_genesis: true };
+    let added = LogBuilder::default().add_record(WalRecord::LogStart(start), at(u64::MAX, 1));
+    assert!(added.is_err());
 }
 
 /// A bug in an earlier version: recovery rejected the log after a new leader had replaced
@@ -35,10 +43,10 @@ fn entries_of_released_segments_may_have_been_replaced() {
     for index in 24..=41 {
         add_entry(&mut log, at(index, 3)).unwrap();
     }
-    assert_eq!((log.terms.floor().0, log.terms.last()), (Index::new(23), at(41, 3)));
+    assert_eq!((log.terms.floor().index, log.terms.last()), (Index::new(23), at(41, 3)));
     // Another replacement, of earlier entries.
     add_entry(&mut log, at(20, 4)).unwrap();
-    assert_eq!((log.terms.floor().0, log.terms.last()), (Index::new(19), at(20, 4)));
+    assert_eq!((log.terms.floor().index, log.terms.last()), (Index::new(19), at(20, 4)));
 }
 
 /// DUR-11: the first entries of a new leader and the hard state with its term are one batch.
@@ -63,7 +71,7 @@ fn a_term_is_not_lost_while_its_entries_are_there() {
 fn log_starts_ascend_and_each_segment_repeats_the_current_one() {
     let mut log = log();
     let log_start_at = |index, term| {
-        let ((index, term), conf) = (at(index, term), ConfState::default());
+        let (LogPosition { index, term }, conf) = (at(index, term), ConfState::default());
         WalRecord::LogStart(LogStart {
             metadata: SnapshotMetadata { index, term, conf },
             is_genesis: false,

@@ -18,7 +18,7 @@ const OWNER: Identity = Identity {
     boot: 4,
 };
 const SEGMENT_BYTES: u64 = 16 << 10;
-const BEFORE: (Index, Term) = (Index::new(1), Term::new(1));
+const BEFORE: LogPosition = LogPosition { index: Index::new(1), term: Term::new(1) };
 
 fn config(disk: &MemoryDisk) -> WalConfig {
     let (vfs, dir) = (Arc::new(disk.clone()), PathBuf::new());
@@ -30,7 +30,7 @@ fn create(disk: &MemoryDisk, spare: Option<&SpareFile>) -> Segment {
     let log_start = Arc::new(LogStart { metadata, is_genesis: true });
     let state = WalState { log_start, hard_state: HardState::default(), last: BEFORE };
     let config = config(disk);
-    let created = ClosedSegment::create(&config, &state, (1, 0), spare, true).unwrap();
+    let created = ClosedSegment::create(&config, &state, 1, 0, spare, true).unwrap();
     disk.sync_dir(Path::new("")).unwrap();
     created.open(&config).unwrap()
 }
@@ -200,7 +200,7 @@ proptest! {
             incarnation: Incarnation::new(incarnation),
             boot,
         };
-        let last_before = (Index::new(index), Term::new(term));
+        let last_before = LogPosition { index: Index::new(index), term: Term::new(term) };
         let (seed, file_id) = (0, 0);
         let header = SegmentHeader {
             owner, sequence, last_before, previous_chain, seed, file_id, synced_length,

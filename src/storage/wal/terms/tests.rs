@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn at(index: u64, term: u64) -> (Index, Term) {
-    (Index::new(index), Term::new(term))
+fn at(index: u64, term: u64) -> LogPosition {
+    LogPosition { index: Index::new(index), term: Term::new(term) }
 }
 
 fn terms_of(terms: &EntryTerms) -> Vec<Option<u64>> {

@@ -133,8 +133,8 @@ impl Event {
 
     /// Returns the total size of the visible keys and values, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        let bytes = |kv: &KeyValue| kv.key().len().saturating_add(kv.value().len());
-        bytes(&self.kv).saturating_add(self.prev.as_ref().map_or(0, bytes))
+        let bytes = |kv: &KeyValue| kv.key().len() + kv.value().len();
+        bytes(&self.kv) + self.prev.as_ref().map_or(0, bytes)
     }
 }
 
@@ -219,8 +219,8 @@ impl MvccReader {
             let records = records_up_to(chunk.records(), published);
             let Some(last) = records.last() else { return Ok(from.max((published.next(), 0))) };
             records.iter().for_each(&mut visit);
-            from = next_position(last);
-            max_records = max_records.saturating_sub(records.len());
+            from = last.next_position();
+            max_records -= records.len();
         }
         Ok(from)
     }
@@ -235,7 +235,7 @@ impl MvccReader {
         let published = self.revision();
         while max_records > 0 {
             let step = max_records.min(CHUNK_RECORDS);
-            let versions = self.index.versions(key, (from, published), step);
+            let versions = self.index.versions(key, from, published, step);
             if !self.is_available(from.0) {
                 return Err(self.oldest_available());
             }
@@ -245,8 +245,8 @@ impl MvccReader {
             let Some(last) = versions.last().filter(|_| versions.len() == step) else {
                 return Ok((published.next(), 0));
             };
-            from = next_position(last);
-            max_records = max_records.saturating_sub(step);
+            from = last.next_position();
+            max_records -= step;
         }
         Ok(from)
     }
@@ -264,8 +264,8 @@ impl MvccReader {
             if let Some(stopped) = collector.collect(records) {
                 return Ok(stopped);
             }
-            from = next_position(last);
-            max_records = max_records.saturating_sub(records.len());
+            from = last.next_position();
+            max_records -= records.len();
             if max_records == 0 {
                 return Ok(from);
             }
@@ -328,10 +328,10 @@ impl ChangeCollector<'_> {
         for record in records {
             if self.query.range.contains(record.key()) && self.query.filter.matches(record) {
                 let event = self.build_event(record);
-                self.bytes = self.bytes.saturating_add(event.bytes());
+                self.bytes += event.bytes();
                 self.events.push(event);
                 if self.bytes >= self.query.max_bytes {
-                    return Some(next_position(record));
+                    return Some(record.next_position());
                 }
             }
         }
@@ -345,7 +345,7 @@ impl ChangeCollector<'_> {
     }
 
     fn prev_version(&self, record: &Record) -> Option<KeyValue> {
-        let before = Revision::new(record.main().get().saturating_sub(1));
+        let before = Revision::new(record.main().get() - 1);
         let prev = self.index.get(record.key(), before)?;
         // Check after the read: the GC bound is raised before anything is freed.
         self.index.pins.is_available(before).then(|| KeyValue::new(prev))
@@ -355,10 +355,5 @@ impl ChangeCollector<'_> {
 /// Returns the records at or before a revision.
 fn records_up_to(records: &[Record], last: Revision) -> &[Record] {
     let end = records.partition_point(|record| record.main() <= last);
-    records.get(..end).unwrap_or_default()
-}
-
-fn next_position(record: &Record) -> Position {
-    let (main, sub) = record.position();
-    (main, sub.saturating_add(1))
+    &records[..end]
 }

@@ -25,8 +25,9 @@ use std::collections::BTreeMap;
 
 use super::history::RepackStep;
 use super::record::{Position, Record};
-use super::{MAX_REVISION, Mvcc, Revision};
+use super::{Mvcc, Revision};
 use crate::error::{Error, Result};
+use crate::ids::COUNTER_LIMIT;
 
 /// Copying a block that a state snapshot still uses costs as much as examining this many records.
 const BLOCK_COPY_WORK: usize = 32;
@@ -69,7 +70,7 @@ impl GcProgress {
     pub(super) fn complete(compacted: Option<Revision>) -> Self {
         Self {
             goal: compacted,
-            next: (compacted.map_or(Revision::default(), next_revision), 0),
+            next: (compacted.map_or(Revision::default(), Revision::next), 0),
             ..Self::default()
         }
     }
@@ -92,7 +93,7 @@ impl GcProgress {
     }
 
     fn mark_goal_reached(&mut self) {
-        self.next = (self.goal.map_or(Revision::default(), next_revision), 0);
+        self.next = (self.goal.map_or(Revision::default(), Revision::next), 0);
         self.next_fragmented = Some(Position::default());
     }
 }
@@ -121,7 +122,7 @@ impl Mvcc {
     /// A restored backup uses this, so that it never reuses a revision of the original store.
     pub fn skip_revisions(&mut self, revisions: u64) -> Result<()> {
         let target = self.revision.get().checked_add(revisions).map(Revision::new);
-        let Some(target) = target.filter(|target| *target <= MAX_REVISION) else {
+        let Some(target) = target.filter(|target| target.get() < COUNTER_LIMIT) else {
             let message =
                 format!("revision overflow: {revisions} revisions after {}", self.revision);
             return Err(Error::corrupt(message));
@@ -156,6 +157,7 @@ impl Mvcc {
         let min_protected = self.min_protected_revision(limits.max_pinned_revisions);
         let goal =
             self.index.pins.advance_gc_bound(compacted, min_protected, limits.oldest_watched);
+        assert!(goal <= compacted, "GC frees only compacted records");
         self.gc.raise_goal(goal);
 
         let history = self.index.history.read();
@@ -167,10 +169,9 @@ impl Mvcc {
         let mut dropped = Vec::new();
         for record in &candidates {
             // This removes all discarded versions of the key up to `upto`, not only `record`.
-            self.index.compact(record.key(), (upto, goal), &mut dropped);
+            self.index.compact(record.key(), upto, goal, &mut dropped);
             left = left.saturating_sub(1).saturating_sub(self.remove_from_history(&mut dropped));
-            let (main, sub) = record.position();
-            self.gc.next = (main, sub.saturating_add(1));
+            self.gc.next = record.next_position();
             if left == 0 {
                 return true;
             }
@@ -233,10 +234,10 @@ impl Mvcc {
     ///
     /// Returns the cost of all copied blocks: [`BLOCK_COPY_WORK`] for each.
     fn remove_from_history(&mut self, dropped: &mut Vec<Record>) -> usize {
-        let mut cost = 0_usize;
+        let mut cost = 0;
         for record in dropped.drain(..) {
             let removed = self.index.remove_from_history(&record);
-            cost = cost.saturating_add(if removed.copied { BLOCK_COPY_WORK } else { 0 });
+            cost += if removed.copied { BLOCK_COPY_WORK } else { 0 };
             if let Some(block) = removed.sparse_block {
                 // If the block is being repacked already, keep the position to continue at.
                 self.gc.sparse_blocks.entry(block).or_default();
@@ -252,8 +253,4 @@ impl Mvcc {
         let (goal, (next, _)) = (self.gc.goal, self.gc.next);
         goal.map(|goal| goal.min(Revision::new(next.get().saturating_sub(1))))
     }
-}
-
-fn next_revision(revision: Revision) -> Revision {
-    Revision::new(revision.get().saturating_add(1))
 }

@@ -4,6 +4,7 @@
 //! also keep otherwise free memory pages in use.
 
 use std::cmp::Ordering::{Equal, Greater, Less};
+use std::ops::Index;
 
 use super::leaf::key_head;
 
@@ -16,7 +17,7 @@ use super::leaf::key_head;
 pub(super) struct FenceKeys {
     bytes: Vec<u8>,
     /// The end of each fence key in `bytes`.
-    ends: Vec<u32>,
+    ends: Vec<usize>,
     /// The length of the common prefix of all fence keys except the first.
     prefix_len: usize,
     /// `heads[i]` is the head of fence key `i + 1`. In ascending order.
@@ -30,8 +31,16 @@ pub(super) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
 
 /// Returns the shortest byte string that is greater than `left` and not greater than `right`.
 pub(super) fn separator<'a>(left: &[u8], right: &'a [u8]) -> &'a [u8] {
-    let len = common_prefix_len(left, right).saturating_add(1);
-    right.get(..len).unwrap_or(right)
+    debug_assert!(left < right, "a separator lies between two ascending keys");
+    &right[..=common_prefix_len(left, right)]
+}
+
+impl Index<usize> for FenceKeys {
+    type Output = [u8];
+
+    fn index(&self, at: usize) -> &[u8] {
+        &self.bytes[self.start_of(at)..self.ends[at]]
+    }
 }
 
 impl FenceKeys {
@@ -47,22 +56,25 @@ impl FenceKeys {
     }
 
     pub(super) fn get(&self, at: usize) -> Option<&[u8]> {
-        let end = usize::try_from(*self.ends.get(at)?).ok()?;
-        self.bytes.get(self.start_of(at)..end)
+        (at < self.len()).then(|| &self[at])
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        (0..self.len()).filter_map(|at| self.get(at))
+        (0..self.len()).map(|at| &self[at])
     }
 
     fn start_of(&self, at: usize) -> usize {
-        let before = at.checked_sub(1).and_then(|before| self.ends.get(before));
-        before.and_then(|end| usize::try_from(*end).ok()).unwrap_or(0)
+        if at == 0 { 0 } else { self.ends[at - 1] }
+    }
+
+    /// Returns the common prefix of all fence keys except the first.
+    fn prefix(&self) -> &[u8] {
+        self.get(1).map_or(&[], |fence| &fence[..self.prefix_len])
     }
 
     /// Returns the index of the last fence key that is not greater than `key`, or 0.
     pub(super) fn find(&self, key: &[u8]) -> usize {
-        let prefix = self.get(1).and_then(|fence| fence.get(..self.prefix_len)).unwrap_or_default();
+        let prefix = self.prefix();
         match key.get(..self.prefix_len).unwrap_or(key).cmp(prefix) {
             Less => return 0,
             Greater => return self.heads.len(),
@@ -72,10 +84,8 @@ impl FenceKeys {
         let mut at = self.heads.partition_point(|&other| other < head);
         // Usually at most one iteration, because few heads are equal: a fence key ends at the first
         // byte that differs from the previous key.
-        while self.heads.get(at).is_some_and(|&other| other == head)
-            && self.get(at.saturating_add(1)).is_some_and(|fence| fence <= key)
-        {
-            at = at.saturating_add(1);
+        while self.heads.get(at).is_some_and(|&other| other == head) && self[at + 1] <= *key {
+            at += 1;
         }
         at
     }
@@ -110,16 +120,14 @@ impl FenceKeys {
     fn extend<'a>(&mut self, fences: impl IntoIterator<Item = &'a [u8]>) {
         for fence in fences {
             self.bytes.extend_from_slice(fence);
-            // The total is far below 4 GiB: a node has few fence keys, and their size is limited.
-            self.ends.push(u32::try_from(self.bytes.len()).unwrap_or(u32::MAX));
+            self.ends.push(self.bytes.len());
         }
     }
 
     /// Recomputes the length of the common prefix and the heads.
     fn rebuild_heads(&mut self) {
-        let last = self.len().saturating_sub(1);
-        let ends = self.get(1).zip(self.get(last));
-        self.prefix_len = ends.map_or(0, |(first, last)| common_prefix_len(first, last));
+        self.prefix_len =
+            self.get(1).map_or(0, |first| common_prefix_len(first, &self[self.len() - 1]));
         let mut heads = std::mem::take(&mut self.heads);
         heads.clear();
         heads.extend(self.iter().skip(1).map(|fence| key_head(fence, self.prefix_len)));
@@ -133,7 +141,7 @@ impl FenceKeys {
     pub(super) fn verify(&self) {
         assert!(self.iter().is_sorted_by(|a, b| a < b), "fence keys ascend");
         assert_eq!(self.start_of(self.len()), self.bytes.len());
-        let prefix = self.get(1).and_then(|fence| fence.get(..self.prefix_len)).unwrap_or_default();
+        let prefix = self.prefix();
         assert!(self.iter().skip(1).all(|fence| fence.starts_with(prefix)));
         let heads: Vec<_> =
             self.iter().skip(1).map(|fence| key_head(fence, self.prefix_len)).collect();

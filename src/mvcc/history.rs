@@ -47,21 +47,19 @@ struct PageUsage {
 
 impl PageUsage {
     fn remove(&mut self, record: &Record) {
-        self.used = self.used.saturating_sub(record.page_bytes());
-        self.gaps = self.gaps.saturating_add(record.page_bytes());
+        self.used = self.used.checked_sub(record.page_bytes()).expect("the record was counted");
+        self.gaps += record.page_bytes();
     }
 
     /// Returns whether there are gaps, and they take at least `1 / divisor` of the space.
     fn has_gaps(self, divisor: usize) -> bool {
-        self.gaps > 0 && self.gaps.saturating_mul(divisor) >= self.used.saturating_add(self.gaps)
+        self.gaps > 0 && self.gaps * divisor >= self.used + self.gaps
     }
 }
 
 /// The result of [`MvccHistory::remove`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RecordRemoval {
-    /// Whether the record was in the history.
-    pub(super) found: bool,
     /// Whether a block was copied, which takes about ten times as long as the removal itself.
     pub(super) copied: bool,
     /// The id of the block if it needs [`MvccHistory::repack`], because its records use at most
@@ -103,8 +101,12 @@ pub(super) struct MvccHistory {
 impl MvccHistory {
     /// Adds the newest record. Its position must be after all others.
     pub(super) fn push(&mut self, record: Record) {
-        self.len = self.len.saturating_add(1);
-        self.tail_usage.used = self.tail_usage.used.saturating_add(record.page_bytes());
+        debug_assert!(
+            self.tail.last().is_none_or(|last| last.position() < record.position()),
+            "the positions of the history ascend"
+        );
+        self.len += 1;
+        self.tail_usage.used += record.page_bytes();
         self.tail.push(record);
         if self.tail.len() >= BLOCK_RECORDS {
             self.seal_tail();
@@ -136,12 +138,12 @@ impl MvccHistory {
             |records: &[Record]| records.partition_point(|it| it.position() < first);
         for block in self.blocks.range(block_id..).map(|(_, block)| block) {
             let begin = index_of_first(&block.records);
-            let end = begin.saturating_add(max).min(block.records.len());
+            let end = (begin + max).min(block.records.len());
             if begin < end {
                 return HistoryChunk::Block(Arc::clone(block), begin..end);
             }
         }
-        let tail = self.tail.get(index_of_first(&self.tail)..).unwrap_or_default();
+        let tail = &self.tail[index_of_first(&self.tail)..];
         HistoryChunk::Tail(tail.iter().take(max).cloned().collect())
     }
 
@@ -151,7 +153,7 @@ impl MvccHistory {
         let blocks = self.blocks.range(block_id..).map(|(_, block)| block.records.as_slice());
         blocks.chain(std::iter::once(self.tail.as_slice())).flat_map(move |records| {
             let before = records.partition_point(|record| record.position() < first);
-            records.get(before..).unwrap_or_default()
+            &records[before..]
         })
     }
 
@@ -163,31 +165,31 @@ impl MvccHistory {
         self.blocks.range(..=position).next_back().map(|(id, _)| *id)
     }
 
-    /// Removes a record. The cost depends on the size of its block.
+    /// Removes a record, which must be in the history. The cost depends on the size of its block.
     pub(super) fn remove(&mut self, record: &Record) -> RecordRemoval {
+        self.len -= 1;
         let Some(block_id) = self.block_of(record.position()) else {
-            let found = remove_record(&mut self.tail, &mut self.tail_usage, record);
-            self.len = self.len.saturating_sub(usize::from(found));
+            remove_record(&mut self.tail, &mut self.tail_usage, record);
+
             let has_gaps = self.tail_usage.gaps >= MAX_TAIL_GAP_BYTES;
             let sparse_block = has_gaps.then(|| self.seal_tail()).flatten();
-            return RecordRemoval { found, copied: false, sparse_block };
+            return RecordRemoval { copied: false, sparse_block };
         };
-        let Some(block) = self.blocks.get_mut(&block_id) else { return RecordRemoval::default() };
+        let block = self.blocks.get_mut(&block_id).expect("the id is that of a block");
         let is_shared = Arc::get_mut(block).is_none();
         let block = Arc::make_mut(block);
-        let found = remove_record(&mut block.records, &mut block.usage, record);
+        remove_record(&mut block.records, &mut block.usage, record);
         let remaining = block.records.len();
-        if remaining.saturating_mul(2) <= block.records.capacity() {
+        if remaining * 2 <= block.records.capacity() {
             block.records.shrink_to_fit();
         }
         let is_sparse = remaining > 0 && block.usage.has_gaps(2);
-        self.len = self.len.saturating_sub(usize::from(found));
-        // If no record was removed, the block was already checked at this length.
-        if found && remaining.is_multiple_of(MERGE_CHECK_INTERVAL) && !is_sparse {
+
+        if remaining.is_multiple_of(MERGE_CHECK_INTERVAL) && !is_sparse {
             let copied = self.merge_with_neighbor(block_id, remaining);
-            return RecordRemoval { found, copied: is_shared || copied, sparse_block: None };
+            return RecordRemoval { copied: is_shared || copied, sparse_block: None };
         }
-        RecordRemoval { found, copied: is_shared, sparse_block: is_sparse.then_some(block_id) }
+        RecordRemoval { copied: is_shared, sparse_block: is_sparse.then_some(block_id) }
     }
 
     /// Copies some records of a block into `pages`, starting at position `from`.
@@ -205,13 +207,13 @@ impl MvccHistory {
         let Some(block) = self.blocks.get_mut(&block_id) else { return RepackStep::default() };
         let block = Arc::make_mut(block);
         let begin = block.records.partition_point(|record| record.position() < from);
-        let end = begin.saturating_add(REPACK_RECORDS).min(block.records.len());
+        let end = (begin + REPACK_RECORDS).min(block.records.len());
         if begin == 0 {
             // Records of several blocks would keep each other's page in memory.
             *pages = RecordPages::default();
         }
-        pages.expect_copies_of(block.records.get(begin..).unwrap_or_default());
-        let records = block.records.get_mut(begin..end).unwrap_or_default();
+        pages.expect_copies_of(&block.records[begin..]);
+        let records = &mut block.records[begin..end];
         for record in &mut *records {
             let copy = pages.copy(record);
             if relocate(record, copy.clone()) {
@@ -239,8 +241,8 @@ impl MvccHistory {
     pub(super) fn find_fragmented(&self, from: Position, max_blocks: usize) -> FragmentationScan {
         let mut scan = FragmentationScan::default();
         for (block_id, block) in self.blocks.range(from..).take(max_blocks) {
-            scan.examined = scan.examined.saturating_add(1);
-            scan.next = Some((block_id.0, block_id.1.saturating_add(1)));
+            scan.examined += 1;
+            scan.next = Some((block_id.0, block_id.1 + 1));
             if block.usage.has_gaps(8) {
                 scan.found = Some(*block_id);
                 break;
@@ -257,7 +259,7 @@ impl MvccHistory {
             self.blocks.remove(&block_id);
             return false;
         }
-        let fits = |other: &HistoryBlock| other.records.len().saturating_add(len) <= BLOCK_RECORDS;
+        let fits = |other: &HistoryBlock| other.records.len() + len <= BLOCK_RECORDS;
         let before = self.blocks.range(..block_id).next_back().filter(|(_, block)| fits(block));
         let pair = before.map(|(before, _)| (*before, block_id)).or_else(|| {
             let (after, _) =
@@ -265,12 +267,12 @@ impl MvccHistory {
             Some((block_id, *after))
         });
         let Some((left, right)) = pair else { return false };
-        let Some(right) = self.blocks.remove(&right) else { return false };
-        let Some(left) = self.blocks.get_mut(&left) else { return false };
+        let right = self.blocks.remove(&right).expect("the id is that of a block");
+        let left = self.blocks.get_mut(&left).expect("the id is that of a block");
         let (left, right) = (Arc::make_mut(left), Arc::unwrap_or_clone(right));
         left.records.extend(right.records);
-        left.usage.used = left.usage.used.saturating_add(right.usage.used);
-        left.usage.gaps = left.usage.gaps.saturating_add(right.usage.gaps);
+        left.usage.used += right.usage.used;
+        left.usage.gaps += right.usage.gaps;
         true
     }
 
@@ -278,7 +280,7 @@ impl MvccHistory {
     pub(super) fn pin(&self, upto: Revision) -> PinnedRecords {
         let before_end = |records: &[Record]| {
             let end = records.partition_point(|record| record.main() <= upto);
-            records.get(..end).unwrap_or_default().to_vec()
+            records[..end].to_vec()
         };
         let blocks = self.blocks.range(..=(upto, u32::MAX)).map(|(_, block)| block);
         let mut blocks: Vec<_> = blocks.cloned().collect();
@@ -302,18 +304,18 @@ pub(super) enum HistoryChunk {
 impl HistoryChunk {
     pub(super) fn records(&self) -> &[Record] {
         match self {
-            Self::Block(block, span) => block.records.get(span.clone()).unwrap_or_default(),
+            Self::Block(block, span) => &block.records[span.clone()],
             Self::Tail(records) => records,
         }
     }
 }
 
-/// Removes a record from a list and returns whether it was there.
+/// Removes a record from a list.
 ///
 /// Compares pointers, so that the other records are not fetched from memory.
-fn remove_record(records: &mut Vec<Record>, usage: &mut PageUsage, record: &Record) -> bool {
+fn remove_record(records: &mut Vec<Record>, usage: &mut PageUsage, record: &Record) {
     let index = records.iter().position(|other| other.ptr_eq(record));
-    index.map(|index| usage.remove(&records.remove(index))).is_some()
+    usage.remove(&records.remove(index.expect("the history has the records of the index")));
 }
 
 /// The records of the history at one moment.
@@ -326,7 +328,7 @@ pub(super) struct PinnedRecords {
 impl PinnedRecords {
     pub(super) fn len(&self) -> usize {
         let in_blocks: usize = self.blocks.iter().map(|block| block.records.len()).sum();
-        in_blocks.saturating_add(self.tail.len())
+        in_blocks + self.tail.len()
     }
 
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &Record> {

@@ -48,6 +48,7 @@ pub(super) struct KeyIndex {
 }
 
 /// The error of a walk during which the whole tree was replaced.
+#[derive(Debug)]
 pub(super) struct IndexReplaced;
 
 /// The range, starting point and direction of a walk over the leaves, see [`KeyIndex::walk`].
@@ -123,20 +124,20 @@ impl KeyIndex {
 
     pub(super) fn get(&self, key: &[u8], at: Revision) -> Option<Record> {
         let tree = self.tree.read();
-        tree.leaf_of(key)?.read().get(key, at).cloned()
+        tree.leaf_of(key).read().get(key, at).cloned()
     }
 
     /// Returns up to `max` versions of `key`, from position `first` to revision `last`.
     pub(super) fn versions(
         &self,
         key: &[u8],
-        (first, last): (Position, Revision),
+        first: Position,
+        last: Revision,
         max: usize,
     ) -> Vec<Record> {
         let tree = self.tree.read();
-        let Some(leaf) = tree.leaf_of(key) else { return Vec::new() };
-        let leaf = leaf.read();
-        let slot = leaf.find(key).ok().and_then(|at| leaf.slot(at));
+        let leaf = tree.leaf_of(key).read();
+        let slot = leaf.find(key).ok().map(|at| leaf.slot(at));
         let versions = slot.into_iter().flat_map(|slot| slot.versions(first));
         versions.take_while(|record| record.main() <= last).take(max).cloned().collect()
     }
@@ -190,7 +191,7 @@ impl KeyIndex {
     ) -> Result<Vec<Record>, IndexReplaced> {
         let mut found = Vec::new();
         self.walk(span, at, &mut |leaf: &Leaf, slots: Range<usize>| {
-            let left = max.saturating_sub(found.len());
+            let left = max - found.len();
             found.extend(leaf.live_records(slots, at).take(left).cloned());
             if found.len() < max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
@@ -219,11 +220,10 @@ impl KeyIndex {
     ) -> (Record, Option<Record>) {
         let tree = self.tree.read();
         let (record, before, fits) = tree.update_leaf(key, |leaf| {
-            let Some(leaf) = leaf else { return ((build(None), None, false), None) };
             // Readers can use the leaf while the record is allocated and filled.
             let leaf = leaf.upgradable_read();
             let found = leaf.find(key);
-            let slot = found.ok().and_then(|at| leaf.slot(at));
+            let slot = found.ok().map(|at| leaf.slot(at));
             let before = slot.and_then(KeyVersions::newest_live).cloned();
             let record = build(before.as_ref());
             if found.is_err() && leaf.is_full() {
@@ -237,8 +237,9 @@ impl KeyIndex {
             let mut tree = self.tree.write();
             tree.split(key);
             tree.update_leaf(key, |leaf| {
-                let put = |leaf: &mut Leaf| leaf.put(leaf.find(key), record.clone());
-                ((), leaf.and_then(|leaf| put(&mut leaf.write())))
+                let mut leaf = leaf.write();
+                let found = leaf.find(key);
+                ((), leaf.put(found, record.clone()))
             });
         }
         (record, before)
@@ -247,8 +248,8 @@ impl KeyIndex {
     /// Returns the newest version of `key`, which can be a tombstone.
     pub(super) fn newest(&self, key: &[u8]) -> Option<Record> {
         let tree = self.tree.read();
-        let leaf = tree.leaf_of(key)?.read();
-        leaf.slot(leaf.find(key).ok()?).map(|slot| slot.newest().clone())
+        let leaf = tree.leaf_of(key).read();
+        Some(leaf.slot(leaf.find(key).ok()?).newest().clone())
     }
 
     /// Adds an existing record. Returns the previous version if the key was live.
@@ -265,9 +266,7 @@ impl KeyIndex {
     /// Removes a record from the history.
     pub(super) fn remove_from_history(&self, record: &Record) -> RecordRemoval {
         let removed = self.history.write().remove(record);
-        if removed.found {
-            self.sizes.remove(record);
-        }
+        self.sizes.remove(record);
         removed
     }
 
@@ -278,7 +277,7 @@ impl KeyIndex {
 
     /// Sets the compacted revision. From now on, reads before it fail.
     pub(super) fn set_compacted(&self, revision: Option<Revision>) {
-        let stored = revision.map_or(0, |revision| revision.get().saturating_add(1));
+        let stored = revision.map_or(0, |revision| revision.get() + 1);
         self.compacted.store(stored, Ordering::Release);
     }
 
@@ -288,16 +287,16 @@ impl KeyIndex {
     pub(super) fn compact(
         &self,
         key: &[u8],
-        (upto, at): (Revision, Revision),
+        upto: Revision,
+        at: Revision,
         dropped: &mut Vec<Record>,
     ) {
         let is_sparse = {
             let tree = self.tree.read();
-            let Some(leaf) = tree.leaf_of(key) else { return };
-            let mut leaf = leaf.write();
+            let mut leaf = tree.leaf_of(key).write();
             let Ok(slot_index) = leaf.find(key) else { return };
             let before = leaf.len();
-            leaf.compact(slot_index, (upto, at), dropped);
+            leaf.compact(slot_index, upto, at, dropped);
             // Retry the merge after every fourth removal: the neighbors may have no room at first.
             leaf.len() < before && leaf.len() <= SPARSE_SLOTS && leaf.len().is_multiple_of(4)
         };
@@ -309,7 +308,7 @@ impl KeyIndex {
     /// Replaces `old` by its copy `new`. Returns false if `old` is not in the index.
     pub(super) fn relocate(&self, old: &Record, new: Record) -> bool {
         let tree = self.tree.read();
-        tree.leaf_of(old.key()).is_some_and(|leaf| leaf.write().relocate(old, new))
+        tree.leaf_of(old.key()).write().relocate(old, new)
     }
 
     /// Exchanges the contents of two indexes. Readers see either the old or the new content.
@@ -327,7 +326,7 @@ impl KeyIndex {
         let mut tree = std::mem::take(&mut *other.tree.write());
         let (published, compacted) = (other.published(), other.compacted());
         let mut own_tree = self.tree.write();
-        tree.epoch = own_tree.epoch.saturating_add(1);
+        tree.epoch = own_tree.epoch + 1;
         std::mem::swap(&mut *own_tree, &mut tree);
         // Change the bounds under the tree lock, so that a reader of the new tree also sees them.
         other.publish(self.published());

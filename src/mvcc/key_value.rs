@@ -41,7 +41,8 @@ impl KeyValue {
 
     /// Hides the first bytes of the key. The key must start with `prefix`.
     pub(crate) fn without_prefix(mut self, prefix: &[u8]) -> Self {
-        self.hidden_prefix_len = u32::try_from(prefix.len()).unwrap_or(u32::MAX);
+        debug_assert!(self.record.key().starts_with(prefix), "a scope sees only its own keys");
+        self.hidden_prefix_len = u32::try_from(prefix.len()).expect("a key is shorter than 4 GiB");
         self
     }
 
@@ -60,8 +61,7 @@ impl KeyValue {
     /// # }
     /// ```
     pub fn key(&self) -> &[u8] {
-        let hidden = usize::try_from(self.hidden_prefix_len).unwrap_or(usize::MAX);
-        self.record.key().get(hidden..).unwrap_or_default()
+        &self.record.key()[self.hidden_prefix_len as usize..]
     }
 
     /// Returns the value. Empty for a deletion, and if the read requested only keys.

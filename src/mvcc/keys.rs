@@ -63,9 +63,8 @@ impl KeyRange {
             return Self::all();
         }
         // To get the end of the range, increment the last byte that is not 0xff, and drop the rest.
-        let index = start.iter().rposition(|&byte| byte != 0xff);
-        let end = match index.and_then(|at| start.get(..=at)).and_then(<[u8]>::split_last) {
-            Some((last, head)) => [head, &[last.saturating_add(1)]].concat().into(),
+        let end = match start.iter().rposition(|&byte| byte != 0xff) {
+            Some(at) => [&start[..at], &[start[at] + 1]].concat().into(),
             None => Bytes::from_static(MIN_KEY),
         };
         Self { start, end }

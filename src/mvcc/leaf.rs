@@ -178,7 +178,8 @@ impl Leaf {
     ///
     /// `prefix_len` is the length of the common prefix of the leaf's fence keys.
     pub(super) fn from_keys(prefix_len: usize, keys: Vec<RestoredKey>) -> Self {
-        let mut leaf = Self { prefix_len, len: keys.len().min(LEAF_SLOTS), ..Self::new() };
+        assert!(keys.len() <= LEAF_SLOTS, "the keys fit into one leaf");
+        let mut leaf = Self { prefix_len, len: keys.len(), ..Self::new() };
         for ((at, slot), key) in leaf.slots.iter_mut().enumerate().zip(keys) {
             *slot = Some(KeySlot::new(key.newest));
             leaf.older.set(at, key.older);
@@ -215,59 +216,46 @@ impl Leaf {
     /// The key must lie between the fence keys of the leaf.
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let head = key_head(key, self.prefix_len);
-        let heads = self.heads.get(..self.len).unwrap_or_default();
+        let heads = &self.heads[..self.len];
         let from = heads.partition_point(|&other| other < head);
         let same_head = heads.iter().skip(from).take_while(|&&other| other == head).count();
-        let run = self.slots.get(from..from.saturating_add(same_head)).unwrap_or_default();
+        let run = &self.slots[from..from + same_head];
         run.binary_search_by(|slot| slot.as_ref().map(|slot| slot.newest.key()).cmp(&Some(key)))
-            .map(|at| from.saturating_add(at))
-            .map_err(|at| from.saturating_add(at))
+            .map(|at| from + at)
+            .map_err(|at| from + at)
     }
 
-    pub(super) fn slot(&self, at: usize) -> Option<KeyVersions<'_>> {
-        let slot = self.slots.get(at)?.as_ref()?;
-        Some(KeyVersions { slot, older: &self.older, at })
+    pub(super) fn slot(&self, at: usize) -> KeyVersions<'_> {
+        let slot = self.slots[at].as_ref().expect("the slot is used");
+        KeyVersions { slot, older: &self.older, at }
     }
 
     fn slots(&self, span: Range<usize>) -> impl DoubleEndedIterator<Item = KeyVersions<'_>> {
-        span.filter_map(move |at| self.slot(at))
+        span.map(move |at| self.slot(at))
     }
 
     /// Inserts a slot and moves the ones after it. The leaf must not be full.
     fn insert(&mut self, at: usize, slot: KeySlot) {
-        let room = at..self.len.saturating_add(1);
-        if let (Some(heads), Some(slots)) =
-            (self.heads.get_mut(room.clone()), self.slots.get_mut(room))
-        {
-            heads.rotate_right(1);
-            slots.rotate_right(1);
-            self.older.insert_slot(at);
-            self.len = self.len.saturating_add(1);
-        }
-        if let (Some(head_of), Some(empty)) = (self.heads.get_mut(at), self.slots.get_mut(at)) {
-            *head_of = key_head(slot.newest.key(), self.prefix_len);
-            *empty = Some(slot);
-        }
+        assert!(!self.is_full(), "a full leaf is split before an insert");
+        self.heads[at..=self.len].rotate_right(1);
+        self.slots[at..=self.len].rotate_right(1);
+        self.older.insert_slot(at);
+        self.len += 1;
+        self.heads[at] = key_head(slot.newest.key(), self.prefix_len);
+        self.slots[at] = Some(slot);
     }
 
     /// Removes a slot without older versions, and closes the gap.
     fn remove(&mut self, at: usize) {
-        let rest = at..self.len;
-        if let (Some(heads), Some(slots)) =
-            (self.heads.get_mut(rest.clone()), self.slots.get_mut(rest))
-        {
-            heads.rotate_left(1);
-            slots.rotate_left(1);
-            self.older.remove_slot(at);
-            if let Some(last) = slots.last_mut() {
-                *last = None;
-                self.len = self.len.saturating_sub(1);
-            }
-        }
+        self.heads[at..self.len].rotate_left(1);
+        self.slots[at..self.len].rotate_left(1);
+        self.older.remove_slot(at);
+        self.len -= 1;
+        self.slots[self.len] = None;
     }
 
     pub(super) fn get(&self, key: &[u8], at: Revision) -> Option<&Record> {
-        self.slot(self.find(key).ok()?)?.live_at(at)
+        self.slot(self.find(key).ok()?).live_at(at)
     }
 
     /// Adds a version at the index that [`Leaf::find`] returned for its key.
@@ -281,7 +269,11 @@ impl Leaf {
         let change = LivenessChange { revision: record.main(), is_live: !record.is_tombstone() };
         let was_live = match found {
             Ok(at) => {
-                let slot = self.slots.get_mut(at)?.as_mut()?;
+                let slot = self.slots[at].as_mut().expect("the slot is used");
+                debug_assert!(
+                    slot.newest.position() < record.position(),
+                    "the versions of a key ascend"
+                );
                 let before = std::mem::replace(slot, KeySlot::new(record));
                 self.older.push(at, before.newest);
                 before.tag.is_live()
@@ -326,10 +318,11 @@ impl Leaf {
     pub(super) fn compact(
         &mut self,
         slot_index: usize,
-        (upto, at): (Revision, Revision),
+        upto: Revision,
+        at: Revision,
         dropped: &mut Vec<Record>,
     ) {
-        let Some(Some(slot)) = self.slots.get(slot_index) else { return };
+        let slot = self.slots[slot_index].as_ref().expect("the slot is used");
         let is_discarded = |record: &Record| record.is_tombstone() && record.main() < at;
         let newest_is_old = slot.tag.main() <= upto.get();
         if let Some(older) = self.older.get(slot_index) {
@@ -337,7 +330,7 @@ impl Leaf {
             let last = old.checked_sub(1).and_then(|last| older.get(last));
             let superseded = match last {
                 _ if newest_is_old => old,
-                Some(last) if !is_discarded(last) => old.saturating_sub(1),
+                Some(last) if !is_discarded(last) => old - 1,
                 _ => old,
             };
             self.older.drain_front(slot_index, superseded, dropped);
@@ -352,7 +345,7 @@ impl Leaf {
     /// Replaces `old` by its copy `new`. Returns false if `old` is not in this leaf.
     pub(super) fn relocate(&mut self, old: &Record, new: Record) -> bool {
         let Ok(at) = self.find(old.key()) else { return false };
-        let Some(Some(slot)) = self.slots.get_mut(at) else { return false };
+        let slot = self.slots[at].as_mut().expect("the slot is used");
         let version = if slot.newest.ptr_eq(old) {
             Some(&mut slot.newest)
         } else {
@@ -381,13 +374,13 @@ impl Leaf {
 
     /// Moves slots between this leaf and `right`, the next one, until both have as many.
     pub(super) fn balance(&mut self, right: &mut Self) {
-        let half = self.len.saturating_add(right.len) / 2;
+        let half = (self.len + right.len) / 2;
         if self.len > half {
             let mut moved = self.split_off(half);
             moved.append_from(right, 0);
             *right = moved;
         } else {
-            let rest = right.split_off(half.saturating_sub(self.len));
+            let rest = right.split_off(half - self.len);
             self.append_from(right, 0);
             *right = rest;
         }
@@ -400,10 +393,10 @@ impl Leaf {
 
     /// Moves the slots of `other` from index `from` on to the end of this leaf. They must fit.
     fn append_from(&mut self, other: &mut Self, from: usize) {
-        let taken = other.slots.get_mut(from..other.len).unwrap_or_default();
-        let room = self.slots.get_mut(self.len..).unwrap_or_default();
+        let taken = &mut other.slots[from..other.len];
+        let room = &mut self.slots[self.len..self.len + taken.len()];
         other.older.move_to(from, &mut self.older, self.len);
-        self.len = self.len.saturating_add(taken.len());
+        self.len += taken.len();
         other.len = from;
         for (to, from) in room.iter_mut().zip(taken) {
             *to = from.take();
@@ -430,11 +423,12 @@ impl Leaf {
     }
 
     pub(super) fn first_key(&self) -> Option<&[u8]> {
-        self.slot(0).map(KeyVersions::key)
+        (self.len > 0).then(|| self.slot(0).key())
     }
 
-    pub(super) fn last_key(&self) -> Option<&[u8]> {
-        self.slot(self.len.checked_sub(1)?).map(KeyVersions::key)
+    /// Returns the last key. The leaf must not be empty.
+    pub(super) fn last_key(&self) -> &[u8] {
+        self.slot(self.len - 1).key()
     }
 }
 

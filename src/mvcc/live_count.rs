@@ -33,11 +33,10 @@ impl LiveCount {
 
     /// Returns the sum of several counts. No writer may change them meanwhile.
     pub(super) fn sum<'a>(counts: impl IntoIterator<Item = &'a Self>) -> Self {
-        let (live, last_change) =
-            counts.into_iter().fold((0_usize, 0), |(live, last_change), count| {
-                let (more, at) = count.load();
-                (live.saturating_add(more), at.max(last_change))
-            });
+        let (live, last_change) = counts.into_iter().fold((0, 0), |(live, last_change), count| {
+            let (more, at) = count.load();
+            (live + more, at.max(last_change))
+        });
         Self::new(live, last_change)
     }
 
@@ -56,7 +55,11 @@ impl LiveCount {
     /// Adds a change to the count. Only the single writer calls this, so no update is lost.
     pub(super) fn apply(&self, change: LivenessChange) {
         let live = self.live.load(Relaxed);
-        let live = if change.is_live { live.saturating_add(1) } else { live.saturating_sub(1) };
+        let live = if change.is_live {
+            live + 1
+        } else {
+            live.checked_sub(1).expect("the deleted key was counted")
+        };
         self.last_change.store(change.revision.get(), Relaxed);
         self.live.store(live, Release);
     }

@@ -244,6 +244,10 @@ impl Mvcc {
 
     /// Makes everything written so far readable.
     pub fn publish(&mut self) {
+        debug_assert!(
+            self.index.published() <= self.revision,
+            "the published revision never decreases"
+        );
         self.index.publish(self.revision);
     }
 
@@ -267,7 +271,7 @@ impl Mvcc {
 
     /// Adds a new record to the history. The index must contain the record already.
     fn push(&mut self, record: Record) {
-        self.written = self.written.saturating_add(1);
+        self.written += 1;
         self.index.push_to_history(record);
     }
 
@@ -278,7 +282,7 @@ impl Mvcc {
 
     /// Returns the total size of the newest records of all live keys, in bytes.
     pub fn live_bytes(&self) -> u64 {
-        to_u64(self.index.sizes.live())
+        self.index.sizes.live() as u64
     }
 
     /// Returns the size of all records that only reads of past revisions need, in bytes.
@@ -286,13 +290,13 @@ impl Mvcc {
     /// Compacted records do not count, because no new read can see them.
     pub fn history_bytes(&self) -> u64 {
         let sizes = &self.index.sizes;
-        to_u64(sizes.readable().saturating_sub(sizes.live()))
+        sizes.readable().checked_sub(sizes.live()).expect("live keys are readable") as u64
     }
 
     /// Returns the size of the compacted records that are not garbage collected yet, in bytes.
     pub fn garbage_bytes(&self) -> u64 {
         let sizes = &self.index.sizes;
-        to_u64(sizes.all().saturating_sub(sizes.readable()))
+        (sizes.all() - sizes.readable()) as u64
     }
 
     /// Returns the oldest revision that can stay readable if the history has at most `bytes`.
@@ -338,10 +342,6 @@ impl Mvcc {
         std::mem::swap(self, &mut old);
         old
     }
-}
-
-fn to_u64(bytes: usize) -> u64 {
-    u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
 impl Default for Mvcc {

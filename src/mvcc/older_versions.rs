@@ -42,46 +42,38 @@ pub(super) enum VersionQueue {
 
 /// Returns a word with the lowest `count` bits set.
 fn mask(count: usize) -> u64 {
-    u32::try_from(count)
-        .ok()
-        .and_then(|count| 1_u64.checked_shl(count))
-        .unwrap_or(0)
-        .wrapping_sub(1)
+    if count < 64 { (1 << count) - 1 } else { u64::MAX }
 }
 
 impl OlderVersions {
     /// Returns the index in `items` for a slot: the number of set bits before its own.
     fn index_of(&self, slot: usize) -> Result<usize, usize> {
-        let before = (self.slots & mask(slot)).count_ones();
-        let at = usize::try_from(before).unwrap_or(usize::MAX);
-        let has_versions = self.slots & !mask(slot) & mask(slot.saturating_add(1)) != 0;
+        let at = (self.slots & mask(slot)).count_ones() as usize;
+        let has_versions = self.slots & !mask(slot) & mask(slot + 1) != 0;
         if has_versions { Ok(at) } else { Err(at) }
     }
 
     pub(super) fn get(&self, slot: usize) -> Option<&KeyHistory> {
-        self.items.get(self.index_of(slot).ok()?)
+        Some(&self.items[self.index_of(slot).ok()?])
     }
 
     pub(super) fn get_mut(&mut self, slot: usize) -> Option<&mut KeyHistory> {
         let at = self.index_of(slot).ok()?;
-        self.items.get_mut(at)
+        Some(&mut self.items[at])
     }
 
     /// Adds a version, which is newer than the others of its key.
     pub(super) fn push(&mut self, slot: usize, record: Record) {
         match self.index_of(slot) {
-            Ok(at) => {
-                if let Some(item) = self.items.get_mut(at) {
-                    item.push(record);
-                }
-            }
+            Ok(at) => self.items[at].push(record),
             Err(at) => self.insert(slot, at, KeyHistory::One(record)),
         }
     }
 
     /// Sets the versions of a slot that has none.
     pub(super) fn set(&mut self, slot: usize, versions: Option<KeyHistory>) {
-        if let (Err(at), Some(versions)) = (self.index_of(slot), versions) {
+        if let Some(versions) = versions {
+            let at = self.index_of(slot).expect_err("the slot has no older versions");
             self.insert(slot, at, versions);
         }
     }
@@ -91,18 +83,18 @@ impl OlderVersions {
             self.items.reserve_exact(GROWTH);
         }
         self.items.insert(at, item);
-        self.slots |= mask(slot.saturating_add(1)) & !mask(slot);
+        self.slots |= mask(slot + 1) & !mask(slot);
     }
 
     /// Removes and returns the versions of a slot.
-    fn take(&mut self, slot: usize) -> Option<KeyHistory> {
-        let at = self.index_of(slot).ok()?;
-        self.slots &= !mask(slot.saturating_add(1)) | mask(slot);
+    fn take(&mut self, slot: usize) -> KeyHistory {
+        let at = self.index_of(slot).expect("the slot has older versions");
+        self.slots &= !mask(slot + 1) | mask(slot);
         let item = self.items.remove(at);
-        if self.items.len().saturating_mul(2) <= self.items.capacity() {
+        if self.items.len() * 2 <= self.items.capacity() {
             self.shrink();
         }
-        Some(item)
+        item
     }
 
     fn shrink(&mut self) {
@@ -116,9 +108,8 @@ impl OlderVersions {
             return item.drain_front(count, taken);
         }
         match self.take(slot) {
-            Some(KeyHistory::One(record)) => taken.push(record),
-            Some(KeyHistory::Several(mut queue)) => queue.drain_front(count, taken),
-            None => {}
+            KeyHistory::One(record) => taken.push(record),
+            KeyHistory::Several(mut queue) => queue.drain_front(count, taken),
         }
     }
 
@@ -130,6 +121,7 @@ impl OlderVersions {
 
     /// Removes a slot, which has no older versions, and moves the ones after it.
     pub(super) fn remove_slot(&mut self, slot: usize) {
+        assert!(self.index_of(slot).is_err(), "a removed slot has no older versions");
         let before = self.slots & mask(slot);
         self.slots = before | (self.slots & !mask(slot)) >> 1;
     }
@@ -137,13 +129,14 @@ impl OlderVersions {
     /// Moves the versions of the slots from `from` on to `target`, where they start at slot `to`.
     pub(super) fn move_to(&mut self, from: usize, target: &mut Self, to: usize) {
         let (Ok(at) | Err(at)) = self.index_of(from);
-        let moved = (self.slots & !mask(from)).checked_shr(u32::try_from(from).unwrap_or(u32::MAX));
-        let moved = u32::try_from(to).ok().and_then(|to| moved.unwrap_or(0).checked_shl(to));
+        // If nothing moves, `from` and `to` can be 64, which is no valid shift.
+        if at < self.items.len() {
+            target.slots |= self.slots >> from << to;
+        }
         self.slots &= mask(from);
-        target.slots |= moved.unwrap_or(0);
-        let count = target.items.len().saturating_add(self.items.len().saturating_sub(at));
+        let count = target.items.len() + self.items.len() - at;
         let capacity = count.next_multiple_of(GROWTH);
-        target.items.reserve_exact(capacity.saturating_sub(target.items.len()));
+        target.items.reserve_exact(capacity - target.items.len());
         target.items.extend(self.items.drain(at..));
         self.shrink();
     }
@@ -162,7 +155,7 @@ impl KeyHistory {
 
     pub(super) fn len(&self) -> usize {
         let (front, back) = self.slices();
-        front.len().saturating_add(back.len())
+        front.len() + back.len()
     }
 
     pub(super) fn get(&self, at: usize) -> Option<&Record> {
@@ -183,19 +176,14 @@ impl KeyHistory {
     pub(super) fn partition_point(&self, old: impl Fn(&Record) -> bool) -> usize {
         let (front, back) = self.slices();
         let in_front = front.partition_point(&old);
-        if in_front < front.len() {
-            in_front
-        } else {
-            in_front.saturating_add(back.partition_point(old))
-        }
+        if in_front < front.len() { in_front } else { in_front + back.partition_point(old) }
     }
 
-    /// Returns all versions except the first `skipped`.
+    /// Returns all versions except the first `skipped`. There must be at least that many.
     pub(super) fn iter_from(&self, skipped: usize) -> impl Iterator<Item = &Record> {
         let (front, back) = self.slices();
-        let back_skipped = skipped.saturating_sub(front.len());
-        let front = front.get(skipped..).unwrap_or_default();
-        front.iter().chain(back.get(back_skipped..).unwrap_or_default())
+        let in_front = skipped.min(front.len());
+        front[in_front..].iter().chain(&back[skipped - in_front..])
     }
 
     pub(super) fn push(&mut self, record: Record) {
@@ -210,7 +198,7 @@ impl KeyHistory {
 
     /// Moves the first `count` versions to `taken`. At least one must remain.
     fn drain_front(&mut self, count: usize, taken: &mut Vec<Record>) {
-        let Self::Several(queue) = self else { return };
+        let Self::Several(queue) = self else { unreachable!("one version cannot be split") };
         queue.drain_front(count, taken);
         if let VersionQueue::Inline(inline) = &mut **queue
             && inline.len() == 1
@@ -243,7 +231,7 @@ impl VersionQueue {
                     *self = Self::Inline(queue.drain(..).collect());
                 } else if queue.len() <= queue.capacity() / 4 {
                     // Keep some spare capacity, so that the next push does not reallocate.
-                    queue.shrink_to(queue.len().saturating_mul(2));
+                    queue.shrink_to(queue.len() * 2);
                 }
             }
         }

@@ -108,11 +108,9 @@ impl BitSet {
     fn insert(&mut self, index: usize) {
         let word = index / 64;
         if self.words.len() <= word {
-            self.words.resize(word.saturating_add(1), 0);
+            self.words.resize(word + 1, 0);
         }
-        if let Some(word) = self.words.get_mut(word) {
-            *word |= 1 << (index % 64);
-        }
+        self.words[word] |= 1 << (index % 64);
     }
 
     fn contains(&self, index: usize) -> bool {

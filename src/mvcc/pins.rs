@@ -52,7 +52,7 @@ impl RevisionPins {
         let goal = first.into_iter().chain(watched).fold(compacted, Revision::min);
         // Store the bound while the pins are locked. A pin that is created afterwards cannot be
         // before the bound, because it cannot be before the compacted revision.
-        self.gc_bound.fetch_max(goal.get().saturating_add(1), Ordering::AcqRel);
+        self.gc_bound.fetch_max(goal.get() + 1, Ordering::AcqRel);
         goal
     }
 
@@ -65,7 +65,7 @@ impl RevisionPins {
 
     /// Sets the GC bound for a store that has no garbage at or before `compacted`.
     pub(super) fn set_gc_bound(&self, compacted: Option<Revision>) {
-        let stored = compacted.map_or(0, |revision| revision.get().saturating_add(1));
+        let stored = compacted.map_or(0, |revision| revision.get() + 1);
         self.gc_bound.store(stored, Ordering::Release);
     }
 
@@ -83,7 +83,7 @@ impl RevisionPins {
     fn release(&self, revision: Revision) {
         let mut counts = self.counts.lock();
         if let Some(count) = counts.get_mut(&revision) {
-            *count = count.saturating_sub(1);
+            *count -= 1;
             if *count == 0 {
                 counts.remove(&revision);
             }
@@ -102,8 +102,7 @@ impl RevisionPin {
     pub(super) fn new(index: &Arc<KeyIndex>, at: Option<Revision>) -> Result<Self> {
         let mut counts = index.pins.counts.lock();
         let revision = index.resolve_revision(at)?;
-        let count = counts.entry(revision).or_default();
-        *count = count.saturating_add(1);
+        *counts.entry(revision).or_default() += 1;
         drop(counts);
         Ok(Self { index: Arc::clone(index), revision })
     }

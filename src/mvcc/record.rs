@@ -123,15 +123,15 @@ impl RecordPages {
         let pages = bytes.div_ceil(MAX_PACKED_BYTES).max(1);
         // The end of a page stays empty if the next record does not fit.
         let unused = if pages > 1 { LARGE_BYTES } else { 0 };
-        self.page_bytes = (bytes / pages).saturating_add(unused);
+        self.page_bytes = bytes / pages + unused;
     }
 
     /// Stores the concatenation of these parts. They are far shorter than 4 GiB.
     fn store(&mut self, parts: &[&[u8]]) -> Record {
-        let len = parts.iter().fold(0_usize, |len, part| len.saturating_add(part.len()));
+        let len: usize = parts.iter().map(|part| part.len()).sum();
         let mut own;
         let page = if len < LARGE_BYTES {
-            if self.page.capacity().saturating_sub(self.page.len()) < len {
+            if self.page.capacity() - self.page.len() < len {
                 self.page = AppendOnlyBytes::with_capacity(self.page_bytes);
             }
             &mut self.page
@@ -157,13 +157,9 @@ fn write_header(out: &mut BytesMut, tag: RecordTag, numbers: [u64; LEASE + 1]) {
     out.put_u8(0);
     out.put_u64_le(tag.0);
     let last = numbers.iter().rposition(|number| *number > 0);
-    let used = last.map_or(0, |last| last.saturating_add(1));
+    let used = last.map_or(0, |last| last + 1);
     numbers.iter().take(used).for_each(|number| number.encode_to(out));
-    // The numbers take at most 50 bytes.
-    let key_at = u8::try_from(out.len()).unwrap_or(u8::MAX);
-    if let Some(first) = out.first_mut() {
-        *first = key_at;
-    }
+    out[0] = u8::try_from(out.len()).expect("the numbers take at most 50 bytes");
 }
 
 impl Record {
@@ -183,7 +179,8 @@ impl Record {
     }
 
     /// Builds a tombstone: the record that marks a key as deleted.
-    pub fn tombstone(pages: &mut RecordPages, key: &[u8], (main, sub): Position) -> Self {
+    pub fn tombstone(pages: &mut RecordPages, key: &[u8], position: Position) -> Self {
+        let (main, sub) = position;
         let numbers = [key.len() as u64, 0, 0, u64::from(sub), 0];
         Self::store(pages, RecordTag::new(main, false), numbers, key, &[])
     }
@@ -217,16 +214,20 @@ impl Record {
         if u32::try_from(bytes.len()).is_err() {
             return Err("record is longer than 4 GiB");
         }
+        let malformed = "header of a record is malformed";
+        let key_at = usize::from(bytes[0]);
+        if !(NUMBERS_AT..=bytes.len()).contains(&key_at) {
+            return Err(malformed);
+        }
         let record = pages.store(&[bytes]);
         // Every record has exactly one encoding.
         let mut numbers = [0; LEASE + 1];
         numbers.iter_mut().zip(record.numbers()).for_each(|(to, number)| *to = number);
         write_header(&mut pages.header, record.tag(), numbers);
         if !bytes.starts_with(&pages.header) || u32::try_from(numbers[SUB]).is_err() {
-            return Err("header of a record is malformed");
+            return Err(malformed);
         }
-        let key_end = record.key_at().saturating_add(record.key_len());
-        if key_end > bytes.len() {
+        if numbers[KEY_LEN] > (bytes.len() - key_at) as u64 {
             return Err("key of a record is longer than the record");
         }
         if record.key().is_empty() {
@@ -235,7 +236,7 @@ impl Record {
         let (main, _) = record.position();
         let is_consistent = if record.is_tombstone() {
             let [_, age, updates, _, lease] = numbers;
-            (age, updates, lease) == (0, 0, 0) && key_end == bytes.len()
+            (age, updates, lease) == (0, 0, 0) && record.value().is_empty()
         } else {
             record.create_revision().get() > 1
                 && record.create_revision() <= main
@@ -250,7 +251,7 @@ impl Record {
     /// Returns the size that counts toward the quota, in bytes.
     pub(super) fn size(&self) -> usize {
         let metadata_bytes = self.key_at();
-        self.as_bytes().len().saturating_sub(metadata_bytes).saturating_add(OVERHEAD_BYTES)
+        self.as_bytes().len() - metadata_bytes + OVERHEAD_BYTES
     }
 
     /// Returns the size that the record takes in a shared page, or 0 if it has its own allocation.
@@ -259,12 +260,12 @@ impl Record {
     }
 
     fn key_at(&self) -> usize {
-        self.as_bytes().first().map_or(0, |at| usize::from(*at))
+        usize::from(self.as_bytes()[0])
     }
 
     /// Returns the numbers of variable length that are not omitted.
     fn numbers(&self) -> impl Iterator<Item = u64> {
-        let bytes = self.as_bytes().get(NUMBERS_AT..self.key_at()).unwrap_or_default();
+        let bytes = &self.as_bytes()[NUMBERS_AT..self.key_at()];
         bytes.split_inclusive(|byte| byte & 0x80 == 0).map(|bytes| {
             bytes.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f))
         })
@@ -276,22 +277,20 @@ impl Record {
     }
 
     pub(super) fn tag(&self) -> RecordTag {
-        let field = self.as_bytes().get(TAG_AT..).and_then(<[u8]>::first_chunk);
-        RecordTag(field.map_or(0, |bytes| u64::from_le_bytes(*bytes)))
+        let field = self.as_bytes()[TAG_AT..].first_chunk().expect("a record has a header");
+        RecordTag(u64::from_le_bytes(*field))
     }
 
     fn key_len(&self) -> usize {
-        usize::try_from(self.number(KEY_LEN)).unwrap_or(usize::MAX)
+        usize::try_from(self.number(KEY_LEN)).expect("the key is inside the record")
     }
 
     pub fn key(&self) -> &[u8] {
-        let rest = self.as_bytes().get(self.key_at()..).unwrap_or_default();
-        rest.get(..self.key_len()).unwrap_or_default()
+        &self.as_bytes()[self.key_at()..][..self.key_len()]
     }
 
     pub fn value(&self) -> &[u8] {
-        let value_at = self.key_at().saturating_add(self.key_len());
-        self.as_bytes().get(value_at..).unwrap_or_default()
+        &self.as_bytes()[self.key_at() + self.key_len()..]
     }
 
     pub fn main(&self) -> Revision {
@@ -299,7 +298,13 @@ impl Record {
     }
 
     pub fn position(&self) -> Position {
-        (self.main(), u32::try_from(self.number(SUB)).unwrap_or(u32::MAX))
+        (self.main(), u32::try_from(self.number(SUB)).expect("a sub-revision has 32 bits"))
+    }
+
+    /// Returns the first position after this record.
+    pub(super) fn next_position(&self) -> Position {
+        let (main, sub) = self.position();
+        (main, sub.checked_add(1).expect("no record of a store has the last sub-revision"))
     }
 
     /// Returns the revision that created the key, or 0 for a tombstone.

@@ -12,9 +12,9 @@ use super::record::{Position, Record};
 use super::sizes::RecordSizes;
 use super::sort::KeySorter;
 use super::tree::KeyTree;
-use super::{GcProgress, INITIAL_REVISION, MAX_REVISION, Mvcc};
+use super::{GcProgress, INITIAL_REVISION, Mvcc};
 use crate::error::{Error, Result};
-use crate::ids::Revision;
+use crate::ids::{COUNTER_LIMIT, Revision};
 
 impl Mvcc {
     /// Rebuilds a store from its records, in ascending order of position, and publishes it.
@@ -31,7 +31,7 @@ impl Mvcc {
         revision: Revision,
         records: impl Iterator<Item = Result<Record>>,
     ) -> Result<Self> {
-        let valid = INITIAL_REVISION..=MAX_REVISION;
+        let valid = INITIAL_REVISION..Revision::new(COUNTER_LIMIT);
         if !valid.contains(&revision) || compacted.is_some_and(|compacted| compacted > revision) {
             let compacted = compacted.unwrap_or_default();
             let message =
@@ -87,6 +87,11 @@ fn restore_history(
                 format!("record ({main},{sub}) is out of order or after revision {revision}");
             return Err(Error::corrupt(message));
         }
+        if position.1 == u32::MAX || record.version() >= COUNTER_LIMIT {
+            let (main, sub) = position;
+            let message = format!("record ({main},{sub}) has a counter that no store reaches");
+            return Err(Error::corrupt(message));
+        }
         last = Some(position);
         visit(&record);
         history.push(record);
@@ -118,7 +123,7 @@ impl<I: Iterator<Item = Record>> Iterator for KeyReader<'_, I> {
             self.add_record(Some(key.newest()), &record)?;
             key.push(record);
         }
-        self.live_keys = self.live_keys.saturating_add(usize::from(!key.newest().is_tombstone()));
+        self.live_keys += usize::from(!key.newest().is_tombstone());
         Some(key)
     }
 }

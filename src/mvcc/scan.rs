@@ -203,7 +203,7 @@ impl Visitor for ScanVisitor<'_> {
         }
         *self.budget = self.budget.saturating_sub(slots.len());
         let last = if self.order == Order::Ascending { slots.max() } else { slots.min() };
-        match last.and_then(|last| leaf.slot(last)) {
+        match last.map(|last| leaf.slot(last)) {
             Some(last) if *self.budget == 0 => {
                 self.scan.last_key = Some(last.key().to_vec());
                 ControlFlow::Break(())

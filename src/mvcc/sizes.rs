@@ -46,7 +46,7 @@ impl RecordSizes {
         let is_live = !record.is_tombstone();
         let live = is_live.then_some(&self.live);
         for size in [&self.all, &self.readable].into_iter().chain(live) {
-            size.store(size.load(Ordering::Relaxed).saturating_add(bytes), Ordering::Relaxed);
+            size.store(size.load(Ordering::Relaxed) + bytes, Ordering::Relaxed);
         }
     }
 
@@ -84,8 +84,8 @@ impl RecordSizes {
 }
 
 fn subtract(size: &AtomicUsize, record: &Record) {
-    let left = size.load(Ordering::Relaxed).saturating_sub(record.size());
-    size.store(left, Ordering::Relaxed);
+    let left = size.load(Ordering::Relaxed).checked_sub(record.size());
+    size.store(left.expect("the record was counted"), Ordering::Relaxed);
 }
 
 /// The resolution of [`SupersededSizes`]: about one sample for each 1/128 of the history's size.
@@ -115,17 +115,15 @@ impl SupersededSizes {
     /// Counts a record of `bytes` bytes that was superseded at `revision`. Later calls must not
     /// pass a lower revision.
     pub(super) fn add(&mut self, revision: Revision, bytes: usize) {
+        assert!(revision >= self.newest, "records are superseded in the order of the revisions");
         if revision > self.newest {
-            let since = |sample: Option<&(Revision, u64)>| {
-                self.total.saturating_sub(sample.map_or(0, |(_, total)| *total))
-            };
-            if since(self.samples.back()) > since(self.samples.front()) / SAMPLES {
+            let ((_, first), (_, last)) = (self.samples[0], self.samples[self.samples.len() - 1]);
+            if self.total - last > (self.total - first) / SAMPLES {
                 self.samples.push_back((self.newest, self.total));
             }
             self.newest = revision;
         }
-        let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        self.total = self.total.saturating_add(bytes);
+        self.total += bytes as u64;
     }
 
     /// Returns the size of the records that were superseded after `revision`.
@@ -135,12 +133,12 @@ impl SupersededSizes {
         }
         let next = self.samples.partition_point(|(at, _)| *at <= revision);
         let sample = next.checked_sub(1).and_then(|last| self.samples.get(last));
-        self.total.saturating_sub(sample.map_or(0, |(_, total)| *total))
+        self.total - sample.map_or(0, |(_, total)| *total)
     }
 
     /// Returns the oldest revision after which at most `bytes` were superseded.
     pub(super) fn oldest_within(&self, bytes: u64) -> Revision {
-        let is_larger = |(_, total): &(Revision, u64)| self.total.saturating_sub(*total) > bytes;
+        let is_larger = |(_, total): &(Revision, u64)| self.total - *total > bytes;
         let first = self.samples.partition_point(is_larger);
         self.samples.get(first).map_or(self.newest, |(at, _)| *at)
     }

@@ -20,8 +20,8 @@ pub(super) struct KeySorter {
 const PART_BYTES: usize = 7;
 
 fn key_part(key: &[u8], from: usize) -> u64 {
-    let left = key.len().saturating_sub(from).min(PART_BYTES.saturating_add(1));
-    key_head(key, from) & !0xff | u64::try_from(left).unwrap_or_default()
+    let left = (key.len() - from).min(PART_BYTES + 1);
+    key_head(key, from) & !0xff | left as u64
 }
 
 fn continues(part: u64) -> bool {
@@ -38,16 +38,16 @@ impl KeySorter {
         let mut groups = vec![(0..self.records.len(), 0)];
         while let Some((group, equal_bytes)) = groups.pop() {
             let mut start = group.start;
-            let Some(records) = self.records.get_mut(group) else { continue };
+            let records = &mut self.records[group];
             let from = common_prefix(records, equal_bytes);
             for (part, record) in records.iter_mut() {
                 *part = key_part(record.key(), from);
             }
             records.sort_by_key(|(part, _)| *part);
             for equal in records.chunk_by(|a, b| a.0 == b.0) {
-                let end = start.saturating_add(equal.len());
-                if equal.len() > 1 && equal.first().is_some_and(|(part, _)| continues(*part)) {
-                    groups.push((start..end, from.saturating_add(PART_BYTES)));
+                let end = start + equal.len();
+                if equal.len() > 1 && continues(equal[0].0) {
+                    groups.push((start..end, from + PART_BYTES));
                 }
                 start = end;
             }
@@ -59,14 +59,14 @@ impl KeySorter {
 /// Returns the length of the common prefix of all keys, which is at least `known`.
 fn common_prefix(records: &[(u64, Record)], known: usize) -> usize {
     let Some(((_, first), others)) = records.split_first() else { return known };
-    let mut prefix = first.key().get(known..).unwrap_or_default();
+    let mut prefix = &first.key()[known..];
     for (_, record) in others {
-        let rest = record.key().get(known..).unwrap_or_default();
+        let rest = &record.key()[known..];
         if !rest.starts_with(prefix) {
-            prefix = prefix.get(..common_prefix_len(prefix, rest)).unwrap_or_default();
+            prefix = &prefix[..common_prefix_len(prefix, rest)];
         }
     }
-    known.saturating_add(prefix.len())
+    known + prefix.len()
 }
 
 #[cfg(test)]

@@ -127,7 +127,12 @@ fn inconsistent_records_are_rejected() {
     restore(None, 3, &[build("a", 2, 2, 1), build("a", 3, 2, 2)]).unwrap();
     restore(Some(3), 4, &[build("a", 3, 2, 2), tombstone(4)]).unwrap();
     restore(Some(3), 3, &[tombstone(3)]).unwrap();
-    let wrong: [(Option<u64>, u64, &[Record]); 12] = [
+    let last_sub =
+        Record::tombstone(&mut RecordPages::default(), b"a", (Revision::new(3), u32::MAX));
+    let wrong: [(Option<u64>, u64, &[Record]); 15] = [
+        (None, 1 << 62, &[]),
+        (Some(3), 3, &[build("a", 3, 2, u64::MAX)]),
+        (Some(3), 3, &[last_sub]),
         (None, 0, &[]),
         (None, 1 << 63, &[]),
         (Some(3), 2, &[]),

@@ -129,16 +129,18 @@ fn lower_bound(leaf: &Leaf, key: &[u8]) -> usize {
 
 /// Prepares two neighboring leaves for a new fence key between them. Returns their counts.
 ///
-/// `bounds` are the fence keys before and after the two leaves, and `last_change` is the last
-/// change in both together.
+/// `first` is the fence key of `left`, and `next` the one after both leaves. `last_change` is the
+/// last change in both together.
 fn set_fence(
-    (left, right): (&mut Leaf, &mut Leaf),
+    left: &mut Leaf,
+    right: &mut Leaf,
+    first: &[u8],
     fence: &[u8],
-    bounds: (&[u8], Option<&[u8]>),
+    next: Option<&[u8]>,
     last_change: u64,
 ) -> (LiveCount, LiveCount) {
-    left.set_prefix_len(common_prefix_len(bounds.0, fence));
-    right.set_prefix_len(bounds.1.map_or(0, |next| common_prefix_len(fence, next)));
+    left.set_prefix_len(common_prefix_len(first, fence));
+    right.set_prefix_len(next.map_or(0, |next| common_prefix_len(fence, next)));
     // The last change in each of the two leaves is not known. It is neither after the last change
     // in both nor after the newest version in this one.
     let count = |leaf: &Leaf| {
@@ -189,13 +191,13 @@ impl Default for KeyTree {
 
 impl KeyTree {
     /// Returns the leaf whose fence keys enclose `key`.
-    pub(super) fn leaf_of(&self, key: &[u8]) -> Option<&RwLock<Leaf>> {
+    pub(super) fn leaf_of(&self, key: &[u8]) -> &RwLock<Leaf> {
         let mut inner = &self.root;
         loop {
             let at = inner.fences.find(key);
             match &inner.children {
-                Children::InnerNodes(nodes) => inner = nodes.get(at)?,
-                Children::Leaves(leaves) => return leaves.get(at),
+                Children::InnerNodes(nodes) => inner = &nodes[at],
+                Children::Leaves(leaves) => return &leaves[at],
             }
         }
     }
@@ -206,7 +208,7 @@ impl KeyTree {
     pub(super) fn update_leaf<T>(
         &self,
         key: &[u8],
-        write: impl FnOnce(Option<&RwLock<Leaf>>) -> (T, Option<LivenessChange>),
+        write: impl FnOnce(&RwLock<Leaf>) -> (T, Option<LivenessChange>),
     ) -> T {
         self.root.update_leaf(key, write).0
     }
@@ -245,30 +247,26 @@ impl InnerNode {
     }
 
     fn first_fence(&self) -> &[u8] {
-        self.fences.get(0).unwrap_or_default()
+        &self.fences[0]
     }
 
-    /// Returns the last child that can have keys before `end`.
+    /// Returns the last child that can have keys before `end`, which is after the first fence key.
     fn child_before(&self, end: &[u8]) -> usize {
         let at = self.fences.find(end);
-        let none = self.fences.get(at).is_some_and(|fence| fence >= end);
-        at.saturating_sub(usize::from(none))
+        at - usize::from(self.fences[at] >= *end)
     }
 
     fn update_leaf<T, W>(&self, key: &[u8], write: W) -> (T, Option<LivenessChange>)
     where
-        W: FnOnce(Option<&RwLock<Leaf>>) -> (T, Option<LivenessChange>),
+        W: FnOnce(&RwLock<Leaf>) -> (T, Option<LivenessChange>),
     {
         let at = self.fences.find(key);
         let (result, change) = match &self.children {
-            Children::InnerNodes(nodes) => match nodes.get(at) {
-                Some(inner) => inner.update_leaf(key, write),
-                None => write(None),
-            },
-            Children::Leaves(leaves) => write(leaves.get(at)),
+            Children::InnerNodes(nodes) => nodes[at].update_leaf(key, write),
+            Children::Leaves(leaves) => write(&leaves[at]),
         };
-        if let Some((change, count)) = change.zip(self.counts.get(at)) {
-            count.apply(change);
+        if let Some(change) = change {
+            self.counts[at].apply(change);
         }
         (result, change)
     }
@@ -282,15 +280,11 @@ impl InnerNode {
         walk: &mut Walk<'_, V>,
     ) -> ControlFlow<WalkStop> {
         let first = self.fences.find(walk.start);
-        let last =
-            walk.end.map_or(self.fences.len().saturating_sub(1), |end| self.child_before(end));
-        let children = last.saturating_add(1).saturating_sub(first);
-        for nth in 0..children {
-            let nth =
-                if walk.backward { children.saturating_sub(nth).saturating_sub(1) } else { nth };
-            let at = first.saturating_add(nth);
-            let next_fence = self.fences.get(at.saturating_add(1)).or(next);
-            let Some((fence, count)) = self.fences.get(at).zip(self.counts.get(at)) else { break };
+        let last = walk.end.map_or(self.fences.len() - 1, |end| self.child_before(end));
+        for nth in first..=last {
+            let at = if walk.backward { first + last - nth } else { nth };
+            let next_fence = self.fences.get(at + 1).or(next);
+            let (fence, count) = (&self.fences[at], &self.counts[at]);
             // Deleted keys that are not yet compacted must not slow down every reader.
             if count.live_at(walk.at) == Some(0) {
                 continue;
@@ -307,13 +301,9 @@ impl InnerNode {
                 continue;
             }
             match &self.children {
-                Children::InnerNodes(nodes) => {
-                    let Some(inner) = nodes.get(at) else { break };
-                    inner.visit(next_fence, walk)?;
-                }
+                Children::InnerNodes(nodes) => nodes[at].visit(next_fence, walk)?,
                 Children::Leaves(leaves) => {
-                    let Some(leaf) = leaves.get(at) else { break };
-                    walk.visit_leaf(&leaf.read(), starts_inside, ends_inside)?;
+                    walk.visit_leaf(&leaves[at].read(), starts_inside, ends_inside)?;
                     walk.pause(fence, next_fence)?;
                 }
             }
@@ -323,29 +313,29 @@ impl InnerNode {
 
     /// Makes room in the full leaf at index `at`, if a neighbor in this node has enough free slots.
     ///
-    /// `next` is the fence key of the node after this one. Returns `None` if nothing has changed.
-    fn balance(&mut self, at: usize, next: Option<&[u8]>) -> Option<()> {
-        let Children::Leaves(leaves) = &mut self.children else { return None };
+    /// `next` is the fence key of the node after this one. Returns whether it made room.
+    fn balance(&mut self, at: usize, next: Option<&[u8]>) -> bool {
+        let Children::Leaves(leaves) = &mut self.children else { return false };
         let mut has_room = |at: usize| {
             let leaf = leaves.get_mut(at).map(RwLock::get_mut);
-            leaf.is_some_and(|leaf| leaf.len() <= LEAF_SLOTS.saturating_sub(MIN_FREE_SLOTS))
+            leaf.is_some_and(|leaf| leaf.len() <= LEAF_SLOTS - MIN_FREE_SLOTS)
         };
         let left_at = at.checked_sub(1).filter(|before| has_room(*before));
-        let left_at = left_at.or_else(|| has_room(at.saturating_add(1)).then_some(at))?;
-        let right_at = left_at.saturating_add(1);
-        let (left, right) = leaves.split_at_mut_checked(right_at)?;
-        let (left, right) = (left.last_mut()?.get_mut(), right.first_mut()?.get_mut());
+        let Some(left_at) = left_at.or_else(|| has_room(at + 1).then_some(at)) else {
+            return false;
+        };
+        let right_at = left_at + 1;
+        let (left, right) = leaves.split_at_mut(right_at);
+        let (left, right) = (left[left_at].get_mut(), right[0].get_mut());
         left.balance(right);
-        let last_change = LiveCount::sum(self.counts.get(left_at..=right_at)?).load().1;
-        let fence = FenceKey::from(separator(left.last_key()?, right.first_key()?));
-        let next = self.fences.get(right_at.saturating_add(1)).or(next);
-        let bounds = (self.fences.get(left_at)?, next);
-        let (left, right) = set_fence((left, right), &fence, bounds, last_change);
+        let last_change = LiveCount::sum(&self.counts[left_at..=right_at]).load().1;
+        let fence = FenceKey::from(separator(left.last_key(), right.slot(0).key()));
+        let next = self.fences.get(right_at + 1).or(next);
+        (self.counts[left_at], self.counts[right_at]) =
+            set_fence(left, right, &self.fences[left_at], &fence, next, last_change);
         self.fences.remove(right_at);
         self.fences.insert(right_at, &fence);
-        *self.counts.get_mut(left_at)? = left;
-        *self.counts.get_mut(right_at)? = right;
-        Some(())
+        true
     }
 
     /// Splits the leaf of `key`. `next` is the fence key of the node after this one.
@@ -354,14 +344,14 @@ impl InnerNode {
     /// it is split as well, and its right part is returned.
     fn split(&mut self, key: &[u8], next: Option<&[u8]>) -> Option<Self> {
         let at = self.fences.find(key);
-        let right_at = at.saturating_add(1);
-        if self.balance(at, next).is_some() {
+        let right_at = at + 1;
+        if self.balance(at, next) {
             return None;
         }
         let next = self.fences.get(right_at).or(next);
         let (fence, left, right) = match &mut self.children {
             Children::InnerNodes(nodes) => {
-                let inner = nodes.get_mut(at)?;
+                let inner = &mut nodes[at];
                 let right = inner.split(key, next)?;
                 let counts = (LiveCount::sum(&inner.counts), LiveCount::sum(&right.counts));
                 let fence = FenceKey::from(right.first_fence());
@@ -369,13 +359,14 @@ impl InnerNode {
                 (fence, counts.0, counts.1)
             }
             Children::Leaves(leaves) => {
-                let left = leaves.get_mut(at)?.get_mut();
+                let left = leaves[at].get_mut();
+                assert!(left.is_full(), "only a full leaf is split");
                 let mut right = left.split(lower_bound(left, key));
-                let (_, last_change) = self.counts.get(at)?.load();
-                let last = left.last_key().unwrap_or_default();
+                let (_, last_change) = self.counts[at].load();
+                let last = left.last_key();
                 let fence = FenceKey::from(separator(last, right.first_key().unwrap_or(key)));
-                let bounds = (self.fences.get(at)?, next);
-                let counts = set_fence((left, &mut right), &fence, bounds, last_change);
+                let counts =
+                    set_fence(left, &mut right, &self.fences[at], &fence, next, last_change);
                 if leaves.len() == leaves.capacity() {
                     leaves.reserve_exact(GROWTH_LEAVES);
                 }
@@ -384,7 +375,7 @@ impl InnerNode {
             }
         };
         self.fences.insert(right_at, &fence);
-        *self.counts.get_mut(at)? = left;
+        self.counts[at] = left;
         self.counts.insert(right_at, right);
         let len = self.fences.len();
         if len <= INNER_CHILDREN {
@@ -392,7 +383,7 @@ impl InnerNode {
         }
         // If the new child is the last one, split off only that child, so that keys inserted in
         // ascending order fill each node completely.
-        Some(self.split_off(if right_at.saturating_add(1) == len { right_at } else { len / 2 }))
+        Some(self.split_off(if right_at + 1 == len { right_at } else { len / 2 }))
     }
 
     fn split_off(&mut self, middle: usize) -> Self {
@@ -417,10 +408,8 @@ impl InnerNode {
     /// `next` is the fence key of the node after this one.
     fn merge_sparse(&mut self, key: &[u8], next: Option<&[u8]>) {
         let at = self.fences.find(key);
-        if let Children::InnerNodes(nodes) = &mut self.children
-            && let Some(inner) = nodes.get_mut(at)
-        {
-            inner.merge_sparse(key, self.fences.get(at.saturating_add(1)).or(next));
+        if let Children::InnerNodes(nodes) = &mut self.children {
+            nodes[at].merge_sparse(key, self.fences.get(at + 1).or(next));
         }
         for left in at.saturating_sub(1)..=at {
             if self.should_merge(left) {
@@ -432,7 +421,7 @@ impl InnerNode {
 
     /// Returns whether the child at index `left` should be merged with the one after it.
     fn should_merge(&self, left: usize) -> bool {
-        let right = left.saturating_add(1);
+        let right = left + 1;
         let (left, right, sparse, max_merged) = match &self.children {
             Children::InnerNodes(nodes) => {
                 let len = |at| nodes.get(at).map(|inner: &Self| inner.fences.len());
@@ -445,22 +434,22 @@ impl InnerNode {
         };
         let Some((left, right)) = left.zip(right) else { return false };
         let less = left.min(right);
-        less == 0 || (less <= sparse && left.saturating_add(right) <= max_merged)
+        less == 0 || (less <= sparse && left + right <= max_merged)
     }
 
     /// Merges the child after index `left` into the child at that index.
-    fn merge_pair(&mut self, left: usize, next: Option<&[u8]>) -> Option<()> {
-        let right = left.saturating_add(1);
-        let next = self.fences.get(right.saturating_add(1)).or(next);
+    fn merge_pair(&mut self, left: usize, next: Option<&[u8]>) {
+        let right = left + 1;
+        let next = self.fences.get(right + 1).or(next);
         match &mut self.children {
             Children::InnerNodes(nodes) => {
                 let right = nodes.remove(right);
-                nodes.get_mut(left)?.append(right);
+                nodes[left].append(right);
             }
             Children::Leaves(leaves) => {
                 let mut right = leaves.remove(right).into_inner();
-                let fence = self.fences.get(left)?;
-                let left = leaves.get_mut(left)?.get_mut();
+                let fence = &self.fences[left];
+                let left = leaves[left].get_mut();
                 // All keys of both leaves are between `fence` and `next`, so they start with the
                 // common prefix of these two.
                 left.set_prefix_len(next.map_or(0, |next| common_prefix_len(fence, next)));
@@ -469,10 +458,8 @@ impl InnerNode {
         }
         self.fences.remove(right);
         let count = self.counts.remove(right);
-        let left = self.counts.get_mut(left)?;
-        *left = LiveCount::sum([&*left, &count]);
+        self.counts[left] = LiveCount::sum([&self.counts[left], &count]);
         self.shrink_to_fit();
-        Some(())
     }
 
     /// Appends the children of `right`, the next node.
@@ -480,8 +467,7 @@ impl InnerNode {
         match (&mut self.children, right.children) {
             (Children::InnerNodes(ours), Children::InnerNodes(theirs)) => ours.extend(theirs),
             (Children::Leaves(ours), Children::Leaves(theirs)) => ours.extend(theirs),
-            // Unreachable: all leaves have the same depth.
-            _ => return,
+            _ => unreachable!("all leaves have the same depth"),
         }
         self.fences.append(&right.fences);
         self.counts.extend(right.counts);

@@ -3,7 +3,7 @@
 use super::index::WalkRange;
 use super::record::{Record, RecordFields};
 use super::scan::ReadPoint;
-use super::{DeferredRange, KeyValue, Mvcc, MvccView, Query, RevisionPin};
+use super::{DeferredRange, KeyValue, MAX_REVISION, Mvcc, MvccView, Query, RevisionPin};
 use crate::error::Result;
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::KeyRange;
@@ -40,6 +40,7 @@ impl<'a> WriteTxn<'a> {
             return Self { mvcc, main, sub, live_keys_before };
         }
         let (main, live_keys_before) = (mvcc.revision.next(), mvcc.live_keys);
+        assert!(main <= MAX_REVISION, "a revision fits into the 63 bits of a record");
         Self { mvcc, main, sub: 0, live_keys_before }
     }
 
@@ -50,7 +51,7 @@ impl<'a> WriteTxn<'a> {
         let (record, before) = self.mvcc.index.update(key, |before| {
             // A put on a live key adds a version. Any other put starts a new generation.
             let (create, version) = match before {
-                Some(before) => (before.create_revision(), before.version().saturating_add(1)),
+                Some(before) => (before.create_revision(), before.version() + 1),
                 None => (position.0, 1),
             };
             Record::build(pages, &RecordFields { key, value, position, create, version, lease })
@@ -58,7 +59,7 @@ impl<'a> WriteTxn<'a> {
         self.mvcc.supersede(self.main, before.as_ref());
         self.push_change(record);
         if before.is_none() {
-            self.mvcc.live_keys = self.mvcc.live_keys.saturating_add(1);
+            self.mvcc.live_keys += 1;
         }
         before.map(KeyValue::new)
     }
@@ -76,8 +77,7 @@ impl<'a> WriteTxn<'a> {
             Some(key) => self.mvcc.index.get(key, self.main).into_iter().take(max).collect(),
             None => {
                 let live = self.mvcc.index.live_records(&WalkRange::new(range), self.main, max);
-                // This never fails: only the writer can replace the tree, and this is the writer.
-                live.unwrap_or_default()
+                live.expect("only the writer replaces the tree")
             }
         };
         for before in &found {
@@ -87,7 +87,8 @@ impl<'a> WriteTxn<'a> {
             self.mvcc.supersede(self.main, [before, &tombstone]);
             self.push_change(tombstone);
         }
-        self.mvcc.live_keys = self.mvcc.live_keys.saturating_sub(found.len());
+        let live_keys = self.mvcc.live_keys.checked_sub(found.len());
+        self.mvcc.live_keys = live_keys.expect("the deleted keys were counted");
         found.into_iter().map(KeyValue::new).collect()
     }
 
@@ -127,7 +128,7 @@ impl<'a> WriteTxn<'a> {
     pub fn suspend(self) {
         let Self { mvcc, main, sub, live_keys_before } = self;
         if sub > 0 {
-            mvcc.revision = Revision::new(main.get().saturating_sub(1));
+            mvcc.revision = Revision::new(main.get() - 1);
             mvcc.suspended = Some(SuspendedTxn { main, sub, live_keys_before });
         }
     }
@@ -135,7 +136,6 @@ impl<'a> WriteTxn<'a> {
     fn push_change(&mut self, record: Record) {
         self.mvcc.push(record);
         self.mvcc.revision = self.main;
-        // This cannot overflow: four billion changes do not fit into memory.
-        self.sub = self.sub.saturating_add(1);
+        self.sub = self.sub.checked_add(1).expect("four billion changes do not fit into memory");
     }
 }

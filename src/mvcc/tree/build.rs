@@ -47,7 +47,7 @@ impl InnerNode {
         let (mut counts, mut leaves) = (Vec::new(), Vec::with_capacity(BUILT_CHILDREN));
         while leaves.len() < BUILT_CHILDREN && keys.peek().is_some() {
             let own: Vec<RestoredKey> = keys.by_ref().take(BUILT_KEYS).collect();
-            let last = own.last().map(|last| last.newest().key()).unwrap_or_default();
+            let last = own[own.len() - 1].newest().key();
             let next = keys.peek().map(|next| FenceKey::from(separator(last, next.newest().key())));
             let fence = std::mem::replace(&mut next_fence, next.unwrap_or_default());
             // The last leaf has no upper fence key, and `next_fence` is then empty.

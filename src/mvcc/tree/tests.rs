@@ -140,11 +140,7 @@ impl TreeHarness {
         let at = self.compacted + (self.main - self.compacted) * tenths / 10;
         let touched: Vec<_> = self.versions.keys().copied().collect();
         for number in touched {
-            self.index.compact(
-                &key(number),
-                (Revision::new(at), Revision::new(at)),
-                &mut Vec::new(),
-            );
+            self.index.compact(&key(number), Revision::new(at), Revision::new(at), &mut Vec::new());
         }
         self.versions.retain(|_, versions| {
             let old = versions.iter().filter(|(main, _)| *main <= at).count();

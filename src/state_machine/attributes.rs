@@ -87,7 +87,7 @@ impl AttributeTable {
 }
 
 fn size_of_attribute(key: &[u8], value: &[u8]) -> usize {
-    OVERHEAD_BYTES.saturating_add(key.len()).saturating_add(value.len())
+    OVERHEAD_BYTES + key.len() + value.len()
 }
 
 /// Checks the lengths of the key and the value of an attribute.

@@ -180,11 +180,11 @@ impl Command {
     /// Encodes the command, and reserves space for the header, which [`set_origin`] fills in.
     pub fn encode(&self) -> BytesMut {
         let value_bytes = match self {
-            Self::Put(put) => put.key.len().saturating_add(put.value.len()),
+            Self::Put(put) => put.key.len() + put.value.len(),
             _ => 0,
         };
         // With the header, the tag and the other fields of a put.
-        let mut payload = BytesMut::with_capacity(value_bytes.saturating_add(64));
+        let mut payload = BytesMut::with_capacity(value_bytes + 64);
         payload.put_bytes(0, COMMAND_HEADER_BYTES);
         self.encode_to(&mut payload);
         payload
@@ -282,7 +282,7 @@ pub fn encoded_sequence(payload: &[u8]) -> u64 {
 
 /// Writes the header into the space that [`Command::encode`] reserved.
 pub fn set_origin(payload: &mut BytesMut, origin: &Origin) {
-    let Some(mut header) = payload.get_mut(..COMMAND_HEADER_BYTES) else { return };
+    let mut header = &mut payload[..COMMAND_HEADER_BYTES];
     header.put_u8(VERSION);
     header.put_u64_le(origin.node.get());
     header.put_u64_le(origin.incarnation.get());
@@ -294,7 +294,7 @@ pub fn set_origin(payload: &mut BytesMut, origin: &Origin) {
 /// Decodes the header and the command. Keys and values are slices of `payload`, not copies.
 pub fn decode_command(payload: Bytes) -> Result<(Origin, Command), Malformed> {
     // A transaction can contain `MAX_DEPTH` levels of other ones.
-    let mut reader = ByteReader::with_limits(payload, MAX_ITEMS, MAX_DEPTH.saturating_add(1));
+    let mut reader = ByteReader::with_limits(payload, MAX_ITEMS, MAX_DEPTH + 1);
     if reader.u8("command version")? != VERSION {
         return Err(Malformed { what: "command version" });
     }

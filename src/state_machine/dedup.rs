@@ -185,7 +185,7 @@ impl DedupWindow {
         self.slots.drain(..step);
         self.base = watermark;
         if self.slots.len() < self.slots.capacity() / 4 {
-            self.slots.shrink_to(KEPT_SLOTS.max(self.slots.len().saturating_mul(2)));
+            self.slots.shrink_to(KEPT_SLOTS.max(self.slots.len() * 2));
         }
     }
 
@@ -225,11 +225,9 @@ impl DedupWindow {
             return;
         };
         if index >= self.slots.len() {
-            self.slots.resize(index.saturating_add(1), None);
+            self.slots.resize(index + 1, None);
         }
-        if let Some(slot) = self.slots.get_mut(index) {
-            *slot = Some(stored);
-        }
+        self.slots[index] = Some(stored);
     }
 }
 

@@ -198,7 +198,7 @@ impl LeaseTable {
         self.by_expiry
             .first()
             .filter(|(until, _)| *until != FRESH && !self.is_expiry_paused)
-            .map(|(until, _)| until.saturating_add(1))
+            .map(|(until, _)| until + 1)
     }
 
     /// Returns the milliseconds that the lease had left at the last tick.
@@ -216,10 +216,10 @@ impl LeaseTable {
             self.start_ttl(id, term);
         }
         let expired = self.by_expiry.iter().take_while(|(until, _)| *until < self.clock);
-        let (mut to_delete, mut keys) = (Vec::new(), 0_usize);
+        let (mut to_delete, mut keys) = (Vec::new(), 0);
         let max_leases = if self.is_expiry_paused { 0 } else { MAX_EXPIRED };
         for (_, id) in expired.take(max_leases) {
-            keys = keys.saturating_add(self.by_id.get(id).map_or(0, |lease| lease.keys.len()));
+            keys += self.by_id[id].keys.len();
             if keys > max_keys && !to_delete.is_empty() {
                 break;
             }
@@ -231,7 +231,8 @@ impl LeaseTable {
     /// Adds a lease, granted by the entry at `index`. Generates an id if `id` is 0.
     pub(super) fn grant(
         &mut self,
-        (id, index): (LeaseId, Index),
+        id: LeaseId,
+        index: Index,
         ttl: u64,
         scope: &[u8],
         term: Term,
@@ -247,11 +248,9 @@ impl LeaseTable {
 
     /// Generates a free id for the grant at `index`.
     fn generate_id(&self, index: Index) -> LeaseId {
-        let last = u64::try_from(self.by_id.len()).unwrap_or(u64::MAX);
-        let mut ids =
-            (0..=last).map(|more| LeaseId::new(generated_id(index.get().wrapping_add(more))));
-        // These are more ids than there are leases, so at least one of them is free.
-        ids.find(|id| !self.by_id.contains_key(id)).unwrap_or_default()
+        let last = self.by_id.len() as u64;
+        let mut ids = (0..=last).map(|more| LeaseId::new(generated_id(index.get() + more)));
+        ids.find(|id| !self.by_id.contains_key(id)).expect("there are more ids than leases")
     }
 
     /// Restarts the TTL of a lease, and returns the TTL in milliseconds.
@@ -259,7 +258,7 @@ impl LeaseTable {
     /// Returns `None` if the lease has expired or is not visible in the scope.
     pub(super) fn renew(&mut self, id: LeaseId, scope: &[u8], term: Term) -> Option<u64> {
         let found = self.get_visible(id, scope).is_some_and(|lease| self.is_alive(lease));
-        if found { self.start_ttl(id, term) } else { None }
+        found.then(|| self.start_ttl(id, term))
     }
 
     /// Returns whether the lease has not expired.
@@ -270,13 +269,13 @@ impl LeaseTable {
     }
 
     /// Starts the TTL of a lease now, or at the first tick of the term if there was none yet.
-    fn start_ttl(&mut self, id: LeaseId, term: Term) -> Option<u64> {
-        let lease = self.by_id.get_mut(&id)?;
+    fn start_ttl(&mut self, id: LeaseId, term: Term) -> u64 {
+        let lease = self.by_id.get_mut(&id).expect("the caller has found the lease");
         self.by_expiry.remove(&(lease.expiry_key(), id));
         let has_started = term <= self.last_tick_term;
-        lease.until = has_started.then(|| self.clock.saturating_add(lease.ttl));
+        lease.until = has_started.then(|| self.clock + lease.ttl);
         self.by_expiry.insert((lease.expiry_key(), id));
-        Some(lease.ttl)
+        lease.ttl
     }
 
     /// Detaches the first key of a lease and returns it. The caller deletes it.
@@ -290,7 +289,8 @@ impl LeaseTable {
         if !entry.get().keys.is_empty() {
             return false;
         }
-        self.by_expiry.remove(&(entry.remove().expiry_key(), id));
+        let was_listed = self.by_expiry.remove(&(entry.remove().expiry_key(), id));
+        assert!(was_listed, "every lease is listed by its expiry");
         true
     }
 
@@ -326,7 +326,8 @@ impl LeaseTable {
             return;
         }
         self.detach(before);
-        if let Some(lease) = self.by_id.get_mut(&lease) {
+        if lease != LeaseId::new(0) {
+            let lease = self.by_id.get_mut(&lease).expect("the put was validated");
             lease.keys.insert(key.into());
         }
     }
@@ -336,9 +337,8 @@ impl LeaseTable {
         let Some(before) = before.filter(|before| before.lease() != LeaseId::new(0)) else {
             return;
         };
-        if let Some(lease) = self.by_id.get_mut(&before.lease()) {
-            lease.keys.remove(before.key());
-        }
+        let lease = self.by_id.get_mut(&before.lease()).expect("the lease of a live key exists");
+        lease.keys.remove(before.key());
     }
 }
 

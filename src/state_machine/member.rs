@@ -133,7 +133,8 @@ impl Membership {
     /// Records a new boot of a member, with the address that its configuration sets, if any.
     pub(super) fn announce(
         &mut self,
-        (id, boot): (NodeId, BootId),
+        id: NodeId,
+        boot: BootId,
         address: Option<String>,
         version: String,
         index: Index,

@@ -220,7 +220,7 @@ impl StateMachine {
         let mut restored = Self { mvcc: self.mvcc, ..Self::new(genesis) };
         restored.state.leases = self.state.leases;
         restored.state.attributes = self.state.attributes;
-        restored.set_applied(Index::new(index.get().saturating_add(RESTORE_BUMP)), term);
+        restored.set_applied(Index::new(index.get() + RESTORE_BUMP), term);
         Ok(restored)
     }
 
@@ -241,7 +241,7 @@ impl StateMachine {
                 (_, Command::Continue) => self.continue_command(entry.index)?,
                 (_, Command::Found(founders)) => self.found(founders, entry.index),
                 (_, Command::FinishChange { requested_at, refusal, secret }) => {
-                    self.finish_change((requested_at, refusal.map(|it| *it), secret), entry.index)
+                    self.finish_change(requested_at, refusal.map(|it| *it), secret, entry.index)
                 }
                 (origin, command) => {
                     let response = self.execute_once(&origin, command, entry)?;
@@ -377,7 +377,7 @@ impl StateMachine {
     /// Checks that the entry has the next index, a term that does not decrease, and this kind.
     fn check_order(&self, entry: &Entry, kind: EntryKind) -> Result<()> {
         let (index, term) = self.applied();
-        if entry.index != index.next() || entry.index == index {
+        if entry.index != index.next() {
             return Err(Error::corrupt(format!(
                 "unexpected log entry {}: the last applied entry is {index}, the next one is {}",
                 entry.index,
@@ -453,7 +453,7 @@ impl StateMachine {
                 self.start(Some(origin), LargeCommand::Unclaim(unclaim, Bytes::new()), entry.index)
             }
             Command::Grant { lease, ttl, scope } => {
-                let granted = leases.grant((lease, entry.index), ttl, &scope, entry.term);
+                let granted = leases.grant(lease, entry.index, ttl, &scope, entry.term);
                 Ok(granted.map_or_else(CommandResponse::Rejected, |lease| {
                     CommandResponse::Granted { lease, ttl }
                 }))
@@ -471,16 +471,16 @@ impl StateMachine {
                 let renewed = ids.into_iter().map(|id| leases.renew(id, &scope, entry.term));
                 Ok(CommandResponse::Renewed(renewed.collect()))
             }
-            // Unreachable: `apply` and `execute_once` handle these commands.
             Command::Tick { .. }
             | Command::Continue
             | Command::Found(_)
-            | Command::FinishChange { .. } => Ok(CommandResponse::Empty),
+            | Command::FinishChange { .. } => unreachable!("the callers handle these commands"),
             Command::SetAttribute { key, value } => Ok(attributes.set(&key, value.as_deref())),
             Command::Compact { revision } => self.compact(revision),
             Command::Announce { address, version } => {
-                let member = (origin.node, origin.boot);
-                let announced = self.state.members.announce(member, address, version, entry.index);
+                let Origin { node, boot, .. } = *origin;
+                let announced =
+                    self.state.members.announce(node, boot, address, version, entry.index);
                 Ok(announced.map_or_else(CommandResponse::from, |()| CommandResponse::Announced))
             }
             Command::ChangeMembers(change) => Ok(self.request_change(origin, *change, entry.index)),
@@ -510,6 +510,7 @@ impl StateMachine {
         command: LargeCommand,
         index: Index,
     ) -> Result<CommandResponse> {
+        assert!(self.unfinished.is_none(), "changes wait for the unfinished command");
         let (origin, detached) = (origin.copied(), Vec::new());
         self.run_step(UnfinishedCommand { origin, command, detached, last_step: index })
     }

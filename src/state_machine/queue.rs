@@ -99,10 +99,9 @@ pub fn claim_range(queue: &[u8]) -> KeyRange {
     KeyRange::prefix([queue, b"~p"].concat())
 }
 
-/// Returns the key of the claim on an item.
+/// Returns the key of the claim on an item, whose key begins with `queue`.
 pub fn claim_key(queue: &[u8], item: &[u8]) -> Bytes {
-    let name = item.get(queue.len()..).unwrap_or_default();
-    [queue, b"~", name].concat().into()
+    [queue, b"~", &item[queue.len()..]].concat().into()
 }
 
 /// The name of an item: its position in its queue, and the last part of its key.
@@ -149,7 +148,7 @@ pub fn find_available(
     examined: &mut usize,
 ) -> Result<Option<KeyValue>, ReadError> {
     let range = item_range(queue);
-    let end = Bytes::copy_from_slice(range.end().unwrap_or_default());
+    let end = Bytes::copy_from_slice(range.end().expect("the range of the items has an end"));
     let mut start = Bytes::copy_from_slice(from.max(range.start()));
     let (mut remaining, mut page_size) = (max, FIRST_PAGE);
     while remaining > 0 {
@@ -167,8 +166,8 @@ pub fn find_available(
         if found.is_some() || !page.more {
             return Ok(found);
         }
-        remaining = remaining.saturating_sub(limit);
-        page_size = page_size.saturating_mul(PAGE_GROWTH).min(MAX_EXAMINED);
+        remaining -= limit;
+        page_size = (page_size * PAGE_GROWTH).min(MAX_EXAMINED);
     }
     Ok(None)
 }
@@ -252,7 +251,8 @@ impl UnclaimCommand {
         next: &mut Bytes,
     ) -> Option<CommandResponse> {
         let (claims, view) = (claim_range(&self.queue), step.view());
-        let rest = (next.as_ref().max(claims.start())..claims.end().unwrap_or_default()).into();
+        let claims_end = claims.end().expect("the range of the claims has an end");
+        let rest = (next.as_ref().max(claims.start())..claims_end).into();
         let (max, mut searched) = (step.keys_left() / LOOKUP_COST, 0);
         let keys = step.leases().get(self.claim.lease).into_iter().flat_map(|it| it.keys_in(&rest));
         let end = keys.map(Bytes::copy_from_slice).find(|key| {

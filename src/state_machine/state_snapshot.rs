@@ -28,7 +28,7 @@ use super::{DedupWindows, MachineState, Membership, StateMachine};
 use crate::codec::{self, ByteReader, Encode, Malformed, decode_all};
 use crate::entry::{Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{ClusterId, Revision};
+use crate::ids::{COUNTER_LIMIT, ClusterId, Revision};
 use crate::mvcc::{Mvcc, PinnedHistory, Record, RecordPages};
 
 /// The maximum length of a section.
@@ -197,6 +197,9 @@ fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {
 /// Checks that the members, dedup windows and leases match each other and the log position.
 fn check_consistency(state: &MachineState) -> Result<()> {
     let MachineState { metadata, members, windows, leases, attributes, .. } = state;
+    if metadata.index.max(members.version()).get() >= COUNTER_LIMIT {
+        return Err(damaged("it has an index that no log reaches"));
+    }
     if !attributes.is_valid() {
         return Err(damaged("the attributes exceed their limits"));
     }
@@ -244,7 +247,7 @@ impl<I: Iterator<Item = Result<Section>>> ItemReader<I> {
             self.buffer.extend_from_slice(&section.bytes);
         };
         self.next = item.end;
-        Ok(self.buffer.get(item).unwrap_or_default())
+        Ok(&self.buffer[item])
     }
 
     fn is_at_end(&mut self) -> bool {

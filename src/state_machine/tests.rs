@@ -462,6 +462,15 @@ fn a_full_state_is_restored_and_its_format_changes_only_with_its_version() {
 }
 
 #[test]
+fn a_snapshot_at_an_index_that_no_log_reaches_is_rejected() {
+    let mut machine = full_state();
+    machine.set_applied(Index::new(u64::MAX), Term::new(8));
+    let snapshot = machine.snapshot();
+    let restored = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata());
+    assert!(restored.is_err_and(|error| error.is_corrupt()));
+}
+
+#[test]
 fn a_backup_contains_no_incarnation_and_no_secret() {
     let machine = full_state();
     let incarnations = |machine: &StateMachine| {

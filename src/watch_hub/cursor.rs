@@ -109,7 +109,7 @@ impl WatchHub {
             .progress_interval
             .map_or(0, |interval| interval.max(MIN_PROGRESS_INTERVAL).as_millis());
         let interval = u32::try_from(interval).unwrap_or(u32::MAX);
-        let slot = WatcherSlot::new(state.next_id(), notifier, from, (spec.needs_leader, interval));
+        let slot = WatcherSlot::new(state.next_id(), notifier, from, spec.needs_leader, interval);
         let slot = Arc::new(slot);
         let group = state
             .matcher
@@ -349,7 +349,7 @@ impl WatchCursor {
     ///
     /// A watcher that waits for a future revision gets no progress notifications.
     fn idle_output(&mut self) -> CursorOutput {
-        let upto = Revision::new(self.position.0.get().saturating_sub(1));
+        let upto = previous_revision(self.position.0);
         let has_begun = self.requested_start <= upto;
         if has_begun && (self.slot.is_progress_due() || self.is_progress_requested) {
             self.slot.set_progress_due(false);
@@ -361,8 +361,8 @@ impl WatchCursor {
 
     /// Reads the next events, or takes them from the group's cached read.
     fn read_changes(&mut self) -> Result<(), Revision> {
-        let (from, options) = (self.position, (self.filter, self.include_prev));
-        if let Some(read) = self.group.cached_read(from, options) {
+        let (from, filter, include_prev) = (self.position, self.filter, self.include_prev);
+        if let Some(read) = self.group.cached_read(from, filter, include_prev) {
             // Fail if this position is compacted, as a read without the cache would.
             self.watch_hub.reader.check_available(from.0)?;
             let known = read.events.partition_point(|event| event.position() < from);
@@ -372,7 +372,7 @@ impl WatchCursor {
             let ReadStep { max_records, max_bytes } =
                 self.watch_hub.read_step.get().copied().unwrap_or_default();
             let range = self.group.range();
-            let (filter, include_prev) = options;
+
             let changes =
                 ChangesQuery { range: &range, from, filter, include_prev, max_records, max_bytes };
             let ChangesPage { events, next } = self.watch_hub.reader.changes(&changes)?;
@@ -419,9 +419,9 @@ impl WatchCursor {
 
     /// Returns how many buffered events fit into `bytes`, but at least one.
     fn count_fitting(&self, bytes: usize) -> usize {
-        let mut total = 0_usize;
+        let mut total = 0;
         let fits = |event: &&Event| {
-            total = total.saturating_add(event.bytes());
+            total += event.bytes();
             total <= bytes
         };
         self.buffer.iter().take_while(fits).count().max(1)
@@ -479,6 +479,7 @@ fn millis(interval: u32) -> Duration {
     Duration::from_millis(u64::from(interval))
 }
 
+/// Returns the revision before this one, or 0: a caller can watch from revision 0.
 fn previous_revision(revision: Revision) -> Revision {
     Revision::new(revision.get().saturating_sub(1))
 }

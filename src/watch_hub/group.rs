@@ -126,8 +126,13 @@ pub(super) enum IdleOutcome {
 }
 
 impl WatcherSlot {
-    pub(super) fn new(id: u64, notifier: Notifier, cursor: Revision, options: (bool, u32)) -> Self {
-        let (needs_leader, progress_millis) = options;
+    pub(super) fn new(
+        id: u64,
+        notifier: Notifier,
+        cursor: Revision,
+        needs_leader: bool,
+        progress_millis: u32,
+    ) -> Self {
         Self {
             id,
             notifier,
@@ -227,11 +232,12 @@ impl WatcherSlot {
     }
 
     fn index(&self) -> usize {
-        usize::try_from(self.index.load(Ordering::Relaxed)).unwrap_or(usize::MAX)
+        self.index.load(Ordering::Relaxed) as usize
     }
 
     fn set_index(&self, index: usize) {
-        self.index.store(u32::try_from(index).unwrap_or(u32::MAX), Ordering::Relaxed);
+        let index = u32::try_from(index).expect("four billion watchers do not fit into memory");
+        self.index.store(index, Ordering::Relaxed);
     }
 }
 
@@ -317,7 +323,7 @@ impl WatchGroup {
     pub(super) fn leave(&self, slot: &WatcherSlot) -> usize {
         let mut state = self.state.lock();
         state.activate(slot);
-        let last = state.watchers.as_slice().len().saturating_sub(1);
+        let last = state.watchers.as_slice().len() - 1;
         state.swap(slot.index(), last);
         let gone = (state.watchers.replace_cached_read(None), state.watchers.pop());
         let left = state.watchers.as_slice().len();
@@ -329,13 +335,13 @@ impl WatchGroup {
     ///
     /// Returns whether the group must be queued: it has idle watchers and is not queued yet.
     pub(super) fn record_change(&self, revision: Revision) -> bool {
-        self.record_changes((revision, revision))
+        self.record_changes(revision, revision)
     }
 
     /// Records that the range may have changed at any revision from `first` to `last`.
     ///
     /// Returns the same as [`record_change`](Self::record_change).
-    pub(super) fn record_changes(&self, (first, last): (Revision, Revision)) -> bool {
+    pub(super) fn record_changes(&self, first: Revision, last: Revision) -> bool {
         let mut state = self.state.lock();
         self.newest.fetch_max(last.get(), Ordering::AcqRel);
         let must_queue = state.notify_from().is_none() && state.idle_count > 0;
@@ -370,8 +376,9 @@ impl WatchGroup {
                 return more;
             };
             round.remaining = index;
-            let slot = state.watchers.as_slice().get(index).map(Arc::clone);
-            if let Some(slot) = slot.filter(|slot| slot.cursor() <= newest) {
+            let slot = Arc::clone(&state.watchers.as_slice()[index]);
+            debug_assert!(slot.is_idle(), "the idle watchers come first");
+            if slot.cursor() <= newest {
                 slot.set_cursor(slot.cursor().max(notify_from));
                 state.activate(&slot);
                 taken.push(slot);
@@ -384,14 +391,15 @@ impl WatchGroup {
     pub(super) fn cached_read(
         &self,
         position: Position,
-        options: (EventFilter, bool),
+        filter: EventFilter,
+        include_prev: bool,
     ) -> Option<Arc<CachedRead>> {
         let state = self.state.lock();
         let read = state
             .watchers
             .cached_read()
             .filter(|read| read.from <= position && position < read.next)?;
-        let is_usable = options == (read.filter, read.include_prev);
+        let is_usable = (filter, include_prev) == (read.filter, read.include_prev);
         is_usable.then(|| Arc::clone(read))
     }
 
@@ -417,6 +425,10 @@ impl WatchGroup {
         matched: Revision,
     ) -> IdleOutcome {
         let mut state = self.state.lock();
+        debug_assert!(
+            Arc::ptr_eq(&state.watchers.as_slice()[slot.index()], slot),
+            "a watcher knows its index in its group"
+        );
         if slot.index() < state.idle_count() {
             let cursor = slot.cursor();
             if cursor <= self.newest() {
@@ -431,7 +443,7 @@ impl WatchGroup {
         } else {
             let (index, idle_count) = (slot.index(), state.idle_count());
             state.swap(index, idle_count);
-            state.idle_count = state.idle_count.saturating_add(1);
+            state.idle_count += 1;
             slot.set_idle(true);
         }
         // No change from `cursor` to `matched` concerns the watcher.
@@ -450,7 +462,7 @@ impl WatchGroup {
         if state.watchers.cached_read().is_some_and(|read| read.from.0 < min_protected) {
             state.watchers.replace_cached_read(None);
         }
-        let (idle, active) = state.watchers.as_slice().split_at_checked(state.idle_count())?;
+        let (idle, active) = state.watchers.as_slice().split_at(state.idle_count());
         // While the group is queued, a change can activate any of its idle watchers, which then
         // reads on from its cursor. Therefore include the idle watchers, even those that have read
         // everything.
@@ -467,7 +479,7 @@ impl WatchGroup {
     /// Returns an active watcher whose next unread revision is `cursor`.
     pub(super) fn active_at(&self, cursor: Revision) -> Option<Arc<WatcherSlot>> {
         let state = self.state.lock();
-        let active = state.watchers.as_slice().get(state.idle_count()..)?;
+        let active = &state.watchers.as_slice()[state.idle_count()..];
         active.iter().find(|slot| slot.cursor() == cursor).map(Arc::clone)
     }
 
@@ -485,7 +497,7 @@ impl WatchGroup {
 
 impl WatchGroupState {
     fn idle_count(&self) -> usize {
-        usize::try_from(self.idle_count).unwrap_or(usize::MAX)
+        self.idle_count as usize
     }
 
     fn notify_from(&self) -> Option<Revision> {
@@ -505,7 +517,7 @@ impl WatchGroupState {
     fn activate(&mut self, slot: &WatcherSlot) {
         let index = slot.index();
         if index < self.idle_count() {
-            self.idle_count = self.idle_count.saturating_sub(1);
+            self.idle_count -= 1;
             let last = self.idle_count();
             self.swap(index, last);
             // The cursor must be set before this: an active watcher reads it without the lock.

@@ -79,7 +79,7 @@ impl<T> Matcher<T> {
     /// Returns the number of ranges.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
-        self.keys.len().saturating_add(self.ranges.len())
+        self.keys.len() + self.ranges.len()
     }
 }
 

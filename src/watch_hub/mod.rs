@@ -306,9 +306,9 @@ impl WatchHub {
     /// Records the next changes in the groups that they concern. Returns how many it has examined.
     fn match_records(&self, state: &mut WatchHubState, max: usize) -> usize {
         let WatchHubState { matcher, next_position, notify_queue, .. } = state;
-        let (from, mut examined) = (*next_position, 0_usize);
+        let (from, mut examined) = (*next_position, 0);
         let replayed = self.reader.replay(from, max, |record| {
-            examined = examined.saturating_add(1);
+            examined += 1;
             matcher.for_each_match(record.key(), &mut |group: &SharedWatchGroup| {
                 if group.record_change(record.main()) {
                     notify_queue
@@ -319,14 +319,14 @@ impl WatchHub {
         *next_position = replayed.unwrap_or_else(|published| {
             // Some records are no longer available, so every watcher must check its range.
             for group in matcher.values() {
-                if group.record_changes((from.0, published)) {
+                if group.record_changes(from.0, published) {
                     notify_queue
                         .push_back((SharedWatchGroup::clone(group), NotifyRound::default()));
                 }
             }
             (published.next(), 0)
         });
-        let matched = next_position.0.get().saturating_sub(1);
+        let matched = next_position.0.get() - 1;
         self.matched.store(matched, Ordering::Release);
         examined
     }
@@ -363,17 +363,17 @@ impl WatchHub {
 
 impl WatchHubState {
     fn next_id(&mut self) -> u64 {
-        self.last_id = self.last_id.saturating_add(1);
+        self.last_id += 1;
         self.last_id
     }
 
     /// Notifies watchers whose progress notification is due. Returns how many were due.
     fn notify_progress(&mut self, now: Instant, max: usize, wakers: &mut Vec<Waker>) -> usize {
-        let mut notified = 0_usize;
+        let mut notified = 0;
         while notified < max
             && let Some(slot) = self.progress_schedule.take_due(now)
         {
-            notified = notified.saturating_add(1);
+            notified += 1;
             // A watcher that has delivered events in the meantime needs no progress notification.
             if !slot.take_delivered() {
                 slot.set_progress_due(true);

@@ -67,7 +67,7 @@ impl WatcherList {
         last
     }
 
-    /// Swaps two watchers. Does nothing if an index is out of bounds.
+    /// Swaps two watchers. Does nothing if an index is out of bounds, because `Drop` calls this.
     pub(super) fn swap(&mut self, one: usize, other: usize) {
         if let Self::Several(several) = self
             && one.max(other) < several.slots.len()

@@ -43,7 +43,7 @@ impl StateMachine {
         if members.pending().is_some() {
             return CommandResponse::Postponed;
         }
-        match members.request(origin, change, (*cluster, index)) {
+        match members.request(origin, change, *cluster, index) {
             Ok(Some(id)) => CommandResponse::MemberChanged(id),
             Ok(None) => CommandResponse::Unfinished,
             Err(rejection) => rejection.into(),
@@ -52,11 +52,14 @@ impl StateMachine {
 
     pub(in crate::state_machine) fn finish_change(
         &mut self,
-        decision: (Index, Option<MemberRejection>, u64),
+        requested_at: Index,
+        refusal: Option<MemberRejection>,
+        secret: u64,
         index: Index,
     ) -> AppliedEntry {
         let MachineState { metadata, members, windows, .. } = &mut self.state;
-        let Some((origin, result)) = members.finish(decision, &metadata.conf, index) else {
+        let finished = members.finish(requested_at, refusal, secret, &metadata.conf, index);
+        let Some((origin, result)) = finished else {
             return AppliedEntry { origin: None, response: CommandResponse::Empty };
         };
         let response = result.map_or_else(CommandResponse::from, CommandResponse::MemberChanged);

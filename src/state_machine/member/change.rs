@@ -223,9 +223,11 @@ impl Membership {
         &mut self,
         origin: &Origin,
         change: MemberChange,
-        (cluster, index): (ClusterId, Index),
+        cluster: ClusterId,
+        index: Index,
     ) -> Result<Option<NodeId>, MemberRejection> {
-        let (member, steps, invited) = match self.plan(&change, (cluster, index))? {
+        assert!(self.pending.is_none(), "the members change one request at a time");
+        let (member, steps, invited) = match self.plan(&change, cluster, index)? {
             ChangePlan::Done(id) => return Ok(Some(id)),
             ChangePlan::Steps(id, steps) => (id, steps, None),
             ChangePlan::Invite(member, steps) => (member.id, steps, Some(member)),
@@ -247,7 +249,9 @@ impl Membership {
     /// Returns the origin of the request, and its result. A removal adds `secret` to the secrets.
     pub(in crate::state_machine) fn finish(
         &mut self,
-        (requested_at, refusal, secret): (Index, Option<MemberRejection>, u64),
+        requested_at: Index,
+        refusal: Option<MemberRejection>,
+        secret: u64,
         conf: &ConfState,
         index: Index,
     ) -> Option<(Origin, Result<NodeId, MemberRejection>)> {
@@ -280,7 +284,8 @@ impl Membership {
     fn plan(
         &mut self,
         change: &MemberChange,
-        (cluster, index): (ClusterId, Index),
+        cluster: ClusterId,
+        index: Index,
     ) -> Result<ChangePlan, MemberRejection> {
         let id = match *change {
             MemberChange::Invite(ref invite) => return self.plan_invite(invite, cluster, index),

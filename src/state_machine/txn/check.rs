@@ -56,7 +56,7 @@ impl TxnCommand {
         let ops = self.success.iter().chain(&self.failure);
         let within = ops.map(|op| if let OpCommand::Txn(txn) = op { txn.item_count() } else { 0 });
         let own = [self.compares.len(), self.success.len(), self.failure.len()];
-        own.into_iter().chain(within).fold(0, usize::saturating_add)
+        own.into_iter().chain(within).sum()
     }
 
     /// Checks the sizes, keys and nesting depth.

@@ -73,8 +73,7 @@ impl DeleteCommand {
         progress: &mut DeleteProgress,
     ) -> bool {
         let (before, is_complete) = step.delete(&self.range);
-        let count = u64::try_from(before.len()).unwrap_or(u64::MAX);
-        progress.count = progress.count.saturating_add(count);
+        progress.count += before.len() as u64;
         if self.prev && !progress.skips_prev {
             progress.prev.extend(before);
         }

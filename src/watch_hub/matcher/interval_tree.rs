@@ -76,14 +76,14 @@ impl<T> IntervalTree<T> {
             Some(ref mut root) => (root.insert(range, make), root.nearest(&sort_key(range))),
             None => (true, &**self.root.insert(IntervalNode::leaf(range, make))),
         };
-        self.len = self.len.saturating_add(usize::from(new));
+        self.len += usize::from(new);
         &node.value
     }
 
     /// Removes the entry of exactly this range and returns its value.
     pub(super) fn remove(&mut self, range: &KeyRange) -> Option<T> {
         let value = remove(&mut self.root, &sort_key(range))?;
-        self.len = self.len.saturating_sub(1);
+        self.len -= 1;
         Some(value)
     }
 
@@ -208,7 +208,7 @@ impl<T> IntervalNode<T> {
 
     /// Rotates the subtree, so that the child on `side` becomes the parent of this node.
     fn rotate(self: &mut Box<Self>, side: ChildSide) {
-        let Some(mut node) = self.child_mut(side).take() else { return };
+        let mut node = self.child_mut(side).take().expect("the taller side has a child");
         mem::swap(self, &mut node);
         *node.child_mut(side) = self.child_mut(side.other()).take();
         node.update();
@@ -219,7 +219,7 @@ impl<T> IntervalNode<T> {
     /// Computes `height` and `max_end` from the children, whose own values must be correct.
     fn update(&mut self) {
         let (left, right) = (self.left.as_deref(), self.right.as_deref());
-        self.height = height(left).max(height(right)).saturating_add(1);
+        self.height = height(left).max(height(right)) + 1;
         let below = [left, right].into_iter().flatten().map(|node| &node.max_end);
         self.max_end = below.fold(&self.end, Ord::max).clone();
     }

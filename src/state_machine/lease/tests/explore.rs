@@ -106,7 +106,7 @@ impl RenewalModel {
         leases.tick(Term::new(1), 0, MAX_CHANGES);
         for holder in 0..2 {
             let index = Index::new(holder as u64 + 1);
-            leases.grant((lease(holder), index), TTL, b"", Term::new(1)).unwrap();
+            leases.grant(lease(holder), index, TTL, b"", Term::new(1)).unwrap();
         }
         let holder = LockHolderModel { deadline: TTL, ..LockHolderModel::default() };
         let holders = [holder.clone(), holder];

@@ -170,7 +170,6 @@ impl MvccHistory {
         self.len -= 1;
         let Some(block_id) = self.block_of(record.position()) else {
             remove_record(&mut self.tail, &mut self.tail_usage, record);
-
             let has_gaps = self.tail_usage.gaps >= MAX_TAIL_GAP_BYTES;
             let sparse_block = has_gaps.then(|| self.seal_tail()).flatten();
             return RecordRemoval { copied: false, sparse_block };
@@ -184,7 +183,6 @@ impl MvccHistory {
             block.records.shrink_to_fit();
         }
         let is_sparse = remaining > 0 && block.usage.has_gaps(2);
-
         if remaining.is_multiple_of(MERGE_CHECK_INTERVAL) && !is_sparse {
             let copied = self.merge_with_neighbor(block_id, remaining);
             return RecordRemoval { copied: is_shared || copied, sparse_block: None };

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::open_with_entries as open;
 use super::*;
 use crate::entry::{ConfState, EntryKind, Section};
-use crate::ids::Revision;
+use crate::ids::{Revision, Term};
 use crate::simulated_disk::disk::MemoryDisk;
 use crate::storage::vfs::Disk;
 

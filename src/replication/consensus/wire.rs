@@ -80,11 +80,11 @@ impl Encode for eraftpb::Entry {
     }
 
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        let term = reader.u64(what)?;
+        let term = u64::decode_from(reader, what)?;
         let is_conf_change = bool::decode_from(reader, what)?;
         let entry_type =
             if is_conf_change { EntryType::EntryConfChangeV2 } else { EntryType::EntryNormal };
-        Ok(Self { term, entry_type, data: reader.bytes(what)?, ..Self::default() })
+        Ok(Self { term, entry_type, data: Bytes::decode_from(reader, what)?, ..Self::default() })
     }
 }
 

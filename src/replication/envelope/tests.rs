@@ -1,5 +1,5 @@
 use super::*;
-use crate::entry::ConfState;
+use crate::entry::{ConfState, SnapshotMetadata};
 
 const FROM: NodeId = NodeId::new(7);
 

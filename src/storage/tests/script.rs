@@ -25,6 +25,7 @@ use std::str::FromStr;
 use goldenscript::{ArgumentConsumer, Command, Context};
 
 use super::{entry, open_in, options, sections, test_bootstrap, test_header, test_metadata};
+use crate::ids::Term;
 use crate::simulated_disk::disk::{MemoryDisk, Plan};
 use crate::simulated_disk::rng::{Seed, SimRng};
 use crate::storage::open_with_entries as open;

@@ -26,7 +26,8 @@ fn config(disk: &MemoryDisk) -> WalConfig {
 }
 
 fn create(disk: &MemoryDisk, spare: Option<&SpareFile>) -> Segment {
-    let metadata = SnapshotMetadata { index: BEFORE.0, term: BEFORE.1, conf: ConfState::default() };
+    let metadata =
+        SnapshotMetadata { index: BEFORE.index, term: BEFORE.term, conf: ConfState::default() };
     let log_start = Arc::new(LogStart { metadata, is_genesis: true });
     let state = WalState { log_start, hard_state: HardState::default(), last: BEFORE };
     let config = config(disk);
@@ -87,7 +88,7 @@ fn a_zeroed_sector_with_synced_records_is_detected() {
 fn later_writes_do_not_complete_a_truncated_record() {
     let (disk, next) = (MemoryDisk::new(), RECORDS_OFFSET + SECTOR_BYTES as u64);
     let mut segment = create(&disk, None);
-    let (index, term) = (BEFORE.0.next(), BEFORE.1);
+    let (index, term) = (BEFORE.index.next(), BEFORE.term);
     let data = Bytes::from_static(&[1; 332]);
     let entry = Entry { index, term, kind: EntryKind::Normal, data };
     segment.put_entry(&entry);

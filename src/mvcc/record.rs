@@ -8,8 +8,8 @@ use bytes::{BufMut, BytesMut};
 use crate::codec::Encode;
 use crate::ids::{LeaseId, Revision};
 
-/// The offset of the stamp in a record.
-const STAMP_AT: usize = 1;
+/// The offset of the tag in a record.
+const TAG_AT: usize = 1;
 
 /// The offset of the first number of variable length.
 const NUMBERS_AT: usize = 9;
@@ -52,11 +52,11 @@ const OVERHEAD_BYTES: usize = 40;
 ///
 /// ```text
 ///   0        1       9                                                  key at
-///   | key at | stamp | key len | age | updates | sub-revision | lease | key | value |
+///   | key at | tag   | key len | age | updates | sub-revision | lease | key | value |
 /// ```
 ///
 /// - `key at` is the offset of the key, in one byte.
-/// - `stamp` is a [`Stamp`], in 8 bytes, little-endian.
+/// - `tag` is a [`RecordTag`], in 8 bytes, little-endian.
 /// - The other numbers have a variable length ([`Encode`]). `age` is the main revision minus the
 ///   create revision, and `updates` is the version minus 1. Zeros at the end of this list are
 ///   omitted, so the first version of a short key takes 10 bytes more than its key and value.
@@ -82,9 +82,9 @@ pub struct RecordFields<'a> {
 ///
 /// 63 bits last for 290,000 years at one change per microsecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stamp(u64);
+pub(super) struct RecordTag(u64);
 
-impl Stamp {
+impl RecordTag {
     fn new(main: Revision, is_live: bool) -> Self {
         Self(main.get() << 1 | u64::from(is_live))
     }
@@ -123,15 +123,15 @@ impl RecordPages {
         let pages = bytes.div_ceil(MAX_PACKED_BYTES).max(1);
         // The end of a page stays empty if the next record does not fit.
         let unused = if pages > 1 { LARGE_BYTES } else { 0 };
-        self.page_bytes = (bytes / pages).saturating_add(unused);
+        self.page_bytes = bytes / pages + unused;
     }
 
     /// Stores the concatenation of these parts. They are far shorter than 4 GiB.
     fn store(&mut self, parts: &[&[u8]]) -> Record {
-        let len = parts.iter().fold(0_usize, |len, part| len.saturating_add(part.len()));
+        let len: usize = parts.iter().map(|part| part.len()).sum();
         let mut own;
         let page = if len < LARGE_BYTES {
-            if self.page.capacity().saturating_sub(self.page.len()) < len {
+            if self.page.capacity() - self.page.len() < len {
                 self.page = AppendOnlyBytes::with_capacity(self.page_bytes);
             }
             &mut self.page
@@ -152,18 +152,14 @@ impl RecordPages {
 }
 
 /// Writes the header of a record to `out`, which is cleared first.
-fn write_header(out: &mut BytesMut, stamp: Stamp, numbers: [u64; LEASE + 1]) {
+fn write_header(out: &mut BytesMut, tag: RecordTag, numbers: [u64; LEASE + 1]) {
     out.clear();
     out.put_u8(0);
-    out.put_u64_le(stamp.0);
+    out.put_u64_le(tag.0);
     let last = numbers.iter().rposition(|number| *number > 0);
-    let used = last.map_or(0, |last| last.saturating_add(1));
+    let used = last.map_or(0, |last| last + 1);
     numbers.iter().take(used).for_each(|number| number.encode_to(out));
-    // The numbers take at most 50 bytes.
-    let key_at = u8::try_from(out.len()).unwrap_or(u8::MAX);
-    if let Some(first) = out.first_mut() {
-        *first = key_at;
-    }
+    out[0] = u8::try_from(out.len()).expect("the numbers take at most 50 bytes");
 }
 
 impl Record {
@@ -179,24 +175,25 @@ impl Record {
             u64::from(sub),
             fields.lease.get(),
         ];
-        Self::store(pages, Stamp::new(main, true), numbers, fields.key, fields.value)
+        Self::store(pages, RecordTag::new(main, true), numbers, fields.key, fields.value)
     }
 
     /// Builds a tombstone: the record that marks a key as deleted.
-    pub fn tombstone(pages: &mut RecordPages, key: &[u8], (main, sub): Position) -> Self {
+    pub fn tombstone(pages: &mut RecordPages, key: &[u8], position: Position) -> Self {
+        let (main, sub) = position;
         let numbers = [key.len() as u64, 0, 0, u64::from(sub), 0];
-        Self::store(pages, Stamp::new(main, false), numbers, key, &[])
+        Self::store(pages, RecordTag::new(main, false), numbers, key, &[])
     }
 
     fn store(
         pages: &mut RecordPages,
-        stamp: Stamp,
+        tag: RecordTag,
         numbers: [u64; LEASE + 1],
         key: &[u8],
         value: &[u8],
     ) -> Self {
         let mut header = std::mem::take(&mut pages.header);
-        write_header(&mut header, stamp, numbers);
+        write_header(&mut header, tag, numbers);
         let record = pages.store(&[&header, key, value]);
         pages.header = header;
         record
@@ -217,16 +214,20 @@ impl Record {
         if u32::try_from(bytes.len()).is_err() {
             return Err("record is longer than 4 GiB");
         }
+        let malformed = "header of a record is malformed";
+        let key_at = usize::from(bytes[0]);
+        if !(NUMBERS_AT..=bytes.len()).contains(&key_at) {
+            return Err(malformed);
+        }
         let record = pages.store(&[bytes]);
         // Every record has exactly one encoding.
         let mut numbers = [0; LEASE + 1];
         numbers.iter_mut().zip(record.numbers()).for_each(|(to, number)| *to = number);
-        write_header(&mut pages.header, record.stamp(), numbers);
+        write_header(&mut pages.header, record.tag(), numbers);
         if !bytes.starts_with(&pages.header) || u32::try_from(numbers[SUB]).is_err() {
-            return Err("header of a record is malformed");
+            return Err(malformed);
         }
-        let key_end = record.key_at().saturating_add(record.key_len());
-        if key_end > bytes.len() {
+        if numbers[KEY_LEN] > (bytes.len() - key_at) as u64 {
             return Err("key of a record is longer than the record");
         }
         if record.key().is_empty() {
@@ -235,7 +236,7 @@ impl Record {
         let (main, _) = record.position();
         let is_consistent = if record.is_tombstone() {
             let [_, age, updates, _, lease] = numbers;
-            (age, updates, lease) == (0, 0, 0) && key_end == bytes.len()
+            (age, updates, lease) == (0, 0, 0) && record.value().is_empty()
         } else {
             record.create_revision().get() > 1
                 && record.create_revision() <= main
@@ -250,7 +251,7 @@ impl Record {
     /// Returns the size that counts toward the quota, in bytes.
     pub(super) fn size(&self) -> usize {
         let metadata_bytes = self.key_at();
-        self.as_bytes().len().saturating_sub(metadata_bytes).saturating_add(OVERHEAD_BYTES)
+        self.as_bytes().len() - metadata_bytes + OVERHEAD_BYTES
     }
 
     /// Returns the size that the record takes in a shared page, or 0 if it has its own allocation.
@@ -259,12 +260,12 @@ impl Record {
     }
 
     fn key_at(&self) -> usize {
-        self.as_bytes().first().map_or(0, |at| usize::from(*at))
+        usize::from(self.as_bytes()[0])
     }
 
     /// Returns the numbers of variable length that are not omitted.
     fn numbers(&self) -> impl Iterator<Item = u64> {
-        let bytes = self.as_bytes().get(NUMBERS_AT..self.key_at()).unwrap_or_default();
+        let bytes = &self.as_bytes()[NUMBERS_AT..self.key_at()];
         bytes.split_inclusive(|byte| byte & 0x80 == 0).map(|bytes| {
             bytes.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f))
         })
@@ -275,31 +276,35 @@ impl Record {
         self.numbers().nth(nth).unwrap_or(0)
     }
 
-    pub(super) fn stamp(&self) -> Stamp {
-        let field = self.as_bytes().get(STAMP_AT..).and_then(<[u8]>::first_chunk);
-        Stamp(field.map_or(0, |bytes| u64::from_le_bytes(*bytes)))
+    pub(super) fn tag(&self) -> RecordTag {
+        let field = self.as_bytes()[TAG_AT..].first_chunk().expect("a record has a header");
+        RecordTag(u64::from_le_bytes(*field))
     }
 
     fn key_len(&self) -> usize {
-        usize::try_from(self.number(KEY_LEN)).unwrap_or(usize::MAX)
+        usize::try_from(self.number(KEY_LEN)).expect("the key is inside the record")
     }
 
     pub fn key(&self) -> &[u8] {
-        let rest = self.as_bytes().get(self.key_at()..).unwrap_or_default();
-        rest.get(..self.key_len()).unwrap_or_default()
+        &self.as_bytes()[self.key_at()..][..self.key_len()]
     }
 
     pub fn value(&self) -> &[u8] {
-        let value_at = self.key_at().saturating_add(self.key_len());
-        self.as_bytes().get(value_at..).unwrap_or_default()
+        &self.as_bytes()[self.key_at() + self.key_len()..]
     }
 
     pub fn main(&self) -> Revision {
-        Revision::new(self.stamp().main())
+        Revision::new(self.tag().main())
     }
 
     pub fn position(&self) -> Position {
-        (self.main(), u32::try_from(self.number(SUB)).unwrap_or(u32::MAX))
+        (self.main(), u32::try_from(self.number(SUB)).expect("a sub-revision has 32 bits"))
+    }
+
+    /// Returns the first position after this record.
+    pub(super) fn next_position(&self) -> Position {
+        let (main, sub) = self.position();
+        (main, sub.checked_add(1).expect("no record of a store has the last sub-revision"))
     }
 
     /// Returns the revision that created the key, or 0 for a tombstone.
@@ -318,7 +323,7 @@ impl Record {
     }
 
     pub fn is_tombstone(&self) -> bool {
-        !self.stamp().is_live()
+        !self.tag().is_live()
     }
 
     /// Copies a small record to its own allocation, so that it does not keep a page in memory.

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::{CommandResponse, Rejection};
-use crate::codec::{ByteReader, Encode, Malformed};
+use crate::codec::{ByteReader, ByteWriter, Encode, Malformed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyRange;
 
@@ -35,7 +35,7 @@ pub struct AttributeTable {
 }
 
 impl Encode for AttributeTable {
-    fn encode_to(&self, out: &mut BytesMut) {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
         self.by_key.encode_to(out);
     }
 
@@ -87,7 +87,7 @@ impl AttributeTable {
 }
 
 fn size_of_attribute(key: &[u8], value: &[u8]) -> usize {
-    OVERHEAD_BYTES.saturating_add(key.len()).saturating_add(value.len())
+    OVERHEAD_BYTES + key.len() + value.len()
 }
 
 /// Checks the lengths of the key and the value of an attribute.

@@ -24,7 +24,7 @@ use super::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, MAX_DEPTH, MAX_ITEMS,
     OpCommand, PutCommand, TxnCommand,
 };
-use crate::codec::{ByteReader, Encode, Malformed, decode_all, impl_encode};
+use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, decode_all, impl_encode};
 use crate::error::{Error, Result};
 use crate::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
 use crate::membership::{MAX_MEMBERS, fits};
@@ -158,7 +158,7 @@ pub struct Origin {
 impl_encode!(struct Origin { node, incarnation, boot, sequence, watermark });
 
 impl Command {
-    /// Rebuilds the response to this command from the part of it that was recorded (`session.rs`).
+    /// Rebuilds the response to this command from the part of it that was recorded (`dedup.rs`).
     ///
     /// Returns `None` if the response contains data that is not recorded: previous key-value pairs,
     /// read results, items of queues, and the number of keys that a transaction deleted.
@@ -180,11 +180,11 @@ impl Command {
     /// Encodes the command, and reserves space for the header, which [`set_origin`] fills in.
     pub fn encode(&self) -> BytesMut {
         let value_bytes = match self {
-            Self::Put(put) => put.key.len().saturating_add(put.value.len()),
+            Self::Put(put) => put.key.len() + put.value.len(),
             _ => 0,
         };
         // With the header, the tag and the other fields of a put.
-        let mut payload = BytesMut::with_capacity(value_bytes.saturating_add(64));
+        let mut payload = BytesMut::with_capacity(value_bytes + 64);
         payload.put_bytes(0, COMMAND_HEADER_BYTES);
         self.encode_to(&mut payload);
         payload
@@ -282,7 +282,7 @@ pub fn encoded_sequence(payload: &[u8]) -> u64 {
 
 /// Writes the header into the space that [`Command::encode`] reserved.
 pub fn set_origin(payload: &mut BytesMut, origin: &Origin) {
-    let Some(mut header) = payload.get_mut(..COMMAND_HEADER_BYTES) else { return };
+    let mut header = &mut payload[..COMMAND_HEADER_BYTES];
     header.put_u8(VERSION);
     header.put_u64_le(origin.node.get());
     header.put_u64_le(origin.incarnation.get());
@@ -294,7 +294,7 @@ pub fn set_origin(payload: &mut BytesMut, origin: &Origin) {
 /// Decodes the header and the command. Keys and values are slices of `payload`, not copies.
 pub fn decode_command(payload: Bytes) -> Result<(Origin, Command), Malformed> {
     // A transaction can contain `MAX_DEPTH` levels of other ones.
-    let mut reader = ByteReader::with_limits(payload, MAX_ITEMS, MAX_DEPTH.saturating_add(1));
+    let mut reader = ByteReader::with_limits(payload, MAX_ITEMS, MAX_DEPTH + 1);
     if reader.u8("command version")? != VERSION {
         return Err(Malformed { what: "command version" });
     }
@@ -342,7 +342,7 @@ impl_encode!(enum Order { 1: Ascending, 2: Descending });
 impl_encode!(struct RevisionBounds { min, max });
 
 impl Encode for TxnCommand {
-    fn encode_to(&self, out: &mut BytesMut) {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
         self.compares.encode_to(out);
         self.success.encode_to(out);
         self.failure.encode_to(out);
@@ -361,7 +361,7 @@ impl Encode for TxnCommand {
 
 /// As in etcd's requests, a range consists of a key and the end of the range.
 impl Encode for KeyRange {
-    fn encode_to(&self, out: &mut BytesMut) {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
         self.to_wire().encode_to(out);
     }
 

@@ -3,7 +3,7 @@
 //! ```text
 //!   | length | head | length | record | length | record | ..   | 0 |
 //!              │               every stored version, in order    end
-//!              └─ version, members, sessions, leases, attributes, revisions, unfinished command
+//!              └─ version, members, dedup windows, leases, attributes, revisions, unfinished command
 //! ```
 //!
 //! The stream is cut into sections of [`MAX_SECTION_BYTES`], at any place. `docs/on-disk.md`
@@ -24,11 +24,11 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{CommandProgress, MachineState, Membership, OriginSessions, StateMachine};
+use super::{CommandProgress, MachineState, Membership, DedupWindows, StateMachine};
 use crate::codec::{self, ByteReader, Encode, Malformed, decode_all};
 use crate::entry::{Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{ClusterId, Revision};
+use crate::ids::{COUNTER_LIMIT, ClusterId, Revision};
 use crate::mvcc::{Mvcc, PinnedHistory, Record, RecordPages};
 
 /// The maximum length of a section.
@@ -70,22 +70,22 @@ impl fmt::Debug for StateSnapshot {
 
 impl StateSnapshot {
     pub(super) fn new(machine: &StateMachine) -> Self {
-        let MachineState { members, sessions, .. } = &machine.state;
+        let MachineState { members, windows, .. } = &machine.state;
         let unfinished = machine.unfinished.as_ref().map(|command| &command.progress);
-        Self::from_parts(machine, members, sessions, unfinished)
+        Self::from_parts(machine, members, windows, unfinished)
     }
 
     /// Takes a snapshot for a backup. It lacks what lets a node prove that it was a member, and an
     /// unfinished command.
     pub fn for_backup(machine: &StateMachine) -> Self {
         let members = machine.state.members.without_secrets();
-        Self::from_parts(machine, &members, &OriginSessions::default(), None)
+        Self::from_parts(machine, &members, &DedupWindows::default(), None)
     }
 
     fn from_parts(
         machine: &StateMachine,
         members: &Membership,
-        sessions: &OriginSessions,
+        windows: &DedupWindows,
         unfinished: Option<&CommandProgress>,
     ) -> Self {
         let (state, history) = (&machine.state, machine.mvcc.pin_history());
@@ -95,7 +95,7 @@ impl StateSnapshot {
         state.cluster.encode_to(&mut head);
         state.metadata.encode_to(&mut head);
         members.encode_to(&mut head);
-        sessions.encode_to(&mut head);
+        windows.encode_to(&mut head);
         state.leases.encode_to(&mut head);
         state.attributes.encode_to(&mut head);
         (history.revision(), history.compacted()).encode_to(&mut head);
@@ -218,22 +218,25 @@ fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {
     Ok(SnapshotHead { state, revision, compacted, unfinished })
 }
 
-/// Checks that the members, sessions and leases match each other and the log position.
+/// Checks that the members, dedup windows and leases match each other and the log position.
 fn check_consistency(state: &MachineState) -> Result<()> {
-    let MachineState { metadata, members, sessions, leases, attributes, .. } = state;
+    let MachineState { metadata, members, windows, leases, attributes, .. } = state;
+    if metadata.index.max(members.version()).get() >= COUNTER_LIMIT {
+        return Err(damaged("it has an index that no log reaches"));
+    }
     if !attributes.is_valid() {
         return Err(damaged("the attributes exceed their limits"));
     }
     if !members.matches(&metadata.conf) {
         return Err(damaged("the members do not match the configuration"));
     }
-    for (node, session) in sessions.iter() {
+    for (node, window) in windows.iter() {
         let member = members.get(node);
-        if member.and_then(|member| member.incarnation) != Some(session.incarnation) {
-            return Err(damaged("a session does not belong to a member"));
+        if member.and_then(|member| member.incarnation) != Some(window.incarnation) {
+            return Err(damaged("a dedup window does not belong to a member"));
         }
-        if !session.is_valid() {
-            return Err(damaged("a session has an invalid window"));
+        if !window.is_valid() {
+            return Err(damaged("a dedup window is invalid"));
         }
     }
     if leases.last_tick_term() > metadata.term
@@ -268,7 +271,7 @@ impl<I: Iterator<Item = Result<Section>>> ItemReader<I> {
             self.buffer.extend_from_slice(&section.bytes);
         };
         self.next = item.end;
-        Ok(self.buffer.get(item).unwrap_or_default())
+        Ok(&self.buffer[item])
     }
 
     fn is_at_end(&mut self) -> bool {

@@ -6,7 +6,7 @@ use std::task::Waker;
 
 use bytes::Bytes;
 
-use super::members::GroupMembers;
+use super::watcher_list::WatcherList;
 use crate::ids::Revision;
 use crate::mvcc::{Event, EventFilter, KeyRange, Position};
 use crate::sync::Mutex;
@@ -40,7 +40,7 @@ struct WatchGroupState {
     /// notified.
     notify_from: Revision,
     /// All watchers of the group. The idle ones come first.
-    members: GroupMembers,
+    watchers: WatcherList,
     idle_count: u32,
 }
 
@@ -61,7 +61,7 @@ pub(super) struct CachedRead {
 pub(super) struct NotifyRound {
     /// The newest change when the round began. 0 before the round begins.
     newest: Revision,
-    /// The number of idle watchers left to examine: the members before this index.
+    /// The number of idle watchers left to examine: those before this index.
     remaining: usize,
 }
 
@@ -73,9 +73,9 @@ pub struct WatcherSlot {
     /// Notifications and GC (`WatchHub::skip_unrelated`) move it past changes that do not concern
     /// the watcher.
     cursor: AtomicU64,
-    /// The watcher's index among the members of its group. Only used under the group's lock.
+    /// The watcher's index in the list of its group. Only used under the group's lock.
     index: AtomicU32,
-    /// The watcher is among the idle members of its group. Changes under the group's lock.
+    /// The watcher is among the idle watchers of its group. Changes under the group's lock.
     is_idle: AtomicBool,
     /// A progress notification is due.
     is_progress_due: AtomicBool,
@@ -126,8 +126,13 @@ pub(super) enum IdleOutcome {
 }
 
 impl WatcherSlot {
-    pub(super) fn new(id: u64, notifier: Notifier, cursor: Revision, options: (bool, u32)) -> Self {
-        let (needs_leader, progress_millis) = options;
+    pub(super) fn new(
+        id: u64,
+        notifier: Notifier,
+        cursor: Revision,
+        needs_leader: bool,
+        progress_millis: u32,
+    ) -> Self {
         Self {
             id,
             notifier,
@@ -227,11 +232,12 @@ impl WatcherSlot {
     }
 
     fn index(&self) -> usize {
-        usize::try_from(self.index.load(Ordering::Relaxed)).unwrap_or(usize::MAX)
+        self.index.load(Ordering::Relaxed) as usize
     }
 
     fn set_index(&self, index: usize) {
-        self.index.store(u32::try_from(index).unwrap_or(u32::MAX), Ordering::Relaxed);
+        let index = u32::try_from(index).expect("four billion watchers do not fit into memory");
+        self.index.store(index, Ordering::Relaxed);
     }
 }
 
@@ -309,18 +315,18 @@ impl WatchGroup {
     /// Adds an active watcher.
     pub(super) fn join(&self, slot: &Arc<WatcherSlot>) {
         let mut state = self.state.lock();
-        slot.set_index(state.members.as_slice().len());
-        state.members.push(Arc::clone(slot));
+        slot.set_index(state.watchers.as_slice().len());
+        state.watchers.push(Arc::clone(slot));
     }
 
     /// Removes a watcher. Returns the number of remaining watchers.
     pub(super) fn leave(&self, slot: &WatcherSlot) -> usize {
         let mut state = self.state.lock();
         state.activate(slot);
-        let last = state.members.as_slice().len().saturating_sub(1);
+        let last = state.watchers.as_slice().len() - 1;
         state.swap(slot.index(), last);
-        let gone = (state.members.replace_cached_read(None), state.members.pop());
-        let left = state.members.as_slice().len();
+        let gone = (state.watchers.replace_cached_read(None), state.watchers.pop());
+        let left = state.watchers.as_slice().len();
         drop((state, gone));
         left
     }
@@ -329,13 +335,13 @@ impl WatchGroup {
     ///
     /// Returns whether the group must be queued: it has idle watchers and is not queued yet.
     pub(super) fn record_change(&self, revision: Revision) -> bool {
-        self.record_changes((revision, revision))
+        self.record_changes(revision, revision)
     }
 
     /// Records that the range may have changed at any revision from `first` to `last`.
     ///
     /// Returns the same as [`record_change`](Self::record_change).
-    pub(super) fn record_changes(&self, (first, last): (Revision, Revision)) -> bool {
+    pub(super) fn record_changes(&self, first: Revision, last: Revision) -> bool {
         let mut state = self.state.lock();
         self.newest.fetch_max(last.get(), Ordering::AcqRel);
         let must_queue = state.notify_from().is_none() && state.idle_count > 0;
@@ -370,8 +376,9 @@ impl WatchGroup {
                 return more;
             };
             round.remaining = index;
-            let slot = state.members.as_slice().get(index).map(Arc::clone);
-            if let Some(slot) = slot.filter(|slot| slot.cursor() <= newest) {
+            let slot = Arc::clone(&state.watchers.as_slice()[index]);
+            debug_assert!(slot.is_idle(), "the idle watchers come first");
+            if slot.cursor() <= newest {
                 slot.set_cursor(slot.cursor().max(notify_from));
                 state.activate(&slot);
                 taken.push(slot);
@@ -384,25 +391,26 @@ impl WatchGroup {
     pub(super) fn cached_read(
         &self,
         position: Position,
-        options: (EventFilter, bool),
+        filter: EventFilter,
+        include_prev: bool,
     ) -> Option<Arc<CachedRead>> {
         let state = self.state.lock();
         let read = state
-            .members
+            .watchers
             .cached_read()
             .filter(|read| read.from <= position && position < read.next)?;
-        let is_usable = options == (read.filter, read.include_prev);
+        let is_usable = (filter, include_prev) == (read.filter, read.include_prev);
         is_usable.then(|| Arc::clone(read))
     }
 
     pub(super) fn has_several(&self) -> bool {
-        self.state.lock().members.as_slice().len() > 1
+        self.state.lock().watchers.as_slice().len() > 1
     }
 
     /// Caches a read for the other watchers, if there are any.
     pub(super) fn cache_read(&self, read: CachedRead) {
         let mut state = self.state.lock();
-        let previous = state.members.replace_cached_read(Some(Arc::new(read)));
+        let previous = state.watchers.replace_cached_read(Some(Arc::new(read)));
         drop((state, previous));
     }
 
@@ -417,6 +425,10 @@ impl WatchGroup {
         matched: Revision,
     ) -> IdleOutcome {
         let mut state = self.state.lock();
+        debug_assert!(
+            Arc::ptr_eq(&state.watchers.as_slice()[slot.index()], slot),
+            "a watcher knows its index in its group"
+        );
         if slot.index() < state.idle_count() {
             let cursor = slot.cursor();
             if cursor <= self.newest() {
@@ -431,14 +443,14 @@ impl WatchGroup {
         } else {
             let (index, idle_count) = (slot.index(), state.idle_count());
             state.swap(index, idle_count);
-            state.idle_count = state.idle_count.saturating_add(1);
+            state.idle_count += 1;
             slot.set_idle(true);
         }
         // No change from `cursor` to `matched` concerns the watcher.
         let cursor = cursor.max(slot.cursor()).max(matched.next());
         slot.set_cursor(cursor);
-        let all_idle = state.idle_count() == state.members.as_slice().len();
-        let read = if all_idle { state.members.replace_cached_read(None) } else { None };
+        let all_idle = state.idle_count() == state.watchers.as_slice().len();
+        let read = if all_idle { state.watchers.replace_cached_read(None) } else { None };
         drop((state, read));
         IdleOutcome::Idle(cursor)
     }
@@ -447,10 +459,10 @@ impl WatchGroup {
     pub(super) fn oldest_unread(&self, min_protected: Revision) -> Option<Revision> {
         let mut state = self.state.lock();
         // The cache must not keep records in memory for long after GC has collected them.
-        if state.members.cached_read().is_some_and(|read| read.from.0 < min_protected) {
-            state.members.replace_cached_read(None);
+        if state.watchers.cached_read().is_some_and(|read| read.from.0 < min_protected) {
+            state.watchers.replace_cached_read(None);
         }
-        let (idle, active) = state.members.as_slice().split_at_checked(state.idle_count())?;
+        let (idle, active) = state.watchers.as_slice().split_at(state.idle_count());
         // While the group is queued, a change can activate any of its idle watchers, which then
         // reads on from its cursor. Therefore include the idle watchers, even those that have read
         // everything.
@@ -467,25 +479,25 @@ impl WatchGroup {
     /// Returns an active watcher whose next unread revision is `cursor`.
     pub(super) fn active_at(&self, cursor: Revision) -> Option<Arc<WatcherSlot>> {
         let state = self.state.lock();
-        let active = state.members.as_slice().get(state.idle_count()..)?;
+        let active = &state.watchers.as_slice()[state.idle_count()..];
         active.iter().find(|slot| slot.cursor() == cursor).map(Arc::clone)
     }
 
-    /// Notifies all members for which `filter` returns true. Idle members stay idle.
+    /// Notifies all watchers for which `filter` returns true. Idle watchers stay idle.
     pub(super) fn notify_where(
         &self,
         filter: impl Fn(&WatcherSlot) -> bool,
         wakers: &mut Vec<Waker>,
     ) {
         let state = self.state.lock();
-        let members = state.members.as_slice().iter().filter(|slot| filter(slot));
-        wakers.extend(members.filter_map(|slot| slot.notify()));
+        let watchers = state.watchers.as_slice().iter().filter(|slot| filter(slot));
+        wakers.extend(watchers.filter_map(|slot| slot.notify()));
     }
 }
 
 impl WatchGroupState {
     fn idle_count(&self) -> usize {
-        usize::try_from(self.idle_count).unwrap_or(usize::MAX)
+        self.idle_count as usize
     }
 
     fn notify_from(&self) -> Option<Revision> {
@@ -493,9 +505,9 @@ impl WatchGroupState {
     }
 
     fn swap(&mut self, one: usize, other: usize) {
-        self.members.swap(one, other);
+        self.watchers.swap(one, other);
         for index in [one, other] {
-            if let Some(slot) = self.members.as_slice().get(index) {
+            if let Some(slot) = self.watchers.as_slice().get(index) {
                 slot.set_index(index);
             }
         }
@@ -505,7 +517,7 @@ impl WatchGroupState {
     fn activate(&mut self, slot: &WatcherSlot) {
         let index = slot.index();
         if index < self.idle_count() {
-            self.idle_count = self.idle_count.saturating_sub(1);
+            self.idle_count -= 1;
             let last = self.idle_count();
             self.swap(index, last);
             // The cursor must be set before this: an active watcher reads it without the lock.

@@ -29,7 +29,9 @@ pub use crate::replication::envelope::{
     Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, TransferStage, decode_if_rare,
     is_about_members,
 };
-pub use crate::replication::inspect::{BoundedSize, ReplicaCounters, ReplicaView, RetainedLog};
+pub use crate::replication::inspect::{
+    BoundedSize, ReplicaCounters, ReplicaInspector, ReplicaView, RetainedLog,
+};
 pub use crate::replication::io::{Input, LogWrite, Output, RequestId, SnapshotFile};
 pub use crate::replication::members::{Hello, HelloReply, Verdict};
 pub use crate::replication::{

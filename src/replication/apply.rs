@@ -1,4 +1,4 @@
-//! Results of consensus: committed entries, installed snapshots and changes of the leader.
+//! Applies committed entries and installed snapshots to the state machine.
 //!
 //! Committed entries are applied in order, a limited number of changes in each iteration of the
 //! event loop:
@@ -16,18 +16,16 @@
 
 use std::collections::VecDeque;
 
-use super::consensus::{ConsensusEffect, RoleInfo};
 use super::context::Context;
-use super::envelope::EnvelopeBody;
 use super::io::{Output, Response};
+use super::leases::NodeLeases;
 use super::log_cache::KEPT_QUEUE_ITEMS;
-use super::writes::WriteOwner;
-use super::{LeadershipTransfer, Replica};
-use crate::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
-use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{NodeId, Revision, Term};
-use crate::state_machine::{CommandResponse, KEYS_PER_CHANGE};
-use crate::time::Instant;
+use super::snapshots::Snapshots;
+use super::writes::{PendingWrites, WriteOwner};
+use crate::entry::{ConfState, Entry, EntryKind};
+use crate::error::Result;
+use crate::ids::{Revision, Term};
+use crate::state_machine::{CommandResponse, KEYS_PER_CHANGE, StateMachine};
 
 /// The committed entries that are not applied yet, and the progress of this iteration.
 #[derive(Debug, Default)]
@@ -43,6 +41,10 @@ pub struct ApplyQueue {
 }
 
 impl ApplyQueue {
+    pub fn extend(&mut self, entries: Vec<(Entry, Option<ConfState>)>) {
+        self.committed.extend(entries);
+    }
+
     pub fn clear(&mut self) {
         self.committed.clear();
     }
@@ -55,159 +57,76 @@ impl ApplyQueue {
     pub fn start_iteration(&mut self) {
         (self.work_done, self.examined) = (0, 0);
     }
-}
-
-/// The leaders that this member has known.
-#[derive(Debug, Default)]
-pub struct LeaderHistory {
-    last: Option<(NodeId, Term)>,
-    /// How often `last` has changed.
-    pub changes: u64,
-    /// When this member last knew a leader, or when it started. `None` before the first input.
-    last_known_at: Option<Instant>,
-    /// Whether the last event reported that there is no leader.
-    is_missing: bool,
-}
-
-impl LeaderHistory {
-    /// Returns whether there has been no leader for three election timeouts.
-    pub fn update(&mut self, cx: &Context) -> bool {
-        let last_known_at = self.last_known_at.filter(|_| cx.role.leader.is_none());
-        let last_known_at = *self.last_known_at.insert(last_known_at.unwrap_or(cx.now));
-        let is_missing = cx.now.since(last_known_at) >= cx.settings.election * 3;
-        if is_missing && !self.is_missing {
-            cx.report(move |cluster, member| {
-                tracing::warn!(
-                    %cluster, member, "the cluster has no leader, so writes have to wait"
-                );
-            });
-        }
-        self.is_missing = is_missing;
-        is_missing
-    }
-
-    /// Reports a new leader, a new term of the same leader, or the return of a missing leader.
-    fn on_role_changed(&mut self, cx: &Context) {
-        let Some(leader) = cx.role.leader.map(|leader| (leader, cx.role.term)) else { return };
-        let is_new = self.last.replace(leader) != Some(leader);
-        self.changes = self.changes.saturating_add(u64::from(is_new));
-        if is_new || self.is_missing {
-            let (leader, term) = (cx.peers.name(leader.0), leader.1);
-            cx.report(move |cluster, member| {
-                tracing::info!(%cluster, member, leader, %term, "the cluster has a leader");
-            });
-        }
-    }
-}
-
-impl Replica {
-    /// Returns whether committed entries are left for the next iteration, which must start at once.
-    pub fn has_unapplied(&self) -> bool {
-        !self.apply_queue.committed.is_empty()
-    }
-
-    /// Returns whether there has been no leader for three election timeouts.
-    pub fn is_leaderless(&self) -> bool {
-        self.leader_history.is_missing
-    }
-
-    /// Applies and publishes the committed entries of the recovered log.
-    pub(super) fn replay(&mut self) -> Result<()> {
-        self.consensus.drain(&mut self.effects)?;
-        self.execute_effects()?;
-        while self.has_unapplied() {
-            self.apply_queue.start_iteration();
-            self.apply_committed()?;
-        }
-        self.publish();
-        Ok(())
-    }
 
     /// Makes the applied changes visible to readers.
-    pub(super) fn publish(&mut self) {
-        if std::mem::take(&mut self.apply_queue.has_unpublished) {
-            self.machine.publish();
+    pub fn publish(&mut self, machine: &mut StateMachine) {
+        if std::mem::take(&mut self.has_unpublished) {
+            machine.publish();
         }
     }
 
-    pub(super) fn execute_effects(&mut self) -> Result<()> {
-        while let Some(effect) = self.effects.pop_front() {
-            let Self { cx, reads, snapshots, .. } = self;
-            match effect {
-                ConsensusEffect::Send { to, message } => cx.send(to, &EnvelopeBody::Raft(message)),
-                ConsensusEffect::Persist(log_write) => {
-                    if log_write.install_snapshot.is_some() {
-                        snapshots.on_accepted();
-                    }
-                    cx.push(Output::Persist(log_write));
-                }
-                ConsensusEffect::Committed { entries } => {
-                    self.apply_queue.committed.extend(entries);
-                    self.apply_committed()?;
-                }
-                ConsensusEffect::ReadReady { round, index } => {
-                    reads.on_round_confirmed(cx, round, index);
-                }
-                ConsensusEffect::SendSnapshot { to, term, metadata } => {
-                    snapshots.send(cx, to, term, &metadata);
-                }
-                ConsensusEffect::CreateSnapshot => snapshots.is_requested = true,
-                ConsensusEffect::DiscardEntries { entries } => {
-                    cx.push(Output::DiscardEntries(entries));
-                }
-                ConsensusEffect::InstallSnapshot { metadata } => {
-                    self.install_snapshot(&metadata)?;
-                }
-                ConsensusEffect::RoleChanged(role) => self.on_role_changed(role),
-            }
-        }
-        Ok(())
+    pub fn is_empty(&self) -> bool {
+        self.committed.is_empty()
     }
 
-    /// Applies committed entries in order, until this iteration has done enough work.
-    pub(super) fn apply_committed(&mut self) -> Result<()> {
-        while self.apply_queue.work_done < self.cx.settings.max_changes
-            && self.apply_queue.examined < self.cx.settings.max_changes * KEYS_PER_CHANGE
-            && let Some((entry, conf)) = self.apply_queue.committed.pop_front()
-        {
-            let versions = self.machine.mvcc().stats().versions;
-            self.apply_entry(&entry, conf)?;
-            let changes = self.machine.mvcc().stats().versions.saturating_sub(versions);
-            let work_done = &mut self.apply_queue.work_done;
-            *work_done = work_done.saturating_add(changes).saturating_add(1);
-        }
-        Ok(())
+    /// Removes the next entry, unless this iteration has done enough work.
+    fn pop(&mut self, max_changes: usize) -> Option<(Entry, Option<ConfState>)> {
+        let has_budget =
+            self.work_done < max_changes && self.examined < max_changes * KEYS_PER_CHANGE;
+        if has_budget { self.committed.pop_front() } else { None }
     }
+}
 
-    fn apply_entry(&mut self, entry: &Entry, conf: Option<ConfState>) -> Result<()> {
-        let log_bytes = &mut self.snapshots.log_bytes;
-        *log_bytes = log_bytes.saturating_add(entry.log_bytes());
+/// What an applied entry leaves for the replica to do.
+pub struct ApplyOutcome {
+    pub has_changed_members: bool,
+    /// The write of this node that the entry has completed.
+    pub completed: Option<(WriteOwner, Response)>,
+}
+
+/// Changes the state machine, and updates the components that depend on its state.
+pub struct ApplyHandler<'a> {
+    pub cx: &'a mut Context,
+    pub apply_queue: &'a mut ApplyQueue,
+    pub machine: &'a mut StateMachine,
+    pub snapshots: &'a mut Snapshots,
+    pub writes: &'a mut PendingWrites,
+    pub leases: &'a mut NodeLeases,
+}
+
+impl ApplyHandler<'_> {
+    /// Applies the next committed entry. Returns `None` if this iteration must apply no more.
+    pub fn apply_next(&mut self) -> Result<Option<ApplyOutcome>> {
+        let Some((entry, conf)) = self.apply_queue.pop(self.cx.settings.max_changes) else {
+            return Ok(None);
+        };
+        self.snapshots.log_bytes += entry.log_bytes();
         self.apply_queue.has_unpublished = true;
-        if let Some(conf) = conf {
-            self.machine.apply_conf(entry, conf)?;
-            self.on_members_changed();
-            return Ok(());
-        }
-        if entry.kind == EntryKind::ConfChange {
-            let text = format!("configuration change {} has no configuration", entry.index);
-            return Err(Error::new(ErrorKind::Halted, text));
-        }
+        let versions = self.machine.mvcc().stats().versions;
+        let outcome = if let Some(conf) = conf {
+            self.machine.apply_conf(&entry, conf)?;
+            ApplyOutcome { has_changed_members: true, completed: None }
+        } else {
+            self.apply_command(&entry)?
+        };
+        let changes = self.machine.mvcc().stats().versions.checked_sub(versions);
+        self.apply_queue.work_done += changes.expect("only GC removes versions") + 1;
+        Ok(Some(outcome))
+    }
+
+    fn apply_command(&mut self, entry: &Entry) -> Result<ApplyOutcome> {
+        assert_eq!(entry.kind, EntryKind::Normal, "entry {} has no configuration", entry.index);
         let previous = self.machine.mvcc().revision();
         let version = self.machine.members().version();
         let applied = self.machine.apply(entry)?;
         self.apply_queue.examined += self.machine.examined_keys();
-        if applied.response == CommandResponse::Announced
-            || self.machine.members().version() != version
-        {
-            self.on_members_changed();
-        }
+        let has_changed_members = applied.response == CommandResponse::Announced
+            || self.machine.members().version() != version;
         self.on_response(entry.term, previous, &applied.response);
-        let Some(origin) = applied.origin else { return Ok(()) };
-        if let Some((owner, response)) = self.writes.on_applied(&self.cx, &origin, applied.response)
-        {
-            self.complete_write(owner, response);
-        }
-        Ok(())
+        let completed = applied
+            .origin
+            .and_then(|origin| self.writes.on_applied(self.cx, &origin, applied.response));
+        Ok(ApplyOutcome { has_changed_members, completed })
     }
 
     /// Updates the components that depend on the state after an entry of `term` was applied.
@@ -216,7 +135,7 @@ impl Replica {
     fn on_response(&mut self, term: Term, previous: Revision, response: &CommandResponse) {
         match response {
             CommandResponse::Ticked { .. } | CommandResponse::Revoked { .. } => {
-                self.leases.on_applied(&mut self.cx, self.machine.leases(), (term, response));
+                self.leases.on_applied(self.cx, self.machine.leases(), term, response);
             }
             // A put that is applied for the first time creates a newer revision.
             CommandResponse::Put { revision, .. } if *revision <= previous => {
@@ -227,66 +146,21 @@ impl Replica {
         }
     }
 
-    /// Passes the response to a write of this node to its owner.
-    pub(super) fn complete_write(&mut self, owner: WriteOwner, response: Response) {
-        self.writes.failed +=
-            u64::from(owner.is_caller() && matches!(response, Response::Failed(_)));
-        match owner {
-            WriteOwner::Internal => {}
-            WriteOwner::Announcement => self.on_announced(response),
-            WriteOwner::MemberChange => self.changes.is_requesting = false,
-            WriteOwner::Caller(request_id) => self.cx.respond(request_id, response),
-            WriteOwner::Lease(write) => {
-                let leases = self.machine.leases();
-                self.leases.complete_write(&mut self.cx, leases, write, response);
-            }
-        }
-    }
-
-    /// Replaces the state machine after consensus has installed a received snapshot.
-    fn install_snapshot(&mut self, metadata: &SnapshotMetadata) -> Result<()> {
-        let machine = self.snapshots.install(&mut self.cx, &mut self.consensus, metadata)?;
+    /// Replaces the state with that of an installed snapshot.
+    pub fn replace_state(&mut self, machine: StateMachine) {
         // The snapshot already includes these entries.
         self.apply_queue.clear();
         self.apply_queue.has_unpublished = true;
         self.cx.counters.installed_snapshots += 1;
         let old = Box::new(self.machine.replace(machine));
         self.cx.push(Output::DropState(old));
-        self.on_members_changed();
-        let (machine, identity) = (&self.machine, self.cx.identity);
-        let completed = self.writes.on_snapshot_installed(|sequence| {
-            machine.recorded_response(identity.node, identity.boot, sequence)
-        });
-        for (owner, response) in completed {
-            self.complete_write(owner, response);
-        }
-        self.leases.on_state_replaced(&mut self.cx, self.machine.leases());
-        Ok(())
     }
 
-    fn on_role_changed(&mut self, role: RoleInfo) {
-        let previous = std::mem::replace(&mut self.cx.role, role);
-        self.leader_history.on_role_changed(&self.cx);
-        if (previous.leader, previous.term) != (role.leader, role.term) {
-            self.writes.on_leader_changed();
-            self.reads.requeue_round(&mut self.cx);
-            self.leases.clock.stop();
-            self.on_leader_changed();
-        }
-        if !self.cx.is_leader() {
-            self.reads.drop_peer_requests();
-            // Consensus needs no report of these transfers.
-            self.snapshots.outgoing.clear();
-        }
-        let Some(leader) = role.leader else { return };
-        let is_new_leader = self.cx.is_leader() && previous.term != role.term;
-        let is_decided = |it: &mut LeadershipTransfer| leader == it.to || is_new_leader;
-        if let Some(transfer) = self.leadership_transfer.take_if(is_decided) {
-            if leader == transfer.to {
-                return self.cx.respond(transfer.request_id, Response::Done);
-            }
-            let text = format!("member {leader} became leader, not member {}", transfer.to);
-            self.cx.fail(transfer.request_id, ErrorKind::Unavailable, text);
-        }
+    /// Removes and returns the pending writes that the replaced state contains.
+    pub fn take_recorded_writes(&mut self) -> Vec<(WriteOwner, Response)> {
+        let (machine, identity) = (&*self.machine, self.cx.identity);
+        self.writes.on_snapshot_installed(|sequence| {
+            machine.recorded_response(identity.node, identity.boot, sequence)
+        })
     }
 }

@@ -149,7 +149,8 @@ impl Context {
         settings: ReplicaSettings,
         identity: NodeIdentity,
         peers: Peers,
-        (now, role): (Instant, RoleInfo),
+        now: Instant,
+        role: RoleInfo,
     ) -> Self {
         Self {
             settings,
@@ -343,7 +344,7 @@ pub mod tests {
             ..Member::default()
         };
         peers.update(&Membership::new((1..=3).map(member)));
-        Context::new(settings, identity, peers, (Instant::default(), role))
+        Context::new(settings, identity, peers, Instant::default(), role)
     }
 
     /// Removes all outputs, and returns the ids of the requests among them that have a response.

@@ -26,7 +26,16 @@ pub struct ReplicaView<'a> {
     pub conf: &'a ConfState,
 }
 
-impl ReplicaView<'_> {
+impl<'a> ReplicaView<'a> {
+    pub(super) fn of(Replica { cx, consensus, machine, .. }: &'a Replica) -> Self {
+        Self {
+            incarnation: cx.identity.incarnation,
+            log: consensus.inspect_log(),
+            applied: machine.applied(),
+            conf: machine.conf(),
+        }
+    }
+
     /// Returns the position of the last log entry in memory, or `log.base` if there is none.
     pub fn last(&self) -> (Index, Term) {
         let last = self.log.entries.last();
@@ -78,68 +87,66 @@ pub struct RetainedLog {
     pub snapshot_log_bytes: u64,
 }
 
-impl Replica {
-    pub fn inspect(&self) -> ReplicaView<'_> {
-        ReplicaView {
-            incarnation: self.cx.identity.incarnation,
-            log: self.consensus.inspect_log(),
-            applied: self.machine.applied(),
-            conf: self.machine.conf(),
-        }
-    }
+/// Reads the internal state of a replica.
+#[derive(Clone, Copy)]
+pub struct ReplicaInspector<'a> {
+    pub(super) replica: &'a Replica,
+}
 
+impl<'a> ReplicaInspector<'a> {
     /// Returns the configuration that consensus uses. The state machine may still lag.
     pub fn active_conf(&self) -> ConfState {
-        self.consensus.active_conf()
+        self.replica.consensus.active_conf()
     }
 
     /// Returns the last committed entry that this member knows another one to have acknowledged.
     pub fn acknowledged_by(&self, id: NodeId) -> Index {
-        self.cx.peers.by_id.get(&id).map(|peer| peer.acknowledged.0).unwrap_or_default()
+        self.replica.cx.peers.by_id.get(&id).map(|peer| peer.acknowledged.0).unwrap_or_default()
     }
 
     /// Returns the newest view that this member believes.
-    pub fn known_view(&self) -> &ClusterView {
-        &self.cx.peers.view
+    pub fn known_view(&self) -> &'a ClusterView {
+        &self.replica.cx.peers.view
     }
 
     pub fn boot(&self) -> BootId {
-        self.cx.identity.boot
+        self.replica.cx.identity.boot
     }
 
     /// Returns whether this node believes that it has lost its data, even if it does not halt.
     pub fn has_lost_data(&self) -> bool {
-        self.admission.has_lost_data()
+        self.replica.admission.has_lost_data()
     }
 
     pub fn counters(&self) -> ReplicaCounters {
-        self.cx.counters
+        self.replica.cx.counters
     }
 
     /// Returns the number of writes whose outcome is not known yet.
     pub fn pending_writes(&self) -> usize {
-        self.writes.len()
+        self.replica.writes.len()
     }
 
     /// Returns the last log index that was reported as durable on this member.
     pub fn persisted_index(&self) -> Index {
-        self.consensus.status().persisted
+        self.replica.consensus.status().persisted
     }
 
     /// Returns the number of ticks until this member may vote for another leader.
     pub fn ticks_until_vote(&self) -> usize {
-        self.consensus.ticks_until_vote()
+        self.replica.consensus.ticks_until_vote()
     }
 
     pub fn retained_log(&self) -> RetainedLog {
+        let Replica { cx, consensus, machine, snapshots, .. } = self.replica;
         RetainedLog {
-            base: self.consensus.inspect_log().base.0,
-            snapshot_index: self.snapshots.index(),
-            outgoing_transfers: self.snapshots.outgoing.len(),
-            is_snapshot_in_progress: self.snapshots.is_busy(&self.cx, &self.machine),
-            max_catchup_entries: self.cx.settings.snapshot_catchup_entries,
-            log_bytes: self.snapshots.log_bytes,
-            snapshot_log_bytes: self.cx.settings.snapshot_log_bytes,
+            base: consensus.inspect_log().base.0,
+            snapshot_index: snapshots.index(),
+            outgoing_transfers: snapshots.outgoing.len(),
+            is_snapshot_in_progress: snapshots.is_busy(cx, machine),
+            max_catchup_entries: cx.settings.snapshot_catchup_entries,
+            log_bytes: snapshots.log_bytes,
+            snapshot_log_bytes: cx.settings.snapshot_log_bytes,
         }
     }
 
@@ -147,62 +154,62 @@ impl Replica {
     ///
     /// The requests of this node's callers are not included: the mailbox limits them.
     pub fn sizes(&self, out: &mut Vec<BoundedSize>) {
-        let members = self.cx.peers.others().len() + 1;
-        let (sessions, max_responses) = self.machine.session_stats();
+        let Replica { cx, consensus, machine, writes, reads, leases, snapshots, .. } = self.replica;
+        let members = cx.peers.others().len() + 1;
+        let (sessions, max_responses) = machine.session_stats();
         let peer_reads = |waiters: &[ReadWaiter]| {
             waiters.iter().filter(|waiter| matches!(waiter, ReadWaiter::Peer { .. })).count()
         };
-        let round = self.reads.round.as_ref().map_or(0, |round| peer_reads(&round.waiters));
-        let idle = self.reads.confirmed.values().filter(|reads| reads.waiters.is_empty()).count();
-        let (released, deletions) = self.leases.releases.sizes();
+        let round = reads.round.as_ref().map_or(0, |round| peer_reads(&round.waiters));
+        let idle = reads.confirmed.values().filter(|reads| reads.waiters.is_empty()).count();
+        let (released, deletions) = leases.releases.sizes();
         // `settle` must leave none of these.
-        let unprocessed = self.writes.forwarded.payloads.len()
-            + self.effects.len()
-            + self.snapshots.results.len();
+        let unprocessed =
+            writes.forwarded.payloads.len() + self.replica.effects.len() + snapshots.results.len();
         let sizes = [
-            ("pending writes", self.writes.len(), MAX_WINDOW),
-            ("members waiting for a read round", peer_reads(&self.reads.waiting), members),
+            ("pending writes", writes.len(), MAX_WINDOW),
+            ("members waiting for a read round", peer_reads(&reads.waiting), members),
             ("members in the running read round", round, members),
             ("confirmed indexes without waiting reads", idle, 0),
-            ("outgoing snapshot transfers", self.snapshots.outgoing.len(), members),
-            ("time samples", self.retention.time_samples.len(), TIME_SAMPLES as usize + 2),
-            ("managed leases", self.leases.managed.len(), MAX_MANAGED_LEASES),
+            ("outgoing snapshot transfers", snapshots.outgoing.len(), members),
+            ("time samples", self.replica.retention.time_samples.len(), TIME_SAMPLES as usize + 2),
+            ("managed leases", leases.managed.len(), MAX_MANAGED_LEASES),
             // A managed lease is reported as released at most twice.
             ("released leases", released, MAX_MANAGED_LEASES * 2),
             ("pending deletions", deletions, MAX_PENDING_DELETIONS + MAX_WINDOW),
-            ("known deletions", self.leases.deletions.known.len(), deletions),
-            ("proposed deletions", self.leases.deletions.proposed(), MAX_PROPOSED),
+            ("known deletions", leases.deletions.known.len(), deletions),
+            ("proposed deletions", leases.deletions.proposed(), MAX_PROPOSED),
             // An iteration applies no further entry after `max_changes` changes, but its last entry
             // can make up to `max_changes` more.
             (
                 "changes in one iteration",
-                self.apply_queue.work_done,
-                self.cx.settings.max_changes.saturating_mul(2),
+                self.replica.apply_queue.work_done,
+                cx.settings.max_changes * 2,
             ),
             ("sessions", sessions, members),
             ("stored responses of one member", max_responses, MAX_WINDOW),
-            ("known nodes", self.cx.peers.by_id.len(), MAX_STRANGERS + members),
+            ("known nodes", cx.peers.by_id.len(), MAX_STRANGERS + members),
             ("unprocessed effects", unprocessed, 0),
         ];
         out.extend(sizes.map(|(name, value, limit)| BoundedSize::new(name, value, limit)));
-        for outgoing in self.snapshots.outgoing.values() {
+        for outgoing in snapshots.outgoing.values() {
             let reads = outgoing.pending_reads as usize;
             out.push(BoundedSize::new("chunks being read", reads, MAX_PENDING_READS as usize));
             let name = "unacknowledged bytes of a snapshot";
             let value = outgoing.unacked_bytes();
             // The window has four chunks, and each takes at most a quarter of an envelope.
-            let limit = self.cx.settings.max_message_bytes as u64;
+            let limit = cx.settings.max_message_bytes as u64;
             out.push(BoundedSize { name, value, limit });
         }
-        let chunks = self.snapshots.incoming.as_ref().map_or(0, |incoming| incoming.pending_chunks);
+        let chunks = snapshots.incoming.as_ref().map_or(0, |incoming| incoming.pending_chunks);
         let name = "snapshot chunks not stored yet";
         out.push(BoundedSize { name, value: chunks, limit: MAX_PENDING_CHUNKS });
-        for peer in self.cx.peers.by_id.values() {
+        for peer in cx.peers.by_id.values() {
             let (count, bytes) = (peer.incoming.0.len(), peer.incoming.bytes());
             out.push(BoundedSize::new("incomplete messages", count, MAX_INCOMPLETE_MESSAGES));
             let limit = MAX_LARGE_MESSAGE_BYTES;
             out.push(BoundedSize::new("bytes of incomplete messages", bytes, limit));
         }
-        self.consensus.sizes(out);
+        consensus.sizes(out);
     }
 }

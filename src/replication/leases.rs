@@ -140,7 +140,8 @@ impl NodeLeases {
         &mut self,
         cx: &mut Context,
         leases: &LeaseTable,
-        (term, response): (Term, &CommandResponse),
+        term: Term,
+        response: &CommandResponse,
     ) {
         let ended = match response {
             CommandResponse::Ticked { expired } => {
@@ -194,7 +195,8 @@ impl NodeLeases {
         cx: &mut Context,
         writes: &mut PendingWrites,
         request_id: RequestId,
-        (opening, deadline): (LeaseOpening, Instant),
+        opening: LeaseOpening,
+        deadline: Instant,
     ) {
         self.process_releases(cx, writes);
         if self.releases.is_closed() {
@@ -447,7 +449,7 @@ impl NodeLeases {
     ) {
         let lost = match response {
             Response::Applied(CommandResponse::Renewed(_)) => {
-                self.managed.on_renewed(lease, number, (requested_at, cx.now))
+                self.managed.on_renewed(lease, number, requested_at, cx.now)
             }
             Response::Applied(CommandResponse::Rejected(Rejection::LeaseNotFound(_))) => {
                 self.managed.end(lease, number, cx.now)

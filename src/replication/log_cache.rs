@@ -13,9 +13,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Replica;
-use super::context::ReplicaSettings;
+use super::consensus::Consensus;
+use super::context::{Context, ReplicaSettings};
+use super::snapshots::Snapshots;
 use crate::ids::{Index, NodeId};
+use crate::state_machine::StateMachine;
 use crate::time::Instant;
 
 /// The length of a period, in election timeouts. A member that restarts within this time catches up
@@ -63,20 +65,29 @@ impl LogCache {
     }
 }
 
-impl Replica {
+/// Discards entries from the log in memory.
+pub struct LogCacheHandler<'a> {
+    pub cx: &'a Context,
+    pub log_cache: &'a mut LogCache,
+    pub consensus: &'a mut Consensus,
+    pub machine: &'a StateMachine,
+    pub snapshots: &'a Snapshots,
+}
+
+impl LogCacheHandler<'_> {
     /// Discards some of the entries that all members have. Runs in every iteration.
-    pub(super) fn discard_replicated_entries(&mut self) {
+    pub fn discard_replicated(&mut self) {
         let reported = self.acknowledged_by_others().map(|(_, index)| index).min();
         let part_bytes = PART_BYTES.min(self.cx.settings.snapshot_log_bytes / 256);
         self.consensus.discard_replicated(reported.unwrap_or_default(), part_bytes);
     }
 
-    /// At the end of each period, discards old entries and shrinks queues. Runs once per tick.
-    pub(super) fn release_old_memory(&mut self) {
+    /// Discards old entries if a period has ended, and returns whether it has. Runs once per tick.
+    pub fn discard_old(&mut self) -> bool {
         self.log_cache.is_snapshot_awaited |=
             self.snapshots.is_requested || !self.snapshots.outgoing.is_empty();
         if self.cx.now < self.log_cache.period_end {
-            return;
+            return false;
         }
         let period = MAX_PERIOD.min(self.cx.settings.election * PERIOD_ELECTIONS);
         self.log_cache.period_end = self.cx.now.after(period);
@@ -85,11 +96,7 @@ impl Replica {
         let state_bytes = self.machine.mvcc().stats().bytes as u64;
         let kept_bytes = LogCache::kept_bytes(&self.cx.settings, state_bytes);
         self.consensus.compact(old.min(self.consensus.last_before_newest(kept_bytes)));
-
-        self.effects.shrink_to(KEPT_QUEUE_ITEMS);
-        self.apply_queue.shrink();
-        self.writes.shrink();
-        self.cx.shrink_outputs();
+        true
     }
 
     fn acknowledged_by_others(&self) -> impl Iterator<Item = (NodeId, Index)> {

@@ -131,7 +131,8 @@ impl ManagedLeases {
         &mut self,
         id: LeaseId,
         number: u64,
-        (requested_at, now): (Instant, Instant),
+        requested_at: Instant,
+        now: Instant,
     ) -> Option<Arc<ManagedLease>> {
         let (lease, _) = self.leases.get(&(id, number))?;
         if !lease.extend(now, deadline(requested_at, lease.ttl())) {

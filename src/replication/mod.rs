@@ -8,6 +8,7 @@
 //!            Write, Read, Deliver, Persisted, Time ...
 //!                              │ handle(now, input)
 //!  ┌───────────────────────────▼──────────────────────────────┐
+//!  │ inbound     checks of the envelopes from other members   │
 //!  │ members     admission of this node, changes of members   │
 //!  │ writes      pending writes of this node                  │
 //!  │ reads       read rounds for linearizable reads           │
@@ -15,17 +16,19 @@
 //!  │ snapshots   taking snapshots, transfers between members  │
 //!  │ log_cache   how long applied entries stay in memory      │
 //!  │ retention   automatic compaction                         │
+//!  │ leadership  transfers of the leadership                  │
 //!  │ disk        slow and full disks                          │
 //!  │ consensus   the raft crate and its checks  ──► effects   │
-//!  │ machine     applies committed entries      ◄──┘          │
+//!  │ apply       applies committed entries      ◄──┘          │
 //!  └───────────────────────────┬──────────────────────────────┘
 //!                              │ poll()
 //!            Send, Persist, Respond, TakeSnapshot ...
 //! ```
 //!
 //! Each component owns its state. All of them write their outputs into the one queue of the shared
-//! [`Context`], which also contains the settings, the time, the role and the peers. `Replica` only
-//! passes inputs and results from one component to another.
+//! [`Context`], which also contains the settings, the time, the role and the peers. Work that spans
+//! several components has a handler, which borrows only the ones that it needs. `Replica` passes
+//! inputs and results from one component or handler to another.
 //!
 //! The caller calls `handle` for each queued input, then `poll` until it returns `None`. A hundred
 //! queued writes become one proposal, one append to each follower and one sync (group commit).
@@ -45,9 +48,11 @@ mod disk;
 #[cfg(feature = "metrics")]
 pub(crate) mod duration_histogram;
 pub mod envelope;
+mod inbound;
 #[cfg(any(test, feature = "internals"))]
 pub mod inspect;
 pub mod io;
+mod leadership;
 mod lease_clock;
 mod leases;
 mod log_cache;
@@ -64,28 +69,30 @@ mod writes;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use self::apply::{ApplyQueue, LeaderHistory};
-use self::consensus::{Consensus, ConsensusEffect, StepError};
+use self::apply::{ApplyHandler, ApplyQueue};
+use self::consensus::{Consensus, ConsensusEffect, RoleInfo};
 #[cfg(test)]
 pub use self::context::tests::test_settings;
 use self::context::{Context, Timekeeper};
 pub use self::context::{NodeIdentity, ReplicaSettings, RestoredMember};
 use self::disk::DiskState;
 use self::envelope::{Envelope, EnvelopeAddress, EnvelopeBody};
-use self::io::{Input, Output, RequestId, Response};
+use self::inbound::{DroppedEnvelopes, EnvelopeHandler, ReplicaMessage};
+use self::io::{Input, Output, Response};
+use self::leadership::{LeaderHistory, LeadershipHandler, LeadershipTransfer};
 use self::leases::NodeLeases;
-use self::log_cache::LogCache;
+use self::log_cache::{KEPT_QUEUE_ITEMS, LogCache, LogCacheHandler};
 use self::members::{Admission, ChangeCoordinator, MemberHealth};
 use self::peers::Peers;
 use self::reads::{PendingReads, ReadWaiter};
-use self::retention::Retention;
 pub use self::retention::RetentionPolicy;
+use self::retention::{GarbageCollector, Retention};
 use self::snapshots::Snapshots;
-use self::status::DroppedEnvelopes;
+use self::status::ReplicaStatus;
 use self::writes::{PendingWrites, WriteOwner};
-use crate::application_code::log_event;
-use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{LeaseId, NodeId, Revision};
+use crate::entry::{HardState, SnapshotMetadata};
+use crate::error::Result;
+use crate::ids::{LeaseId, NodeId, Term};
 use crate::managed_lease::{LeaseInfo, LeaseReleases, ManagedLease};
 use crate::mvcc::MvccReader;
 use crate::state_machine::StateMachine;
@@ -119,13 +126,6 @@ pub struct Replica {
     dirty: bool,
 }
 
-#[derive(Debug)]
-struct LeadershipTransfer {
-    request_id: RequestId,
-    to: NodeId,
-    deadline: Instant,
-}
-
 impl Replica {
     /// Creates a member from its restored state, and applies the entries known to be committed.
     ///
@@ -136,7 +136,7 @@ impl Replica {
         let saved_snapshot = restored.saved_snapshot;
         machine.respond_only_to(identity.node, identity.boot);
         machine.limit_changes(settings.max_changes);
-        let timekeeper = Timekeeper::new(now, settings.tick, consensus_init.election_ticks);
+        let election_ticks = consensus_init.election_ticks;
         let mut consensus = Consensus::new(consensus_init)?;
         saved_snapshot.iter().for_each(|it| consensus.snapshot_saved(it.metadata.clone()));
         let NodeIdentity { node, incarnation, boot } = identity;
@@ -157,13 +157,13 @@ impl Replica {
             log_cache: LogCache::default(),
             disk: DiskState::default(),
             retention: Retention::new(settings.retention),
-            timekeeper,
+            timekeeper: Timekeeper::new(now, settings.tick, election_ticks),
             watch_hub: Arc::new(WatchHub::new(machine.reader())),
             leader_history: LeaderHistory::default(),
             leadership_transfer: None,
             dropped: DroppedEnvelopes::default(),
             dirty: true,
-            cx: Context::new(settings, identity, peers, (now, role)),
+            cx: Context::new(settings, identity, peers, now, role),
             consensus,
             machine,
         };
@@ -198,7 +198,7 @@ impl Replica {
                 self.reads.push(cx, ReadWaiter::Local { request_id, deadline });
             }
             Input::TransferLeadership { request_id, to, deadline } => {
-                self.transfer_leadership(request_id, to, deadline);
+                self.leadership_handler().start_transfer(request_id, to, deadline);
             }
             Input::Pin { request_id } => {
                 cx.respond(request_id, Response::Pinned(self.machine.mvcc().pin_history()));
@@ -208,7 +208,7 @@ impl Replica {
                 leases.keep_alive(cx, request_id, lease, deadline);
             }
             Input::OpenLease { request_id, opening, deadline } => {
-                leases.open(cx, writes, request_id, (opening, deadline));
+                leases.open(cx, writes, request_id, opening, deadline);
             }
             Input::EndSessions { request_id } => leases.end_sessions(cx, writes, request_id),
             Input::MarkedOutdated => self.admission.is_marking = false,
@@ -228,17 +228,17 @@ impl Replica {
                 cx.push(Output::ReleaseLog(oldest_retained));
             }
             Input::ChunkRead { to, transfer, offset, bytes } => {
-                snapshots.on_chunk_read(cx, (to, transfer), Some((offset, bytes)));
+                snapshots.on_chunk_read(cx, to, transfer, offset, bytes);
             }
-            Input::ChunkLost { to, transfer } => {
-                snapshots.on_chunk_read(cx, (to, transfer), None);
-            }
+            Input::ChunkLost { to, transfer } => snapshots.on_chunk_lost(cx, to, transfer),
             Input::Staged { hash, stored_bytes } => snapshots.on_staged(cx, hash, stored_bytes),
             Input::StageReady { hash, machine } => {
                 if let Some((from, message)) = snapshots.on_stage_ready(hash, machine)
                     && self.admission.is_admitted()
+                    && let Some(ReplicaMessage::EntriesLost) =
+                        self.envelope_handler().step(from, message)?
                 {
-                    self.step(from, message)?;
+                    self.on_outdated();
                 }
             }
             Input::StageFailed { hash, reason } => snapshots.on_stage_failed(cx, hash, reason),
@@ -299,29 +299,86 @@ impl Replica {
         self.leases.managed.end_where(self.cx.now, |_| true)
     }
 
-    /// Runs one GC step, which inspects about `work` records. Returns whether more are left.
-    ///
-    /// The event loop calls this between two rounds of `handle` and `poll`, when it has time.
-    pub fn collect_garbage(&mut self, work: usize) -> bool {
-        let mvcc = self.machine.mvcc();
-        let limits = self.retention.gc_limits(&self.cx, mvcc, &self.watch_hub, work);
-        self.machine.collect_garbage(limits)
+    pub fn garbage_collector(&mut self) -> GarbageCollector<'_> {
+        let Self { cx, retention, machine, watch_hub, .. } = self;
+        GarbageCollector { cx, retention, machine, watch_hub }
     }
 
-    /// Returns the revision up to which a physical compaction is complete on this member.
-    pub fn physically_compacted(&self) -> Option<Revision> {
-        self.retention.collected_or_watched(self.machine.mvcc())
+    pub fn status(&self) -> ReplicaStatus {
+        ReplicaStatus::of(self)
     }
 
-    /// Frees garbage faster than writes create it, if too much of it has accumulated.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn inspect(&self) -> inspect::ReplicaView<'_> {
+        inspect::ReplicaView::of(self)
+    }
+
+    #[cfg(any(test, feature = "internals"))]
+    pub fn inspector(&self) -> inspect::ReplicaInspector<'_> {
+        inspect::ReplicaInspector { replica: self }
+    }
+
+    /// Returns the term and the vote, with the last applied entry as the commit index.
     ///
-    /// The event loop calls this after each iteration.
-    pub fn assist_gc(&mut self) {
-        let written = self.machine.take_written_records();
-        let work = self.retention.assist_work(&self.cx, self.machine.mvcc(), written);
-        if work > 0 {
-            self.collect_garbage(work);
+    /// A closing node writes this to disk, so that it shows the same state when it opens again. The
+    /// commit index of consensus would be wrong here: up to that index, the log on disk may still
+    /// contain old entries that a new leader has replaced.
+    pub fn final_hard_state(&self) -> HardState {
+        HardState { commit: self.machine.applied().0, ..self.consensus.hard_state() }
+    }
+
+    /// Returns how long callers waited for the writes that were applied since the last call.
+    #[cfg(feature = "metrics")]
+    pub fn take_write_durations(&mut self) -> duration_histogram::DurationHistogram {
+        std::mem::take(&mut self.writes.durations)
+    }
+
+    /// Returns the term for response headers.
+    pub fn term(&self) -> Term {
+        self.cx.role.term
+    }
+
+    /// Returns whether the local state is known to contain every acknowledged write.
+    ///
+    /// True if this member leads, has committed an entry in its term and is the only voter: no
+    /// other member can then have committed a write that is missing here. A learner can acknowledge
+    /// a write before this member has applied it.
+    pub fn leads_alone(&self) -> bool {
+        self.consensus.leads_alone() && (self.machine.members().len() == 1 || !self.has_unapplied())
+    }
+
+    /// Returns how recent the published state is: it has every write acknowledged before this time.
+    ///
+    /// Zero if no such time is known. The writes may have been acknowledged by any member.
+    pub fn current_as_of(&self) -> Instant {
+        self.reads.current_as_of
+    }
+
+    /// Returns the best member to transfer the leadership to. `None` if this member does not lead.
+    pub fn successor(&self) -> Option<NodeId> {
+        leadership::successor(&self.cx, &self.consensus, &self.machine.conf().voters)
+    }
+
+    /// Returns whether committed entries are left for the next iteration, which must start at once.
+    pub fn has_unapplied(&self) -> bool {
+        !self.apply_queue.is_empty()
+    }
+
+    /// Returns whether there has been no leader for three election timeouts.
+    pub fn is_leaderless(&self) -> bool {
+        self.leader_history.is_missing
+    }
+
+    /// Applies and publishes the committed entries of the recovered log.
+    fn replay(&mut self) -> Result<()> {
+        self.consensus.drain(&mut self.effects)?;
+        self.execute_effects()?;
+        while self.has_unapplied() {
+            self.apply_queue.start_iteration();
+            self.apply_committed()?;
         }
+        self.apply_queue.publish(&mut self.machine);
+        Ok(())
     }
 
     /// Processes all inputs since the last call, and a limited number of committed entries.
@@ -338,7 +395,7 @@ impl Replica {
             self.on_tick();
         }
         self.expire();
-        self.discard_replicated_entries();
+        self.log_cache_handler().discard_replicated();
         loop {
             for (to, sent) in self.snapshots.results.drain(..) {
                 self.consensus.report_snapshot(to, sent);
@@ -357,7 +414,7 @@ impl Replica {
             self.execute_effects()?;
             self.snapshots.finish_ignored(&mut self.cx);
         }
-        self.publish();
+        self.apply_queue.publish(&mut self.machine);
         let is_leaderless = self.is_leaderless();
         self.leases.respond_if_sessions_ended(&mut self.cx, is_leaderless);
         self.reads.on_applied(&mut self.cx, self.machine.applied().0);
@@ -378,7 +435,7 @@ impl Replica {
             self.watch_members();
             // A leader with a hanging disk applies nothing, but its heartbeats prevent an election.
             if self.disk.is_stalled(&self.cx) {
-                self.hand_over();
+                self.leadership_handler().hand_over();
             }
         } else {
             self.cx.peers.clear_reports();
@@ -388,7 +445,12 @@ impl Replica {
         self.keep_contact();
         self.report_disk();
         self.snapshots.tick(&mut self.cx);
-        self.release_old_memory();
+        if self.log_cache_handler().discard_old() {
+            self.effects.shrink_to(KEPT_QUEUE_ITEMS);
+            self.apply_queue.shrink();
+            self.writes.shrink();
+            self.cx.shrink_outputs();
+        }
         self.cx.peers.expire_pieces(self.cx.now, self.cx.settings.stall_timeout());
         self.retention.compact_if_due(&mut self.cx, self.machine.mvcc(), &mut self.writes);
         self.retention.report_quota(&self.cx, self.machine.mvcc());
@@ -397,14 +459,7 @@ impl Replica {
     /// Reports full disks, and transfers the leadership if only this leader has no room.
     fn report_disk(&mut self) {
         if self.disk.report(&mut self.cx, &self.machine.conf().voters) {
-            self.hand_over();
-        }
-    }
-
-    /// Transfers the leadership to the best other member, if there is one.
-    fn hand_over(&mut self) {
-        if let Some(to) = self.successor() {
-            drop(self.consensus.transfer_leadership(to));
+            self.leadership_handler().hand_over();
         }
     }
 
@@ -419,117 +474,115 @@ impl Replica {
         }
         self.leases.expire(&mut self.cx);
         self.reads.expire(&mut self.cx);
-        let cx = &mut self.cx;
-        if let Some(transfer) = self.leadership_transfer.take_if(|it| cx.has_passed(it.deadline)) {
-            let text = format!("the leadership transfer to member {} timed out", transfer.to);
-            cx.fail(transfer.request_id, ErrorKind::Timeout, text);
-        }
+        self.leadership_handler().expire();
     }
 
     fn deliver(&mut self, mut envelope: Envelope) -> Result<()> {
-        // This node may have rejoined with another id since the envelope arrived.
-        let is_expected = if envelope.is_hello() {
-            let peers = &self.cx.peers;
-            envelope.from != self.cx.identity.node
-                && (!peers.is_member(envelope.from) || peers.is_verified(envelope.from))
-        } else {
-            envelope.to == self.cx.identity.node
-                && self.cx.peers.check_sender(&envelope, self.cx.now)
-        };
-        if !is_expected {
-            self.dropped.identity += 1;
-            return Ok(());
-        }
-        let Ok(body) = envelope.take_body() else {
-            self.dropped.malformed += 1;
-            return Ok(());
-        };
-        let Self { cx, snapshots, .. } = self;
-        let from = envelope.from;
-        match body {
-            EnvelopeBody::Hello(hello) => self.on_hello(&envelope, *hello),
-            _ if !self.admission.is_admitted() => {}
-            EnvelopeBody::Progress(report) => self.on_progress(from, report),
-            // Drop appends that the disk cannot store now. Their entries would accumulate in
-            // memory, and the leader sends them again.
-            EnvelopeBody::Raft(message)
-                if message.is_append() && !self.disk.accepts(cx, &message) => {}
-            EnvelopeBody::Raft(message) => self.step(from, message)?,
-            EnvelopeBody::Forward(writes) => self.accept_forwarded(&envelope, writes),
-            EnvelopeBody::ReadIndex { request } => {
-                if cx.is_leader() {
-                    self.reads.push(cx, ReadWaiter::Peer { id: from, request });
-                }
-            }
-            EnvelopeBody::ReadIndexResponse { request, index } => {
-                if !cx.is_leader() {
-                    self.reads.on_round_confirmed(cx, request, index);
-                }
-            }
-            EnvelopeBody::DiskFull => self.disk.on_report(cx, from),
-            EnvelopeBody::SnapshotOffer { transfer, term, file }
-                if consensus::validate_conf(&file.metadata.conf).is_ok() =>
-            {
-                let (applied, _) = self.machine.applied();
-                snapshots.on_offer(cx, applied, (from, transfer, term), file);
-            }
-            EnvelopeBody::Chunk { transfer, offset, bytes } => {
-                snapshots.on_chunk(cx, (from, transfer), (offset, bytes));
-            }
-            EnvelopeBody::ChunkAck { transfer, stored_bytes, stage } => {
-                snapshots.on_ack(cx, (from, transfer), (stored_bytes, stage));
-            }
-            EnvelopeBody::Piece(piece) => {
-                if let Some((kind, body)) = cx.peers.add_piece(from, piece, cx.now) {
-                    return self.deliver(envelope.with_body(kind, body));
-                }
-            }
-            EnvelopeBody::SnapshotOffer { .. } => self.dropped.malformed += 1,
+        match self.envelope_handler().handle(&mut envelope)? {
+            Some(ReplicaMessage::Hello(hello)) => self.on_hello(&envelope, *hello),
+            Some(ReplicaMessage::Progress(report)) => self.on_progress(envelope.from, report),
+            Some(ReplicaMessage::EntriesLost) => self.on_outdated(),
+            Some(ReplicaMessage::Forward(writes)) => self.accept_forwarded(&envelope, writes),
+            None => {}
         }
         Ok(())
     }
 
-    fn step(&mut self, from: NodeId, message: consensus::Message) -> Result<()> {
-        match self.consensus.step(from, message) {
-            Ok(()) => Ok(()),
-            Err(StepError::Invalid(reason)) => {
-                log_event(
-                    move || tracing::debug!(%from, reason, "dropped an invalid Raft message"),
-                );
-                self.dropped.invalid += 1;
-                Ok(())
+    fn execute_effects(&mut self) -> Result<()> {
+        while let Some(effect) = self.effects.pop_front() {
+            let Self { cx, reads, snapshots, .. } = self;
+            match effect {
+                ConsensusEffect::Send { to, message } => cx.send(to, &EnvelopeBody::Raft(message)),
+                ConsensusEffect::Persist(log_write) => {
+                    if log_write.install_snapshot.is_some() {
+                        snapshots.on_accepted();
+                    }
+                    cx.push(Output::Persist(log_write));
+                }
+                ConsensusEffect::Committed { entries } => {
+                    self.apply_queue.extend(entries);
+                    self.apply_committed()?;
+                }
+                ConsensusEffect::ReadReady { round, index } => {
+                    reads.on_round_confirmed(cx, round, index);
+                }
+                ConsensusEffect::SendSnapshot { to, term, metadata } => {
+                    snapshots.send(cx, to, term, &metadata);
+                }
+                ConsensusEffect::CreateSnapshot => snapshots.is_requested = true,
+                ConsensusEffect::DiscardEntries { entries } => {
+                    cx.push(Output::DiscardEntries(entries));
+                }
+                ConsensusEffect::InstallSnapshot { metadata } => {
+                    self.install_snapshot(&metadata)?;
+                }
+                ConsensusEffect::RoleChanged(role) => self.on_role_changed(role),
             }
-            Err(StepError::EntriesLost(_)) => {
-                self.on_outdated();
-                Ok(())
-            }
-            Err(StepError::Fatal(reason)) => Err(Error::new(ErrorKind::Halted, reason)),
         }
+        Ok(())
     }
 
-    /// Starts a leadership transfer for a caller.
-    fn transfer_leadership(&mut self, request_id: RequestId, to: NodeId, deadline: Instant) {
-        let cx = &mut self.cx;
-        if !cx.is_leader() {
-            let leader = cx.role.leader.map_or("none".to_owned(), |id| id.to_string());
-            let text = format!("only the leader can transfer the leadership (leader: {leader})");
-            cx.fail(request_id, ErrorKind::Unavailable, text);
-        } else if !self.machine.conf().voters.contains(&to) {
-            let text = format!("member {to} cannot become leader: it is not a voter");
-            cx.respond(request_id, Response::Failed(Error::invalid(text)));
-        } else if to == cx.identity.node {
-            cx.respond(request_id, Response::Done);
-        } else if self.leadership_transfer.is_some() {
-            let text = "another leadership transfer is in progress";
-            cx.fail(request_id, ErrorKind::Unavailable, text);
-        } else if let Err(error) = self.consensus.transfer_leadership(to) {
-            cx.respond(request_id, Response::Failed(error));
-        } else {
-            // Consensus cancels the transfer after one election timeout. An election that the
-            // target has started by then needs a little more time.
-            let deadline = deadline.min(cx.now.after(cx.settings.election * 2));
-            cx.add_deadline(deadline);
-            self.leadership_transfer = Some(LeadershipTransfer { request_id, to, deadline });
+    /// Applies committed entries in order, until this iteration has done enough work.
+    fn apply_committed(&mut self) -> Result<()> {
+        while let Some(outcome) = self.apply_handler().apply_next()? {
+            if outcome.has_changed_members {
+                self.on_members_changed();
+            }
+            if let Some((owner, response)) = outcome.completed {
+                self.complete_write(owner, response);
+            }
         }
+        Ok(())
+    }
+
+    /// Replaces the state machine after consensus has installed a received snapshot.
+    fn install_snapshot(&mut self, metadata: &SnapshotMetadata) -> Result<()> {
+        let machine = self.snapshots.install(&mut self.cx, &mut self.consensus, metadata)?;
+        self.apply_handler().replace_state(machine);
+        self.on_members_changed();
+        for (owner, response) in self.apply_handler().take_recorded_writes() {
+            self.complete_write(owner, response);
+        }
+        self.leases.on_state_replaced(&mut self.cx, self.machine.leases());
+        Ok(())
+    }
+
+    fn on_role_changed(&mut self, role: RoleInfo) {
+        let previous = std::mem::replace(&mut self.cx.role, role);
+        assert!(role.term >= previous.term, "the term went back from {previous:?} to {role:?}");
+        self.leader_history.on_role_changed(&self.cx);
+        if (previous.leader, previous.term) != (role.leader, role.term) {
+            self.writes.on_leader_changed();
+            self.reads.requeue_round(&mut self.cx);
+            self.leases.clock.stop();
+            self.on_leader_changed();
+        }
+        if !self.cx.is_leader() {
+            self.reads.drop_peer_requests();
+            // Consensus needs no report of these transfers.
+            self.snapshots.outgoing.clear();
+        }
+        self.leadership_handler().on_role_changed(previous.term);
+    }
+
+    fn apply_handler(&mut self) -> ApplyHandler<'_> {
+        let Self { cx, apply_queue, machine, snapshots, writes, leases, .. } = self;
+        ApplyHandler { cx, apply_queue, machine, snapshots, writes, leases }
+    }
+
+    fn envelope_handler(&mut self) -> EnvelopeHandler<'_> {
+        let (applied, is_admitted) = (self.machine.applied().0, self.admission.is_admitted());
+        let Self { cx, consensus, disk, reads, snapshots, dropped, .. } = self;
+        EnvelopeHandler { cx, consensus, disk, reads, snapshots, dropped, applied, is_admitted }
+    }
+
+    fn leadership_handler(&mut self) -> LeadershipHandler<'_> {
+        let Self { cx, consensus, machine, leadership_transfer: transfer, .. } = self;
+        LeadershipHandler { cx, consensus, voters: &machine.conf().voters, transfer }
+    }
+
+    fn log_cache_handler(&mut self) -> LogCacheHandler<'_> {
+        let Self { cx, log_cache, consensus, machine, snapshots, .. } = self;
+        LogCacheHandler { cx, log_cache, consensus, machine, snapshots }
     }
 }

@@ -282,9 +282,8 @@ impl Peers {
         if envelope.len() <= max_bytes {
             return out.push_back(Output::Send { to, lane, envelope });
         }
-        let (id, encoded) =
-            ((body.kind(), body.large_message_key()), envelope.slice(HEADER_BYTES..));
-        for piece in cut(id, &encoded, max_bytes, self.cut_count) {
+        let (key, encoded) = (body.large_message_key(), envelope.slice(HEADER_BYTES..));
+        for piece in cut(body.kind(), key, &encoded, max_bytes, self.cut_count) {
             let envelope = EnvelopeBody::Piece(piece).seal(&self.address, to, incarnation);
             out.push_back(Output::Send { to, lane, envelope });
         }
@@ -316,7 +315,8 @@ impl Peers {
 /// is not part of the hash, because the start of a message can change when it is repeated, for
 /// example its commit index. Both attempts then have the same id, and their pieces can be combined.
 fn cut(
-    (kind, key): (u8, u64),
+    kind: u8,
+    key: u64,
     body: &Bytes,
     max_envelope_bytes: usize,
     attempt: u64,

@@ -20,11 +20,12 @@
 //! the history counts toward the quota (`api/quota.rs`).
 //!
 //! Watchers have a lower limit of their own, `max_watch_history_bytes`, because a consumer that
-//! never reads is common. No compaction waits for them ([`Retention::collected_or_watched`]).
+//! never reads is common. No compaction waits for them
+//! ([`GarbageCollector::physically_compacted`]).
 //!
 //! The node thread frees compacted versions in its idle time. If too many of them accumulate, the
-//! threads that apply writes help ([`Retention::assist_work`]), so that memory does not grow
-//! further.
+//! threads that apply writes help ([`GarbageCollector::assist`]), so that memory does not
+//! grow further.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -34,7 +35,7 @@ use super::writes::{PendingWrites, WriteOwner};
 use crate::application_code::log_event;
 use crate::ids::Revision;
 use crate::mvcc::{GcLimits, Mvcc};
-use crate::state_machine::Command;
+use crate::state_machine::{Command, StateMachine};
 use crate::time::Instant;
 use crate::watch_hub::WatchHub;
 
@@ -225,7 +226,7 @@ impl Retention {
     }
 
     /// Returns the limits of a GC step that inspects about `work` records.
-    pub fn gc_limits(
+    fn gc_limits(
         &mut self,
         cx: &Context,
         mvcc: &Mvcc,
@@ -248,7 +249,7 @@ impl Retention {
     }
 
     /// Returns the revision up to which all compacted records are freed, or kept for a watcher.
-    pub fn collected_or_watched(&self, mvcc: &Mvcc) -> Option<Revision> {
+    fn collected_or_watched(&self, mvcc: &Mvcc) -> Option<Revision> {
         let collected = mvcc.collected();
         let next = collected.map(Revision::next);
         let is_reached = |scan: &WatcherScan| {
@@ -261,10 +262,10 @@ impl Retention {
     ///
     /// This is 0 unless too much garbage has accumulated. Otherwise it is proportional to the
     /// number of records that the iteration has written.
-    pub fn assist_work(&self, cx: &Context, mvcc: &Mvcc, written: usize) -> usize {
+    fn assist_work(&self, cx: &Context, mvcc: &Mvcc, written: usize) -> usize {
         let limit = || self.max_history_bytes(cx, mvcc) / MAX_GARBAGE_DIVISOR;
         let must_assist = written > 0 && mvcc.garbage_bytes() > limit();
-        if must_assist { written.saturating_mul(ASSIST_FACTOR).min(MAX_ASSIST) } else { 0 }
+        if must_assist { (written * ASSIST_FACTOR).min(MAX_ASSIST) } else { 0 }
     }
 
     /// Returns the oldest revision, from `min_protected` on, that a watcher has not read yet.
@@ -289,6 +290,40 @@ impl Retention {
         });
         self.watcher_scan = Some(scan);
         scan.oldest_unread
+    }
+}
+
+/// Frees compacted versions, except those that readers and watchers still need.
+pub struct GarbageCollector<'a> {
+    pub(super) cx: &'a Context,
+    pub(super) retention: &'a mut Retention,
+    pub(super) machine: &'a mut StateMachine,
+    pub(super) watch_hub: &'a WatchHub,
+}
+
+impl GarbageCollector<'_> {
+    /// Runs one GC step, which inspects about `work` records. Returns whether more are left.
+    ///
+    /// The event loop calls this between two rounds of `handle` and `poll`, when it has time.
+    pub fn collect(&mut self, work: usize) -> bool {
+        let limits = self.retention.gc_limits(self.cx, self.machine.mvcc(), self.watch_hub, work);
+        self.machine.collect_garbage(limits)
+    }
+
+    /// Frees garbage faster than writes create it, if too much of it has accumulated.
+    ///
+    /// The event loop calls this after each iteration.
+    pub fn assist(&mut self) {
+        let written = self.machine.take_written_records();
+        let work = self.retention.assist_work(self.cx, self.machine.mvcc(), written);
+        if work > 0 {
+            self.collect(work);
+        }
+    }
+
+    /// Returns the revision up to which a physical compaction is complete on this member.
+    pub fn physically_compacted(&self) -> Option<Revision> {
+        self.retention.collected_or_watched(self.machine.mvcc())
     }
 }
 

@@ -458,6 +458,22 @@ impl Replica {
         }
     }
 
+    /// Passes the response to a write of this node to its owner.
+    pub(super) fn complete_write(&mut self, owner: WriteOwner, response: Response) {
+        self.writes.failed +=
+            u64::from(owner.is_caller() && matches!(response, Response::Failed(_)));
+        match owner {
+            WriteOwner::Internal => {}
+            WriteOwner::Announcement => self.on_announced(response),
+            WriteOwner::MemberChange => self.changes.is_requesting = false,
+            WriteOwner::Caller(request_id) => self.cx.respond(request_id, response),
+            WriteOwner::Lease(write) => {
+                let leases = self.machine.leases();
+                self.leases.complete_write(&mut self.cx, leases, write, response);
+            }
+        }
+    }
+
     /// Proposes the next step of a command that takes several log entries, if this member leads.
     pub fn continue_command(&mut self) {
         let step = self.machine.unfinished_since().map(|index| (self.cx.role.term, index));

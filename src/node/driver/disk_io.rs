@@ -37,7 +37,8 @@ pub struct LogStorage {
 pub(super) fn disk_io(
     wal: Wal,
     snapshots: &SnapshotStore,
-    (data_dir, lock): (&Path, &Arc<DirLock>),
+    data_dir: &Path,
+    lock: &Arc<DirLock>,
 ) -> (LogStorage, SnapshotWorker) {
     let (staging, lock) = (Staging::default(), Arc::clone(lock));
     let worker = SnapshotWorker {

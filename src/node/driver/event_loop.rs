@@ -176,20 +176,19 @@ impl Driver {
     /// Returns whether to call this again. Every few calls, the caller must release the driver lock
     /// for other threads, and run an iteration.
     pub fn collect_garbage(&mut self, record_count: usize) -> bool {
-        let before = self.replica.physically_compacted();
-        let has_more = self.replica.collect_garbage(record_count);
+        let mut gc = self.replica.garbage_collector();
+        let before = gc.physically_compacted();
+        let has_more = gc.collect(record_count);
         // Return true if GC has progressed while compactions wait for it: the next iteration can
         // respond to them.
-        has_more
-            || (!self.pending_compactions.is_empty()
-                && self.replica.physically_compacted() != before)
+        has_more || (!self.pending_compactions.is_empty() && gc.physically_compacted() != before)
     }
 
     /// Frees garbage if writes create it faster than the node frees it in its idle time.
     ///
     /// Must be called after every iteration.
     pub fn assist_gc(&mut self) {
-        self.replica.assist_gc();
+        self.replica.garbage_collector().assist();
     }
 
     /// Takes out all unanswered requests and all managed leases of a node that shuts down.
@@ -378,7 +377,7 @@ impl Driver {
 
     /// Responds to compactions whose garbage is collected or whose deadline has passed.
     fn finish_compactions(&mut self, now: Instant) {
-        let collected = self.replica.physically_compacted();
+        let collected = self.replica.garbage_collector().physically_compacted();
         let is_finished =
             |it: &mut PendingCompaction| collected >= it.gc_target || it.deadline <= now;
         for compaction in self.pending_compactions.extract_if(.., is_finished) {

@@ -73,14 +73,13 @@ pub fn open(
     let (plan, random) = (StartPlan::new(config, &*vfs, &options)?, new_incarnation()?);
     let max_newest_bytes = config.snapshot_log_bytes / NEWEST_LOG_DIVISOR;
     let mut recovery = StateRecovery::new(plan.genesis.clone(), max_changes, max_newest_bytes);
-    let mut storage =
-        open_storage(config, (vfs, options), (&plan, random), (&mut recovery, read_ahead))?;
+    let mut storage = open_storage(config, vfs, options, &plan, random, &mut recovery, read_ahead)?;
     let secret_seed = new_incarnation()?.get();
-    let restored = restore(config, (plan, random, secret_seed), recovery, &mut storage)?;
+    let restored = restore(config, plan, random, secret_seed, recovery, &mut storage)?;
     let replica = Replica::new(replica_settings(config, max_changes), restored, now)?;
     report_open(config, &replica);
     let (snapshots, lock) = (storage.snapshots, Arc::new(storage.lock));
-    let (log, worker) = disk_io(storage.wal, &snapshots, (&config.data_dir, &lock));
+    let (log, worker) = disk_io(storage.wal, &snapshots, &config.data_dir, &lock);
     Ok(OpenedMember {
         address: *replica.address(),
         limits: Limits {
@@ -110,9 +109,12 @@ pub fn open(
 
 fn open_storage(
     config: &Config,
-    (vfs, options): (Arc<dyn Vfs>, StorageOptions),
-    (plan, incarnation): (&StartPlan, Incarnation),
-    (recovery, read_ahead): (&mut StateRecovery, ReadAhead),
+    vfs: Arc<dyn Vfs>,
+    options: StorageOptions,
+    plan: &StartPlan,
+    incarnation: Incarnation,
+    recovery: &mut StateRecovery,
+    read_ahead: ReadAhead,
 ) -> Result<OpenedStorage> {
     let StartPlan { genesis, snapshot, .. } = plan;
     let metadata = snapshot.as_ref().map_or(&genesis.metadata, StateSnapshot::metadata).clone();
@@ -152,7 +154,9 @@ fn open_storage(
 /// Combines the recovered state with the rest of the log.
 fn restore(
     config: &Config,
-    (plan, random, secret_seed): (StartPlan, Incarnation, u64),
+    plan: StartPlan,
+    random: Incarnation,
+    secret_seed: u64,
     recovery: StateRecovery,
     storage: &mut OpenedStorage,
 ) -> Result<RestoredMember> {

@@ -14,7 +14,8 @@ use super::conf;
 use super::log::{self, LogView};
 use super::read_rounds::ReadRounds;
 use super::wire::{CONTEXT_BYTES, is_sent_between_members};
-use crate::ids::NodeId;
+use crate::entry::SnapshotMetadata;
+use crate::ids::{NodeId, Term};
 
 /// The exclusive upper bound of terms and indexes, so that adding to them cannot overflow.
 pub(super) const TERM_AND_INDEX_LIMIT: u64 = 1 << 62;
@@ -235,6 +236,14 @@ impl MessageChecker<'_> {
         let was_requested = self.raft.state != StateRole::Candidate || self.is_vote_durable;
         require(!is_vote || was_requested, "a vote that was not requested")
     }
+}
+
+/// Returns whether the leader of `term` can offer this snapshot.
+///
+/// The state is restored from the file before consensus checks the message that installs it.
+pub fn is_valid_offer(term: Term, metadata: &SnapshotMetadata) -> bool {
+    let numbers = [term.get(), metadata.term.get(), metadata.index.get()];
+    numbers.iter().all(|n| *n < TERM_AND_INDEX_LIMIT) && conf::validate(&metadata.conf).is_ok()
 }
 
 fn is_response(kind: MessageType) -> bool {

@@ -40,15 +40,15 @@ impl CampaignCounter {
 
 /// Returns the number of ticks without a leader after which the member `id` campaigns.
 ///
-/// The result is in `ticks..2 * ticks`. `round` consists of the term and the number of failed
-/// campaigns in it.
+/// The result is in `ticks..2 * ticks`. `campaigns` is the number of failed campaigns in `term`.
 pub(super) fn election_timeout(
     id: u64,
     voters: impl IntoIterator<Item = u64>,
-    round: (u64, u64),
+    term: u64,
+    campaigns: u64,
     ticks: usize,
 ) -> usize {
-    let seed = mix(mix(round.0) ^ round.1);
+    let seed = mix(mix(term) ^ campaigns);
     let rank = |id| (mix(seed ^ id), id);
     let (mut count, mut position) = (0_usize, 0_usize);
     for voter in voters {

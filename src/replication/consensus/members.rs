@@ -72,7 +72,7 @@ impl Consensus {
     }
 
     /// Returns whether the log can contain a committed entry. If not, it ends before that entry.
-    pub fn reaches(&self, (index, term): (Index, Term)) -> bool {
+    pub fn reaches(&self, index: Index, term: Term) -> bool {
         let log = &self.raw_node.raft.raft_log;
         log.last_index() >= index.get() && log.last_term() >= term.get()
     }

@@ -81,8 +81,7 @@ use raft::eraftpb::{self, MessageType};
 use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
 
 use self::check::MessageChecker;
-pub use self::check::StepError;
-pub use self::conf::validate as validate_conf;
+pub use self::check::{StepError, is_valid_offer};
 use self::election_timeout::{CampaignCounter, election_timeout};
 pub use self::log::EntryBlocks;
 use self::log::LogView;
@@ -244,9 +243,10 @@ impl Consensus {
             return;
         }
         // Replace the random timeout of the `raft` crate, which reads it only in `tick`.
-        let round = (term, self.campaigns.count_in_term(term, has_leader));
+        let campaigns = self.campaigns.count_in_term(term, has_leader);
         let voters = raft.prs().conf().voters().ids();
-        let timeout = election_timeout(self.id, voters.iter(), round, self.settings.election_ticks);
+        let timeout =
+            election_timeout(self.id, voters.iter(), term, campaigns, self.settings.election_ticks);
         let raft = &mut self.raw_node.raft;
         raft.set_randomized_election_timeout(timeout);
         if !leads && raft.promotable() && raft.election_elapsed.saturating_add(1) >= timeout {

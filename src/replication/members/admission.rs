@@ -167,11 +167,12 @@ impl Replica {
     /// Handles the reply of another member to a hello of this boot.
     pub(super) fn on_reply(
         &mut self,
-        from: (NodeId, Incarnation),
+        from: NodeId,
+        incarnation: Incarnation,
         hello: &Hello,
         reply: HelloReply,
     ) {
-        self.changes.on_reply(from.0, reply.round);
+        self.changes.on_reply(from, reply.round);
         let is_invited = self.machine.conf().voters.is_empty();
         match (&mut self.admission.stage, &reply.verdict) {
             (_, Verdict::Removed) => self.on_removed(),
@@ -192,8 +193,8 @@ impl Replica {
                 self.admission.halt = Some(Error::config(text));
             }
             (_, Verdict::Outdated) => self.on_outdated(),
-            (_, Verdict::Welcome { acknowledged, .. })
-                if !self.consensus.reaches(*acknowledged) =>
+            (_, Verdict::Welcome { acknowledged: (index, term), .. })
+                if !self.consensus.reaches(*index, *term) =>
             {
                 self.on_outdated();
             }
@@ -201,10 +202,12 @@ impl Replica {
                 self.admit();
             }
             (AdmissionStage::Checking(confirmed), Verdict::Welcome { .. }) => {
-                confirmed.insert(from.0);
+                confirmed.insert(from);
                 self.admit_if_confirmed();
             }
-            (AdmissionStage::Founding(_), _) => self.on_founder_reply(from, hello, reply),
+            (AdmissionStage::Founding(_), _) => {
+                self.on_founder_reply(from, incarnation, hello, reply)
+            }
             _ => {}
         }
     }

@@ -74,7 +74,8 @@ impl Replica {
 
     pub(super) fn on_founder_reply(
         &mut self,
-        (from, incarnation): (NodeId, Incarnation),
+        from: NodeId,
+        incarnation: Incarnation,
         hello: &Hello,
         reply: HelloReply,
     ) {

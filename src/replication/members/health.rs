@@ -240,8 +240,8 @@ impl Replica {
                 peer.acknowledged = peer.acknowledged.max(progress.acknowledged);
             }
         }
-        let own = report.members.get(&self.cx.identity.node);
-        if own.is_some_and(|own| !self.consensus.reaches(own.acknowledged)) {
+        let own = report.members.get(&self.cx.identity.node).map(|own| own.acknowledged);
+        if own.is_some_and(|(index, term)| !self.consensus.reaches(index, term)) {
             self.on_outdated();
         }
         self.health.received = Some((self.cx.now, report));

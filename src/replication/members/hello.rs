@@ -179,14 +179,14 @@ impl Replica {
         let reply = reply.filter(|_| is_verified);
         if incarnation == Incarnation::default() {
             let rejection = reply.filter(|reply| reply.verdict.is_rejection());
-            rejection.into_iter().for_each(|it| self.on_reply((from, incarnation), &hello, it));
+            rejection.into_iter().for_each(|it| self.on_reply(from, incarnation, &hello, it));
             return;
         }
         let is_genuine = is_verified || self.is_genuine_offer(&hello);
         let bound = self.cx.peers.by_id.get(&from).and_then(|peer| peer.incarnation);
         let is_other_directory = bound.is_some_and(|bound| bound != incarnation);
         if is_other_directory || hello.has_lost_data {
-            self.report_lost_data(from, (incarnation, hello.boot));
+            self.report_lost_data(from, incarnation, hello.boot);
         }
         if hello.view.is_foreign_to(&self.cx.peers.view) {
             self.on_other_cluster(is_verified, hello.has_state);
@@ -194,28 +194,26 @@ impl Replica {
             self.on_outdated();
         } else if is_genuine && !is_other_directory {
             self.learn_from(from, &hello);
-            reply.into_iter().for_each(|reply| self.on_reply((from, incarnation), &hello, reply));
+            reply.into_iter().for_each(|reply| self.on_reply(from, incarnation, &hello, reply));
         }
         if hello.wants_reply && !self.admission.has_lost_data() {
             // Ask back at once, so that two nodes that start together need no second interval.
             let asks_back = !is_reply && !self.admission.is_admitted();
-            self.reply((from, incarnation), &hello, is_verified, asks_back);
+            self.reply(from, incarnation, &hello, is_verified, asks_back);
         }
     }
 
     fn reply(
         &mut self,
-        (from, incarnation): (NodeId, Incarnation),
+        from: NodeId,
+        incarnation: Incarnation,
         hello: &Hello,
         is_verified: bool,
         asks_back: bool,
     ) {
         let is_foreign = hello.view.is_foreign_to(&self.cx.peers.view);
-        let verdict = if is_foreign {
-            Verdict::OtherCluster
-        } else {
-            self.verdict((from, incarnation), hello)
-        };
+        let verdict =
+            if is_foreign { Verdict::OtherCluster } else { self.verdict(from, incarnation, hello) };
         let Hello { boot, round, .. } = *hello;
         if !is_verified {
             // If the view of the stranger has made it a member, its next hello is verified.
@@ -233,7 +231,7 @@ impl Replica {
             self.set_detour(from, Some(&hello.address));
         }
         if self.cx.is_leader() && !is_foreign {
-            self.let_in((from, incarnation), hello, &verdict);
+            self.let_in(from, incarnation, hello, &verdict);
         }
         self.send_hello(from, asks_back, Some(HelloReply { boot, round, verdict }));
     }
@@ -280,7 +278,7 @@ impl Replica {
         }
     }
 
-    fn verdict(&mut self, (id, incarnation): (NodeId, Incarnation), hello: &Hello) -> Verdict {
+    fn verdict(&mut self, id: NodeId, incarnation: Incarnation, hello: &Hello) -> Verdict {
         if let Some(founders) = self.admission.heard_founders() {
             return Verdict::Founding(founders);
         }
@@ -329,12 +327,7 @@ impl Replica {
     }
 
     /// Binds an invited node to its id, or invites a node that has lost its data.
-    fn let_in(
-        &mut self,
-        (id, incarnation): (NodeId, Incarnation),
-        hello: &Hello,
-        verdict: &Verdict,
-    ) {
+    fn let_in(&mut self, id: NodeId, incarnation: Incarnation, hello: &Hello, verdict: &Verdict) {
         if *verdict == Verdict::NameInUse {
             return;
         }
@@ -359,7 +352,8 @@ impl Replica {
     }
 
     /// Warns once that a node speaks as the member `id` without its data.
-    fn report_lost_data(&mut self, id: NodeId, node: (Incarnation, BootId)) {
+    fn report_lost_data(&mut self, id: NodeId, incarnation: Incarnation, boot: BootId) {
+        let node = (incarnation, boot);
         if self.cx.peers.is_member(id)
             && let Some(peer) = self.cx.peers.by_id.get_mut(&id)
             && !std::mem::replace(&mut peer.has_lost_data, true)

@@ -23,8 +23,8 @@ fn receive(
 }
 
 /// Cuts a message for the given attempt to send it.
-fn cut_in_attempt(attempt: u64, id: (u8, u64), body: &Bytes) -> Vec<MessagePiece> {
-    cut(id, body, ENVELOPE_BYTES, attempt)
+fn cut_in_attempt(attempt: u64, kind: u8, key: u64, body: &Bytes) -> Vec<MessagePiece> {
+    cut(kind, key, body, ENVELOPE_BYTES, attempt)
 }
 
 #[test]
@@ -32,7 +32,7 @@ fn pieces_arrive_in_any_order_and_more_than_once() {
     let mut receiver = IncomingMessages::default();
     for len in [2_001, 4_000, 4_001, 31_999] {
         let body = message("", len);
-        let pieces = cut_in_attempt(0, (3, 0), &body);
+        let pieces = cut_in_attempt(0, 3, 0, &body);
         assert_eq!(pieces.len(), len.div_ceil(2_000));
         let last = pieces.last().cloned().unwrap();
         let (first, rest) = pieces.split_first().unwrap();
@@ -46,11 +46,11 @@ fn pieces_arrive_in_any_order_and_more_than_once() {
 #[test]
 fn a_repeated_message_completes_the_first_attempt() {
     let mut receiver = IncomingMessages::default();
-    let mut first = cut_in_attempt(0, (1, 0), &message("commit 5", 9_000));
+    let mut first = cut_in_attempt(0, 1, 0, &message("commit 5", 9_000));
     first.retain(|piece| !matches!(piece.number, 0 | 3));
     assert_eq!(receive(&mut receiver, first), []);
     let repeated = message("commit 6", 9_000);
-    let mut second = cut_in_attempt(1, (1, 0), &repeated);
+    let mut second = cut_in_attempt(1, 1, 0, &repeated);
     second.retain(|piece| matches!(piece.number, 0 | 3));
     assert_eq!(receive(&mut receiver, second), [(1, repeated)]);
 }
@@ -61,7 +61,7 @@ fn messages_with_the_same_end_do_not_mix() {
     let mut receiver = IncomingMessages::default();
     let bodies = [message("key 1", 9_000), message("key 2", 9_000)];
     let [first, second] = [0, 1].map(|at: usize| {
-        let mut pieces = cut_in_attempt(0, (3, at as u64), &bodies[at]);
+        let mut pieces = cut_in_attempt(0, 3, at as u64, &bodies[at]);
         pieces.sort_by_key(|piece| piece.number);
         pieces
     });
@@ -77,7 +77,7 @@ fn a_message_passes_a_queue_that_is_shorter_than_the_message() {
     let mut attempts = 0;
     loop {
         attempts += 1;
-        let pieces = cut_in_attempt(attempts, (1, 0), &body);
+        let pieces = cut_in_attempt(attempts, 1, 0, &body);
         if let [received] = &*receive(&mut receiver, pieces.into_iter().take(100)) {
             assert_eq!(received.1, body);
             break;
@@ -90,7 +90,7 @@ fn a_message_passes_a_queue_that_is_shorter_than_the_message() {
 #[test]
 fn pieces_of_several_messages_may_be_mixed() {
     let mut receiver = IncomingMessages::default();
-    let pieces = (9_000..9_032).flat_map(|len| cut_in_attempt(0, (1, 0), &message("", len)));
+    let pieces = (9_000..9_032).flat_map(|len| cut_in_attempt(0, 1, 0, &message("", len)));
     let mut pieces: Vec<_> = pieces.collect();
     pieces.sort_by_key(|piece| piece.number);
     assert_eq!(receive(&mut receiver, pieces).len(), 32);
@@ -100,14 +100,14 @@ fn pieces_of_several_messages_may_be_mixed() {
 fn incomplete_messages_are_limited_and_expire() {
     let mut receiver = IncomingMessages::default();
     for len in 0..2_000 {
-        let mut pieces = cut_in_attempt(0, (1, 0), &message("", 9_000 + len));
+        let mut pieces = cut_in_attempt(0, 1, 0, &message("", 9_000 + len));
         pieces.pop();
         assert_eq!(receive(&mut receiver, pieces), []);
     }
     assert_eq!(receiver.0.len(), MAX_INCOMPLETE_MESSAGES);
     let timeout = Duration::from_secs(1);
     let later = NOW.after(timeout);
-    let piece = cut_in_attempt(0, (1, 0), &message("", 9_000)).remove(0);
+    let piece = cut_in_attempt(0, 1, 0, &message("", 9_000)).remove(0);
     assert!(receiver.add(piece, later).is_none());
     receiver.expire(later, timeout);
     assert_eq!(receiver.0.len(), 1, "only the last message is new enough");
@@ -115,7 +115,7 @@ fn incomplete_messages_are_limited_and_expire() {
 
 #[test]
 fn an_invalid_piece_is_rejected() {
-    let piece = cut_in_attempt(0, (1, 0), &message("", 9_000)).remove(4);
+    let piece = cut_in_attempt(0, 1, 0, &message("", 9_000)).remove(4);
     let decode = |piece: &MessagePiece| {
         let mut out = BytesMut::new();
         piece.put(&mut out);

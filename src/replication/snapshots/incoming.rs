@@ -72,7 +72,9 @@ impl Snapshots {
         &mut self,
         cx: &mut Context,
         applied: Index,
-        (from, transfer, term): (NodeId, u64, Term),
+        from: NodeId,
+        transfer: u64,
+        term: Term,
         file: SnapshotFile,
     ) {
         // After a snapshot could not be stored, ignore offers for a while. The leader repeats them.
@@ -125,8 +127,10 @@ impl Snapshots {
     pub fn on_chunk(
         &mut self,
         cx: &mut Context,
-        (from, transfer): (NodeId, u64),
-        (offset, bytes): (u64, bytes::Bytes),
+        from: NodeId,
+        transfer: u64,
+        offset: u64,
+        bytes: bytes::Bytes,
     ) {
         let end = offset.saturating_add(bytes.len() as u64);
         // Limit the bytes and the number of chunks that wait for the disk, in case the sender

@@ -71,8 +71,10 @@ impl Snapshots {
     pub fn on_ack(
         &mut self,
         cx: &mut Context,
-        (from, transfer): (NodeId, u64),
-        (stored_bytes, stage): (u64, TransferStage),
+        from: NodeId,
+        transfer: u64,
+        stored_bytes: u64,
+        stage: TransferStage,
     ) {
         let is_current = |outgoing: &&mut OutgoingTransfer| {
             outgoing.transfer == transfer && stored_bytes <= outgoing.file.file_bytes
@@ -127,22 +129,25 @@ impl Snapshots {
     }
 
     /// Sends a chunk that was read from disk, if its transfer is still running.
-    ///
-    /// If the snapshot file no longer exists, `chunk` is `None`, and the transfer ends.
     pub fn on_chunk_read(
         &mut self,
         cx: &mut Context,
-        (to, transfer): (NodeId, u64),
-        chunk: Option<(u64, bytes::Bytes)>,
+        to: NodeId,
+        transfer: u64,
+        offset: u64,
+        bytes: bytes::Bytes,
     ) {
         let outgoing = self.outgoing.get_mut(&to).filter(|it| it.transfer == transfer);
         let Some(outgoing) = outgoing else { return };
-        outgoing.pending_reads = outgoing.pending_reads.saturating_sub(1);
-        match chunk {
-            Some((offset, bytes)) => {
-                cx.send(to, &EnvelopeBody::Chunk { transfer, offset, bytes });
-            }
-            None => self.finish(cx, to, false),
+        outgoing.pending_reads =
+            outgoing.pending_reads.checked_sub(1).expect("the transfer has requested the chunk");
+        cx.send(to, &EnvelopeBody::Chunk { transfer, offset, bytes });
+    }
+
+    /// Ends a transfer whose snapshot file no longer exists, if it is still running.
+    pub fn on_chunk_lost(&mut self, cx: &Context, to: NodeId, transfer: u64) {
+        if self.outgoing.get(&to).is_some_and(|it| it.transfer == transfer) {
+            self.finish(cx, to, false);
         }
     }
 

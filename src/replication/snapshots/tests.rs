@@ -30,9 +30,9 @@ fn a_lost_chunk_ends_only_the_transfer_that_it_was_read_for() {
     let (mut snapshots, mut cx) = (Snapshots::new(BootId::new(0)), context());
     send(&mut snapshots, &mut cx, 100);
     send(&mut snapshots, &mut cx, 100);
-    snapshots.on_chunk_read(&mut cx, (PEER, 1), None);
+    snapshots.on_chunk_lost(&cx, PEER, 1);
     assert_eq!((snapshots.results.len(), snapshots.outgoing.len()), (0, 1));
-    snapshots.on_chunk_read(&mut cx, (PEER, 2), None);
+    snapshots.on_chunk_lost(&cx, PEER, 2);
     assert_eq!((&snapshots.results[..], snapshots.outgoing.len()), (&[(PEER, false)][..], 0));
 }
 
@@ -42,7 +42,7 @@ fn complete_reads(snapshots: &mut Snapshots, cx: &mut Context) -> Vec<u64> {
     for output in outputs(cx) {
         if let Output::ReadChunk { to, transfer, offset, len, .. } = output {
             let bytes = Bytes::from(vec![0; len as usize]);
-            snapshots.on_chunk_read(cx, (to, transfer), Some((offset, bytes)));
+            snapshots.on_chunk_read(cx, to, transfer, offset, bytes);
             offsets.push(offset);
         }
     }
@@ -56,7 +56,7 @@ fn a_restarted_receiver_gets_one_window_at_a_time() {
     let (mut snapshots, mut cx) = (Snapshots::new(BootId::new(0)), context());
     let chunk = u64::from(chunk_bytes(cx.settings.max_message_bytes));
     let ack = |snapshots: &mut Snapshots, cx: &mut Context, chunks: u64| {
-        snapshots.on_ack(cx, (PEER, 1), (chunks * chunk, TransferStage::Receiving));
+        snapshots.on_ack(cx, PEER, 1, chunks * chunk, TransferStage::Receiving);
     };
     send(&mut snapshots, &mut cx, 100 * chunk);
     for chunks in 0..=50 {
@@ -82,7 +82,7 @@ fn a_restarted_receiver_gets_one_window_at_a_time() {
 
 /// Passes an offer to the receiver. Returns whether it opens a staging file.
 fn offer(snapshots: &mut Snapshots, cx: &mut Context, hash: u64) -> bool {
-    snapshots.on_offer(cx, Index::new(1), (PEER, 1, Term::new(4)), file(5_000, hash));
+    snapshots.on_offer(cx, Index::new(1), PEER, 1, Term::new(4), file(5_000, hash));
     outputs(cx).iter().any(|output| matches!(output, Output::Stage(_)))
 }
 
@@ -93,7 +93,7 @@ fn a_sender_of_tiny_chunks_cannot_fill_the_queue_to_the_disk() {
     assert!(offer(&mut snapshots, &mut cx, 1));
     snapshots.on_staged(&mut cx, 1, 0);
     let send = |snapshots: &mut Snapshots, cx: &mut Context, offset: u64| {
-        snapshots.on_chunk(cx, (PEER, 1), (offset, Bytes::from_static(b"x")));
+        snapshots.on_chunk(cx, PEER, 1, offset, Bytes::from_static(b"x"));
         outputs(cx).iter().any(|output| matches!(output, Output::StageChunk { .. }))
     };
     let jobs = (0..3_000).filter(|offset| send(&mut snapshots, &mut cx, *offset)).count();

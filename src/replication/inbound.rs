@@ -1,0 +1,144 @@
+//! The boundary for envelopes: checks each one, and passes its body to the responsible component.
+//!
+//! Every number in an envelope can be stale or hostile, and none may cause a panic:
+//!
+//! | numbers | check |
+//! |---|---|
+//! | terms and indexes of Raft messages | `consensus/check.rs` |
+//! | the position and the configuration of an offered snapshot | here, before the file is stored |
+//! | offsets of chunks | against the size of the file, in `snapshots/` |
+//! | sizes and numbers of pieces | when they are decoded, in `envelope.rs` |
+//! | numbers in commands | when they are applied, by the state machine |
+//! | read indexes, versions of views, acknowledged entries | none: they are only compared |
+
+use bytes::Bytes;
+
+use super::consensus::{self, Consensus, Message, StepError};
+use super::context::Context;
+use super::disk::DiskState;
+use super::envelope::{Envelope, EnvelopeBody};
+use super::members::{Hello, ProgressReport};
+use super::reads::{PendingReads, ReadWaiter};
+use super::snapshots::Snapshots;
+use crate::application_code::log_event;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{Index, NodeId};
+
+/// The numbers of dropped envelopes, by reason.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DroppedEnvelopes {
+    /// The sender is not a member, or the incarnation (the random id of the data directory) of the
+    /// sender or the receiver is not the expected one.
+    pub identity: u64,
+    /// The body cannot be decoded, or this sender may not send it.
+    pub malformed: u64,
+    /// Consensus rejected the Raft message.
+    pub invalid: u64,
+}
+
+/// An accepted message that concerns several components, so that the replica must handle it.
+pub enum ReplicaMessage {
+    Hello(Box<Hello>),
+    Progress(ProgressReport),
+    Forward(Vec<Bytes>),
+    /// A Raft message that proves that this member has lost acknowledged entries.
+    EntriesLost,
+}
+
+/// Checks and dispatches envelopes. See the module documentation.
+pub struct EnvelopeHandler<'a> {
+    pub cx: &'a mut Context,
+    pub consensus: &'a mut Consensus,
+    pub disk: &'a mut DiskState,
+    pub reads: &'a mut PendingReads,
+    pub snapshots: &'a mut Snapshots,
+    pub dropped: &'a mut DroppedEnvelopes,
+    pub applied: Index,
+    /// A node that is not admitted accepts only hellos.
+    pub is_admitted: bool,
+}
+
+impl EnvelopeHandler<'_> {
+    /// Takes the body out of an envelope, and drops it, handles it or returns it.
+    pub fn handle(&mut self, envelope: &mut Envelope) -> Result<Option<ReplicaMessage>> {
+        if !self.check_identities(envelope) {
+            self.dropped.identity += 1;
+            return Ok(None);
+        }
+        let Ok(body) = envelope.take_body() else {
+            self.dropped.malformed += 1;
+            return Ok(None);
+        };
+        let Self { cx, disk, reads, snapshots, .. } = self;
+        let from = envelope.from;
+        match body {
+            EnvelopeBody::Hello(hello) => return Ok(Some(ReplicaMessage::Hello(hello))),
+            _ if !self.is_admitted => {}
+            EnvelopeBody::Progress(report) => return Ok(Some(ReplicaMessage::Progress(report))),
+            // Drop appends that the disk cannot store now. Their entries would accumulate in
+            // memory, and the leader sends them again.
+            EnvelopeBody::Raft(message) if message.is_append() && !disk.accepts(cx, &message) => {}
+            EnvelopeBody::Raft(message) => return self.step(from, message),
+            EnvelopeBody::Forward(writes) => return Ok(Some(ReplicaMessage::Forward(writes))),
+            EnvelopeBody::ReadIndex { request } => {
+                if cx.is_leader() {
+                    reads.push(cx, ReadWaiter::Peer { id: from, request });
+                }
+            }
+            EnvelopeBody::ReadIndexResponse { request, index } => {
+                if !cx.is_leader() {
+                    reads.on_round_confirmed(cx, request, index);
+                }
+            }
+            EnvelopeBody::DiskFull => disk.on_report(cx, from),
+            EnvelopeBody::SnapshotOffer { transfer, term, file } => {
+                if consensus::is_valid_offer(term, &file.metadata) {
+                    snapshots.on_offer(cx, self.applied, from, transfer, term, file);
+                } else {
+                    self.dropped.malformed += 1;
+                }
+            }
+            EnvelopeBody::Chunk { transfer, offset, bytes } => {
+                snapshots.on_chunk(cx, from, transfer, offset, bytes);
+            }
+            EnvelopeBody::ChunkAck { transfer, stored_bytes, stage } => {
+                snapshots.on_ack(cx, from, transfer, stored_bytes, stage);
+            }
+            EnvelopeBody::Piece(piece) => {
+                if let Some((kind, body)) = cx.peers.add_piece(from, piece, cx.now) {
+                    *envelope = envelope.clone().with_body(kind, body);
+                    return self.handle(envelope);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Passes a Raft message to consensus. Fails if the logs of the members have diverged.
+    pub fn step(&mut self, from: NodeId, message: Message) -> Result<Option<ReplicaMessage>> {
+        match self.consensus.step(from, message) {
+            Ok(()) => Ok(None),
+            Err(StepError::Invalid(reason)) => {
+                log_event(
+                    move || tracing::debug!(%from, reason, "dropped an invalid Raft message"),
+                );
+                self.dropped.invalid += 1;
+                Ok(None)
+            }
+            Err(StepError::EntriesLost(_)) => Ok(Some(ReplicaMessage::EntriesLost)),
+            Err(StepError::Fatal(reason)) => Err(Error::new(ErrorKind::Halted, reason)),
+        }
+    }
+
+    /// Returns whether this node accepts an envelope with this sender and this receiver.
+    fn check_identities(&mut self, envelope: &Envelope) -> bool {
+        // This node may have rejoined with another id since the envelope arrived.
+        let (own, peers) = (self.cx.identity.node, &mut self.cx.peers);
+        if envelope.is_hello() {
+            envelope.from != own
+                && (!peers.is_member(envelope.from) || peers.is_verified(envelope.from))
+        } else {
+            envelope.to == own && peers.check_sender(envelope, self.cx.now)
+        }
+    }
+}

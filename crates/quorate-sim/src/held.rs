@@ -376,7 +376,8 @@ impl Cluster {
     pub(super) fn installs(&self, name: &str) -> u64 {
         let world = self.shared.world.lock();
         let node = world.nodes.iter().find(|node| node.name == name);
-        node.and_then(Node::replica).map_or(0, |replica| replica.counters().installed_snapshots)
+        node.and_then(Node::replica)
+            .map_or(0, |replica| replica.inspector().counters().installed_snapshots)
     }
 
     /// Returns the name of a running member that still has this lease.

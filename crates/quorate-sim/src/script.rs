@@ -276,7 +276,9 @@ impl ClusterScript {
             let ticks = {
                 let world = self.world()?.lock();
                 let replica = world.nodes.get(other).and_then(Node::replica);
-                replica.filter(|_| is_follower).map_or(0, Replica::ticks_until_vote)
+                replica
+                    .filter(|_| is_follower)
+                    .map_or(0, |replica| replica.inspector().ticks_until_vote())
             };
             for _ in 0..ticks {
                 self.tick(other)?;

@@ -41,12 +41,12 @@ impl Stranger {
 
     /// Returns a hello for `victim`, and its sender. `newest` has the current members.
     fn hello(&mut self, victim: &Replica, newest: &Replica) -> Option<(NodeId, Bytes)> {
-        let (own, known, rng) = (*victim.address(), victim.known_view(), &mut self.rng);
+        let (own, known, rng) = (*victim.address(), victim.inspector().known_view(), &mut self.rng);
         // A sole founder must believe strangers at first.
         if known.members.len() == 1 && known.secrets.is_empty() {
             return None;
         }
-        let current = newest.known_view();
+        let current = newest.inspector().known_view();
         let imitated = rng.pick(&current.members)?;
         let (node, incarnation) = match rng.below(4) {
             0 => (imitated.id, imitated.incarnation.unwrap_or_default()),
@@ -67,7 +67,11 @@ impl Stranger {
             wants_rejoin: rng.chance(500_000),
             wants_reply: rng.chance(500_000),
             view: forged_view(rng, known, itself.clone()),
-            reply: Some(HelloReply { boot: victim.boot(), round: 0, verdict: verdict(rng, known) }),
+            reply: Some(HelloReply {
+                boot: victim.inspector().boot(),
+                round: 0,
+                verdict: verdict(rng, known),
+            }),
         };
         let from = EnvelopeAddress { node, incarnation, ..own };
         Some((node, EnvelopeBody::Hello(Box::new(hello)).seal(&from, own.node, own.incarnation)))

@@ -54,7 +54,7 @@ struct Member {
 impl BoundsChecker {
     fn turned(&mut self, node: NodeId, replica: &Replica) -> Verdict {
         let member = self.members.entry(node).or_default();
-        let retained = replica.retained_log();
+        let retained = replica.inspector().retained_log();
         member.sent |= retained.outgoing_transfers > 0;
         if let Some(wait) = member.wait.checked_sub(1) {
             member.wait = wait;
@@ -63,7 +63,7 @@ impl BoundsChecker {
         member.wait = ONE_IN - 1;
         member.retains(node, &retained)?;
         self.sizes.clear();
-        replica.sizes(&mut self.sizes);
+        replica.inspector().sizes(&mut self.sizes);
         within(node, &self.sizes)
     }
 }

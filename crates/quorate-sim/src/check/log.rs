@@ -200,7 +200,7 @@ impl LogChecker {
             (member.id, member.commit, member.log) = (id, Index::default(), Line::default());
             (member.disk.log, member.disk.removed) = (Line::default(), true);
         }
-        let active = replica.has_unapplied().then(|| replica.active_conf());
+        let active = replica.has_unapplied().then(|| replica.inspector().active_conf());
         self.turned(node, &ReplicaView { conf: active.as_ref().unwrap_or(look.conf), ..look })
     }
 

@@ -74,7 +74,7 @@ impl MembersChecker {
         let (id, members) = (replica.address().node, replica.machine().members());
         let observed = self.machines.entry(node).or_default();
         observed.id = id;
-        if replica.has_lost_data() && !observed.has_new_disk {
+        if replica.inspector().has_lost_data() && !observed.has_new_disk {
             return Err(format!("invariant 11: member {id} has its data, but reports it as lost"));
         }
         if (observed.has_new_disk || self.lost.contains(&id)) && is_active(replica) {
@@ -83,7 +83,7 @@ impl MembersChecker {
             }
             observed.has_new_disk = false;
         }
-        let current = Some((members.version(), replica.counters().installed_snapshots));
+        let current = Some((members.version(), replica.inspector().counters().installed_snapshots));
         let is_new = std::mem::replace(&mut observed.checked, current) != current;
         let last = std::mem::replace(&mut observed.last, replica.inspect().last());
         if is_new && members.is_founded() {

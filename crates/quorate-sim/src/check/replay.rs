@@ -121,7 +121,7 @@ impl Replay {
             is_up: true,
             revision: mvcc.revision(),
             compacted: mvcc.compacted().unwrap_or_default(),
-            installs: replica.counters().installed_snapshots,
+            installs: replica.inspector().counters().installed_snapshots,
         };
         self.set_member(node, state);
         let expected = (self.model.revision(), self.model.compacted().unwrap_or_default());

@@ -50,7 +50,7 @@ impl Operator {
         self.change(None, |members| members.may_stop(member.id)).await;
         let is_recognized = |world: &World, node: &Node| {
             let knows = |(machine, other): (_, &Replica)| {
-                (machine == node.id || other.acknowledged_by(member.id) > last)
+                (machine == node.id || other.inspector().acknowledged_by(member.id) > last)
                     && other.machine().members().version() == version
             };
             may_lose(world, node) && running_members(&world.nodes).all(knows)

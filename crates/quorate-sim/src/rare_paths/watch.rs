@@ -175,8 +175,8 @@ impl RarePathCounter {
         let Some(member) = self.members.get_mut(place) else { return };
         let look = replica.inspect();
         member.last = look.last();
-        member.open_writes = replica.pending_writes();
-        member.count(replica.counters(), &mut self.counts);
+        member.open_writes = replica.inspector().pending_writes();
+        member.count(replica.inspector().counters(), &mut self.counts);
         let applied = std::mem::replace(&mut member.applied, look.applied.0);
         if member.full && !member.fills && look.applied.0 > applied {
             member.full = false;

@@ -199,7 +199,8 @@ impl MemberScenario {
     /// Returns the names of the voters that a member lists. Consensus must have the same ones.
     #[track_caller]
     fn voters(&self, name: &str) -> String {
-        let (list, conf) = (self.list(name), self.look(name, Replica::active_conf));
+        let (list, conf) =
+            (self.list(name), self.look(name, |replica| replica.inspector().active_conf()));
         let voters = list.members.iter().filter(|member| member.role == MemberRole::Voter);
         assert_eq!(voters.clone().map(|member| member.id).collect::<Vec<_>>(), conf.voters);
         assert_eq!(conf.voters_outgoing, []);

@@ -233,7 +233,7 @@ fn history(replica: &Replica) -> String {
 /// committed, and entries in parentheses are not durable.
 fn log_terms(replica: &Replica) -> String {
     let log = replica.inspect().log;
-    let persisted = replica.persisted_index().get();
+    let persisted = replica.inspector().persisted_index().get();
     let (base, term) = log.base;
     let mut text = if base.get() == 1 { format!(": {term}") } else { format!(": ..{base}/{term}") };
     for entry in log.entries.iter() {
@@ -261,7 +261,7 @@ fn leases(replica: &Replica) -> String {
 /// Formats the sizes of the collections whose name contains `name`.
 fn sizes(replica: &Replica, name: &str) -> String {
     let mut sizes = Vec::new();
-    replica.sizes(&mut sizes);
+    replica.inspector().sizes(&mut sizes);
     sizes.retain(|size| size.name.contains(name));
     let sizes: Vec<_> = sizes.iter().map(|size| format!("{} {}", size.value, size.name)).collect();
     format!(" has {}", sizes.join(", "))

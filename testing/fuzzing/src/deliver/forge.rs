@@ -121,7 +121,7 @@ impl Forger {
             6 => Verdict::OtherCluster,
             _ => Verdict::Welcome { acknowledged, is_from_leader: input.flag() },
         };
-        let (boot, letter) = (replica.boot(), input.byte() % 5);
+        let (boot, letter) = (replica.inspector().boot(), input.byte() % 5);
         let is_own = letter == 4 && from.node == STRANGER;
         let name = if is_own { own_name } else { char::from(b'a' + letter).to_string() };
         let hello = Hello {

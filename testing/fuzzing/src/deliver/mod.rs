@@ -161,7 +161,7 @@ impl Network {
     fn arrive_from_stranger(&mut self, to: usize, envelope: Bytes) {
         let observe = |replica: &Replica| {
             let status = replica.status();
-            (status.state, status.term, status.last_index, replica.known_view().clone())
+            (status.state, status.term, status.last_index, replica.inspector().known_view().clone())
         };
         // An iteration can finish earlier work, so run one before.
         self.act(|members| members.report(to, ReplicaInput::Time));
@@ -200,7 +200,10 @@ impl Network {
     fn elect(&mut self, member: usize) {
         for other in (0..MEMBERS).filter(|other| *other != member) {
             // Until then, the other member rejects candidates, because it heard from a leader.
-            let ticks = self.members.inspect(other, Replica::ticks_until_vote).unwrap_or_default();
+            let ticks = self
+                .members
+                .inspect(other, |replica| replica.inspector().ticks_until_vote())
+                .unwrap_or_default();
             (0..ticks).for_each(|_| self.act(|members| members.tick(other)));
         }
         for _ in 0..ELECTION_TICKS {

@@ -11,7 +11,7 @@ impl MembersChecker {
         if look.log.role != RaftRole::Leader {
             return Ok(());
         }
-        if !look.conf.is_voter(id) && !replica.active_conf().is_voter(id) {
+        if !look.conf.is_voter(id) && !replica.inspector().active_conf().is_voter(id) {
             return Err(format!("invariant 8: member {id} leads, but is not a voter"));
         }
         let is_change = |it: &&Entry| it.kind == EntryKind::ConfChange && it.term == look.log.term;

@@ -44,7 +44,7 @@ fn a_snapshot_replaces_an_uncommitted_change_in_a_lagging_log() {
     it.put("b", 20);
     assert!(it.is("a", has_uncommitted_change));
     it.heal();
-    it.until(|| it.is("a", |replica| replica.counters().installed_snapshots > 0));
+    it.until(|| it.is("a", |replica| replica.inspector().counters().installed_snapshots > 0));
     assert_eq!(it.voters("a"), "a b c d");
     it.restart("a");
     assert_eq!(it.voters("a"), "a b c d");
@@ -109,7 +109,7 @@ fn a_member_that_is_added_again_never_elects_itself_by_an_old_configuration() {
     it.add("a", "c");
     it.remove("b", "a");
     it.invite("b", "a");
-    it.until(|| it.is("a", |replica| replica.counters().installed_snapshots > 0));
+    it.until(|| it.is("a", |replica| replica.inspector().counters().installed_snapshots > 0));
     it.isolate("a").unwrap();
     it.put("b", 10);
     let applied = |name| it.look(name, |replica| replica.machine().applied());

@@ -68,7 +68,7 @@ fn a_former_member_offers_no_view_to_a_member_without_a_leader() {
     it.put("c", 2);
     it.settle().unwrap();
     ["a", "b"].into_iter().for_each(|name| it.crash(name).unwrap());
-    let view = || it.look("c", |replica| replica.known_view().clone());
+    let view = || it.look("c", |replica| replica.inspector().known_view().clone());
     let before = view();
     attack(&it);
     it.pass(ELECTION * 5);
@@ -108,7 +108,7 @@ fn a_member_finds_its_way_back_while_a_former_member_offers_views() {
     it.crash("e").unwrap();
     attack(&it);
     it.boot_up("c");
-    assert_eq!(it.look("c", |replica| replica.known_view().secrets.len()), 1);
+    assert_eq!(it.look("c", |replica| replica.inspector().known_view().secrets.len()), 1);
     it.await_state("c", &MemberState::Active);
     it.wait_for_leader().unwrap();
     it.put("c", 1);

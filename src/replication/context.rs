@@ -275,7 +275,8 @@ pub struct Timekeeper {
 
 impl Timekeeper {
     pub fn new(now: Instant, tick: Duration, election_ticks: usize) -> Self {
-        let max_burst = u32::try_from(election_ticks / 4).unwrap_or(u32::MAX).max(1);
+        let max_burst =
+            u32::try_from(election_ticks / 4).expect("consensus limits the ticks").max(1);
         Self { tick, next_tick: now.after(tick), max_burst }
     }
 

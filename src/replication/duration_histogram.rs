@@ -31,10 +31,7 @@ impl DurationHistogram {
         let exponent = nanos.ilog2();
         let sub_bucket = (nanos >> (exponent - SUB_BUCKET_BITS)) & ((1 << SUB_BUCKET_BITS) - 1);
         let octave = u64::from(exponent - MIN_EXPONENT) << SUB_BUCKET_BITS;
-        let bucket = usize::try_from(octave + sub_bucket).unwrap_or(usize::MAX);
-        if let Some(count) = self.0.get_mut(bucket) {
-            *count = count.saturating_add(1);
-        }
+        self.0[usize::try_from(octave + sub_bucket).expect("the duration is clamped")] += 1;
     }
 
     /// Returns the middle of each bucket that is not empty, with the number of durations in it.

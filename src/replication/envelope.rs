@@ -301,13 +301,14 @@ impl MessagePiece {
 
     /// Returns the size of the largest piece that fits into an envelope.
     pub fn max_bytes(max_envelope_bytes: usize) -> usize {
-        max_envelope_bytes.saturating_sub(HEADER_BYTES + Self::HEADER_BYTES).max(MIN_PIECE_BYTES)
+        const HEADERS: usize = HEADER_BYTES + MessagePiece::HEADER_BYTES;
+        assert!(max_envelope_bytes >= HEADERS + MIN_PIECE_BYTES, "no piece fits into the envelope");
+        max_envelope_bytes - HEADERS
     }
 
     /// Returns the number of pieces of the whole message.
     pub fn count(&self) -> usize {
-        let count = self.total_bytes.div_ceil(self.piece_bytes.max(1));
-        usize::try_from(count).unwrap_or(usize::MAX)
+        self.total_bytes.div_ceil(self.piece_bytes) as usize
     }
 
     pub fn is_of_same_message(&self, other: &Self) -> bool {
@@ -410,6 +411,7 @@ impl EnvelopeBody {
         let mut out = BytesMut::with_capacity(HEADER_BYTES + self.size_hint());
         out.put_u8(VERSION);
         out.put_u8(self.kind());
+        // The highest setting, 64 MiB, is announced as 1 KiB less.
         out.put_u16_le(u16::try_from(from.max_message_bytes >> 10).unwrap_or(u16::MAX));
         out.put_u32_le(0);
         out.put_u64_le(from.cluster.get());
@@ -418,11 +420,8 @@ impl EnvelopeBody {
         out.put_u64_le(from.incarnation.get());
         out.put_u64_le(to_incarnation.get());
         self.encode(&mut out);
-        let covered = out.get(CHECKSUM_END..).unwrap_or_default();
-        let sum = checksum(checksum_seed(&out), covered);
-        if let Some(checksum_field) = out.get_mut(CHECKSUM_OFFSET..CHECKSUM_END) {
-            checksum_field.copy_from_slice(&sum.to_le_bytes());
-        }
+        let sum = checksum(checksum_seed(&out), &out[CHECKSUM_END..]);
+        out[CHECKSUM_OFFSET..CHECKSUM_END].copy_from_slice(&sum.to_le_bytes());
         out.freeze()
     }
 
@@ -440,7 +439,7 @@ impl EnvelopeBody {
 
 /// Returns the bytes of an envelope before its checksum, as the start value of the checksum.
 fn checksum_seed(envelope: &[u8]) -> u32 {
-    envelope.first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes))
+    u32::from_le_bytes(*envelope.first_chunk().expect("the envelope contains its checksum"))
 }
 
 /// A value that messages between members contain.

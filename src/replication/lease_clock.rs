@@ -76,7 +76,8 @@ impl LeaseTicker {
     pub fn on_applied(&mut self, now: Instant, term: Term) {
         self.applied_at = now;
         if let Some(leader_clock) = self.leader_clock.as_mut().filter(|it| it.term == term) {
-            leader_clock.in_flight = leader_clock.in_flight.saturating_sub(1);
+            leader_clock.in_flight =
+                leader_clock.in_flight.checked_sub(1).expect("this leader proposed the tick");
         }
     }
 
@@ -147,8 +148,9 @@ impl LeaseTicker {
         let is_capped = now.since(leader_clock.at) > max_advance;
         leader_clock.at =
             if is_capped { now } else { leader_clock.at.after(Duration::from_millis(advance)) };
+        // The replicated clock also stops at the highest value.
         leader_clock.clock = leader_clock.clock.saturating_add(advance);
-        leader_clock.in_flight = leader_clock.in_flight.saturating_add(1);
+        leader_clock.in_flight += 1;
     }
 
     /// Records that the log rejected a batch. Periodic ticks continue at `retry_at`.
@@ -163,7 +165,7 @@ impl LeaseTicker {
 }
 
 fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(span.as_millis()).expect("the span lies between two instants")
 }
 
 #[cfg(test)]

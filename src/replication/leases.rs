@@ -184,7 +184,7 @@ impl NodeLeases {
 
     fn renew(&mut self, cx: &mut Context, owner: RenewalOwner, lease: LeaseId, deadline: Instant) {
         cx.add_deadline(deadline);
-        self.last_renewal = self.last_renewal.saturating_add(1);
+        self.last_renewal += 1;
         let renewal = LeaseRenewal { lease, owner, requested_at: cx.now, deadline };
         self.renewals.insert(self.last_renewal, renewal);
     }
@@ -309,7 +309,7 @@ impl NodeLeases {
     }
 
     fn complete_return(&mut self, now: Instant, item: UndeliveredItem, response: Response) {
-        self.returning = self.returning.saturating_sub(1);
+        self.returning = self.returning.checked_sub(1).expect("the write was counted");
         let error = match response {
             // The item would have been deleted with its lease.
             Response::Applied(CommandResponse::Rejected(Rejection::LeaseNotFound(_))) => return,
@@ -331,7 +331,7 @@ impl NodeLeases {
             let unsent = self.renewals.range(self.next_unsent..).take(max_leases);
             let (numbers, batch): (Vec<u64>, Vec<LeaseRenewal>) = unsent.unzip();
             let Some(deadline) = batch.iter().map(|renewal| renewal.deadline).max() else { return };
-            self.next_unsent = numbers.last().map_or(self.next_unsent, |last| last + 1);
+            self.next_unsent = numbers.last().expect("the batch is not empty") + 1;
             let leases = batch.iter().map(|renewal| renewal.lease).collect();
             let payload = Command::Renew { leases, scope: Bytes::new() }.encode();
             let owner = WriteOwner::Lease(LeaseWrite::Renewals(numbers.clone()));
@@ -429,7 +429,7 @@ impl NodeLeases {
                 }
                 Response::Applied(other) => Response::Applied(other.clone()),
                 Response::Failed(error) => Response::Failed(error.duplicate()),
-                _ => continue,
+                other => unreachable!("a write is applied or fails: {other:?}"),
             };
             match renewal.owner {
                 RenewalOwner::Caller(request_id) => cx.respond(request_id, response),

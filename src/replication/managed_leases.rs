@@ -67,20 +67,20 @@ impl ManagedLeases {
 
     /// Returns the number of slots in use.
     pub fn len(&self) -> usize {
-        self.leases.len().saturating_add(self.reserved)
+        self.leases.len() + self.reserved
     }
 
     /// Reserves a slot for a lease before it is opened. Returns false if no slot is free.
     pub fn reserve_slot(&mut self) -> bool {
         let has_slot = self.len() < MAX_MANAGED_LEASES;
-        self.reserved = self.reserved.saturating_add(usize::from(has_slot));
+        self.reserved += usize::from(has_slot);
         has_slot
     }
 
     /// Frees a [reserved](Self::reserve_slot) slot when its lease was opened or could not be
     /// opened.
     pub fn free_slot(&mut self) {
-        self.reserved = self.reserved.saturating_sub(1);
+        self.reserved = self.reserved.checked_sub(1).expect("the slot was reserved");
     }
 
     /// Starts to manage a lease whose grant or renewal was requested at `requested_at`.
@@ -91,7 +91,7 @@ impl ManagedLeases {
         requested_at: Instant,
         releases: &Arc<LeaseReleases>,
     ) -> Arc<ManagedLease> {
-        self.last_number = self.last_number.saturating_add(1);
+        self.last_number += 1;
         let (number, ttl) = (self.last_number, Duration::from_millis(lease.ttl));
         let key = ManagedLeaseId { lease: id, grant_index: lease.granted_at, number };
         let deadline = deadline(requested_at, ttl);
@@ -100,6 +100,7 @@ impl ManagedLeases {
         let next_due = self.next_renewal(&managed, requested_at);
         self.leases.insert((id, number), (Arc::clone(&managed), next_due));
         self.due.insert((next_due, (id, number)));
+        assert_eq!(self.due.len(), self.leases.len(), "each managed lease has one timer");
         managed
     }
 
@@ -117,7 +118,7 @@ impl ManagedLeases {
     /// Returns the action for the next lease that is due at `now`.
     pub fn take_due(&mut self, now: Instant) -> Option<DueLease> {
         let (_, (id, number)) = self.due.first().copied().filter(|(at, _)| *at <= now)?;
-        let (lease, _) = self.leases.get(&(id, number))?;
+        let (lease, _) = self.leases.get(&(id, number)).expect("each timer has a lease");
         if lease.has_ended(now) {
             return self.remove(id, number).map(DueLease::Lost);
         }
@@ -180,8 +181,9 @@ impl ManagedLeases {
     }
 
     fn reschedule(&mut self, key: HolderKey, next_due: Instant) {
-        let Some((_, due)) = self.leases.get_mut(&key) else { return };
-        self.due.remove(&(*due, key));
+        let (_, due) = self.leases.get_mut(&key).expect("the lease is managed");
+        let had_timer = self.due.remove(&(*due, key));
+        assert!(had_timer, "each managed lease has one timer");
         *due = next_due;
         self.due.insert((next_due, key));
     }

@@ -322,14 +322,14 @@ fn cut(
     attempt: u64,
 ) -> Vec<MessagePiece> {
     let piece_bytes = MessagePiece::max_bytes(max_envelope_bytes);
-    let rest = body.get(piece_bytes..).unwrap_or_default();
+    let rest = &body[piece_bytes..];
     let hash = XxHash3_64::oneshot_with_seed(key, rest);
     let mut pieces: Vec<_> = (0..)
         .zip(body.chunks(piece_bytes))
         .map(|(number, bytes)| MessagePiece {
             kind,
-            total_bytes: u32::try_from(body.len()).unwrap_or(u32::MAX),
-            piece_bytes: u32::try_from(piece_bytes).unwrap_or(u32::MAX),
+            total_bytes: u32::try_from(body.len()).expect("the settings limit a message"),
+            piece_bytes: u32::try_from(piece_bytes).expect("a piece is smaller than its message"),
             hash,
             number,
             bytes: body.slice_ref(bytes),
@@ -339,8 +339,8 @@ fn cut(
     // piece, so that all of them arrive in the end. Multiples of the golden ratio distribute the
     // starts evenly.
     let fraction = attempt.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-    let start = fraction.saturating_mul(pieces.len() as u64) >> 32;
-    pieces.rotate_left(usize::try_from(start).unwrap_or(0));
+    let start = (fraction * pieces.len() as u64) >> 32;
+    pieces.rotate_left(usize::try_from(start).expect("the start is the number of a piece"));
     pieces
 }
 
@@ -373,12 +373,13 @@ impl IncomingMessages {
         let known = self.0.iter().position(is_same).and_then(|at| self.0.remove(at));
         let mut message =
             known.unwrap_or_else(|| IncomingMessage { pieces: BTreeMap::new(), last_heard: now });
-        let (kind, count) = (piece.kind, piece.count());
+        let (kind, count, total_bytes) = (piece.kind, piece.count(), piece.total_bytes);
         message.last_heard = now;
         message.pieces.insert(piece.number, piece);
         if message.pieces.len() == count {
             let mut body = BytesMut::with_capacity(message.bytes());
             message.pieces.values().for_each(|piece| body.put_slice(&piece.bytes));
+            assert_eq!(body.len(), total_bytes as usize, "decoding checks the size of each piece");
             return Some((kind, body.freeze()));
         }
         self.0.push_back(message);

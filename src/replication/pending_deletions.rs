@@ -67,7 +67,7 @@ impl PendingDeletions {
 
     /// Returns the number of deletions that are part of a pending write.
     pub fn proposed(&self) -> usize {
-        self.known.len().saturating_sub(self.waiting.len())
+        self.known.len().checked_sub(self.waiting.len()).expect("each waiting deletion is known")
     }
 
     /// Adds the deletions that holders have reported since the last call.
@@ -91,7 +91,7 @@ impl PendingDeletions {
     pub fn next_write(&mut self, oldest_sequence: u64) -> Option<Bytes> {
         let proposed = self.proposed();
         let (min_oldest_sequence, deletion) = self.waiting.first()?;
-        let bytes = self.proposed_bytes.saturating_add(deletion.len());
+        let bytes = self.proposed_bytes + deletion.len();
         if *min_oldest_sequence > oldest_sequence
             || proposed >= MAX_PROPOSED
             || (bytes > MAX_PROPOSED_BYTES && proposed > 0)
@@ -104,9 +104,11 @@ impl PendingDeletions {
 
     /// Removes a proposed deletion if it was applied. Otherwise it is proposed again.
     pub fn finish(&mut self, deletion: Bytes, applied: bool) {
-        self.proposed_bytes = self.proposed_bytes.saturating_sub(deletion.len());
+        self.proposed_bytes =
+            self.proposed_bytes.checked_sub(deletion.len()).expect("the deletion was proposed");
         if applied {
-            self.known.remove(&deletion);
+            let was_known = self.known.remove(&deletion);
+            assert!(was_known, "a deletion is applied once");
             self.releases.finish_deletion(deletion.len());
         } else {
             // The sequence is 0, because the writes that the deletion had to wait for have ended.

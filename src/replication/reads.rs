@@ -115,7 +115,8 @@ impl PendingReads {
                 self.on_round_started(round, cx.now);
             }
         } else if let Some(leader) = cx.role.leader {
-            self.last_request = self.last_request.saturating_add(1);
+            self.last_request =
+                self.last_request.checked_add(1).expect("request numbers do not run out");
             self.on_round_started(self.last_request, cx.now);
             cx.send(leader, &EnvelopeBody::ReadIndex { request: self.last_request });
         }
@@ -123,6 +124,7 @@ impl PendingReads {
 
     /// Assigns all waiting reads to the new round or request `id`.
     fn on_round_started(&mut self, id: u64, now: Instant) {
+        assert!(self.round.is_none(), "one read round runs at a time");
         let waiters = std::mem::take(&mut self.waiting);
         self.round = Some(PendingReadRound { id, started_at: now, last_sent_at: now, waiters });
     }

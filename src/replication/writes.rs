@@ -151,7 +151,7 @@ impl PendingWrites {
     }
 
     pub fn next_sequence(&self) -> u64 {
-        self.base.saturating_add(self.window.len() as u64)
+        self.base + self.window.len() as u64
     }
 
     /// Stamps a write and keeps it until its outcome is known, for at most [`MAX_WAIT`].
@@ -223,7 +223,7 @@ impl PendingWrites {
                     }
                 }
                 pending.sent = Some((term, cx.now));
-                pending.attempts = pending.attempts.saturating_add(1);
+                pending.attempts += 1;
                 batch.push(pending.payload.clone());
             }
             self.next_unsent += 1;
@@ -250,11 +250,11 @@ impl PendingWrites {
     /// Marks the last `batch` writes as unsent, because the log has rejected them.
     fn on_batch_rejected(&mut self, batch: usize) {
         let mut remaining = batch;
-        while remaining > 0 && self.next_unsent > 0 {
-            self.next_unsent -= 1;
-            if let Some(Some(pending)) = self.window.get_mut(self.next_unsent) {
+        while remaining > 0 {
+            self.next_unsent = self.next_unsent.checked_sub(1).expect("the batch is in the window");
+            if let Some(pending) = &mut self.window[self.next_unsent] {
                 pending.sent = None;
-                pending.attempts = pending.attempts.saturating_sub(1);
+                pending.attempts = pending.attempts.checked_sub(1).expect("the write was sent");
                 remaining -= 1;
             }
         }
@@ -402,9 +402,10 @@ impl PendingWrites {
     fn trim(&mut self) {
         while let Some(None) = self.window.front() {
             self.window.pop_front();
-            self.base = self.base.saturating_add(1);
+            self.base += 1;
             self.next_unsent = self.next_unsent.saturating_sub(1);
         }
+        assert!(self.next_unsent <= self.window.len(), "the sent writes are in the window");
     }
 }
 
@@ -508,7 +509,7 @@ impl Replica {
         // therefore take at most one twelfth of the space. The number of writes takes 4 bytes. A
         // larger write is forwarded alone, in pieces.
         let max_envelope_bytes = self.cx.peers.max_envelope_bytes(leader);
-        let max_bytes = max_envelope_bytes.saturating_sub(HEADER_BYTES + 4) / 12 * 11;
+        let max_bytes = (max_envelope_bytes - HEADER_BYTES - 4) / 12 * 11;
         loop {
             let batch = self.writes.next_batch(&mut self.cx, max_bytes);
             if batch.is_empty() {

@@ -87,7 +87,7 @@ impl LogStorage {
                 return Ok(LogRoom::None);
             }
         }
-        self.wal.prepare(batch.iter().map(max_bytes).fold(0, u64::saturating_add))
+        self.wal.prepare(batch.iter().map(max_bytes).sum())
     }
 
     /// Releases the log segments up to the index `release`, and prepares the next write.
@@ -111,11 +111,11 @@ fn max_bytes(write: &LogWrite) -> u64 {
     const RECORD_OVERHEAD: u64 = 64;
     /// More than the hard state, the metadata of a snapshot and the empty sector after a batch.
     const WRITE_OVERHEAD: u64 = 4096;
-    let entry_bytes = |entry: &Entry| (entry.data.len() as u64).saturating_add(RECORD_OVERHEAD);
-    let content = write.entries.iter().map(entry_bytes).fold(WRITE_OVERHEAD, u64::saturating_add);
+    let entry_bytes = |entry: &Entry| entry.data.len() as u64 + RECORD_OVERHEAD;
+    let content = WRITE_OVERHEAD + write.entries.iter().map(entry_bytes).sum::<u64>();
     // Each sector has 496 bytes of content and a footer of 16 bytes: one byte for 31 bytes of
     // content.
-    content.saturating_add(content / 31)
+    content + content / 31
 }
 
 /// The snapshots of a node, and the one that it is receiving.

@@ -281,6 +281,7 @@ impl Driver {
         };
         match self.pending_requests.get_mut(index) {
             Some(slot) => {
+                assert!(slot.is_none(), "free slot {index} contains a request");
                 *slot = Some(pending);
                 self.free_slots.pop();
             }
@@ -299,9 +300,11 @@ impl Driver {
                 self.timers.add(pending.received_at.after(timeout), response, limit)
             }
             Request::MembersChanged { after, response } => {
-                self.member_watchers.add(after.next(), response, limit)
+                // The caller chooses `after`. No list ever has the highest version.
+                let version = Index::new(after.get().saturating_add(1));
+                self.member_watchers.add(version, response, limit)
             }
-            _ => return,
+            other => unreachable!("not a timer: {other:?}"),
         };
         if let Err(response) = added {
             let text = format!("too many pending timers (limit {limit})");
@@ -312,10 +315,8 @@ impl Driver {
 
     /// Handles the response of the replica to a request.
     fn finish(&mut self, request_id: RequestId, response: Response) {
-        let index = usize::try_from(request_id.0).unwrap_or(usize::MAX);
-        let Some(pending) = self.pending_requests.get_mut(index).and_then(Option::take) else {
-            return;
-        };
+        let index = usize::try_from(request_id.0).expect("a request id is the index of a slot");
+        let pending = self.pending_requests[index].take().expect("a request has one response");
         self.free_slots.push(index);
         let machine = self.replica.machine();
         match (&pending.request, response) {
@@ -410,7 +411,8 @@ fn look_up(replica: &Replica, request: &Request) -> Result<RequestResult> {
         Request::ListAttributes { range, .. } => {
             RequestResult::Attributes(machine.attributes().list(range))
         }
-        _ => RequestResult::Members(Box::new(replica.member_list())),
+        Request::ListMembers { .. } => RequestResult::Members(Box::new(replica.member_list())),
+        other => unreachable!("not a lookup: {other:?}"),
     })
 }
 
@@ -514,12 +516,12 @@ impl<Due: Copy + Ord> Timers<Due> {
     ) -> Result<(), ResponseSender<()>> {
         if self.pending.len() >= self.sweep_at.max(MIN_SWEEP_LEN).min(limit) {
             self.pending.retain(|_, response| !response.is_closed());
-            self.sweep_at = self.pending.len().saturating_mul(2);
+            self.sweep_at = self.pending.len() * 2;
         }
         if self.pending.len() >= limit {
             return Err(response);
         }
-        self.last_id = self.last_id.saturating_add(1);
+        self.last_id += 1;
         self.pending.insert((due, self.last_id), response);
         Ok(())
     }

@@ -150,7 +150,7 @@ impl Mailbox {
             );
             return Err(Error::new(ErrorKind::Overloaded, text));
         }
-        let total = self.pending_bytes.load(Ordering::Relaxed).saturating_add(bytes);
+        let total = self.pending_bytes.load(Ordering::Relaxed) + bytes;
         if total > max_request_bytes && pending > 0 {
             let text = format!(
                 "pending requests too large: {total} bytes (max_pending_bytes is \
@@ -208,7 +208,7 @@ impl Mailbox {
         if self.closed.load(Ordering::Relaxed) {
             return;
         }
-        let total = queues.envelope_bytes.saturating_add(bytes);
+        let total = queues.envelope_bytes + bytes;
         if total > self.limits.max_envelope_bytes && !queues.envelopes.is_empty() {
             self.dropped_envelopes.fetch_add(1, Ordering::Relaxed);
             return;
@@ -240,7 +240,7 @@ impl Mailbox {
         let mut queues = self.queues.lock();
         std::mem::swap(&mut *queues, batch);
         queues.envelope_bytes = 0;
-        debug_assert!(queues.is_empty());
+        debug_assert!(queues.is_empty(), "the previous batch was not processed");
         self.has_input.store(false, Ordering::Release);
     }
 

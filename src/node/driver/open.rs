@@ -183,7 +183,9 @@ fn restore(
         return Err(Error::new(ErrorKind::Foreign, text));
     }
     let node = machine.members().bound_to(owner.incarnation).map_or(owner.node, |it| it.id);
-    let count = u32::try_from(owner.boot).unwrap_or(u32::MAX);
+    let count = u32::try_from(owner.boot).map_err(|_| {
+        Error::corrupt(format!("the boot count is too high: {} (limit {})", owner.boot, u32::MAX))
+    })?;
     let boot = BootId { count, ..BootId::new(random.get()) };
     let identity = NodeIdentity { node, incarnation: owner.incarnation, boot };
     let (index, term) = machine.applied();

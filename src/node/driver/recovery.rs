@@ -62,8 +62,7 @@ impl StateReceiver for StateRecovery {
     }
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<()> {
-        self.newest_bytes =
-            entries.iter().map(Entry::log_bytes).fold(self.newest_bytes, u64::saturating_add);
+        self.newest_bytes += entries.iter().map(Entry::log_bytes).sum::<u64>();
         self.newest.extend(entries);
         // Only consensus can apply a change of the configuration, so it gets all entries from
         // there.
@@ -72,8 +71,9 @@ impl StateReceiver for StateRecovery {
             && let Some(entry) = self.newest.pop_front()
         {
             self.machine.apply(&entry)?;
-            self.newest_bytes = self.newest_bytes.saturating_sub(entry.log_bytes());
-            self.applied_bytes = self.applied_bytes.saturating_add(entry.log_bytes());
+            self.newest_bytes =
+                self.newest_bytes.checked_sub(entry.log_bytes()).expect("the entry was counted");
+            self.applied_bytes += entry.log_bytes();
         }
         self.machine.publish();
         let limits = GcLimits { work: GC_RECORDS, max_pinned_revisions: 0, oldest_watched: None };

@@ -89,7 +89,7 @@ impl MessageChecker<'_> {
         // The `raft` crate adds to terms and indexes without overflow checks.
         let fields = [m.term, m.log_term, m.index, m.commit, m.commit_term, m.reject_hint];
         require(fields.iter().all(|n| *n < TERM_AND_INDEX_LIMIT), "a term or index out of bounds")?;
-        let max_term = self.raft.term.saturating_add(MAX_TERM_JUMP);
+        let max_term = self.raft.term + MAX_TERM_JUMP;
         require(m.term <= max_term, "a term far ahead of the current term")?;
         // A snapshot request stops replication to its sender. Correct members never send one.
         require(m.request_snapshot == 0, "a snapshot request")
@@ -124,7 +124,7 @@ impl MessageChecker<'_> {
         // with index 0 and then falsely acknowledge it.
         let mut previous = (m.index, m.log_term);
         for entry in &m.entries {
-            let next = previous.0.saturating_add(1);
+            let next = previous.0 + 1;
             require(
                 entry.index == next && next < TERM_AND_INDEX_LIMIT,
                 "entries that are not contiguous",
@@ -146,12 +146,12 @@ impl MessageChecker<'_> {
     /// Checks that a committed entry of this log has the same term on the leader.
     fn check_committed_term(&self, m: &Message, index: u64, term: u64) -> CheckResult {
         let log = &self.raft.raft_log;
-        let committed_range = log.first_index().saturating_sub(1)..=log.committed;
+        let committed_range = log.first_index() - 1..=log.committed;
         if committed_range.contains(&index) && !log.match_term(index, term) {
             return Err(StepError::Fatal(format!(
                 "entry {index} is committed here with term {}, but member {}, the leader of term \
                  {}, has it with term {term}: the logs have diverged",
-                log.term(index).unwrap_or(0),
+                log.term(index).expect("the index is in the log"),
                 m.from,
                 m.term
             )));

@@ -34,7 +34,7 @@ impl CampaignCounter {
 
     /// Counts a new campaign.
     pub(super) fn increment(&mut self) {
-        self.count = self.count.saturating_add(1);
+        self.count += 1;
     }
 }
 
@@ -50,10 +50,10 @@ pub(super) fn election_timeout(
 ) -> usize {
     let seed = mix(mix(term) ^ campaigns);
     let rank = |id| (mix(seed ^ id), id);
-    let (mut count, mut position) = (0_usize, 0_usize);
+    let (mut count, mut position) = (0_u64, 0_u64);
     for voter in voters {
-        count = count.saturating_add(1);
-        position = position.saturating_add(usize::from(rank(voter) < rank(id)));
+        count += 1;
+        position += u64::from(rank(voter) < rank(id));
     }
     // The position of a non-voter can be one too high. Any valid position will do, because a
     // non-voter never campaigns.
@@ -61,9 +61,8 @@ pub(super) fn election_timeout(
     let position = position.min(count - 1);
     // Divide the time from `ticks` to `2 * ticks` into equal parts, one for each voter. A voter
     // campaigns in the middle of its part.
-    let ticks = ticks.max(1);
-    let part = ticks.saturating_mul(position.saturating_mul(2).saturating_add(1));
-    ticks.saturating_add(part / count.saturating_mul(2))
+    let delay = ticks as u64 * (2 * position + 1) / (2 * count);
+    ticks + usize::try_from(delay).expect("the delay is less than `ticks`")
 }
 
 /// The output function of `splitmix64`: each input bit affects about half of the output bits.

@@ -53,7 +53,8 @@ pub(super) struct LogView {
     boot: (HardState, ConfState),
     /// The (index, term) before the first entry. The `raft` crate needs the term to compare logs.
     base: (u64, u64),
-    /// The entries from `base.0 + 1` on. Their terms never decrease.
+    /// The entries from `base.0 + 1` on. Their terms never decrease. Sums of indexes cannot
+    /// overflow, because all indexes from outside are checked against a limit (`check.rs`).
     entries: EntryBlocks,
     /// The newest durable snapshot, which can be offered to followers.
     saved_snapshot: Option<SnapshotMetadata>,
@@ -88,7 +89,7 @@ impl LogView {
     }
 
     pub(super) fn first(&self) -> u64 {
-        self.base.0.saturating_add(1)
+        self.base.0 + 1
     }
 
     pub(super) fn last(&self) -> u64 {
@@ -99,7 +100,7 @@ impl LogView {
     pub(super) fn append(&mut self, entries: &[Entry]) -> Result<(), Error> {
         let Some(first) = entries.first() else { return Ok(()) };
         let first = first.index.get();
-        if first <= self.base.0 || first > self.last().saturating_add(1) {
+        if first <= self.base.0 || first > self.last() + 1 {
             return Err(Error::new(
                 ErrorKind::Halted,
                 format!(
@@ -109,6 +110,10 @@ impl LogView {
                 ),
             ));
         }
+        debug_assert!(
+            entries.iter().zip(first..).all(|(entry, index)| entry.index.get() == index),
+            "the entries from {first} on are not contiguous"
+        );
         self.entries.truncate(first);
         entries.iter().for_each(|entry| self.entries.push(entry));
         Ok(())
@@ -125,10 +130,11 @@ impl LogView {
     /// All of these entries must have been delivered as committed (R10).
     pub(super) fn compact(&mut self, upto: u64) -> EntryBlocks {
         let upto = upto.min(self.last());
-        let term = self.term_of(upto).filter(|_| upto > self.base.0);
-        let Some(term) = term else { return EntryBlocks::default() };
-        self.base = (upto, term);
-        self.entries.take_before(upto.saturating_add(1))
+        if upto <= self.base.0 {
+            return EntryBlocks::default();
+        }
+        self.base = (upto, self.term_of(upto).expect("the log has no gaps"));
+        self.entries.take_before(upto + 1)
     }
 
     /// Returns the last entry that can be freed in one step, which begins with the first one.
@@ -136,16 +142,16 @@ impl LogView {
     /// A step frees as many entries as a block has, or `max_bytes`. Returns `None` if the entries
     /// up to `upto` fill no block, and the whole log is not larger than `max_bytes`.
     pub(super) fn first_part(&self, upto: u64, max_bytes: u64) -> Option<u64> {
-        let (base, end) = (self.base.0, self.base.0.saturating_add(BLOCK_ENTRIES));
+        let (base, end) = (self.base.0, self.base.0 + BLOCK_ENTRIES);
         if upto <= base || (upto <= end && self.entries.bytes <= max_bytes) {
             return None;
         }
         let mut bytes = 0_u64;
-        let part = self.entries.iter_from(base.saturating_add(1)).take_while(|entry| {
-            bytes = bytes.saturating_add(entry.log_bytes());
+        let part = self.entries.iter_from(base + 1).take_while(|entry| {
+            bytes += entry.log_bytes();
             bytes <= max_bytes && entry.index.get() <= end.min(upto)
         });
-        Some(base.saturating_add(part.count().max(1) as u64))
+        Some(base + part.count().max(1) as u64)
     }
 
     /// Returns the last entry that is not among the newest `bytes`, or the base if there is none.
@@ -225,14 +231,13 @@ impl Storage for LogView {
         if low < self.first() {
             return Err(StorageError::Compacted.into());
         }
-        if high > self.last().saturating_add(1) {
+        if high > self.last() + 1 {
             return Err(StorageError::Unavailable.into());
         }
-        let count = usize::try_from(high.saturating_sub(low)).unwrap_or(usize::MAX);
         let mut remaining_bytes = max_size.into().unwrap_or(u64::MAX);
         let mut out = Vec::new();
-        for entry in self.entries.iter_from(low).take(count) {
-            let bytes = ENTRY_OVERHEAD_BYTES.saturating_add(entry.data.len() as u64);
+        for entry in self.entries.iter_from(low).take_while(|entry| entry.index.get() < high) {
+            let bytes = ENTRY_OVERHEAD_BYTES + entry.data.len() as u64;
             // Return at least one entry. Otherwise the `raft` crate would repeat the call forever.
             if bytes > remaining_bytes && !out.is_empty() {
                 break;
@@ -362,7 +367,7 @@ impl EntryBlock {
     fn split_off(&mut self, at: usize) -> Self {
         let entries = self.entries.split_off(at);
         let bytes = entries.iter().map(Entry::log_bytes).sum();
-        self.bytes = self.bytes.saturating_sub(bytes);
+        self.bytes = self.bytes.checked_sub(bytes).expect("a block counts all its entries");
         Self { entries, bytes }
     }
 }
@@ -390,7 +395,7 @@ impl EntryBlocks {
         let skipped = (index / BLOCK_ENTRIES).saturating_sub(first / BLOCK_ENTRIES);
         let skipped = usize::try_from(skipped).unwrap_or(usize::MAX).min(self.blocks.len());
         let blocks = self.blocks.range(skipped..).map(|block| block.entries.as_slice());
-        blocks.flat_map(move |block| block.get(count_before(block, index)..).unwrap_or_default())
+        blocks.flat_map(move |block| &block[count_before(block, index)..])
     }
 
     #[cfg(any(test, feature = "internals"))]
@@ -405,11 +410,11 @@ impl EntryBlocks {
         let fits_last_block =
             self.last().is_some_and(|last| block_number(last) == block_number(&entry));
         let bytes = entry.log_bytes();
-        self.bytes = self.bytes.saturating_add(bytes);
+        self.bytes += bytes;
         match self.blocks.back_mut().filter(|_| fits_last_block) {
             Some(block) => {
                 block.entries.push(entry);
-                block.bytes = block.bytes.saturating_add(bytes);
+                block.bytes += bytes;
             }
             None => self.blocks.push_back(EntryBlock { entries: vec![entry], bytes }),
         }
@@ -431,7 +436,8 @@ impl EntryBlocks {
     pub(super) fn truncate(&mut self, index: u64) {
         while let Some(block) = self.blocks.back_mut() {
             let keep = count_before(&block.entries, index);
-            self.bytes = self.bytes.saturating_sub(block.split_off(keep).bytes);
+            let removed = block.split_off(keep);
+            self.subtract_bytes(removed.bytes);
             if keep > 0 {
                 return;
             }
@@ -442,7 +448,7 @@ impl EntryBlocks {
     /// Frees one block. Returns false if there was none.
     pub fn free_block(&mut self) -> bool {
         let Some(block) = self.blocks.pop_front() else { return false };
-        self.bytes = self.bytes.saturating_sub(block.bytes);
+        self.subtract_bytes(block.bytes);
         true
     }
 
@@ -461,8 +467,12 @@ impl EntryBlocks {
             blocks.extend(self.blocks.pop_front());
         }
         let bytes = blocks.iter().map(|block| block.bytes).sum();
-        self.bytes = self.bytes.saturating_sub(bytes);
+        self.subtract_bytes(bytes);
         Self { blocks, bytes, page: BytesMut::new() }
+    }
+
+    fn subtract_bytes(&mut self, bytes: u64) {
+        self.bytes = self.bytes.checked_sub(bytes).expect("the log counts all its blocks");
     }
 }
 
@@ -476,7 +486,7 @@ impl FromIterator<Entry> for EntryBlocks {
 
 /// Returns the number of entries in `block` whose index is lower than `index`.
 fn count_before(block: &[Entry], index: u64) -> usize {
-    let first = block.first().map_or(index, |entry| entry.index.get());
+    let first = block.first().expect("no block is empty").index.get();
     usize::try_from(index.saturating_sub(first)).unwrap_or(usize::MAX).min(block.len())
 }
 

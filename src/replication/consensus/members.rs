@@ -14,7 +14,7 @@ impl Consensus {
     /// All founders must append the same data, and pass no other input before.
     pub fn append_first_entry(&mut self, data: Bytes) {
         let log = &mut self.raw_node.raft.raft_log;
-        let (index, term) = (log.last_index().saturating_add(1), log.last_term());
+        let (index, term) = (log.last_index() + 1, log.last_term());
         log.append(&[eraftpb::Entry { index, term, data, ..Default::default() }]);
         self.commit_first_entry();
     }

@@ -249,7 +249,7 @@ impl Consensus {
             election_timeout(self.id, voters.iter(), term, campaigns, self.settings.election_ticks);
         let raft = &mut self.raw_node.raft;
         raft.set_randomized_election_timeout(timeout);
-        if !leads && raft.promotable() && raft.election_elapsed.saturating_add(1) >= timeout {
+        if !leads && raft.promotable() && raft.election_elapsed + 1 >= timeout {
             self.campaigns.increment();
         }
         self.raw_node.tick();
@@ -340,14 +340,14 @@ impl Consensus {
         if raft.state != StateRole::Leader || !raft.promotable() || !raft.commit_to_current_term() {
             return None;
         }
-        let reads_before = raft.pending_read_count().saturating_add(raft.ready_read_count());
+        let reads_before = raft.pending_read_count() + raft.ready_read_count();
         let (round, context) = self.read_rounds.next_round(term);
         let entry = eraftpb::Entry { data: context, ..Default::default() };
         let mut m = eraftpb::Message { msg_type: MessageType::MsgReadIndex, ..Default::default() };
         m.set_entries(vec![entry].into());
         self.raw_node.step(m).ok()?;
         let raft = &self.raw_node.raft;
-        let reads = raft.pending_read_count().saturating_add(raft.ready_read_count());
+        let reads = raft.pending_read_count() + raft.ready_read_count();
         (reads > reads_before).then_some(round)
     }
 
@@ -371,8 +371,8 @@ impl Consensus {
             _ if to.get() == self.id => Ok(()),
             Some(peer) if !peer.recent_active => refuse("it is unreachable"),
             Some(peer) if peer.state == ProgressState::Snapshot => refuse("it needs a snapshot"),
-            Some(peer) if last.saturating_sub(peer.matched) > MAX_TRANSFER_LAG => {
-                let lag = last.saturating_sub(peer.matched);
+            Some(peer) if last > peer.matched + MAX_TRANSFER_LAG => {
+                let lag = last - peer.matched;
                 refuse(&format!("its log is {lag} entries behind (limit {MAX_TRANSFER_LAG})"))
             }
             _ => {
@@ -442,7 +442,7 @@ impl Consensus {
     pub fn discard_replicated(&mut self, reported: Index, part_bytes: u64) {
         let raft = &self.raw_node.raft;
         let replicated = if raft.state == StateRole::Leader {
-            raft.prs().iter().map(|(_, peer)| peer.matched).min().unwrap_or(0)
+            raft.prs().iter().map(|(_, peer)| peer.matched).min().expect("a leader is a member")
         } else {
             reported.get()
         };

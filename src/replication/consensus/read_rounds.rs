@@ -35,7 +35,7 @@ impl ReadRounds {
 
     /// Returns the number and context of a new round.
     pub(super) fn next_round(&mut self, term: u64) -> (u64, Bytes) {
-        self.last = self.last.saturating_add(1);
+        self.last += 1;
         (self.last, self.context(term, self.last))
     }
 

@@ -39,6 +39,10 @@ impl Consensus {
         while self.raw_node.has_ready() {
             self.process_ready()?;
         }
+        let log = &self.raw_node.raft.raft_log;
+        let (first, delivered, committed) = (log.store.first(), self.delivered, log.committed);
+        assert!(first <= delivered + 1, "R10: the log starts at {first}, delivered {delivered}");
+        assert!(delivered <= committed, "delivered {delivered}, but committed only {committed}");
         self.report_changes();
         out.append(&mut self.effects);
         Ok(())
@@ -53,6 +57,7 @@ impl Consensus {
         let mut ready = self.raw_node.ready();
         let number = ready.number();
         let hard_state = ready.hs().map_or(self.hard_state, hard_state_from_raft);
+        assert_follows(self.hard_state, hard_state);
         let term_and_vote = (hard_state.term, hard_state.vote);
         self.durability
             .add_ready(number, term_and_vote != (self.hard_state.term, self.hard_state.vote));
@@ -196,7 +201,7 @@ impl Consensus {
         let mut committed = Vec::with_capacity(entries.len());
         for entry in entries {
             // R10: the `raft` crate does not detect missing entries.
-            if entry.index != self.delivered.saturating_add(1) {
+            if entry.index != self.delivered + 1 {
                 return Err(Error::new(
                     ErrorKind::Halted,
                     format!(
@@ -260,6 +265,15 @@ impl Consensus {
     }
 }
 
+/// Asserts that a member takes back no term, no vote and no commit.
+fn assert_follows(old: HardState, new: HardState) {
+    let keeps_vote = new.term > old.term || old.vote == NodeId::default() || new.vote == old.vote;
+    assert!(
+        new.term >= old.term && new.commit >= old.commit && keeps_vote,
+        "the hard state went back from {old:?} to {new:?}"
+    );
+}
+
 fn hard_state_from_raft(hs: &eraftpb::HardState) -> HardState {
     HardState {
         term: Term::new(hs.term),
@@ -307,6 +321,7 @@ pub(super) struct SyncProgress {
 impl DurabilityTracker {
     /// Registers a new `Ready`. `vote_changed` tells whether it changes (term, vote).
     pub(super) fn add_ready(&mut self, number: u64, vote_changed: bool) {
+        assert!(number > self.newest, "R1: `Ready` {number} follows {}", self.newest);
         self.newest = number;
         if vote_changed {
             self.last_vote_change = number;
@@ -315,6 +330,7 @@ impl DurabilityTracker {
 
     /// Registers that the data of a `Ready` is being written to the log.
     pub(super) fn add_write(&mut self, number: u64, install: Option<SnapshotMetadata>) {
+        assert_eq!(number, self.newest, "R1: only the newest `Ready` is written");
         self.pending_writes.push_back(PendingLogWrite { number, install });
     }
 
@@ -324,8 +340,7 @@ impl DurabilityTracker {
         while self.pending_writes.front().is_some_and(|write| write.number <= number) {
             install = self.pending_writes.pop_front().and_then(|write| write.install).or(install);
         }
-        let upto =
-            self.pending_writes.front().map_or(self.newest, |next| next.number.saturating_sub(1));
+        let upto = self.pending_writes.front().map_or(self.newest, |next| next.number - 1);
         let has_progress = upto > self.durable;
         self.durable = self.durable.max(upto);
         has_progress.then_some(SyncProgress { upto, install })
@@ -337,7 +352,8 @@ impl DurabilityTracker {
         while let Some(first) = self.held.first_entry().filter(|it| *it.key() <= self.durable) {
             released.append(&mut first.remove());
         }
-        self.held_count = self.held_count.saturating_sub(released.len());
+        self.held_count =
+            self.held_count.checked_sub(released.len()).expect("each held message is counted");
         released
     }
 
@@ -346,7 +362,7 @@ impl DurabilityTracker {
         if self.held_count >= MAX_HELD_MESSAGES && message.msg_type != MessageType::MsgSnapshot {
             return;
         }
-        self.held_count = self.held_count.saturating_add(1);
+        self.held_count += 1;
         self.held.entry(number).or_default().push(message);
     }
 

@@ -47,7 +47,7 @@ pub(super) fn check_start(start: &ConsensusInit) -> Result<(), Error> {
     }
     let mut previous = (metadata.index, metadata.term);
     for entry in &start.entries {
-        if entry.index != previous.0.next() || entry.term < previous.1 {
+        if previous.0.get().checked_add(1) != Some(entry.index.get()) || entry.term < previous.1 {
             return Err(Error::corrupt(format!(
                 "entry {} of term {} does not follow entry {} of term {}",
                 entry.index, entry.term, previous.0, previous.1
@@ -91,7 +91,7 @@ pub(super) fn raft_config(start: &ConsensusInit) -> raft::Config {
         election_tick: start.election_ticks,
         heartbeat_tick: start.heartbeat_ticks,
         min_election_tick: start.election_ticks,
-        max_election_tick: start.election_ticks.saturating_mul(2),
+        max_election_tick: start.election_ticks * 2,
         applied: start.applied.get(),
         max_size_per_msg: start.max_append_bytes,
         max_inflight_msgs: start.max_inflight,

@@ -172,10 +172,10 @@ impl Consensus {
         let raft = &self.raw_node.raft;
         // The replica opens one read round at a time. The `raft` crate drops the rounds of earlier
         // terms.
-        let rounds = raft.pending_read_count().saturating_add(raft.ready_read_count());
+        let rounds = raft.pending_read_count() + raft.ready_read_count();
         out.push(BoundedSize::new("open read rounds", rounds, 1));
         // Snapshot messages are held even above the limit: at most one for each member.
-        let most = MAX_HELD_MESSAGES.saturating_add(raft.prs().iter().len());
+        let most = MAX_HELD_MESSAGES + raft.prs().iter().len();
         out.push(BoundedSize::new(
             "messages held until a sync",
             self.durability.held_count(),
@@ -183,7 +183,7 @@ impl Consensus {
         ));
         if raft.state == StateRole::Leader {
             let in_flight = raft.prs().iter().map(|(_, peer)| peer.ins.count()).max();
-            let in_flight = in_flight.unwrap_or(0);
+            let in_flight = in_flight.expect("a leader is a member");
             out.push(BoundedSize::new(
                 "appends in flight to one member",
                 in_flight,
@@ -208,7 +208,7 @@ impl Consensus {
         let log = &self.raw_node.raft.raft_log;
         let (_, entries) = log.store.base_and_entries();
         let undurable = entries.iter().rev().take_while(|entry| entry.index.get() > log.persisted);
-        undurable.fold(0, |sum, entry| sum.saturating_add(entry.data.len() as u64))
+        undurable.map(|entry| entry.data.len() as u64).sum()
     }
 
     /// Returns the maximum number of bytes that can be waiting for the disk.

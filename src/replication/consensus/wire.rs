@@ -181,6 +181,7 @@ impl Message {
             let mut entries = Vec::<eraftpb::Entry>::read(&mut reader, "entries")?;
             let mut previous = m.index;
             for entry in &mut entries {
+                // `check.rs` rejects an index that is this high.
                 previous = previous.saturating_add(1);
                 entry.index = previous;
             }

@@ -57,7 +57,7 @@ impl ChangeCoordinator {
     fn secret(&self, requested_at: Index) -> u64 {
         let input = [self.secret_seed, requested_at.get()].map(u64::to_le_bytes);
         let hash = Sha1::from(input.as_flattened()).digest().bytes();
-        hash.first_chunk().copied().map(u64::from_le_bytes).unwrap_or_default()
+        u64::from_le_bytes(*hash.first_chunk().expect("the hash has 20 bytes"))
     }
 
     /// Handles the reply of a member, with its bound incarnation, to a hello of `round`.
@@ -188,13 +188,13 @@ impl Replica {
 
     /// Sends all messages for a member to a new address, and asks it for a reply.
     fn try_address(&mut self, member: NodeId, address: String) {
-        let Some(attempt) = &mut self.changes.attempt else { return };
+        let attempt = self.changes.attempt.as_mut().expect("a trial is part of an attempt");
         let now = self.cx.now;
         match &mut attempt.trial {
             Some(trial) if now.since(trial.last_hello_at) < self.cx.settings.heartbeat => return,
             Some(trial) => trial.last_hello_at = now,
             None => {
-                self.admission.round = self.admission.round.saturating_add(1);
+                self.admission.round += 1;
                 let round = self.admission.round;
                 attempt.trial =
                     Some(AddressTrial { member, round, last_hello_at: now, has_replied: false });

@@ -89,7 +89,7 @@ impl Replica {
             return;
         }
         if round.replies.get(&from).is_some_and(|(first, _)| *first != incarnation) {
-            (*round, *number) = (FoundingRound::new(round.began), number.saturating_add(1));
+            (*round, *number) = (FoundingRound::new(round.began), *number + 1);
             return self.greet_all();
         }
         let list = match reply.verdict {

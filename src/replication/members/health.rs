@@ -107,7 +107,7 @@ impl Replica {
     fn count_silent_ticks(&mut self) {
         let settings = &self.cx.settings;
         let ticks = settings.election.as_nanos() / settings.tick.as_nanos().max(1);
-        let max_silent = u32::try_from(ticks).unwrap_or(u32::MAX);
+        let max_silent = u32::try_from(ticks).expect("consensus limits the ticks");
         for peer in self.consensus.status().peers {
             if !self.cx.peers.count_tick(peer.id, peer.is_active, max_silent) {
                 continue;

@@ -132,7 +132,7 @@ impl Snapshots {
         offset: u64,
         bytes: bytes::Bytes,
     ) {
-        let end = offset.saturating_add(bytes.len() as u64);
+        let Some(end) = offset.checked_add(bytes.len() as u64) else { return };
         // Limit the bytes and the number of chunks that wait for the disk, in case the sender
         // ignores the window.
         let window = WINDOW_CHUNKS * u64::from(chunk_bytes(cx.settings.max_message_bytes));
@@ -150,7 +150,7 @@ impl Snapshots {
             return incoming.acknowledge(cx, TransferStage::Receiving);
         }
         incoming.next_offset = end;
-        incoming.pending_chunks = incoming.pending_chunks.saturating_add(1);
+        incoming.pending_chunks += 1;
         cx.push(Output::StageChunk { hash: incoming.file.hash, offset, bytes });
     }
 
@@ -161,6 +161,7 @@ impl Snapshots {
         match incoming.state {
             IncomingState::Opening => incoming.state = IncomingState::Receiving,
             IncomingState::Receiving => {
+                // The report may belong to an abandoned transfer of the same file.
                 incoming.pending_chunks = incoming.pending_chunks.saturating_sub(1);
             }
             _ => return,

@@ -111,6 +111,7 @@ impl Snapshots {
     /// snapshots at most double the bytes that are written, and the log at most doubles the bytes
     /// that are read when the member opens.
     pub fn take_if_due(&mut self, cx: &mut Context, machine: &StateMachine) {
+        // A member that has no state yet is at index 0.
         let entries = machine.applied().0.get().saturating_sub(self.index().get());
         let is_long = || {
             let last_snapshot_bytes = self.saved.as_ref().map_or(0, |saved| saved.file_bytes);
@@ -132,9 +133,10 @@ impl Snapshots {
 
     /// Handles a snapshot of this member that is durable now.
     pub fn on_taken(&mut self, cx: &mut Context, consensus: &mut Consensus, file: SnapshotFile) {
-        let log_bytes = self.writing.take().unwrap_or_default();
+        let log_bytes = self.writing.take().expect("a snapshot was being written");
         self.is_requested = false;
         let (index, bytes) = (file.metadata.index, file.file_bytes);
+        // A newer snapshot may have been installed meanwhile.
         let entries = index.get().saturating_sub(self.index().get());
         cx.report(move |cluster, member| {
             tracing::info!(%cluster, member, %index, bytes, "saved a snapshot");
@@ -166,10 +168,7 @@ impl Snapshots {
         match received {
             // The sender offers the snapshot again.
             Some(hash) => drop(self.incoming.take_if(|incoming| incoming.file.hash == hash)),
-            None => {
-                let bytes = self.writing.take().unwrap_or_default();
-                self.log_bytes = self.log_bytes.saturating_add(bytes);
-            }
+            None => self.log_bytes += self.writing.take().expect("a snapshot was being written"),
         }
         let election = cx.settings.election;
         self.retry_delay = (self.retry_delay * 2).clamp(election, election * MAX_RETRY_DELAY);
@@ -181,7 +180,7 @@ impl Snapshots {
 ///
 /// The chunks are this small so that they do not delay other envelopes for long.
 fn chunk_bytes(max_envelope_bytes: usize) -> u32 {
-    u32::try_from(max_envelope_bytes / 4).unwrap_or(u32::MAX)
+    u32::try_from(max_envelope_bytes / 4).expect("the settings limit an envelope")
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ impl OutgoingTransfer {
     /// Returns the number of bytes that were requested from the disk, but not acknowledged.
     #[cfg(any(test, feature = "internals"))]
     pub fn unacked_bytes(&self) -> u64 {
-        self.requested.map_or(0, |requested| requested.saturating_sub(self.acked))
+        self.requested.map_or(0, |requested| requested - self.acked)
     }
 
     fn offer(&self) -> EnvelopeBody {
@@ -52,7 +52,8 @@ impl Snapshots {
         let Some(file) = self.saved.clone().filter(|saved| saved.metadata == *metadata) else {
             return self.results.push((to, false));
         };
-        self.last_transfer = self.last_transfer.saturating_add(1);
+        self.last_transfer =
+            self.last_transfer.checked_add(1).expect("transfer numbers do not run out");
         let outgoing = OutgoingTransfer {
             transfer: self.last_transfer,
             term,
@@ -100,23 +101,27 @@ impl Snapshots {
         let mut requested = outgoing.requested.unwrap_or(stored_bytes).max(stored_bytes);
         let chunk_bytes = chunk_bytes(cx.peers.max_envelope_bytes(from));
         let window = WINDOW_CHUNKS * u64::from(chunk_bytes);
-        let window_end = outgoing.acked.saturating_add(window).min(outgoing.file.file_bytes);
+        let window_end = (outgoing.acked + window).min(outgoing.file.file_bytes);
         // A delayed acknowledgement can move the window while chunks of the previous window are
         // still being read. These chunks count towards the limit as well.
         while requested < window_end && outgoing.pending_reads < MAX_PENDING_READS {
             let remaining = outgoing.file.file_bytes - requested;
-            let len = u32::try_from(remaining).unwrap_or(u32::MAX).min(chunk_bytes);
+            let len = u32::try_from(remaining.min(chunk_bytes.into())).expect("at most one chunk");
             let (index, offset) = (outgoing.file.metadata.index, requested);
             cx.push(Output::ReadChunk { to: from, transfer, index, offset, len });
             requested += u64::from(len);
             outgoing.pending_reads += 1;
         }
+        assert!(
+            (outgoing.acked..=outgoing.file.file_bytes).contains(&requested),
+            "offset {requested} is outside the unacknowledged part of the file: {outgoing:?}"
+        );
         outgoing.requested = Some(requested);
     }
 
     /// Ends an outgoing transfer. Consensus must learn the result (R14).
     fn finish(&mut self, cx: &Context, to: NodeId, sent: bool) {
-        let Some(OutgoingTransfer { file, .. }) = self.outgoing.remove(&to) else { return };
+        let file = self.outgoing.remove(&to).expect("the transfer is running").file;
         self.results.push((to, sent));
         if sent {
             let (peer, index, bytes) = (cx.peers.name(to), file.metadata.index, file.file_bytes);

@@ -144,7 +144,7 @@ impl SingleMember {
         &self,
         request: impl FnOnce(ResponseSender<CommandResponse>) -> Request,
     ) -> oneshot::Receiver<Result<CommandResponse>> {
-        submit((&self.mailbox, self.now.get()), request)
+        submit(&self.mailbox, self.now.get(), request)
     }
 
     fn has_lease(&self) -> bool {
@@ -153,7 +153,8 @@ impl SingleMember {
 }
 
 fn submit(
-    (mailbox, received_at): (&Mailbox, Instant),
+    mailbox: &Mailbox,
+    received_at: Instant,
     request: impl FnOnce(ResponseSender<CommandResponse>) -> Request,
 ) -> oneshot::Receiver<Result<CommandResponse>> {
     let (response, receiver) = oneshot::channel();
@@ -184,7 +185,7 @@ fn lse_11_an_iteration_is_not_earlier_than_its_input() {
         // The thread is suspended for a second after it has read the clock.
         now.set(now.get().after(ms(1000)));
         let keep_alive = |response| Request::KeepAlive { lease: LEASE, timeout, response };
-        requested = Some((now.get(), submit((mailbox, now.get()), keep_alive)));
+        requested = Some((now.get(), submit(mailbox, now.get(), keep_alive)));
     });
     let (requested, renewed) = requested.unwrap();
     member.run_until_idle();

@@ -388,3 +388,16 @@ fn a_vote_that_was_not_requested() {
     let done = step(&mut cluster, 2, 3, late);
     assert!(matches!(done, Err(StepError::Invalid(why)) if why.contains("later term")));
 }
+
+#[test]
+fn an_offer_with_a_number_out_of_bounds_is_rejected() {
+    let is_valid = |[term, snapshot_term, index]: [u64; 3]| {
+        let (index, conf) = (Index::new(index), conf_of(&[1, 2, 3], &[]));
+        let metadata = SnapshotMetadata { index, term: Term::new(snapshot_term), conf };
+        is_valid_offer(Term::new(term), &metadata)
+    };
+    assert!(is_valid([3, 2, 9]));
+    for numbers in [[u64::MAX, 2, 9], [3, u64::MAX, 9], [3, 2, u64::MAX]] {
+        assert!(!is_valid(numbers), "{numbers:?}");
+    }
+}

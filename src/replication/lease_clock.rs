@@ -148,8 +148,8 @@ impl LeaseTicker {
         let is_capped = now.since(leader_clock.at) > max_advance;
         leader_clock.at =
             if is_capped { now } else { leader_clock.at.after(Duration::from_millis(advance)) };
-        // The replicated clock also stops at the highest value.
-        leader_clock.clock = leader_clock.clock.saturating_add(advance);
+        leader_clock.clock =
+            leader_clock.clock.checked_add(advance).expect("the state machine limits the clock");
         leader_clock.in_flight += 1;
     }
 

@@ -206,7 +206,7 @@ impl Replica {
                 self.admit_if_confirmed();
             }
             (AdmissionStage::Founding(_), _) => {
-                self.on_founder_reply(from, incarnation, hello, reply)
+                self.on_founder_reply(from, incarnation, hello, reply);
             }
             _ => {}
         }

@@ -1,7 +1,7 @@
 //! The checker of bounds: no data structure of a member grows without limit.
 //!
 //! All pending, running and remembered items of a member are limited by a setting or a constant.
-//! Members report the current size and the limit of each collection ([`Replica::sizes`],
+//! Members report the current size and the limit of each collection ([`Replica::inspector`],
 //! [`Driver::sizes`]), and this checker compares them. A collection that grows without limit stays
 //! large, so it is enough to check from time to time.
 //!

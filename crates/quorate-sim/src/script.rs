@@ -35,7 +35,7 @@ use super::faults::Faults;
 use super::node::Node;
 use super::rng::Seed;
 use super::world::World;
-use quorate::internals::{MAX_CHANGES, RaftRole, Replica};
+use quorate::internals::{MAX_CHANGES, RaftRole};
 use quorate::{Config, Session};
 
 /// Half a heartbeat interval.

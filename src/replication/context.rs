@@ -149,7 +149,8 @@ impl Context {
         settings: ReplicaSettings,
         identity: NodeIdentity,
         peers: Peers,
-        (now, role): (Instant, RoleInfo),
+        now: Instant,
+        role: RoleInfo,
     ) -> Self {
         Self {
             settings,
@@ -274,7 +275,8 @@ pub struct Timekeeper {
 
 impl Timekeeper {
     pub fn new(now: Instant, tick: Duration, election_ticks: usize) -> Self {
-        let max_burst = u32::try_from(election_ticks / 4).unwrap_or(u32::MAX).max(1);
+        let max_burst =
+            u32::try_from(election_ticks / 4).expect("consensus limits the ticks").max(1);
         Self { tick, next_tick: now.after(tick), max_burst }
     }
 
@@ -343,7 +345,7 @@ pub mod tests {
             ..Member::default()
         };
         peers.update(&Membership::new((1..=3).map(member)));
-        Context::new(settings, identity, peers, (Instant::default(), role))
+        Context::new(settings, identity, peers, Instant::default(), role)
     }
 
     /// Removes all outputs, and returns the ids of the requests among them that have a response.

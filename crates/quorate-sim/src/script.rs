@@ -35,7 +35,7 @@ use super::faults::Faults;
 use super::node::Node;
 use super::rng::Seed;
 use super::world::World;
-use quorate::internals::{MAX_CHANGES, RaftRole, Replica};
+use quorate::internals::{MAX_CHANGES, RaftRole};
 use quorate::{Config, Session};
 
 /// Half a heartbeat interval.
@@ -276,7 +276,9 @@ impl ClusterScript {
             let ticks = {
                 let world = self.world()?.lock();
                 let replica = world.nodes.get(other).and_then(Node::replica);
-                replica.filter(|_| is_follower).map_or(0, Replica::ticks_until_vote)
+                replica
+                    .filter(|_| is_follower)
+                    .map_or(0, |replica| replica.inspector().ticks_until_vote())
             };
             for _ in 0..ticks {
                 self.tick(other)?;

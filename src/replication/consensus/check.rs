@@ -14,7 +14,8 @@ use super::conf;
 use super::log::{self, LogView};
 use super::read_rounds::ReadRounds;
 use super::wire::{CONTEXT_BYTES, is_sent_between_members};
-use crate::ids::NodeId;
+use crate::entry::SnapshotMetadata;
+use crate::ids::{NodeId, Term};
 
 /// The exclusive upper bound of terms and indexes, so that adding to them cannot overflow.
 pub(super) const TERM_AND_INDEX_LIMIT: u64 = 1 << 62;
@@ -88,7 +89,7 @@ impl MessageChecker<'_> {
         // The `raft` crate adds to terms and indexes without overflow checks.
         let fields = [m.term, m.log_term, m.index, m.commit, m.commit_term, m.reject_hint];
         require(fields.iter().all(|n| *n < TERM_AND_INDEX_LIMIT), "a term or index out of bounds")?;
-        let max_term = self.raft.term.saturating_add(MAX_TERM_JUMP);
+        let max_term = self.raft.term + MAX_TERM_JUMP;
         require(m.term <= max_term, "a term far ahead of the current term")?;
         // A snapshot request stops replication to its sender. Correct members never send one.
         require(m.request_snapshot == 0, "a snapshot request")
@@ -123,7 +124,7 @@ impl MessageChecker<'_> {
         // with index 0 and then falsely acknowledge it.
         let mut previous = (m.index, m.log_term);
         for entry in &m.entries {
-            let next = previous.0.saturating_add(1);
+            let next = previous.0 + 1;
             require(
                 entry.index == next && next < TERM_AND_INDEX_LIMIT,
                 "entries that are not contiguous",
@@ -145,12 +146,12 @@ impl MessageChecker<'_> {
     /// Checks that a committed entry of this log has the same term on the leader.
     fn check_committed_term(&self, m: &Message, index: u64, term: u64) -> CheckResult {
         let log = &self.raft.raft_log;
-        let committed_range = log.first_index().saturating_sub(1)..=log.committed;
+        let committed_range = log.first_index() - 1..=log.committed;
         if committed_range.contains(&index) && !log.match_term(index, term) {
             return Err(StepError::Fatal(format!(
                 "entry {index} is committed here with term {}, but member {}, the leader of term \
                  {}, has it with term {term}: the logs have diverged",
-                log.term(index).unwrap_or(0),
+                log.term(index).expect("the index is in the log"),
                 m.from,
                 m.term
             )));
@@ -235,6 +236,14 @@ impl MessageChecker<'_> {
         let was_requested = self.raft.state != StateRole::Candidate || self.is_vote_durable;
         require(!is_vote || was_requested, "a vote that was not requested")
     }
+}
+
+/// Returns whether the leader of `term` can offer this snapshot.
+///
+/// The state is restored from the file before consensus checks the message that installs it.
+pub fn is_valid_offer(term: Term, metadata: &SnapshotMetadata) -> bool {
+    let numbers = [term.get(), metadata.term.get(), metadata.index.get()];
+    numbers.iter().all(|n| *n < TERM_AND_INDEX_LIMIT) && conf::validate(&metadata.conf).is_ok()
 }
 
 fn is_response(kind: MessageType) -> bool {

@@ -14,7 +14,7 @@ impl Consensus {
     /// All founders must append the same data, and pass no other input before.
     pub fn append_first_entry(&mut self, data: Bytes) {
         let log = &mut self.raw_node.raft.raft_log;
-        let (index, term) = (log.last_index().saturating_add(1), log.last_term());
+        let (index, term) = (log.last_index() + 1, log.last_term());
         log.append(&[eraftpb::Entry { index, term, data, ..Default::default() }]);
         self.commit_first_entry();
     }
@@ -72,7 +72,7 @@ impl Consensus {
     }
 
     /// Returns whether the log can contain a committed entry. If not, it ends before that entry.
-    pub fn reaches(&self, (index, term): (Index, Term)) -> bool {
+    pub fn reaches(&self, index: Index, term: Term) -> bool {
         let log = &self.raw_node.raft.raft_log;
         log.last_index() >= index.get() && log.last_term() >= term.get()
     }

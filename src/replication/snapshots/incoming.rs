@@ -72,7 +72,9 @@ impl Snapshots {
         &mut self,
         cx: &mut Context,
         applied: Index,
-        (from, transfer, term): (NodeId, u64, Term),
+        from: NodeId,
+        transfer: u64,
+        term: Term,
         file: SnapshotFile,
     ) {
         // After a snapshot could not be stored, ignore offers for a while. The leader repeats them.
@@ -125,10 +127,12 @@ impl Snapshots {
     pub fn on_chunk(
         &mut self,
         cx: &mut Context,
-        (from, transfer): (NodeId, u64),
-        (offset, bytes): (u64, bytes::Bytes),
+        from: NodeId,
+        transfer: u64,
+        offset: u64,
+        bytes: bytes::Bytes,
     ) {
-        let end = offset.saturating_add(bytes.len() as u64);
+        let Some(end) = offset.checked_add(bytes.len() as u64) else { return };
         // Limit the bytes and the number of chunks that wait for the disk, in case the sender
         // ignores the window.
         let window = WINDOW_CHUNKS * u64::from(chunk_bytes(cx.settings.max_message_bytes));
@@ -146,7 +150,7 @@ impl Snapshots {
             return incoming.acknowledge(cx, TransferStage::Receiving);
         }
         incoming.next_offset = end;
-        incoming.pending_chunks = incoming.pending_chunks.saturating_add(1);
+        incoming.pending_chunks += 1;
         cx.push(Output::StageChunk { hash: incoming.file.hash, offset, bytes });
     }
 
@@ -157,6 +161,7 @@ impl Snapshots {
         match incoming.state {
             IncomingState::Opening => incoming.state = IncomingState::Receiving,
             IncomingState::Receiving => {
+                // The report may belong to an abandoned transfer of the same file.
                 incoming.pending_chunks = incoming.pending_chunks.saturating_sub(1);
             }
             _ => return,

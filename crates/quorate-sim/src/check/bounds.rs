@@ -1,7 +1,7 @@
 //! The checker of bounds: no data structure of a member grows without limit.
 //!
 //! All pending, running and remembered items of a member are limited by a setting or a constant.
-//! Members report the current size and the limit of each collection ([`Replica::sizes`],
+//! Members report the current size and the limit of each collection ([`Replica::inspector`],
 //! [`Driver::sizes`]), and this checker compares them. A collection that grows without limit stays
 //! large, so it is enough to check from time to time.
 //!
@@ -54,7 +54,7 @@ struct Member {
 impl BoundsChecker {
     fn turned(&mut self, node: NodeId, replica: &Replica) -> Verdict {
         let member = self.members.entry(node).or_default();
-        let retained = replica.retained_log();
+        let retained = replica.inspector().retained_log();
         member.sent |= retained.outgoing_transfers > 0;
         if let Some(wait) = member.wait.checked_sub(1) {
             member.wait = wait;
@@ -63,7 +63,7 @@ impl BoundsChecker {
         member.wait = ONE_IN - 1;
         member.retains(node, &retained)?;
         self.sizes.clear();
-        replica.sizes(&mut self.sizes);
+        replica.inspector().sizes(&mut self.sizes);
         within(node, &self.sizes)
     }
 }

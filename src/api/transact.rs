@@ -26,7 +26,7 @@ use super::operation::Freshness;
 use super::response::Header;
 use super::txn::TxnRequest;
 use crate::api::Store;
-use crate::coordination::wait_queue::QueueEntry;
+use crate::coordination::wait_queue::WaitQueueEntry;
 use crate::error::{Error, ErrorKind, Result};
 use crate::state_machine::txn::TxnCommandResponse;
 
@@ -110,7 +110,7 @@ pub enum Isolation {
 pub struct Transact<F, T, E = Error> {
     store: Store,
     /// The lock that must be held when the transaction commits: see `LockGuard::transact`.
-    guard: Option<Arc<QueueEntry>>,
+    guard: Option<Arc<WaitQueueEntry>>,
     timeout: Option<Duration>,
     isolation: Isolation,
     max_attempts: u32,
@@ -136,7 +136,7 @@ pub struct TransactResponse<T> {
 }
 
 impl<F: FnMut(&mut Transaction<'_>) -> Result<T, E>, T, E: From<Error>> Transact<F, T, E> {
-    pub(crate) fn new(store: &Store, guard: Option<Arc<QueueEntry>>, body: F) -> Self {
+    pub(crate) fn new(store: &Store, guard: Option<Arc<WaitQueueEntry>>, body: F) -> Self {
         Self {
             store: store.clone(),
             guard,

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::wait_queue::{QueueEntry, leave};
+use super::wait_queue::{WaitQueueEntry, leave};
 use crate::api::call::{Call, CallContext, Notice};
 use crate::api::txn::Txn;
 use crate::api::{Store, Transact, Transaction};
@@ -42,15 +42,15 @@ use crate::ids::Revision;
 #[derive(Debug)]
 #[must_use = "if unused, the lock is released immediately"]
 pub struct LockGuard {
-    entry: Arc<QueueEntry>,
+    entry: Arc<WaitQueueEntry>,
 }
 
 impl LockGuard {
-    pub(crate) fn new(entry: QueueEntry) -> Self {
+    pub(crate) fn new(entry: WaitQueueEntry) -> Self {
         Self { entry: Arc::new(entry) }
     }
 
-    pub(crate) fn entry(&self) -> &Arc<QueueEntry> {
+    pub(crate) fn entry(&self) -> &Arc<WaitQueueEntry> {
         &self.entry
     }
 

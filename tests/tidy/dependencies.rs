@@ -76,7 +76,7 @@ const EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("src/api/txn/call.rs", QUEUE_ENTRY, "a transaction of a guard checks that it is still held"),
 ];
 
-const QUEUE_ENTRY: &str = "coordination::wait_queue::QueueEntry";
+const QUEUE_ENTRY: &str = "coordination::wait_queue::WaitQueueEntry";
 
 /// The program that embeds the library. It is a host, so it may use files, sockets and a runtime.
 const HOST_PROGRAM: &str = "crates/quorate-etcd/";

@@ -212,7 +212,7 @@ fn lease_op() -> impl Strategy<Value = LeaseTestOp> {
     ]
 }
 
-/// Removes the number at the end of a queue entry's key, because it depends on the revision.
+/// Removes the number at the end of a wait queue entry's key: it depends on the revision.
 fn without_entry_number(key: &[u8]) -> &[u8] {
     key.rsplitn(2, |byte| *byte == b'-').last().unwrap_or_default()
 }

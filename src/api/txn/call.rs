@@ -11,7 +11,7 @@ use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, yiel
 use crate::api::kv::write_error;
 use crate::api::operation::{Freshness, Read, ReadQuery, read_in_steps};
 use crate::api::response::Header;
-use crate::coordination::wait_queue::QueueEntry;
+use crate::coordination::wait_queue::WaitQueueEntry;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{MvccReader, STEP_KEYS};
 use crate::state_machine::txn::{RangeReads, TxnCommand, TxnCommandResponse};
@@ -24,7 +24,7 @@ pub(crate) struct TxnCall<T, E> {
     pub(super) freshness: Freshness,
     pub(crate) timeout: Option<Duration>,
     /// The lock that must be held when the transaction commits: see `LockGuard::txn`.
-    pub(super) guard: Option<Arc<QueueEntry>>,
+    pub(super) guard: Option<Arc<WaitQueueEntry>>,
     /// `None` before the first call of `wait` or `poll`.
     pub(super) request: Option<TxnRequest>,
 }

@@ -26,7 +26,7 @@ use super::call::impl_call;
 use super::operation::Freshness;
 use super::response::Header;
 use crate::api::Store;
-use crate::coordination::wait_queue::QueueEntry;
+use crate::coordination::wait_queue::WaitQueueEntry;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
@@ -259,7 +259,7 @@ impl Txn {
     }
 
     /// Creates a transaction that commits only while `entry` is held.
-    pub(crate) fn guarded(entry: &Arc<QueueEntry>) -> Self {
+    pub(crate) fn guarded(entry: &Arc<WaitQueueEntry>) -> Self {
         let mut txn = entry.store.txn();
         txn.call.guard = Some(Arc::clone(entry));
         txn

@@ -9,7 +9,7 @@ use crate::api::call::{Call, CallContext};
 use crate::api::{Compare, Op, Store};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::wait_queue::{
-    EnterOptions, WaitQueue, WaitQueueView, directory, entry_suffix, is_entry_of_any_queue,
+    EnterOptions, WaitQueue, WaitQueueView, directory, entry_suffix, is_entry_of_any_wait_queue,
     key_range,
 };
 use crate::coordination::{Session, SessionRef};
@@ -235,7 +235,8 @@ impl DoubleBarrierKeys {
             let Some(other) = first.filter(|kv| kv.create_revision() <= opened_at) else { break };
             is_last = false;
             let other = self.queue.store.watch(key_range(&other));
-            wait_for_event(other, revision, |event| !is_entry_of_any_queue(event.kv())).await?;
+            wait_for_event(other, revision, |event| !is_entry_of_any_wait_queue(event.kv()))
+                .await?;
         }
         if is_last {
             // If this fails, the next call of `enter` deletes the ready key.

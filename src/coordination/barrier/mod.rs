@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   Barrier          one key                  exists: held    deleted: all waiting callers pass
-//!   DoubleBarrier    name/waiters/..          a queue entry for each participant (`wait_queue/`)
+//!   DoubleBarrier    name/waiters/..          an entry for each participant (`wait_queue/`)
 //!                    name/ready               exists: enough participants have entered
 //! ```
 //!

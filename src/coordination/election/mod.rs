@@ -35,8 +35,8 @@ pub use self::observe::{Observed, Observer};
 pub use self::work_error::WorkError;
 use super::guard::LockGuard;
 use super::wait_queue::{
-    ContenderQuery, Contenders, EnterOptions, LeasedKey, QueueEntry, Sharing, WaitQueue,
-    WaitQueueChanged, WaitQueueView, is_queue_entry, wait_with_lease,
+    ContenderQuery, Contenders, EnterOptions, LeasedKey, Sharing, WaitQueue, WaitQueueChanged,
+    WaitQueueEntry, WaitQueueView, is_wait_queue_entry, wait_with_lease,
 };
 use super::{Session, SessionRef};
 use crate::api::Store;
@@ -240,7 +240,7 @@ impl Election {
             }
             // Use the priority with which the candidate campaigned, not the one of this handle.
             let priority = priority_of(&key);
-            let guard = LockGuard::new(QueueEntry::new(&queue.store, session_ref, key, token)?);
+            let guard = LockGuard::new(WaitQueueEntry::new(&queue.store, session_ref, key, token)?);
             Ok(Leadership::new(guard, queue, priority))
         })
     }
@@ -325,7 +325,9 @@ impl WaitQueueChanged {
         let directory = queue.directory.clone();
         self.or_event(queue.store.watch(queue.range()).no_deletes(), move |event| {
             let kv = event.kv();
-            kv.version() == 1 && priority_of(kv.key()) > priority && is_queue_entry(&directory, kv)
+            kv.version() == 1
+                && priority_of(kv.key()) > priority
+                && is_wait_queue_entry(&directory, kv)
         })
     }
 }

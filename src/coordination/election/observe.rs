@@ -11,7 +11,7 @@ use crate::api::watch::{
     Listing, Next, Pull, PullResult, WatchEnd, WatchEndState, WatchIter, Watcher, impl_stream,
     node_end,
 };
-use crate::coordination::wait_queue::is_queue_entry;
+use crate::coordination::wait_queue::is_wait_queue_entry;
 use crate::mvcc::KeyValue;
 
 /// An item that an [`Observer`] returns.
@@ -102,7 +102,7 @@ impl Observer {
 
     /// Applies a put or a deletion. The key of a deletion has no lease, so it is no candidate.
     fn update(&mut self, kv: &KeyValue) {
-        if is_queue_entry(&self.directory, kv) {
+        if is_wait_queue_entry(&self.directory, kv) {
             self.candidates.insert(kv.key().to_vec(), kv.detached());
         } else {
             self.candidates.remove(kv.key());

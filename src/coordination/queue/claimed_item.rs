@@ -14,7 +14,7 @@ use crate::api::call::{Call, impl_call};
 use crate::api::{Delete, DeleteResponse, Header, Op, Txn, TxnOps, TxnResponse};
 use crate::coordination::SessionRef;
 use crate::coordination::guard::LockGuard;
-use crate::coordination::wait_queue::QueueEntry;
+use crate::coordination::wait_queue::WaitQueueEntry;
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::state_machine::queue::claim_key;
@@ -61,7 +61,7 @@ impl ClaimedItem {
     ) -> Result<Self> {
         let item_key = queue.store.scope().strip_key(&Bytes::copy_from_slice(taken.kv.key()));
         let claim_key = claim_key(&queue.directory, &item_key);
-        let entry = QueueEntry::new(&queue.store, session_ref, claim_key, token)?;
+        let entry = WaitQueueEntry::new(&queue.store, session_ref, claim_key, token)?;
         Ok(Self { guard: LockGuard::new(entry), item: taken.item, item_key })
     }
 

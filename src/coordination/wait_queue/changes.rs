@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use super::{QueueEntry, is_entry_of_any_queue};
+use super::{WaitQueueEntry, is_entry_of_any_wait_queue};
 use crate::api::watch::{Watch, Watcher};
 use crate::error::Result;
 use crate::ids::Revision;
@@ -17,7 +17,7 @@ use crate::mvcc::{Event, KeyRange};
 /// It does not detect the end of the session, because everything that waits runs in
 /// [`SessionRef::run`](crate::coordination::SessionRef::run).
 pub(in crate::coordination) struct WaitQueueChanged {
-    entry: Arc<QueueEntry>,
+    entry: Arc<WaitQueueEntry>,
     /// Woken when the entry is removed.
     removal_waker: WakerSlot,
     /// Only changes after this revision count.
@@ -30,7 +30,7 @@ type EventPredicate = Box<dyn Fn(&Event) -> bool + Send + Sync>;
 
 impl WaitQueueChanged {
     /// Waits until the key of `entry` changes after `revision`.
-    pub(super) fn new(entry: &Arc<QueueEntry>, revision: Revision) -> Result<Self> {
+    pub(super) fn new(entry: &Arc<WaitQueueEntry>, revision: Revision) -> Result<Self> {
         let (removal_waker, watchers) = (WakerSlot::new(&entry.removal_wakers), Vec::new());
         let changed = Self { entry: Arc::clone(entry), removal_waker, revision, watchers };
         let own_key = entry.store.watch(entry.key.clone());
@@ -38,12 +38,12 @@ impl WaitQueueChanged {
         changed.or_event(own_key, move |event| !entry.matches(event.kv()))
     }
 
-    /// Also completes when the key in `blocker` is no longer a queue entry.
+    /// Also completes when the key in `blocker` is no longer a wait queue entry.
     ///
     /// A key that was overwritten without its lease may stay forever, but no longer blocks.
     pub(in crate::coordination) fn or_left(self, blocker: KeyRange) -> Result<Self> {
         let watch = self.entry.store.watch(blocker);
-        self.or_event(watch, |event| !is_entry_of_any_queue(event.kv()))
+        self.or_event(watch, |event| !is_entry_of_any_wait_queue(event.kv()))
     }
 
     /// Also completes after an event of `watch` that satisfies `is_relevant`.

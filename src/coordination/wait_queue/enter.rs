@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::leave::{
     KeyGeneration, TrackedTxn, conditional_delete, delete_in_background, delete_later,
 };
-use super::{QueueEntry, WaitQueue};
+use super::{WaitQueue, WaitQueueEntry};
 use crate::api::call::CallContext;
 use crate::coordination::guard::LockGuard;
 use crate::coordination::{SessionRef, map_missing_lease};
@@ -34,7 +34,7 @@ pub(in crate::coordination) struct EnterOptions {
     /// A key that must not exist. Otherwise, the caller fails with `is_conflict`.
     pub(in crate::coordination) require_absent: Option<Bytes>,
     /// An older entry that the new one replaces. If its key is gone, no entry is created.
-    pub(in crate::coordination) replaces: Option<Arc<QueueEntry>>,
+    pub(in crate::coordination) replaces: Option<Arc<WaitQueueEntry>>,
 }
 
 impl EnterOptions {
@@ -114,7 +114,7 @@ impl WaitQueue {
             return Ok(None);
         }
         options.replaces.iter().for_each(|entry| entry.mark_deleted());
-        let entry = QueueEntry::new(&self.store, session_ref.clone(), key, done.revision)?;
+        let entry = WaitQueueEntry::new(&self.store, session_ref.clone(), key, done.revision)?;
         Ok(Some(LockGuard::new(entry)))
     }
 

@@ -23,7 +23,10 @@ use crate::state_machine::txn::{
 use crate::sync::atomic::{AtomicBool, Ordering};
 
 /// A key in a wait queue, with what this process knows about it.
-pub(crate) struct QueueEntry {
+///
+/// The claim on an item of a work [`Queue`](crate::queue::Queue) is held and lost like a lock, so
+/// its key uses this type too. The item itself is not an entry.
+pub(crate) struct WaitQueueEntry {
     pub(crate) store: Store,
     pub(in crate::coordination) session_ref: SessionRef,
     /// Without the prefix of the store handle.
@@ -40,7 +43,7 @@ pub(crate) struct QueueEntry {
     pub(super) deletion_requested: AtomicBool,
 }
 
-impl QueueEntry {
+impl WaitQueueEntry {
     pub(in crate::coordination) fn new(
         store: &Store,
         session_ref: SessionRef,
@@ -194,9 +197,9 @@ impl QueueEntry {
     }
 }
 
-impl fmt::Debug for QueueEntry {
+impl fmt::Debug for WaitQueueEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("QueueEntry")
+        f.debug_struct("WaitQueueEntry")
             .field("key", &format_args!("\"{}\"", self.key.escape_ascii()))
             .field("create_revision", &self.create_revision)
             .field("lease", &self.session_ref.managed_lease.lease())

@@ -16,7 +16,7 @@ use std::task::Poll;
 use bytes::Bytes;
 
 use super::leave::{TrackedTxn, run_deletion};
-use super::{ContenderQuery, Sharing, WaitQueue, is_entry_of_any_queue, view};
+use super::{ContenderQuery, Sharing, WaitQueue, is_entry_of_any_wait_queue, view};
 use crate::api::call::{Call, CallContext};
 use crate::api::{Header, Store};
 use crate::error::{Error, ErrorKind, Result};
@@ -151,7 +151,7 @@ impl LeasedEntry {
             let watch = |range: KeyRange| store.watch(range).from_revision(revision.next()).start();
             let (mut own, mut blocker) = (watch(KeyRange::key(key.clone()))?, watch(blocker)?);
             let is_lost = |event: &Event| !self.matches(event.kv());
-            let has_left = |event: &Event| !is_entry_of_any_queue(event.kv());
+            let has_left = |event: &Event| !is_entry_of_any_wait_queue(event.kv());
             poll_fn(|context| match own.poll_event(context, &is_lost) {
                 Poll::Pending => blocker.poll_event(context, &has_left),
                 ready @ Poll::Ready(_) => ready,

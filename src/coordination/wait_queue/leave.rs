@@ -5,7 +5,7 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 
-use super::QueueEntry;
+use super::WaitQueueEntry;
 use crate::api::Store;
 use crate::api::call::{CallContext, MethodCall, PlainMethod, on_response};
 use crate::api::kv::{encode_command, write_error};
@@ -87,7 +87,7 @@ pub(super) fn run_deletion(store: &Store, deletion: TxnCommand) {
     }
 }
 
-impl QueueEntry {
+impl WaitQueueEntry {
     /// Records that a transaction of the holder has deleted the key.
     pub(in crate::coordination) fn mark_deleted(&self) {
         self.mark_removed();
@@ -108,7 +108,7 @@ impl QueueEntry {
 /// `guard` is the guard of the entry, unless its holder keeps it to repeat the request after an
 /// error. If the request fails or is dropped, the key is deleted in the background.
 pub(in crate::coordination) async fn leave(
-    entry: Arc<QueueEntry>,
+    entry: Arc<WaitQueueEntry>,
     guard: Option<LockGuard>,
     context: &CallContext,
 ) -> Result<bool> {

@@ -1,5 +1,7 @@
 //! Wait queues, on which locks, elections, semaphores and double barriers are built.
 //!
+//! A wait queue orders clients. The work queue in `queue/` is a different thing: it orders items.
+//!
 //! A wait queue is a directory: all keys with a common prefix that ends with "/". Each entry of the
 //! queue is one key that is attached to the lease of a session. The order is that of the create
 //! revisions. The turn of an entry comes when a condition on the entries before it holds:
@@ -24,7 +26,7 @@
 //!   the node uses only once. So a late deletion cannot delete the key of another entry. The key
 //!   layout is that of etcd, except for the part of the name after the lease. Only create revisions
 //!   decide the order, so etcd clients can wait in the same queue.
-//! - Entries do not wait for other keys in the directory ([`is_queue_entry`]). If a client
+//! - Entries do not wait for other keys in the directory ([`is_wait_queue_entry`]). If a client
 //!   overwrites the key of an entry without setting its lease, the entry leaves the queue, and its
 //!   holder detects that.
 //! - If a caller no longer needs its key, the key is deleted, even if it is unknown whether the key
@@ -55,7 +57,7 @@ pub(super) use self::changes::WaitQueueChanged;
 pub use self::contenders::{Contender, Contenders};
 pub(super) use self::contenders::{ContenderQuery, Sharing};
 pub(super) use self::enter::EnterOptions;
-pub(crate) use self::entry::QueueEntry;
+pub(crate) use self::entry::WaitQueueEntry;
 pub use self::leased::LeasedKey;
 pub(super) use self::leased::{hold_key, wait_with_lease};
 pub(super) use self::leave::leave;
@@ -120,7 +122,7 @@ pub(super) fn directory(name: &Bytes) -> Result<Bytes> {
 /// The name of an entry begins with the hexadecimal id of its lease. For etcd clients, that is the
 /// whole name. This module appends a member, a number and an optional suffix such as a priority,
 /// separated by "-".
-pub(super) fn is_queue_entry(directory: &[u8], kv: &KeyValue) -> bool {
+pub(super) fn is_wait_queue_entry(directory: &[u8], kv: &KeyValue) -> bool {
     let Some(name) = kv.key().strip_prefix(directory) else { return false };
     if kv.lease() == LeaseId::new(0) {
         return false;
@@ -149,8 +151,8 @@ pub(super) fn entry_suffix(kv: &KeyValue) -> Option<&str> {
 }
 
 /// Returns whether a key is an entry of any wait queue. Always false for a deleted key.
-pub(super) fn is_entry_of_any_queue(kv: &KeyValue) -> bool {
+pub(super) fn is_entry_of_any_wait_queue(kv: &KeyValue) -> bool {
     let name = kv.key().iter().rev().take_while(|byte| **byte != b'/').count();
     let directory = kv.key().len().saturating_sub(name);
-    is_queue_entry(kv.key().get(..directory).unwrap_or_default(), kv)
+    is_wait_queue_entry(kv.key().get(..directory).unwrap_or_default(), kv)
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{ContenderQuery, EnterOptions, QueueEntry, WaitQueue, WaitQueueView};
+use super::{ContenderQuery, EnterOptions, WaitQueue, WaitQueueEntry, WaitQueueView};
 use crate::api::Store;
 use crate::api::call::{Call, CallContext};
 use crate::coordination::guard::LockGuard;
@@ -21,7 +21,7 @@ pub(in crate::coordination) struct LockRule {
 
 /// Returns the keys for which an entry waits. Its turn comes when there are none.
 ///
-/// It is called again when one of these keys is no longer a queue entry, and possibly more often.
+/// It is called again when one of these keys leaves the wait queue, and possibly more often.
 type FindBlockers = dyn Fn(&WaitQueueView<'_>) -> Result<Vec<KeyRange>> + Send + Sync;
 
 impl LockRule {
@@ -106,7 +106,7 @@ impl LockRule {
     }
 }
 
-impl QueueEntry {
+impl WaitQueueEntry {
     /// Waits for the turn of this entry. Fails if its key is gone.
     async fn wait_turn(self: &Arc<Self>, find_blockers: &FindBlockers) -> Result<()> {
         loop {

@@ -13,15 +13,15 @@ use crate::mvcc::KeyRange;
 fn rec_5_an_entry_is_recognized_by_its_name_and_its_lease() {
     let (_, store) = fake_node(fake::FakeMode::RespondAtOnce);
     let lease = store.grant(Duration::from_secs(10)).id(LeaseId::new(0x1f)).wait().unwrap().id;
-    let is_queue_entry = |name: &str, lease| {
+    let is_wait_queue_entry = |name: &str, lease| {
         let key = format!("l/{name}");
         store.put(key.clone(), "").lease(lease).wait().unwrap();
         let kv = store.get(key).wait().unwrap().kv.unwrap();
-        super::is_queue_entry(b"l/", &kv)
+        super::is_wait_queue_entry(b"l/", &kv)
     };
     for name in ["1f", "1f-a-7", "1f-a-7-p5", "1f-a-7-3"] {
-        assert!(is_queue_entry(name, lease), "{name}");
-        assert!(!is_queue_entry(name, LeaseId::new(0)), "{name} without a lease");
+        assert!(is_wait_queue_entry(name, lease), "{name}");
+        assert!(!is_wait_queue_entry(name, LeaseId::new(0)), "{name} without a lease");
     }
     for name in [
         "",
@@ -41,6 +41,6 @@ fn rec_5_an_entry_is_recognized_by_its_name_and_its_lease() {
         "x/1f-a-7",
         "2f-a-7",
     ] {
-        assert!(!is_queue_entry(name, lease), "{name}");
+        assert!(!is_wait_queue_entry(name, lease), "{name}");
     }
 }

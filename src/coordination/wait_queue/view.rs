@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 
-use super::is_queue_entry;
+use super::is_wait_queue_entry;
 use crate::api::Store;
 use crate::api::scope::Scope;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
 use crate::mvcc::{KeyRange, KeyValue, MvccReader, Order, Query, RevisionBounds, SortBy};
 
-/// The factor by which the page size grows while a read finds no queue entry. The first page has
+/// The factor by which the page size grows while a read finds no entry. The first page has
 /// one key, which is enough if the directory contains only entries.
 const PAGE_GROWTH: usize = 16;
 
@@ -18,7 +18,7 @@ const MAX_KEYS: u64 = 65_536;
 
 /// The wait queues in the state of this member, as one entry sees them.
 ///
-/// The methods take the directory of a queue, and ignore keys that are not queue entries.
+/// The methods take the directory of a wait queue, and ignore keys that are not entries.
 pub(in crate::coordination) struct WaitQueueView<'a> {
     scope: &'a Scope,
     reader: &'a MvccReader,
@@ -102,7 +102,7 @@ impl WaitQueueView<'_> {
         loop {
             let page = self.reader.query(&query)?;
             let kvs = self.scope.strip_kvs(page.kvs);
-            let found = kvs.into_iter().find(|kv| is_queue_entry(directory, kv));
+            let found = kvs.into_iter().find(|kv| is_wait_queue_entry(directory, kv));
             if found.is_some() || !page.more {
                 return Ok(found);
             }
@@ -112,7 +112,7 @@ impl WaitQueueView<'_> {
 
     fn entries(&self, directory: &Bytes, query: &Query) -> Result<Vec<KeyValue>> {
         let mut kvs = self.scope.strip_kvs(self.reader.query(query)?.kvs);
-        kvs.retain(|kv| is_queue_entry(directory, kv));
+        kvs.retain(|kv| is_wait_queue_entry(directory, kv));
         Ok(kvs)
     }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::call::{Method, Steps, SubmitContext, Submitted};
 use super::operation::{Operation, Target};
 use super::quota;
-use super::response::{DeleteResponse, Header, PutResponse};
+use super::response::{DeleteResponse, PutResponse};
 use super::scope::Scope;
 use super::txn::{OpMethod, mismatch_error};
 use crate::api::Store;
@@ -127,7 +127,10 @@ impl Method for PutMethod {
     }
 
     fn finish(&mut self, store: &Store, response: CommandResponse) -> Result<Steps<PutResponse>> {
-        Self::convert_response(store, op_response("put", response)?).map(Steps::Done)
+        let CommandResponse::Put { revision, prev } = response else {
+            return Err(write_error("put", response));
+        };
+        Ok(Steps::Done(PutResponse::new(store, revision, prev)))
     }
 }
 
@@ -144,8 +147,7 @@ impl OpMethod for PutMethod {
         let OpCommandResponse::Put { revision, prev } = response else {
             return Err(mismatch_error(&response));
         };
-        let prev_kv = prev.map(|kv| store.scope().strip_kv(kv));
-        Ok(PutResponse { header: Header::new(store, revision), prev_kv })
+        Ok(PutResponse::new(store, revision, prev))
     }
 }
 
@@ -221,7 +223,10 @@ impl Method for DeleteMethod {
         store: &Store,
         response: CommandResponse,
     ) -> Result<Steps<DeleteResponse>> {
-        Self::convert_response(store, op_response("delete", response)?).map(Steps::Done)
+        let CommandResponse::Deleted { revision, count, prev } = response else {
+            return Err(write_error("delete", response));
+        };
+        Ok(Steps::Done(DeleteResponse::new(store, revision, count, prev)))
     }
 }
 
@@ -234,19 +239,7 @@ impl OpMethod for DeleteMethod {
         let OpCommandResponse::Deleted { revision, count, prev } = response else {
             return Err(mismatch_error(&response));
         };
-        let prev_kvs = store.scope().strip_kvs(prev);
-        Ok(DeleteResponse { header: Header::new(store, revision), deleted: count, prev_kvs })
-    }
-}
-
-/// Converts the response to a write to that of the same operation in a transaction.
-pub(crate) fn op_response(what: &str, response: CommandResponse) -> Result<OpCommandResponse> {
-    match response {
-        CommandResponse::Put { revision, prev } => Ok(OpCommandResponse::Put { revision, prev }),
-        CommandResponse::Deleted { revision, count, prev } => {
-            Ok(OpCommandResponse::Deleted { revision, count, prev })
-        }
-        other => Err(write_error(what, other)),
+        Ok(DeleteResponse::new(store, revision, count, prev))
     }
 }
 

@@ -41,6 +41,13 @@ pub struct PutResponse {
     pub prev_kv: Option<KeyValue>,
 }
 
+impl PutResponse {
+    pub(super) fn new(store: &Store, revision: Revision, prev: Option<KeyValue>) -> Self {
+        let prev_kv = prev.map(|kv| store.scope().strip_kv(kv));
+        Self { header: Header::new(store, revision), prev_kv }
+    }
+}
+
 /// The response to a [`Get`](crate::kv::Get).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -78,6 +85,18 @@ pub struct DeleteResponse {
     /// The deleted keys and their values, in ascending order of the keys. Empty unless
     /// [`Delete::prev_values`](crate::kv::Delete::prev_values) was set.
     pub prev_kvs: Vec<KeyValue>,
+}
+
+impl DeleteResponse {
+    pub(super) fn new(
+        store: &Store,
+        revision: Revision,
+        deleted: u64,
+        prev: Vec<KeyValue>,
+    ) -> Self {
+        let prev_kvs = store.scope().strip_kvs(prev);
+        Self { header: Header::new(store, revision), deleted, prev_kvs }
+    }
 }
 
 /// The response to a [`HashRead`](crate::kv::HashRead).

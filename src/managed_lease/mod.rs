@@ -23,8 +23,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{Index, LeaseId};
-use crate::state_machine::{Command, CommandResponse};
+use crate::ids::{Index, LeaseId, Revision};
+use crate::state_machine::{Command, CommandResponse, LeaseKeys};
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::time::Instant;
@@ -85,6 +85,15 @@ pub struct LeaseInfo {
     pub granted_ttl: Duration,
     /// The remaining TTL. If it is 0, the lease is about to expire.
     pub remaining_ttl: Duration,
+}
+
+/// A lease and its keys at one revision.
+#[derive(Debug)]
+pub struct LeaseState {
+    pub revision: Revision,
+    /// `None` if the lease does not exist or belongs to another scope.
+    pub info: Option<LeaseInfo>,
+    pub keys: LeaseKeys,
 }
 
 /// The identity of a managed lease.

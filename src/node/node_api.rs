@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::ids::{ClusterId, Index, LeaseId, NodeId, Revision, Term};
-use crate::managed_lease::{LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases};
+use crate::managed_lease::{LeaseOpened, LeaseOpening, LeaseReleases, LeaseState};
 use crate::membership::{ClusterView, MemberList};
 use crate::mvcc::{KeyRange, MvccReader, PinnedHistory};
+use crate::state_machine::CommandResponse;
 use crate::state_machine::lease::LeasePage;
-use crate::state_machine::{CommandResponse, LeaseKeys};
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::oneshot;
 use crate::time::Instant;
@@ -68,14 +68,6 @@ pub enum Request {
     EndSessions { response: ResponseSender<()> },
     /// Transfers leadership to another member.
     Transfer { to: NodeId, timeout: Duration, response: ResponseSender<()> },
-}
-
-/// The response to [`Request::LeaseInfo`].
-#[derive(Debug)]
-pub struct LeaseState {
-    pub revision: Revision,
-    pub info: Option<LeaseInfo>,
-    pub keys: LeaseKeys,
 }
 
 /// What the calling thread does after submitting a request.

@@ -14,9 +14,11 @@ use super::consensus::Ticket;
 use super::envelope::Envelope;
 use crate::entry::{Entry, HardState, SnapshotMetadata};
 use crate::error::Error;
-use crate::ids::{Index, LeaseId, NodeId};
-use crate::managed_lease::{LeaseOpened, LeaseOpening, ManagedLease};
+use crate::ids::{Index, LeaseId, NodeId, Revision};
+use crate::managed_lease::{LeaseOpened, LeaseOpening, LeaseState, ManagedLease};
+use crate::membership::{ClusterView, MemberList};
 pub use crate::mvcc::PinnedHistory;
+use crate::state_machine::lease::LeasePage;
 use crate::state_machine::{CommandResponse, StateMachine, StateSnapshot};
 use crate::time::Instant;
 use crate::transport::{Lane, Peer};
@@ -146,5 +148,10 @@ pub enum Response {
     Opened(LeaseOpened),
     /// The history of the published state, pinned so that it stays readable.
     Pinned(PinnedHistory),
+    // The results of lookups. The event loop reads them from the state after `Done`.
+    Lease(LeaseState),
+    Leases((Revision, LeasePage)),
+    Attributes(Vec<(Bytes, Bytes)>),
+    Members(Box<(MemberList, ClusterView)>),
     Failed(Error),
 }

@@ -11,8 +11,9 @@ use crate::api::response::{Header, LeasesResponse, TimeToLiveResponse};
 use crate::api::scope::Scope;
 use crate::error::Result;
 use crate::ids::LeaseId;
+use crate::managed_lease::LeaseState;
 use crate::mvcc::{KeyRange, KeyValue, RevisionPin, STEP_KEYS};
-use crate::node::node_api::{LeaseState, Request};
+use crate::node::node_api::Request;
 use crate::state_machine::LeaseKeys;
 
 /// A request for the remaining time of a lease, created by

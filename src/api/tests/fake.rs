@@ -13,12 +13,12 @@ use crate::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
 use crate::managed_lease::{
-    LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases, ManagedLease, ManagedLeaseId,
+    LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases, LeaseState, ManagedLease, ManagedLeaseId,
     PendingDeletion, RETURN_DELAY, UnclaimedLease, deadline,
 };
 use crate::mvcc::{GcLimits, MvccReader};
 use crate::node::node_api::{
-    LeaseState, Limits, NodeApi, NodeInfo, Request, ResponseSender, SubmitMode, next_unique_number,
+    Limits, NodeApi, NodeInfo, Request, ResponseSender, SubmitMode, next_unique_number,
 };
 use crate::state_machine::lease::Lease;
 use crate::state_machine::{

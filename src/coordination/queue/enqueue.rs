@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::api::call::{Method, Steps, SubmitContext, Submitted};
-use crate::api::kv::op_response;
+use crate::api::kv::write_error;
 use crate::api::operation::Operation;
 use crate::api::txn::{OpMethod, mismatch_error};
 use crate::api::{Header, Scope, Store};
@@ -131,9 +131,11 @@ impl Method for EnqueueMethod {
         store: &Store,
         response: CommandResponse,
     ) -> Result<Steps<EnqueueResponse>> {
-        let response = op_response("enqueue", response)
-            .map_err(|error| if self.has_session { map_missing_lease(error) } else { error })?;
-        Self::convert_response(store, response).map(Steps::Done)
+        let CommandResponse::Put { revision, .. } = response else {
+            let error = write_error("enqueue", response);
+            return Err(if self.has_session { map_missing_lease(error) } else { error });
+        };
+        Ok(Steps::Done(EnqueueResponse::new(store, revision)))
     }
 }
 
@@ -147,6 +149,12 @@ impl OpMethod for EnqueueMethod {
         let OpCommandResponse::Put { revision, .. } = response else {
             return Err(mismatch_error(&response));
         };
-        Ok(EnqueueResponse { header: Header::new(store, revision), revision })
+        Ok(EnqueueResponse::new(store, revision))
+    }
+}
+
+impl EnqueueResponse {
+    fn new(store: &Store, revision: Revision) -> Self {
+        Self { header: Header::new(store, revision), revision }
     }
 }

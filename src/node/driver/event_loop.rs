@@ -7,19 +7,17 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 
 use crate::application_code::contain_panics;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Index, Revision};
-use crate::managed_lease::{LeaseOpening, ManagedLease};
-use crate::membership::{ClusterView, MemberList};
-use crate::node::node_api::{LeaseState, Request, ResponseSender};
+use crate::managed_lease::{LeaseOpening, LeaseState, ManagedLease};
+use crate::node::node_api::{Request, ResponseSender};
 use crate::replication::Replica;
 #[cfg(any(test, feature = "internals"))]
 use crate::replication::inspect::BoundedSize;
 use crate::replication::io::{Input, Output, RequestId, Response};
-use crate::state_machine::lease::LeasePage;
 use crate::state_machine::{CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES};
 use crate::time::Instant;
 
@@ -68,18 +66,9 @@ struct PendingCompaction {
 /// The responses of an iteration, to be sent after the driver lock is released.
 #[derive(Default)]
 pub struct Responses {
-    responses: Vec<(PendingRequest, RequestResult)>,
+    responses: Vec<(PendingRequest, Response)>,
     /// Leases that this node no longer keeps alive.
     lost_leases: Vec<Arc<ManagedLease>>,
-}
-
-/// The result of a request: the response of the replica, or what was then read from its state.
-enum RequestResult {
-    Response(Response),
-    Lease(LeaseState),
-    Leases((Revision, LeasePage)),
-    Attributes(Vec<(Bytes, Bytes)>),
-    Members(Box<(MemberList, ClusterView)>),
 }
 
 /// The pending timers of a node, which end calls with a timeout.
@@ -352,17 +341,15 @@ impl Driver {
         while items < MAX_CHANGES * KEYS_PER_CHANGE
             && let Some(pending) = self.lookups.pop_front()
         {
-            let result = look_up(&self.replica, &pending.request);
-            let result = result.unwrap_or_else(|it| RequestResult::Response(Response::Failed(it)));
-            items += match &result {
-                RequestResult::Lease(LeaseState { keys: LeaseKeys::Listed(keys), .. }) => {
-                    keys.len()
-                }
-                RequestResult::Leases((_, page)) => page.examined,
-                RequestResult::Attributes(attributes) => attributes.len(),
+            let response =
+                look_up(&self.replica, &pending.request).unwrap_or_else(Response::Failed);
+            items += match &response {
+                Response::Lease(LeaseState { keys: LeaseKeys::Listed(keys), .. }) => keys.len(),
+                Response::Leases((_, page)) => page.examined,
+                Response::Attributes(attributes) => attributes.len(),
                 _ => 1,
             };
-            self.responses.responses.push((pending, result));
+            self.responses.push(pending, response);
         }
     }
 
@@ -395,7 +382,7 @@ impl Driver {
 }
 
 /// Reads what a lookup requests from the state of this member.
-fn look_up(replica: &Replica, request: &Request) -> Result<RequestResult> {
+fn look_up(replica: &Replica, request: &Request) -> Result<Response> {
     let machine = replica.machine();
     let revision = machine.mvcc().revision();
     Ok(match request {
@@ -403,21 +390,21 @@ fn look_up(replica: &Replica, request: &Request) -> Result<RequestResult> {
             let info = replica.lease_info(*lease, scope);
             let has_keys = *with_keys && info.is_some();
             let keys = if has_keys { machine.lease_keys(*lease)? } else { LeaseKeys::default() };
-            RequestResult::Lease(LeaseState { revision, info, keys })
+            Response::Lease(LeaseState { revision, info, keys })
         }
         Request::ListLeases { scope, after, .. } => {
-            RequestResult::Leases((revision, machine.leases().page(scope, *after)))
+            Response::Leases((revision, machine.leases().page(scope, *after)))
         }
         Request::ListAttributes { range, .. } => {
-            RequestResult::Attributes(machine.attributes().list(range))
+            Response::Attributes(machine.attributes().list(range))
         }
-        _ => RequestResult::Members(Box::new(replica.member_list())),
+        _ => Response::Members(Box::new(replica.member_list())),
     })
 }
 
 impl Responses {
     fn push(&mut self, request: PendingRequest, response: Response) {
-        self.responses.push((request, RequestResult::Response(response)));
+        self.responses.push((request, response));
     }
 
     /// Sends the responses. The driver lock must be released first.
@@ -442,21 +429,20 @@ impl Responses {
 
 /// Sends the result of a request to its caller. If the caller has dropped the call, this fails, and
 /// the error is ignored.
-fn respond(request: Request, result: RequestResult) {
+fn respond(request: Request, result: Response) {
     match (request, result) {
         // The error already states whether the outcome is unknown.
-        (request, RequestResult::Response(Response::Failed(error))) => fail(request, error),
+        (request, Response::Failed(error)) => fail(request, error),
         (
             Request::Write { response, .. }
             | Request::Compact { response, .. }
             | Request::KeepAlive { response, .. },
-            RequestResult::Response(Response::Applied(applied)),
+            Response::Applied(applied),
         ) => drop(response.send(Ok(applied))),
-        (
-            Request::OpenLease { response, .. },
-            RequestResult::Response(Response::Opened(opened)),
-        ) => drop(response.send(Ok(opened))),
-        (Request::Pin { response }, RequestResult::Response(Response::Pinned(pinned))) => {
+        (Request::OpenLease { response, .. }, Response::Opened(opened)) => {
+            drop(response.send(Ok(opened)))
+        }
+        (Request::Pin { response }, Response::Pinned(pinned)) => {
             drop(response.send(Ok(pinned)));
         }
         (
@@ -464,18 +450,18 @@ fn respond(request: Request, result: RequestResult) {
             | Request::Transfer { response, .. }
             | Request::EndSessions { response }
             | Request::Timer { response, .. },
-            RequestResult::Response(Response::Done),
+            Response::Done,
         ) => drop(response.send(Ok(()))),
-        (Request::LeaseInfo { response, .. }, RequestResult::Lease(lease)) => {
+        (Request::LeaseInfo { response, .. }, Response::Lease(lease)) => {
             drop(response.send(Ok(lease)));
         }
-        (Request::ListLeases { response, .. }, RequestResult::Leases(leases)) => {
+        (Request::ListLeases { response, .. }, Response::Leases(leases)) => {
             drop(response.send(Ok(leases)));
         }
-        (Request::ListAttributes { response, .. }, RequestResult::Attributes(attributes)) => {
+        (Request::ListAttributes { response, .. }, Response::Attributes(attributes)) => {
             drop(response.send(Ok(attributes)));
         }
-        (Request::ListMembers { response }, RequestResult::Members(members)) => {
+        (Request::ListMembers { response }, Response::Members(members)) => {
             drop(response.send(Ok(*members)));
         }
         // The replica always sends the response that matches the request. If it did not, dropping

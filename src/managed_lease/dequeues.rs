@@ -28,8 +28,8 @@ use bytes::Bytes;
 use super::closing_error;
 use crate::error::{Error, Result};
 use crate::mvcc::KeyValue;
-use crate::state_machine::Command;
 use crate::state_machine::txn::PutCommand;
+use crate::state_machine::{Command, CommandResponse, Rejection};
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::time::Instant;
@@ -140,6 +140,29 @@ impl Dequeues {
         Some(oldest)
     }
 
+    /// Handles the result of the [write](UndeliveredItem::command) that returns an item.
+    ///
+    /// If the write is known to have failed, the node tries again.
+    pub fn complete_return(
+        &self,
+        now: Instant,
+        item: UndeliveredItem,
+        result: Result<CommandResponse>,
+    ) {
+        let error = match result {
+            // The item would have been deleted with its lease.
+            Ok(CommandResponse::Rejected(Rejection::LeaseNotFound(_))) => return,
+            Ok(CommandResponse::Rejected(rejection)) => rejection.into(),
+            Ok(_) => return,
+            Err(error) => error,
+        };
+        if error.is_unknown() {
+            report_unknown_outcome(&item.queue, &error);
+        } else {
+            self.give_back(now, item);
+        }
+    }
+
     /// Adds an item that has left the table, but was neither delivered nor returned.
     pub fn give_back(&self, now: Instant, item: UndeliveredItem) {
         let id = self.table.lock().insert(item.queue, DequeueState::Ended(Ok(Some(item.kv))));
@@ -221,7 +244,7 @@ impl UndeliveredItem {
 }
 
 /// Logs an error that no consumer receives, if it can mean the loss of an item.
-pub fn report_unknown_outcome(queue: &[u8], error: &Error) {
+fn report_unknown_outcome(queue: &[u8], error: &Error) {
     if error.is_unknown() {
         let queue = queue.escape_ascii();
         tracing::warn!(%queue, %error, "an item of a dropped dequeue may be lost");

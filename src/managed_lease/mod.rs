@@ -36,7 +36,7 @@ mod waker_set;
 
 #[cfg(test)]
 pub use self::dequeues::RETURN_DELAY;
-pub use self::dequeues::{DequeueId, Dequeues, UndeliveredItem, report_unknown_outcome};
+pub use self::dequeues::{DequeueId, Dequeues, UndeliveredItem};
 pub use self::waker_set::{WakerSet, WakerSlot};
 
 /// Returns how long before the end of the TTL a holder stops relying on its lease.

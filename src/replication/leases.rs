@@ -30,7 +30,7 @@ use crate::error::{Error, ErrorKind};
 use crate::ids::{LeaseId, Term};
 use crate::managed_lease::{
     LeaseInfo, LeaseOpened, LeaseOpening, LeaseRelease, LeaseReleases, ManagedLease,
-    PendingDeletion, UnclaimedLease, UndeliveredItem, closing_error, report_unknown_outcome,
+    PendingDeletion, UnclaimedLease, UndeliveredItem, closing_error,
 };
 use crate::state_machine::lease::LeaseTable;
 use crate::state_machine::{Command, CommandResponse, MAX_RENEWALS, Rejection, StateMachine};
@@ -308,18 +308,12 @@ impl NodeLeases {
 
     fn complete_return(&mut self, now: Instant, item: UndeliveredItem, response: Response) {
         self.returning = self.returning.saturating_sub(1);
-        let error = match response {
-            // The item would have been deleted with its lease.
-            Response::Applied(CommandResponse::Rejected(Rejection::LeaseNotFound(_))) => return,
-            Response::Applied(CommandResponse::Rejected(rejection)) => rejection.into(),
-            Response::Failed(error) => error,
-            _ => return,
+        let result = match response {
+            Response::Applied(response) => Ok(response),
+            Response::Failed(error) => Err(error),
+            other => unreachable!("a write is applied or fails: {other:?}"),
         };
-        if error.is_unknown() {
-            report_unknown_outcome(&item.queue, &error);
-        } else {
-            self.releases.dequeues.give_back(now, item);
-        }
+        self.releases.dequeues.complete_return(now, item, result);
     }
 
     fn write_renewals(&mut self, cx: &mut Context, writes: &mut PendingWrites) {

@@ -12,7 +12,7 @@ use crate::api::typed::{decode_value, encode};
 use crate::api::{Codec, Json, TypedStore};
 use crate::coordination::Session;
 use crate::error::Result;
-use crate::managed_lease::{UndeliveredItem, report_unknown_outcome};
+use crate::managed_lease::UndeliveredItem;
 use crate::mvcc::IntoBytes;
 use crate::node::node_api::{Request, SubmitMode};
 use crate::sync::oneshot;
@@ -161,9 +161,10 @@ impl<T: 'static, C: Codec<T> + 'static> TypedQueue<T, C> {
     }
 }
 
-/// Writes an item back to its queue at once, and waits for the outcome.
+/// Makes the first attempt to return an item, and waits for its result.
 ///
-/// If the write is not applied, the node retries it. This also holds if the future is dropped.
+/// The node would return the item only later, and the caller may end the process as soon as it has
+/// the error. The node handles the result as for its own attempts, even if the future is dropped.
 async fn return_item(queue: &SharedQueue, item: UndeliveredItem) {
     let node = queue.store.node();
     let (payload, timeout) = (item.command().encode(), node.limits().request_timeout);
@@ -173,11 +174,9 @@ async fn return_item(queue: &SharedQueue, item: UndeliveredItem) {
         return dequeues.give_back(now, item);
     }
     let (end_signal, ended) = oneshot::channel::<()>();
-    on_delivery(receiver.into_future(), move |result| {
-        match result {
-            Ok(Err(error)) if error.is_unknown() => report_unknown_outcome(&item.queue, &error),
-            Ok(Err(_)) => dequeues.give_back(now, item),
-            _ => {}
+    on_delivery(receiver.into_future(), move |delivered| {
+        if let Ok(result) = delivered {
+            dequeues.complete_return(now, item, result);
         }
         drop(end_signal);
     });

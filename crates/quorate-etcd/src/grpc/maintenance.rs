@@ -117,14 +117,9 @@ impl Maintenance for Services {
 }
 
 impl Services {
-    /// Hashes the history up to `revision`, on a thread that serves no other calls.
+    /// Hashes the history up to `revision`, after the hashes that were requested earlier.
     async fn hash_keys(&self, revision: Revision) -> Result<HashResponse, EtcdError> {
-        let permit = Arc::clone(&self.hashing).acquire_owned().await;
-        let hash = self.store.hash().at(revision);
-        let hashing = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            hash.wait()
-        });
-        Ok(hashing.await??)
+        let _permit = self.hashing.acquire().await.expect("the semaphore is never closed");
+        Ok(self.store.hash().at(revision).await?)
     }
 }

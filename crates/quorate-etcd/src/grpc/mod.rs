@@ -93,7 +93,7 @@ pub fn router(node: Arc<Node>, settings: ServiceSettings) -> axum::Router {
         settings,
         budget: ResponseBudget::new(),
         downloads: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
-        hashing: Arc::new(Semaphore::new(1)),
+        hashing: Semaphore::new(1),
     });
     let limit = settings.max_message_bytes();
     let mut routes = Routes::builder();
@@ -125,8 +125,8 @@ struct Services {
     budget: ResponseBudget,
     /// Limits the threads that write snapshots.
     downloads: Arc<Semaphore>,
-    /// Limits the threads that compute hashes.
-    hashing: Arc<Semaphore>,
+    /// Allows one hash at a time: each one keeps a thread of the runtime busy and pins the history.
+    hashing: Semaphore,
 }
 
 impl Services {

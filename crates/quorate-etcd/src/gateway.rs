@@ -54,7 +54,8 @@ impl Gateway {
     pub(crate) async fn run(self, socket: TcpListener) {
         let gateway = Arc::new(self);
         loop {
-            let (mut client, gateway) = (listener::accept(&socket).await, Arc::clone(&gateway));
+            let (mut client, _) = listener::accept(&socket).await;
+            let gateway = Arc::clone(&gateway);
             tokio::spawn(async move {
                 if let Some(mut member) = gateway.connect().await {
                     // After an error, both connections are closed, and the client connects again.

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,13 +13,13 @@ use tokio::io::{AsyncWriteExt, copy, sink, split};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{interval, timeout};
+use tokio::time::timeout;
 
 use crate::codec::{Hello, INVITATION_REQUEST, MAX_HANDSHAKE_BYTES, OTHER_RECEIVER};
 use crate::endpoint::{CheckedSender, Endpoint};
 use crate::frames::{Connection, FrameReader, PendingPings, Reader, Writer, write_frame};
 use crate::join::send_invitation;
-use crate::logging::log_event;
+use crate::logging::{LogRateLimit, log_event};
 use crate::scoped_task::ScopedTask;
 use crate::tls::{CREATE_CERTIFICATE, PeerCertificate, Tls, names_of, wait_for_distrust};
 
@@ -35,15 +35,11 @@ const MAX_UNLISTED: usize = 64;
 const MAX_WRONG_RECEIVERS: usize = 32;
 /// The pause after an error of the operating system, such as too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// How many rejections are logged in each [`LOG_INTERVAL`]. The others are only counted.
-const MAX_LOGGED_REJECTIONS: u64 = 10;
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The incoming connections of a member.
 pub(crate) struct Incoming {
     endpoint: Arc<Endpoint>,
-    /// The rejections since the start of the current [`LOG_INTERVAL`].
-    recent_rejections: AtomicU64,
+    rejection_log: LogRateLimit,
     /// The connections of nodes that are not in the list of the members.
     unlisted: Mutex<ConnectionLimit>,
     /// The last ids that connections have asked for, although this member has another one.
@@ -107,7 +103,7 @@ impl Incoming {
     pub(crate) fn new(endpoint: Arc<Endpoint>) -> Self {
         Self {
             endpoint,
-            recent_rejections: AtomicU64::new(0),
+            rejection_log: LogRateLimit::default(),
             unlisted: Mutex::new(ConnectionLimit::new(MAX_UNLISTED)),
             wrong_receivers: Mutex::default(),
             has_halted: watch::Sender::new(false),
@@ -120,16 +116,11 @@ impl Incoming {
     pub(crate) async fn accept(self: Arc<Self>, listener: TcpListener, runtime: Handle) {
         let mut tasks: Vec<ScopedTask> = Vec::new();
         let mut handshakes = ConnectionLimit::new(MAX_HANDSHAKES);
-        let mut log_interval = interval(LOG_INTERVAL);
         let mut is_failing = false;
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
                 () = self.wait_for_halt() => break,
-                _ = log_interval.tick() => {
-                    self.recent_rejections.store(0, Ordering::Relaxed);
-                    continue;
-                }
             };
             tasks.retain(|task| !task.is_finished());
             match accepted {
@@ -379,7 +370,7 @@ impl Incoming {
     /// Counts a rejected connection, and logs it unless there were too many recently.
     fn reject(&self, remote: SocketAddr, reason: &str) {
         self.endpoint.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
-        if self.recent_rejections.fetch_add(1, Ordering::Relaxed) < MAX_LOGGED_REJECTIONS {
+        if self.rejection_log.allows_event() {
             let (cluster, member) = (self.endpoint.cluster, &*self.endpoint.name);
             log_event(|| {
                 tracing::warn!(%cluster, member, %remote, %reason, "rejected a connection");

@@ -80,11 +80,12 @@ pub use join::request_invitation;
 pub use tls::Tls;
 pub use transport::TcpTransport;
 
-/// Items for `quorate-etcd`, whose clients need the same TLS and name resolution as members.
+/// Items for `quorate-etcd`, whose clients need the TLS, name resolution and log limit of members.
 ///
 /// They change in any release.
 #[doc(hidden)]
 pub mod internals {
+    pub use crate::logging::LogRateLimit;
     pub use crate::resolver::HostResolver;
     pub use crate::tls::{PeerCertificate, TlsContext, TlsOptions, wait_for_distrust};
 }

@@ -1,16 +1,48 @@
-//! Logs events although the `tracing` subscriber may panic, and logs a repeated failure only once.
+//! Logs events although the `tracing` subscriber may panic, and limits repeated events.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// How many reasons [`LoggedReasons`] remembers.
 const MAX_REASONS: usize = 32;
+
+/// How many events a [`LogRateLimit`] allows in each [`LOG_INTERVAL`].
+const MAX_EVENTS: u32 = 10;
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Calls `event`, which logs an event, and ignores a panic.
 ///
 /// The subscriber is code of the application. Its panic must not end a task of the transport.
 pub(crate) fn log_event(event: impl FnOnce()) {
     drop(catch_unwind(AssertUnwindSafe(event)));
+}
+
+/// Limits an event that strangers can cause to ten in a minute, so that they cannot fill the log.
+#[derive(Debug, Default)]
+pub struct LogRateLimit(Mutex<LogInterval>);
+
+#[derive(Debug, Default)]
+struct LogInterval {
+    /// `None` before the first event.
+    ends_at: Option<Instant>,
+    events: u32,
+}
+
+impl LogRateLimit {
+    /// Counts an event, and returns whether it may be logged.
+    pub fn allows_event(&self) -> bool {
+        let now = Instant::now();
+        let mut interval = self.0.lock();
+        if interval.ends_at.is_none_or(|ends_at| ends_at <= now) {
+            *interval = LogInterval { ends_at: Some(now + LOG_INTERVAL), events: 0 };
+        }
+        interval.events = interval.events.saturating_add(1);
+        interval.events <= MAX_EVENTS
+    }
 }
 
 /// The logged reasons of a failure that continues. Attempts can alternate between several reasons.
@@ -30,5 +62,21 @@ impl LoggedReasons {
 
     pub(crate) fn clear(&mut self) {
         self.0.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn ten_events_are_logged_in_a_minute() {
+        let limit = LogRateLimit::default();
+        let count_allowed = || (0..100).filter(|_| limit.allows_event()).count();
+        assert_eq!(count_allowed(), 10);
+        tokio::time::advance(Duration::from_secs(59)).await;
+        assert_eq!(count_allowed(), 0);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(count_allowed(), 10);
     }
 }

@@ -1,6 +1,7 @@
 //! Accepts the connections of clients, and serves HTTP/1.1 and HTTP/2 on them.
 
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 use quorate_etcd::grpc::ClientConnection;
-use quorate_tcp::internals::{TlsContext, wait_for_distrust};
+use quorate_tcp::internals::{LogRateLimit, TlsContext, wait_for_distrust};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy, join, sink};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
@@ -51,15 +52,15 @@ pub(crate) fn bind(url: &Url) -> Result<TcpListener> {
     listen().with_context(|| format!("cannot listen on {url}"))
 }
 
-/// Waits for the next connection, and retries after errors.
-pub(crate) async fn accept(listener: &TcpListener) -> TcpStream {
+/// Returns the next connection and its remote address. Retries after errors.
+pub(crate) async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     let mut retries = None;
     loop {
         match listener.accept().await {
-            Ok((socket, _)) => {
+            Ok((socket, remote)) => {
                 // This fails only if the connection is closed already.
                 let _ = socket.set_nodelay(true);
-                return socket;
+                return (socket, remote);
             }
             Err(error) => {
                 let retries = retries.get_or_insert_with(|| {
@@ -77,6 +78,7 @@ pub(super) struct HttpListener {
     http: Builder<TokioExecutor>,
     tls: Option<TlsContext>,
     router: Router,
+    rejection_log: LogRateLimit,
 }
 
 impl HttpListener {
@@ -91,7 +93,7 @@ impl HttpListener {
         if let Some((interval, timeout)) = limits.keep_alive {
             http.http2().keep_alive_interval(interval).keep_alive_timeout(timeout);
         }
-        Self { http, tls, router }
+        Self { http, tls, router, rejection_log: LogRateLimit::default() }
     }
 
     /// Serves clients until `stop` changes. Each connection holds a clone of it until it ends.
@@ -99,24 +101,28 @@ impl HttpListener {
         let shared = Arc::new(self);
         loop {
             let connection_stop = stop.clone();
-            let socket = tokio::select! {
-                socket = accept(&listener) => socket,
+            let (socket, remote) = tokio::select! {
+                accepted = accept(&listener) => accepted,
                 _ = stop.changed() => return,
             };
             // Separate tasks, so that a connection without TLS does not have the size of one with.
+            let this = Arc::clone(&shared);
             match shared.tls.clone() {
-                Some(tls) => {
-                    tokio::spawn(Arc::clone(&shared).serve_tls(tls, socket, connection_stop))
-                }
-                None => tokio::spawn(Arc::clone(&shared).serve_plain(socket, connection_stop)),
+                Some(tls) => tokio::spawn(this.serve_tls(tls, socket, remote, connection_stop)),
+                None => tokio::spawn(this.serve_plain(socket, remote, connection_stop)),
             };
         }
     }
 
-    async fn serve_plain(self: Arc<Self>, socket: TcpStream, stop: watch::Receiver<()>) {
+    async fn serve_plain(
+        self: Arc<Self>,
+        socket: TcpStream,
+        remote: SocketAddr,
+        stop: watch::Receiver<()>,
+    ) {
         if timeout(HANDSHAKE_TIMEOUT, socket.peek(&mut [0])).await.is_ok() {
             let (input, output) = socket.into_split();
-            self.serve(join(AuthorityRepair::new(input), output), stop).await;
+            self.serve(join(AuthorityRepair::new(input), output), remote, stop).await;
         }
     }
 
@@ -124,16 +130,16 @@ impl HttpListener {
         self: Arc<Self>,
         tls: TlsContext,
         socket: TcpStream,
+        remote: SocketAddr,
         stop: watch::Receiver<()>,
     ) {
-        let remote = socket.peer_addr().ok().map(tracing::field::display);
         // The boxes keep the state of the handshake, and copies of the stream, out of the task.
         let handshake = Box::pin(async move {
             tls.accept(socket).await.map(|(stream, certificate)| (Box::new(stream), certificate))
         });
         let (error, rejected) = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(Ok((stream, certificate))) => tokio::select! {
-                () = self.serve(stream, stop) => return,
+                () = self.serve(stream, remote, stop) => return,
                 error = wait_for_distrust(certificate) => (error, None),
             },
             Ok(Err((error, socket))) => (error, Some(socket)),
@@ -143,7 +149,9 @@ impl HttpListener {
         if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) {
             return;
         }
-        tracing::warn!(remote, %error, "rejected the connection of a client");
+        if self.rejection_log.allows_event() {
+            tracing::warn!(%remote, %error, "rejected the connection of a client");
+        }
         if let Some(mut socket) = rejected {
             // With TLS 1.3, the client is sending its request already. If that stayed unread, the
             // system would reset the connection, and the client would miss the alert.
@@ -152,7 +160,7 @@ impl HttpListener {
         }
     }
 
-    async fn serve<S>(&self, stream: S, mut stop: watch::Receiver<()>)
+    async fn serve<S>(&self, stream: S, remote: SocketAddr, mut stop: watch::Receiver<()>)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -163,7 +171,8 @@ impl HttpListener {
         let result = tokio::select! {
             result = &mut connection => result,
             () = client.stalled() => {
-                return tracing::warn!("closed the connection of a client that reads too slowly");
+                tracing::warn!(%remote, "closed the connection of a client that reads too slowly");
+                return;
             }
             _ = stop.changed() => {
                 connection.as_mut().graceful_shutdown();
@@ -171,7 +180,7 @@ impl HttpListener {
             }
         };
         if let Err(error) = result {
-            tracing::debug!(%error, "the connection of a client has failed");
+            tracing::debug!(%remote, %error, "the connection of a client has failed");
         }
     }
 }

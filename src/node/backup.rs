@@ -87,7 +87,7 @@ impl Backup {
         let path = absolute(path.as_ref());
         BlockingCall::new(move || {
             let (head, file, machine) = read_backup(&*files, &path?)?;
-            Ok(Self::new(&head, machine.mvcc().stats().keys, (file.file_bytes, file.hash)))
+            Ok(Self::new(&head, machine.mvcc().stats().keys, file.file_bytes, file.hash))
         })
     }
 
@@ -107,7 +107,7 @@ impl Backup {
         let (temp_path, head) = (PathBuf::from(temp_path), snapshot_head(snapshot));
         let sections = snapshot.sections().inspect(|_| pause()).map(Ok);
         let info = storage::save(vfs, (&temp_path, path), &head, sections)?;
-        Ok(Self::new(&head, snapshot.keys(), (info.file_bytes, info.hash)))
+        Ok(Self::new(&head, snapshot.keys(), info.file_bytes, info.hash))
     }
 
     /// Writes a state snapshot to `writer`, and flushes it. `pause` is called before each section.
@@ -121,10 +121,10 @@ impl Backup {
         let sink = |bytes: &[u8]| writer.write_all(bytes).map_err(failed);
         let digest = storage::encode_snapshot(&head, sections.map(Ok), sink)?;
         writer.flush().map_err(failed)?;
-        Ok(Self::new(&head, snapshot.keys(), (digest.file_bytes, digest.hash)))
+        Ok(Self::new(&head, snapshot.keys(), digest.file_bytes, digest.hash))
     }
 
-    fn new(head: &storage::SnapshotHeader, keys: usize, (file_bytes, hash): (u64, u64)) -> Self {
+    fn new(head: &storage::SnapshotHeader, keys: usize, file_bytes: u64, hash: u64) -> Self {
         Self {
             cluster: head.cluster,
             applied: head.metadata.index,

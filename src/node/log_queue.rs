@@ -34,7 +34,8 @@ use super::shared::{NodeShared, panic_error};
 const CALL_DURATION: Duration = Duration::from_micros(9);
 
 /// The shortest and the longest pause before the log looks for room on a full disk again.
-const ROOM_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+const MIN_ROOM_PAUSE: Duration = Duration::from_millis(20);
+const MAX_ROOM_PAUSE: Duration = Duration::from_secs(1);
 
 /// The queue of log writes, and the log itself.
 pub(super) struct LogQueue {
@@ -162,7 +163,7 @@ impl LogQueue {
         if !is_full || now < at || state.busy_since.is_some() {
             return;
         }
-        let pause = (pause * 2).clamp(ROOM_PAUSE.0, ROOM_PAUSE.1);
+        let pause = (pause * 2).clamp(MIN_ROOM_PAUSE, MAX_ROOM_PAUSE);
         (state.next_check, state.must_check) = ((now.after(pause), pause), true);
         drop(state);
         self.changed.notify_one();
@@ -263,7 +264,11 @@ impl LogQueue {
         let (duration, last) =
             (shared.clock.now().since(started), batch.last().map(|it| it.ticket));
         let room = self.return_log(shared, log, room, |state, room| {
-            state.set_blocked((room == LogRoom::None).then_some((started, batch)));
+            if room == LogRoom::None {
+                state.block(started, batch);
+            } else {
+                state.blocked_since = None;
+            }
             state.last_batch_duration = duration;
             #[cfg(feature = "metrics")]
             state.sync_durations.record(duration);
@@ -338,18 +343,11 @@ impl LogQueueState {
         self.release.is_some_and(|pending| pending.batches >= MAX_BATCHES_BEFORE_RELEASE)
     }
 
-    /// Puts a batch that does not fit on the disk back into the queue.
-    ///
-    /// `blocked` contains the time when the write began, and the batch. If it is `None`, the queue
-    /// no longer waits for room on the disk.
-    fn set_blocked(&mut self, blocked: Option<(Instant, Vec<LogWrite>)>) {
-        let Some((since, mut batch)) = blocked else {
-            self.blocked_since = None;
-            return;
-        };
+    /// Puts a batch that does not fit on the disk back into the queue. Its write began at `since`.
+    fn block(&mut self, since: Instant, mut batch: Vec<LogWrite>) {
         batch.append(&mut self.queue);
         self.queue = batch;
-        self.blocked_since = self.blocked_since.or(Some(since));
+        self.blocked_since.get_or_insert(since);
     }
 
     /// Stores the room on the disk. Returns whether the disk is full, if this has changed.

@@ -63,7 +63,7 @@ pub(crate) async fn connect_socket(address: SocketAddr) -> io::Result<TcpStream>
         socket.set_nodelay(true)?;
         Ok(socket)
     };
-    limit_step(("connecting to", address), CONNECT_TIMEOUT, connect).await
+    limit_step("connecting to", address, CONNECT_TIMEOUT, connect).await
 }
 
 /// Runs a step after the connection is open. Its error begins with `name` and `address`.
@@ -72,11 +72,12 @@ pub(crate) async fn run_step<T>(
     address: SocketAddr,
     step: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    limit_step((name, address), STEP_TIMEOUT, step).await
+    limit_step(name, address, STEP_TIMEOUT, step).await
 }
 
 async fn limit_step<T>(
-    (name, address): (&str, SocketAddr),
+    name: &str,
+    address: SocketAddr,
     limit: Duration,
     step: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {

@@ -233,7 +233,7 @@ impl Incoming {
         }
         let first = reader.next().await?;
         if first == INVITATION_REQUEST {
-            send_invitation(&self.endpoint, (reader, writer), certificate).await?;
+            send_invitation(&self.endpoint, reader, writer, certificate).await?;
             return Ok(None);
         }
         let sender = self.check(Hello::decode(&first)?, certificate).await?;

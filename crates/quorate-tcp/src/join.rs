@@ -126,7 +126,8 @@ async fn ask_at(
 /// The reason for a rejection, which the caller sends to the other side.
 pub(crate) async fn send_invitation(
     endpoint: &Endpoint,
-    (reader, writer): (&mut Reader, &mut Writer),
+    reader: &mut Reader,
+    writer: &mut Writer,
     certificate: Option<&PeerCertificate>,
 ) -> io::Result<()> {
     let denied = |reason: String| io::Error::new(io::ErrorKind::PermissionDenied, reason);

@@ -80,12 +80,11 @@ impl MetricsPublisher {
             Label::new("cluster", self.0.cluster.to_string()),
             Label::new("member", self.0.name.clone()),
         ];
-        let count =
-            |(name, description): (&'static str, &'static str), labels, value: &AtomicU64| {
-                recorder.describe_counter(name.into(), None, description.into());
-                let counter = recorder.register_counter(&Key::from_parts(name, labels), &metadata);
-                counter.increment(value.swap(0, Ordering::Relaxed));
-            };
+        let count = |name: &'static str, description: &'static str, labels, value: &AtomicU64| {
+            recorder.describe_counter(name.into(), None, description.into());
+            let counter = recorder.register_counter(&Key::from_parts(name, labels), &metadata);
+            counter.increment(value.swap(0, Ordering::Relaxed));
+        };
         let Counters { lanes, rejected_connections } = &self.0.counters;
         let mut current = Vec::new();
         lanes.lock().retain(|key, counters| {
@@ -101,7 +100,7 @@ impl MetricsPublisher {
                 connections += counters.connections.load(Ordering::Relaxed);
                 let labels = [&*labels, &[Label::new("peer", peer.clone())]].concat();
                 for (name, description, value) in LANE_COUNTERS {
-                    count((name, description), labels.clone(), value(counters));
+                    count(name, description, labels.clone(), value(counters));
                 }
                 let Some(round_trip) = counters.round_trip.lock().take() else { continue };
                 recorder.describe_histogram(ROUND_TRIP.0.into(), None, ROUND_TRIP.1.into());
@@ -113,7 +112,7 @@ impl MetricsPublisher {
             let gauge = recorder.register_gauge(&Key::from_parts(CONNECTIONS.0, labels), &metadata);
             gauge.set(u32::try_from(connections).unwrap_or(u32::MAX));
         }
-        count(REJECTED, labels, rejected_connections);
+        count(REJECTED.0, REJECTED.1, labels, rejected_connections);
     }
 }
 

@@ -132,7 +132,7 @@ impl Election {
         let (value, priority) = (value.into_bytes(), self.priority);
         let campaign = async move |context| {
             let (queue, session_ref) = prepared?;
-            session_ref.run(campaign(queue, &session_ref, (value, priority), &context)).await
+            session_ref.run(campaign(queue, &session_ref, value, priority, &context)).await
         };
         let call = Call::new(&self.store, campaign).waits_until("this caller was elected");
         self.contender_query().explain(call, session.lease())
@@ -276,7 +276,8 @@ async fn first(queue: &WaitQueue, context: &CallContext) -> Result<Option<KeyVal
 async fn campaign(
     queue: WaitQueue,
     session_ref: &SessionRef,
-    (value, priority): (Bytes, u32),
+    value: Bytes,
+    priority: u32,
     context: &CallContext,
 ) -> Result<Leadership> {
     let suffix = priority_suffix(priority);

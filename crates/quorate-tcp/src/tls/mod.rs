@@ -93,7 +93,7 @@ impl Tls {
         certificate: impl Into<PathBuf>,
         private_key: impl Into<PathBuf>,
     ) -> io::Result<Self> {
-        Self::load(Some(authorities.into()), (certificate.into(), private_key.into()))
+        Self::load(Some(authorities.into()), certificate.into(), private_key.into())
     }
 
     /// Reads a certificate and its key for connections that are encrypted, but not authenticated.
@@ -116,13 +116,17 @@ impl Tls {
         certificate: impl Into<PathBuf>,
         private_key: impl Into<PathBuf>,
     ) -> io::Result<Self> {
-        Self::load(None, (certificate.into(), private_key.into()))
+        Self::load(None, certificate.into(), private_key.into())
     }
 
-    fn load(authorities: Option<PathBuf>, identity: (PathBuf, PathBuf)) -> io::Result<Self> {
+    fn load(
+        authorities: Option<PathBuf>,
+        certificate: PathBuf,
+        private_key: PathBuf,
+    ) -> io::Result<Self> {
         let options = TlsOptions {
             authorities,
-            identity: Some(identity),
+            identity: Some((certificate, private_key)),
             shares_authorities: true,
             versions: vec![&TLS13],
             protocols: Vec::new(),

@@ -36,7 +36,8 @@ pub(super) struct HandshakeVerifier {
 impl HandshakeVerifier {
     fn verify(
         &self,
-        (first, intermediates): (&CertificateDer<'_>, &[CertificateDer<'_>]),
+        first: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         purpose: KeyPurpose,
         now: UnixTime,
     ) -> Result<(), Error> {
@@ -106,7 +107,7 @@ impl ServerCertVerifier for HandshakeVerifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.verify((certificate, intermediates), KeyPurpose::Server, now)?;
+        self.verify(certificate, intermediates, KeyPurpose::Server, now)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -148,7 +149,7 @@ impl ClientCertVerifier for HandshakeVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify((certificate, intermediates), KeyPurpose::Client, now)?;
+        self.verify(certificate, intermediates, KeyPurpose::Client, now)?;
         Ok(ClientCertVerified::assertion())
     }
 

@@ -440,7 +440,7 @@ fn respond(request: Request, result: Response) {
             Response::Applied(applied),
         ) => drop(response.send(Ok(applied))),
         (Request::OpenLease { response, .. }, Response::Opened(opened)) => {
-            drop(response.send(Ok(opened)))
+            drop(response.send(Ok(opened)));
         }
         (Request::Pin { response }, Response::Pinned(pinned)) => {
             drop(response.send(Ok(pinned)));

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use super::*;
 use crate::entry::{ConfState, HardState, SnapshotMetadata};
 use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Term};
+use crate::membership::ClusterView;
 use crate::mvcc::{EventFilter, KeyRange};
 use crate::node::driver::mailbox::MailboxLimits;
 use crate::replication::consensus::{ConsensusInit, Ticket};

@@ -199,9 +199,9 @@ impl RangeChunks {
 
 /// Returns how many of the keys fit into `bytes`. At least 1, unless there are no keys.
 fn count_fitting(kvs: &[KeyValue], bytes: usize) -> usize {
-    let mut total = 0_usize;
+    let mut total = 0;
     let fits = |kv: &&KeyValue| {
-        total = total.saturating_add(kv.key().len()).saturating_add(kv.value().len());
+        total += kv.key().len() + kv.value().len();
         total <= bytes
     };
     kvs.iter().take_while(fits).count().max(1).min(kvs.len())

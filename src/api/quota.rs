@@ -38,8 +38,7 @@ pub(super) fn check(node: &dyn NodeApi, command: &Command) -> Result<()> {
         Command::Enqueue(enqueue) => enqueue_cost(enqueue),
         // A claim is a small key with a lease.
         Command::Take(take) if take.claim.is_some() => {
-            let bytes = VERSION_BYTES.saturating_add(take.hint.len());
-            WriteCost { bytes, is_permanent: false }
+            WriteCost { bytes: VERSION_BYTES + take.hint.len(), is_permanent: false }
         }
         Command::Grant { .. } => WriteCost { bytes: LEASE_BYTES, is_permanent: false },
         _ => return Ok(()),
@@ -48,7 +47,7 @@ pub(super) fn check(node: &dyn NodeApi, command: &Command) -> Result<()> {
     let (quota, with_history) = (limits.quota_bytes, limits.quota_includes_history);
     let bytes = used_bytes(&limits, reader);
     let limit = if is_permanent { quota } else { quota.saturating_add(quota / 8) };
-    if cost == 0 || (bytes.saturating_add(cost) as u64) < limit {
+    if cost == 0 || (bytes as u64 + cost as u64) < limit {
         return Ok(());
     }
     let (data, remedy) = if with_history {
@@ -65,7 +64,7 @@ pub(super) fn check(node: &dyn NodeApi, command: &Command) -> Result<()> {
 
 /// Returns whether the quota rejects even the smallest put: a key of one byte without a lease.
 pub(crate) fn is_at_quota(limits: &Limits, reader: &MvccReader) -> bool {
-    used_bytes(limits, reader).saturating_add(VERSION_BYTES + 1) as u64 >= limits.quota_bytes
+    (used_bytes(limits, reader) + VERSION_BYTES + 1) as u64 >= limits.quota_bytes
 }
 
 fn used_bytes(limits: &Limits, reader: &MvccReader) -> usize {
@@ -79,13 +78,13 @@ fn put_cost(reader: &MvccReader, put: &txn::PutCommand) -> WriteCost {
         let current = reader.get(&put.key, None).ok().and_then(|(_, kv)| kv);
         value = current.map_or(0, |kv| kv.value().len());
     }
-    let bytes = VERSION_BYTES.saturating_add(put.key.len()).saturating_add(value);
+    let bytes = VERSION_BYTES + put.key.len() + value;
     WriteCost { bytes, is_permanent: put.lease.get() == 0 }
 }
 
 fn enqueue_cost(enqueue: &EnqueueCommand) -> WriteCost {
-    let bytes = enqueue.queue.len().saturating_add(enqueue.value.len());
-    WriteCost { bytes: VERSION_BYTES.saturating_add(bytes), is_permanent: enqueue.lease.get() == 0 }
+    let bytes = VERSION_BYTES + enqueue.queue.len() + enqueue.value.len();
+    WriteCost { bytes, is_permanent: enqueue.lease.get() == 0 }
 }
 
 /// Returns the cost of the more expensive branch.
@@ -98,7 +97,7 @@ fn txn_cost(reader: &MvccReader, txn: &txn::TxnCommand) -> WriteCost {
     };
     let branch_cost = |ops: &[txn::OpCommand]| {
         ops.iter().map(op_cost).fold(WriteCost::default(), |sum, cost| WriteCost {
-            bytes: sum.bytes.saturating_add(cost.bytes),
+            bytes: sum.bytes + cost.bytes,
             is_permanent: sum.is_permanent || cost.is_permanent,
         })
     };

@@ -119,7 +119,7 @@ impl Scope {
 
     fn add_prefix(&self, key: Bytes) -> Bytes {
         let Some(prefix) = &self.prefix else { return key };
-        let mut joined = BytesMut::with_capacity(prefix.len().saturating_add(key.len()));
+        let mut joined = BytesMut::with_capacity(prefix.len() + key.len());
         joined.put_slice(prefix);
         joined.put_slice(&key);
         joined.freeze()

@@ -212,7 +212,7 @@ impl<F: FnMut(&mut Transaction<'_>) -> Result<T, E>, T, E: From<Error>> Transact
                 let text = format!("all attempts conflicted with other writes (limit {attempts})");
                 return Err(Error::new(ErrorKind::Conflict, text));
             }
-            self.attempts = self.attempts.saturating_add(1);
+            self.attempts += 1;
             let mut tx = Transaction::new(&self.store)?;
             let body_result = (self.body)(&mut tx);
             if body_result.is_err() {

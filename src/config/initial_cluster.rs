@@ -128,5 +128,5 @@ fn cluster_id(members: impl Iterator<Item = NodeId>) -> ClusterId {
 /// Returns the first 8 bytes of the SHA-1 hash as a big-endian number.
 fn id_from_hash(bytes: &[u8]) -> u64 {
     let hash = Sha1::from(bytes).digest().bytes();
-    hash.first_chunk().copied().map(u64::from_be_bytes).unwrap_or_default()
+    u64::from_be_bytes(*hash.first_chunk().expect("a SHA-1 hash has 20 bytes"))
 }

@@ -224,15 +224,13 @@ impl Config {
 
     /// Returns the election timeout in ticks, rounded up. It is at least 5 heartbeat intervals.
     pub(crate) fn election_ticks(&self) -> usize {
-        let tick = self.tick().as_nanos().max(1);
-        usize::try_from(self.election_timeout.as_nanos().div_ceil(tick)).unwrap_or(usize::MAX)
+        let ticks = self.election_timeout.as_nanos().div_ceil(self.tick().as_nanos());
+        usize::try_from(ticks).expect("a valid election timeout has at most 50,000 ticks")
     }
 
     /// Returns the timeout of requests that do not set their own.
     pub(crate) fn effective_request_timeout(&self) -> Duration {
-        let default =
-            Duration::from_secs(5).saturating_add(self.election_timeout.saturating_mul(2));
-        self.request_timeout.unwrap_or(default)
+        self.request_timeout.unwrap_or(Duration::from_secs(5) + self.election_timeout * 2)
     }
 
     /// Returns the maximum size of the entries in one append message, in bytes.

@@ -20,12 +20,11 @@ impl Config {
         let min_election = self.heartbeat_interval.saturating_mul(5);
         let reason = " (5 times heartbeat_interval)";
         check_min("election_timeout", self.election_timeout, min_election, reason)?;
-        let request = u64::try_from(self.max_request_bytes).unwrap_or(u64::MAX);
-        let pending = u64::try_from(self.max_pending_bytes).unwrap_or(u64::MAX);
+        let request = self.max_request_bytes as u64;
         // Otherwise a single large write might never fit.
         let settings = [
             ("snapshot_log_bytes", self.snapshot_log_bytes),
-            ("max_pending_bytes", pending),
+            ("max_pending_bytes", self.max_pending_bytes as u64),
             ("quota_bytes", self.quota_bytes),
         ];
         for (name, value) in settings {

@@ -111,8 +111,8 @@ impl Method for OpenMethod {
     fn finish(&mut self, store: &Store, opened: LeaseOpened) -> Result<Steps<Session>> {
         match opened {
             LeaseOpened::Managed(unclaimed) => {
-                let lease = unclaimed.claim().ok_or_else(|| store.node().shutdown_error())?;
-                let session_ref = SessionRef { store: store.clone(), managed_lease: lease };
+                let session_ref =
+                    SessionRef { store: store.clone(), managed_lease: unclaimed.claim() };
                 let owner = Arc::new(SessionOwner(session_ref.clone()));
                 Ok(Steps::Done(Session { session_ref, _owner: Some(owner) }))
             }

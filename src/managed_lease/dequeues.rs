@@ -94,9 +94,10 @@ impl Dequeues {
         let before = table.requests.insert(id.clone(), DequeueState::Ended(result));
         let error = table.remove_if_unneeded(id);
         drop(table);
-        if let Some(DequeueState::Pending(Some(waker))) = before {
-            waker.wake();
-        }
+        let Some(DequeueState::Pending(waker)) = before else {
+            unreachable!("a request stays pending until its only result arrives");
+        };
+        waker.into_iter().for_each(Waker::wake);
         error.iter().for_each(|error| report_unknown_outcome(&id.queue, error));
     }
 
@@ -175,6 +176,10 @@ impl Dequeues {
             return Vec::new();
         }
         let mut table = self.table.lock();
+        debug_assert!(
+            table.abandoned.keys().all(|id| table.requests[id].may_hold_item()),
+            "an abandoned request is removed when it ends without an item"
+        );
         let due: Vec<DequeueId> = if table.is_closed {
             table.requests.keys().cloned().collect()
         } else {
@@ -199,7 +204,7 @@ impl Dequeues {
 
 impl DequeueTable {
     fn insert(&mut self, queue: Bytes, state: DequeueState) -> DequeueId {
-        self.last_number = self.last_number.wrapping_add(1);
+        self.last_number += 1;
         let id = DequeueId { queue, number: self.last_number };
         self.requests.insert(id.clone(), state);
         id
@@ -207,14 +212,14 @@ impl DequeueTable {
 
     /// Removes a request that is abandoned and has ended without an item. Returns its error.
     fn remove_if_unneeded(&mut self, id: &DequeueId) -> Option<Error> {
-        if self.requests.get(id)?.may_hold_item() {
+        if self.requests[id].may_hold_item() {
             return None;
         }
         self.abandoned.remove(id)?;
-        match self.requests.remove(id)? {
-            DequeueState::Ended(result) => result.err(),
-            DequeueState::Pending(_) => None,
-        }
+        let Some(DequeueState::Ended(result)) = self.requests.remove(id) else {
+            unreachable!("a request that cannot hold an item has ended");
+        };
+        result.err()
     }
 
     /// Removes a request if it has ended with an item.

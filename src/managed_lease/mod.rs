@@ -258,8 +258,9 @@ impl LeaseReleases {
     ///
     /// `bytes` is the size of the encoded deletion.
     pub fn finish_deletion(&self, bytes: usize) {
-        self.pending_count.fetch_sub(1, Ordering::SeqCst);
-        self.pending_bytes.fetch_sub(bytes, Ordering::SeqCst);
+        let pending_count = self.pending_count.fetch_sub(1, Ordering::SeqCst);
+        let pending_bytes = self.pending_bytes.fetch_sub(bytes, Ordering::SeqCst);
+        assert!(pending_count > 0 && pending_bytes >= bytes, "a deletion is finished only once");
     }
 
     /// Returns the number of releases that the node has not processed, and of unfinished deletions.
@@ -294,8 +295,8 @@ impl UnclaimedLease {
     }
 
     /// Returns the lease to the caller, which is now its holder and must release it.
-    pub fn claim(mut self) -> Option<Arc<ManagedLease>> {
-        self.lease.take()
+    pub fn claim(mut self) -> Arc<ManagedLease> {
+        self.lease.take().expect("only this method and `drop` take the lease")
     }
 }
 

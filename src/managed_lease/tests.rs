@@ -50,7 +50,7 @@ fn rec_3_the_node_learns_of_released_and_unclaimed_leases() {
     assert_eq!(releases.take_releases(), [LeaseRelease { id, revoke: false }]);
     assert!(releases.take_releases().is_empty());
     let (lease, releases) = self::managed_lease();
-    let taken = UnclaimedLease::granted(Arc::new(lease)).claim().unwrap();
+    let taken = UnclaimedLease::granted(Arc::new(lease)).claim();
     assert!(
         releases.take_releases().is_empty() && !taken.has_ended(at(300)),
         "the holder has claimed it"

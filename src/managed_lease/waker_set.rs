@@ -50,7 +50,7 @@ pub struct WakerSlot {
 impl WakerSlot {
     pub fn new(set: &Arc<WakerSet>) -> Self {
         let mut state = set.state.lock();
-        state.last = state.last.saturating_add(1);
+        state.last += 1;
         Self { set: Arc::clone(set), number: state.last }
     }
 

@@ -130,7 +130,7 @@ impl Backup {
             applied: head.metadata.index,
             revision: head.revision,
             compacted: head.compacted,
-            keys: u64::try_from(keys).unwrap_or(u64::MAX),
+            keys: keys as u64,
             file_bytes,
             hash,
         }

@@ -94,10 +94,9 @@ impl Node {
     /// Starts the threads of an opened member.
     pub(super) fn start(shared: Arc<NodeShared>) -> Result<Self> {
         let node = Self { shared };
-        let started = match &mut *node.shared.threads.lock() {
-            Some(threads) => threads.start(&node.shared),
-            None => Ok(()),
-        };
+        let mut threads = node.shared.threads.lock();
+        let started = threads.as_mut().expect("a new node is not closed").start(&node.shared);
+        drop(threads);
         // If this has failed, dropping the node ends the threads that were started.
         started.map(|()| node)
     }

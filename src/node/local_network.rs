@@ -173,7 +173,7 @@ impl LocalNetwork {
         let queue = self.delay_queue.get_or_init(|| start_delay_thread(Arc::clone(&self.routes)));
         let (link, copies, bytes) = ((delayed.from, delayed.to), delayed.copies, delayed.bytes());
         let mut routes = self.routes.lock();
-        let total = routes.delayed_bytes.saturating_add(bytes);
+        let total = routes.delayed_bytes + bytes;
         // Sending fails if the thread could not be started.
         if total <= MAX_DELAYED_BYTES && queue.send(delayed).is_ok() {
             routes.delayed_bytes = total;
@@ -253,7 +253,7 @@ fn is_nth(number: u64, n: u64) -> bool {
 impl DelayedEnvelope {
     /// Returns the memory that the envelope takes in the delay queue, in bytes.
     fn bytes(&self) -> usize {
-        self.envelope.len().saturating_add(size_of::<Self>())
+        self.envelope.len() + size_of::<Self>()
     }
 
     /// Delivers the envelope, unless the link was cut meanwhile.
@@ -300,7 +300,8 @@ fn deliver_delayed(arrivals: &Receiver<DelayedEnvelope>, routes: &Mutex<RouteTab
             }
             let delayed = next.remove();
             let mut routes = routes.lock();
-            routes.delayed_bytes = routes.delayed_bytes.saturating_sub(delayed.bytes());
+            let remaining = routes.delayed_bytes.checked_sub(delayed.bytes());
+            routes.delayed_bytes = remaining.expect("each delayed envelope is counted");
             delayed.deliver(routes);
         };
         match arrival {

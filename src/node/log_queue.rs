@@ -261,8 +261,8 @@ impl LogQueue {
         let batch = std::mem::take(&mut state.queue);
         drop(state);
         let room = run_contained(|| log.0.write(&batch));
-        let (duration, last) =
-            (shared.clock.now().since(started), batch.last().map(|it| it.ticket));
+        let duration = shared.clock.now().since(started);
+        let ticket = batch.last().expect("`can_write` requires a queued write").ticket;
         let room = self.return_log(shared, log, room, |state, room| {
             if room == LogRoom::None {
                 state.block(started, batch);
@@ -276,9 +276,7 @@ impl LogQueue {
         if room == LogRoom::None {
             return Ok(false);
         }
-        if let Some(ticket) = last {
-            shared.mailbox.push_report(Input::Persisted(ticket));
-        }
+        shared.mailbox.push_report(Input::Persisted(ticket));
         Ok(true)
     }
 
@@ -293,6 +291,7 @@ impl LogQueue {
         update: impl FnOnce(&mut LogQueueState, LogRoom),
     ) -> Result<LogRoom> {
         let mut state = self.state.lock();
+        assert!(state.busy_since.is_some() && state.log.is_none(), "this thread has the log");
         state.busy_since = None;
         let mut is_newly_full = None;
         if let Ok(room) = result {
@@ -329,6 +328,7 @@ impl LogQueueState {
     /// Takes the log for the calling thread, unless another thread uses it or it is closed.
     fn take_log(&mut self, now: Instant) -> Option<OpenLog> {
         let log = self.log.take()?;
+        assert!(self.busy_since.is_none(), "one thread uses the log at a time");
         self.busy_since = Some(now);
         self.must_check = false;
         Some(log)

@@ -43,7 +43,7 @@ impl<'a> SnapshotPace<'a> {
         let duration = self.shared.clock.now().since(started);
         let smallest = self.log_bytes.get().min(log.bytes);
         self.log_bytes.set(smallest);
-        let is_short = log.bytes.saturating_sub(smallest) < MAX_LOG_GROWTH;
+        let is_short = log.bytes - smallest < MAX_LOG_GROWTH;
         if log.syncs > syncs && is_short && !duration.is_zero() {
             thread::park_timeout((duration * PAUSE_FACTOR).min(MAX_PAUSE));
         } else {

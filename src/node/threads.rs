@@ -82,7 +82,7 @@ impl Threads {
     }
 
     pub(super) fn start(&mut self, shared: &Arc<NodeShared>) -> Result<()> {
-        let Some(ThreadParts { parker, worker, jobs }) = self.parts.take() else { return Ok(()) };
+        let ThreadParts { parker, worker, jobs } = self.parts.take().expect("a node starts once");
         self.spawn("quorate-node", shared, move |shared| run_node_thread(shared, &parker))?;
         self.spawn("quorate-log", shared, log_queue::run_log_thread)?;
         self.spawn("quorate-snapshot", shared, move |shared| {

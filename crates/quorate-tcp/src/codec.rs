@@ -66,7 +66,7 @@ pub(crate) fn decode_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Resul
     let Some((start, payload)) = buffer.split_first_chunk() else {
         return Ok(DecodedFrame::Missing(LENGTH_BYTES - buffer.len()));
     };
-    let length = usize::try_from(u32::from_le_bytes(*start)).unwrap_or(usize::MAX);
+    let length = u32::from_le_bytes(*start) as usize;
     if length > max_bytes {
         let hint = match start {
             // An alert or a handshake record.

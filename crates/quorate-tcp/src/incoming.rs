@@ -400,5 +400,5 @@ async fn close(mut connection: Box<dyn Connection>, reason: Option<&io::Error>) 
 }
 
 fn truncate(text: &str, max_bytes: usize) -> &[u8] {
-    text.as_bytes().get(..max_bytes).unwrap_or(text.as_bytes())
+    &text.as_bytes()[..text.len().min(max_bytes)]
 }

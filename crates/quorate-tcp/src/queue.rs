@@ -44,7 +44,7 @@ impl QueueSender {
     pub(crate) fn push(&self, envelope: Bytes) {
         let cost = cost_of(&envelope);
         let queued = self.queued_bytes.fetch_add(cost, Ordering::Relaxed);
-        let fits = queued == 0 || queued.saturating_add(cost) <= self.max_bytes;
+        let fits = queued == 0 || queued + cost <= self.max_bytes;
         if !fits || self.sender.send(envelope).is_err() {
             self.queued_bytes.fetch_sub(cost, Ordering::Relaxed);
             self.counters.dropped_envelopes.fetch_add(1, Ordering::Relaxed);
@@ -93,7 +93,7 @@ impl QueueReceiver {
 }
 
 fn cost_of(envelope: &Bytes) -> usize {
-    envelope.len().saturating_add(ENVELOPE_OVERHEAD_BYTES)
+    envelope.len() + ENVELOPE_OVERHEAD_BYTES
 }
 
 #[cfg(test)]

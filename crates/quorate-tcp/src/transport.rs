@@ -195,7 +195,7 @@ impl TcpTransport {
 
     fn connect_to(&self, endpoint: &Arc<Endpoint>, own_id: NodeId, peer: &Peer) -> PeerLink {
         let known = Arc::new(KnownPeer::new(peer.clone(), &endpoint.lookup));
-        let bulk_bytes = BULK_QUEUE_BYTES.max(endpoint.max_message_bytes.saturating_mul(4));
+        let bulk_bytes = BULK_QUEUE_BYTES.max(endpoint.max_message_bytes * 4);
         let counters = |lane| endpoint.counters.lane(&peer.name, lane);
         let (urgent, urgent_receiver) = queue(URGENT_QUEUE_BYTES, &counters(Lane::Urgent));
         let (bulk, bulk_receiver) = queue(bulk_bytes, &counters(Lane::Bulk));

@@ -98,8 +98,8 @@ impl CacheState {
                 Err(end) => return Err(end.into()),
             }
         }
-        let next = self.watcher.next_revision().get();
-        self.revision = Revision::new(next.saturating_sub(1));
+        let last = self.watcher.next_revision().get().checked_sub(1);
+        self.revision = Revision::new(last.expect("the watcher starts after the listing"));
         Ok(())
     }
 

@@ -349,8 +349,7 @@ impl<P: BranchOps, const N: usize> BranchOps for [P; N] {
     fn take_response(&self, responses: &mut BranchResponses<'_>) -> Result<Self::Response> {
         let all: Vec<P::Response> =
             self.iter().map(|part| part.take_response(responses)).collect::<Result<_>>()?;
-        // This cannot fail: there is one response for each operation of the array.
-        all.try_into().map_err(|_| Error::corrupt("too few responses to an array of operations"))
+        Ok(all.try_into().unwrap_or_else(|_| unreachable!("each operation has one response")))
     }
 }
 

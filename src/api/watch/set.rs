@@ -168,7 +168,7 @@ impl WatchSet {
         // Makes the watcher idle if there is nothing for it yet, or else queues it.
         cursor.idle_or_notify(cursor.created_revision());
         if watch.id.is_none() {
-            self.next_id = id.get().saturating_add(1);
+            self.next_id = id.get() + 1;
         }
         let scope = watch.store.scope().clone();
         self.members.insert(id, Box::new(WatchSetMember { cursor, scope }));
@@ -225,7 +225,7 @@ impl WatchSet {
         let mut id = self.next_id;
         // Terminates, because there are fewer watchers than IDs.
         while self.members.contains_key(&WatchId::new(id)) {
-            id = id.wrapping_add(1);
+            id += 1;
         }
         WatchId::new(id)
     }

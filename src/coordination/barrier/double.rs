@@ -107,6 +107,7 @@ impl DoubleBarrier {
 struct DoubleBarrierKeys {
     queue: WaitQueue,
     ready_key: Bytes,
+    /// At least 1.
     count: usize,
 }
 
@@ -178,7 +179,7 @@ impl DoubleBarrierKeys {
     ///
     /// Participants that will be rejected do not count.
     fn all_others(&self, view: &WaitQueueView<'_>) -> Result<Option<Vec<KeyValue>>> {
-        let needed = self.count.saturating_sub(1);
+        let needed = self.count - 1;
         let older = view.older(&self.queue.directory)?;
         if older.len() < needed {
             return Ok(None);

@@ -77,14 +77,14 @@ enum DequeueStep<'a> {
 impl SharedQueue {
     pub(super) fn new(store: &Store, name: &Bytes) -> Arc<Self> {
         let directory = Bytes::from([name, &b"/"[..]].concat());
-        // This cannot fail: the directory is not empty.
-        let full_directory = store.scope().full_key(directory.clone()).unwrap_or_default();
+        let full_directory =
+            store.scope().full_key(directory.clone()).expect("a directory is not empty");
         Arc::new(Self { store: store.clone(), directory, full_directory, state: Mutex::default() })
     }
 
     /// Fails if the name of the queue is empty.
     pub(super) fn check_name(&self) -> Result<()> {
-        let name = self.directory.slice(..self.directory.len().saturating_sub(1));
+        let name = self.directory.slice(..self.directory.len() - 1);
         crate::coordination::wait_queue::directory(&name).map(drop)
     }
 
@@ -244,7 +244,7 @@ fn count_available(view: &MvccView<'_>, queue: &[u8]) -> Result<usize, ReadError
 impl<'a> ConsumerSlot<'a> {
     fn join(queue: &'a SharedQueue, is_dequeue: bool) -> Self {
         let mut state = queue.state.lock();
-        state.last_ticket = state.last_ticket.wrapping_add(1);
+        state.last_ticket += 1;
         Self { queue, ticket: state.last_ticket, is_dequeue }
     }
 

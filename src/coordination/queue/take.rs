@@ -40,9 +40,9 @@ pub(super) struct TakenItem {
 
 impl TakenItem {
     pub(super) fn new(queue: &SharedQueue, kv: KeyValue) -> Self {
-        // The state machine returns only keys of items.
-        let name = ItemName::parse(&queue.full_directory, kv.key()).unwrap_or_default();
-        let ItemName { priority, revision, index } = name;
+        let ItemName { priority, revision, index } =
+            ItemName::parse(&queue.full_directory, kv.key())
+                .expect("the state machine takes only items of the requested queue");
         Self { item: QueueItem { revision, index, priority, value: kv.value_bytes() }, kv }
     }
 }

@@ -150,7 +150,7 @@ impl ContenderQuery {
 impl Contender {
     fn new(kv: &KeyValue, name_of: impl FnOnce(NodeId) -> Option<String>) -> Self {
         // The name of an entry is its lease, optionally followed by "-" and its member.
-        let name = kv.key().rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+        let name = kv.key().rsplit(|byte| *byte == b'/').next().expect("a split has a part");
         let member = std::str::from_utf8(name).ok().and_then(|name| name.split('-').nth(1));
         let member = member.and_then(|member| member.parse().ok());
         Self {

@@ -111,7 +111,7 @@ pub(super) fn directory(name: &Bytes) -> Result<Bytes> {
     if name.is_empty() {
         return Err(Error::invalid("the name is empty: a name has at least one byte"));
     }
-    let mut directory = BytesMut::with_capacity(name.len().saturating_add(1));
+    let mut directory = BytesMut::with_capacity(name.len() + 1);
     directory.put_slice(name);
     directory.put_u8(b'/');
     Ok(directory.freeze())
@@ -153,6 +153,5 @@ pub(super) fn entry_suffix(kv: &KeyValue) -> Option<&str> {
 /// Returns whether a key is an entry of any wait queue. Always false for a deleted key.
 pub(super) fn is_entry_of_any_wait_queue(kv: &KeyValue) -> bool {
     let name = kv.key().iter().rev().take_while(|byte| **byte != b'/').count();
-    let directory = kv.key().len().saturating_sub(name);
-    is_wait_queue_entry(kv.key().get(..directory).unwrap_or_default(), kv)
+    is_wait_queue_entry(&kv.key()[..kv.key().len() - name], kv)
 }

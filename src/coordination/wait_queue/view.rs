@@ -106,7 +106,7 @@ impl WaitQueueView<'_> {
             if found.is_some() || !page.more {
                 return Ok(found);
             }
-            query.limit = query.limit.saturating_mul(PAGE_GROWTH);
+            query.limit *= PAGE_GROWTH;
         }
     }
 

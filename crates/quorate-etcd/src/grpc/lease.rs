@@ -88,7 +88,7 @@ impl Services {
         }
         self.check_no_alarm().await?;
         // The minimum of the library, rounded up: a lease must last as long as the response says.
-        let min_ttl = self.settings.election_timeout.as_millis().saturating_mul(3).div_ceil(2000);
+        let min_ttl = (self.settings.election_timeout.as_millis() * 3).div_ceil(2000);
         let ttl = u64::try_from(ttl).unwrap_or(0).max(u64::try_from(min_ttl).unwrap_or(u64::MAX));
         match self.store.grant(Duration::from_secs(ttl)).id(id).await {
             Ok(granted) => Ok(granted),

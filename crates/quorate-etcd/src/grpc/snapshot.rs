@@ -119,14 +119,14 @@ impl Download {
     async fn next_chunk(&mut self) -> Option<Bytes> {
         let chunk = self.chunks.recv().await?;
         self.digest.update(&chunk);
-        self.sent_bytes = self.sent_bytes.saturating_add(chunk.len() as u64);
+        self.sent_bytes += chunk.len() as u64;
         Some(chunk)
     }
 
     /// Returns the bytes after the backup. Fails if the backup has ended with an error.
     async fn finish(mut self) -> Result<Bytes, EtcdError> {
         self.backup.await??;
-        let padded = padded_bytes(self.sent_bytes).unwrap_or_default();
+        let padded = padded_bytes(self.sent_bytes).expect("a backup is far smaller than 16 EiB");
         let mut end: Vec<u8> = (self.sent_bytes + LENGTH_BYTES..padded).map(|_| 0).collect();
         end.extend(self.sent_bytes.to_be_bytes());
         self.digest.update(&end);

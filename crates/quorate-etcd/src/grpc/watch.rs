@@ -179,10 +179,10 @@ impl WatchResponses {
 
     /// Splits a large response between events. Returns the first fragment, and keeps the others.
     fn split(&mut self, mut response: pb::WatchResponse) -> pb::WatchResponse {
-        let (events, mut bytes) = (std::mem::take(&mut response.events), 0_usize);
+        let (events, mut bytes) = (std::mem::take(&mut response.events), 0);
         for event in events {
             let event_bytes = event.encoded_len();
-            bytes = bytes.saturating_add(event_bytes);
+            bytes += event_bytes;
             if bytes > self.settings.max_request_bytes && !response.events.is_empty() {
                 let events = std::mem::take(&mut response.events);
                 let fragment = pb::WatchResponse { events, fragment: true, ..response.clone() };

@@ -174,7 +174,7 @@ fn with_limits(config: Config, values: &SettingValues, api: &ServiceSettings) ->
         api.max_request_bytes
     );
     // A node requires that its largest request fits into the quota.
-    let request_bytes = api.max_request_bytes.saturating_add(EXTRA_REQUEST_BYTES);
+    let request_bytes = api.max_request_bytes + EXTRA_REQUEST_BYTES;
     let request_bytes = request_bytes.min(usize::try_from(quota_bytes).unwrap_or(usize::MAX));
     let config = config
         .heartbeat_interval(Duration::from_millis(values.number("heartbeat-interval")?))

@@ -28,8 +28,8 @@ use bytes::Bytes;
 use super::closing_error;
 use crate::error::{Error, Result};
 use crate::mvcc::KeyValue;
-use crate::state_machine::Command;
 use crate::state_machine::txn::PutCommand;
+use crate::state_machine::{Command, CommandResponse, Rejection};
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::time::Instant;
@@ -94,9 +94,10 @@ impl Dequeues {
         let before = table.requests.insert(id.clone(), DequeueState::Ended(result));
         let error = table.remove_if_unneeded(id);
         drop(table);
-        if let Some(DequeueState::Pending(Some(waker))) = before {
-            waker.wake();
-        }
+        let Some(DequeueState::Pending(waker)) = before else {
+            unreachable!("a request stays pending until its only result arrives");
+        };
+        waker.into_iter().for_each(Waker::wake);
         error.iter().for_each(|error| report_unknown_outcome(&id.queue, error));
     }
 
@@ -140,6 +141,29 @@ impl Dequeues {
         Some(oldest)
     }
 
+    /// Handles the result of the [write](UndeliveredItem::command) that returns an item.
+    ///
+    /// If the write is known to have failed, the node tries again.
+    pub fn complete_return(
+        &self,
+        now: Instant,
+        item: UndeliveredItem,
+        result: Result<CommandResponse>,
+    ) {
+        let error = match result {
+            // The item would have been deleted with its lease.
+            Ok(CommandResponse::Rejected(Rejection::LeaseNotFound(_))) => return,
+            Ok(CommandResponse::Rejected(rejection)) => rejection.into(),
+            Ok(_) => return,
+            Err(error) => error,
+        };
+        if error.is_unknown() {
+            report_unknown_outcome(&item.queue, &error);
+        } else {
+            self.give_back(now, item);
+        }
+    }
+
     /// Adds an item that has left the table, but was neither delivered nor returned.
     pub fn give_back(&self, now: Instant, item: UndeliveredItem) {
         let id = self.table.lock().insert(item.queue, DequeueState::Ended(Ok(Some(item.kv))));
@@ -152,6 +176,10 @@ impl Dequeues {
             return Vec::new();
         }
         let mut table = self.table.lock();
+        debug_assert!(
+            table.abandoned.keys().all(|id| table.requests[id].may_hold_item()),
+            "an abandoned request is removed when it ends without an item"
+        );
         let due: Vec<DequeueId> = if table.is_closed {
             table.requests.keys().cloned().collect()
         } else {
@@ -176,7 +204,7 @@ impl Dequeues {
 
 impl DequeueTable {
     fn insert(&mut self, queue: Bytes, state: DequeueState) -> DequeueId {
-        self.last_number = self.last_number.wrapping_add(1);
+        self.last_number += 1;
         let id = DequeueId { queue, number: self.last_number };
         self.requests.insert(id.clone(), state);
         id
@@ -184,14 +212,14 @@ impl DequeueTable {
 
     /// Removes a request that is abandoned and has ended without an item. Returns its error.
     fn remove_if_unneeded(&mut self, id: &DequeueId) -> Option<Error> {
-        if self.requests.get(id)?.may_hold_item() {
+        if self.requests[id].may_hold_item() {
             return None;
         }
         self.abandoned.remove(id)?;
-        match self.requests.remove(id)? {
-            DequeueState::Ended(result) => result.err(),
-            DequeueState::Pending(_) => None,
-        }
+        let Some(DequeueState::Ended(result)) = self.requests.remove(id) else {
+            unreachable!("a request that cannot hold an item has ended");
+        };
+        result.err()
     }
 
     /// Removes a request if it has ended with an item.
@@ -221,7 +249,7 @@ impl UndeliveredItem {
 }
 
 /// Logs an error that no consumer receives, if it can mean the loss of an item.
-pub fn report_unknown_outcome(queue: &[u8], error: &Error) {
+fn report_unknown_outcome(queue: &[u8], error: &Error) {
     if error.is_unknown() {
         let queue = queue.escape_ascii();
         tracing::warn!(%queue, %error, "an item of a dropped dequeue may be lost");

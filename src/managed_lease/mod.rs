@@ -23,8 +23,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{Index, LeaseId};
-use crate::state_machine::{Command, CommandResponse};
+use crate::ids::{Index, LeaseId, Revision};
+use crate::state_machine::{Command, CommandResponse, LeaseKeys};
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::time::Instant;
@@ -36,7 +36,7 @@ mod waker_set;
 
 #[cfg(test)]
 pub use self::dequeues::RETURN_DELAY;
-pub use self::dequeues::{DequeueId, Dequeues, UndeliveredItem, report_unknown_outcome};
+pub use self::dequeues::{DequeueId, Dequeues, UndeliveredItem};
 pub use self::waker_set::{WakerSet, WakerSlot};
 
 /// Returns how long before the end of the TTL a holder stops relying on its lease.
@@ -85,6 +85,15 @@ pub struct LeaseInfo {
     pub granted_ttl: Duration,
     /// The remaining TTL. If it is 0, the lease is about to expire.
     pub remaining_ttl: Duration,
+}
+
+/// A lease and its keys at one revision.
+#[derive(Debug)]
+pub struct LeaseState {
+    pub revision: Revision,
+    /// `None` if the lease does not exist or belongs to another scope.
+    pub info: Option<LeaseInfo>,
+    pub keys: LeaseKeys,
 }
 
 /// The identity of a managed lease.
@@ -249,8 +258,9 @@ impl LeaseReleases {
     ///
     /// `bytes` is the size of the encoded deletion.
     pub fn finish_deletion(&self, bytes: usize) {
-        self.pending_count.fetch_sub(1, Ordering::SeqCst);
-        self.pending_bytes.fetch_sub(bytes, Ordering::SeqCst);
+        let pending_count = self.pending_count.fetch_sub(1, Ordering::SeqCst);
+        let pending_bytes = self.pending_bytes.fetch_sub(bytes, Ordering::SeqCst);
+        assert!(pending_count > 0 && pending_bytes >= bytes, "a deletion is finished only once");
     }
 
     /// Returns the number of releases that the node has not processed, and of unfinished deletions.
@@ -285,8 +295,8 @@ impl UnclaimedLease {
     }
 
     /// Returns the lease to the caller, which is now its holder and must release it.
-    pub fn claim(mut self) -> Option<Arc<ManagedLease>> {
-        self.lease.take()
+    pub fn claim(mut self) -> Arc<ManagedLease> {
+        self.lease.take().expect("only this method and `drop` take the lease")
     }
 }
 

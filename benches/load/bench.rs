@@ -132,9 +132,9 @@ impl Bench {
             let rates = RATES.iter().flat_map(|rate| repeat_n(*rate, self.options.repeat));
             for rate in rates {
                 let pace = Arc::new(Pacer::default());
-                let size = (self.options.keys, self.options.value_bytes);
+                let LoadOptions { keys, value_bytes, .. } = self.options;
                 thread::scope(|scope| {
-                    scope.spawn(|| pace.run(rate, &self.callers, store, size));
+                    scope.spawn(|| pace.run(rate, &self.callers, store, keys, value_bytes));
                     let begun = Instant::now();
                     let reads = self.reads(serializable);
                     let result = self.measure(name, READERS, &reads, || {
@@ -432,7 +432,7 @@ impl Bench {
         workload: &Arc<W>,
         more: impl FnOnce() -> BoxResult<ResultRecord>,
     ) -> BoxResult<f64> {
-        self.measure_in(self.window(), (name, self.create_callers(concurrency)?), workload, |_| {
+        self.measure_in(self.window(), name, self.create_callers(concurrency)?, workload, |_| {
             more()
         })
     }
@@ -460,7 +460,7 @@ impl Bench {
         let window = self.window().with_periods();
         let start = window.start;
         let writers = self.options.concurrency(&[WRITERS]).first().copied().unwrap_or(WRITERS);
-        self.measure_in(window, (name, self.create_callers(writers)?), puts, |tally| {
+        self.measure_in(window, name, self.create_callers(writers)?, puts, |tally| {
             let (away, calls) = (lookouts.end(), log.end());
             let counted = calls.iter().filter(|(begun, _)| *begun >= start);
             let slowest = counted.map(|(begun, ended)| *ended - *begun).max().unwrap_or_default();
@@ -485,7 +485,8 @@ impl Bench {
     fn measure_in<W: LoadWorkload>(
         &self,
         window: Window,
-        (name, crew): (&str, Vec<LoadCaller>),
+        name: &str,
+        crew: Vec<LoadCaller>,
         workload: &Arc<W>,
         more: impl FnOnce(&CallerResults) -> BoxResult<ResultRecord>,
     ) -> BoxResult<f64> {

@@ -127,7 +127,7 @@ impl Bench {
         let mut more = ResultRecord::new();
         let (subject, store) = self.choose_members(measured)?;
         let meter = Meter::start(&self.cluster);
-        let (during, elapsed) = self.put_during((store, concurrency), self.options.span, |it| {
+        let (during, elapsed) = self.put_during(store, concurrency, self.options.span, |it| {
             let begun = Instant::now();
             (measured.change)(it, subject)?;
             more.seconds("change_s", begun.elapsed());
@@ -135,7 +135,7 @@ impl Bench {
         })?;
         (measured.afterwards)(&mut self.cluster, subject)?;
         let (_, store) = self.choose_members(measured)?;
-        let (without, other) = self.put_during((store, concurrency), elapsed, |_| Ok(()))?;
+        let (without, other) = self.put_during(store, concurrency, elapsed, |_| Ok(()))?;
         more.set("without_ops_per_s", without.hist.total() as f64 / other.as_secs_f64());
         more.set("without_p50_us", without.hist.quantile_us(0.5));
         more.set("without_p99_us", without.hist.quantile_us(0.99));
@@ -164,7 +164,8 @@ impl Bench {
     /// Runs `action` during puts, which last at least `span`. Returns their results and duration.
     fn put_during(
         &mut self,
-        (store, concurrency): (Store, usize),
+        store: Store,
+        concurrency: usize,
         span: Duration,
         action: impl FnOnce(&mut LoadCluster) -> BoxResult<()>,
     ) -> BoxResult<(CallerResults, Duration)> {

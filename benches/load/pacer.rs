@@ -43,7 +43,8 @@ impl Pacer {
         rate: u32,
         callers: &Callers,
         store: &Store,
-        (keys, value_bytes): (u64, usize),
+        keys: u64,
+        value_bytes: usize,
     ) {
         let value = Bytes::from(vec![0; value_bytes]);
         let mut random = LoadRng::new(3);

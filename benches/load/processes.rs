@@ -74,7 +74,7 @@ pub(crate) fn run(options: &LoadOptions) -> BoxResult<()> {
     let own = founders.iter().find(|(founder, _)| *founder == name);
     let (_, address) = own.ok_or("the member is not a founder")?;
     let config = crate::cluster::member_config(options, &name).initial_cluster(founders.clone());
-    let node = crate::tcp::open(config, (&name, address), &tls_dir)?;
+    let node = crate::tcp::open(config, &name, address, &tls_dir)?;
     println!("open");
     for line in lines {
         // This fails on a follower. The other process repeats the line until its member leads.

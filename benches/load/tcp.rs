@@ -38,16 +38,12 @@ impl MemberNetwork for TlsNetwork {
     }
 
     fn open(&self, member: &LoadMember) -> BoxResult<Node> {
-        open(member.config.clone(), (&member.name, &member.address), self.dir())
+        open(member.config.clone(), &member.name, &member.address, self.dir())
     }
 }
 
 /// Opens a member at its address, with its certificate from `tls_dir`.
-pub(crate) fn open(
-    config: Config,
-    (name, address): (&str, &str),
-    tls_dir: &Path,
-) -> BoxResult<Node> {
+pub(crate) fn open(config: Config, name: &str, address: &str, tls_dir: &Path) -> BoxResult<Node> {
     let [certificate, key] = ["pem", "key"].map(|end| tls_dir.join(format!("{name}.{end}")));
     let tls = Tls::from_pem_files(tls_dir.join("ca.pem"), certificate, key)?;
     Ok(Node::open(config, TcpTransport::bind(address, tls)?).wait()?)

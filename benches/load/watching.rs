@@ -185,12 +185,8 @@ impl ReceivedEvents {
 }
 
 impl Writer {
-    fn new(
-        store: Store,
-        course: &Arc<MeasurementState>,
-        (place, value_bytes): (u64, usize),
-    ) -> Self {
-        let (course, random) = (Arc::clone(course), LoadRng::new(place + 1));
+    fn new(store: Store, course: &Arc<MeasurementState>, number: u64, value_bytes: usize) -> Self {
+        let (course, random) = (Arc::clone(course), LoadRng::new(number + 1));
         Self { store, course, random, value_bytes, written: WriterResults::none() }
     }
 
@@ -352,8 +348,7 @@ impl Bench {
         let cancellers: Vec<_> = sources.iter().filter_map(EventSource::canceller).collect();
         let seen = start_consumers(&self.callers, sources, &course);
         let writer = |at: usize| -> BoxResult<Writer> {
-            let size = (at as u64, self.options.value_bytes);
-            Ok(Writer::new(store(at)?.clone(), &course, size))
+            Ok(Writer::new(store(at)?.clone(), &course, at as u64, self.options.value_bytes))
         };
         let writers = (0..plan.writers).map(writer).collect::<BoxResult<Vec<_>>>()?;
         let threads = self.callers.are_threads() || self.options.writer_threads;

@@ -133,7 +133,7 @@ impl Builder {
         let shared = Arc::new(Simulation::new(world));
         {
             let mut world = shared.world.lock();
-            world.own = Arc::downgrade(&shared);
+            world.runtime = Some(Arc::<Simulation>::downgrade(&shared));
             for place in 0..members {
                 world.open(place);
             }

@@ -1,72 +1,13 @@
-//! The true time of a simulation, and the clocks of its members.
+//! The clock for the tasks of a simulation, which shows the true time.
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{OnceLock, Weak};
+use std::sync::Weak;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::simulation::Simulation;
-use quorate::internals::{Instant, nanos};
-
-/// The clock of a member. It never goes back, has its own rate, and can jump forward.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct LocalClock {
-    /// The true time of the last jump or change of rate, in nanoseconds.
-    truth: u64,
-    /// What the clock showed at that time, in nanoseconds.
-    local: u64,
-    /// By how many millionths the clock is fast; negative if it is slow.
-    rate: i64,
-}
-
-const MILLION: i128 = 1_000_000;
-
-impl LocalClock {
-    /// Returns what the clock shows at a true time.
-    pub(super) fn at(&self, truth: u64) -> Instant {
-        let passed = i128::from(truth.saturating_sub(self.truth));
-        let local = passed * (MILLION + i128::from(self.rate)) / MILLION;
-        Instant::from_nanos(self.local.saturating_add(u64::try_from(local).unwrap_or(u64::MAX)))
-    }
-
-    /// Returns the first true time at which the clock shows `local` or more.
-    ///
-    /// Times before the last jump or change of rate are not considered.
-    pub(super) fn when(&self, local: Instant) -> u64 {
-        let ahead = i128::from(local.nanos().saturating_sub(self.local));
-        let rate = MILLION + i128::from(self.rate);
-        let passed = (ahead * MILLION + rate - 1) / rate;
-        self.truth.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX))
-    }
-
-    /// Makes the clock fast by `rate` millionths from a true time on.
-    pub(super) fn set_rate(&mut self, truth: u64, rate: i64) {
-        self.local = self.at(truth).nanos();
-        self.truth = truth;
-        self.rate = rate;
-    }
-
-    /// Moves the clock forward by `span`.
-    pub(super) fn jump(&mut self, truth: u64, span: Duration) {
-        self.local = self.at(truth).after(span).nanos();
-        self.truth = truth;
-    }
-}
-
-/// Returns a time of a simulated clock as an `Instant` of the standard library.
-///
-/// Only the difference of two results has a meaning. A simulation must not make a decision that
-/// depends on a single one.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "reads the clock once, as an arbitrary origin of the simulated time"
-)]
-pub(super) fn system_time(at: Instant) -> std::time::Instant {
-    static ZERO: OnceLock<std::time::Instant> = OnceLock::new();
-    let zero = *ZERO.get_or_init(std::time::Instant::now);
-    zero.checked_add(Duration::from_nanos(at.nanos())).unwrap_or(zero)
-}
+use quorate::internals::nanos;
 
 /// The clock of a simulation, for the tasks that run in it. It shows the true time, which the
 /// members do not know.
@@ -123,28 +64,5 @@ impl Future for Sleep {
         }
         world.wake_at(until, context.waker().clone());
         Poll::Pending
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_clock_tells_when_it_will_say_what() {
-        let mut clock = LocalClock::default();
-        assert_eq!(clock.at(7), Instant::from_nanos(7));
-        clock.set_rate(1_000, 500_000);
-        assert_eq!(clock.at(1_000), Instant::from_nanos(1_000));
-        assert_eq!(clock.at(3_000), Instant::from_nanos(4_000));
-        clock.jump(3_000, Duration::from_nanos(96_000));
-        assert_eq!(clock.at(3_000), Instant::from_nanos(100_000));
-        clock.set_rate(3_000, -333_333);
-        for local in [100_000, 100_001, 100_002, 123_456] {
-            let truth = clock.when(Instant::from_nanos(local));
-            assert!(clock.at(truth).nanos() >= local, "shows less than {local} at {truth}");
-            assert!(truth == 3_000 || clock.at(truth - 1).nanos() < local);
-        }
-        assert_eq!(clock.when(Instant::from_nanos(5)), 3_000, "the time of the last change");
     }
 }

@@ -10,15 +10,11 @@ use bytes::Bytes;
 
 use super::builder::Builder;
 use super::cluster::Cluster;
+use super::network::HeldEnvelope;
 use super::node::Node;
 use super::world::World;
 use quorate::internals::{EnvelopeAddress, Input, Replica, Settings};
 use quorate::{NodeId, Result};
-
-/// The sender and the receiver of an envelope on a held link, and the envelope.
-///
-/// Members are identified by their position in the cluster.
-pub type HeldEnvelope = (usize, usize, Bytes);
 
 /// A time that no test reaches.
 pub(super) const NEVER: u64 = u64::MAX;

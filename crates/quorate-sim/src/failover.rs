@@ -86,7 +86,7 @@ impl OpenSessions {
     }
 }
 
-fn keep_sessions_through_elections(members: usize, (heartbeat_ms, election_ms): (u64, u64)) {
+fn keep_sessions_through_elections(members: usize, heartbeat_ms: u64, election_ms: u64) {
     let ms = Duration::from_millis;
     let delay = ms(heartbeat_ms) / 200..ms(heartbeat_ms) / 10;
     for seed in 0..8 {
@@ -108,17 +108,17 @@ fn keep_sessions_through_elections(members: usize, (heartbeat_ms, election_ms): 
 
 #[test]
 fn lse_27_sessions_with_the_shortest_ttl_outlive_elections() {
-    keep_sessions_through_elections(3, (100, 1_000));
+    keep_sessions_through_elections(3, 100, 1_000);
 }
 
 #[test]
 fn lse_27_sessions_outlive_elections_in_a_larger_cluster() {
-    keep_sessions_through_elections(5, (100, 1_000));
+    keep_sessions_through_elections(5, 100, 1_000);
 }
 
 #[test]
 fn lse_27_sessions_outlive_elections_with_the_shortest_election_timeout() {
-    keep_sessions_through_elections(3, (20, 100));
+    keep_sessions_through_elections(3, 20, 100);
 }
 
 /// Cuts all links for 30 seconds, so that the cluster has no majority.

@@ -20,9 +20,9 @@ use super::check::lock::{HoldMode, QueueName, WaitQueues};
 use super::check::model::Model;
 use super::check::queue::{Item, Queues};
 use super::check::replay::SharedReplay;
-use super::clock::system_time;
 use super::cluster::Cluster;
 use super::failure::Failure;
+use super::local_clock::system_time;
 use super::node::Node;
 use super::rare_paths::RarePath;
 use super::rng::SimRng;
@@ -63,7 +63,11 @@ struct HeldGuard {
 }
 
 /// The process of a member through which a client holds something, and the lease for it.
-pub(super) type Holding = (Boot, LeaseId);
+#[derive(Clone, Copy)]
+pub(super) struct Holding {
+    pub(super) boot: Boot,
+    pub(super) lease: LeaseId,
+}
 
 /// Identifies one process of a member. Each restart of the member starts another process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,7 +121,7 @@ impl HolderChecks {
     }
 
     /// Records that a client of this member received a lease.
-    pub(super) fn granted(&self, boot: Boot, (lease, ttl): (LeaseId, Duration), until: Until) {
+    pub(super) fn granted(&self, boot: Boot, lease: LeaseId, ttl: Duration, until: Until) {
         self.record(|records| records.counts.0 += 1);
         let (applied, term) = self.cluster.applied(boot);
         let mut leases = self.leases.lock();
@@ -130,34 +134,39 @@ impl HolderChecks {
     /// Checks and records that a client acquired a lock, a permit or a leadership.
     pub(super) fn acquired(
         &self,
-        (name, mode, key): (&QueueName, HoldMode, &[u8]),
+        name: &QueueName,
+        mode: HoldMode,
+        key: &[u8],
         holder: Holding,
         guard: &Arc<dyn Guard>,
     ) {
-        let is_excused = self.leases.lock().is_excused(holder.1);
+        let is_excused = self.leases.lock().is_excused(holder.lease);
         self.check(|records, model| {
             records.counts.1 += 1;
-            records.wait_queues.acquired(model, (name, mode, key), guard.token(), is_excused)
+            records.wait_queues.acquired(model, name, mode, key, guard.token(), is_excused)
         });
-        self.relies((name, mode), holder, guard);
+        self.relies(name, mode, holder, guard);
     }
 
     /// Checks and records that a client resumed a leadership. `since` was the newest revision when
     /// the client made the call.
     pub(super) fn resumed(
         &self,
-        (name, key): (&QueueName, &[u8]),
-        (holder, since): (Holding, Revision),
+        name: &QueueName,
+        key: &[u8],
+        holder: Holding,
+        since: Revision,
         guard: &Arc<dyn Guard>,
     ) {
-        self.check(|_, model| WaitQueues::resumed(model, (name, key), guard.token(), since));
-        self.relies((name, HoldMode::Exclusive), holder, guard);
+        self.check(|_, model| WaitQueues::resumed(model, name, key, guard.token(), since));
+        self.relies(name, HoldMode::Exclusive, holder, guard);
     }
 
     /// Checks and records that a client claimed an item. Two clients never rely on the same item.
     pub(super) fn claimed(
         &self,
-        (item, since): (&Item, Revision),
+        item: &Item,
+        since: Revision,
         holder: Holding,
         claim: &Arc<dyn Guard>,
     ) {
@@ -169,27 +178,33 @@ impl HolderChecks {
             self.cluster.reached(RarePath::ClaimedAgain);
         }
         let name = QueueName::of(&item.queue, '#', item.revision);
-        self.relies((&name, HoldMode::Exclusive), holder, claim);
+        self.relies(&name, HoldMode::Exclusive, holder, claim);
     }
 
     /// Checks and records that a client entered a double barrier for `count` participants.
     pub(super) fn entered(
         &self,
-        (name, count): (&Bytes, usize),
+        name: &Bytes,
+        count: usize,
         holder: Holding,
         guard: &Arc<dyn Guard>,
     ) -> Option<Round> {
         let round = self.check(|records, model| {
-            records.rounds.entered(model, (name, count), guard.token()).map(Some)
+            records.rounds.entered(model, name, count, guard.token()).map(Some)
         })?;
-        self.relies((&QueueName::of(&round.0, '@', round.1), HoldMode::Shared), holder, guard);
+        self.relies(
+            &QueueName::of(&round.name, '@', round.opened_at),
+            HoldMode::Shared,
+            holder,
+            guard,
+        );
         Some(round)
     }
 
     /// Checks that all participants have left a double barrier, and that none of them still relies
     /// on it.
     pub(super) fn left(&self, round: &Round) {
-        let relying = self.relying().remove(&QueueName::of(&round.0, '@', round.1));
+        let relying = self.relying().remove(&QueueName::of(&round.name, '@', round.opened_at));
         self.check(|_, model| match (barrier::still_in(model, round), relying) {
             (None, None) => Ok(()),
             (still, relying) => Err(format!(
@@ -200,12 +215,7 @@ impl HolderChecks {
     }
 
     /// Records a new guard, and checks that it conflicts with no other guard.
-    fn relies(
-        &self,
-        (name, mode): (&QueueName, HoldMode),
-        holder: Holding,
-        guard: &Arc<dyn Guard>,
-    ) {
+    fn relies(&self, name: &QueueName, mode: HoldMode, holder: Holding, guard: &Arc<dyn Guard>) {
         let (name, guard) = (name.clone(), Arc::downgrade(guard));
         self.record(|records| records.guards.push(HeldGuard { name, mode, holder, guard }));
         self.check_conflicts();
@@ -225,13 +235,9 @@ impl HolderChecks {
     }
 
     /// Checks that no other client relies on `name` now if this client does so until `until`.
-    pub(super) fn check_alone(
-        &self,
-        name: &QueueName,
-        (boot, lease): Holding,
-        until: std::time::Instant,
-    ) {
-        let now = system_time(self.cluster.own_time(boot));
+    pub(super) fn check_alone(&self, name: &QueueName, holder: Holding, until: std::time::Instant) {
+        let now = system_time(self.cluster.own_time(holder.boot));
+        let lease = holder.lease;
         if until <= now || self.leases.lock().is_excused(lease) {
             return;
         }
@@ -247,7 +253,7 @@ impl HolderChecks {
         let mut relying: BTreeMap<QueueName, Vec<(Revision, HoldMode)>> = BTreeMap::new();
         let mut records = self.records.lock();
         records.guards.retain(|held| held.guard.strong_count() > 0);
-        for HeldGuard { name, mode, holder: (boot, lease), guard } in &records.guards {
+        for HeldGuard { name, mode, holder: Holding { boot, lease }, guard } in &records.guards {
             let Some(guard) = guard.upgrade() else { continue };
             let is_valid = guard.valid_until() > system_time(self.cluster.own_time(*boot));
             if is_valid == guard.is_lost() {

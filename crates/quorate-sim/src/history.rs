@@ -2,7 +2,7 @@
 //!
 //! A history contains only what clients can observe: each call, the member that received it, when
 //! it began, when it ended, and its response. It has no limit, so clients must limit the number of
-//! their calls. [`Replay`](crate::check::replay::Replay) checks the responses, and `edn.rs` exports
+//! their calls. `check/replay.rs` checks the responses, and `edn.rs` exports
 //! histories for other checkers.
 
 mod edn;
@@ -13,14 +13,13 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::check::replay::CallStart;
 use quorate::internals::{
     Command, CommandResponse, DeleteCommand, ErrorKind, Instant, OpCommand, OpCommandResponse,
     PutCommand, Query, RangePage, RangeScan, TxnCommand, TxnCommandResponse,
 };
 use quorate::kv::{CompactResponse, DeleteResponse, GetResponse, PutResponse, RangeResponse};
 use quorate::txn::{Branch, OpResponse, TxnResponse};
-use quorate::{Error, KeyValue, LeaseId, NodeId, Result, Revision, WriteOutcome};
+use quorate::{Error, Index, KeyValue, LeaseId, NodeId, Result, Revision, WriteOutcome};
 
 /// The maximum length of a call in the text of a failure.
 const MAX_TEXT: usize = 1_000;
@@ -50,6 +49,33 @@ pub struct Call {
     pub invoked_at: Instant,
     /// The end of the call, or `None` if there was no response.
     pub end: Option<CallEnd>,
+}
+
+/// How new a state is: its revision, and the revision to which it is compacted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Horizon {
+    pub(crate) revision: Revision,
+    pub(crate) compacted: Revision,
+}
+
+impl Horizon {
+    pub(crate) fn max(self, other: Self) -> Self {
+        let revision = self.revision.max(other.revision);
+        Self { revision, compacted: self.compacted.max(other.compacted) }
+    }
+}
+
+/// The state of the cluster when a call began.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CallStart {
+    /// How often the member had been restarted before.
+    pub boot: u32,
+    /// The last entry that any member had applied.
+    pub(crate) applied: Index,
+    /// The state of the member that receives the call.
+    pub(crate) member: Horizon,
+    /// The newest state in any response to a client.
+    pub(crate) acknowledged: Horizon,
 }
 
 /// The end of a call, with its response.
@@ -159,8 +185,10 @@ impl History {
     /// Records the beginning of a call, and returns its index.
     pub fn begin(
         &mut self,
-        (client, member): (u32, NodeId),
-        (start, now): (CallStart, Instant),
+        client: u32,
+        member: NodeId,
+        start: CallStart,
+        now: Instant,
         op: Operation,
     ) -> usize {
         self.events += 1;

@@ -173,12 +173,14 @@ pub use builder::Builder;
 pub use clock::{Clock, Sleep};
 pub use cluster::Cluster;
 #[doc(hidden)]
-pub use control::{ControlledCluster, HeldEnvelope};
+pub use control::ControlledCluster;
 pub use disk::MemoryDisk;
 #[doc(hidden)]
 pub use disk::Plan;
 pub use failure::Failure;
 pub use faults::{Fault, Faults, Profile};
+#[doc(hidden)]
+pub use network::HeldEnvelope;
 pub use rare_paths::RarePath;
 pub use rng::Seed;
 pub use run::{Report, Run};

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use super::disk::MemoryDisk;
 use super::node::{Node, ProcessState};
 use super::process::{During, Power};
+use super::seen::{is_active, is_quorum};
 use super::world::World;
-use quorate::internals::{ConfState, EnvelopeAddress, ErrorInternals, RaftRole, Replica, Settings};
+use quorate::internals::{EnvelopeAddress, ErrorInternals, RaftRole, Replica, Settings};
 use quorate::members::{Invitation, MemberState};
 use quorate::{Config, Error, NodeId, Result};
 
@@ -125,10 +126,6 @@ impl World {
     }
 }
 
-pub(super) fn is_active(replica: &Replica) -> bool {
-    replica.status().state == MemberState::Active
-}
-
 fn newest(nodes: &[Node]) -> Option<&Replica> {
     nodes.iter().filter_map(Node::replica).max_by_key(|replica| replica.machine().applied().0)
 }
@@ -138,12 +135,4 @@ pub(super) fn running_members(nodes: &[Node]) -> impl Iterator<Item = (NodeId, &
     let members = newest(nodes).map(|replica| replica.machine().members());
     let is_member = move |node: &&Node| !members.is_some_and(|it| it.is_removed(node.member));
     nodes.iter().filter(is_member).filter_map(|node| Some((node.id, node.replica()?)))
-}
-
-/// Returns whether the members that `counts` selects are a quorum, also of a joint configuration.
-pub(super) fn is_quorum(conf: &ConfState, counts: impl Fn(NodeId) -> bool) -> bool {
-    let is_majority =
-        |voters: &[NodeId]| voters.iter().filter(|id| counts(**id)).count() > voters.len() / 2;
-    is_majority(&conf.voters)
-        && (conf.voters_outgoing.is_empty() || is_majority(&conf.voters_outgoing))
 }

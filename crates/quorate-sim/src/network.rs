@@ -3,8 +3,14 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::faults::Faults;
 use super::rng::SimRng;
+use quorate::NodeId;
+
+/// The offsets of the ids of the sender and the receiver in an envelope.
+const ID_OFFSETS: [usize; 2] = [16, 24];
 
 /// The link from one member to another.
 #[derive(Clone, Copy, Debug, Default)]
@@ -124,6 +130,27 @@ impl Network {
             *link = Link { held: link.held, ..Link::default() };
         }
     }
+}
+
+/// An envelope that waits on a held link until a test delivers it.
+#[derive(Clone, Debug)]
+pub struct HeldEnvelope {
+    /// The position of the sender in the cluster.
+    pub from: usize,
+    /// The position of the receiver in the cluster.
+    pub to: usize,
+    /// The encoded envelope.
+    pub envelope: Bytes,
+}
+
+/// Returns the sender and the receiver that an envelope names.
+///
+/// Their machines may run other members when the envelope arrives.
+pub(super) fn named_ends(envelope: &[u8]) -> [NodeId; 2] {
+    ID_OFFSETS.map(|offset| {
+        let bytes = envelope.get(offset..).and_then(<[u8]>::first_chunk);
+        NodeId::new(bytes.copied().map_or(0, u64::from_le_bytes))
+    })
 }
 
 #[cfg(test)]

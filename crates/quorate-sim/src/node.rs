@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::clock::LocalClock;
 use super::disk::MemoryDisk;
+use super::local_clock::LocalClock;
 use super::node_api::SimulatedNode;
 use bytes::Bytes;
 use quorate::internals::{

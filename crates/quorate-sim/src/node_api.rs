@@ -7,19 +7,40 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::clock::system_time;
-use super::simulation::Simulation;
+use super::local_clock::system_time;
 use quorate::internals::{
-    EnvelopeAddress, ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits, Mailbox,
-    MvccReader, NodeApi, NodeInfo, Replica, Request, SubmitMode, WatchHub, next_unique_number,
+    ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits, Mailbox, MvccReader, NodeApi,
+    NodeInfo, Replica, Request, SubmitMode, WatchHub, next_unique_number,
 };
 use quorate::{ClusterId, Error, Index, NodeId, Result, Term};
+
+/// The simulation as the API of a member uses it. The simulation is in a higher layer.
+pub(super) trait Runtime: Send + Sync {
+    /// Returns the time of a member's own clock, or `None` while the world is locked.
+    fn try_local_now(&self, place: usize) -> Option<Instant>;
+
+    /// Schedules an event loop iteration. Returns false while the world is locked.
+    fn try_wake(&self, place: usize) -> bool;
+
+    /// Returns whether the simulation is running, and the caller is therefore one of its tasks.
+    fn is_running(&self) -> bool;
+
+    /// Polls a task, or processes the next event. Returns false if there is none, after a failure,
+    /// and if the caller is a task.
+    fn step(&self) -> bool;
+
+    /// Runs a job later, as a task.
+    fn defer(&self, job: Box<dyn FnOnce() + Send>);
+
+    /// Records a violation, which stops the simulation.
+    fn fail(&self, message: String);
+}
 
 /// The API of a member, from one start of its process to the end of this process.
 ///
 /// Afterwards, handles get the error that the node is closed, even if the member runs again.
 pub(super) struct SimulatedNode {
-    pub(super) world: Weak<Simulation>,
+    runtime: Weak<dyn Runtime>,
     pub(super) place: usize,
     cluster: ClusterId,
     pub(super) limits: Limits,
@@ -62,16 +83,18 @@ impl Wakeups {
 
 impl SimulatedNode {
     pub(super) fn new(
-        (world, place): (Weak<Simulation>, usize),
-        (address, limits): (EnvelopeAddress, Limits),
+        runtime: Weak<dyn Runtime>,
+        place: usize,
+        cluster: ClusterId,
+        limits: Limits,
         mailbox: Mailbox,
         replica: &Replica,
         wakeups: &Arc<Wakeups>,
     ) -> Self {
         Self {
-            world,
+            runtime,
             place,
-            cluster: address.cluster,
+            cluster,
             limits,
             mailbox,
             reader: replica.reader(),
@@ -96,11 +119,9 @@ impl SimulatedNode {
 
     /// Returns the time of the member's own clock. While the world is locked, this is the time of
     /// the last event loop iteration.
-    fn local_now(&self, shared: &Simulation) -> Instant {
-        match shared.world.try_lock() {
-            Some(world) => world.local_now(self.place),
-            None => Instant::from_nanos(self.turned_at.load(Ordering::Relaxed)),
-        }
+    fn local_now(&self, shared: &dyn Runtime) -> Instant {
+        let last_iteration = || Instant::from_nanos(self.turned_at.load(Ordering::Relaxed));
+        shared.try_local_now(self.place).unwrap_or_else(last_iteration)
     }
 
     pub(super) fn publish(&self, replica: &Replica) {
@@ -134,18 +155,17 @@ impl SimulatedNode {
 
 impl NodeApi for SimulatedNode {
     fn submit(&self, request: Request, then: SubmitMode) -> Result<()> {
-        let Some(shared) = self.world.upgrade().filter(|_| self.ended.get().is_none()) else {
+        let Some(shared) = self.runtime.upgrade().filter(|_| self.ended.get().is_none()) else {
             return Err(self.ending());
         };
         if then == SubmitMode::Blocking && shared.is_running() {
             let text = "a task of a simulation cannot block: await the call instead";
             return Err(Error::invalid(text));
         }
-        let received_at = self.local_now(&shared);
+        let received_at = self.local_now(&*shared);
         self.mailbox.push_request(request, received_at)?;
-        match shared.world.try_lock() {
-            Some(mut world) => world.turn_soon(self.place),
-            None => self.wakeups.push(self.place),
+        if !shared.try_wake(self.place) {
+            self.wakeups.push(self.place);
         }
         Ok(())
     }
@@ -157,20 +177,20 @@ impl NodeApi for SimulatedNode {
     fn process_submitted(&self) {}
 
     fn run_log_io(&self, done: &mut dyn FnMut() -> bool) {
-        let Some(shared) = self.world.upgrade() else { return };
+        let Some(shared) = self.runtime.upgrade() else { return };
         // A blocking call from outside the simulation runs the simulation until it has a response.
         while !done() && shared.step() {}
     }
 
     fn defer(&self, job: Box<dyn FnOnce() + Send>) {
         // Responses are sent while the world is locked, and the job may need to lock it.
-        let Some(shared) = self.world.upgrade() else { return };
-        shared.tasks.spawn(async move { job() });
+        let Some(shared) = self.runtime.upgrade() else { return };
+        shared.defer(job);
     }
 
     fn now(&self) -> Instant {
-        let Some(shared) = self.world.upgrade() else { return Instant::default() };
-        self.local_now(&shared)
+        let Some(shared) = self.runtime.upgrade() else { return Instant::default() };
+        self.local_now(&*shared)
     }
 
     fn system_time(&self, at: Instant) -> std::time::Instant {
@@ -179,10 +199,10 @@ impl NodeApi for SimulatedNode {
 
     fn park(&self, woken: &dyn Fn() -> bool, until: Option<Instant>) -> bool {
         // As in `run_log_io`, a blocking call runs the simulation.
-        let Some(shared) = self.world.upgrade() else { return false };
+        let Some(shared) = self.runtime.upgrade() else { return false };
         if shared.is_running() {
             let why = "a task of a simulation cannot block: await the call instead";
-            shared.world.lock().fail(why.to_owned());
+            shared.fail(why.to_owned());
             return false;
         }
         while !woken() {
@@ -214,9 +234,9 @@ impl NodeApi for SimulatedNode {
     }
 
     fn is_current_within(&self, age: Duration) -> bool {
-        let Some(shared) = self.world.upgrade() else { return false };
+        let Some(shared) = self.runtime.upgrade() else { return false };
         let as_of = self.current_as_of.load(Ordering::Relaxed);
-        let now = self.local_now(&shared);
+        let now = self.local_now(&*shared);
         as_of > 0 && now.since(Instant::from_nanos(as_of)) <= age
     }
 

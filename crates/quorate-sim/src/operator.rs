@@ -85,7 +85,10 @@ impl Operator {
         match self.rng.below(16) {
             0..=2 if list.members.len() < MAX_MEMBERS => self.invite(&list).await,
             0..=4 => self.remove(member, list.leader).await,
-            5 | 6 => self.replace(member.id, self.spare(&list)?).await,
+            5 | 6 => {
+                let (name, address) = self.spare(&list)?;
+                self.replace(member.id, &name, &address).await
+            }
             7 => self.demote(member).await,
             8 => self.promote(&list).await,
             9 => self.set_address(member).await,
@@ -128,9 +131,9 @@ impl Operator {
         self.hand_out(invitation)
     }
 
-    async fn replace(&mut self, old: NodeId, (name, address): (String, String)) -> Option<()> {
+    async fn replace(&mut self, old: NodeId, name: &str, address: &str) -> Option<()> {
         self.begin(&format!("replaces {old} by {name}"));
-        let invitation = self.change(None, |members| members.replace(old, &name, &address)).await?;
+        let invitation = self.change(None, |members| members.replace(old, name, address)).await?;
         self.hand_out(invitation)
     }
 

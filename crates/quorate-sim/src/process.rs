@@ -85,11 +85,18 @@ impl World {
                 Ok(opened) => opened,
                 Err(error) => return self.refused(place, &error),
             };
-        let life = (self.own.clone(), place);
+        let runtime = self.runtime.clone().expect("the builder sets the runtime first");
         let replica = &opened.driver.replica;
-        let identity = (opened.address, opened.limits);
-        let port =
-            Arc::new(SimulatedNode::new(life, identity, opened.mailbox, replica, &self.wakeups));
+        let (cluster, limits) = (opened.address.cluster, opened.limits);
+        let port = Arc::new(SimulatedNode::new(
+            runtime,
+            place,
+            cluster,
+            limits,
+            opened.mailbox,
+            replica,
+            &self.wakeups,
+        ));
         port.publish(&opened.driver.replica);
         if let Some(step) = self.pace.step {
             port.watches.set_read_step(step);

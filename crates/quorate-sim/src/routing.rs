@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::network::Fate;
+use super::network::{Fate, HeldEnvelope, named_ends};
 use super::node::Node;
 use super::stranger::STRANGER_NAME;
 use super::trace::Event;
@@ -13,26 +13,13 @@ use super::world::{Next, World};
 use quorate::NodeId;
 use quorate::internals::{Envelope, Settings, decode_if_rare, is_about_members, nanos};
 
-/// The offsets of the ids of the sender and the receiver in an envelope.
-const ID_OFFSETS: [usize; 2] = [16, 24];
-
-/// Returns the sender and the receiver that an envelope names.
-///
-/// Their machines may run other members when the envelope arrives.
-pub(super) fn named_ends(envelope: &[u8]) -> [NodeId; 2] {
-    ID_OFFSETS.map(|offset| {
-        let bytes = envelope.get(offset..).and_then(<[u8]>::first_chunk);
-        NodeId::new(bytes.copied().map_or(0, u64::from_le_bytes))
-    })
-}
-
 impl World {
     pub(super) fn send(&mut self, from: usize, address: &str, envelope: Bytes) {
         if address == STRANGER_NAME {
             return self.check_disclosure(from, envelope);
         }
         let Some(to) = self.machine_at(address) else { return };
-        self.attack((from, to), &envelope);
+        self.attack(from, to, &envelope);
         if let Some(body) = decode_if_rare(&envelope) {
             self.rare_paths.said(from, to, &body);
         }
@@ -55,7 +42,7 @@ impl World {
             }
             Fate::Held => {
                 self.add(Event::Held { from, to, envelope: envelope.clone() });
-                return self.held.push((from, to, envelope));
+                return self.held.push(HeldEnvelope { from, to, envelope });
             }
         };
         let arrives = first.map(|delay| self.now.saturating_add(nanos(delay)));

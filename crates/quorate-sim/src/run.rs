@@ -397,7 +397,7 @@ fn phase_of_peace(
         for op in [get, put] {
             let limit = bound.saturating_sub(cluster.clock().now().saturating_sub(begun));
             let limit = limit.max(Duration::from_millis(1));
-            let response = ask(cluster, recorder, (&name, &store), op, limit)?;
+            let response = ask(cluster, recorder, &name, &store, op, limit)?;
             if let CallResponse::Failed { error, .. } = response {
                 cluster.fail(format!("{name} fails {bound:?} after the last fault: {error:?}"));
             }
@@ -445,12 +445,13 @@ fn soon_none(
 fn ask(
     cluster: &Cluster,
     recorder: &CallRecorder,
-    (name, store): (&str, &Store),
+    name: &str,
+    store: &Store,
     op: Operation,
     limit: Duration,
 ) -> Result<CallResponse, Failure> {
     let (recorder, name, store) = (recorder.clone(), name.to_owned(), store.clone());
-    cluster.block_on(async move { recorder.call(u32::MAX, (&name, &store), &op, limit).await })
+    cluster.block_on(async move { recorder.call(u32::MAX, &name, &store, &op, limit).await })
 }
 
 fn ticks(span: Duration, tick: Duration) -> u64 {

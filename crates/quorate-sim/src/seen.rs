@@ -1,8 +1,12 @@
 //! The interface between the simulation and its checkers.
 
 use super::node::Node;
-use quorate::internals::{Driver, Instant, LogWrite, Mailbox, Replica};
+use quorate::internals::{ConfState, Driver, Instant, LogWrite, Mailbox, Replica};
+use quorate::members::MemberState;
 use quorate::{Error, NodeId};
+
+/// The result of a check. An error describes the violated guarantee.
+pub(crate) type CheckResult = Result<(), String>;
 
 /// An event of a member. The checkers receive the events in the order in which they happened.
 ///
@@ -49,7 +53,7 @@ pub(crate) trait Checker: Send {
     fn name(&self) -> &'static str;
 
     /// Checks an event. The error contains the guarantee and what happened instead.
-    fn see(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> Result<(), String>;
+    fn see(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckResult;
 
     /// Notes that the disk of this member was damaged deliberately, so its data may be lost.
     fn damaged(&mut self, _node: NodeId) {}
@@ -58,20 +62,33 @@ pub(crate) trait Checker: Send {
     fn replaced(&mut self, _node: NodeId) {}
 
     /// Checks that this member has a reason to halt as removed or with lost data.
-    fn retired(&mut self, _node: NodeId, _error: &Error) -> Result<(), String> {
+    fn retired(&mut self, _node: NodeId, _error: &Error) -> CheckResult {
         Ok(())
     }
 
     /// Checks the state of a member outside of its replica. This happens after some iterations
     /// only.
-    fn host(&mut self, _node: NodeId, _driver: &Driver, _mailbox: &Mailbox) -> Result<(), String> {
+    fn host(&mut self, _node: NodeId, _driver: &Driver, _mailbox: &Mailbox) -> CheckResult {
         Ok(())
     }
 
     /// Checks the final state, after all faults have ended and all events were processed.
     ///
     /// `members` contains the members that are up, in order.
-    fn end(&mut self, _members: &[(NodeId, &Replica)]) -> Result<(), String> {
+    fn end(&mut self, _members: &[(NodeId, &Replica)]) -> CheckResult {
         Ok(())
     }
+}
+
+/// Returns whether a member takes part in the cluster.
+pub(super) fn is_active(replica: &Replica) -> bool {
+    replica.status().state == MemberState::Active
+}
+
+/// Returns whether the members that `counts` selects are a quorum, also of a joint configuration.
+pub(super) fn is_quorum(conf: &ConfState, counts: impl Fn(NodeId) -> bool) -> bool {
+    let is_majority =
+        |voters: &[NodeId]| voters.iter().filter(|id| counts(**id)).count() > voters.len() / 2;
+    is_majority(&conf.voters)
+        && (conf.voters_outgoing.is_empty() || is_majority(&conf.voters_outgoing))
 }

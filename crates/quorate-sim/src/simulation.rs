@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
+use super::node_api::Runtime;
 use super::tasks::Tasks;
 use super::world::World;
+use quorate::internals::Instant;
 
 /// The simulation and its tasks.
 ///
@@ -24,10 +26,6 @@ pub(super) struct Simulation {
 impl Simulation {
     pub(super) fn new(world: World) -> Self {
         Self { world: Mutex::new(world), tasks: Tasks::default(), running: AtomicBool::new(false) }
-    }
-
-    pub(super) fn is_running(&self) -> bool {
-        self.running.load(Ordering::Relaxed)
     }
 
     /// Polls a task, or processes the next event.
@@ -77,6 +75,32 @@ impl Simulation {
             self.world.lock().fail(format!("panic: {}", panic_text(&*panic)));
             false
         })
+    }
+}
+
+impl Runtime for Simulation {
+    fn try_local_now(&self, place: usize) -> Option<Instant> {
+        Some(self.world.try_lock()?.local_now(place))
+    }
+
+    fn try_wake(&self, place: usize) -> bool {
+        self.world.try_lock().map(|mut world| world.turn_soon(place)).is_some()
+    }
+
+    fn is_running(&self) -> bool {
+        self.running.load(Ordering::Relaxed)
+    }
+
+    fn step(&self) -> bool {
+        Self::step(self)
+    }
+
+    fn defer(&self, job: Box<dyn FnOnce() + Send>) {
+        self.tasks.spawn(async move { job() });
+    }
+
+    fn fail(&self, message: String) {
+        self.world.lock().fail(message);
     }
 }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 
+use super::network::named_ends;
 use super::node::Node;
 use super::rng::SimRng;
 use super::world::World;
@@ -115,7 +116,7 @@ fn with_sender(envelope: &Bytes, sender: NodeId) -> Option<Bytes> {
 
 impl World {
     /// Lets the stranger, if there is one, attack the two ends of an envelope.
-    pub(super) fn attack(&mut self, (from, to): (usize, usize), envelope: &Bytes) {
+    pub(super) fn attack(&mut self, from: usize, to: usize, envelope: &Bytes) {
         let Some(mut stranger) = self.stranger.take() else { return };
         if stranger.rng.chance(stranger.rate) {
             // The stranger cannot read a hello, which contains the secrets.
@@ -156,7 +157,7 @@ impl World {
         else {
             return;
         };
-        let [from_id, node] = super::routing::named_ends(&envelope);
+        let [from_id, node] = named_ends(&envelope);
         let opened = Envelope::open(&EnvelopeAddress { node, ..*sender }, from_id, envelope);
         let Ok(mut opened) = opened else { return };
         let body = opened.take_body();

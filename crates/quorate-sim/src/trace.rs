@@ -6,8 +6,8 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::faults::Fault;
+use super::network::named_ends;
 use super::rng::FNV_BASIS;
-use super::routing::named_ends;
 use quorate::internals::{Envelope, EnvelopeAddress};
 
 /// The number of events that are kept.

@@ -103,13 +103,14 @@ impl Notes {
     pub(super) fn begin(
         &self,
         cluster: &Cluster,
-        (node, created): (NodeId, Revision),
+        node: NodeId,
+        created: Revision,
         options: &WatchOptions,
     ) -> WatchedId {
         let mut state = self.state.lock();
         let id = WatchedId(state.watched.len());
         let replay = self.replay.lock();
-        let begun = WatcherCheck::begin(&replay, (node, created), options.clone(), self.max_pinned);
+        let begun = WatcherCheck::begin(&replay, node, created, options.clone(), self.max_pinned);
         drop(replay);
         state.began += 1;
         match begun {
@@ -166,7 +167,7 @@ impl Notes {
             let given = batch.events().iter().map(|event| DeliveredEvent::within(scope, event));
             let given: Vec<DeliveredEvent> = given.collect();
             let paths = watched.rarity(replay, &given, is_fragment);
-            watched.batch(replay, &given, (upto, is_fragment)).map(|()| paths)
+            watched.batch(replay, &given, upto, is_fragment).map(|()| paths)
         });
         paths.into_iter().for_each(|path| cluster.reached(path));
         None
@@ -198,7 +199,8 @@ impl Notes {
         &self,
         cluster: &Cluster,
         options: &WatchOptions,
-        (at, kvs): (Revision, &[KeyValue]),
+        at: Revision,
+        kvs: &[KeyValue],
     ) {
         let replay = self.replay.lock();
         let kvs = kvs.iter().map(|kv| named_in(&options.scope, kv));
@@ -225,11 +227,12 @@ impl Notes {
     pub(super) fn begin_in(
         &self,
         cluster: &Cluster,
-        (node, set): (NodeId, SetId),
+        node: NodeId,
+        set: SetId,
         options: &WatchOptions,
     ) -> WatchedId {
         let created = self.replay.lock().member(node).revision;
-        let id = self.begin(cluster, (node, created), options);
+        let id = self.begin(cluster, node, created, options);
         self.with(cluster, id, |watched, _| {
             watched.set = Some(set);
             Ok(())

@@ -210,7 +210,7 @@ impl Client {
     /// Makes a call and returns its response.
     async fn call(&mut self, name: &str, store: &Store, op: &Operation) -> CallResponse {
         let timeout = self.workload.timeout;
-        let response = self.recorder.call(self.number, (name, store), op, timeout).await;
+        let response = self.recorder.call(self.number, name, store, op, timeout).await;
         self.newest = response.revision().unwrap_or_default().max(self.newest);
         response
     }

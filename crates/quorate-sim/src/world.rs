@@ -8,18 +8,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::control::HeldEnvelope;
 use super::failure::Failure;
 use super::fault_injection::Undo;
 use super::faults::{Fault, Faults};
 use super::machines::{Configure, MAX_MACHINES, running_members};
-use super::network::Network;
+use super::network::{HeldEnvelope, Network};
 use super::node::Node;
-use super::node_api::Wakeups;
+use super::node_api::{Runtime, Wakeups};
 use super::rare_paths::RarePathCounter;
 use super::rng::{Seed, SimRng};
 use super::seen::{Checker, Clocks, MemberEvent};
-use super::simulation::Simulation;
+
 use super::stranger::Stranger;
 use super::trace::{Event, Trace};
 use quorate::internals::{Instant, LogWrite, MAX_CHANGES, ReadStep, nanos};
@@ -133,8 +132,8 @@ pub(super) struct World {
     failure: Option<Failure>,
     /// The command that repeats the run, for the report of a failure.
     pub(super) replay: Option<String>,
-    /// The owner of this value. The ports of the members use it to reach the simulation.
-    pub(super) own: Weak<Simulation>,
+    /// The owner of this value, through which handles run the simulation. The builder sets it.
+    pub(super) runtime: Option<Weak<dyn Runtime>>,
     /// Members that received a request while an event was processed.
     pub(super) wakeups: Arc<Wakeups>,
 }
@@ -166,7 +165,7 @@ impl World {
             checkers: Vec::new(),
             failure: None,
             replay: None,
-            own: Weak::new(),
+            runtime: None,
             wakeups: Arc::default(),
             nodes: Vec::new(),
             configure,
@@ -336,9 +335,8 @@ impl World {
 
     /// Drops the envelopes that are on their way from one machine to another.
     #[cfg(test)]
-    pub(super) fn drop_envelopes(&mut self, link: (usize, usize)) {
-        let is_on_link =
-            |next: &Next| matches!(*next, Next::Arrive { from, to, .. } if (from, to) == link);
+    pub(super) fn drop_envelopes(&mut self, sender: usize, receiver: usize) {
+        let is_on_link = |next: &Next| matches!(*next, Next::Arrive { from, to, .. } if (from, to) == (sender, receiver));
         self.queue.retain(|Reverse(planned)| !is_on_link(&planned.next));
     }
 

@@ -7,6 +7,7 @@
     reason = "a test may panic, and starts a process whose output it reads"
 )]
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::process::Command;
@@ -107,5 +108,32 @@ fn a_run_is_the_same_in_another_process() {
 fn print_traces() {
     if std::env::var_os("ELSEWHERE").is_some() {
         print!("\n{}", traces());
+    }
+}
+
+/// Other checkers require this of every history: a process has one pending call at a time, and does
+/// not continue after an unknown outcome.
+#[test]
+fn a_process_has_one_pending_call() {
+    for seed in 0..5 {
+        let report = Run::new(Seed::new(seed)).calls(300).history().run().unwrap();
+        let (mut pending, mut last) = (BTreeMap::new(), 0_u64);
+        for (index, line) in report.history.lines().enumerate() {
+            let field = |name: &str| {
+                let rest = line.split_once(name).unwrap().1;
+                rest.split([',', ' ', '}']).next().unwrap().to_owned()
+            };
+            assert_eq!(field(":index "), index.to_string());
+            let time = field(":time ").parse().unwrap();
+            assert!(last <= time, "seed {seed}: {line}");
+            last = time;
+            let (process, kind) = (field(":process "), field(":type :"));
+            let before = match kind.as_str() {
+                "invoke" => pending.insert(process, ()).is_none(),
+                "info" => pending.contains_key(&process),
+                _ => pending.remove(&process).is_some(),
+            };
+            assert!(before, "seed {seed}: {line}");
+        }
     }
 }

@@ -36,7 +36,7 @@ pub fn envelope(data: &[u8]) {
     }
     // Decode the body again with a valid header, because random headers are almost never valid.
     let Some(body) = data.get(HEADER_BYTES..) else { return };
-    let mended = frame(data[1], &address(from), (me.node, me.incarnation), body);
+    let mended = frame(data[1], &address(from), me.node, me.incarnation, body);
     opened(&Envelope::open(&me, from, mended).unwrap(), data[1], body);
     follow(data[1], Input::new(&data[SENDER..]).byte(), body);
 }
@@ -76,7 +76,7 @@ fn follow(kind: u8, sender: u8, body: &[u8]) {
     let from = EnvelopeAddress { incarnation, ..from };
     let mut term = Term::default();
     for _ in 0..2 {
-        let envelope = frame(kind, &from, (me.node, me.incarnation), body);
+        let envelope = frame(kind, &from, me.node, me.incarnation, body);
         members.deliver(from.node, 0, envelope);
         members.sync(0);
         if let Some(why) = members.halt_reason(0) {
@@ -122,7 +122,7 @@ mod tests {
         assert!((1..=7).all(is_caused), "the cases no longer cause writes, reads and snapshots");
         let (from, to) = (address(VOTERS[1]), address(VOTERS[0]));
         for ((kind, first), body) in kinds {
-            let envelope = frame(kind, &from, (to.node, to.incarnation), &body);
+            let envelope = frame(kind, &from, to.node, to.incarnation, &body);
             let path = folder("envelope").join(format!("{kind}-{first}"));
             if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
                 std::fs::write(&path, &envelope).unwrap();

@@ -43,7 +43,8 @@ pub(super) fn genesis() -> Genesis {
 pub(super) fn frame(
     kind: u8,
     from: &EnvelopeAddress,
-    (to, to_incarnation): (NodeId, Incarnation),
+    to: NodeId,
+    to_incarnation: Incarnation,
     body: &[u8],
 ) -> Bytes {
     let mut covered = BytesMut::new();

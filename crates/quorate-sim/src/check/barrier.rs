@@ -14,8 +14,12 @@ use bytes::Bytes;
 use super::model::{Change, Model};
 use quorate::Revision;
 
-/// One opening of a double barrier: the name of the barrier and the revision of the opening.
-pub type Round = (Bytes, Revision);
+/// One opening of a double barrier.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Round {
+    pub name: Bytes,
+    pub opened_at: Revision,
+}
 
 /// The clients that have entered double barriers.
 #[derive(Debug, Default)]
@@ -38,7 +42,8 @@ impl Rounds {
     pub fn entered(
         &mut self,
         model: &Model,
-        (name, count): (&Bytes, usize),
+        name: &Bytes,
+        count: usize,
         since: Revision,
     ) -> Result<Round, String> {
         let Some((_, gone)) = places(model, name).find(|(made, _)| made.at.0 == since) else {
@@ -57,7 +62,7 @@ impl Rounds {
         if present < count {
             return Err(format!("REC-38: {name:?} opened at {round} with {present} of {count}"));
         }
-        let id = (name.clone(), round);
+        let id = Round { name: name.clone(), opened_at: round };
         let entered = self.entered.entry(id.clone()).or_default();
         entered.insert(since);
         if entered.len() > count {
@@ -68,8 +73,8 @@ impl Rounds {
 }
 
 /// Returns a participant of this round that has not left, as the revision at which it entered.
-pub fn still_in(model: &Model, (name, round): &Round) -> Option<Revision> {
-    let mut all = places(model, name).filter(|(made, _)| made.at.0 < *round);
+pub fn still_in(model: &Model, round: &Round) -> Option<Revision> {
+    let mut all = places(model, &round.name).filter(|(made, _)| made.at.0 < round.opened_at);
     all.find(|(_, gone)| gone.is_none()).map(|(made, _)| made.at.0)
 }
 

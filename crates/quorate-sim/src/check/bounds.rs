@@ -21,11 +21,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::seen::{Checker, Clocks, MemberEvent};
+use crate::seen::{CheckResult, Checker, Clocks, MemberEvent};
 use quorate::internals::{BoundedSize, Driver, Mailbox, Replica, RetainedLog};
 use quorate::{Index, NodeId};
-
-type Verdict = Result<(), String>;
 
 /// A member is checked after one of this many event-loop iterations.
 const ONE_IN: u32 = 16;
@@ -52,7 +50,7 @@ struct Member {
 }
 
 impl BoundsChecker {
-    fn turned(&mut self, node: NodeId, replica: &Replica) -> Verdict {
+    fn turned(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let member = self.members.entry(node).or_default();
         let retained = replica.retained_log();
         member.sent |= retained.outgoing_transfers > 0;
@@ -69,7 +67,7 @@ impl BoundsChecker {
 }
 
 impl Member {
-    fn retains(&mut self, node: NodeId, retained: &RetainedLog) -> Verdict {
+    fn retains(&mut self, node: NodeId, retained: &RetainedLog) -> CheckResult {
         let RetainedLog {
             base,
             snapshot_index,
@@ -102,7 +100,7 @@ impl Member {
     }
 }
 
-fn within(node: NodeId, sizes: &[BoundedSize]) -> Verdict {
+fn within(node: NodeId, sizes: &[BoundedSize]) -> CheckResult {
     let over = sizes.iter().find(|size| size.value > size.limit);
     over.map_or(Ok(()), |BoundedSize { name, value, limit }| {
         Err(format!("member {node} exceeds a limit: {value} {name} (limit {limit})"))
@@ -114,7 +112,7 @@ impl Checker for BoundsChecker {
         "bounds"
     }
 
-    fn see(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> Verdict {
+    fn see(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckResult {
         match event {
             MemberEvent::Opened { node, .. } => {
                 self.members.remove(node);
@@ -125,13 +123,13 @@ impl Checker for BoundsChecker {
         }
     }
 
-    fn host(&mut self, node: NodeId, driver: &Driver, mailbox: &Mailbox) -> Verdict {
+    fn host(&mut self, node: NodeId, driver: &Driver, mailbox: &Mailbox) -> CheckResult {
         self.sizes.clear();
         driver.sizes(mailbox, &mut self.sizes);
         within(node, &self.sizes)
     }
 
-    fn end(&mut self, members: &[(NodeId, &Replica)]) -> Verdict {
+    fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckResult {
         for (node, replica) in members {
             self.members.entry(*node).or_default().wait = 0;
             self.turned(*node, replica)?;

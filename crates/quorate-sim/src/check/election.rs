@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::model::Model;
+use crate::seen::CheckResult;
 use quorate::Revision;
 
 /// The fencing token of the leader and the value that it proclaims, or `None` without a leader.
@@ -49,7 +50,7 @@ impl Observations {
     }
 
     /// Checks that the returned states are those of the event log.
-    pub fn check(&self, model: &Model) -> Result<(), String> {
+    pub fn check(&self, model: &Model) -> CheckResult {
         let all = changes(model, &self.directory);
         let mut from = all.partition_point(|(at, _)| *at <= self.since).saturating_sub(1);
         for stretch in self.all.split(Option::is_none) {

@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::model::{Change, Model};
+use crate::seen::CheckResult;
 use quorate::Revision;
 
 /// The name of a wait queue. The keys of its entries begin with the name and "/".
@@ -108,11 +109,13 @@ impl WaitQueues {
     pub fn acquired(
         &mut self,
         model: &Model,
-        (name, mode, key): (&QueueName, HoldMode, &[u8]),
+        name: &QueueName,
+        mode: HoldMode,
+        key: &[u8],
         token: Revision,
         is_excused: bool,
-    ) -> Result<(), String> {
-        check_turn(model, (name, mode, key), token)?;
+    ) -> CheckResult {
+        check_turn(model, name, mode, key, token)?;
         let acquired = self.acquired.entry(name.clone()).or_default();
         let mut later = acquired.range(token..);
         let wrong = later.find(|(other, with)| {
@@ -129,20 +132,21 @@ impl WaitQueues {
     /// have existed at `since`, the newest revision at the time of the request.
     pub fn resumed(
         model: &Model,
-        (name, key): (&QueueName, &[u8]),
+        name: &QueueName,
+        key: &[u8],
         token: Revision,
         since: Revision,
-    ) -> Result<(), String> {
+    ) -> CheckResult {
         let mut own = entries(model, name).filter(|(made, _)| made.at.0 == token);
         if own.any(|(_, gone)| gone.is_some_and(|gone| gone <= since)) {
             return Err(format!("REC-24: {token} of {name:?} was deleted before it was resumed"));
         }
-        let checked = check_turn(model, (name, HoldMode::Exclusive, key), token);
+        let checked = check_turn(model, name, HoldMode::Exclusive, key, token);
         checked.map_err(|what| format!("REC-24: {what}"))
     }
 
     /// Records that a guard is about to write this value to the fenced key of its wait queue.
-    pub fn writes(&mut self, (name, mode): (&QueueName, HoldMode), token: Revision, value: Bytes) {
+    pub fn writes(&mut self, name: &QueueName, mode: HoldMode, token: Revision, value: Bytes) {
         self.writes.insert(value, Write { name: name.clone(), mode, token, written: None });
     }
 
@@ -154,7 +158,7 @@ impl WaitQueues {
     }
 
     /// Checks all guarded writes at the end of the run.
-    pub fn check_end(&self, model: &Model) -> Result<(), String> {
+    pub fn check_end(&self, model: &Model) -> CheckResult {
         let mut seen: BTreeMap<&[u8], Revision> = BTreeMap::new();
         let mut newest: BTreeMap<&QueueName, Vec<(Revision, HoldMode)>> = BTreeMap::new();
         for change in model.between(Revision::new(0)..=model.revision()) {
@@ -204,9 +208,11 @@ fn entries<'a>(
 /// entries that conflict with it.
 fn check_turn(
     model: &Model,
-    (name, mode, key): (&QueueName, HoldMode, &[u8]),
+    name: &QueueName,
+    mode: HoldMode,
+    key: &[u8],
     token: Revision,
-) -> Result<(), String> {
+) -> CheckResult {
     let (mut own, mut before) = (None, Vec::new());
     for (made, gone) in entries(model, name) {
         if made.at.0 == token && made.key == key {

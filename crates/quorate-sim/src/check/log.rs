@@ -42,11 +42,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::ballot::Ballot;
 use super::row::{Known, Line};
-use crate::seen::{Checker, Clocks, MemberEvent};
+use crate::seen::{CheckResult, Checker, Clocks, MemberEvent};
 use quorate::internals::{ConfState, LogWrite, RaftRole, Replica, ReplicaView};
 use quorate::{Incarnation, Index, NodeId, Term};
-
-type Verdict = Result<(), String>;
 
 /// Checks logs, terms, votes and disks. See the module documentation.
 #[derive(Debug, Default)]
@@ -75,7 +73,7 @@ struct Committed {
 
 impl Committed {
     /// Records that member `node`, which is in term `now`, reports `entry` as committed.
-    fn hear(&mut self, node: NodeId, now: Term, entry: (Index, Term)) -> Verdict {
+    fn hear(&mut self, node: NodeId, now: Term, entry: (Index, Term)) -> CheckResult {
         let (index, term) = entry;
         match self.line.term(index) {
             Some(known) if known == term => Ok(()),
@@ -138,7 +136,7 @@ struct Disk {
 }
 
 impl LogChecker {
-    fn opened(&mut self, node: NodeId, replica: &Replica) -> Verdict {
+    fn opened(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let (id, mut look) = (replica.address().node, replica.inspect());
         if replica.is_founding() {
             // The only founder commits its first entry while it opens, and appends it next.
@@ -149,7 +147,7 @@ impl LogChecker {
         let damaged = before.is_some_and(|member| member.disk.damaged);
         let (base, mut installed) = (look.log.base, look.log.base.0);
         if let Some(Member { incarnation, disk, .. }) = before {
-            self.recalls((*incarnation, disk), look).map_err(|what| {
+            self.recalls(*incarnation, disk, look).map_err(|what| {
                 let why = if damaged { " (with a disk that was damaged on purpose)" } else { "" };
                 format!("member {node}{why} opens without what was synced: {what}")
             })?;
@@ -193,7 +191,7 @@ impl LogChecker {
     }
 
     /// Checks an iteration with the configuration that consensus uses, which may be unapplied.
-    fn check_iteration(&mut self, node: NodeId, replica: &Replica) -> Verdict {
+    fn check_iteration(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let (id, look) = (replica.address().node, replica.inspect());
         if let Some(member) = self.members.get_mut(&node).filter(|member| member.id != id) {
             // The node has rejoined. It keeps its term and its state, but begins with an empty log.
@@ -207,9 +205,10 @@ impl LogChecker {
     /// Checks that a member that opens has recovered everything that was synced.
     fn recalls(
         &self,
-        (incarnation, disk): (Incarnation, &Disk),
+        incarnation: Incarnation,
+        disk: &Disk,
         look: &ReplicaView<'_>,
-    ) -> Verdict {
+    ) -> CheckResult {
         if incarnation != look.incarnation {
             let (was, is) = (incarnation, look.incarnation);
             return Err(format!("its directory was replaced: incarnation {was} is now {is}"));
@@ -239,7 +238,7 @@ impl LogChecker {
         same_entries(disk, look, begin.0.max(base.0))
     }
 
-    fn turned(&mut self, node: NodeId, look: &ReplicaView<'_>) -> Verdict {
+    fn turned(&mut self, node: NodeId, look: &ReplicaView<'_>) -> CheckResult {
         self.begun = true;
         let Some(member) = self.members.get_mut(&node) else {
             return Err(format!("member {node} made a decision, but has never opened"));
@@ -284,7 +283,7 @@ impl LogChecker {
     }
 
     /// Records the entries from `new` on.
-    fn enter(&mut self, node: NodeId, look: &ReplicaView<'_>, new: Index) -> Verdict {
+    fn enter(&mut self, node: NodeId, look: &ReplicaView<'_>, new: Index) -> CheckResult {
         let Some(member) = self.members.get_mut(&node) else { return Ok(()) };
         if member.log.base() != look.log.base {
             member.log.begin_behind(look.log.base);
@@ -304,7 +303,7 @@ impl LogChecker {
     }
 
     /// Records the committed entries from `since` on, except those that only the snapshot contains.
-    fn hear_commits(&mut self, node: NodeId, look: &ReplicaView<'_>, since: Index) -> Verdict {
+    fn hear_commits(&mut self, node: NodeId, look: &ReplicaView<'_>, since: Index) -> CheckResult {
         let mut index = since.max(look.log.base.0);
         while index <= look.log.commit {
             let Some(term) = look.term(index) else {
@@ -318,7 +317,7 @@ impl LogChecker {
         Ok(())
     }
 
-    fn elected(&mut self, node: NodeId, look: &ReplicaView<'_>) -> Verdict {
+    fn elected(&mut self, node: NodeId, look: &ReplicaView<'_>) -> CheckResult {
         let term = look.log.term;
         let first = *self.leaders.entry(term).or_insert(node);
         if first != node {
@@ -344,7 +343,7 @@ impl LogChecker {
         Ok(())
     }
 
-    fn durable(&mut self, node: NodeId, batch: &[LogWrite]) -> Verdict {
+    fn durable(&mut self, node: NodeId, batch: &[LogWrite]) -> CheckResult {
         let Some(Member { disk, .. }) = self.members.get_mut(&node) else {
             return Err(format!("member {node} wrote to its disk, but has never opened"));
         };
@@ -400,7 +399,7 @@ impl LogChecker {
 impl Member {
     /// Checks that the member applies only what is committed and on its own disk, and that neither
     /// index decreases.
-    fn check_indexes(&self, node: NodeId, look: &ReplicaView<'_>) -> Verdict {
+    fn check_indexes(&self, node: NodeId, look: &ReplicaView<'_>) -> CheckResult {
         let (commit, (applied, term)) = (look.log.commit, look.applied);
         if commit < self.commit || applied < self.applied {
             return Err(format!(
@@ -454,7 +453,7 @@ fn new_entries(node: NodeId, member: &Member, look: &ReplicaView<'_>) -> Result<
 }
 
 /// Checks that the synced entries from `index` on are present.
-fn same_entries(disk: &Disk, look: &ReplicaView<'_>, mut index: Index) -> Verdict {
+fn same_entries(disk: &Disk, look: &ReplicaView<'_>, mut index: Index) -> CheckResult {
     let end = disk.log.last().0;
     while index <= end {
         let Some(is) = look.term(index) else {
@@ -478,7 +477,7 @@ impl Checker for LogChecker {
         "logs"
     }
 
-    fn see(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> Verdict {
+    fn see(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckResult {
         match event {
             MemberEvent::Opened { node, replica } => self.opened(*node, replica),
             MemberEvent::Durable { node, batch } => self.durable(*node, batch),

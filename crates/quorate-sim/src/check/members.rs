@@ -23,16 +23,13 @@ mod changes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::machines::is_active;
-use crate::seen::{Checker, Clocks, MemberEvent};
+use crate::seen::{CheckResult, Checker, Clocks, MemberEvent, is_active};
 use quorate::internals::{
     ClusterView, Command, ConfState, Entry, EntryKind, LogWrite, Membership, Replica,
     decode_command,
 };
 use quorate::members::MemberState;
 use quorate::{Error, Incarnation, Index, NodeId, Term};
-
-type Verdict = Result<(), String>;
 
 /// Checks the lists of members and their changes. See the module documentation.
 #[derive(Debug, Default)]
@@ -69,7 +66,7 @@ struct ObservedNode {
 }
 
 impl MembersChecker {
-    fn observe(&mut self, node: NodeId, replica: &Replica) -> Verdict {
+    fn observe(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         self.advance(replica)?;
         let (id, members) = (replica.address().node, replica.machine().members());
         let observed = self.machines.entry(node).or_default();
@@ -93,7 +90,7 @@ impl MembersChecker {
     }
 
     /// Follows the entries that a member is the first to commit or to apply.
-    fn advance(&mut self, replica: &Replica) -> Verdict {
+    fn advance(&mut self, replica: &Replica) -> CheckResult {
         let (look, members) = (replica.inspect(), replica.machine().members());
         let new = look.log.entries.iter_from(self.committed.next().get());
         for entry in new.take_while(|entry| entry.index <= look.log.commit) {
@@ -121,7 +118,7 @@ impl MembersChecker {
     }
 
     /// Checks the list of a member that has opened, installed a snapshot or applied a change.
-    fn check_list(&mut self, replica: &Replica) -> Verdict {
+    fn check_list(&mut self, replica: &Replica) -> CheckResult {
         let machine = replica.machine();
         let (members, conf, applied) = (machine.members(), machine.conf(), machine.applied().0);
         for (&id, _) in self.removed.iter().filter(|(_, at)| **at <= applied) {
@@ -151,7 +148,7 @@ impl MembersChecker {
         Ok(())
     }
 
-    fn check_addresses(&self, members: &Membership) -> Verdict {
+    fn check_addresses(&self, members: &Membership) -> CheckResult {
         for member in members.iter() {
             let (id, address) = (member.id, &member.address);
             let shares = |other: &&quorate::internals::Member| {
@@ -177,7 +174,7 @@ impl MembersChecker {
         Ok(())
     }
 
-    fn check_founders(&self, members: &Membership) -> Verdict {
+    fn check_founders(&self, members: &Membership) -> CheckResult {
         for founder in self.members.iter() {
             let bound = members.get(founder.id).and_then(|member| member.incarnation);
             let owner = bound.and_then(|it| self.directories.get(&it)).map(|(id, _)| *id);
@@ -190,7 +187,7 @@ impl MembersChecker {
     }
 
     /// Checks that a founder names all founders that have never run.
-    fn check_waiting(&self, replica: &Replica) -> Verdict {
+    fn check_waiting(&self, replica: &Replica) -> CheckResult {
         let MemberState::Founding { waiting_for } = replica.status().state else { return Ok(()) };
         let has_run = |id| self.directories.values().any(|(owner, _)| *owner == id);
         let mut absent = replica.machine().members().iter().filter(|it| !has_run(it.id));
@@ -242,7 +239,7 @@ impl Checker for MembersChecker {
         "members"
     }
 
-    fn see(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> Verdict {
+    fn see(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckResult {
         match *event {
             MemberEvent::Opened { node, replica } => {
                 self.machines.entry(node).or_default().checked = None;
@@ -273,7 +270,7 @@ impl Checker for MembersChecker {
         }
     }
 
-    fn retired(&mut self, node: NodeId, error: &Error) -> Verdict {
+    fn retired(&mut self, node: NodeId, error: &Error) -> CheckResult {
         let ObservedNode { id, has_new_disk, .. } = *self.machines.entry(node).or_default();
         if error.is_removed() && !self.removed.contains_key(&id) {
             return Err(format!("invariant 7: member {id} is not removed, but halts: {error}"));
@@ -284,7 +281,7 @@ impl Checker for MembersChecker {
         Ok(())
     }
 
-    fn end(&mut self, _: &[(NodeId, &Replica)]) -> Verdict {
+    fn end(&mut self, _: &[(NodeId, &Replica)]) -> CheckResult {
         if self.conf.voters_outgoing.is_empty() && self.members.pending().is_none() {
             return Ok(());
         }

@@ -31,6 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::model::{Change, Model};
+use crate::seen::CheckResult;
 use quorate::Revision;
 
 /// If a queue changes more often than this during a request, the consumer may have met so many
@@ -130,7 +131,7 @@ impl Queues {
     }
 
     /// Checks an item that a consumer dequeued. The consumer read the queue at `since` or later.
-    pub fn taken(&mut self, model: &Model, item: &Item, since: Revision) -> Result<(), String> {
+    pub fn taken(&mut self, model: &Model, item: &Item, since: Revision) -> CheckResult {
         let life = of(model, item, Revision::new(u64::MAX))?;
         let Some(at) = life.gone else {
             return Err(format!("REC-40: {item:?} was taken, but still exists"));
@@ -143,17 +144,12 @@ impl Queues {
         }
         // The consumer may have adopted an earlier request of its member.
         let since = since.min(Revision::new(at.get() - 1));
-        was_first(model, &life, (item, at), since)
+        was_first(model, &life, item, at, since)
     }
 
     /// Checks an item that a consumer claimed at revision `token`. The consumer read the queue at
     /// `since` or later.
-    pub fn claimed(
-        model: &Model,
-        item: &Item,
-        token: Revision,
-        since: Revision,
-    ) -> Result<(), String> {
+    pub fn claimed(model: &Model, item: &Item, token: Revision, since: Revision) -> CheckResult {
         let life = of(model, item, token)?;
         let key = claim_key(&item.queue, &life.made.key);
         if model.find(&key, token).is_none_or(|change| change.kv.is_none()) {
@@ -162,7 +158,7 @@ impl Queues {
         if !life.is_before(token) {
             return Err(format!("REC-40: {item:?} was claimed at {token}, but did not exist"));
         }
-        was_first(model, &life, (item, token), since)
+        was_first(model, &life, item, token, since)
     }
 
     /// Returns whether the item was already claimed before revision `token`.
@@ -192,7 +188,7 @@ impl Queues {
 
     /// Checks all items and acknowledgements at the end of the run. `is_emptied` is set if
     /// consumers have emptied all queues, which is impossible without a quorum.
-    pub fn check_end(&self, model: &Model, is_emptied: bool) -> Result<(), String> {
+    pub fn check_end(&self, model: &Model, is_emptied: bool) -> CheckResult {
         let queues: BTreeSet<&Queue> = self.puts.values().map(|put| &put.queue).collect();
         let mut seen: BTreeMap<&Bytes, Revision> = BTreeMap::new();
         for queue in queues {
@@ -245,7 +241,7 @@ impl Ack {
     /// Checks that the acknowledgement was applied while its claim existed, together with its
     /// write, or not at all. An item that is `leased` may already be deleted then, and the
     /// acknowledgement succeeds nevertheless.
-    fn check_end(&self, model: &Model, done: &Bytes, leased: bool) -> Result<(), String> {
+    fn check_end(&self, model: &Model, done: &Bytes, leased: bool) -> CheckResult {
         let (Self { item, token, told }, key) = (self, done_key(&self.item.queue));
         let is_own = |change: &&Change| change.kv.as_ref().is_some_and(|kv| kv.value == done);
         let mut written = model.changes_of(&key).filter(is_own).map(|change| change.at.0);
@@ -322,9 +318,10 @@ fn of<'a>(model: &'a Model, item: &Item, at: Revision) -> Result<Life<'a>, Strin
 fn was_first(
     model: &Model,
     life: &Life<'_>,
-    (item, at): (&Item, Revision),
+    item: &Item,
+    at: Revision,
     since: Revision,
-) -> Result<(), String> {
+) -> CheckResult {
     // The consumer saw the item, so it read the queue after the item was enqueued.
     let seen = since.max(item.revision);
     let is_free = |other: &Life<'_>| {

@@ -25,11 +25,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-pub use self::calls::CallStart;
-use self::calls::{AppliedWrite, Horizon};
+use self::calls::AppliedWrite;
 use super::model::{Change, Model};
-use crate::history::{CallError, CallResponse, Operation};
-use crate::seen::{Checker, Clocks, MemberEvent};
+use crate::history::{CallError, CallResponse, Horizon, Operation};
+use crate::seen::{CheckResult, Checker, Clocks, MemberEvent};
 use quorate::internals::{
     BootId, Command, CommandResponse, ConfState, Entry, EntryKind, OpCommand, Origin, Replica,
     StateMachine, decode_command,
@@ -95,7 +94,7 @@ impl Replay {
     }
 
     /// Replays the entries that a member is the first to apply, and records its state.
-    fn observe(&mut self, node: NodeId, replica: &Replica, opens: bool) -> Result<(), String> {
+    fn observe(&mut self, node: NodeId, replica: &Replica, opens: bool) -> CheckResult {
         let view = replica.inspect();
         self.machines.insert(replica.address().node, node);
         if self.machine.is_none() {
@@ -138,7 +137,7 @@ impl Replay {
     }
 
     /// Begins with the state of the first member. It is empty, except in a restored cluster.
-    fn begin(&mut self, replica: &Replica) -> Result<(), String> {
+    fn begin(&mut self, replica: &Replica) -> CheckResult {
         let snapshot = replica.machine().snapshot();
         let restored = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata());
         let mut machine = restored.map_err(|error| error.to_string())?;
@@ -152,7 +151,7 @@ impl Replay {
         self.machine.as_ref().map(|machine| machine.applied().0)
     }
 
-    fn apply(&mut self, entry: &Entry, conf: &ConfState) -> Result<(), String> {
+    fn apply(&mut self, entry: &Entry, conf: &ConfState) -> CheckResult {
         let Some(machine) = &mut self.machine else { return Ok(()) };
         if entry.kind == EntryKind::ConfChange {
             let changed = machine.apply_conf(entry, conf.clone());
@@ -177,7 +176,7 @@ impl Replay {
         let origin = applied.origin.unwrap_or(origin);
         if may_apply {
             let index = entry.index;
-            self.execute((index, &origin), command, (&applied.response, revision))
+            self.execute(index, &origin, command, &applied.response, revision)
                 .map_err(|what| format!("entry {index}: {what}"))?;
         }
         if revision != self.model.revision() {
@@ -205,10 +204,12 @@ impl Replay {
     /// Executes a command on the model, and compares the response with that of the state machine.
     fn execute(
         &mut self,
-        (index, origin): (Index, &Origin),
+        index: Index,
+        origin: &Origin,
         command: Option<Command>,
-        (response, revision): (&CommandResponse, Revision),
-    ) -> Result<(), String> {
+        response: &CommandResponse,
+        revision: Revision,
+    ) -> CheckResult {
         let whole_store = Bytes::new();
         match response {
             CommandResponse::Postponed | CommandResponse::Superseded => return Ok(()),
@@ -267,7 +268,7 @@ impl Replay {
 
     /// Compares the final state of a member with the model. All members have the same state, which
     /// `state.rs` checks.
-    fn check_end(&self, replica: &Replica) -> Result<(), String> {
+    fn check_end(&self, replica: &Replica) -> CheckResult {
         let snapshot = replica.machine().snapshot();
         let (stored, kept) = (snapshot.records().map(Change::from), self.model.kept());
         let mut pairs =
@@ -295,7 +296,7 @@ impl Checker for ReplayChecker {
         "replay"
     }
 
-    fn see(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> Result<(), String> {
+    fn see(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckResult {
         let mut replay = self.0.lock();
         match event {
             MemberEvent::Opened { node, replica } => replay.observe(*node, replica, true),
@@ -309,7 +310,7 @@ impl Checker for ReplayChecker {
         }
     }
 
-    fn end(&mut self, members: &[(NodeId, &Replica)]) -> Result<(), String> {
+    fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckResult {
         members.first().map_or(Ok(()), |(_, replica)| self.0.lock().check_end(replica))
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
+use crate::seen::CheckResult;
 use quorate::internals::{Entry, EntryKind, ReplicaView, checksum};
 use quorate::{Index, NodeId, Term};
 
@@ -147,7 +148,7 @@ impl Known {
         owner: NodeId,
         before: Option<Term>,
         entry: &Entry,
-    ) -> Result<(), String> {
+    ) -> CheckResult {
         let content = Content::of(entry);
         let new = Copied { before, content, owner };
         let old = self.0.entry((entry.index, entry.term)).or_insert(new);

@@ -11,11 +11,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::seen::{Checker, Clocks, MemberEvent};
+use crate::seen::{CheckResult, Checker, Clocks, MemberEvent};
 use quorate::internals::{Replica, StateMachine};
 use quorate::{Index, NodeId, Revision, Term};
-
-type Verdict = Result<(), String>;
 
 /// The whole state is compared at one in this many indexes.
 const ONE_IN: u64 = 32;
@@ -63,7 +61,7 @@ impl StateChecker {
     /// Compares a member with the first one that stopped at the same index.
     ///
     /// `hash` computes the hash of the whole state. It is called only at the selected indexes.
-    fn stop(&mut self, node: NodeId, at: Cheap, hash: impl FnOnce() -> u32) -> Verdict {
+    fn stop(&mut self, node: NodeId, at: Cheap, hash: impl FnOnce() -> u32) -> CheckResult {
         let index = at.applied.0;
         if self.last.insert(node, index) == Some(index) {
             return Ok(());
@@ -82,7 +80,7 @@ impl StateChecker {
     }
 
     /// Compares all members after they have converged.
-    fn at_rest(members: &[(NodeId, Stop)]) -> Verdict {
+    fn at_rest(members: &[(NodeId, Stop)]) -> CheckResult {
         let Some(((one, first), others)) = members.split_first() else { return Ok(()) };
         for (other, stop) in others {
             if (first.at, first.hash) != (stop.at, stop.hash) {
@@ -111,7 +109,7 @@ impl Checker for StateChecker {
         "state"
     }
 
-    fn see(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> Verdict {
+    fn see(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckResult {
         let (node, replica) = match event {
             MemberEvent::Opened { node, replica } => {
                 // The member may restart at the same index, with the state from its disk. Compare
@@ -126,7 +124,7 @@ impl Checker for StateChecker {
         self.stop(node, Cheap::of(machine), || machine.hash())
     }
 
-    fn end(&mut self, members: &[(NodeId, &Replica)]) -> Verdict {
+    fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckResult {
         let stops: Vec<(NodeId, Stop)> = members
             .iter()
             .map(|(node, replica)| {

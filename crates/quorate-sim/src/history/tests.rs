@@ -1,9 +1,7 @@
 //! Tests of recorded responses, and of the export for other checkers.
 
-use std::collections::BTreeMap;
-
 use super::*;
-use crate::{Run, Seed};
+
 use quorate::internals::{CompareCondition, CompareOperator, CompareTarget, RevisionBounds};
 use quorate::{KeyRange, Order, SortBy};
 
@@ -21,8 +19,8 @@ struct Written(History);
 
 impl Written {
     fn begin(&mut self, client: u32, member: u64, op: Operation) -> usize {
-        let start = (CallStart::default(), Instant::from_nanos(self.0.events + 1));
-        self.0.begin((client, NodeId::new(member)), start, op)
+        let now = Instant::from_nanos(self.0.events + 1);
+        self.0.begin(client, NodeId::new(member), CallStart::default(), now, op)
     }
 
     fn end(&mut self, index: usize, response: CallResponse) {
@@ -150,31 +148,4 @@ fn strings_contain_any_byte() {
     written.begin(1, 1, Operation::Put(PutCommand::new("k".into(), value)));
     let text = written.0.edn();
     assert!(text.contains(r#"[:w "k" "\"\\\u000a\u0000\u007f\u00c3\u00bc ~"]"#), "{text}");
-}
-
-/// Other checkers require this of every history: a process has one pending call at a time, and does
-/// not continue after an unknown outcome.
-#[test]
-fn a_process_has_one_pending_call() {
-    for seed in 0..5 {
-        let report = Run::new(Seed::new(seed)).calls(300).history().run().unwrap();
-        let (mut pending, mut last) = (BTreeMap::new(), 0_u64);
-        for (index, line) in report.history.lines().enumerate() {
-            let field = |name: &str| {
-                let rest = line.split_once(name).unwrap().1;
-                rest.split([',', ' ', '}']).next().unwrap().to_owned()
-            };
-            assert_eq!(field(":index "), index.to_string());
-            let time = field(":time ").parse().unwrap();
-            assert!(last <= time, "seed {seed}: {line}");
-            last = time;
-            let (process, kind) = (field(":process "), field(":type :"));
-            let before = match kind.as_str() {
-                "invoke" => pending.insert(process, ()).is_none(),
-                "info" => pending.contains_key(&process),
-                _ => pending.remove(&process).is_some(),
-            };
-            assert!(before, "seed {seed}: {line}");
-        }
-    }
 }

@@ -2,9 +2,10 @@
 
 use super::Operator;
 use super::repair::knows_a_member;
-use crate::machines::{is_active, running_members};
+use crate::machines::running_members;
 use crate::node::Node;
 use crate::rare_paths::RarePath;
+use crate::seen::is_active;
 use crate::world::World;
 use quorate::InitialState;
 use quorate::internals::{RaftRole, Replica};

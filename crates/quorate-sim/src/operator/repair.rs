@@ -27,7 +27,8 @@ impl Operator {
                 Some(Repair::Await(event)) => self.begin(&format!("waits until {event}")),
                 Some(Repair::Replace(lost)) => {
                     let spare = self.spare(&list).filter(|_| self.rng.chance(500_000));
-                    self.replace(lost.id, spare.unwrap_or((lost.name, lost.address))).await;
+                    let (name, address) = spare.unwrap_or((lost.name, lost.address));
+                    self.replace(lost.id, &name, &address).await;
                 }
                 Some(Repair::SwitchOff(place)) => {
                     let mut world = self.world();

@@ -6,6 +6,7 @@ mod together;
 
 use std::time::Duration;
 
+use self::recipes::Party;
 use super::{Setting, soon_none};
 use crate::cluster::Cluster;
 use crate::failure::Failure;
@@ -67,24 +68,24 @@ fn keep(cluster: &Cluster, setting: &Setting, checks: &HolderChecks) -> Result<(
         let Ok(store) = cluster.store(&name) else { continue };
         let open = store.session(Duration::ZERO);
         match cluster.block_on(open)? {
-            Ok(session) => parties.push((store, session)),
+            Ok(session) => parties.push(Party { store, session }),
             Err(error) => cluster.fail(format!("REC-1: {name} cannot open a session: {error}")),
         }
     }
-    let ttl = parties.iter().map(|(_, session)| session.ttl()).max().unwrap_or_default();
+    let ttl = parties.iter().map(|it| it.session.ttl()).max().unwrap_or_default();
     let begun = cluster.clock().now();
     if let (Some(one), Some(other)) = (parties.first(), parties.last()) {
-        recipes::tidy(cluster, setting, checks, (one, other))?;
-        recipes::drain(cluster, checks, &other.0)?;
+        recipes::tidy(cluster, setting, checks, one, other)?;
+        recipes::drain(cluster, checks, &other.store)?;
         together::give(cluster, setting, &parties)?;
         together::pass(cluster, setting, &parties)?;
         together::enter(cluster, setting, &parties)?;
-        together::prefer(cluster, setting, (one, other))?;
+        together::prefer(cluster, setting, one, other)?;
         together::observe(cluster, setting, checks, other)?;
     }
     let took = cluster.clock().now().saturating_sub(begun);
     cluster.run_for((ttl * KEPT_TTLS).saturating_sub(took))?;
-    if let Some((_, lost)) = parties.iter().find(|(_, session)| session.is_lost()) {
+    if let Some(Party { session: lost, .. }) = parties.iter().find(|it| it.session.is_lost()) {
         cluster.fail(format!("REC-1: a session was lost without a fault: {lost:?}"));
     }
     drop(parties);

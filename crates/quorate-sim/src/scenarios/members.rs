@@ -146,8 +146,8 @@ impl MemberScenario {
     /// Cuts a link, and drops the envelopes that are on it.
     fn sever(&self, from: &str, to: &str) {
         self.cut(from, to).unwrap();
-        let link = (self.place(from).unwrap(), self.place(to).unwrap());
-        self.shared.world.lock().drop_envelopes(link);
+        let (from, to) = (self.place(from).unwrap(), self.place(to).unwrap());
+        self.shared.world.lock().drop_envelopes(from, to);
     }
 
     #[track_caller]

@@ -190,7 +190,7 @@ impl ClusterScript {
                 let ttl = if name == "grant" { args.next()? } else { 0 };
                 let (first, timeout): (u64, _) = (args.next()?, args.timeout()?);
                 for id in first..first + args.key("many")?.unwrap_or(1) {
-                    self.call_lease(name, &store, (id, ttl), timeout)?;
+                    self.call_lease(name, &store, id, ttl, timeout)?;
                 }
             }
         }
@@ -201,7 +201,8 @@ impl ClusterScript {
         &mut self,
         name: &str,
         store: &Store,
-        (id, ttl): (u64, u64),
+        id: u64,
+        ttl: u64,
         timeout: Duration,
     ) -> ScriptResult {
         let lease = LeaseId::new(id);

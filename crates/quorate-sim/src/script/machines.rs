@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use super::{Args, ClusterScript, ScriptResult, output};
-use crate::control::{HeldEnvelope, NEVER};
+use crate::control::NEVER;
 use crate::disk::{MemoryDisk, Plan};
+use crate::network::HeldEnvelope;
 use crate::node::Node;
 use crate::process::{During, Power};
 use crate::rng::{Seed, SimRng};
@@ -51,7 +52,8 @@ impl EnvelopeFilter {
         Self { kind: Some(kind), ..Self::default() }
     }
 
-    fn matches(&self, world: &World, (from, to, envelope): &HeldEnvelope) -> bool {
+    fn matches(&self, world: &World, held: &HeldEnvelope) -> bool {
+        let HeldEnvelope { from, to, envelope } = held;
         let text = world.trace.read(*to, envelope);
         let term = self.term.map(|term| format!("(term {term})"));
         self.from.is_none_or(|sender| sender == *from)
@@ -141,7 +143,7 @@ impl ClusterScript {
     pub(super) fn deliver(&mut self, filter: &EnvelopeFilter, prints: bool) -> ScriptResult<usize> {
         let taken = self.take_held(filter)?;
         let count = taken.len();
-        for (from, to, envelope) in taken {
+        for HeldEnvelope { from, to, envelope } in taken {
             let mut world = self.world()?.lock();
             let text = world.trace.read(to, &envelope);
             let (sender, receiver) = (world.name(from), world.name(to));

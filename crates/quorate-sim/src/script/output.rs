@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use super::machines::VOTE_KINDS;
 use super::{Args, ClusterScript, ScriptResult};
+use crate::network::HeldEnvelope;
 use crate::node::{Node, ProcessState};
 use crate::trace::Event;
 use crate::world::World;
@@ -148,7 +149,7 @@ impl ClusterScript {
             }
             "held" => {
                 let world = self.world()?.lock();
-                let line = |(from, to, envelope): &(usize, usize, bytes::Bytes)| {
+                let line = |HeldEnvelope { from, to, envelope }: &HeldEnvelope| {
                     let text = world.trace.read(*to, envelope);
                     format!("{} → {} {text}", world.name(*from), world.name(*to))
                 };

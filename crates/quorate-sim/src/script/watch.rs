@@ -155,7 +155,7 @@ impl ClusterScript {
         };
         let (node, created) = (self.cluster()?.machine_id(&member)?, watcher.created_revision());
         let notes = self.watchers.notes.as_ref().ok_or("no cluster yet")?;
-        let id = notes.begin(self.cluster()?, (node, created), &options);
+        let id = notes.begin(self.cluster()?, node, created, &options);
         let shared = Arc::new(Mutex::new(SharedWatcher { watcher: Some(watcher), waker: None }));
         self.watchers.all.push(ScriptWatcher { id, shared, is_followed: false });
         let number = self.watchers.all.len();

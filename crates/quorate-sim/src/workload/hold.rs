@@ -33,7 +33,7 @@ pub(crate) use self::queue::{is_ranked, queue_names};
 use super::waker::within;
 use crate::check::lease::Until;
 use crate::cluster::Cluster;
-use crate::held::{Boot, Guard, HolderChecks};
+use crate::held::{Boot, Guard, HolderChecks, Holding};
 use crate::rare_paths::RarePath;
 use crate::rng::{Seed, SimRng};
 use quorate::internals::{Instant, SessionInternals, deadline};
@@ -173,6 +173,10 @@ impl Held {
         let (looks, leaks, has_waited) = (SessionView::default(), false, false);
         Self { session, place, looks, leaks, has_waited, is_abandoned: false, resumes: false }
     }
+
+    fn holder(&self) -> Holding {
+        Holding { boot: self.place.boot, lease: self.session.lease() }
+    }
 }
 
 impl Holder {
@@ -256,7 +260,7 @@ impl Holder {
         let (lease, ttl) = (granted.id, granted.ttl);
         self.note(|| format!("is granted {lease} for {ttl:?} at {}", place.name));
         let until = Until::Fixed(deadline(asked, ttl));
-        self.checks.granted(place.boot, (lease, ttl), until);
+        self.checks.granted(place.boot, lease, ttl, until);
         for _ in 0..self.rng.below(4) {
             match self.rng.below(3) {
                 0 => drop(self.put(place, lease).await),
@@ -323,7 +327,7 @@ impl Holder {
         let Ok(session) = open.timeout(self.holders.timeout).await else { return };
         let (lease, ttl) = (session.lease(), session.ttl());
         let until = Until::Kept(Arc::downgrade(session.managed_lease()));
-        self.checks.granted(place.boot, (lease, ttl), until);
+        self.checks.granted(place.boot, lease, ttl, until);
         self.note(|| format!("holds {lease} for {ttl:?} at {}", place.name));
         let mut held = Held::new(session, place);
         if let Some(abandoned) = abandoned {

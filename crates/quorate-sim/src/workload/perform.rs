@@ -28,13 +28,15 @@ impl CallRecorder {
     pub(crate) async fn call(
         &self,
         client: u32,
-        (name, store): (&str, &Store),
+        name: &str,
+        store: &Store,
         op: &Operation,
         timeout: Duration,
     ) -> CallResponse {
         let member = self.cluster.machine_id(name).unwrap_or_default();
-        let start = (self.replay.lock().begin_call(member), self.cluster.instant());
-        let index = self.history.lock().begin((client, member), start, op.clone());
+        let start = self.replay.lock().begin_call(member);
+        let began = self.cluster.instant();
+        let index = self.history.lock().begin(client, member, start, began, op.clone());
         let response = perform(store, op, timeout).await;
         let now = self.cluster.instant();
         let mut history = self.history.lock();

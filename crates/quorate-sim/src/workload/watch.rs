@@ -156,7 +156,7 @@ impl Consumer {
         } else {
             let watcher = self.ask(&place.store, options).start().ok()?;
             let created = watcher.created_revision();
-            let id = self.notes.begin(&self.cluster, (node, created), options);
+            let id = self.notes.begin(&self.cluster, node, created, options);
             self.note(|| format!("watcher {} at {node}: {options:?}, made at {created}", id.0));
             WatchClient::one(watcher, id, options.clone())
         };
@@ -199,7 +199,7 @@ impl Consumer {
         let watch = self.ask(&place.store, options);
         let is_named = self.rng.chance(200_000);
         let watch = if is_named { watch.id(WatchId::new(self.rng.below(6))) } else { watch };
-        let id = client.add(&self.cluster, &self.notes, (place.node, watch, options))?;
+        let id = client.add(&self.cluster, &self.notes, place.node, watch, options)?;
         self.note(|| format!("watcher {} of {client} at {}: {options:?}", id.0, place.node));
         Some(())
     }
@@ -215,9 +215,9 @@ impl Consumer {
         let listing = list.timeout(LISTED_WITHIN).await.ok()?;
         let at = listing.header.revision;
         self.heard_of(options, at)?;
-        self.notes.listed(&self.cluster, options, (at, &listing.kvs));
+        self.notes.listed(&self.cluster, options, at, &listing.kvs);
         let options = WatchOptions { from: None, ..options.clone() };
-        let id = self.notes.begin(&self.cluster, (place.node, at), &options);
+        let id = self.notes.begin(&self.cluster, place.node, at, &options);
         self.note(|| format!("watcher {} at {}: {options:?}, listed at {at}", id.0, place.node));
         Some(WatchClient::one(listing.watcher, id, options))
     }
@@ -228,7 +228,7 @@ impl Consumer {
         let listed = read.timeout(LISTED_WITHIN).await.ok()?;
         let at = listed.header.revision;
         self.heard_of(options, at)?;
-        self.notes.listed(&self.cluster, options, (at, &listed.kvs));
+        self.notes.listed(&self.cluster, options, at, &listed.kvs);
         Some(WatchOptions { from: Some(at.next()), ..options.clone() })
     }
 
@@ -288,7 +288,7 @@ impl Consumer {
         }
         loop {
             let until = (phase == Phase::Free).then_some(style.until);
-            match client.wait(&self.cluster, &self.notes, (phase, until)).await {
+            match client.wait(&self.cluster, &self.notes, phase, until).await {
                 Woken::Told(told) => {
                     if let ControlFlow::Break(left) = self.heed(client, told)
                         && !self.stays(client, place, left.as_ref()).await

@@ -89,7 +89,7 @@ impl Forger {
         let sender = EnvelopeAddress { incarnation, ..from };
         Some(Forged {
             from: from.node,
-            envelope: frame(kind, &sender, (to.node, meant), &body),
+            envelope: frame(kind, &sender, to.node, meant, &body),
             kind,
         })
     }

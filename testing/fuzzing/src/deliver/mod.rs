@@ -28,7 +28,7 @@ use super::input::Input;
 use super::members::{frame, parts};
 use quorate::internals::{Input as ReplicaInput, MIN_MESSAGE_BYTES, RaftRole, Replica};
 use quorate::{Config, Revision};
-use quorate_sim::{Builder, ControlledCluster, Faults, Seed};
+use quorate_sim::{Builder, ControlledCluster, Faults, HeldEnvelope, Seed};
 
 pub(super) const MEMBERS: usize = 3;
 const NAMES: [&str; MEMBERS] = ["a", "b", "c"];
@@ -136,7 +136,7 @@ impl Network {
         let result = input(&self.members);
         self.members.in_flight(|held| {
             let sent = held.get(before..).unwrap_or_default();
-            let bytes: usize = sent.iter().map(|(.., envelope)| envelope.len()).sum();
+            let bytes: usize = sent.iter().map(|it| it.envelope.len()).sum();
             let is_small = sent.len() <= BURST_ENVELOPES && bytes <= BURST_BYTES;
             assert!(is_small, "one input caused {} envelopes with {bytes} bytes", sent.len());
             held.drain(..held.len().saturating_sub(IN_FLIGHT));
@@ -186,7 +186,7 @@ impl Network {
                     is_busy = true;
                 }
             }
-            for (from, to, envelope) in self.members.in_flight(std::mem::take) {
+            for HeldEnvelope { from, to, envelope } in self.members.in_flight(std::mem::take) {
                 is_busy = true;
                 self.arrive(from, to, envelope);
             }
@@ -236,7 +236,7 @@ impl Network {
             step::REPEAT => held.get(at).cloned(),
             _ => (at < held.len()).then(|| held.remove(at)),
         });
-        if let Some((from, to, envelope)) = sent.filter(|_| step != step::LOSE) {
+        if let Some(HeldEnvelope { from, to, envelope }) = sent.filter(|_| step != step::LOSE) {
             self.arrive(from, to, envelope);
         }
     }
@@ -244,7 +244,8 @@ impl Network {
     /// Adds a small positive or negative number to a number in the body of an envelope.
     fn change(&mut self, at: usize, input: &mut Input<'_>) {
         let (offset, by) = (input.byte(), input.byte().cast_signed());
-        let Some((from, to, envelope)) = self.members.in_flight(|held| held.get(at).cloned())
+        let Some(HeldEnvelope { from, to, envelope }) =
+            self.members.in_flight(|held| held.get(at).cloned())
         else {
             return;
         };
@@ -258,8 +259,8 @@ impl Network {
             rest[0] = rest[0].wrapping_add_signed(by);
         }
         let [from, to] = [from, to].map(|member| self.members.address(member).unwrap());
-        let changed = frame(kind, &from, (to.node, to.incarnation), &body);
-        self.members.in_flight(|held| held[at].2 = changed);
+        let changed = frame(kind, &from, to.node, to.incarnation, &body);
+        self.members.in_flight(|held| held[at].envelope = changed);
         self.note_lie(kind);
     }
 

@@ -47,13 +47,14 @@ fn segment(input: &mut Input<'_>, sequence: u64, log: &mut Log) -> Vec<u8> {
     if oddities & 1 != 0 {
         before = (input.number(), input.number());
     }
-    let header = header(sequence, before, log.link);
+    let header = header(sequence, before.0, before.1, log.link);
     let seed = u32::from_le_bytes(*header[72..].first_chunk().unwrap());
     let (mut records, mut chain) = (BytesMut::new(), seed);
     if oddities & 2 == 0 {
         // Every segment begins with the log start and the hard state.
-        chain = put_record(&mut records, chain, (4, 1, 1), &mark(1, 1, true));
-        chain = put_record(&mut records, chain, (3, 1, 1), &[0; 8]);
+        let first = |kind| CraftedHeader { kind, index: 1, term: 1 };
+        chain = put_record(&mut records, chain, first(MARK), &mark(1, 1, true));
+        chain = put_record(&mut records, chain, first(HARD_STATE), &[0; 8]);
     }
     log.link = chain;
     let mut vouched = end_of(&records);
@@ -91,10 +92,16 @@ fn end_of(records: &[u8]) -> u64 {
     RECORDS_AT + (records.len() / CONTENT * 512 + records.len() % CONTENT) as u64
 }
 
-type Head = (u8, u64, u64);
+/// The fields of a record before its payload.
+#[derive(Clone, Copy)]
+struct CraftedHeader {
+    kind: u8,
+    index: u64,
+    term: u64,
+}
 
 /// Returns a record that continues the log, or one with any index and term.
-fn any_record(input: &mut Input<'_>, kind: u8, log: &mut Log) -> (Head, Bytes) {
+fn any_record(input: &mut Input<'_>, kind: u8, log: &mut Log) -> (CraftedHeader, Bytes) {
     let how = input.byte();
     let (index, term) = match how & 3 {
         0 => (log.last.0.saturating_add(1), log.last.1),
@@ -112,16 +119,16 @@ fn any_record(input: &mut Input<'_>, kind: u8, log: &mut Log) -> (Head, Bytes) {
     if matches!(kind, 1 | 2 | MARK) {
         log.last = (index, term);
     }
-    ((kind, index, term), payload)
+    (CraftedHeader { kind, index, term }, payload)
 }
 
 /// Returns the header of a segment, from the magic to the length, which is 0.
-fn header(sequence: u64, before: (u64, u64), previous: u32) -> Bytes {
+fn header(sequence: u64, base_index: u64, base_term: u64, previous: u32) -> Bytes {
     let mut out = BytesMut::from(b"QUORWAL\n".as_slice());
     out.put_u32_le(2);
     out.put_u32_le(previous);
     let owner = [CLUSTER.get(), VOTERS[0].get(), incarnation(VOTERS[0]).get()];
-    for number in owner.into_iter().chain([1, sequence, before.0, before.1]) {
+    for number in owner.into_iter().chain([1, sequence, base_index, base_term]) {
         out.put_u64_le(number);
     }
     let seed = checksum(0, &out);
@@ -146,12 +153,12 @@ fn mark(index: u64, term: u64, genesis: bool) -> Bytes {
 }
 
 /// Appends a record, and returns its checksum, which continues `chain`.
-fn put_record(out: &mut BytesMut, chain: u32, head: Head, payload: &[u8]) -> u32 {
+fn put_record(out: &mut BytesMut, chain: u32, head: CraftedHeader, payload: &[u8]) -> u32 {
     let mut covered = BytesMut::new();
     covered.put_u32_le(u32::try_from(payload.len()).unwrap());
-    covered.put_slice(&[head.0, 0, 0, 0]);
-    covered.put_u64_le(head.1);
-    covered.put_u64_le(head.2);
+    covered.put_slice(&[head.kind, 0, 0, 0]);
+    covered.put_u64_le(head.index);
+    covered.put_u64_le(head.term);
     let chain = checksum(checksum(chain, &covered), payload);
     out.put_slice(&covered);
     out.put_u32_le(chain);

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::seen::{Checker, Clocks, MemberEvent};
+use crate::seen::{CheckResult, Checker, Clocks, MemberEvent};
 use quorate::internals::{Instant, ManagedLease, Replica, deadline};
 use quorate::{Index, LeaseId, NodeId, Term};
 
@@ -161,11 +161,12 @@ impl Leases {
     /// a lease.
     fn look(
         &mut self,
-        (node, applied): (NodeId, (Index, Term)),
+        node: NodeId,
+        applied: Index,
+        term: Term,
         is_there: impl Fn(LeaseId) -> bool,
         clocks: impl Fn() -> (Instant, BTreeMap<NodeId, Instant>),
-    ) -> Result<(), String> {
-        let (applied, term) = applied;
+    ) -> CheckResult {
         if self.applied.insert(node, applied) != Some(applied) {
             let running = self.leases.iter_mut().filter(|(_, it)| it.ended.is_none());
             for (lease, record) in running {
@@ -180,7 +181,7 @@ impl Leases {
     }
 
     /// Compares all deadlines with the ends of their leases.
-    fn check_deadlines(&mut self) -> Result<(), String> {
+    fn check_deadlines(&mut self) -> CheckResult {
         self.claims.iter_mut().for_each(Claim::look);
         for claim in &self.claims {
             let Some(record) = self.leases.get(&claim.lease) else { continue };
@@ -216,13 +217,13 @@ impl Leases {
 pub struct LeaseChecker(pub Arc<Mutex<Leases>>);
 
 impl LeaseChecker {
-    fn turned(&self, node: NodeId, replica: &Replica, clocks: Clocks<'_>) -> Result<(), String> {
+    fn turned(&self, node: NodeId, replica: &Replica, clocks: Clocks<'_>) -> CheckResult {
         let leases = replica.machine().leases();
-        let applied = replica.machine().applied();
+        let (applied, term) = replica.machine().applied();
         let all = || (clocks.truth(), clocks.all().collect());
         // An expired lease may be deleted later, but can no longer be used.
         let is_there = |lease| leases.get(lease).is_some_and(|lease| leases.is_alive(lease));
-        self.0.lock().look((node, applied), is_there, all)
+        self.0.lock().look(node, applied, term, is_there, all)
     }
 }
 
@@ -231,7 +232,7 @@ impl Checker for LeaseChecker {
         "leases"
     }
 
-    fn see(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> Result<(), String> {
+    fn see(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckResult {
         match event {
             MemberEvent::Opened { node, replica } | MemberEvent::Turned { node, replica } => {
                 self.turned(*node, replica, clocks)

@@ -1,14 +1,14 @@
 //! Checks that commits and elections rest on the disks of a quorum, also of a joint configuration.
 
-use super::{Disk, LogChecker, Verdict};
+use super::{CheckResult, Disk, LogChecker};
 use crate::check::ballot::Ballot;
-use crate::machines::is_quorum;
+use crate::seen::is_quorum;
 use quorate::NodeId;
 use quorate::internals::{ConfState, ReplicaView};
 
 impl LogChecker {
     /// Checks that the newest committed entry is on the disks of a quorum.
-    pub(super) fn is_on_quorum(&self, node: NodeId, look: &ReplicaView<'_>) -> Verdict {
+    pub(super) fn is_on_quorum(&self, node: NodeId, look: &ReplicaView<'_>) -> CheckResult {
         let commit = look.log.commit;
         let Some(term) = look.term(commit) else {
             return Err(format!("member {node} commits entry {commit}, but does not have it"));
@@ -30,7 +30,7 @@ impl LogChecker {
     }
 
     /// Checks that `node`, which has become leader, has the synced votes of a quorum.
-    pub(super) fn has_votes(&self, node: NodeId, look: &ReplicaView<'_>) -> Verdict {
+    pub(super) fn has_votes(&self, node: NodeId, look: &ReplicaView<'_>) -> CheckResult {
         let term = look.log.term;
         let own = self.members.get(&node).map_or(node, |member| member.id);
         let voted = Ballot { term, vote: own };

@@ -1,12 +1,12 @@
 //! Checks the changes of the configuration: when a leader proposes them, and when they are applied.
 
-use super::{MembersChecker, Verdict};
+use super::{CheckResult, MembersChecker};
 use quorate::internals::{ConfState, Entry, EntryKind, RaftRole, Replica};
 use quorate::{Index, NodeId, Term};
 
 impl MembersChecker {
     /// Checks the role of a leader, and the changes that it has appended after the entry `last`.
-    pub(super) fn check_leader(&self, replica: &Replica, last: (Index, Term)) -> Verdict {
+    pub(super) fn check_leader(&self, replica: &Replica, last: (Index, Term)) -> CheckResult {
         let (id, look) = (replica.address().node, replica.inspect());
         if look.log.role != RaftRole::Leader {
             return Ok(());
@@ -19,7 +19,7 @@ impl MembersChecker {
         new.try_for_each(|entry| self.check_proposal(replica, entry))
     }
 
-    fn check_proposal(&self, replica: &Replica, entry: &Entry) -> Verdict {
+    fn check_proposal(&self, replica: &Replica, entry: &Entry) -> CheckResult {
         let (id, look, index) = (replica.address().node, replica.inspect(), entry.index);
         let mut open = look.log.entries.iter_from(look.log.commit.next().get());
         if open.any(|other| other.kind == EntryKind::ConfChange && other.index < index) {
@@ -52,7 +52,7 @@ impl MembersChecker {
     }
 
     /// Checks the next configuration against the current one.
-    pub(super) fn check_transition(&self, new: &ConfState) -> Verdict {
+    pub(super) fn check_transition(&self, new: &ConfState) -> CheckResult {
         let old = &self.conf;
         if old.voters.is_empty() {
             return Ok(());

@@ -1,35 +1,9 @@
 //! Checks the responses to the calls of clients.
 
 use super::Replay;
-use crate::history::{Call, CallError, CallResponse, History, Operation};
-use quorate::{Index, NodeId, Revision, WriteOutcome};
-
-/// How new a state is: its revision, and the revision to which it is compacted.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Horizon {
-    revision: Revision,
-    compacted: Revision,
-}
-
-impl Horizon {
-    fn max(self, other: Self) -> Self {
-        let revision = self.revision.max(other.revision);
-        Self { revision, compacted: self.compacted.max(other.compacted) }
-    }
-}
-
-/// The state of the cluster when a call began.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct CallStart {
-    /// How often the member had been restarted before.
-    pub boot: u32,
-    /// The last entry that any member had applied.
-    applied: Index,
-    /// The state of the member that receives the call.
-    member: Horizon,
-    /// The newest state in any response to a client.
-    acknowledged: Horizon,
-}
+use crate::history::{Call, CallError, CallResponse, CallStart, History, Horizon, Operation};
+use crate::seen::CheckResult;
+use quorate::{Index, NodeId, WriteOutcome};
 
 /// A write that has taken effect.
 #[derive(Debug)]
@@ -64,7 +38,7 @@ impl Replay {
     }
 
     /// Checks the response to a call that has just ended.
-    pub fn check_response(&mut self, call: &Call) -> Result<(), String> {
+    pub fn check_response(&mut self, call: &Call) -> CheckResult {
         let Some(response) = call.response() else { return Ok(()) };
         let mut shown = Horizon::default();
         match response {
@@ -92,7 +66,7 @@ impl Replay {
     }
 
     /// Finds the entry that led to the response, which no other call may use.
-    fn confirm_write(&mut self, call: &Call, response: &CallResponse) -> Result<(), String> {
+    fn confirm_write(&mut self, call: &Call, response: &CallResponse) -> CheckResult {
         // Equal writes are interchangeable. The first one is the best choice, since calls that
         // began later need a later entry.
         let is_this = |write: &AppliedWrite| write.is_of(call) && write.response == *response;
@@ -110,12 +84,7 @@ impl Replay {
 
     /// Checks that a read returns the state of the model at the revision in its header, and that
     /// this state is new enough.
-    fn check_read(
-        &self,
-        call: &Call,
-        response: &CallResponse,
-        shown: Horizon,
-    ) -> Result<(), String> {
+    fn check_read(&self, call: &Call, response: &CallResponse, shown: Horizon) -> CheckResult {
         let start = &call.start;
         let is_serializable = call.op.is_serializable();
         let acknowledged = if is_serializable { Horizon::default() } else { start.acknowledged };
@@ -164,7 +133,7 @@ impl Replay {
     /// Checks that a call without a known outcome explains every change that no response confirmed.
     ///
     /// All changes must come from recorded calls, and all of these calls must have ended.
-    pub fn check_unconfirmed(&self, history: &History) -> Result<(), String> {
+    pub fn check_unconfirmed(&self, history: &History) -> CheckResult {
         let calls = history.calls();
         let mut unknown: Vec<&Call> = calls.iter().filter(|call| call.is_unknown_write()).collect();
         for write in self.unconfirmed.iter().filter(|write| write.is_change) {

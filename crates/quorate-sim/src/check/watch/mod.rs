@@ -22,6 +22,7 @@ use super::model::{Change, Position};
 use super::replay::Replay;
 use crate::history::Kv;
 use crate::rare_paths::RarePath;
+use crate::seen::CheckResult;
 use quorate::{Event, EventKind, KeyRange, KeyValue, NodeId, Revision};
 
 /// The options of a watcher.
@@ -142,13 +143,12 @@ pub struct WatcherCheck {
     pub ended: Option<EndReason>,
 }
 
-type Verdict = Result<(), String>;
-
 impl WatcherCheck {
     /// Starts to check a new watcher. `created` is the revision at which it was created.
     pub fn begin(
         replay: &Replay,
-        (node, created): (NodeId, Revision),
+        node: NodeId,
+        created: Revision,
         options: WatchOptions,
         max_pinned: u64,
     ) -> Result<Self, String> {
@@ -197,9 +197,9 @@ impl WatcherCheck {
     }
 
     /// Checks a requested progress notification of the set that contains the watcher (`WAT-25`).
-    pub fn progress(&mut self, replay: &Replay, upto: Revision) -> Verdict {
+    pub fn progress(&mut self, replay: &Replay, upto: Revision) -> CheckResult {
         self.request();
-        self.batch(replay, &[], (upto, false))
+        self.batch(replay, &[], upto, false)
     }
 
     /// Checks a batch that the watcher delivers. Its bookmark is `upto`.
@@ -207,8 +207,9 @@ impl WatcherCheck {
         &mut self,
         replay: &Replay,
         given: &[DeliveredEvent],
-        (upto, is_fragment): (Revision, bool),
-    ) -> Verdict {
+        upto: Revision,
+        is_fragment: bool,
+    ) -> CheckResult {
         if let Some(ended) = self.ended {
             return Err(format!("justified (WAT-8): delivers a batch after its end: {ended:?}"));
         }
@@ -216,9 +217,9 @@ impl WatcherCheck {
         for event in given {
             last = Some(self.event(replay, event, last)?);
         }
-        self.form(replay, given, (upto, is_fragment))?;
-        let due = self.due(replay, (upto, is_fragment));
-        self.nothing_is_missing(given, &due, (upto, is_fragment))?;
+        self.form(replay, given, upto, is_fragment)?;
+        let due = self.due(replay, upto, is_fragment);
+        self.nothing_is_missing(given, &due, upto, is_fragment)?;
         if given.is_empty() {
             self.requested = false;
         }
@@ -273,7 +274,7 @@ impl WatcherCheck {
     }
 
     /// Checks the previous value in an event.
-    fn before(&self, replay: &Replay, event: &DeliveredEvent, name: &str) -> Verdict {
+    fn before(&self, replay: &Replay, event: &DeliveredEvent, name: &str) -> CheckResult {
         let before = Revision::new(event.revision.get().saturating_sub(1));
         let was = replay.model.last(event.key(), before).and_then(|change| change.kv.as_ref());
         match (&event.prev, was.filter(|_| self.options.prev && !event.is_create)) {
@@ -291,8 +292,9 @@ impl WatcherCheck {
         &self,
         replay: &Replay,
         given: &[DeliveredEvent],
-        (upto, is_fragment): (Revision, bool),
-    ) -> Verdict {
+        upto: Revision,
+        is_fragment: bool,
+    ) -> CheckResult {
         let (next, has) = (self.next, replay.member(self.node).revision);
         if given.is_empty() {
             if !self.options.progress && !self.requested {
@@ -322,7 +324,7 @@ impl WatcherCheck {
 
     /// Returns the events that a batch must contain. For a fragment, this includes all events of
     /// the next revision, of which it contains only the first ones.
-    fn due<'a>(&self, replay: &'a Replay, (upto, fragment): (Revision, bool)) -> Vec<&'a Change> {
+    fn due<'a>(&self, replay: &'a Replay, upto: Revision, fragment: bool) -> Vec<&'a Change> {
         let end = if fragment { upto.next() } else { upto };
         let changes = replay.model.between(self.next.max(self.first)..=end);
         let mut skip = self.pieces;
@@ -340,8 +342,9 @@ impl WatcherCheck {
         &self,
         given: &[DeliveredEvent],
         due: &[&Change],
-        (upto, is_fragment): (Revision, bool),
-    ) -> Verdict {
+        upto: Revision,
+        is_fragment: bool,
+    ) -> CheckResult {
         let end = if is_fragment { upto.next() } else { upto };
         if let Some(event) = given.iter().find(|event| event.revision > end) {
             let revision = event.revision;
@@ -374,7 +377,7 @@ impl WatcherCheck {
     }
 
     /// Checks the reason why the watcher ends.
-    pub fn end(&mut self, replay: &Replay, ended: EndReason) -> Verdict {
+    pub fn end(&mut self, replay: &Replay, ended: EndReason) -> CheckResult {
         let member = replay.member(self.node);
         let (first, next) = (self.first, self.next);
         self.ended = Some(ended);
@@ -418,7 +421,7 @@ impl WatcherCheck {
             return Some("complete (INV-8): did not report the end of its node".to_owned());
         }
         let newest = member.revision;
-        let missing = self.due(replay, (newest, false)).into_iter().next()?;
+        let missing = self.due(replay, newest, false).into_iter().next()?;
         let (key, (revision, _)) = (missing.key.escape_ascii(), missing.at);
         Some(format!("complete (INV-8, WAT-34): never delivered \"{key}\" at {revision}"))
     }

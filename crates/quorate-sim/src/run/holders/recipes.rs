@@ -15,25 +15,29 @@ use quorate::queue::QueueItem;
 use quorate::{Session, Store};
 
 /// A store handle and a session, both at the same member.
-pub(super) type Party = (Store, Session);
+pub(super) struct Party {
+    pub(super) store: Store,
+    pub(super) session: Session,
+}
 
 /// Checks that wait queues are empty after all holders have released and all waiters timed out.
 pub(super) fn tidy(
     cluster: &Cluster,
     setting: &Setting,
     checks: &HolderChecks,
-    (one, other): (&Party, &Party),
+    one: &Party,
+    other: &Party,
 ) -> Result<(), Failure> {
     let brief = setting.election * 2;
-    let (store, session) = one;
+    let Party { store, session } = one;
     let lock = cluster.block_on(store.lock("k/lines/0").acquire(session))?;
-    let wait = other.0.lock("k/lines/0").acquire(&other.1).timeout(brief);
+    let wait = other.store.lock("k/lines/0").acquire(&other.session).timeout(brief);
     gives_up(cluster, "k/lines/0", &lock, cluster.block_on(wait)?);
     let write = cluster.block_on(store.rw_lock("k/stocks/0").write(session))?;
-    let wait = other.0.rw_lock("k/stocks/0").read(&other.1).timeout(brief);
+    let wait = other.store.rw_lock("k/stocks/0").read(&other.session).timeout(brief);
     gives_up(cluster, "k/stocks/0", &write, cluster.block_on(wait)?);
     let permit = cluster.block_on(store.semaphore("k/permits/0", 1).acquire(session))?;
-    let wait = other.0.semaphore("k/permits/0", 1).acquire(&other.1).timeout(brief);
+    let wait = other.store.semaphore("k/permits/0", 1).acquire(&other.session).timeout(brief);
     gives_up(cluster, "k/permits/0", &permit, cluster.block_on(wait)?);
     // Two guards are dropped, and one is released explicitly.
     drop((lock, permit));

@@ -116,7 +116,7 @@ fn grant(cluster: &Cluster, ttl: Duration, checks: &HolderChecks) -> Result<(), 
     let asked = cluster.own_time(boot);
     if let Ok(granted) = cluster.block_on(store.grant(ttl))? {
         let until = Until::Fixed(deadline(asked, granted.ttl));
-        checks.granted(boot, (granted.id, granted.ttl), until);
+        checks.granted(boot, granted.id, granted.ttl, until);
     }
     Ok(())
 }

@@ -59,12 +59,12 @@ impl<T: Send + 'static> Told<T> {
 /// Checks that all callers wait for a held barrier, and continue when it is released (`REC-37`).
 pub(super) fn pass(cluster: &Cluster, setting: &Setting, parties: &[Party]) -> Result<(), Failure> {
     const NAME: &str = "k/gates/peace";
-    let Some((store, _)) = parties.first() else { return Ok(()) };
+    let Some(Party { store, .. }) = parties.first() else { return Ok(()) };
     if !cluster.block_on(store.barrier(NAME).hold())?.is_ok_and(|mine| mine) {
         cluster.fail("REC-37: a new barrier could not be held without a fault");
     }
     let passed = Told::new(cluster);
-    for (store, _) in parties {
+    for Party { store, .. } in parties {
         passed.wait(store.barrier(NAME).pass());
     }
     passed.are(setting, 0, "REC-37: waiting for a held barrier")?;
@@ -76,11 +76,11 @@ pub(super) fn pass(cluster: &Cluster, setting: &Setting, parties: &[Party]) -> R
 pub(super) fn give(cluster: &Cluster, setting: &Setting, parties: &[Party]) -> Result<(), Failure> {
     const NAME: &str = "k/jobs/peace";
     let given = Told::new(cluster);
-    for (store, _) in parties {
+    for Party { store, .. } in parties {
         given.wait(store.queue(NAME).dequeue());
     }
     given.are(setting, 0, "REC-40: taking items from an empty queue")?;
-    for (number, (store, _)) in parties.iter().enumerate() {
+    for (number, Party { store, .. }) in parties.iter().enumerate() {
         drop(cluster.block_on(store.queue(NAME).enqueue(number.to_string()))?);
         given.are(setting, number + 1, "REC-40: taking items that were added one by one")?;
     }
@@ -96,10 +96,12 @@ pub(super) fn enter(
     parties: &[Party],
 ) -> Result<(), Failure> {
     const NAME: &str = "k/parties/peace";
-    let Some(((last, session), others)) = parties.split_last() else { return Ok(()) };
+    let Some((Party { store: last, session }, others)) = parties.split_last() else {
+        return Ok(());
+    };
     let count = parties.len();
     let entered = Told::new(cluster);
-    for (store, session) in others {
+    for Party { store, session } in others {
         entered.wait(store.double_barrier(NAME, count).enter(session));
     }
     entered.are(setting, 0, "REC-38: entering a double barrier without the last participant")?;
@@ -119,19 +121,20 @@ pub(super) fn enter(
 pub(super) fn prefer(
     cluster: &Cluster,
     setting: &Setting,
-    (one, other): (&Party, &Party),
+    one: &Party,
+    other: &Party,
 ) -> Result<(), Failure> {
     const NAME: &str = "k/seats/peace";
     let elected = Told::new(cluster);
-    elected.wait(one.0.election(NAME).campaign(&one.1, "first"));
+    elected.wait(one.store.election(NAME).campaign(&one.session, "first"));
     elected.are(setting, 1, "REC-16: campaigning as the only candidate")?;
-    elected.wait(other.0.election(NAME).campaign(&other.1, "usual"));
+    elected.wait(other.store.election(NAME).campaign(&other.session, "usual"));
     elected.are(setting, 1, "REC-16: campaigning while another candidate leads")?;
-    elected.wait(one.0.election(NAME).priority(5).campaign(&one.1, "preferred"));
+    elected.wait(one.store.election(NAME).priority(5).campaign(&one.session, "preferred"));
     elected.are(setting, 1, "REC-16: campaigning with priority while another candidate leads")?;
     for expected in ["first", "preferred", "usual"] {
         let Some(leads) = elected.take().pop() else { break };
-        let leader = cluster.block_on(other.0.election(NAME).leader())?.ok().flatten();
+        let leader = cluster.block_on(other.store.election(NAME).leader())?.ok().flatten();
         if leader.as_ref().is_none_or(|it| it.value != expected || it.token != leads.token()) {
             cluster.fail(format!("REC-22: the leader is {leader:?} (expected {expected:?})"));
         }
@@ -148,8 +151,9 @@ pub(super) fn observe(
     cluster: &Cluster,
     setting: &Setting,
     checks: &HolderChecks,
-    (store, session): &Party,
+    participant: &Party,
 ) -> Result<(), Failure> {
+    let Party { store, session } = participant;
     for name in election_names() {
         let election = store.election(name.clone());
         match cluster.block_on(election.campaign(session, "peace"))? {

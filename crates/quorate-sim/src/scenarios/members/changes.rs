@@ -42,7 +42,7 @@ fn a_power_loss_at_each_step_from_two_voters_to_one_leaves_a_leader() {
     for (leaving, stays) in [("a", "b"), ("b", "a")] {
         for victims in [&["a"][..], &["b"], &["a", "b"]] {
             let mut outcomes: Vec<_> = (0..)
-                .map_while(|steps| interrupt_removal((leaving, stays), victims, steps))
+                .map_while(|steps| interrupt_removal(leaving, stays, victims, steps))
                 .collect();
             assert!(outcomes.len() > 20, "{outcomes:?}");
             outcomes.dedup();
@@ -54,7 +54,7 @@ fn a_power_loss_at_each_step_from_two_voters_to_one_leaves_a_leader() {
 /// Cuts the power after some steps of a removal, and returns whether the removal still happens.
 ///
 /// Returns `None` if the removed member has halted before.
-fn interrupt_removal((leaving, stays): (&str, &str), victims: &[&str], steps: u64) -> Option<bool> {
+fn interrupt_removal(leaving: &str, stays: &str, victims: &[&str], steps: u64) -> Option<bool> {
     let it = MemberScenario::new(2);
     it.begin(it.at("a").remove(it.id_of(leaving)));
     (0..steps).for_each(|_| assert!(it.shared.step()));

@@ -97,9 +97,9 @@ impl Holder {
             None => return,
         };
         self.note(|| format!("has entered {name:?}: {entered:?}"));
-        let whose = (held.place.boot, held.session.lease());
+        let whose = held.holder();
         let relied: Arc<dyn Guard> = Arc::<BarrierGuard>::clone(&entered);
-        let round = self.checks.entered((&name, count), whose, &relied);
+        let round = self.checks.entered(&name, count, whose, &relied);
         drop(relied);
         let Some(round) = round else { return };
         let ttl = held.session.ttl();

@@ -8,11 +8,11 @@ use bytes::Bytes;
 
 use super::ask::draw_election;
 use super::lock::Guarded;
-use super::{Held, Holder, Place, WOKEN_WITHIN};
+use super::{Held, Holder, WOKEN_WITHIN};
 use crate::check::election::Observations;
 use crate::check::lock::{HoldMode, QueueName};
 use crate::cluster::Cluster;
-use crate::held::{Boot, Guard, HolderChecks, QueueGuard};
+use crate::held::{Boot, Guard, HolderChecks, Holding, QueueGuard};
 use crate::rare_paths::RarePath;
 use crate::rng::SimRng;
 use crate::workload::waker::within;
@@ -56,10 +56,11 @@ impl Drop for Work {
 impl Work {
     /// Writes the values. Checks before and after each write that the client is the only leader.
     async fn run(mut self, leads: &Leadership) {
-        let line = (&self.name, HoldMode::Exclusive);
+        let mode = HoldMode::Exclusive;
         for value in std::mem::take(&mut self.values) {
             self.look(leads);
-            self.checks.record(|it| it.wait_queues.writes(line, leads.token(), value.clone()));
+            let token = leads.token();
+            self.checks.record(|it| it.wait_queues.writes(&self.name, mode, token, value.clone()));
             let put = Op::put(self.name.fenced(), value.clone());
             let done = leads.txn().then(put).timeout(self.timeout).await;
             let told = match done {
@@ -79,7 +80,7 @@ impl Work {
         if leads.is_lost() {
             self.cluster.fail(format!("REC-25: work continues without leadership: {leads:?}"));
         }
-        let whose = (self.boot, self.lease);
+        let whose = Holding { boot: self.boot, lease: self.lease };
         self.checks.check_alone(&self.name, whose, leads.valid_until());
     }
 }
@@ -137,10 +138,11 @@ impl Holder {
     pub(super) fn abandon(
         &mut self,
         held: &mut Held,
-        abandoned: (QueueName, &'static str),
+        name: QueueName,
+        scope: &'static str,
         guard: QueueGuard,
     ) {
-        let ((name, scope), lease) = (abandoned, held.session.lease());
+        let lease = held.session.lease();
         let (key, token) = (guard.key().clone(), guard.token());
         self.note(|| format!("leaves the leadership {token} to another client"));
         let is_void = self.rng.chance(200_000);
@@ -164,22 +166,22 @@ impl Holder {
     /// Resumes a leadership with a session that has adopted its lease (`REC-24`).
     pub(super) async fn resume(&mut self, held: &mut Held, abandoned: AbandonedLeadership) {
         let AbandonedLeadership { name, scope, key, token, is_void, .. } = abandoned;
-        let Place { store, boot, .. } = held.place.clone();
+        let store = held.place.store.clone();
         let inner = name.0.slice(scope.len()..);
         let election = store.scoped(scope).election(inner);
         let whole = Bytes::from([scope.as_bytes(), &key[..]].concat());
         let since = self.checks.newest();
         let resume = election.resume(&held.session, key, token).timeout(self.holders.timeout);
-        let whose = (boot, held.session.lease());
+        let whose = held.holder();
         match resume.await {
             Ok(leads) => {
                 self.note(|| format!("resumes {name:?} with token {token}"));
                 self.cluster.reached(RarePath::LeadershipResumed);
                 let guard = Arc::new(QueueGuard::Lead(leads));
                 let relied: Arc<dyn Guard> = Arc::<QueueGuard>::clone(&guard);
-                self.checks.resumed((&name, &whole), (whose, since), &relied);
+                self.checks.resumed(&name, &whole, whose, since, &relied);
                 drop(relied);
-                self.work(held, Guarded::new((name, scope), HoldMode::Exclusive, guard)).await;
+                self.work(held, Guarded::new(name, scope, HoldMode::Exclusive, guard)).await;
             }
             Err(_) if is_void => {}
             Err(error) => self.refused(held, &error),

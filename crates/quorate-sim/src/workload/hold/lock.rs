@@ -25,7 +25,8 @@ pub(super) struct Guarded {
 
 impl Guarded {
     pub(super) fn new(
-        (name, scope): (QueueName, &'static str),
+        name: QueueName,
+        scope: &'static str,
         mode: HoldMode,
         guard: Arc<QueueGuard>,
     ) -> Self {
@@ -54,9 +55,9 @@ impl Holder {
         let key = [scope.as_bytes(), guard.key()].concat();
         let guard = Arc::new(guard);
         self.note(|| format!("holds {name:?} ({mode:?}) with token {}", guard.token()));
-        let whose = (held.place.boot, held.session.lease());
+        let whose = held.holder();
         let relied: Arc<dyn Guard> = Arc::<QueueGuard>::clone(&guard);
-        self.checks.acquired((&name, mode, &key), whose, &relied);
+        self.checks.acquired(&name, mode, &key, whose, &relied);
         drop(relied);
         let runs = matches!(*guard, QueueGuard::Lead(_)) && self.rng.chance(300_000);
         let guard = match if runs { Arc::try_unwrap(guard) } else { Err(guard) } {
@@ -64,7 +65,7 @@ impl Holder {
             Ok(other) => Arc::new(other),
             Err(guard) => guard,
         };
-        self.work(held, Guarded::new((name, scope), mode, guard)).await;
+        self.work(held, Guarded::new(name, scope, mode, guard)).await;
     }
 
     /// Checks the error of a request.
@@ -127,8 +128,8 @@ impl Holder {
         let token = guarded.guard.token();
         let value = Bytes::from(format!("{token} {}", self.value()));
         let knew = guarded.guard.is_lost();
-        let line = (&guarded.name, guarded.mode);
-        self.checks.record(|it| it.wait_queues.writes(line, token, value.clone()));
+        let Guarded { name, mode, .. } = guarded;
+        self.checks.record(|it| it.wait_queues.writes(name, *mode, token, value.clone()));
         let put = Op::put(guarded.name.fenced(), value.clone());
         let call = guarded.guard.txn().then(put).timeout(self.holders.timeout);
         let (told, is_lost) = match call.await {
@@ -183,7 +184,7 @@ impl Holder {
         };
         match self.rng.below(6) {
             0 if matches!(guard, QueueGuard::Lead(_)) && self.rng.chance(700_000) => {
-                self.abandon(held, (name, scope), guard);
+                self.abandon(held, name, scope, guard);
             }
             0 => {
                 // The key is deleted when the session ends, and not before.

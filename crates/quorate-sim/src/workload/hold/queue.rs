@@ -238,9 +238,9 @@ impl Holder {
         };
         let (item, token) = (item_of(&queue, claimed.item().clone()), claimed.token());
         self.note(|| format!("has claimed {item:?} with token {token}"));
-        let whose = (held.place.boot, held.session.lease());
+        let whose = held.holder();
         let relied: Arc<dyn Guard> = Arc::<ClaimedItem>::clone(&claimed);
-        self.checks.claimed((&item, since), whose, &relied);
+        self.checks.claimed(&item, since, whose, &relied);
         drop(relied);
         self.deal_with(held, item, claimed).await;
     }

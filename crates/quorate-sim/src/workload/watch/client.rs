@@ -77,12 +77,14 @@ impl WatchClient {
         &mut self,
         cluster: &Cluster,
         notes: &Notes,
-        (node, watch, options): (NodeId, Watch, &WatchOptions),
+        node: NodeId,
+        watch: Watch,
+        options: &WatchOptions,
     ) -> Option<WatchedId> {
         let Source::Set { set, id, .. } = &mut self.source else { return None };
         let name = set.add(watch).ok()?;
         self.waker.mark_woken();
-        let id = notes.begin_in(cluster, (node, *id), options);
+        let id = notes.begin_in(cluster, node, *id, options);
         if self.members.iter().any(|member| member.name == name) {
             cluster.fail(format!("WAT-6: two watchers of a set have the id {name}"));
         }
@@ -158,7 +160,8 @@ impl WatchClient {
         &mut self,
         cluster: &Cluster,
         notes: &Notes,
-        (phase, until): (Phase, Option<Duration>),
+        phase: Phase,
+        until: Option<Duration>,
     ) -> Woken {
         let clock = cluster.clock();
         let mut sleep = until.map(|until| clock.sleep(until.saturating_sub(clock.now())));

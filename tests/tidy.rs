@@ -25,6 +25,8 @@ mod pages;
 mod paths;
 #[path = "tidy/quotes.rs"]
 mod quotes;
+#[path = "tidy/simulator_layers.rs"]
+mod simulator_layers;
 #[path = "tidy/source.rs"]
 mod source;
 #[path = "tidy/style.rs"]

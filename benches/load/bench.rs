@@ -18,8 +18,8 @@ use crate::hist::Hist;
 use crate::pacer::Pacer;
 use crate::report::{Figures, Meter, ResultRecord};
 use crate::stalls::{PeriodUnion, StallDetector};
-use crate::watching::WatchOptions;
-use crate::workloads::{CountWorkload, Deletes, Gets, Puts, RANGE, Ranges, doomed_key, key};
+use crate::watching::WatchPlan;
+use crate::workloads::{CountWorkload, Deletes, Gets, Puts, RANGE, Ranges, deletable_key, key};
 
 /// The number of callers that write to a full store.
 const WRITERS: usize = 16;
@@ -36,7 +36,7 @@ const RATES: [u32; 3] = [100, 1000, 5000];
 
 const PUT_CALLERS: [usize; 5] = [1, 16, 64, 256, 1024];
 const READ_CALLERS: [usize; 4] = [1, 16, 64, 256];
-const EXCHANGE_CALLERS: [usize; 3] = [1, 16, 64];
+const CAS_CALLERS: [usize; 3] = [1, 16, 64];
 const WATCHERS: [usize; 3] = [1, 100, 1000];
 /// The numbers of writers during a measurement of watchers.
 const WATCH_WRITERS: [usize; 2] = [1, 64];
@@ -72,7 +72,7 @@ impl Bench {
             "get-under-writes" => self.gets_under_writes(),
             "range" => self.ranges(),
             "count" => self.counts(),
-            "txn-cas" => self.exchanges(),
+            "txn-cas" => self.compare_and_sets(),
             "delete" => self.deletes(),
             "load" => self.load(),
             "watch-same" => self.watches("watch-same", true, None),
@@ -183,9 +183,9 @@ impl Bench {
         Ok(())
     }
 
-    fn exchanges(&mut self) -> BoxResult<()> {
+    fn compare_and_sets(&mut self) -> BoxResult<()> {
         self.fill_once()?;
-        for concurrency in self.options.concurrency(&EXCHANGE_CALLERS) {
+        for concurrency in self.options.concurrency(&CAS_CALLERS) {
             self.repeat("txn-cas", concurrency, &Arc::new(OwnKeys))?;
         }
         for _ in 0..self.options.repeat {
@@ -209,7 +209,7 @@ impl Bench {
             for _ in 0..self.options.repeat {
                 // Create more keys than can be deleted during the measurement.
                 let count = seconds * if concurrency < 16 { 12_000 } else { 200_000 };
-                self.fill(count, doomed_key)?;
+                self.fill(count, deletable_key)?;
                 let workload = Arc::new(Deletes { count, next: AtomicU64::new(0) });
                 self.measure("delete", concurrency, &workload, || Ok(ResultRecord::new()))?;
                 if let Some(store) = self.cluster.stores()?.first() {
@@ -225,11 +225,11 @@ impl Bench {
     fn load(&mut self) -> BoxResult<()> {
         let count = self.options.load;
         let meter = Meter::start(&self.cluster);
-        let (tally, elapsed) = self.fill(count, key)?;
+        let (results, elapsed) = self.fill(count, key)?;
         let mut more = ResultRecord::new();
         more.set("puts_per_txn", 1);
         more.seconds("load_s", elapsed);
-        let latencies = Some(&tally.hist);
+        let latencies = Some(&results.hist);
         let mut figures =
             Figures { workload: "load", concurrency: FILLERS, ops: count, elapsed, latencies };
         meter.emit(&self.cluster, &self.options, &figures, more);
@@ -327,7 +327,7 @@ impl Bench {
             for writers in writing.iter().copied() {
                 for _ in 0..self.options.repeat {
                     for streams in self.options.streams.iter().copied() {
-                        self.watch(WatchOptions {
+                        self.watch(WatchPlan {
                             workload,
                             is_same_key,
                             watchers,
@@ -361,8 +361,8 @@ impl Bench {
                         more.set("watchers", watchers * busy);
                         let rate = self.measure("watch-idle", concurrency, &puts, || Ok(more))?;
                         idle.end()?;
-                        if let Some(place) = rates.get_mut(busy) {
-                            *place = rate;
+                        if let Some(position) = rates.get_mut(busy) {
+                            *position = rate;
                         }
                     }
                     let [without, with] = rates;
@@ -456,20 +456,20 @@ impl Bench {
     ) -> BoxResult<f64> {
         let log = self.cluster.log();
         log.begin();
-        let lookouts = StallDetector::start();
+        let stall_detector = StallDetector::start();
         let window = self.window().with_periods();
         let start = window.start;
         let writers = self.options.concurrency(&[WRITERS]).first().copied().unwrap_or(WRITERS);
-        self.measure_in(window, name, self.create_callers(writers)?, puts, |tally| {
-            let (away, calls) = (lookouts.end(), log.end());
+        self.measure_in(window, name, self.create_callers(writers)?, puts, |results| {
+            let (away, calls) = (stall_detector.end(), log.end());
             let counted = calls.iter().filter(|(begun, _)| *begun >= start);
             let slowest = counted.map(|(begun, ended)| *ended - *begun).max().unwrap_or_default();
             let both = PeriodUnion::new([away.as_slice(), &calls].concat());
             let (away, calls) = (PeriodUnion::new(away), PeriodUnion::new(calls));
             let mut apart = Hist::new();
-            tally.periods.iter().for_each(|span| apart.add(calls.uncovered(*span)));
+            results.periods.iter().for_each(|span| apart.add(calls.uncovered(*span)));
             let own =
-                tally.periods.iter().map(|span| both.uncovered(*span)).max().unwrap_or_default();
+                results.periods.iter().map(|span| both.uncovered(*span)).max().unwrap_or_default();
             let mut more = more()?;
             more.set("apart_p50_us", apart.quantile_us(0.5));
             more.set("apart_p99_us", apart.quantile_us(0.99));
@@ -486,22 +486,22 @@ impl Bench {
         &self,
         window: Window,
         name: &str,
-        crew: Vec<LoadCaller>,
+        load_callers: Vec<LoadCaller>,
         workload: &Arc<W>,
         more: impl FnOnce(&CallerResults) -> BoxResult<ResultRecord>,
     ) -> BoxResult<f64> {
-        let (start, concurrency, window) = (window.start, crew.len(), Arc::new(window));
-        let tallies = self.callers.run(crew, &window, workload);
+        let (start, concurrency, window) = (window.start, load_callers.len(), Arc::new(window));
+        let receiver = self.callers.run(load_callers, &window, workload);
         thread::sleep(start.saturating_duration_since(Instant::now()));
         let meter = Meter::start(&self.cluster);
-        let tally = merge_results(tallies.iter());
-        let mut more = more(&tally)?;
-        if tally.errors > 0 {
-            more.set("errors", tally.errors);
-            more.set("first_error", tally.first_error.clone());
+        let results = merge_results(receiver.iter());
+        let mut more = more(&results)?;
+        if results.errors > 0 {
+            more.set("errors", results.errors);
+            more.set("first_error", results.first_error.clone());
         }
-        let elapsed = tally.last.map_or(self.options.span, |last| last - start);
-        let (ops, latencies) = (tally.hist.total(), Some(&tally.hist));
+        let elapsed = results.last.map_or(self.options.span, |last| last - start);
+        let (ops, latencies) = (results.hist.total(), Some(&results.hist));
         let figures = Figures { workload: name, concurrency, ops, elapsed, latencies };
         meter.emit(&self.cluster, &self.options, &figures, more);
         Ok(ops as f64 / elapsed.as_secs_f64())

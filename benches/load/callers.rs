@@ -75,7 +75,7 @@ pub(crate) trait LoadWorkload: Send + Sync + 'static {
     fn begin(&self, caller: &mut LoadCaller) -> Option<Self::LoadCall>;
 
     /// Returns whether the response is correct. May update the state of the caller.
-    fn is_right(
+    fn is_correct(
         &self,
         caller: &mut LoadCaller,
         response: &<Self::LoadCall as LoadCall>::Response,
@@ -146,7 +146,7 @@ impl Callers {
         window: &Arc<Window>,
         workload: &Arc<W>,
     ) -> Receiver<CallerResults> {
-        let (done, tallies) = channel();
+        let (done, receiver) = channel();
         for caller in callers {
             let (window, workload, done) =
                 (Arc::clone(window), Arc::clone(workload), Sender::clone(&done));
@@ -162,7 +162,7 @@ impl Callers {
                 }),
             }
         }
-        tallies
+        receiver
     }
 
     /// Returns whether callers are threads that block.
@@ -225,15 +225,15 @@ impl CallerResults {
 
     /// Records an operation that has just completed.
     ///
-    /// The latency does not include the check of the result with `is_right`.
+    /// The latency does not include the check of the result with `is_correct`.
     fn record(
         &mut self,
         window: &Window,
         begun: Instant,
-        is_right: impl FnOnce() -> quorate::Result<bool>,
+        is_correct: impl FnOnce() -> quorate::Result<bool>,
     ) {
         let ended = Instant::now();
-        let wrong = match is_right() {
+        let wrong = match is_correct() {
             Ok(true) => {
                 if begun >= window.start {
                     self.hist.add(ended - begun);
@@ -270,23 +270,23 @@ pub(crate) fn create_callers(
 /// Writes `count` keys once. Returns the results, and the time that it took.
 pub(crate) fn fill(
     callers: &Callers,
-    crew: Vec<LoadCaller>,
+    load_callers: Vec<LoadCaller>,
     count: u64,
     name: fn(u64) -> Vec<u8>,
 ) -> BoxResult<(CallerResults, Duration)> {
     let start = Instant::now();
     let window = Arc::new(Window::new(start, NO_LIMIT));
     let results =
-        merge_results(callers.run(crew, &window, &Arc::new(Fill::new(count, name))).iter());
+        merge_results(callers.run(load_callers, &window, &Arc::new(Fill::new(count, name))).iter());
     match results.first_error {
         Some(error) => Err(format!("cannot fill the store: {error}").into()),
         None => Ok((results, start.elapsed())),
     }
 }
 
-pub(crate) fn merge_results(tallies: impl Iterator<Item = CallerResults>) -> CallerResults {
-    tallies.fold(CallerResults::new(), |mut all, tally| {
-        all.merge(tally);
+pub(crate) fn merge_results(receiver: impl Iterator<Item = CallerResults>) -> CallerResults {
+    receiver.fold(CallerResults::new(), |mut all, results| {
+        all.merge(results);
         all
     })
 }
@@ -296,19 +296,19 @@ fn loop_blocking<W: LoadWorkload>(
     window: &Window,
     workload: &W,
 ) -> CallerResults {
-    let mut tally = CallerResults::new();
+    let mut results = CallerResults::new();
     loop {
         thread::sleep(window.pause);
         let begun = Instant::now();
         if window.is_over(begun) {
-            return tally;
+            return results;
         }
         let Some(call) = workload.begin(&mut caller) else {
             window.exhausted.store(true, Ordering::Relaxed);
-            return tally;
+            return results;
         };
         let result = call.block();
-        tally.record(window, begun, || result.map(|it| workload.is_right(&mut caller, &it)));
+        results.record(window, begun, || result.map(|it| workload.is_correct(&mut caller, &it)));
     }
 }
 
@@ -317,7 +317,7 @@ async fn loop_awaiting<W: LoadWorkload>(
     window: &Window,
     workload: &W,
 ) -> CallerResults {
-    let mut tally = CallerResults::new();
+    let mut results = CallerResults::new();
     for turn in 1_u64.. {
         let begun = Instant::now();
         if window.is_over(begun) {
@@ -328,12 +328,12 @@ async fn loop_awaiting<W: LoadWorkload>(
             break;
         };
         let result = call.await;
-        tally.record(window, begun, || result.map(|it| workload.is_right(&mut caller, &it)));
+        results.record(window, begun, || result.map(|it| workload.is_correct(&mut caller, &it)));
         if turn % OPERATIONS_PER_YIELD == 0 {
             yield_now().await;
         }
     }
-    tally
+    results
 }
 
 async fn yield_now() {

@@ -131,7 +131,7 @@ impl LoadWorkload for OwnKeys {
         Some(CompareAndSet::new(caller, key(caller.number), seen))
     }
 
-    fn is_right(&self, caller: &mut LoadCaller, response: &CompareAndSetResponse) -> bool {
+    fn is_correct(&self, caller: &mut LoadCaller, response: &CompareAndSetResponse) -> bool {
         caller.last_revision = Some(response.revision);
         response.tries == 1
     }
@@ -163,7 +163,7 @@ impl LoadWorkload for ContendedKey {
         Some(CompareAndSet::new(caller, CONTENDED_KEY.to_vec(), None))
     }
 
-    fn is_right(&self, _caller: &mut LoadCaller, response: &CompareAndSetResponse) -> bool {
+    fn is_correct(&self, _caller: &mut LoadCaller, response: &CompareAndSetResponse) -> bool {
         self.record(response.tries);
         response.tries > 0
     }
@@ -195,7 +195,7 @@ impl LoadWorkload for ContendedTransact {
         Some(caller.store.transact(body).max_attempts(u32::MAX))
     }
 
-    fn is_right(&self, _caller: &mut LoadCaller, response: &TransactResponse<()>) -> bool {
+    fn is_correct(&self, _caller: &mut LoadCaller, response: &TransactResponse<()>) -> bool {
         self.0.record(response.attempts.into());
         response.attempts > 0
     }

@@ -39,7 +39,7 @@ impl LoadWorkload for Grants {
         Some(caller.store.grant(LONG_TTL))
     }
 
-    fn is_right(&self, _caller: &mut LoadCaller, response: &GrantResponse) -> bool {
+    fn is_correct(&self, _caller: &mut LoadCaller, response: &GrantResponse) -> bool {
         self.ids.lock().push(response.id);
         response.ttl == LONG_TTL
     }
@@ -58,7 +58,7 @@ impl LoadWorkload for KeepAlives {
         self.ids.get(usize::try_from(at).ok()?).map(|id| caller.store.keep_alive(*id))
     }
 
-    fn is_right(&self, _caller: &mut LoadCaller, response: &KeepAliveResponse) -> bool {
+    fn is_correct(&self, _caller: &mut LoadCaller, response: &KeepAliveResponse) -> bool {
         response.ttl == LONG_TTL
     }
 }
@@ -77,7 +77,7 @@ impl LoadWorkload for Revokes {
         self.ids.get(at).map(|id| caller.store.revoke(*id))
     }
 
-    fn is_right(&self, _caller: &mut LoadCaller, response: &RevokeResponse) -> bool {
+    fn is_correct(&self, _caller: &mut LoadCaller, response: &RevokeResponse) -> bool {
         response.header.revision.get() >= 1
     }
 }
@@ -127,8 +127,8 @@ impl Bench {
         ids.retain(|id| !kept.contains(id));
         let revokes = Arc::new(Revokes { ids, next: AtomicU64::new(0) });
         let window = Arc::new(Window::new(Instant::now(), EXPIRY_TIMEOUT));
-        let tallies = self.callers.run(self.create_callers(CALLERS[1])?, &window, &revokes);
-        match merge_results(tallies.iter()).first_error {
+        let receiver = self.callers.run(self.create_callers(CALLERS[1])?, &window, &revokes);
+        match merge_results(receiver.iter()).first_error {
             Some(error) => Err(format!("cannot revoke the leases: {error}").into()),
             None => Ok(()),
         }
@@ -143,7 +143,7 @@ impl Bench {
     pub(crate) fn expiry(&self) -> BoxResult<()> {
         let count = self.options.leases;
         let store = self.store()?;
-        let mut endings = store.watch(KeyRange::prefix("lease/")).no_puts().start()?;
+        let mut deletions = store.watch(KeyRange::prefix("lease/")).no_puts().start()?;
         let begun = Instant::now();
         let due = self.grant_with_keys(&store, count)?;
         let granted = begun.elapsed();
@@ -152,7 +152,7 @@ impl Bench {
         let mut seen = Expirations { lateness: Hist::new(), early: 0, first: now, last: now };
         let (mut ended, end) = (0, now + SHORT_TTL + EXPIRY_TIMEOUT);
         while ended < count && Instant::now() < end {
-            let batch = endings.next_timeout(Duration::from_secs(1));
+            let batch = deletions.next_timeout(Duration::from_secs(1));
             let Some(batch) = batch.map_err(quorate::Error::from)? else { continue };
             let now = Instant::now();
             for event in batch.events() {

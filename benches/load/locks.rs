@@ -35,7 +35,7 @@ impl Future for AcquireAndRelease {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let (session, lock) = (Arc::clone(&self.session), self.lock.clone());
-        let under_way = self.future.get_or_insert_with(|| {
+        let future = self.future.get_or_insert_with(|| {
             Box::pin(async move {
                 let guard = lock.acquire(&session).await?;
                 let token = guard.token().get();
@@ -43,7 +43,7 @@ impl Future for AcquireAndRelease {
                 Ok(token)
             })
         });
-        under_way.as_mut().poll(context)
+        future.as_mut().poll(context)
     }
 }
 
@@ -66,7 +66,7 @@ impl LoadWorkload for LockWorkload {
         Some(AcquireAndRelease { session: Arc::clone(session), lock: lock.clone(), future: None })
     }
 
-    fn is_right(&self, caller: &mut LoadCaller, token: &u64) -> bool {
+    fn is_correct(&self, caller: &mut LoadCaller, token: &u64) -> bool {
         let before = caller.last_revision.replace(quorate::Revision::new(*token));
         if let Some(newest) = &self.greatest_token {
             newest.fetch_max(*token, Ordering::Relaxed);

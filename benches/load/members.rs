@@ -20,7 +20,7 @@ const CHANGE_CALLERS: usize = 64;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A step of a measurement. It receives the id of the member that it concerns.
-type ChangeStep = fn(&mut LoadCluster, NodeId) -> BoxResult<()>;
+type ClusterAction = fn(&mut LoadCluster, NodeId) -> BoxResult<()>;
 
 /// A change of the members during puts.
 struct MeasuredChange {
@@ -28,23 +28,23 @@ struct MeasuredChange {
     /// If true, the change affects the leader, and the callers use a follower. If false, it affects
     /// a follower if there is one, and the callers use the leader.
     concerns_leader: bool,
-    change: ChangeStep,
+    change: ClusterAction,
     /// Prepares the cluster for the measurement without a change.
-    afterwards: ChangeStep,
+    afterwards: ClusterAction,
 }
 
 impl MeasuredChange {
-    const fn new(name: &'static str, change: ChangeStep, afterwards: ChangeStep) -> Self {
+    const fn new(name: &'static str, change: ClusterAction, afterwards: ClusterAction) -> Self {
         Self { name, concerns_leader: false, change, afterwards }
     }
 }
 
-const KEEP: ChangeStep = |_, _| Ok(());
-const REMOVE: ChangeStep = LoadCluster::remove_member;
-const ADD_ONE: ChangeStep = |cluster, _| add_voters(cluster, 1);
-const ADD_TWO: ChangeStep = |cluster, _| add_voters(cluster, 2);
-const REMOVE_ONE: ChangeStep = |cluster, _| remove_followers(cluster, 1);
-const REMOVE_TWO: ChangeStep = |cluster, _| remove_followers(cluster, 2);
+const KEEP: ClusterAction = |_, _| Ok(());
+const REMOVE: ClusterAction = LoadCluster::remove_member;
+const ADD_ONE: ClusterAction = |cluster, _| add_voters(cluster, 1);
+const ADD_TWO: ClusterAction = |cluster, _| add_voters(cluster, 2);
+const REMOVE_ONE: ClusterAction = |cluster, _| remove_followers(cluster, 1);
+const REMOVE_TWO: ClusterAction = |cluster, _| remove_followers(cluster, 2);
 
 /// After each of these, the cluster has as many voters as before.
 const CHANGES: [MeasuredChange; 6] = [

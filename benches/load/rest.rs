@@ -62,35 +62,35 @@ pub(crate) fn measure(options: &LoadOptions) -> BoxResult<()> {
     record.set("disk", machine::file_system(&options.dir));
 
     remove(&dir)?;
-    let loaded = Step::start("rest-load", options)?;
+    let loaded = StepProcess::start("rest-load", options)?;
     let loaded_mib = loaded.number("rss_mib")?;
     record.set("loaded_rss_mib", loaded_mib);
     record.set("disk_mib", loaded.number("disk_mib")?);
     loaded.kill()?;
-    let killed = Step::start("rest-start", options)?;
+    let killed = StepProcess::start("rest-start", options)?;
     record.seconds("start_killed_s", killed.elapsed);
     let killed_peak_mib = killed.number("peak_rss_mib")?;
     killed.finish()?;
-    let started = Step::start("rest-start", options)?;
+    let started = StepProcess::start("rest-start", options)?;
     record.seconds("start_s", started.elapsed);
     let peak_mib = started.number("peak_rss_mib")?.max(killed_peak_mib);
     record.set("start_peak_ratio", peak_mib / loaded_mib);
     started.finish()?;
-    let snapshots = Step::start("rest-snapshots", options)?;
+    let snapshots = StepProcess::start("rest-snapshots", options)?;
     for field in ["snapshot_put_ratio", "snapshot_p999_ratio"] {
         record.set(field, snapshots.number(field)?);
     }
     snapshots.kill()?;
 
     remove(&dir)?;
-    let history = Step::start("rest-history", options)?;
+    let history = StepProcess::start("rest-history", options)?;
     record.set("history_rss_mib", history.number("rss_mib")?);
     history.kill()?;
 
     remove(&dir)?;
-    Step::start("rest-overwrite", &large)?.finish()?;
+    StepProcess::start("rest-overwrite", &large)?.finish()?;
     record.set("overwritten_disk_mib", machine::disk_mb(&dir, &|_| true));
-    let overwritten = Step::start("rest-start-overwritten", &large)?;
+    let overwritten = StepProcess::start("rest-start-overwritten", &large)?;
     record.set("overwritten_start_mib", overwritten.number("peak_rss_mib")?);
     overwritten.kill()?;
     remove(&dir)?;
@@ -145,8 +145,8 @@ fn write_all(
 ) -> BoxResult<ResultRecord> {
     let callers = Callers::start(options.callers)?;
     for _ in 0..times {
-        let crew = create_callers(&[node.store()], concurrency, options.value_bytes);
-        fill(&callers, crew, options.keys, key)?;
+        let load_callers = create_callers(&[node.store()], concurrency, options.value_bytes);
+        fill(&callers, load_callers, options.keys, key)?;
     }
     drop(callers);
     let measure = || {
@@ -202,8 +202,8 @@ fn write_during_backups(options: &LoadOptions, node: &Node) -> BoxResult<ResultR
 fn write(options: &LoadOptions, node: &Node, callers: &Callers) -> BoxResult<(f64, f64)> {
     let window = Arc::new(Window::new(Instant::now() + options.warm, options.span));
     let puts = Arc::new(Puts { keys: options.keys });
-    let crew = create_callers(&[node.store()], WRITERS, options.value_bytes);
-    let results = merge_results(callers.run(crew, &window, &puts).iter());
+    let load_callers = create_callers(&[node.store()], WRITERS, options.value_bytes);
+    let results = merge_results(callers.run(load_callers, &window, &puts).iter());
     match results.first_error {
         Some(error) => Err(format!("a put failed: {error}").into()),
         None => {
@@ -219,7 +219,7 @@ fn median(mut ratios: Vec<f64>) -> Option<f64> {
 }
 
 /// A process that has completed a step. It keeps the member open until it is told to end.
-struct Step {
+struct StepProcess {
     process: Child,
     results: Map<String, Value>,
     /// The time until the process printed its results.
@@ -227,7 +227,7 @@ struct Step {
     _output: BufReader<ChildStdout>,
 }
 
-impl Step {
+impl StepProcess {
     /// Starts a process for `step`, and waits for its results.
     fn start(step: &str, options: &LoadOptions) -> BoxResult<Self> {
         let begun = Instant::now();

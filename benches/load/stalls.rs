@@ -49,7 +49,8 @@ impl PeriodUnion {
     }
 
     /// Returns how much of a period is not covered.
-    pub(crate) fn uncovered(&self, (begin, end): Period) -> Duration {
+    pub(crate) fn uncovered(&self, period: Period) -> Duration {
+        let (begin, end) = period;
         (end - begin)
             .saturating_sub(self.covered_before(end).saturating_sub(self.covered_before(begin)))
     }

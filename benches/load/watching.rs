@@ -30,11 +30,11 @@ const STOP: &[u8] = b"watch/stop";
 /// The id of the watcher of [`STOP`] in each set.
 const STOP_ID: WatchId = WatchId::new(u64::MAX);
 /// The size of the start time in a value.
-const STAMP_BYTES: usize = 8;
+const TIMESTAMP_BYTES: usize = 8;
 
 /// The options of a measurement.
 #[derive(Clone, Copy)]
-pub(crate) struct WatchOptions {
+pub(crate) struct WatchPlan {
     pub(crate) workload: &'static str,
     /// Whether all watchers watch the same key.
     pub(crate) is_same_key: bool,
@@ -48,7 +48,7 @@ pub(crate) struct WatchOptions {
 
 /// The state that all tasks share. Times are in nanoseconds since `zero`.
 struct MeasurementState {
-    plan: WatchOptions,
+    plan: WatchPlan,
     zero: Instant,
     /// Puts that start before `from` are part of the warm-up, and none starts after `to`.
     from: u64,
@@ -84,9 +84,9 @@ struct WriterResults {
     error: Option<String>,
 }
 
-struct Writer {
+struct TimedWriter {
     store: Store,
-    course: Arc<MeasurementState>,
+    state: Arc<MeasurementState>,
     random: LoadRng,
     value_bytes: usize,
     written: WriterResults,
@@ -98,7 +98,7 @@ impl MeasurementState {
     }
 }
 
-impl WatchOptions {
+impl WatchPlan {
     fn key(&self, at: u64) -> Vec<u8> {
         if self.is_same_key { SHARED_KEY.to_vec() } else { watched_key(at) }
     }
@@ -129,8 +129,8 @@ impl EventSource {
 }
 
 /// Converts a batch of a single watcher to the type that a watch set returns.
-fn single_update(given: Result<WatchBatch, WatchEnd>) -> Result<WatchUpdate, WatchEnd> {
-    given.map(|batch| WatchUpdate::Batch(WatchId::new(0), batch))
+fn single_update(received: Result<WatchBatch, WatchEnd>) -> Result<WatchUpdate, WatchEnd> {
+    received.map(|batch| WatchUpdate::Batch(WatchId::new(0), batch))
 }
 
 impl ReceivedEvents {
@@ -141,13 +141,13 @@ impl ReceivedEvents {
     /// Records a result of a watcher. Returns whether to continue.
     fn record_result(
         &mut self,
-        course: &MeasurementState,
-        given: Option<Result<WatchUpdate, WatchEnd>>,
+        state: &MeasurementState,
+        received: Option<Result<WatchUpdate, WatchEnd>>,
     ) -> bool {
-        match given {
+        match received {
             Some(Ok(WatchUpdate::Batch(STOP_ID, _)) | Err(WatchEnd::Cancelled)) | None => false,
             Some(Ok(WatchUpdate::Batch(id, batch))) => {
-                self.record_batch(course, id, &batch);
+                self.record_batch(state, id, &batch);
                 true
             }
             Some(other) => {
@@ -157,8 +157,8 @@ impl ReceivedEvents {
         }
     }
 
-    fn record_batch(&mut self, course: &MeasurementState, id: WatchId, batch: &WatchBatch) {
-        let now = course.now();
+    fn record_batch(&mut self, state: &MeasurementState, id: WatchId, batch: &WatchBatch) {
+        let now = state.now();
         let id = usize::try_from(id.get()).unwrap_or(usize::MAX);
         if self.last.len() <= id {
             self.last.resize(id + 1, 0);
@@ -166,48 +166,48 @@ impl ReceivedEvents {
         let Some(last) = self.last.get_mut(id) else { return };
         for event in batch {
             let revision = event.revision().get();
-            let stamp = event.kv().value().first_chunk::<STAMP_BYTES>();
-            let begun = stamp.map_or(0, |stamp| u64::from_be_bytes(*stamp));
-            if revision <= *last || begun > now || stamp.is_none() {
+            let timestamp = event.kv().value().first_chunk::<TIMESTAMP_BYTES>();
+            let begun = timestamp.map_or(0, |timestamp| u64::from_be_bytes(*timestamp));
+            if revision <= *last || begun > now || timestamp.is_none() {
                 let text = format!("received an event of revision {revision} after {last}");
                 self.error.get_or_insert(text);
             }
             *last = revision;
-            if begun >= course.from {
+            if begun >= state.from {
                 self.latencies.add(Duration::from_nanos(now.saturating_sub(begun)));
-                if !course.plan.is_same_key {
+                if !state.plan.is_same_key {
                     self.times.push((revision, now));
                 }
             }
         }
-        course.received.fetch_add(batch.events().len() as u64, Ordering::Relaxed);
+        state.received.fetch_add(batch.events().len() as u64, Ordering::Relaxed);
     }
 }
 
-impl Writer {
-    fn new(store: Store, course: &Arc<MeasurementState>, number: u64, value_bytes: usize) -> Self {
-        let (course, random) = (Arc::clone(course), LoadRng::new(number + 1));
-        Self { store, course, random, value_bytes, written: WriterResults::none() }
+impl TimedWriter {
+    fn new(store: Store, state: &Arc<MeasurementState>, number: u64, value_bytes: usize) -> Self {
+        let (state, random) = (Arc::clone(state), LoadRng::new(number + 1));
+        Self { store, state, random, value_bytes, written: WriterResults::none() }
     }
 
     /// Returns the next put with its start time, or `None` at the end of the measurement.
     fn next(&mut self) -> Option<(u64, Put)> {
-        let key = self.course.plan.key(self.random.below(self.course.plan.watchers as u64));
-        let begun = self.course.now();
-        if begun > self.course.to || self.written.error.is_some() {
+        let key = self.state.plan.key(self.random.below(self.state.plan.watchers as u64));
+        let begun = self.state.now();
+        if begun > self.state.to || self.written.error.is_some() {
             return None;
         }
         let mut value = begun.to_be_bytes().to_vec();
-        value.resize(self.value_bytes.max(STAMP_BYTES), 0);
+        value.resize(self.value_bytes.max(TIMESTAMP_BYTES), 0);
         Some((begun, self.store.put(key, value)))
     }
 
     fn record(&mut self, begun: u64, result: quorate::Result<PutResponse>) {
-        let now = self.course.now();
+        let now = self.state.now();
         match result {
             Ok(response) => {
                 self.written.puts += 1;
-                if begun >= self.course.from {
+                if begun >= self.state.from {
                     self.written.latencies.add(Duration::from_nanos(now.saturating_sub(begun)));
                     self.written.times.push((response.header.revision.get(), now));
                 }
@@ -250,22 +250,22 @@ impl Writer {
 fn start_consumers(
     callers: &Callers,
     sources: Vec<EventSource>,
-    course: &Arc<MeasurementState>,
+    state: &Arc<MeasurementState>,
 ) -> Receiver<ReceivedEvents> {
     let (done, seen) = channel();
     for mut source in sources {
-        let (course, done) = (Arc::clone(course), done.clone());
+        let (state, done) = (Arc::clone(state), done.clone());
         // Sending fails if the benchmark has failed elsewhere.
         if callers.are_threads() {
             thread::spawn(move || {
                 let mut seen = ReceivedEvents::new();
-                while seen.record_result(&course, source.wait()) {}
+                while seen.record_result(&state, source.wait()) {}
                 drop(done.send(seen));
             });
         } else {
             callers.spawn(async move {
                 let mut seen = ReceivedEvents::new();
-                while seen.record_result(&course, source.next().await) {}
+                while seen.record_result(&state, source.next().await) {}
                 drop(done.send(seen));
             });
         }
@@ -276,13 +276,13 @@ fn start_consumers(
 /// Starts the writers as tasks or threads. Each sends its results when it ends.
 fn start_writers(
     callers: &Callers,
-    writers: Vec<Writer>,
+    writers: Vec<TimedWriter>,
     threads: bool,
 ) -> Receiver<WriterResults> {
     let (done, written) = channel();
     for writer in writers {
         let done = done.clone();
-        if let Some(rate) = writer.course.plan.rate {
+        if let Some(rate) = writer.state.plan.rate {
             thread::spawn(move || drop(done.send(writer.run_at_rate(rate))));
         } else if threads {
             thread::spawn(move || drop(done.send(writer.run_blocking())));
@@ -296,12 +296,15 @@ fn start_writers(
 /// Returns the latencies from the response of each put to its event.
 ///
 /// The latency is 0 if the event arrived before the response. Also returns how often that happened.
-fn latencies_after_response(mut acked: Vec<(u64, u64)>, mut given: Vec<(u64, u64)>) -> (Hist, u64) {
+fn latencies_after_response(
+    mut acked: Vec<(u64, u64)>,
+    mut received: Vec<(u64, u64)>,
+) -> (Hist, u64) {
     acked.sort_unstable();
-    given.sort_unstable();
+    received.sort_unstable();
     let (mut latencies, mut before) = (Hist::new(), 0);
     let mut acked = acked.into_iter().peekable();
-    for (revision, at) in given {
+    for (revision, at) in received {
         while acked.next_if(|(other, _)| *other < revision).is_some() {}
         if let Some((_, acked)) = acked.next_if(|(other, _)| *other == revision) {
             before += u64::from(at < acked);
@@ -312,20 +315,20 @@ fn latencies_after_response(mut acked: Vec<(u64, u64)>, mut given: Vec<(u64, u64
 }
 
 /// Starts all watchers.
-fn start_watchers(plan: &WatchOptions, stores: &[Store]) -> BoxResult<Vec<EventSource>> {
-    let store = |place: usize| stores.get(place % stores.len().max(1)).ok_or("no member");
+fn start_watchers(plan: &WatchPlan, stores: &[Store]) -> BoxResult<Vec<EventSource>> {
+    let store = |position: usize| stores.get(position % stores.len().max(1)).ok_or("no member");
     if plan.streams == 0 {
         let one = |at| -> BoxResult<EventSource> {
             Ok(EventSource::One(store(at)?.watch(plan.key(at as u64)).start()?))
         };
         return (0..plan.watchers).map(one).collect();
     }
-    let many = |place| -> BoxResult<EventSource> {
-        let mut set = store(place)?.watch_set();
-        set.add(store(place)?.watch(STOP).id(STOP_ID))?;
-        for at in (place..plan.watchers).step_by(plan.streams) {
+    let many = |position| -> BoxResult<EventSource> {
+        let mut set = store(position)?.watch_set();
+        set.add(store(position)?.watch(STOP).id(STOP_ID))?;
+        for at in (position..plan.watchers).step_by(plan.streams) {
             // All watchers of a set must belong to the same member.
-            set.add(store(place)?.watch(plan.key(at as u64)))?;
+            set.add(store(position)?.watch(plan.key(at as u64)))?;
         }
         Ok(EventSource::Many(set))
     };
@@ -334,21 +337,21 @@ fn start_watchers(plan: &WatchOptions, stores: &[Store]) -> BoxResult<Vec<EventS
 
 impl Bench {
     /// Runs one measurement of watchers during writes, and prints its results.
-    pub(crate) fn watch(&self, plan: WatchOptions) -> BoxResult<()> {
+    pub(crate) fn watch(&self, plan: WatchPlan) -> BoxResult<()> {
         let stores = self.cluster.stores()?;
-        let store = |place: usize| stores.get(place % stores.len().max(1)).ok_or("no member");
+        let store = |position: usize| stores.get(position % stores.len().max(1)).ok_or("no member");
         let zero = Instant::now();
         // The watchers start within the first 200 ms. A thousand of them need far less.
         let lead = Duration::from_millis(200) + self.options.warm;
         let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
         let (from, to) = (nanos(lead), nanos(lead + self.options.span));
-        let course =
+        let state =
             Arc::new(MeasurementState { plan, zero, from, to, received: AtomicU64::new(0) });
         let sources = start_watchers(&plan, &stores)?;
         let cancellers: Vec<_> = sources.iter().filter_map(EventSource::canceller).collect();
-        let seen = start_consumers(&self.callers, sources, &course);
-        let writer = |at: usize| -> BoxResult<Writer> {
-            Ok(Writer::new(store(at)?.clone(), &course, at as u64, self.options.value_bytes))
+        let seen = start_consumers(&self.callers, sources, &state);
+        let writer = |at: usize| -> BoxResult<TimedWriter> {
+            Ok(TimedWriter::new(store(at)?.clone(), &state, at as u64, self.options.value_bytes))
         };
         let writers = (0..plan.writers).map(writer).collect::<BoxResult<Vec<_>>>()?;
         let threads = self.callers.are_threads() || self.options.writer_threads;
@@ -356,14 +359,14 @@ impl Bench {
 
         thread::sleep((zero + lead).saturating_duration_since(Instant::now()));
         let meter = Meter::start(&self.cluster);
-        let before = course.received.load(Ordering::Relaxed);
+        let before = state.received.load(Ordering::Relaxed);
         let written = written.iter().fold(WriterResults::none(), WriterResults::merge);
-        let ops = course.received.load(Ordering::Relaxed) - before;
-        let elapsed = Duration::from_nanos(course.now() - from);
+        let ops = state.received.load(Ordering::Relaxed) - before;
+        let elapsed = Duration::from_nanos(state.now() - from);
 
         let wanted = written.puts * if plan.is_same_key { plan.watchers as u64 } else { 1 };
         let stopped = Instant::now();
-        while course.received.load(Ordering::Relaxed) < wanted
+        while state.received.load(Ordering::Relaxed) < wanted
             && stopped.elapsed() < LAST_EVENTS_TIMEOUT
         {
             thread::sleep(Duration::from_millis(1));
@@ -374,7 +377,7 @@ impl Bench {
             store(0)?.put(STOP, "").wait()?;
         }
         let seen = seen.iter().fold(ReceivedEvents::new(), ReceivedEvents::merge);
-        let missing = wanted.abs_diff(course.received.load(Ordering::Relaxed));
+        let missing = wanted.abs_diff(state.received.load(Ordering::Relaxed));
 
         let mut more = ResultRecord::new();
         more.set("watchers", plan.watchers);
@@ -392,11 +395,11 @@ impl Bench {
             more.set("ack_max_us", late.max_us());
             more.set("before_ack", early as f64 / late.total().max(1) as f64);
         }
-        let trouble = written.error.or(seen.error);
-        let trouble = trouble.or((missing > 0).then(|| "wrong number of events".into()));
-        if let Some(trouble) = trouble {
+        let first_error = written.error.or(seen.error);
+        let first_error = first_error.or((missing > 0).then(|| "wrong number of events".into()));
+        if let Some(first_error) = first_error {
             more.set("errors", missing.max(1));
-            more.set("first_error", trouble);
+            more.set("first_error", first_error);
         }
         let (workload, concurrency) = (plan.workload, plan.writers);
         let latencies = Some(&seen.latencies);
@@ -445,7 +448,7 @@ impl IdleWatchers {
     /// Cancels the watchers. Returns an error if one of them received anything before.
     pub(crate) fn end(self) -> BoxResult<()> {
         self.cancellers.iter().for_each(WatchCanceller::cancel);
-        if self.ended.iter().all(|slept| slept) {
+        if self.ended.iter().all(|stayed_idle| stayed_idle) {
             return Ok(());
         }
         Err("a watcher of a key that never changes received an event".into())

@@ -17,7 +17,7 @@ pub(crate) fn key(at: u64) -> Vec<u8> {
 }
 
 /// Returns a key that is deleted: `del/` and digits, 32 bytes in total.
-pub(crate) fn doomed_key(at: u64) -> Vec<u8> {
+pub(crate) fn deletable_key(at: u64) -> Vec<u8> {
     numbered(b"del/", at)
 }
 
@@ -55,7 +55,7 @@ impl LoadWorkload for Puts {
         Some(caller.store.put(key, caller.value.clone()))
     }
 
-    fn is_right(&self, _caller: &mut LoadCaller, response: &PutResponse) -> bool {
+    fn is_correct(&self, _caller: &mut LoadCaller, response: &PutResponse) -> bool {
         response.header.revision.get() > 1
     }
 }
@@ -81,7 +81,7 @@ impl LoadWorkload for Fill {
         (at < self.count).then(|| caller.store.put((self.name)(at), caller.value.clone()))
     }
 
-    fn is_right(&self, _caller: &mut LoadCaller, response: &PutResponse) -> bool {
+    fn is_correct(&self, _caller: &mut LoadCaller, response: &PutResponse) -> bool {
         response.header.revision.get() > 1
     }
 }
@@ -101,7 +101,7 @@ impl LoadWorkload for Gets {
         Some(if self.serializable { get.serializable() } else { get })
     }
 
-    fn is_right(&self, _caller: &mut LoadCaller, response: &GetResponse) -> bool {
+    fn is_correct(&self, _caller: &mut LoadCaller, response: &GetResponse) -> bool {
         response.kv.as_ref().is_some_and(|kv| kv.value().len() == self.value_bytes)
     }
 }
@@ -131,7 +131,7 @@ impl LoadWorkload for Ranges {
         Some(if self.serializable { range.serializable() } else { range })
     }
 
-    fn is_right(&self, _caller: &mut LoadCaller, response: &RangeResponse) -> bool {
+    fn is_correct(&self, _caller: &mut LoadCaller, response: &RangeResponse) -> bool {
         response.kvs.len() as u64 == RANGE
     }
 }
@@ -156,7 +156,7 @@ impl LoadWorkload for CountWorkload {
         Some(caller.store.range(range).count_only().serializable())
     }
 
-    fn is_right(&self, _caller: &mut LoadCaller, response: &RangeResponse) -> bool {
+    fn is_correct(&self, _caller: &mut LoadCaller, response: &RangeResponse) -> bool {
         response.count == if self.some { RANGE } else { self.keys }
     }
 }
@@ -172,10 +172,10 @@ impl LoadWorkload for Deletes {
 
     fn begin(&self, caller: &mut LoadCaller) -> Option<Delete> {
         let at = self.next.fetch_add(1, Ordering::Relaxed);
-        (at < self.count).then(|| caller.store.delete(KeyRange::key(doomed_key(at))))
+        (at < self.count).then(|| caller.store.delete(KeyRange::key(deletable_key(at))))
     }
 
-    fn is_right(&self, _caller: &mut LoadCaller, response: &DeleteResponse) -> bool {
+    fn is_correct(&self, _caller: &mut LoadCaller, response: &DeleteResponse) -> bool {
         response.deleted == 1
     }
 }

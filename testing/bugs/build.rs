@@ -29,7 +29,7 @@ const FOLDERS: [(&str, &[(&str, &str)]); 2] = [
 const INNER: [(&str, &str); 2] = [("//!", "//"), ("\n#![", "\n#[")];
 
 /// A part of a bug: a change in one function.
-struct Change<'a> {
+struct BugPatch<'a> {
     bug: &'a str,
     old: Vec<&'a str>,
     new: Vec<&'a str>,
@@ -86,7 +86,7 @@ fn find_files(root: &Path, folder: &str, paths: &mut Vec<String>) -> Result<()> 
 }
 
 /// Returns the changes of each file, and the source of a test for each bug.
-fn parse(descriptions: &str) -> (BTreeMap<&str, Vec<Change<'_>>>, String) {
+fn parse(descriptions: &str) -> (BTreeMap<&str, Vec<BugPatch<'_>>>, String) {
     let (mut files, mut tests) = (BTreeMap::<_, Vec<_>>::new(), String::new());
     for description in descriptions.split("=== ").skip(1) {
         let mut parts = description.split("\n--- ");
@@ -100,14 +100,14 @@ fn parse(descriptions: &str) -> (BTreeMap<&str, Vec<Change<'_>>>, String) {
                 let lines = lines.lines().filter(move |line| line.starts_with([' ', sign]));
                 lines.map(|line| &line[1..]).collect()
             };
-            files.entry(path).or_default().push(Change { bug, old: with('-'), new: with('+') });
+            files.entry(path).or_default().push(BugPatch { bug, old: with('-'), new: with('+') });
         }
     }
     (files, tests)
 }
 
 /// Adds a version of each changed function for each bug that changes it.
-fn add_bugs(path: &str, text: &str, changes: &[Change<'_>]) -> String {
+fn add_bugs(path: &str, text: &str, changes: &[BugPatch<'_>]) -> String {
     let lines: Vec<_> = text.lines().collect();
     let mut functions = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
     for change in changes {

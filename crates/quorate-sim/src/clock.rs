@@ -6,7 +6,7 @@ use std::sync::Weak;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use super::simulation::Simulation;
+use crate::simulation::Simulation;
 use quorate::internals::nanos;
 
 /// The clock of a simulation, for the tasks that run in it. It shows the true time, which the
@@ -37,9 +37,9 @@ impl Clock {
         Duration::from_nanos(now)
     }
 
-    /// Waits until `span` has passed in the simulation.
-    pub fn sleep(&self, span: Duration) -> Sleep {
-        let until = self.now().saturating_add(span);
+    /// Waits until `duration` has passed in the simulation.
+    pub fn sleep(&self, duration: Duration) -> Sleep {
+        let until = self.now().saturating_add(duration);
         Sleep { shared: self.shared.clone(), until }
     }
 }

@@ -1,5 +1,7 @@
 //! The public interface of a simulated cluster.
 
+mod backup;
+pub(crate) mod builder;
 mod faults;
 mod members;
 
@@ -10,14 +12,14 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::builder::Builder;
-use super::clock::Clock;
-use super::failure::Failure;
-use super::node::Node;
-use super::rare_paths::RarePath;
-use super::rng::Seed;
-use super::simulation::Simulation;
-use super::trace::Event;
+use self::builder::Builder;
+use crate::clock::Clock;
+use crate::coverage::RarePath;
+use crate::failure::Failure;
+use crate::node::SimNode;
+use crate::rng::Seed;
+use crate::simulation::Simulation;
+use crate::trace::TraceEvent;
 use quorate::internals::{
     ErrorInternals, ErrorKind, Instant, NodeApi, RaftRole, StoreInternals, nanos, transfer_leader,
 };
@@ -110,7 +112,7 @@ impl Cluster {
     /// [`is_closed`](Error::is_closed) while the member is down; [`is_invalid`](Error::is_invalid)
     /// if no member has this name.
     pub fn store(&self, member: &str) -> Result<Store> {
-        Ok(Store::new(self.gate(member)?))
+        Ok(Store::new(self.node_api(member)?))
     }
 
     /// Transfers leadership from `member` to another member.
@@ -123,23 +125,23 @@ impl Cluster {
     /// As for [`store`](Self::store); also [`is_invalid`](Error::is_invalid) if `to` is no member.
     pub fn transfer_leader(&self, member: &str, to: &str) -> Result<Call<()>> {
         let to = self.id(to)?;
-        Ok(transfer_leader(&self.gate(member)?, to))
+        Ok(transfer_leader(&self.node_api(member)?, to))
     }
 
-    fn gate(&self, member: &str) -> Result<Arc<dyn NodeApi>> {
-        let place = self.place(member)?;
+    fn node_api(&self, member: &str) -> Result<Arc<dyn NodeApi>> {
+        let position = self.position(member)?;
         let world = self.shared.world.lock();
-        let running = world.nodes.get(place).and_then(Node::running);
+        let running = world.nodes.get(position).and_then(SimNode::running);
         let Some(running) = running else {
             return Err(Error::new(ErrorKind::Closed, format!("{member} is down")));
         };
-        Ok(Arc::clone(&running.port) as Arc<dyn NodeApi>)
+        Ok(Arc::clone(&running.api) as Arc<dyn NodeApi>)
     }
 
     /// Returns the name of the leader with the highest term; `None` if no running member leads.
     pub fn leader(&self) -> Option<String> {
         let world = self.shared.world.lock();
-        let leads = |node: &Node| {
+        let leads = |node: &SimNode| {
             let status = node.replica()?.status();
             (status.role == RaftRole::Leader).then(|| (status.term, node.name.clone()))
         };
@@ -152,9 +154,9 @@ impl Cluster {
     ///
     /// [`is_invalid`](Error::is_invalid) if no member has this name.
     pub fn is_up(&self, member: &str) -> Result<bool> {
-        let place = self.place(member)?;
+        let position = self.position(member)?;
         let world = self.shared.world.lock();
-        Ok(world.nodes.get(place).is_some_and(|node| node.running().is_some()))
+        Ok(world.nodes.get(position).is_some_and(|node| node.running().is_some()))
     }
 
     /// Returns the id of a member. It changes when the member is replaced or rejoins.
@@ -171,7 +173,7 @@ impl Cluster {
         self.with_machine(member, |node| node.id)
     }
 
-    pub(super) fn place(&self, member: &str) -> Result<usize> {
+    pub(super) fn position(&self, member: &str) -> Result<usize> {
         let world = self.shared.world.lock();
         let found = world.nodes.iter().position(|node| node.name == member);
         found.ok_or_else(|| {
@@ -197,8 +199,8 @@ impl Cluster {
     /// # Errors
     ///
     /// A checker found a violation, or a task panicked.
-    pub fn run_for(&self, span: Duration) -> Result<(), Failure> {
-        let end = nanos(self.clock().now().saturating_add(span));
+    pub fn run_for(&self, duration: Duration) -> Result<(), Failure> {
+        let end = nanos(self.clock().now().saturating_add(duration));
         self.shared.run_until(end);
         self.failure().map_or(Ok(()), Err)
     }
@@ -221,7 +223,7 @@ impl Cluster {
             let next = self.shared.world.lock().next_at();
             let idle = self.shared.tasks.is_idle();
             if idle && next.is_none_or(|at| Duration::from_nanos(at) > end) {
-                self.shared.world.lock().pass_until(nanos(end));
+                self.shared.world.lock().advance_to(nanos(end));
                 return Ok(holds(self));
             }
             if !self.shared.step() {
@@ -304,8 +306,8 @@ impl Cluster {
     }
 
     /// Reports a failure, for checkers of your own.
-    pub fn fail(&self, what: impl Into<String>) {
-        self.shared.world.lock().fail(what.into());
+    pub fn fail(&self, message: impl Into<String>) {
+        self.shared.world.lock().fail(message.into());
     }
 
     /// Returns a hash of the event log. Equal runs have equal hashes.
@@ -315,7 +317,7 @@ impl Cluster {
 
     /// Adds a line of your own to the event log.
     pub fn note(&self, text: impl Into<String>) {
-        self.shared.world.lock().add(Event::Said { text: text.into() });
+        self.shared.world.lock().add(TraceEvent::Note { text: text.into() });
     }
 }
 
@@ -340,8 +342,8 @@ impl Cluster {
     }
 
     /// Records that a rare path was reached.
-    pub(super) fn reached(&self, path: RarePath) {
-        self.shared.world.lock().rare_paths.hit(path);
+    pub(super) fn record_rare_path(&self, path: RarePath) {
+        self.shared.world.lock().coverage.hit(path);
     }
 
     /// Returns whether the members have converged and all pauses and stalls have ended.

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::builder::Builder;
-use super::cluster::Cluster;
-use super::network::HeldEnvelope;
-use super::node::Node;
-use super::world::World;
+use crate::cluster::Cluster;
+use crate::cluster::builder::Builder;
+use crate::network::HeldEnvelope;
+use crate::node::SimNode;
+use crate::world::World;
 use quorate::internals::{EnvelopeAddress, Input, Replica, Settings};
 use quorate::{NodeId, Result};
 
@@ -21,20 +21,21 @@ pub(super) const NEVER: u64 = u64::MAX;
 
 impl World {
     /// Stalls a disk for the rest of the test, unless a script resumes it. Until then, only
-    /// [`write`](Self::write) and [`work`](Self::work) complete its operations.
-    pub(super) fn stall_until_resumed(&mut self, place: usize) {
-        if let Some(node) = self.nodes.get_mut(place) {
+    /// [`write`](Self::write) and [`run_snapshot_job`](Self::run_snapshot_job) complete its
+    /// operations.
+    pub(super) fn stall_until_resumed(&mut self, position: usize) {
+        if let Some(node) = self.nodes.get_mut(position) {
             node.stalled_until = NEVER;
         }
     }
 
     /// Advances the clock of one member only.
-    pub(super) fn pass(&mut self, place: usize, span: Duration) {
+    pub(super) fn advance(&mut self, position: usize, duration: Duration) {
         let now = self.now;
-        if let Some(node) = self.nodes.get_mut(place) {
-            node.clock.jump(now, span);
+        if let Some(node) = self.nodes.get_mut(position) {
+            node.clock.jump(now, duration);
         }
-        self.turn_soon(place);
+        self.schedule_iteration(position);
     }
 }
 
@@ -54,7 +55,7 @@ pub struct ControlledCluster {
 
 impl ControlledCluster {
     /// The name and the address of a node that is not a member.
-    pub const STRANGER_NAME: &str = super::stranger::STRANGER_NAME;
+    pub const STRANGER_NAME: &str = crate::world::stranger::STRANGER_NAME;
 
     /// Builds a cluster in which all links are held and all disks are stalled.
     ///
@@ -64,7 +65,7 @@ impl ControlledCluster {
     pub fn new(builder: Builder) -> Result<Self> {
         let cluster = builder.build()?;
         let mut world = cluster.shared.world.lock();
-        world.by_hand = true;
+        world.is_manual = true;
         let members = world.nodes.len();
         for from in 0..members {
             world.stall_until_resumed(from);
@@ -89,14 +90,14 @@ impl ControlledCluster {
 
     /// Lets half a heartbeat interval pass for one member.
     pub fn tick(&self, member: usize) {
-        self.cluster.shared.world.lock().pass(member, self.tick);
+        self.cluster.shared.world.lock().advance(member, self.tick);
         self.run();
     }
 
     /// Completes the current write of a disk. Returns whether there was one.
     pub fn sync(&self, member: usize) -> bool {
         let mut world = self.cluster.shared.world.lock();
-        let running = world.nodes.get(member).and_then(Node::running);
+        let running = world.nodes.get(member).and_then(SimNode::running);
         let is_writing = running.is_some_and(|running| running.writing.is_some());
         world.write(member);
         drop(world);
@@ -105,12 +106,12 @@ impl ControlledCluster {
     }
 
     /// Completes the oldest snapshot job of a member. Returns whether there was one.
-    pub fn work(&self, member: usize) -> bool {
+    pub fn run_snapshot_job(&self, member: usize) -> bool {
         let mut world = self.cluster.shared.world.lock();
-        let running = world.nodes.get(member).and_then(Node::running);
+        let running = world.nodes.get(member).and_then(SimNode::running);
         let is_working = running.is_some_and(|running| running.working);
         if is_working {
-            world.work(member);
+            world.run_snapshot_job(member);
         }
         drop(world);
         self.run();
@@ -120,17 +121,17 @@ impl ControlledCluster {
     /// Passes an input to the replica of a member.
     pub fn report(&self, member: usize, input: Input) {
         let mut world = self.cluster.shared.world.lock();
-        if let Some(running) = world.nodes.get(member).and_then(Node::running) {
-            running.port.mailbox.push_report(input);
-            world.turn_soon(member);
+        if let Some(running) = world.nodes.get(member).and_then(SimNode::running) {
+            running.api.mailbox.push_report(input);
+            world.schedule_iteration(member);
         }
         drop(world);
         self.run();
     }
 
-    /// Calls `look` with the replica of a member, unless the member is down.
-    pub fn inspect<T>(&self, member: usize, look: impl FnOnce(&Replica) -> T) -> Option<T> {
-        self.cluster.shared.world.lock().nodes.get(member).and_then(Node::replica).map(look)
+    /// Calls `inspect` with the replica of a member, unless the member is down.
+    pub fn inspect<T>(&self, member: usize, inspect: impl FnOnce(&Replica) -> T) -> Option<T> {
+        self.cluster.shared.world.lock().nodes.get(member).and_then(SimNode::replica).map(inspect)
     }
 
     /// Returns the address of a member that has been opened.
@@ -158,8 +159,8 @@ impl ControlledCluster {
     /// Allows members to halt, and ends all checks, because a member received a forged message.
     ///
     /// Raft cannot protect the log from members that lie.
-    pub fn distrust(&self) {
-        self.cluster.shared.world.lock().distrust();
+    pub fn allow_byzantine(&self) {
+        self.cluster.shared.world.lock().allow_byzantine();
     }
 
     /// Returns why a member has halted, if it has.

@@ -50,11 +50,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::rng::{Seed, SimRng};
-use contents::Contents;
-use faults::{Faults, Verdict};
-pub use faults::{Plan, Tally};
-use handle::{Handle, Held};
-use names::{Names, Slot};
+use contents::SectorFile;
+pub use faults::{DiskCounters, Plan};
+use faults::{FaultEffect, PlannedFaults};
+use handle::{FileLock, OpenFile};
+use names::{FileId, Namespace};
 use quorate::{OpenMode, Vfs, VfsFile, VfsLock};
 
 /// A file system in memory for tests, which simulates power failures.
@@ -93,26 +93,26 @@ use quorate::{OpenMode, Vfs, VfsFile, VfsLock};
 /// ```
 #[derive(Clone, Default)]
 pub struct MemoryDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<MemoryDiskState>>,
 }
 
 #[derive(Default)]
-struct State {
-    files: Vec<File>,
-    names: Names,
+struct MemoryDiskState {
+    files: Vec<FileSlot>,
+    names: Namespace,
     locks: BTreeSet<PathBuf>,
-    faults: Faults,
-    tally: Tally,
+    faults: PlannedFaults,
+    counters: DiskCounters,
     /// The operations as text, if they are recorded.
     log: Option<Vec<String>>,
     /// Increases whenever all open files and locks become invalid.
-    life: u64,
+    generation: u64,
 }
 
 /// A slot for a file. It becomes free when no name refers to the file and no handle is open.
 #[derive(Clone, Default)]
-struct File {
-    contents: Contents,
+struct FileSlot {
+    contents: SectorFile,
     /// The number of valid open handles.
     handles: usize,
     taken: bool,
@@ -175,8 +175,8 @@ impl MemoryDisk {
     }
 
     /// Removes all planned faults and the capacity limit.
-    pub fn mend(&self) {
-        self.state.lock().faults.mend();
+    pub fn clear_faults(&self) {
+        self.state.lock().faults.clear_faults();
     }
 
     /// Makes one read fail, after `after` successful reads.
@@ -187,7 +187,7 @@ impl MemoryDisk {
     /// Simulates the end of the process: no data is lost, and no further data becomes durable.
     pub fn kill(&self) {
         let mut state = self.state.lock();
-        state.end_life();
+        state.invalidate_handles();
         state.sweep();
     }
 
@@ -195,7 +195,7 @@ impl MemoryDisk {
     pub fn crash(&self, rng: &mut SimRng) {
         let mut state = self.state.lock();
         let state = &mut *state;
-        state.end_life();
+        state.invalidate_handles();
         for file in &mut state.files {
             file.contents.lose_some(rng);
         }
@@ -208,11 +208,11 @@ impl MemoryDisk {
     /// Returns `None` if there is no durable data.
     pub fn rot(&self, rng: &mut SimRng) -> Option<(PathBuf, u64)> {
         let mut state = self.state.lock();
-        let durable: BTreeSet<Slot> = state.names.durable().map(|(_, slot)| slot).collect();
-        let seen = state.names.seen().filter(|(_, slot)| durable.contains(slot));
-        let mut files: Vec<_> = seen.map(|(path, slot)| (path.to_path_buf(), slot)).collect();
+        let durable: BTreeSet<FileId> = state.names.durable().map(|(_, slot)| slot).collect();
+        let current = state.names.current().filter(|(_, slot)| durable.contains(slot));
+        let mut files: Vec<_> = current.map(|(path, slot)| (path.to_path_buf(), slot)).collect();
         while !files.is_empty() {
-            let (path, slot) = files.swap_remove(rng.place(files.len()));
+            let (path, slot) = files.swap_remove(rng.position(files.len()));
             if let Some(offset) = state.files.get_mut(slot)?.contents.rot(rng) {
                 return Some((path, offset as u64));
             }
@@ -234,7 +234,7 @@ impl MemoryDisk {
     pub fn lose(&self) {
         let mut state = self.state.lock();
         let state = &mut *state;
-        state.end_life();
+        state.invalidate_handles();
         state.files.iter_mut().for_each(|file| file.contents.lose_all());
         state.names.lose_all();
         state.sweep();
@@ -244,16 +244,19 @@ impl MemoryDisk {
     #[must_use]
     pub fn fork(&self) -> Self {
         let state = self.state.lock();
-        let mut copy =
-            State { files: state.files.clone(), names: state.names.clone(), ..State::default() };
-        copy.end_life();
+        let mut copy = MemoryDiskState {
+            files: state.files.clone(),
+            names: state.names.clone(),
+            ..MemoryDiskState::default()
+        };
+        copy.invalidate_handles();
         copy.sweep();
         Self { state: Arc::new(Mutex::new(copy)) }
     }
 
     /// Returns the counters of all operations and faults so far.
-    pub fn tally(&self) -> Tally {
-        self.state.lock().tally
+    pub fn counters(&self) -> DiskCounters {
+        self.state.lock().counters
     }
 
     /// Starts to record the operations as text, for [`take_log`](Self::take_log).
@@ -270,14 +273,14 @@ impl MemoryDisk {
 
     /// Returns the paths of all files.
     pub fn paths(&self) -> Vec<PathBuf> {
-        self.state.lock().names.seen().map(|(path, _)| path.to_path_buf()).collect()
+        self.state.lock().names.current().map(|(path, _)| path.to_path_buf()).collect()
     }
 
-    /// Calls `look` with the bytes of a file, and returns its result.
-    pub fn look<T>(&self, path: &Path, look: impl FnOnce(&[u8]) -> T) -> io::Result<T> {
+    /// Calls `inspect` with the bytes of a file, and returns its result.
+    pub fn look<T>(&self, path: &Path, inspect: impl FnOnce(&[u8]) -> T) -> io::Result<T> {
         let mut state = self.state.lock();
         let slot = state.names.find(path)?;
-        Ok(look(state.file(slot)?.contents.bytes()))
+        Ok(inspect(state.file(slot)?.contents.bytes()))
     }
 
     /// Changes the bytes of a file directly, without a write. The whole file becomes durable.
@@ -310,31 +313,31 @@ impl MemoryDisk {
 impl fmt::Debug for MemoryDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = self.state.lock();
-        let files = state.names.seen().count();
+        let files = state.names.current().count();
         f.debug_struct("MemoryDisk").field("files", &files).field("used", &state.used()).finish()
     }
 }
 
-impl State {
+impl MemoryDiskState {
     /// Runs an operation that changes the disk: counts it, applies planned faults and records it.
     fn operate<T>(
         &mut self,
         text: impl FnOnce(&Self) -> String,
-        act: impl FnOnce(&mut Self, Verdict) -> io::Result<T>,
+        act: impl FnOnce(&mut Self, FaultEffect) -> io::Result<T>,
     ) -> io::Result<T> {
         let text = self.log.is_some().then(|| text(self));
-        self.tally.operations += 1;
-        let verdict = self.faults.judge();
-        let result = act(self, verdict);
+        self.counters.operations += 1;
+        let effect = self.faults.next_effect();
+        let result = act(self, effect);
         let failed = result.is_err();
-        self.tally.failed_operations += u64::from(verdict != Verdict::Passes);
+        self.counters.failed_operations += u64::from(effect != FaultEffect::Passes);
         if let (Some(log), Some(text)) = (&mut self.log, text) {
             log.push(if failed { format!("{text}: failed") } else { text });
         }
         result
     }
 
-    fn file(&mut self, slot: Slot) -> io::Result<&mut File> {
+    fn file(&mut self, slot: FileId) -> io::Result<&mut FileSlot> {
         self.files.get_mut(slot).ok_or_else(|| ErrorKind::NotFound.into())
     }
 
@@ -350,20 +353,20 @@ impl State {
         used
     }
 
-    fn room(&self) -> u64 {
+    fn free_bytes(&self) -> u64 {
         self.faults.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(self.used()))
     }
 
-    fn room_for_a_name(&self) -> io::Result<()> {
-        if self.room() == 0 { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
+    fn check_space_for_name(&self) -> io::Result<()> {
+        if self.free_bytes() == 0 { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
-    fn create(&mut self, path: &Path) -> Slot {
+    fn create(&mut self, path: &Path) -> FileId {
         let free = self.files.iter().position(|file| !file.taken);
         let slot = free.unwrap_or(self.files.len());
-        let file = File { taken: true, ..File::default() };
+        let file = FileSlot { taken: true, ..FileSlot::default() };
         match self.files.get_mut(slot) {
-            Some(place) => *place = file,
+            Some(target) => *target = file,
             None => self.files.push(file),
         }
         self.names.add(path, slot);
@@ -371,8 +374,8 @@ impl State {
     }
 
     /// Invalidates all open files and locks, and restores the power.
-    fn end_life(&mut self) {
-        self.life += 1;
+    fn invalidate_handles(&mut self) {
+        self.generation += 1;
         self.locks.clear();
         self.faults.power_on();
         self.files.iter_mut().for_each(|file| file.handles = 0);
@@ -385,10 +388,10 @@ impl State {
         }
     }
 
-    fn sweep_one(&mut self, slot: Slot) {
+    fn sweep_one(&mut self, slot: FileId) {
         let Some(file) = self.files.get_mut(slot) else { return };
-        if file.taken && file.handles == 0 && !self.names.lead_to(slot) {
-            *file = File::default();
+        if file.taken && file.handles == 0 && !self.names.may_refer_to(slot) {
+            *file = FileSlot::default();
         }
     }
 }
@@ -401,9 +404,9 @@ impl Vfs for MemoryDisk {
         }
         state.names.check_no_file(dir)?;
         let text = |_: &_| format!("create_dir {}", dir.display());
-        state.operate(text, |state, verdict| {
-            verdict.result()?;
-            state.room_for_a_name()?;
+        state.operate(text, |state, effect| {
+            effect.result()?;
+            state.check_space_for_name()?;
             state.names.create_dir(dir);
             Ok(())
         })
@@ -422,17 +425,17 @@ impl Vfs for MemoryDisk {
         let slot = if mode == OpenMode::Create {
             state.names.check_free(path)?;
             let text = |_: &_| format!("create {}", path.display());
-            state.operate(text, |state, verdict| {
-                verdict.result()?;
-                state.room_for_a_name()?;
+            state.operate(text, |state, effect| {
+                effect.result()?;
+                state.check_space_for_name()?;
                 Ok(state.create(path))
             })?
         } else {
             state.names.find(path)?
         };
         state.file(slot)?.handles += 1;
-        let (disk, life) = (self.clone(), state.life);
-        Ok(Box::new(Handle { disk, slot, life, writes: mode != OpenMode::Read }))
+        let (disk, generation) = (self.clone(), state.generation);
+        Ok(Box::new(OpenFile { disk, slot, generation, writes: mode != OpenMode::Read }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -440,8 +443,8 @@ impl Vfs for MemoryDisk {
         let slot = state.names.check_rename(from, to)?;
         let name = to.file_name().unwrap_or_default().display();
         let text = |_: &_| format!("rename {} to {name}", from.display());
-        state.operate(text, |state, verdict| {
-            verdict.result()?;
+        state.operate(text, |state, effect| {
+            effect.result()?;
             state.names.rename(from, to, slot);
             Ok(())
         })
@@ -451,8 +454,8 @@ impl Vfs for MemoryDisk {
         let mut state = self.state.lock();
         state.names.find(path)?;
         let text = |_: &_| format!("remove {}", path.display());
-        state.operate(text, |state, verdict| {
-            verdict.result()?;
+        state.operate(text, |state, effect| {
+            effect.result()?;
             state.names.remove(path);
             Ok(())
         })
@@ -464,8 +467,8 @@ impl Vfs for MemoryDisk {
             return Err(names::not_found(dir));
         }
         let text = |_: &_| format!("sync_dir {}", dir.display());
-        state.operate(text, |state, verdict| {
-            verdict.result()?;
+        state.operate(text, |state, effect| {
+            effect.result()?;
             state.names.sync(dir);
             state.sweep();
             Ok(())
@@ -481,8 +484,8 @@ impl Vfs for MemoryDisk {
         if !state.locks.insert(path.to_path_buf()) {
             return Err(ErrorKind::WouldBlock.into());
         }
-        let (disk, path, life) = (self.clone(), path.to_path_buf(), state.life);
-        Ok(Box::new(Held { disk, path, life }))
+        let (disk, path, generation) = (self.clone(), path.to_path_buf(), state.generation);
+        Ok(Box::new(FileLock { disk, path, generation }))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::rng::Seed;
+use crate::rng::Seed;
 use quorate::Error;
 
 /// The maximum number of events that are printed.
@@ -20,31 +20,29 @@ pub struct Failure {
     /// The simulated time at which the failure was detected.
     pub at: Duration,
     /// A description of the failure, such as the violated guarantee.
-    pub what: String,
+    pub message: String,
     /// The last events, oldest first, each as one line.
-    ///
-    /// With [`Run::trace`](super::Run::trace), these are all events.
     pub events: Vec<String>,
-    /// The command that reproduces the failure, if [`Builder::replay`](super::Builder::replay) has
+    /// The command that reproduces the failure, if [`Builder::replay`](crate::Builder::replay) has
     /// set one.
     pub replay: Option<String>,
-    /// The calls of the clients and their results. Empty without
-    /// [`Run::history`](super::Run::history).
+    /// The calls of the clients and their results, if a run of `selftest` records them.
+    #[doc(hidden)]
     pub history: String,
 }
 
 impl Failure {
     /// Creates the failure of a simulation that could not start.
     pub(super) fn before(seed: Seed, error: &Error) -> Self {
-        Self { what: error.to_string(), ..Self::unknown(seed) }
+        Self { message: error.to_string(), ..Self::unknown(seed) }
     }
 
     pub(super) fn unknown(seed: Seed) -> Self {
-        let what = "the simulation ended for an unknown reason".to_owned();
+        let message = "the simulation ended for an unknown reason".to_owned();
         Self {
             seed,
             at: Duration::ZERO,
-            what,
+            message,
             events: Vec::new(),
             replay: None,
             history: String::new(),
@@ -58,7 +56,7 @@ impl fmt::Display for Failure {
         for event in self.events.iter().skip(skip) {
             writeln!(f, "{event}")?;
         }
-        writeln!(f, "seed {} failed after {:?}: {}", self.seed, self.at, self.what)?;
+        writeln!(f, "seed {} failed after {:?}: {}", self.seed, self.at, self.message)?;
         match &self.replay {
             Some(command) => write!(f, "replay: {command}"),
             None => write!(f, "to reproduce it, use Seed::new({}) in the same program", self.seed),

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::rng::{Seed, SimRng};
+use crate::rng::{Seed, SimRng};
 
 /// A fault of the network, a process, a machine, a disk or a clock.
 ///
@@ -47,10 +47,10 @@ pub enum Fault {
     FullDisk,
     /// A bit changes in synced data. The number of affected disks is limited, so that a quorum
     /// keeps every record.
-    Rot,
+    BitRot,
     /// A bit changes in synced data, on any number of disks. Members may then refuse to open, but
     /// must do nothing else that is wrong.
-    RotAnywhere,
+    BitRotAnywhere,
     /// A member's clock jumps ahead by the duration of the fault, or almost stops for that long.
     ClockJump,
 }
@@ -70,8 +70,8 @@ impl Fault {
         Self::FailedWrite,
         Self::FailedRead,
         Self::FullDisk,
-        Self::Rot,
-        Self::RotAnywhere,
+        Self::BitRot,
+        Self::BitRotAnywhere,
         Self::ClockJump,
     ];
 
@@ -85,8 +85,8 @@ impl Fault {
                 | Self::FailedWrite
                 | Self::FailedRead
                 | Self::FullDisk
-                | Self::Rot
-                | Self::RotAnywhere
+                | Self::BitRot
+                | Self::BitRotAnywhere
         )
     }
 
@@ -105,8 +105,8 @@ impl Fault {
             Self::FailedWrite => "failed write",
             Self::FailedRead => "failed read",
             Self::FullDisk => "full disk",
-            Self::Rot => "rot",
-            Self::RotAnywhere => "rot anywhere",
+            Self::BitRot => "rot",
+            Self::BitRotAnywhere => "rot anywhere",
             Self::ClockJump => "clock jump",
         }
     }
@@ -120,9 +120,9 @@ impl fmt::Display for Fault {
 
 /// The average time between two faults of one kind, and the range of their duration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Bout {
+struct FaultSchedule {
     every: Duration,
-    lasts: Range<Duration>,
+    duration: Range<Duration>,
 }
 
 /// The kinds of faults in a simulation, and their rates.
@@ -158,9 +158,9 @@ pub struct Faults {
     pub(crate) loss: u32,
     pub(crate) duplicates: u32,
     pub(crate) stragglers: u32,
-    pub(crate) straggle: Duration,
+    pub(crate) max_straggler_delay: Duration,
     pub(crate) clock_rate: u32,
-    bouts: BTreeMap<Fault, Bout>,
+    schedules: BTreeMap<Fault, FaultSchedule>,
 }
 
 impl Faults {
@@ -171,9 +171,9 @@ impl Faults {
             loss: 0,
             duplicates: 0,
             stragglers: 0,
-            straggle: Duration::ZERO,
+            max_straggler_delay: Duration::ZERO,
             clock_rate: 0,
-            bouts: BTreeMap::new(),
+            schedules: BTreeMap::new(),
         }
     }
 
@@ -200,7 +200,7 @@ impl Faults {
     /// Sets how many envelopes in a million take longer, by up to `longest`.
     pub fn stragglers(mut self, per_million: u32, longest: Duration) -> Self {
         self.stragglers = per_million;
-        self.straggle = longest;
+        self.max_straggler_delay = longest;
         self
     }
 
@@ -210,41 +210,41 @@ impl Faults {
         self
     }
 
-    /// Adds a fault that occurs about once per `every`, for a random duration within `lasts`.
-    pub fn with(mut self, fault: Fault, every: Duration, lasts: Range<Duration>) -> Self {
-        self.bouts.insert(fault, Bout { every, lasts });
+    /// Adds a fault that occurs about once per `every`, for a random duration within `duration`.
+    pub fn with(mut self, fault: Fault, every: Duration, duration: Range<Duration>) -> Self {
+        self.schedules.insert(fault, FaultSchedule { every, duration });
         self
     }
 
     pub(crate) fn without(mut self, fault: Fault) -> Self {
-        self.bouts.remove(&fault);
+        self.schedules.remove(&fault);
         self
     }
 
     pub(crate) fn has(&self, fault: Fault) -> bool {
-        self.bouts.contains_key(&fault)
+        self.schedules.contains_key(&fault)
     }
 
     pub(crate) fn kinds(&self) -> impl Iterator<Item = Fault> {
-        self.bouts.keys().copied()
+        self.schedules.keys().copied()
     }
 
     /// Returns the random time until the next fault of this kind.
     pub(crate) fn next(&self, fault: Fault, rng: &mut SimRng) -> Option<Duration> {
-        let bout = self.bouts.get(&fault)?;
-        Some(rng.span(Duration::ZERO, bout.every.saturating_mul(2)))
+        let schedule = self.schedules.get(&fault)?;
+        Some(rng.duration(Duration::ZERO, schedule.every.saturating_mul(2)))
     }
 
-    pub(crate) fn lasts(&self, fault: Fault, rng: &mut SimRng) -> Duration {
-        let lasts = self
-            .bouts
+    pub(crate) fn draw_duration(&self, fault: Fault, rng: &mut SimRng) -> Duration {
+        let duration = self
+            .schedules
             .get(&fault)
-            .map_or(Duration::ZERO..Duration::ZERO, |bout| bout.lasts.clone());
-        rng.span(lasts.start, lasts.end)
+            .map_or(Duration::ZERO..Duration::ZERO, |schedule| schedule.duration.clone());
+        rng.duration(duration.start, duration.end)
     }
 }
 
-/// A named selection of faults for a [`Run`](crate::Run).
+/// A named selection of faults.
 ///
 /// ```
 /// use quorate_sim::{Profile, Seed};
@@ -271,7 +271,7 @@ pub enum Profile {
     Clock,
     /// Changed bits on any number of disks, crashes and power failures. Members may refuse to open,
     /// but must do nothing else that is wrong.
-    Rot,
+    BitRot,
     /// Members join, leave, move and lose their data, with a random selection of the faults of
     /// `Network` and `Crash`. Half of the runs of `Swarm` change their members too.
     Members,
@@ -286,7 +286,7 @@ impl Profile {
         Self::Crash,
         Self::Disk,
         Self::Clock,
-        Self::Rot,
+        Self::BitRot,
         Self::Members,
     ];
 
@@ -298,20 +298,20 @@ impl Profile {
             Self::Crash => "crash",
             Self::Disk => "disk",
             Self::Clock => "clock",
-            Self::Rot => "rot",
+            Self::BitRot => "rot",
             Self::Members => "members",
         }
     }
 
     /// Returns whether the members change in a run with this seed.
     pub(crate) fn changes_members(self, seed: Seed) -> bool {
-        let is_drawn = SimRng::of_part(seed, "changes").chance(500_000);
+        let is_drawn = SimRng::for_component(seed, "changes").chance(500_000);
         self == Self::Members || (self == Self::Swarm && is_drawn)
     }
 
     /// Returns the faults of a run with this seed.
     pub fn faults(self, seed: Seed) -> Faults {
-        let mut rng = SimRng::of_part(seed, "faults");
+        let mut rng = SimRng::for_component(seed, "faults");
         let mut faults = Faults::none();
         let selects_at_random = matches!(self, Self::Swarm | Self::Members);
         let mut wanted = |profile: Self| match self {
@@ -322,7 +322,7 @@ impl Profile {
         let network = wanted(Self::Network);
         let (crash, disk, clock) = (wanted(Self::Crash), wanted(Self::Disk), wanted(Self::Clock));
         if network {
-            faults = unruly(faults, &mut rng);
+            faults = with_envelope_faults(faults, &mut rng);
         }
         let groups: [(bool, &[Fault]); 5] = [
             (network, &[Fault::Partition, Fault::OneWay, Fault::SlowLink]),
@@ -335,16 +335,16 @@ impl Profile {
                     Fault::FailedWrite,
                     Fault::FailedRead,
                     Fault::FullDisk,
-                    Fault::Rot,
+                    Fault::BitRot,
                 ],
             ),
             (clock, &[Fault::Pause, Fault::ClockJump]),
-            (self == Self::Rot, &[Fault::RotAnywhere, Fault::Crash, Fault::PowerLoss]),
+            (self == Self::BitRot, &[Fault::BitRotAnywhere, Fault::Crash, Fault::PowerLoss]),
         ];
         for fault in groups.iter().filter(|(on, _)| *on).flat_map(|(_, kinds)| *kinds) {
             if !selects_at_random || rng.chance(600_000) {
-                let every = rng.span(Duration::from_millis(500), Duration::from_secs(8));
-                let longest = rng.span(Duration::from_millis(50), Duration::from_secs(3));
+                let every = rng.duration(Duration::from_millis(500), Duration::from_secs(8));
+                let longest = rng.duration(Duration::from_millis(50), Duration::from_secs(3));
                 faults = faults.with(*fault, every, Duration::from_millis(1)..longest);
             }
         }
@@ -357,16 +357,16 @@ impl Profile {
 }
 
 /// Adds lost, duplicated and delayed envelopes with random rates.
-fn unruly(faults: Faults, rng: &mut SimRng) -> Faults {
-    let mut rate = |most: u64| u32::try_from(rng.below(most)).unwrap_or_default();
+fn with_envelope_faults(faults: Faults, rng: &mut SimRng) -> Faults {
+    let mut rate = |max: u64| u32::try_from(rng.below(max)).unwrap_or_default();
     let (loss, twice, late) = (rate(100_000), rate(50_000), rate(50_000));
-    let slowest = rng.span(Duration::from_micros(200), Duration::from_millis(20));
-    let straggle = rng.span(Duration::from_millis(1), Duration::from_secs(2));
+    let slowest = rng.duration(Duration::from_micros(200), Duration::from_millis(20));
+    let max_straggler_delay = rng.duration(Duration::from_millis(1), Duration::from_secs(2));
     faults
         .delay(Duration::from_micros(50)..slowest)
         .loss(loss)
         .duplicates(twice)
-        .stragglers(late, straggle)
+        .stragglers(late, max_straggler_delay)
 }
 
 impl fmt::Display for Profile {

@@ -27,7 +27,7 @@ const MAX_TEXT: usize = 1_000;
 /// The calls of all clients, in the order in which they began.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    calls: Vec<Call>,
+    calls: Vec<RecordedCall>,
     /// The number of events. The beginning and the end of a call are separate events.
     events: u64,
 }
@@ -37,7 +37,7 @@ pub struct History {
 /// A write without a response may have taken effect once at any time since the call began, or may
 /// still do so (`INV-6`).
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct RecordedCall {
     pub client: u32,
     /// The member that received the call.
     pub member: NodeId,
@@ -53,12 +53,12 @@ pub struct Call {
 
 /// How new a state is: its revision, and the revision to which it is compacted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Horizon {
+pub(crate) struct StateVersion {
     pub(crate) revision: Revision,
     pub(crate) compacted: Revision,
 }
 
-impl Horizon {
+impl StateVersion {
     pub(crate) fn max(self, other: Self) -> Self {
         let revision = self.revision.max(other.revision);
         Self { revision, compacted: self.compacted.max(other.compacted) }
@@ -73,9 +73,9 @@ pub struct CallStart {
     /// The last entry that any member had applied.
     pub(crate) applied: Index,
     /// The state of the member that receives the call.
-    pub(crate) member: Horizon,
+    pub(crate) member: StateVersion,
     /// The newest state in any response to a client.
-    pub(crate) acknowledged: Horizon,
+    pub(crate) acknowledged: StateVersion,
 }
 
 /// The end of a call, with its response.
@@ -193,12 +193,17 @@ impl History {
     ) -> usize {
         self.events += 1;
         let (invoked, invoked_at) = (self.events, now);
-        self.calls.push(Call { client, member, op, start, invoked, invoked_at, end: None });
+        self.calls.push(RecordedCall { client, member, op, start, invoked, invoked_at, end: None });
         self.calls.len().saturating_sub(1)
     }
 
     /// Records the response to a call, and returns the call.
-    pub fn end(&mut self, index: usize, now: Instant, response: CallResponse) -> Option<&Call> {
+    pub fn end(
+        &mut self,
+        index: usize,
+        now: Instant,
+        response: CallResponse,
+    ) -> Option<&RecordedCall> {
         self.events += 1;
         let call = self.calls.get_mut(index)?;
         call.end = Some(CallEnd { returned: self.events, returned_at: now, response });
@@ -206,12 +211,12 @@ impl History {
     }
 
     /// Returns all calls, in the order in which they began.
-    pub fn calls(&self) -> &[Call] {
+    pub fn calls(&self) -> &[RecordedCall] {
         &self.calls
     }
 }
 
-impl Call {
+impl RecordedCall {
     pub fn response(&self) -> Option<&CallResponse> {
         self.end.as_ref().map(|end| &end.response)
     }
@@ -225,7 +230,7 @@ impl Call {
     }
 }
 
-impl fmt::Display for Call {
+impl fmt::Display for RecordedCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self.response() {
             Some(response) => format!("{} -> {response}", self.op),

@@ -67,31 +67,33 @@
 //!   report violations with [`Cluster::fail`]. A task that panics is a failure too.
 //! - **A simulated disk loses only data that a real disk may lose**: see [`MemoryDisk`].
 //!
-//! [`Run`] is the test of the library itself. One seed determines its clients, faults and settings,
-//! and checkers verify all results that the clients receive. `examples/simulate/` runs many seeds.
+//! The items on this page are the whole public API. The hidden modules serve the tests of quorate
+//! itself, and semantic versioning does not cover them.
 //!
-//! # Files
+//! # Layers
+//!
+//! Each module uses only the modules below it.
 //!
 //! ```text
-//!   run.rs                   a complete run: clients and faults, then recovery, then the checkers
-//!     workload.rs            the clients of a run
-//!     operator.rs            changes the members during a run
-//!   cluster.rs               the handle to a cluster, created by builder.rs
-//!     simulation.rs          runs the members and the user programs (tasks.rs), with clock.rs
-//!     backup.rs              exports the state of a cluster, or starts a cluster from it
-//!   world.rs                 the members and the queue of events
-//!     process.rs             starts a member, runs its event loop, writes to its disk, and ends it
-//!     machines.rs            adds machines, replaces their disks, and follows the configuration
-//!     node.rs                a member; node_api.rs: its interface to handles
-//!     fault_injection.rs     injects the faults that faults.rs declares
-//!     network.rs             the simulated network; disk.rs: the simulated disk
-//!     routing.rs             carries envelopes to the addresses that their senders know
-//!     trace.rs               the event log and its hash
-//!     rare_paths.rs          counts the rare code paths that a run reaches
-//!   control.rs               controls a cluster step by step, for script.rs and the fuzz targets
-//!   history.rs               records the calls of clients and their results
-//!     watched.rs             the same for watchers; held.rs: for leases, locks, queues and so on
-//!   check/                   the checkers
+//!   the tests of quorate
+//!     scenarios, script   hand-written tests, and the runner of the golden scripts
+//!     selftest            random clients and changes of the members
+//!     control             runs a cluster step by step, for scripts and fuzz targets
+//!   the public API
+//!     cluster             the handle to a cluster, and its builder
+//!     clock               the time for the tasks of a user
+//!   the simulation
+//!     simulation          runs the world and the tasks in turn
+//!     world               the machines and the queue of events; injects faults
+//!   the observers
+//!     check               the checkers and the reference model
+//!     coverage            counts faults and rare code paths
+//!     checker             the interface through which checkers observe members
+//!     history             the calls of clients and their results
+//!   the simulated parts
+//!     node, node_api      a member on its machine, and its interface to handles
+//!     trace, failure      the event log, and the report of a violation
+//!     network, disk, local_clock, tasks, faults, rng
 //! ```
 //!
 //! # Limitations
@@ -103,8 +105,6 @@
 //!
 //! `docs/testing.md` in the repository contains the complete list.
 
-mod backup;
-mod builder;
 #[doc(hidden)]
 #[allow(
     missing_docs,
@@ -115,16 +115,14 @@ mod builder;
     reason = "for the tests of this repository"
 )]
 pub mod check;
+mod checker;
 mod clock;
 mod cluster;
 mod control;
+mod coverage;
 mod disk;
-#[cfg(test)]
-mod failover;
 mod failure;
-mod fault_injection;
 mod faults;
-mod held;
 #[doc(hidden)]
 #[allow(
     missing_docs,
@@ -135,15 +133,10 @@ mod held;
     reason = "for the tests of this repository"
 )]
 pub mod history;
-mod machines;
-#[cfg(test)]
-mod message_sizes;
+mod local_clock;
 mod network;
 mod node;
 mod node_api;
-mod operator;
-mod process;
-mod rare_paths;
 #[doc(hidden)]
 #[allow(
     missing_docs,
@@ -154,24 +147,20 @@ mod rare_paths;
     reason = "for the tests of this repository"
 )]
 pub mod rng;
-mod routing;
-mod run;
 #[cfg(test)]
 mod scenarios;
 #[cfg(test)]
 mod script;
-mod seen;
+#[doc(hidden)]
+pub mod selftest;
 mod simulation;
-mod stranger;
 mod tasks;
 mod trace;
-mod watched;
-mod workload;
 mod world;
 
-pub use builder::Builder;
 pub use clock::{Clock, Sleep};
 pub use cluster::Cluster;
+pub use cluster::builder::Builder;
 #[doc(hidden)]
 pub use control::ControlledCluster;
 pub use disk::MemoryDisk;
@@ -181,6 +170,4 @@ pub use failure::Failure;
 pub use faults::{Fault, Faults, Profile};
 #[doc(hidden)]
 pub use network::HeldEnvelope;
-pub use rare_paths::RarePath;
 pub use rng::Seed;
-pub use run::{Report, Run};

@@ -9,7 +9,7 @@ use quorate::internals::Instant;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LocalClock {
     /// The true time of the last jump or change of rate, in nanoseconds.
-    truth: u64,
+    true_time: u64,
     /// What the clock showed at that time, in nanoseconds.
     local: u64,
     /// By how many millionths the clock is fast; negative if it is slow.
@@ -20,8 +20,8 @@ const MILLION: i128 = 1_000_000;
 
 impl LocalClock {
     /// Returns what the clock shows at a true time.
-    pub(super) fn at(&self, truth: u64) -> Instant {
-        let passed = i128::from(truth.saturating_sub(self.truth));
+    pub(super) fn at(&self, true_time: u64) -> Instant {
+        let passed = i128::from(true_time.saturating_sub(self.true_time));
         let local = passed * (MILLION + i128::from(self.rate)) / MILLION;
         Instant::from_nanos(self.local.saturating_add(u64::try_from(local).unwrap_or(u64::MAX)))
     }
@@ -33,20 +33,20 @@ impl LocalClock {
         let ahead = i128::from(local.nanos().saturating_sub(self.local));
         let rate = MILLION + i128::from(self.rate);
         let passed = (ahead * MILLION + rate - 1) / rate;
-        self.truth.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX))
+        self.true_time.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX))
     }
 
     /// Makes the clock fast by `rate` millionths from a true time on.
-    pub(super) fn set_rate(&mut self, truth: u64, rate: i64) {
-        self.local = self.at(truth).nanos();
-        self.truth = truth;
+    pub(super) fn set_rate(&mut self, true_time: u64, rate: i64) {
+        self.local = self.at(true_time).nanos();
+        self.true_time = true_time;
         self.rate = rate;
     }
 
-    /// Moves the clock forward by `span`.
-    pub(super) fn jump(&mut self, truth: u64, span: Duration) {
-        self.local = self.at(truth).after(span).nanos();
-        self.truth = truth;
+    /// Moves the clock forward by `duration`.
+    pub(super) fn jump(&mut self, true_time: u64, duration: Duration) {
+        self.local = self.at(true_time).after(duration).nanos();
+        self.true_time = true_time;
     }
 }
 
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_tells_when_it_will_say_what() {
+    fn a_clock_converts_between_true_and_local_time() {
         let mut clock = LocalClock::default();
         assert_eq!(clock.at(7), Instant::from_nanos(7));
         clock.set_rate(1_000, 500_000);
@@ -79,9 +79,9 @@ mod tests {
         assert_eq!(clock.at(3_000), Instant::from_nanos(100_000));
         clock.set_rate(3_000, -333_333);
         for local in [100_000, 100_001, 100_002, 123_456] {
-            let truth = clock.when(Instant::from_nanos(local));
-            assert!(clock.at(truth).nanos() >= local, "shows less than {local} at {truth}");
-            assert!(truth == 3_000 || clock.at(truth - 1).nanos() < local);
+            let true_time = clock.when(Instant::from_nanos(local));
+            assert!(clock.at(true_time).nanos() >= local, "shows less than {local} at {true_time}");
+            assert!(true_time == 3_000 || clock.at(true_time - 1).nanos() < local);
         }
         assert_eq!(clock.when(Instant::from_nanos(5)), 3_000, "the time of the last change");
     }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::faults::Faults;
-use super::rng::SimRng;
+use crate::faults::Faults;
+use crate::rng::SimRng;
 use quorate::NodeId;
 
 /// The offsets of the ids of the sender and the receiver in an envelope.
@@ -25,7 +25,7 @@ struct Link {
 
 /// What happens to an envelope. The durations are the delays until its copies arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum Delivery {
     Lost,
     Once(Duration),
     Twice(Duration, Duration),
@@ -42,7 +42,7 @@ pub(super) struct Network {
     loss: u32,
     duplicates: u32,
     stragglers: u32,
-    straggle: Duration,
+    max_straggler_delay: Duration,
     rng: SimRng,
 }
 
@@ -55,41 +55,41 @@ impl Network {
             loss: 0,
             duplicates: 0,
             stragglers: 0,
-            straggle: Duration::ZERO,
+            max_straggler_delay: Duration::ZERO,
             rng,
         };
-        network.behave(faults);
+        network.set_faults(faults);
         network
     }
 
     /// Sets the rates and delays for single envelopes.
-    pub(super) fn behave(&mut self, faults: &Faults) {
+    pub(super) fn set_faults(&mut self, faults: &Faults) {
         self.delay = faults.delay.clone();
         self.loss = faults.loss;
         self.duplicates = faults.duplicates;
         self.stragglers = faults.stragglers;
-        self.straggle = faults.straggle;
+        self.max_straggler_delay = faults.max_straggler_delay;
     }
 
-    pub(super) fn fate(&mut self, from: usize, to: usize) -> Fate {
+    pub(super) fn draw_delivery(&mut self, from: usize, to: usize) -> Delivery {
         let link = self.links.get(from * self.members + to).copied().unwrap_or_default();
         if link.cuts > 0 || self.rng.chance(self.loss) {
-            return Fate::Lost;
+            return Delivery::Lost;
         }
         if link.held {
-            return Fate::Held;
+            return Delivery::Held;
         }
         let first = self.draw(link);
         if self.rng.chance(self.duplicates) {
-            return Fate::Twice(first, self.draw(link));
+            return Delivery::Twice(first, self.draw(link));
         }
-        Fate::Once(first)
+        Delivery::Once(first)
     }
 
     fn draw(&mut self, link: Link) -> Duration {
-        let mut delay = self.rng.span(self.delay.start, self.delay.end) + link.slow;
+        let mut delay = self.rng.duration(self.delay.start, self.delay.end) + link.slow;
         if self.rng.chance(self.stragglers) {
-            delay += self.rng.span(Duration::ZERO, self.straggle);
+            delay += self.rng.duration(Duration::ZERO, self.max_straggler_delay);
         }
         delay
     }
@@ -98,14 +98,15 @@ impl Network {
         self.links.get_mut(from * self.members + to)
     }
 
-    /// Cuts the link from one member to another, until [`mend`](Self::mend) is called as often.
+    /// Cuts the link from one member to another, until [`restore`](Self::restore) is called as
+    /// often.
     pub(super) fn cut(&mut self, from: usize, to: usize) {
         if let Some(link) = self.link(from, to) {
             link.cuts += 1;
         }
     }
 
-    pub(super) fn mend(&mut self, from: usize, to: usize) {
+    pub(super) fn restore(&mut self, from: usize, to: usize) {
         if let Some(link) = self.link(from, to) {
             link.cuts = link.cuts.saturating_sub(1);
         }
@@ -163,24 +164,25 @@ mod tests {
         let mut network = Network::new(3, &Faults::none(), SimRng::new(Seed::new(1)));
         network.cut(0, 1);
         network.cut(0, 1);
-        assert_eq!(network.fate(0, 1), Fate::Lost);
-        assert_ne!(network.fate(1, 0), Fate::Lost);
-        network.mend(0, 1);
-        assert_eq!(network.fate(0, 1), Fate::Lost, "the link was cut twice");
-        network.mend(0, 1);
-        assert_ne!(network.fate(0, 1), Fate::Lost);
+        assert_eq!(network.draw_delivery(0, 1), Delivery::Lost);
+        assert_ne!(network.draw_delivery(1, 0), Delivery::Lost);
+        network.restore(0, 1);
+        assert_eq!(network.draw_delivery(0, 1), Delivery::Lost, "the link was cut twice");
+        network.restore(0, 1);
+        assert_ne!(network.draw_delivery(0, 1), Delivery::Lost);
         network.cut(2, 1);
         network.heal();
-        assert_ne!(network.fate(2, 1), Fate::Lost);
+        assert_ne!(network.draw_delivery(2, 1), Delivery::Lost);
     }
 
     #[test]
-    fn rates_are_kept() {
+    fn loss_and_duplicates_have_the_configured_rates() {
         let faults = Faults::none().loss(500_000).duplicates(500_000);
         let mut network = Network::new(2, &faults, SimRng::new(Seed::new(1)));
-        let fates: Vec<Fate> = (0..1_000).map(|_| network.fate(0, 1)).collect();
-        let lost = fates.iter().filter(|fate| **fate == Fate::Lost).count();
-        let twice = fates.iter().filter(|fate| matches!(fate, Fate::Twice(..))).count();
+        let deliveries: Vec<Delivery> = (0..1_000).map(|_| network.draw_delivery(0, 1)).collect();
+        let lost = deliveries.iter().filter(|delivery| **delivery == Delivery::Lost).count();
+        let twice =
+            deliveries.iter().filter(|delivery| matches!(delivery, Delivery::Twice(..))).count();
         assert!((400..600).contains(&lost), "{lost}");
         assert!((180..320).contains(&twice), "{twice}");
     }

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::disk::MemoryDisk;
-use super::local_clock::LocalClock;
-use super::node_api::SimulatedNode;
+use crate::disk::MemoryDisk;
+use crate::local_clock::LocalClock;
+use crate::node_api::SimNodeApi;
 use bytes::Bytes;
 use quorate::internals::{
     DirLock, Driver, LogStorage, LogWrite, MAX_SNAPSHOT_JOBS, Output, Replica, Settings,
@@ -16,7 +16,7 @@ use quorate::members::MemberState;
 use quorate::{Config, Index, NodeId, Result};
 
 /// A member and its machine. All times are simulated times in nanoseconds.
-pub(super) struct Node {
+pub(super) struct SimNode {
     /// The id of the first member on this machine. The checkers identify the machine by it.
     pub(super) id: NodeId,
     /// The id with which the node runs, or ran last.
@@ -27,11 +27,12 @@ pub(super) struct Node {
     pub(super) config: Config,
     pub(super) disk: MemoryDisk,
     pub(super) clock: LocalClock,
-    /// Increases with every start and end of the process. Events that were planned before are void.
-    pub(super) life: u64,
+    /// Increases with every start and end of the process. Events of earlier generations are
+    /// ignored.
+    pub(super) generation: u64,
     pub(super) state: ProcessState,
     /// The time of the next event loop iteration, if one is planned.
-    pub(super) turn_at: Option<u64>,
+    pub(super) iteration_at: Option<u64>,
     /// The time at which the member must run again even if it receives no input.
     pub(super) wake_at: u64,
     /// The time of the planned alarm, which wakes the member. If the alarm is too early, it is set
@@ -44,16 +45,16 @@ pub(super) struct Node {
     /// The additional time that each log write and snapshot job takes.
     pub(super) slow: Duration,
     /// Whether the disk was damaged deliberately. The member may then refuse to open.
-    pub(super) rotten: bool,
+    pub(super) is_damaged: bool,
     /// Whether disk errors were injected. The member may then halt, or fail to open several times.
-    pub(super) excused: bool,
+    pub(super) has_io_faults: bool,
 }
 
 /// The state of a member's process.
 pub(super) enum ProcessState {
     /// The process does not run, and can be started.
     Down,
-    Up(Box<Running>),
+    Up(Box<RunningProcess>),
     /// The member refuses to open because its disk is damaged. An operator would have to act.
     Refused,
     /// The member has halted permanently, in this state. Only an explicit start runs it again.
@@ -61,14 +62,14 @@ pub(super) enum ProcessState {
 }
 
 /// The running process of a member.
-pub(super) struct Running {
-    pub(super) port: Arc<SimulatedNode>,
+pub(super) struct RunningProcess {
+    pub(super) api: Arc<SimNodeApi>,
     pub(super) driver: Driver,
     pub(super) log: LogStorage,
     pub(super) worker: SnapshotWorker,
     /// The duration after which a log write is reported as too slow.
-    pub(super) patience: Duration,
-    pub(super) queues: Queues,
+    pub(super) slow_disk_timeout: Duration,
+    pub(super) queues: OutputQueues,
     /// The batch that the disk is writing.
     pub(super) writing: Option<Vec<LogWrite>>,
     /// The time at which the disk received this batch.
@@ -78,7 +79,7 @@ pub(super) struct Running {
     /// Whether the replica was informed that the disk is full.
     pub(super) full: bool,
     /// The time at which to check a full disk for free space again.
-    pub(super) look_at: u64,
+    pub(super) space_check_at: u64,
     /// Whether a snapshot job is running.
     pub(super) working: bool,
     pub(super) _lock: Arc<DirLock>,
@@ -86,7 +87,7 @@ pub(super) struct Running {
 
 /// The output of the event loop that is still to be processed.
 #[derive(Default)]
-pub(super) struct Queues {
+pub(super) struct OutputQueues {
     pub(super) writes: Vec<LogWrite>,
     pub(super) release: Option<Index>,
     pub(super) jobs: VecDeque<Output>,
@@ -96,7 +97,7 @@ pub(super) struct Queues {
     pub(super) peers: BTreeMap<NodeId, Arc<str>>,
 }
 
-impl Node {
+impl SimNode {
     /// Creates a machine with an empty disk. Its process is down.
     pub(super) fn new(config: Config, address: String) -> Result<Self> {
         let (id, disk) = (config.node_id()?, MemoryDisk::new());
@@ -108,16 +109,16 @@ impl Node {
             config: config.vfs(Arc::new(disk.clone())),
             disk,
             clock: LocalClock::default(),
-            life: 0,
+            generation: 0,
             state: ProcessState::Down,
-            turn_at: None,
+            iteration_at: None,
             wake_at: 0,
             alarm: None,
             paused_until: 0,
             stalled_until: 0,
             slow: Duration::ZERO,
-            rotten: false,
-            excused: false,
+            is_damaged: false,
+            has_io_faults: false,
         })
     }
 
@@ -131,20 +132,20 @@ impl Node {
     }
 
     /// Cancels everything that was planned for the member.
-    pub(super) fn begin_life(&mut self) {
-        self.life += 1;
-        self.turn_at = None;
+    pub(super) fn next_generation(&mut self) {
+        self.generation += 1;
+        self.iteration_at = None;
         self.alarm = None;
     }
 
-    pub(super) fn running(&self) -> Option<&Running> {
+    pub(super) fn running(&self) -> Option<&RunningProcess> {
         match &self.state {
             ProcessState::Up(running) => Some(running),
             _ => None,
         }
     }
 
-    pub(super) fn running_mut(&mut self) -> Option<&mut Running> {
+    pub(super) fn running_mut(&mut self) -> Option<&mut RunningProcess> {
         match &mut self.state {
             ProcessState::Up(running) => Some(running),
             _ => None,
@@ -152,14 +153,14 @@ impl Node {
     }
 
     /// Returns the time until which the process is paused or the disk is stalled.
-    pub(super) fn held_until(&self) -> u64 {
+    pub(super) fn blocked_until(&self) -> u64 {
         self.paused_until.max(self.stalled_until)
     }
 
     /// Returns the time at which the current log write is too slow.
-    pub(super) fn late_at(&self) -> Option<u64> {
+    pub(super) fn overdue_at(&self) -> Option<u64> {
         let running = self.running().filter(|running| running.writing.is_some())?;
-        Some(self.clock.when(self.clock.at(running.since).after(running.patience)))
+        Some(self.clock.when(self.clock.at(running.since).after(running.slow_disk_timeout)))
     }
 
     pub(super) fn replica(&self) -> Option<&Replica> {
@@ -167,7 +168,7 @@ impl Node {
     }
 }
 
-impl Queues {
+impl OutputQueues {
     /// Queues an output of the event loop.
     pub(super) fn execute(&mut self, output: Output) -> Result<()> {
         match output {

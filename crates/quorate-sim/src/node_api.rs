@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::local_clock::system_time;
+use crate::local_clock::system_time;
 use quorate::internals::{
     ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits, Mailbox, MvccReader, NodeApi,
     NodeInfo, Replica, Request, SubmitMode, WatchHub, next_unique_number,
@@ -17,10 +17,10 @@ use quorate::{ClusterId, Error, Index, NodeId, Result, Term};
 /// The simulation as the API of a member uses it. The simulation is in a higher layer.
 pub(super) trait Runtime: Send + Sync {
     /// Returns the time of a member's own clock, or `None` while the world is locked.
-    fn try_local_now(&self, place: usize) -> Option<Instant>;
+    fn try_local_now(&self, position: usize) -> Option<Instant>;
 
     /// Schedules an event loop iteration. Returns false while the world is locked.
-    fn try_wake(&self, place: usize) -> bool;
+    fn try_wake(&self, position: usize) -> bool;
 
     /// Returns whether the simulation is running, and the caller is therefore one of its tasks.
     fn is_running(&self) -> bool;
@@ -39,9 +39,9 @@ pub(super) trait Runtime: Send + Sync {
 /// The API of a member, from one start of its process to the end of this process.
 ///
 /// Afterwards, handles get the error that the node is closed, even if the member runs again.
-pub(super) struct SimulatedNode {
+pub(super) struct SimNodeApi {
     runtime: Weak<dyn Runtime>,
-    pub(super) place: usize,
+    pub(super) position: usize,
     cluster: ClusterId,
     pub(super) limits: Limits,
     pub(super) mailbox: Mailbox,
@@ -59,7 +59,7 @@ pub(super) struct SimulatedNode {
     /// The id of the member, which changes if the node rejoins.
     member: AtomicU64,
     /// The time of the member's own clock at its last event loop iteration, in nanoseconds.
-    turned_at: AtomicU64,
+    iterated_at: AtomicU64,
     /// The version of the members, and their names.
     names: Mutex<(Index, BTreeMap<NodeId, String>)>,
     wakeups: Arc<Wakeups>,
@@ -72,8 +72,8 @@ pub(super) struct SimulatedNode {
 pub(super) struct Wakeups(Mutex<Vec<usize>>);
 
 impl Wakeups {
-    fn push(&self, place: usize) {
-        self.0.lock().push(place);
+    fn push(&self, position: usize) {
+        self.0.lock().push(position);
     }
 
     pub(super) fn take(&self) -> Vec<usize> {
@@ -81,10 +81,10 @@ impl Wakeups {
     }
 }
 
-impl SimulatedNode {
+impl SimNodeApi {
     pub(super) fn new(
         runtime: Weak<dyn Runtime>,
-        place: usize,
+        position: usize,
         cluster: ClusterId,
         limits: Limits,
         mailbox: Mailbox,
@@ -93,7 +93,7 @@ impl SimulatedNode {
     ) -> Self {
         Self {
             runtime,
-            place,
+            position,
             cluster,
             limits,
             mailbox,
@@ -106,22 +106,22 @@ impl SimulatedNode {
             current_as_of: AtomicU64::new(0),
             term: AtomicU64::new(0),
             member: AtomicU64::new(0),
-            turned_at: AtomicU64::new(0),
+            iterated_at: AtomicU64::new(0),
             names: Mutex::default(),
             wakeups: Arc::clone(wakeups),
         }
     }
 
     /// Records the time of an event loop iteration, for callbacks that run during the iteration.
-    pub(super) fn turns(&self, now: Instant) {
-        self.turned_at.store(now.nanos(), Ordering::Relaxed);
+    pub(super) fn set_iteration_time(&self, now: Instant) {
+        self.iterated_at.store(now.nanos(), Ordering::Relaxed);
     }
 
     /// Returns the time of the member's own clock. While the world is locked, this is the time of
     /// the last event loop iteration.
-    fn local_now(&self, shared: &dyn Runtime) -> Instant {
-        let last_iteration = || Instant::from_nanos(self.turned_at.load(Ordering::Relaxed));
-        shared.try_local_now(self.place).unwrap_or_else(last_iteration)
+    fn local_now(&self, runtime: &dyn Runtime) -> Instant {
+        let last_iteration = || Instant::from_nanos(self.iterated_at.load(Ordering::Relaxed));
+        runtime.try_local_now(self.position).unwrap_or_else(last_iteration)
     }
 
     pub(super) fn publish(&self, replica: &Replica) {
@@ -145,7 +145,7 @@ impl SimulatedNode {
     }
 
     /// Returns the error for all requests and watchers after the end of the process.
-    pub(super) fn ending(&self) -> Error {
+    pub(super) fn end_error(&self) -> Error {
         match self.ended.get() {
             Some(Some(cause)) => Error::halted(cause),
             _ => Error::new(ErrorKind::Closed, "the node is closed"),
@@ -153,19 +153,19 @@ impl SimulatedNode {
     }
 }
 
-impl NodeApi for SimulatedNode {
+impl NodeApi for SimNodeApi {
     fn submit(&self, request: Request, then: SubmitMode) -> Result<()> {
-        let Some(shared) = self.runtime.upgrade().filter(|_| self.ended.get().is_none()) else {
-            return Err(self.ending());
+        let Some(runtime) = self.runtime.upgrade().filter(|_| self.ended.get().is_none()) else {
+            return Err(self.end_error());
         };
-        if then == SubmitMode::Blocking && shared.is_running() {
+        if then == SubmitMode::Blocking && runtime.is_running() {
             let text = "a task of a simulation cannot block: await the call instead";
             return Err(Error::invalid(text));
         }
-        let received_at = self.local_now(&*shared);
+        let received_at = self.local_now(&*runtime);
         self.mailbox.push_request(request, received_at)?;
-        if !shared.try_wake(self.place) {
-            self.wakeups.push(self.place);
+        if !runtime.try_wake(self.position) {
+            self.wakeups.push(self.position);
         }
         Ok(())
     }
@@ -177,20 +177,20 @@ impl NodeApi for SimulatedNode {
     fn process_submitted(&self) {}
 
     fn run_log_io(&self, done: &mut dyn FnMut() -> bool) {
-        let Some(shared) = self.runtime.upgrade() else { return };
+        let Some(runtime) = self.runtime.upgrade() else { return };
         // A blocking call from outside the simulation runs the simulation until it has a response.
-        while !done() && shared.step() {}
+        while !done() && runtime.step() {}
     }
 
     fn defer(&self, job: Box<dyn FnOnce() + Send>) {
         // Responses are sent while the world is locked, and the job may need to lock it.
-        let Some(shared) = self.runtime.upgrade() else { return };
-        shared.defer(job);
+        let Some(runtime) = self.runtime.upgrade() else { return };
+        runtime.defer(job);
     }
 
     fn now(&self) -> Instant {
-        let Some(shared) = self.runtime.upgrade() else { return Instant::default() };
-        self.local_now(&*shared)
+        let Some(runtime) = self.runtime.upgrade() else { return Instant::default() };
+        self.local_now(&*runtime)
     }
 
     fn system_time(&self, at: Instant) -> std::time::Instant {
@@ -199,14 +199,14 @@ impl NodeApi for SimulatedNode {
 
     fn park(&self, woken: &dyn Fn() -> bool, until: Option<Instant>) -> bool {
         // As in `run_log_io`, a blocking call runs the simulation.
-        let Some(shared) = self.runtime.upgrade() else { return false };
-        if shared.is_running() {
+        let Some(runtime) = self.runtime.upgrade() else { return false };
+        if runtime.is_running() {
             let why = "a task of a simulation cannot block: await the call instead";
-            shared.fail(why.to_owned());
+            runtime.fail(why.to_owned());
             return false;
         }
         while !woken() {
-            if until.is_some_and(|until| until <= self.now()) || !shared.step() {
+            if until.is_some_and(|until| until <= self.now()) || !runtime.step() {
                 return false;
             }
         }
@@ -214,7 +214,7 @@ impl NodeApi for SimulatedNode {
     }
 
     fn reader(&self) -> Result<&MvccReader> {
-        if self.ended.get().is_some() { Err(self.ending()) } else { Ok(&self.reader) }
+        if self.ended.get().is_some() { Err(self.end_error()) } else { Ok(&self.reader) }
     }
 
     fn watch_hub(&self) -> &Arc<WatchHub> {
@@ -226,7 +226,7 @@ impl NodeApi for SimulatedNode {
     }
 
     fn shutdown_error(&self) -> Error {
-        Self::ending(self)
+        Self::end_error(self)
     }
 
     fn leads_alone(&self) -> bool {
@@ -234,9 +234,9 @@ impl NodeApi for SimulatedNode {
     }
 
     fn is_current_within(&self, age: Duration) -> bool {
-        let Some(shared) = self.runtime.upgrade() else { return false };
+        let Some(runtime) = self.runtime.upgrade() else { return false };
         let as_of = self.current_as_of.load(Ordering::Relaxed);
-        let now = self.local_now(&*shared);
+        let now = self.local_now(&*runtime);
         as_of > 0 && now.since(Instant::from_nanos(as_of)) <= age
     }
 

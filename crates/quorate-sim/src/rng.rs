@@ -66,7 +66,7 @@ impl SimRng {
     /// Creates the generator for one part of a simulation.
     ///
     /// Parts with different names get different numbers from the same seed.
-    pub fn of_part(seed: Seed, part: &str) -> Self {
+    pub fn for_component(seed: Seed, part: &str) -> Self {
         let name = part
             .bytes()
             .fold(FNV_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME));
@@ -89,7 +89,7 @@ impl SimRng {
     }
 
     /// Returns a list index below `bound`, or 0 if `bound` is 0.
-    pub fn place(&mut self, bound: usize) -> usize {
+    pub fn position(&mut self, bound: usize) -> usize {
         if bound == 0 { 0 } else { self.0.usize(..bound) }
     }
 
@@ -99,12 +99,12 @@ impl SimRng {
     }
 
     /// Returns a duration of at least `from` and less than `to`, or `from` if `to` is not longer.
-    pub fn span(&mut self, from: Duration, to: Duration) -> Duration {
+    pub fn duration(&mut self, from: Duration, to: Duration) -> Duration {
         from.saturating_add(Duration::from_nanos(self.below(nanos(to.saturating_sub(from)))))
     }
 
     /// Returns a random element, or `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
-        from.get(self.place(from.len()))
+        from.get(self.position(from.len()))
     }
 }

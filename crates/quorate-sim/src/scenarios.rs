@@ -3,7 +3,9 @@
 //! The scripts in `tests/scripts/cluster` contain the scenarios that concern only the members,
 //! and `scenarios/members.rs` those in which the members change.
 
+mod failover;
 mod members;
+mod message_sizes;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::{Builder, Cluster, Faults, Profile, Seed};
+use crate::{Builder, Cluster, Faults, Profile, Seed};
 use quorate::lock::LockGuard;
 use quorate::watch::WatchEnd;
 use quorate::{Config, KeyRange, Op, Result, Revision, Session, Store};
@@ -55,8 +57,8 @@ impl Scenario {
         self.cluster.block_on(async move { future.await }).unwrap()
     }
 
-    fn run(&self, span: Duration) {
-        self.cluster.run_for(span).unwrap();
+    fn run(&self, duration: Duration) {
+        self.cluster.run_for(duration).unwrap();
     }
 
     fn lock(&self, name: &str, session: &Session) -> LockGuard {
@@ -68,48 +70,48 @@ impl Scenario {
     where
         F: IntoFuture<IntoFuture: Send + 'static, Output: Send + 'static> + Send + 'static,
     {
-        let told = Arc::new(Mutex::new(None));
-        let slot = Arc::clone(&told);
+        let slot = Arc::new(Mutex::new(None));
+        let filled = Arc::clone(&slot);
         self.cluster.spawn(async move {
             let result = call.await;
-            *slot.lock() = Some(result);
+            *filled.lock() = Some(result);
         });
         self.run(Duration::from_millis(100));
-        told
+        slot
     }
 
     /// Requests the lock while it is held.
     fn waiter(&self, name: &str, session: &Session) -> Arc<Mutex<Option<Result<LockGuard>>>> {
-        let told = self.start(self.store(name).lock("l").acquire(session));
-        assert!(told.lock().is_none(), "the request did not wait for the lock");
-        told
+        let slot = self.start(self.store(name).lock("l").acquire(session));
+        assert!(slot.lock().is_none(), "the request did not wait for the lock");
+        slot
     }
 }
 
 /// The release of the lock is compacted and collected before the waiter reads it.
 #[test]
-fn rec_8_a_compaction_under_a_waiter_takes_nothing_from_it() {
-    let impatient = |config: Config| config.max_pinned_revisions(0);
-    let scenario = Scenario::of(Builder::new(Seed::new(7)).config(impatient));
+fn rec_8_a_waiter_acquires_a_lock_whose_release_was_compacted() {
+    let without_pins = |config: Config| config.max_pinned_revisions(0);
+    let scenario = Scenario::of(Builder::new(Seed::new(7)).config(without_pins));
     let [one, other] = &scenario.others;
     let (mine, theirs) = (scenario.session(one), scenario.session(other));
     let guard = scenario.lock(one, &mine);
     let store = scenario.store(other);
     let mut acquire = store.lock("l").acquire(&theirs);
     // The request makes progress only when it is polled here.
-    let mut look = || {
-        let asked = Pin::new(&mut acquire).poll(&mut Context::from_waker(Waker::noop()));
+    let mut poll_once = || {
+        let polled = Pin::new(&mut acquire).poll(&mut Context::from_waker(Waker::noop()));
         scenario.run(Duration::from_millis(100));
-        asked
+        polled
     };
-    assert!((0..5).all(|_| look().is_pending()), "the request did not wait for the lock");
-    let mut beside = store.watch(KeyRange::prefix("l/")).start().unwrap();
+    assert!((0..5).all(|_| poll_once().is_pending()), "the request did not wait for the lock");
+    let mut watcher = store.watch(KeyRange::prefix("l/")).start().unwrap();
     assert!(scenario.wait(guard.release()).unwrap());
     let now = scenario.wait(store.put("x", "1")).unwrap().header.revision;
     scenario.wait(store.compact(now).physical()).unwrap();
-    let end = scenario.wait(async move { beside.next().await });
+    let end = scenario.wait(async move { watcher.next().await });
     assert!(matches!(end, Some(Err(WatchEnd::Compacted(_)))), "the release is readable: {end:?}");
-    let acquired = (0..5).find_map(|_| match look() {
+    let acquired = (0..5).find_map(|_| match poll_once() {
         Poll::Ready(acquired) => Some(acquired),
         Poll::Pending => None,
     });
@@ -117,7 +119,7 @@ fn rec_8_a_compaction_under_a_waiter_takes_nothing_from_it() {
 }
 
 #[test]
-fn rec_21_a_resignation_that_fails_halfway_is_made_again() {
+fn rec_21_a_failed_resignation_can_be_retried() {
     let scenario = Scenario::new();
     let [one, other] = &scenario.others;
     let (mine, theirs) = (scenario.session(one), scenario.session(other));
@@ -135,7 +137,7 @@ fn rec_21_a_resignation_that_fails_halfway_is_made_again() {
 }
 
 #[test]
-fn rec_8_a_thousand_waiters_come_one_after_the_other() {
+fn rec_8_a_thousand_waiters_acquire_in_order() {
     let scenario = Scenario::new();
     let session = scenario.session(&scenario.leader);
     let order: Arc<Mutex<Vec<Revision>>> = Arc::default();
@@ -155,7 +157,7 @@ fn rec_8_a_thousand_waiters_come_one_after_the_other() {
 
 /// A member renews a new lease of another member before it knows the lease.
 #[test]
-fn lse_15_what_one_member_has_granted_another_renews() {
+fn lse_15_a_member_renews_a_lease_that_another_just_granted() {
     let cluster = Builder::new(Seed::new(7)).members(2).build().unwrap();
     let leader = cluster.wait_for_leader().unwrap();
     cluster.run_for(Duration::from_secs(1)).unwrap();
@@ -191,10 +193,10 @@ fn lse_12_sessions_outlive_a_long_deletion() {
     let put = scenario.store(&other).put("b", "1").timeout(Duration::from_secs(60));
     let written = scenario.start(put);
     while deleted.lock().is_none() {
-        let asked = scenario.cluster.clock().now();
+        let polled = scenario.cluster.clock().now();
         let read = scenario.wait(scenario.store(&other).range(KeyRange::prefix("a/"))).unwrap();
         assert!(read.count == 500 || deleted.lock().is_some() || read.count == 0, "{}", read.count);
-        let took = scenario.cluster.clock().now() - asked;
+        let took = scenario.cluster.clock().now() - polled;
         assert!(took < Duration::from_millis(100), "a read took {took:?}");
         assert_eq!(scenario.cluster.leader().as_ref(), Some(&scenario.leader));
         assert!(written.lock().is_none() || deleted.lock().is_some(), "a write did not wait");
@@ -213,7 +215,7 @@ fn lse_12_sessions_outlive_a_long_deletion() {
 const LONG_TTL: Duration = Duration::from_secs(60);
 
 /// Acquires a lock and waits for almost a third of its TTL, after which it would be renewed.
-fn held_for_a_third(scenario: &Scenario) -> (Session, LockGuard) {
+fn hold_until_renewal_is_due(scenario: &Scenario) -> (Session, LockGuard) {
     let [one, _] = &scenario.others;
     let mine = scenario.wait(scenario.store(one).session(LONG_TTL)).unwrap();
     let guard = scenario.lock(one, &mine);
@@ -224,7 +226,7 @@ fn held_for_a_third(scenario: &Scenario) -> (Session, LockGuard) {
 /// Returns whether another session acquires the lock on time after its lease has expired.
 ///
 /// The lock must not be acquired earlier.
-fn passes_on(scenario: &Scenario, guard: &LockGuard) -> bool {
+fn passes_to_next_holder(scenario: &Scenario, guard: &LockGuard) -> bool {
     let [_, other] = &scenario.others;
     let session = scenario.session(other);
     let waiter = scenario.waiter(other, &session);
@@ -237,9 +239,9 @@ fn passes_on(scenario: &Scenario, guard: &LockGuard) -> bool {
 }
 
 #[test]
-fn lse_18_a_lock_outlives_all_members_and_then_its_lease() {
+fn lse_18_a_lock_survives_a_full_restart_until_its_lease_expires() {
     let scenario = Scenario::new();
-    let (mine, guard) = held_for_a_third(&scenario);
+    let (mine, guard) = hold_until_renewal_is_due(&scenario);
     for name in scenario.cluster.names() {
         scenario.cluster.cut_power(&name).unwrap();
     }
@@ -248,24 +250,24 @@ fn lse_18_a_lock_outlives_all_members_and_then_its_lease() {
         scenario.cluster.start(&name).unwrap();
     }
     scenario.cluster.wait_for_leader().unwrap();
-    assert!(passes_on(&scenario, &guard));
+    assert!(passes_to_next_holder(&scenario, &guard));
 }
 
 /// `SNP-14`: in a cluster from a backup, a lease has the time that was left at the backup.
 #[test]
-fn snp_14_a_lock_outlives_its_cluster_and_then_its_lease() {
+fn snp_14_a_lock_survives_a_restore_until_its_lease_expires() {
     let old = Scenario::new();
-    let (_mine, guard) = held_for_a_third(&old);
+    let (_mine, guard) = hold_until_renewal_is_due(&old);
     let backup = old.cluster.backup(&old.leader).unwrap();
     let new = Scenario::of(Builder::new(Seed::new(8)).backup(backup));
-    assert!(passes_on(&new, &guard));
+    assert!(passes_to_next_holder(&new, &guard));
     new.cluster.settle().unwrap();
 }
 
 /// `SNP-9`, `SNP-13`: members that start from a backup keep its data and all later writes, even if
 /// they crash, are cut off or lose power during the start or afterwards.
 #[test]
-fn snp_13_members_begin_with_a_backup_through_faults() {
+fn snp_13_a_cluster_starts_from_a_backup_despite_faults() {
     let old = Cluster::new(Seed::new(7)).unwrap();
     old.store("a").unwrap().put("before", "1").wait().unwrap();
     let backup = old.backup("a").unwrap();
@@ -287,7 +289,7 @@ fn snp_13_members_begin_with_a_backup_through_faults() {
 
 /// REC-41: the urgent item is in the log first, even if the consumer has not seen it yet.
 #[test]
-fn rec_41_an_urgent_item_overtakes_while_a_consumer_takes_another() {
+fn rec_41_a_dequeue_returns_an_urgent_item_enqueued_concurrently() {
     for steps in 0..10 {
         let scenario = Scenario::new();
         let queue = scenario.store(&scenario.leader).priority_queue("q");

@@ -29,12 +29,12 @@ use std::time::Duration;
 use goldenscript::{ArgumentConsumer, Context};
 use parking_lot::Mutex;
 
-use super::builder::Builder;
-use super::cluster::Cluster;
-use super::faults::Faults;
-use super::node::Node;
-use super::rng::Seed;
-use super::world::World;
+use crate::cluster::Cluster;
+use crate::cluster::builder::Builder;
+use crate::faults::Faults;
+use crate::node::SimNode;
+use crate::rng::Seed;
+use crate::world::World;
 use quorate::internals::{MAX_CHANGES, RaftRole, Replica};
 use quorate::{Config, Session};
 
@@ -53,9 +53,9 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 type ScriptResult<T = ()> = Result<T, Box<dyn Error>>;
 
 /// The arguments of a command.
-struct Args<'a>(ArgumentConsumer<'a>);
+struct ScriptArgs<'a>(ArgumentConsumer<'a>);
 
-impl Args<'_> {
+impl ScriptArgs<'_> {
     /// Returns the next argument without a name.
     fn next<T: FromStr<Err: Error + 'static>>(&mut self) -> ScriptResult<T> {
         Ok(self.0.next_pos().ok_or("missing argument")?.parse()?)
@@ -78,7 +78,7 @@ pub(crate) struct ClusterScript {
     cluster: Option<Cluster>,
     /// The open sessions, with the numbers of the calls that opened them.
     sessions: Arc<Mutex<Vec<(u64, Session)>>>,
-    watchers: watch::Watchers,
+    watchers: watch::ScriptWatchers,
     /// The number of calls so far.
     calls: u64,
     /// The results of calls and watchers that are not printed yet.
@@ -110,7 +110,7 @@ impl ClusterScript {
 
     /// Returns the position of a member.
     fn member(&self, name: &str) -> ScriptResult<usize> {
-        Ok(self.cluster()?.place(name)?)
+        Ok(self.cluster()?.position(name)?)
     }
 
     /// Returns the positions of these members, or of all members if there are no names.
@@ -121,7 +121,7 @@ impl ClusterScript {
         names.iter().map(|name| self.member(name)).collect()
     }
 
-    fn run_command(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult {
+    fn run_command(&mut self, name: &str, args: &mut ScriptArgs<'_>) -> ScriptResult {
         match name {
             "cluster" => self.create_cluster(args),
             "put" | "delete" | "swap" | "compact" | "read" | "get" | "transfer" => {
@@ -144,7 +144,7 @@ impl ClusterScript {
         }
     }
 
-    fn create_cluster(&mut self, args: &mut Args<'_>) -> ScriptResult {
+    fn create_cluster(&mut self, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let (members, seed) = (args.key("n")?.unwrap_or(3), args.key("seed")?.unwrap_or(1));
         let count = args.key("snapshot_count")?.unwrap_or(1_000_000);
         let message = args.key("max_message_bytes")?.unwrap_or(1 << 20);
@@ -168,14 +168,14 @@ impl ClusterScript {
             })
             .build()?;
         let mut world = cluster.shared.world.lock();
-        (world.by_hand, world.holds_hellos) = (true, false);
+        (world.is_manual, world.holds_hellos) = (true, false);
         // The founders agree before the first command.
-        (0..members).for_each(|member| world.turn_soon(member));
+        (0..members).for_each(|member| world.schedule_iteration(member));
         drop(world);
         self.printed = vec![output::PrintedState::default(); cluster.names().len()];
         self.seen = 0;
         self.sessions = Arc::default();
-        self.watchers = watch::Watchers::new(&cluster, pinned);
+        self.watchers = watch::ScriptWatchers::new(&cluster, pinned);
         self.cluster = Some(cluster);
         self.finish()
     }
@@ -188,7 +188,7 @@ impl ClusterScript {
             let was_busy = self.cluster()?.step_now();
             self.print_events()?;
             if let Some(failure) = self.cluster()?.failure() {
-                return Err(failure.what.into());
+                return Err(failure.message.into());
             }
             if !was_busy {
                 return Ok(());
@@ -198,13 +198,13 @@ impl ClusterScript {
     }
 
     /// Lets time pass for all members.
-    fn pass(&mut self, span: Duration) -> ScriptResult {
-        let end = self.cluster()?.clock().now() + span;
+    fn advance(&mut self, duration: Duration) -> ScriptResult {
+        let end = self.cluster()?.clock().now() + duration;
         for _ in 0..MAX_STEPS {
             self.finish()?;
             let mut world = self.world()?.lock();
             let next = world.next_at().filter(|at| Duration::from_nanos(*at) <= end);
-            world.pass_until(next.unwrap_or(u64::try_from(end.as_nanos())?));
+            world.advance_to(next.unwrap_or(u64::try_from(end.as_nanos())?));
             if next.is_none() {
                 return Ok(());
             }
@@ -212,13 +212,13 @@ impl ClusterScript {
         Err("too many events in this time".into())
     }
 
-    fn time_command(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult {
+    fn time_command(&mut self, name: &str, args: &mut ScriptArgs<'_>) -> ScriptResult {
         match name {
             "tick" => {
                 let (count, names) = (args.key("n")?.unwrap_or(1_u64), args.rest());
                 for _ in 0..count {
                     if names.is_empty() {
-                        self.pass(TICK)?;
+                        self.advance(TICK)?;
                     }
                     for name in &names {
                         let member = self.member(name)?;
@@ -228,9 +228,9 @@ impl ClusterScript {
                 Ok(())
             }
             "run" => {
-                let span = Duration::from_millis(args.key("ms")?.ok_or("missing ms=")?);
+                let duration = Duration::from_millis(args.key("ms")?.ok_or("missing ms=")?);
                 self.prints_time = true;
-                let passed = self.pass(span);
+                let passed = self.advance(duration);
                 self.prints_time = false;
                 passed
             }
@@ -243,7 +243,7 @@ impl ClusterScript {
                         return Ok(());
                     }
                 }
-                Err(format!("{name} does not stand").into())
+                Err(format!("{name} does not campaign").into())
             }
             "elect" => {
                 let name: String = args.next()?;
@@ -258,13 +258,13 @@ impl ClusterScript {
 
     /// Lets a tick pass for one member.
     fn tick(&mut self, member: usize) -> ScriptResult {
-        self.world()?.lock().pass(member, TICK);
+        self.world()?.lock().advance(member, TICK);
         self.finish()
     }
 
     fn role(&self, member: usize) -> ScriptResult<Option<RaftRole>> {
         let world = self.world()?.lock();
-        let replica = world.nodes.get(member).and_then(Node::replica);
+        let replica = world.nodes.get(member).and_then(SimNode::replica);
         Ok(replica.map(|replica| replica.status().role))
     }
 
@@ -275,7 +275,7 @@ impl ClusterScript {
             let is_follower = self.role(other)? == Some(RaftRole::Follower);
             let ticks = {
                 let world = self.world()?.lock();
-                let replica = world.nodes.get(other).and_then(Node::replica);
+                let replica = world.nodes.get(other).and_then(SimNode::replica);
                 replica.filter(|_| is_follower).map_or(0, Replica::ticks_until_vote)
             };
             for _ in 0..ticks {
@@ -313,10 +313,10 @@ impl ClusterScript {
         self.prints_time = false;
         settled?;
         self.world()?.lock().check_end();
-        if let Some(missing) = self.watchers.lacking() {
+        if let Some(missing) = self.watchers.first_missing() {
             return Err(missing.into());
         }
-        self.cluster()?.failure().map_or(Ok(()), |failure| Err(failure.what.into()))
+        self.cluster()?.failure().map_or(Ok(()), |failure| Err(failure.message.into()))
     }
 
     fn run_until_settled(&mut self) -> ScriptResult {
@@ -330,15 +330,17 @@ impl ClusterScript {
             if self.cluster()?.clock().now() > begin + SETTLE_TIMEOUT {
                 return Err("the members do not reach the same state".into());
             }
-            self.pass(TICK)?;
+            self.advance(TICK)?;
         }
         let leader = self.cluster()?.leader().unwrap_or_default();
         let status = {
             let world = self.world()?.lock();
-            world.nodes.iter().find_map(Node::replica).ok_or("all members down")?.status()
+            world.nodes.iter().find_map(SimNode::replica).ok_or("all members down")?.status()
         };
         let (applied, revision) = (status.applied, status.revision);
-        self.print(format!("{leader} leads, all hold {applied} entries, revision {revision}"));
+        self.print(format!(
+            "{leader} leads, all have applied {applied} entries, revision {revision}"
+        ));
         Ok(())
     }
 }
@@ -347,7 +349,7 @@ impl goldenscript::Runner for ClusterScript {
     type Command = goldenscript::Command;
 
     fn run(&mut self, command: &goldenscript::Command, _: &Context) -> ScriptResult<String> {
-        let mut args = Args(command.consume_args());
+        let mut args = ScriptArgs(command.consume_args());
         let done = self.run_command(&command.name, &mut args);
         self.transcript.push_str(&self.output);
         done?;
@@ -383,7 +385,7 @@ fn scripts() {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "reads the repository's own files")]
-fn the_page_about_tests_says_what_each_script_is_for() {
+fn testing_md_lists_every_script() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/testing.md");
     let page = std::fs::read_to_string(page).unwrap();
     for script in std::fs::read_dir(SCRIPTS).unwrap() {

@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use super::node_api::Runtime;
-use super::tasks::Tasks;
-use super::world::World;
+use crate::node_api::Runtime;
+use crate::tasks::Tasks;
+use crate::world::World;
 use quorate::internals::Instant;
 
 /// The simulation and its tasks.
 ///
 /// Invariant: while the world is locked, no task is polled and no value of a user is dropped,
 /// because a task calls its handles, and they lock the world. Only callbacks of responses may run
-/// while it is locked. [`SimulatedNode`](super::node_api::SimulatedNode) expects that.
+/// while it is locked. [`SimNodeApi`](crate::node_api::SimNodeApi) expects that.
 pub(super) struct Simulation {
     pub(super) world: Mutex<World>,
     pub(super) tasks: Tasks,
@@ -52,7 +52,7 @@ impl Simulation {
                         return false;
                     }
                     if world.next_at().is_none_or(|at| at > end) {
-                        world.pass_until(end);
+                        world.advance_to(end);
                         return true;
                     }
                     world.step();
@@ -79,12 +79,12 @@ impl Simulation {
 }
 
 impl Runtime for Simulation {
-    fn try_local_now(&self, place: usize) -> Option<Instant> {
-        Some(self.world.try_lock()?.local_now(place))
+    fn try_local_now(&self, position: usize) -> Option<Instant> {
+        Some(self.world.try_lock()?.local_now(position))
     }
 
-    fn try_wake(&self, place: usize) -> bool {
-        self.world.try_lock().map(|mut world| world.turn_soon(place)).is_some()
+    fn try_wake(&self, position: usize) -> bool {
+        self.world.try_lock().map(|mut world| world.schedule_iteration(position)).is_some()
     }
 
     fn is_running(&self) -> bool {

@@ -9,32 +9,32 @@ use std::task::{Context, Wake, Waker};
 
 use parking_lot::Mutex;
 
-type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
+type SimTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// All tasks that have not ended.
 #[derive(Default)]
 pub(super) struct Tasks {
-    slots: Mutex<Slots>,
-    woken: Arc<Woken>,
+    slots: Mutex<TaskSlots>,
+    woken: Arc<RunQueue>,
 }
 
 #[derive(Default)]
-struct Slots {
+struct TaskSlots {
     /// The tasks by id. `None` while a task is polled, and after it has ended.
-    tasks: Vec<Option<(Task, Waker)>>,
+    tasks: Vec<Option<(SimTask, Waker)>>,
     /// The ids of ended tasks, which new tasks reuse.
     free: Vec<usize>,
 }
 
 /// The queue of tasks to poll.
 #[derive(Default)]
-struct Woken {
+struct RunQueue {
     queue: Mutex<VecDeque<usize>>,
     /// The length of the queue, which can be read without the lock.
     len: AtomicUsize,
 }
 
-impl Woken {
+impl RunQueue {
     fn push(&self, task: usize) {
         let mut queue = self.queue.lock();
         if !queue.contains(&task) {
@@ -60,7 +60,7 @@ impl Woken {
 
 struct TaskWaker {
     task: usize,
-    woken: Arc<Woken>,
+    woken: Arc<RunQueue>,
 }
 
 impl Wake for TaskWaker {
@@ -78,27 +78,27 @@ impl Tasks {
         let mut slots = self.slots.lock();
         let task = slots.free.pop().unwrap_or(slots.tasks.len());
         let waker = Waker::from(Arc::new(TaskWaker { task, woken: Arc::clone(&self.woken) }));
-        let made: (Task, Waker) = (Box::pin(future), waker);
+        let entry: (SimTask, Waker) = (Box::pin(future), waker);
         match slots.tasks.get_mut(task) {
-            Some(slot) => *slot = Some(made),
-            None => slots.tasks.push(Some(made)),
+            Some(slot) => *slot = Some(entry),
+            None => slots.tasks.push(Some(entry)),
         }
         self.woken.push(task);
     }
 
     /// Polls the first task in the queue. Returns false if the queue is empty.
     pub(super) fn poll_one(&self) -> bool {
-        let Some(place) = self.woken.pop() else { return false };
+        let Some(position) = self.woken.pop() else { return false };
         // Do not hold the lock while polling: the task may spawn another one.
-        let taken = self.slots.lock().tasks.get_mut(place).and_then(Option::take);
+        let taken = self.slots.lock().tasks.get_mut(position).and_then(Option::take);
         let Some((mut task, waker)) = taken else { return true };
         let ended = task.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
         if ended {
             // Drop the task before locking: its values may call the simulation when they are
             // dropped.
             drop(task);
-            self.slots.lock().free.push(place);
-        } else if let Some(slot) = self.slots.lock().tasks.get_mut(place) {
+            self.slots.lock().free.push(position);
+        } else if let Some(slot) = self.slots.lock().tasks.get_mut(position) {
             *slot = Some((task, waker));
         }
         true

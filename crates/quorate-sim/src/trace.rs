@@ -5,9 +5,9 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::faults::Fault;
-use super::network::named_ends;
-use super::rng::FNV_BASIS;
+use crate::faults::Fault;
+use crate::network::named_ends;
+use crate::rng::FNV_BASIS;
 use quorate::internals::{Envelope, EnvelopeAddress};
 
 /// The number of events that are kept.
@@ -15,7 +15,7 @@ const KEPT: usize = 256;
 
 /// An event. Members are identified by their index.
 #[derive(Clone, Debug)]
-pub(super) enum Event {
+pub(super) enum TraceEvent {
     Sent {
         from: usize,
         to: usize,
@@ -33,7 +33,7 @@ pub(super) enum Event {
         to: usize,
         envelope: Bytes,
     },
-    Turned {
+    Iterated {
         node: usize,
         term: u64,
         applied: u64,
@@ -63,15 +63,15 @@ pub(super) enum Event {
         node: usize,
         power: bool,
     },
-    Began {
+    FaultBegan {
         fault: Fault,
-        what: String,
+        message: String,
     },
-    Ended {
+    FaultEnded {
         fault: Fault,
-        what: String,
+        message: String,
     },
-    Said {
+    Note {
         text: String,
     },
 }
@@ -80,7 +80,7 @@ pub(super) enum Event {
 #[derive(Debug)]
 pub(super) struct Trace {
     names: Vec<(String, EnvelopeAddress)>,
-    last: VecDeque<(u64, Event)>,
+    last: VecDeque<(u64, TraceEvent)>,
     /// The hash of all events so far, which is equal for equal runs.
     hash: u64,
     count: u64,
@@ -100,7 +100,7 @@ impl Trace {
     }
 
     /// Keeps the text of all events from now on.
-    pub(super) fn read_all(&mut self) {
+    pub(super) fn keep_all(&mut self) {
         self.lines.get_or_insert_with(Vec::new);
     }
 
@@ -110,7 +110,7 @@ impl Trace {
     }
 
     /// Sets the address of a member when it has opened. Its envelopes are unreadable without it.
-    pub(super) fn know(&mut self, node: usize, address: EnvelopeAddress) {
+    pub(super) fn set_address(&mut self, node: usize, address: EnvelopeAddress) {
         if let Some((_, known)) = self.names.get_mut(node) {
             *known = address;
         }
@@ -123,7 +123,7 @@ impl Trace {
     /// Returns the text of the last event in which a member has halted.
     pub(super) fn halt_reason(&self, member: usize) -> Option<String> {
         self.last.iter().rev().find_map(|(_, event)| match event {
-            Event::Halted { node, why } if *node == member => Some(why.clone()),
+            TraceEvent::Halted { node, why } if *node == member => Some(why.clone()),
             _ => None,
         })
     }
@@ -136,12 +136,13 @@ impl Trace {
         self.count
     }
 
-    pub(super) fn add(&mut self, at: u64, event: Event) {
+    pub(super) fn add(&mut self, at: u64, event: TraceEvent) {
         self.count += 1;
         self.fold(at);
         self.digest(&event);
         if let Some(lines) = &mut self.lines {
-            lines.push(Line { names: Names(&self.names), at, event: &event }.to_string());
+            lines
+                .push(TraceLine { names: MemberNames(&self.names), at, event: &event }.to_string());
         }
         if self.last.len() == KEPT {
             self.last.pop_front();
@@ -150,7 +151,7 @@ impl Trace {
     }
 
     /// Returns the text of all events if they are kept, and otherwise of the last events.
-    pub(super) fn story(&self) -> Vec<String> {
+    pub(super) fn kept_lines(&self) -> Vec<String> {
         self.lines.clone().unwrap_or_else(|| self.tail(usize::MAX))
     }
 
@@ -159,54 +160,60 @@ impl Trace {
         let skip = self.last.len().saturating_sub(count);
         let lines = self.last.iter().skip(skip);
         lines
-            .map(|(at, event)| Line { names: Names(&self.names), at: *at, event }.to_string())
+            .map(|(at, event)| {
+                TraceLine { names: MemberNames(&self.names), at: *at, event }.to_string()
+            })
             .collect()
     }
 
     /// Returns the events after the first `count`, as far as they are kept.
     #[cfg(test)]
-    pub(super) fn after(&self, count: u64) -> impl Iterator<Item = &Event> {
+    pub(super) fn after(&self, count: u64) -> impl Iterator<Item = &TraceEvent> {
         let new = usize::try_from(self.count - count).unwrap_or(usize::MAX);
         self.last.iter().skip(self.last.len().saturating_sub(new)).map(|(_, event)| event)
     }
 
     /// Returns the text of an event without its time.
     #[cfg(test)]
-    pub(super) fn text(&self, event: &Event) -> String {
-        let line = Line { names: Names(&self.names), at: 0, event }.to_string();
+    pub(super) fn text(&self, event: &TraceEvent) -> String {
+        let line = TraceLine { names: MemberNames(&self.names), at: 0, event }.to_string();
         line.trim_start().split_once(' ').map(|(_, text)| text.to_owned()).unwrap_or_default()
     }
 
     /// Returns the contents of an envelope as text.
     #[cfg(test)]
-    pub(super) fn read(&self, to: usize, envelope: &Bytes) -> String {
-        Names(&self.names).envelope(to, envelope)
+    pub(super) fn envelope_text(&self, to: usize, envelope: &Bytes) -> String {
+        MemberNames(&self.names).envelope(to, envelope)
     }
 
     fn fold(&mut self, value: u64) {
         self.hash = (self.hash ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
     }
 
-    fn digest(&mut self, event: &Event) {
+    fn digest(&mut self, event: &TraceEvent) {
         let bytes = |bytes: &[u8]| u64::from(crc32fast::hash(bytes));
         let values = match event {
-            Event::Sent { from, to, envelope, arrives } => {
+            TraceEvent::Sent { from, to, envelope, arrives } => {
                 [1, pair(*from, *to), bytes(envelope), arrives.unwrap_or(u64::MAX)]
             }
-            Event::Arrived { from, to, envelope } => {
+            TraceEvent::Arrived { from, to, envelope } => {
                 [2, pair(*from, *to), envelope.len() as u64, 0]
             }
-            Event::Held { from, to, envelope } => [13, pair(*from, *to), bytes(envelope), 0],
-            Event::Turned { node, term, applied } => [3, pair(*node, 0), *term, *applied],
-            Event::Synced { node, last } => [4, pair(*node, 0), *last, 0],
-            Event::Snapshot { node, index } => [5, pair(*node, 0), *index, 0],
-            Event::Opened { node, applied, last } => [6, pair(*node, 0), *applied, *last],
-            Event::Refused { node, why } => [7, pair(*node, 0), bytes(why.as_bytes()), 0],
-            Event::Halted { node, why } => [8, pair(*node, 0), bytes(why.as_bytes()), 0],
-            Event::Crashed { node, power } => [9, pair(*node, 0), u64::from(*power), 0],
-            Event::Began { fault, what } => [10, *fault as u64, bytes(what.as_bytes()), 0],
-            Event::Ended { fault, what } => [11, *fault as u64, bytes(what.as_bytes()), 0],
-            Event::Said { text } => [12, bytes(text.as_bytes()), 0, 0],
+            TraceEvent::Held { from, to, envelope } => [13, pair(*from, *to), bytes(envelope), 0],
+            TraceEvent::Iterated { node, term, applied } => [3, pair(*node, 0), *term, *applied],
+            TraceEvent::Synced { node, last } => [4, pair(*node, 0), *last, 0],
+            TraceEvent::Snapshot { node, index } => [5, pair(*node, 0), *index, 0],
+            TraceEvent::Opened { node, applied, last } => [6, pair(*node, 0), *applied, *last],
+            TraceEvent::Refused { node, why } => [7, pair(*node, 0), bytes(why.as_bytes()), 0],
+            TraceEvent::Halted { node, why } => [8, pair(*node, 0), bytes(why.as_bytes()), 0],
+            TraceEvent::Crashed { node, power } => [9, pair(*node, 0), u64::from(*power), 0],
+            TraceEvent::FaultBegan { fault, message } => {
+                [10, *fault as u64, bytes(message.as_bytes()), 0]
+            }
+            TraceEvent::FaultEnded { fault, message } => {
+                [11, *fault as u64, bytes(message.as_bytes()), 0]
+            }
+            TraceEvent::Note { text } => [12, bytes(text.as_bytes()), 0, 0],
         };
         for value in values {
             self.fold(value);
@@ -219,17 +226,17 @@ fn pair(from: usize, to: usize) -> u64 {
 }
 
 /// An event, with the data that is needed to print it.
-struct Line<'a> {
-    names: Names<'a>,
+struct TraceLine<'a> {
+    names: MemberNames<'a>,
     at: u64,
-    event: &'a Event,
+    event: &'a TraceEvent,
 }
 
 /// The names and addresses of all members.
 #[derive(Clone, Copy)]
-struct Names<'a>(&'a [(String, EnvelopeAddress)]);
+struct MemberNames<'a>(&'a [(String, EnvelopeAddress)]);
 
-impl Names<'_> {
+impl MemberNames<'_> {
     fn name(&self, node: usize) -> &str {
         self.0.get(node).map_or("?", |(name, _)| name)
     }
@@ -249,48 +256,50 @@ impl Names<'_> {
     }
 }
 
-impl fmt::Display for Line<'_> {
+impl fmt::Display for TraceLine<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:>4}.{:06} ", self.at / 1_000_000_000, self.at / 1_000 % 1_000_000)?;
         match self.event {
-            Event::Sent { from, to, envelope, arrives } => {
+            TraceEvent::Sent { from, to, envelope, arrives } => {
                 let text = self.names.envelope(*to, envelope);
                 write!(f, "{} → {} {text}", self.names.name(*from), self.names.name(*to))?;
                 if arrives.is_none() { f.write_str(" (lost)") } else { Ok(()) }
             }
-            Event::Held { from, to, envelope } => {
+            TraceEvent::Held { from, to, envelope } => {
                 let text = self.names.envelope(*to, envelope);
                 write!(f, "{} → {} {text} (held)", self.names.name(*from), self.names.name(*to))
             }
-            Event::Arrived { from, to, envelope } => {
+            TraceEvent::Arrived { from, to, envelope } => {
                 let text = self.names.envelope(*to, envelope);
                 write!(f, "{} ← {} {text}", self.names.name(*to), self.names.name(*from))
             }
-            Event::Turned { node, term, applied } => {
+            TraceEvent::Iterated { node, term, applied } => {
                 write!(f, "{} runs: term {term}, applied {applied}", self.names.name(*node))
             }
-            Event::Synced { node, last } => {
+            TraceEvent::Synced { node, last } => {
                 write!(f, "{} is durable up to {last}", self.names.name(*node))
             }
-            Event::Snapshot { node, index } => {
+            TraceEvent::Snapshot { node, index } => {
                 write!(f, "{} has a snapshot at {index}", self.names.name(*node))
             }
-            Event::Opened { node, applied, last } => {
-                write!(f, "{} opens: state of {applied}, log to {last}", self.names.name(*node))
+            TraceEvent::Opened { node, applied, last } => {
+                write!(f, "{} opens: applied {applied}, log to {last}", self.names.name(*node))
             }
-            Event::Refused { node, why } => {
+            TraceEvent::Refused { node, why } => {
                 write!(f, "{} does not open: {why}", self.names.name(*node))
             }
-            Event::Halted { node, why } => write!(f, "{} halts: {why}", self.names.name(*node)),
-            Event::Crashed { node, power: false } => {
+            TraceEvent::Halted { node, why } => {
+                write!(f, "{} halts: {why}", self.names.name(*node))
+            }
+            TraceEvent::Crashed { node, power: false } => {
                 write!(f, "{} is killed", self.names.name(*node))
             }
-            Event::Crashed { node, power: true } => {
+            TraceEvent::Crashed { node, power: true } => {
                 write!(f, "{} loses power", self.names.name(*node))
             }
-            Event::Began { fault, what } => write!(f, "{fault}: {what}"),
-            Event::Ended { fault, what } => write!(f, "{fault} ends: {what}"),
-            Event::Said { text } => f.write_str(text),
+            TraceEvent::FaultBegan { fault, message } => write!(f, "{fault}: {message}"),
+            TraceEvent::FaultEnded { fault, message } => write!(f, "{fault} ends: {message}"),
+            TraceEvent::Note { text } => f.write_str(text),
         }
     }
 }

@@ -1,5 +1,11 @@
 //! The state of a simulation: members, network, disks, and a queue of future events.
 
+mod fault_injection;
+pub(crate) mod machines;
+pub(crate) mod process;
+mod routing;
+pub(crate) mod stranger;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 use std::sync::{Arc, Weak};
@@ -8,64 +14,64 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::failure::Failure;
-use super::fault_injection::Undo;
-use super::faults::{Fault, Faults};
-use super::machines::{Configure, MAX_MACHINES, running_members};
-use super::network::{HeldEnvelope, Network};
-use super::node::Node;
-use super::node_api::{Runtime, Wakeups};
-use super::rare_paths::RarePathCounter;
-use super::rng::{Seed, SimRng};
-use super::seen::{Checker, Clocks, MemberEvent};
+use self::fault_injection::FaultRecovery;
+use self::machines::{Configure, MAX_MACHINES, running_members};
+use crate::checker::{Checker, Clocks, MemberEvent};
+use crate::coverage::Coverage;
+use crate::failure::Failure;
+use crate::faults::{Fault, Faults};
+use crate::network::{HeldEnvelope, Network};
+use crate::node::SimNode;
+use crate::node_api::{Runtime, Wakeups};
+use crate::rng::{Seed, SimRng};
 
-use super::stranger::Stranger;
-use super::trace::{Event, Trace};
+use self::stranger::Stranger;
+use crate::trace::{Trace, TraceEvent};
 use quorate::internals::{Instant, LogWrite, MAX_CHANGES, ReadStep, nanos};
 use quorate::{Error, Incarnation, NodeId};
 
 /// The checkers inspect a driver and its mailbox once in this many event loop iterations.
-const HOST_ONE_IN: u32 = 16;
+const DRIVER_CHECK_INTERVAL: u32 = 16;
 
 /// A future event.
 ///
-/// An event of a member contains the index of the member, and the life (the number of the run of
-/// its process) to which the event belongs.
-pub(super) enum Next {
+/// An event of a member contains the index of the member, and the generation of the process to
+/// which the event belongs.
+pub(super) enum SimEvent {
     Arrive { from: usize, to: usize, envelope: Bytes },
-    Turn { node: usize, life: u64 },
-    Alarm { node: usize, life: u64 },
-    Written { node: usize, life: u64 },
-    Overdue { node: usize, life: u64 },
-    Worked { node: usize, life: u64 },
-    Open { node: usize, life: u64 },
+    Iteration { node: usize, generation: u64 },
+    Alarm { node: usize, generation: u64 },
+    WriteDone { node: usize, generation: u64 },
+    WriteOverdue { node: usize, generation: u64 },
+    JobDone { node: usize, generation: u64 },
+    Open { node: usize, generation: u64 },
     Wake(Waker),
-    Begin(Fault, u64),
-    End(Undo),
+    BeginFault(Fault, u64),
+    EndFault(FaultRecovery),
 }
 
 /// An event in the queue. Events are ordered by time, and then by the order of their planning.
-struct Planned {
+struct QueuedEvent {
     at: u64,
     number: u64,
-    next: Next,
+    next: SimEvent,
 }
 
-impl PartialEq for Planned {
+impl PartialEq for QueuedEvent {
     fn eq(&self, other: &Self) -> bool {
         self.number == other.number
     }
 }
 
-impl Eq for Planned {}
+impl Eq for QueuedEvent {}
 
-impl PartialOrd for Planned {
+impl PartialOrd for QueuedEvent {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Planned {
+impl Ord for QueuedEvent {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (self.at, self.number).cmp(&(other.at, other.number))
     }
@@ -73,16 +79,16 @@ impl Ord for Planned {
 
 /// How much work members do for watchers at a time.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pace {
+pub(super) struct WatchLimits {
     /// The limits of one read of a watcher, or `None` for the limits of production.
     pub(super) step: Option<ReadStep>,
     /// The maximum number of records, and of watchers, to examine in an iteration to notify them.
-    pub(super) rings: usize,
+    pub(super) notify_budget: usize,
 }
 
-impl Default for Pace {
+impl Default for WatchLimits {
     fn default() -> Self {
-        Self { step: None, rings: usize::MAX }
+        Self { step: None, notify_budget: usize::MAX }
     }
 }
 
@@ -91,10 +97,10 @@ pub(super) struct World {
     pub(super) seed: Seed,
     /// True time, in nanoseconds.
     pub(super) now: u64,
-    planned: u64,
-    turns: u32,
-    queue: BinaryHeap<Reverse<Planned>>,
-    pub(super) nodes: Vec<Node>,
+    scheduled: u64,
+    iterations: u32,
+    queue: BinaryHeap<Reverse<QueuedEvent>>,
+    pub(super) nodes: Vec<SimNode>,
     /// The change that the test makes to the configuration of every new machine.
     pub(super) configure: Configure,
     /// The members whose data the test has destroyed.
@@ -102,32 +108,32 @@ pub(super) struct World {
     /// The time at which the last envelope arrives that was sent during the faults.
     pub(super) delayed_until: u64,
     /// Whether the random faults that end a process are suspended.
-    pub(super) keeps_processes: bool,
+    pub(super) suspends_crashes: bool,
     /// Whether hellos and progress reports wait on held links like other envelopes.
     pub(super) holds_hellos: bool,
     pub(super) network: Network,
     pub(super) rng: SimRng,
     pub(super) faults: Faults,
     /// Whether random faults occur.
-    pub(super) unruly: bool,
+    pub(super) faults_enabled: bool,
     /// Increases when the random faults are replaced. Faults that were planned before do not occur.
-    pub(super) wave: u64,
+    pub(super) fault_generation: u64,
     /// How often all faults were healed.
-    pub(super) healed: u64,
+    pub(super) heal_count: u64,
     /// Whether a script controls the time. Operations then take no time by themselves.
-    pub(super) by_hand: bool,
+    pub(super) is_manual: bool,
     /// How much work members do for watchers at a time.
-    pub(super) pace: Pace,
+    pub(super) watch_limits: WatchLimits,
     /// The number of changes that one log entry makes to the store.
     pub(super) max_changes: usize,
     /// Envelopes on links that are held, oldest first.
     pub(super) held: Vec<HeldEnvelope>,
     /// Whether members may halt, because one of them received a forged message.
-    pub(super) is_distrusted: bool,
+    pub(super) is_byzantine: bool,
     /// The attacker, if there is one.
     pub(super) stranger: Option<Stranger>,
     pub(super) trace: Trace,
-    pub(super) rare_paths: RarePathCounter,
+    pub(super) coverage: Coverage,
     checkers: Vec<Box<dyn Checker>>,
     failure: Option<Failure>,
     /// The command that repeats the run, for the report of a failure.
@@ -145,22 +151,22 @@ impl World {
         Self {
             seed,
             now: 0,
-            planned: 0,
-            turns: 0,
+            scheduled: 0,
+            iterations: 0,
             queue: BinaryHeap::new(),
             network: Network::new(MAX_MACHINES, &faults, rng.fork()),
             trace: Trace::new(),
             rng,
             faults,
-            unruly: false,
-            wave: 0,
-            healed: 0,
-            rare_paths: RarePathCounter::default(),
-            by_hand: false,
-            pace: Pace::default(),
+            faults_enabled: false,
+            fault_generation: 0,
+            heal_count: 0,
+            coverage: Coverage::default(),
+            is_manual: false,
+            watch_limits: WatchLimits::default(),
             max_changes: MAX_CHANGES,
             held: Vec::new(),
-            is_distrusted: false,
+            is_byzantine: false,
             stranger: None,
             checkers: Vec::new(),
             failure: None,
@@ -171,7 +177,7 @@ impl World {
             configure,
             lost: BTreeSet::new(),
             delayed_until: 0,
-            keeps_processes: false,
+            suspends_crashes: false,
             holds_hellos: true,
         }
     }
@@ -180,24 +186,25 @@ impl World {
         self.checkers.push(checker);
     }
 
-    pub(super) fn set_pace(&mut self, pace: Pace) {
-        self.pace = pace;
-        let up = self.nodes.iter().filter_map(Node::running);
+    pub(super) fn set_watch_limits(&mut self, watch_limits: WatchLimits) {
+        self.watch_limits = watch_limits;
+        let up = self.nodes.iter().filter_map(SimNode::running);
         for running in up {
-            if let Some(step) = pace.step {
-                running.port.watches.set_read_step(step);
+            if let Some(step) = watch_limits.step {
+                running.api.watches.set_read_step(step);
             }
         }
     }
 
-    /// Shows the running members to the newest checker, as if they had just opened.
-    pub(super) fn meet_members(&mut self) {
+    /// Passes the running members to the newest checker, as if they had just opened.
+    pub(super) fn replay_opened(&mut self) {
         let Some(checker) = self.checkers.last_mut() else { return };
         let up = self.nodes.iter().filter_map(|node| Some((node.id, node.replica()?)));
-        let clocks = Clocks { truth: self.now, nodes: &self.nodes };
-        let mut met =
-            up.map(|(node, replica)| checker.see(&MemberEvent::Opened { node, replica }, clocks));
-        let violation = met.find_map(Result::err);
+        let clocks = Clocks { true_time: self.now, nodes: &self.nodes };
+        let mut results = up.map(|(node, replica)| {
+            checker.on_event(&MemberEvent::Opened { node, replica }, clocks)
+        });
+        let violation = results.find_map(Result::err);
         self.report(0, violation);
     }
 
@@ -220,57 +227,61 @@ impl World {
     }
 
     /// Records a violation, which stops the simulation. Only the first one is kept.
-    pub(super) fn fail(&mut self, what: String) {
+    pub(super) fn fail(&mut self, message: String) {
         if self.failure.is_none() {
             let at = Duration::from_nanos(self.now);
-            let events = self.trace.story();
+            let events = self.trace.kept_lines();
             let replay = self.replay.clone();
             let history = String::new();
-            self.failure = Some(Failure { seed: self.seed, at, what, events, replay, history });
+            self.failure = Some(Failure { seed: self.seed, at, message, events, replay, history });
         }
     }
 
-    pub(super) fn show(
+    pub(super) fn notify(
         &mut self,
-        place: usize,
-        see: impl Fn(NodeId, &Node) -> Option<MemberEvent<'_>>,
+        position: usize,
+        make_event: impl Fn(NodeId, &SimNode) -> Option<MemberEvent<'_>>,
     ) {
-        let Some(node) = self.nodes.get(place) else { return };
-        let Some(seen) = see(node.id, node) else { return };
-        self.rare_paths.see(self.now, &seen);
-        let clocks = Clocks { truth: self.now, nodes: &self.nodes };
-        let violation = first_violation(&mut self.checkers, |it| it.see(&seen, clocks));
-        self.report(place, violation);
+        let Some(node) = self.nodes.get(position) else { return };
+        let Some(event) = make_event(node.id, node) else { return };
+        self.coverage.on_event(self.now, &event);
+        let clocks = Clocks { true_time: self.now, nodes: &self.nodes };
+        let violation = first_violation(&mut self.checkers, |it| it.on_event(&event, clocks));
+        self.report(position, violation);
     }
 
-    /// Shows the driver and mailbox of a member to the checkers from time to time.
+    /// Passes the driver and mailbox of a member to the checkers from time to time.
     ///
     /// This is sufficient, because a leak makes them grow slowly.
-    pub(super) fn show_host(&mut self, place: usize) {
-        self.turns = self.turns.wrapping_add(1);
-        let Some(node) = self.nodes.get(place).filter(|_| self.turns.is_multiple_of(HOST_ONE_IN))
+    pub(super) fn notify_driver(&mut self, position: usize) {
+        self.iterations = self.iterations.wrapping_add(1);
+        let Some(node) = self
+            .nodes
+            .get(position)
+            .filter(|_| self.iterations.is_multiple_of(DRIVER_CHECK_INTERVAL))
         else {
             return;
         };
         let Some(running) = node.running() else { return };
-        let (driver, mailbox) = (&running.driver, &running.port.mailbox);
-        let looks = |checker: &mut Box<dyn Checker>| checker.host(node.id, driver, mailbox).err();
-        let violation = self.checkers.iter_mut().find_map(looks);
-        self.report(place, violation);
+        let (driver, mailbox) = (&running.driver, &running.api.mailbox);
+        let check_driver =
+            |checker: &mut Box<dyn Checker>| checker.check_driver(node.id, driver, mailbox).err();
+        let violation = self.checkers.iter_mut().find_map(check_driver);
+        self.report(position, violation);
     }
 
-    pub(super) fn show_durable(&mut self, place: usize, batch: &[LogWrite]) {
-        let Some(node) = self.nodes.get(place).map(|node| node.id) else { return };
-        let seen = MemberEvent::Durable { node, batch };
-        self.rare_paths.see(self.now, &seen);
-        let clocks = Clocks { truth: self.now, nodes: &self.nodes };
-        let violation = first_violation(&mut self.checkers, |it| it.see(&seen, clocks));
-        self.report(place, violation);
+    pub(super) fn notify_durable(&mut self, position: usize, batch: &[LogWrite]) {
+        let Some(node) = self.nodes.get(position).map(|node| node.id) else { return };
+        let event = MemberEvent::Durable { node, batch };
+        self.coverage.on_event(self.now, &event);
+        let clocks = Clocks { true_time: self.now, nodes: &self.nodes };
+        let violation = first_violation(&mut self.checkers, |it| it.on_event(&event, clocks));
+        self.report(position, violation);
     }
 
-    fn report(&mut self, place: usize, violation: Option<String>) {
-        if let Some(what) = violation {
-            self.fail(format!("{}: {what}", self.name(place)));
+    fn report(&mut self, position: usize, violation: Option<String>) {
+        if let Some(message) = violation {
+            self.fail(format!("{}: {message}", self.name(position)));
         }
     }
 
@@ -278,119 +289,124 @@ impl World {
     pub(super) fn check_end(&mut self) {
         let members: Vec<_> = running_members(&self.nodes).collect();
         let violation = first_violation(&mut self.checkers, |it| it.end(&members));
-        if let Some(what) = violation {
-            self.fail(what);
+        if let Some(message) = violation {
+            self.fail(message);
         }
     }
 
-    /// Tells the checkers that the disk of a member was damaged on purpose.
-    pub(super) fn tell_damaged(&mut self, place: usize) {
-        let Some(node) = self.nodes.get_mut(place) else { return };
-        node.rotten = true;
+    /// Notifies the checkers that the disk of a member was damaged on purpose.
+    pub(super) fn notify_damaged(&mut self, position: usize) {
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        node.is_damaged = true;
         for checker in &mut self.checkers {
-            checker.damaged(node.id);
+            checker.on_disk_damaged(node.id);
         }
     }
 
-    /// Tells the checkers that the disk of a member was replaced on purpose.
-    pub(super) fn tell_replaced(&mut self, place: usize) {
-        let Some(node) = self.nodes.get(place).map(|node| node.id) else { return };
+    /// Notifies the checkers that the disk of a member was replaced on purpose.
+    pub(super) fn notify_replaced(&mut self, position: usize) {
+        let Some(node) = self.nodes.get(position).map(|node| node.id) else { return };
         for checker in &mut self.checkers {
-            checker.replaced(node);
+            checker.on_disk_replaced(node);
         }
     }
 
-    /// Shows the checkers that a member halts because it was removed or has lost its data.
-    pub(super) fn show_retired(&mut self, place: usize, error: &Error) {
-        let Some(node) = self.nodes.get(place).map(|node| node.id) else { return };
-        let violation = first_violation(&mut self.checkers, |it| it.retired(node, error));
-        self.report(place, violation);
+    /// Notifies the checkers that a member halts because it was removed or has lost its data.
+    pub(super) fn notify_retired(&mut self, position: usize, error: &Error) {
+        let Some(node) = self.nodes.get(position).map(|node| node.id) else { return };
+        let violation = first_violation(&mut self.checkers, |it| it.on_retired(node, error));
+        self.report(position, violation);
     }
 
     /// Ends all checks, and allows members to halt.
-    pub(super) fn distrust(&mut self) {
-        self.is_distrusted = true;
+    pub(super) fn allow_byzantine(&mut self) {
+        self.is_byzantine = true;
         self.checkers.clear();
     }
 
     // ---- time
 
     /// Draws the duration of an operation: at least `from`, less than `to`. Zero in a script.
-    pub(super) fn pace(&mut self, from: Duration, to: Duration) -> Duration {
-        if self.by_hand { Duration::ZERO } else { self.rng.span(from, to) }
+    pub(super) fn draw_latency(&mut self, from: Duration, to: Duration) -> Duration {
+        if self.is_manual { Duration::ZERO } else { self.rng.duration(from, to) }
     }
 
-    pub(super) fn plan(&mut self, after: Duration, next: Next) {
-        self.plan_at(self.now.saturating_add(nanos(after)), next);
+    pub(super) fn schedule(&mut self, after: Duration, next: SimEvent) {
+        self.schedule_at(self.now.saturating_add(nanos(after)), next);
     }
 
-    pub(super) fn plan_at(&mut self, at: u64, next: Next) {
-        self.planned += 1;
-        self.queue.push(Reverse(Planned { at, number: self.planned, next }));
+    pub(super) fn schedule_at(&mut self, at: u64, next: SimEvent) {
+        self.scheduled += 1;
+        self.queue.push(Reverse(QueuedEvent { at, number: self.scheduled, next }));
     }
 
     pub(super) fn wake_at(&mut self, at: u64, waker: Waker) {
-        self.plan_at(at, Next::Wake(waker));
+        self.schedule_at(at, SimEvent::Wake(waker));
     }
 
     /// Drops the envelopes that are on their way from one machine to another.
     #[cfg(test)]
     pub(super) fn drop_envelopes(&mut self, sender: usize, receiver: usize) {
-        let is_on_link = |next: &Next| matches!(*next, Next::Arrive { from, to, .. } if (from, to) == (sender, receiver));
-        self.queue.retain(|Reverse(planned)| !is_on_link(&planned.next));
+        let is_on_link = |event: &SimEvent| match *event {
+            SimEvent::Arrive { from, to, .. } => (from, to) == (sender, receiver),
+            _ => false,
+        };
+        self.queue.retain(|Reverse(scheduled)| !is_on_link(&scheduled.next));
     }
 
     /// Returns the time of the next event.
     pub(super) fn next_at(&self) -> Option<u64> {
-        self.queue.peek().map(|Reverse(planned)| planned.at)
+        self.queue.peek().map(|Reverse(scheduled)| scheduled.at)
     }
 
     /// Advances the time to the next event and processes it. Returns false if there is none.
     pub(super) fn step(&mut self) -> bool {
-        let Some(Reverse(planned)) = self.queue.pop() else { return false };
-        self.now = self.now.max(planned.at);
-        match planned.next {
-            Next::Arrive { from, to, envelope } => {
+        let Some(Reverse(scheduled)) = self.queue.pop() else { return false };
+        self.now = self.now.max(scheduled.at);
+        match scheduled.next {
+            SimEvent::Arrive { from, to, envelope } => {
                 self.arrive(from, to, envelope);
             }
-            Next::Turn { node, life } => self.turn_of(node, life),
-            Next::Alarm { node, life } => self.alarm(node, life),
-            Next::Written { node, life } => self.written(node, life),
-            Next::Overdue { node, life } => self.overdue(node, life),
-            Next::Worked { node, life } => self.worked(node, life),
-            Next::Open { node, life } => {
-                if self.is_life(node, life) {
+            SimEvent::Iteration { node, generation } => self.on_iteration_due(node, generation),
+            SimEvent::Alarm { node, generation } => self.alarm(node, generation),
+            SimEvent::WriteDone { node, generation } => self.on_write_done(node, generation),
+            SimEvent::WriteOverdue { node, generation } => self.on_write_overdue(node, generation),
+            SimEvent::JobDone { node, generation } => self.on_job_done(node, generation),
+            SimEvent::Open { node, generation } => {
+                if self.is_current_generation(node, generation) {
                     self.open(node);
                 }
             }
-            Next::Wake(waker) => waker.wake(),
-            Next::Begin(fault, wave) => self.begin(fault, wave),
-            Next::End(undo) => self.undo(undo),
+            SimEvent::Wake(waker) => waker.wake(),
+            SimEvent::BeginFault(fault, fault_generation) => {
+                self.begin_fault(fault, fault_generation)
+            }
+            SimEvent::EndFault(recovery) => self.end_fault(recovery),
         }
-        for place in self.wakeups.take() {
-            self.turn_soon(place);
+        for position in self.wakeups.take() {
+            self.schedule_iteration(position);
         }
         true
     }
 
     /// Advances the time without processing an event.
-    pub(super) fn pass_until(&mut self, at: u64) {
+    pub(super) fn advance_to(&mut self, at: u64) {
         self.now = self.now.max(at);
     }
 
     pub(super) fn has_full_disk(&self) -> bool {
-        self.nodes.iter().filter_map(Node::running).any(|running| running.full)
+        self.nodes.iter().filter_map(SimNode::running).any(|running| running.full)
     }
 
-    pub(super) fn is_life(&self, place: usize, life: u64) -> bool {
-        self.nodes.get(place).is_some_and(|node| node.life == life)
+    pub(super) fn is_current_generation(&self, position: usize, generation: u64) -> bool {
+        self.nodes.get(position).is_some_and(|node| node.generation == generation)
     }
 
-    pub(super) fn name(&self, place: usize) -> String {
-        self.nodes.get(place).map_or_else(|| "?".to_owned(), |node| node.name.clone())
+    pub(super) fn name(&self, position: usize) -> String {
+        self.nodes.get(position).map_or_else(|| "?".to_owned(), |node| node.name.clone())
     }
 
-    pub(super) fn add(&mut self, event: Event) {
+    pub(super) fn add(&mut self, event: TraceEvent) {
         self.trace.add(self.now, event);
     }
 
@@ -402,55 +418,59 @@ impl World {
     // ---- event loops
 
     /// Plans an iteration of the event loop after a short delay, in which more inputs may arrive.
-    pub(super) fn turn_soon(&mut self, place: usize) {
-        let gap = self.pace(Duration::ZERO, Duration::from_micros(10));
+    pub(super) fn schedule_iteration(&mut self, position: usize) {
+        let gap = self.draw_latency(Duration::ZERO, Duration::from_micros(10));
         let at = self.now + nanos(gap);
-        self.turn_at(place, at);
+        self.schedule_iteration_at(position, at);
     }
 
-    pub(super) fn turn_at(&mut self, place: usize, at: u64) {
-        let Some(node) = self.nodes.get_mut(place) else { return };
-        if node.turn_at.is_none_or(|planned| at < planned) {
-            node.turn_at = Some(at);
-            let life = node.life;
-            self.plan_at(at, Next::Turn { node: place, life });
+    pub(super) fn schedule_iteration_at(&mut self, position: usize, at: u64) {
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        if node.iteration_at.is_none_or(|scheduled| at < scheduled) {
+            node.iteration_at = Some(at);
+            let generation = node.generation;
+            self.schedule_at(at, SimEvent::Iteration { node: position, generation });
         }
     }
 
     /// Plans an iteration of the event loop, unless an earlier one requests another time.
-    pub(super) fn wake_turn_at(&mut self, place: usize, at: u64) {
-        let Some(node) = self.nodes.get_mut(place) else { return };
+    pub(super) fn set_alarm(&mut self, position: usize, at: u64) {
+        let Some(node) = self.nodes.get_mut(position) else { return };
         node.wake_at = at;
-        if node.alarm.is_none_or(|planned| at < planned) {
+        if node.alarm.is_none_or(|scheduled| at < scheduled) {
             node.alarm = Some(at);
-            let life = node.life;
-            self.plan_at(at, Next::Alarm { node: place, life });
+            let generation = node.generation;
+            self.schedule_at(at, SimEvent::Alarm { node: position, generation });
         }
     }
 
-    fn alarm(&mut self, place: usize, life: u64) {
+    fn alarm(&mut self, position: usize, generation: u64) {
         let now = self.now;
-        let Some(node) = self.nodes.get_mut(place) else { return };
-        if node.life != life || node.alarm != Some(now) {
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        if node.generation != generation || node.alarm != Some(now) {
             return;
         }
         node.alarm = None;
         let at = node.wake_at;
-        if now < at { self.wake_turn_at(place, at) } else { self.turn_at(place, now) }
+        if now < at {
+            self.set_alarm(position, at)
+        } else {
+            self.schedule_iteration_at(position, now)
+        }
     }
 
-    fn turn_of(&mut self, place: usize, life: u64) {
+    fn on_iteration_due(&mut self, position: usize, generation: u64) {
         let now = self.now;
-        let Some(node) = self.nodes.get_mut(place) else { return };
-        if node.life != life || node.turn_at != Some(now) {
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        if node.generation != generation || node.iteration_at != Some(now) {
             return;
         }
-        node.turn_at = None;
+        node.iteration_at = None;
         if now < node.paused_until {
             let at = node.paused_until;
-            return self.turn_at(place, at);
+            return self.schedule_iteration_at(position, at);
         }
-        self.turn(place);
+        self.run_iteration(position);
     }
 }
 
@@ -459,8 +479,8 @@ fn first_violation(
     checkers: &mut [Box<dyn Checker>],
     check: impl Fn(&mut dyn Checker) -> Result<(), String>,
 ) -> Option<String> {
-    let named = |checker: &dyn Checker, what: String| format!("{}: {what}", checker.name());
+    let named = |checker: &dyn Checker, message: String| format!("{}: {message}", checker.name());
     checkers
         .iter_mut()
-        .find_map(|checker| check(&mut **checker).err().map(|what| named(&**checker, what)))
+        .find_map(|checker| check(&mut **checker).err().map(|message| named(&**checker, message)))
 }

@@ -12,7 +12,8 @@ use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::process::Command;
 
-use quorate_sim::{Profile, Run, Seed};
+use quorate_sim::selftest::Run;
+use quorate_sim::{Profile, Seed};
 
 /// The number of seeds for each profile. `crates/quorate-sim/examples/simulate` can run many more.
 const SEEDS: u64 = 100;
@@ -54,7 +55,7 @@ profile_tests! {
     crash: Crash;
     disk: Disk;
     clock: Clock;
-    rot: Rot;
+    rot: BitRot;
     members: Members;
 }
 

@@ -39,12 +39,12 @@ struct Scheduler {
     store: Store,
     clock: Clock,
     ran_by: SchedulersByJob,
-    claim: ClaimMethod,
+    claim: ClaimStrategy,
 }
 
 /// How the copies agree on which of them runs a job.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ClaimMethod {
+enum ClaimStrategy {
     /// Each copy writes its own key. The key with the lowest create revision wins.
     InOrder,
     /// A copy that finds no key writes one and runs the job. This is wrong, because two copies can
@@ -73,8 +73,8 @@ impl Scheduler {
         for job in &jobs {
             let job = String::from_utf8_lossy(job.key()).into_owned();
             let held = match self.claim {
-                ClaimMethod::InOrder => self.claim_in_order(&job).await?,
-                ClaimMethod::ReadThenWrite => self.read_then_write(&job).await?,
+                ClaimStrategy::InOrder => self.claim_in_order(&job).await?,
+                ClaimStrategy::ReadThenWrite => self.read_then_write(&job).await?,
             };
             if held {
                 self.ran_by
@@ -109,7 +109,7 @@ impl Scheduler {
 }
 
 /// Simulates one seed: three schedulers run jobs, and the leader is isolated four times.
-fn simulate(seed: u64, claim: ClaimMethod) -> std::result::Result<(), Failure> {
+fn simulate(seed: u64, claim: ClaimStrategy) -> std::result::Result<(), Failure> {
     let cluster = Builder::new(Seed::new(seed))
         .faults(Faults::none().delay(Duration::from_micros(50)..Duration::from_millis(5)))
         .replay(format!("SEED={seed} cargo test -p quorate-sim --test scheduler"))
@@ -145,7 +145,7 @@ fn simulate(seed: u64, claim: ClaimMethod) -> std::result::Result<(), Failure> {
     for job in (0..JOBS).map(|job| format!("jobs/{job:02}")) {
         match ran.lock().unwrap().get(&job) {
             None => cluster.fail(format!("no scheduler ran {job}")),
-            Some(who) if who.len() > 1 => cluster.fail(format!("{job} was run by {who:?}")),
+            Some(names) if names.len() > 1 => cluster.fail(format!("{job} was run by {names:?}")),
             Some(_) => {}
         }
     }
@@ -159,7 +159,7 @@ fn every_job_is_run_by_one_scheduler() {
         Err(_) => (0..20).collect(),
     };
     for seed in seeds {
-        simulate(seed, ClaimMethod::InOrder).unwrap();
+        simulate(seed, ClaimStrategy::InOrder).unwrap();
     }
 }
 
@@ -167,8 +167,8 @@ fn every_job_is_run_by_one_scheduler() {
 #[test]
 fn an_incorrect_scheduler_is_detected() {
     let failure =
-        (0..20).find_map(|seed| simulate(seed, ClaimMethod::ReadThenWrite).err()).unwrap();
-    assert!(failure.what.contains("was run by"), "{failure}");
+        (0..20).find_map(|seed| simulate(seed, ClaimStrategy::ReadThenWrite).err()).unwrap();
+    assert!(failure.message.contains("was run by"), "{failure}");
     let printed = failure.to_string();
     let seed = failure.seed;
     assert!(

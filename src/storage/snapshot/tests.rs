@@ -56,9 +56,9 @@ fn save_replaces_the_file_completely_or_not_at_all() {
     };
     let saved = MemoryDisk::new();
     save(&saved, 5).unwrap();
-    let before = saved.tally().operations;
+    let before = saved.counters().operations;
     save(&saved, 6).unwrap();
-    for at in 0..saved.tally().operations - before {
+    for at in 0..saved.counters().operations - before {
         for (plan, seed) in (0..8).flat_map(|it| [(Plan::StopAt(at), it), (Plan::FailAt(at), it)]) {
             let memory = MemoryDisk::new();
             save(&memory, 5).unwrap();

@@ -236,7 +236,7 @@ fn check_against_model(vfs: &dyn Vfs, dir: &Path) {
             }
             _ => {
                 let Some(bytes) = map.get_mut(&path) else { continue };
-                let (offset, len) = (rng.place(3000), rng.place(1500));
+                let (offset, len) = (rng.position(3000), rng.position(1500));
                 let data = vec![rng.number().to_le_bytes()[0]; len];
                 let file = vfs.open(&path, OpenMode::Write).unwrap();
                 file.write_at(offset as u64, &data).unwrap();

@@ -29,13 +29,13 @@ pub(super) fn folder(target: &str) -> PathBuf {
 }
 
 /// The running case. If the target panics, the case is printed and written to a file.
-struct Running<'a> {
+struct RunningCase<'a> {
     target: &'a str,
     what: String,
     bytes: &'a [u8],
 }
 
-impl Drop for Running<'_> {
+impl Drop for RunningCase<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/fuzz");
@@ -52,7 +52,7 @@ fn run(target: &str, function: fn(&[u8]), changes: u64) {
     let cases = corpus(target);
     assert!(cases.len() >= 5, "{} cases in {}", cases.len(), folder(target).display());
     let run = |what: String, bytes: &[u8]| {
-        let running = Running { target, what, bytes };
+        let running = RunningCase { target, what, bytes };
         function(bytes);
         drop(running);
     };
@@ -73,7 +73,7 @@ fn run(target: &str, function: fn(&[u8]), changes: u64) {
 const EDGES: [u64; 8] = [0, 1, 0x7f, 0xff, 0xffff, 1 << 31, 1 << 62, u64::MAX];
 
 fn mutate(bytes: &mut Vec<u8>, others: &[(String, Vec<u8>)], rng: &mut SimRng) {
-    let (at, until) = (rng.place(bytes.len() + 1), rng.place(bytes.len() + 1));
+    let (at, until) = (rng.position(bytes.len() + 1), rng.position(bytes.len() + 1));
     let (from, to) = (at.min(until), at.max(until));
     match rng.below(9) {
         0 => bytes.truncate(at),
@@ -84,8 +84,8 @@ fn mutate(bytes: &mut Vec<u8>, others: &[(String, Vec<u8>)], rng: &mut SimRng) {
         }
         3 => {
             let other = rng.pick(others).map_or(&[][..], |(_, other)| other);
-            let from = rng.place(other.len() + 1);
-            let len = rng.place((other.len() - from).min(256) + 1);
+            let from = rng.position(other.len() + 1);
+            let len = rng.position((other.len() - from).min(256) + 1);
             bytes.splice(at..at, other[from..from + len].iter().copied());
         }
         4 | 5 => {
@@ -99,7 +99,7 @@ fn mutate(bytes: &mut Vec<u8>, others: &[(String, Vec<u8>)], rng: &mut SimRng) {
         }
         7 => {
             let any = rng.number().to_le_bytes();
-            bytes.splice(at..at, any.into_iter().take(1 + rng.place(8)));
+            bytes.splice(at..at, any.into_iter().take(1 + rng.position(8)));
         }
         _ => {
             let bit = 1 << rng.below(8);

@@ -10,9 +10,9 @@
 use bytes::Bytes;
 
 use super::damage::damage;
-use super::input::Input;
+use super::input::CaseReader;
 use super::members::{VOTERS, genesis};
-use super::store::{Draw, Horizon, NESTED};
+use super::store::{NESTED, RevisionWindow, StepDecoder};
 use quorate::internals::{
     BootId, ClaimTag, Command, ConfState, EnqueueCommand, Entry, EntryKind, InviteCommand,
     MAX_TTL_MS, MemberChange, MemberRejection, Origin, StateMachine, TakeCommand, UnclaimCommand,
@@ -23,7 +23,7 @@ use quorate::{Incarnation, Index, NodeId, Revision};
 /// The maximum number of entries in a case. Each can add a session, and snapshots contain them all.
 const ENTRIES: usize = 100;
 /// The maximum number of snapshots in a case.
-const IMAGES: usize = 6;
+const MAX_SNAPSHOTS: usize = 6;
 
 /// The kinds of steps: these two, a damaged command, no command, and one kind for each command.
 const CONFIGURE: u8 = 0;
@@ -31,15 +31,16 @@ const RESTORE: u8 = 1;
 const KINDS: u8 = 16;
 
 /// The revisions near which commands choose theirs.
-const HORIZON: Horizon = Horizon { compacted: None, newest: Revision::new(4) };
+const REVISION_WINDOW: RevisionWindow =
+    RevisionWindow { compacted: None, newest: Revision::new(4) };
 
 /// Runs a case, which is a sequence of entries.
 pub fn command_decode(data: &[u8]) {
-    let mut input = Input::new(data);
-    let mut pair = Pair {
+    let mut input = CaseReader::new(data);
+    let mut pair = MachinePair {
         machine: StateMachine::new(genesis()),
         never_restored: StateMachine::new(genesis()),
-        images: IMAGES,
+        snapshots: MAX_SNAPSHOTS,
     };
     for _ in 0..ENTRIES {
         if input.is_empty() || !pair.step(&mut input) {
@@ -65,7 +66,11 @@ fn check(payload: &Bytes) -> bool {
 }
 
 /// Applies the commands of a case, up to the first corrupt one, and appends their entries.
-pub(super) fn apply(machine: &mut StateMachine, input: &mut Input<'_>, entries: &mut Vec<Entry>) {
+pub(super) fn apply(
+    machine: &mut StateMachine,
+    input: &mut CaseReader<'_>,
+    entries: &mut Vec<Entry>,
+) {
     for _ in 0..ENTRIES {
         if input.is_empty() {
             break;
@@ -83,31 +88,31 @@ pub(super) fn apply(machine: &mut StateMachine, input: &mut Input<'_>, entries: 
 }
 
 /// Returns a state machine that has applied the commands of a case.
-pub(super) fn machine(input: &mut Input<'_>) -> StateMachine {
+pub(super) fn machine(input: &mut CaseReader<'_>) -> StateMachine {
     let mut machine = StateMachine::new(genesis());
     apply(&mut machine, input, &mut Vec::new());
     machine
 }
 
 /// Two state machines that apply the same entries. Only `machine` is restored from snapshots.
-struct Pair {
+struct MachinePair {
     machine: StateMachine,
     never_restored: StateMachine,
     /// The number of snapshots that may still be taken.
-    images: usize,
+    snapshots: usize,
 }
 
-impl Pair {
+impl MachinePair {
     /// Applies the next entry. Returns false if the state machines cannot continue.
-    fn step(&mut self, input: &mut Input<'_>) -> bool {
+    fn step(&mut self, input: &mut CaseReader<'_>) -> bool {
         match input.byte() % KINDS {
             CONFIGURE => {
                 self.configure(input.byte(), input.byte(), input.byte());
                 true
             }
             RESTORE => {
-                if let Some(left) = self.images.checked_sub(1) {
-                    self.images = left;
+                if let Some(left) = self.snapshots.checked_sub(1) {
+                    self.snapshots = left;
                     self.restore();
                 }
                 true
@@ -153,9 +158,10 @@ impl Pair {
     }
 
     fn restore(&mut self) {
-        let image = self.machine.snapshot();
-        let restored = StateMachine::restore(image.sections().map(Ok), image.metadata()).unwrap();
-        assert_eq!(restored.snapshot().hash(), image.hash());
+        let snapshot = self.machine.snapshot();
+        let restored =
+            StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata()).unwrap();
+        assert_eq!(restored.snapshot().hash(), snapshot.hash());
         self.machine = restored;
     }
 
@@ -167,7 +173,7 @@ impl Pair {
 }
 
 /// Returns the payload of a log entry.
-fn payload(input: &mut Input<'_>, kind: u8) -> Bytes {
+fn payload(input: &mut CaseReader<'_>, kind: u8) -> Bytes {
     match kind {
         CONFIGURE | RESTORE | 2 => Bytes::new(),
         3 => {
@@ -187,7 +193,7 @@ fn payload(input: &mut Input<'_>, kind: u8) -> Bytes {
     }
 }
 
-fn origin(input: &mut Input<'_>) -> Origin {
+fn origin(input: &mut CaseReader<'_>) -> Origin {
     let origin_bits = input.byte();
     let node = VOTERS.get(usize::from(origin_bits % 4)).copied().unwrap_or(NodeId::new(6));
     let incarnation = Incarnation::new(100 + u64::from(origin_bits >> 2 & 1));
@@ -205,8 +211,8 @@ fn origin(input: &mut Input<'_>) -> Origin {
     }
 }
 
-fn command(input: &mut Input<'_>, kind: u8) -> Command {
-    let mut draw = Draw { input, horizon: HORIZON };
+fn command(input: &mut CaseReader<'_>, kind: u8) -> Command {
+    let mut draw = StepDecoder { input, window: REVISION_WINDOW };
     match kind {
         4 => Command::Put(draw.put()),
         5 => Command::Delete(draw.delete()),
@@ -244,7 +250,7 @@ fn command(input: &mut Input<'_>, kind: u8) -> Command {
 }
 
 /// Returns a command that concerns the members or the attributes, with few names and addresses.
-fn member_command(input: &mut Input<'_>) -> Command {
+fn member_command(input: &mut CaseReader<'_>) -> Command {
     let id = NodeId::new(1 + u64::from(input.byte() % 5));
     let (name, address) = (format!("n{}", input.byte() % 6), format!("host:{}", input.byte() % 6));
     let (index, flag) = (Index::new(input.number()), input.flag());
@@ -277,6 +283,6 @@ fn member_command(input: &mut Input<'_>) -> Command {
     Command::ChangeMembers(Box::new(change))
 }
 
-fn claim(draw: &mut Draw<'_, '_>) -> ClaimTag {
+fn claim(draw: &mut StepDecoder<'_, '_>) -> ClaimTag {
     ClaimTag { lease: draw.lease(), id: vec![draw.input.byte() % 2].into() }
 }

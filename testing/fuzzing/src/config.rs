@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::input::Input;
+use super::input::CaseReader;
 use quorate::internals::{
     Instant, MAX_CHANGES, Settings, TICKS_PER_HEARTBEAT, initial_members, open, with_data_dir,
     with_name, without_initial_backup,
@@ -27,7 +27,7 @@ pub fn config(data: &[u8]) {
     if data.first() == Some(&FILE) {
         from_file(data);
     } else {
-        check(&from_values(&mut Input::new(data)));
+        check(&from_values(&mut CaseReader::new(data)));
     }
 }
 
@@ -39,21 +39,21 @@ fn from_file(data: &[u8]) {
 }
 
 /// Returns a valid configuration with the changes that the case contains.
-fn from_values(input: &mut Input<'_>) -> Config {
+fn from_values(input: &mut CaseReader<'_>) -> Config {
     let members = [("a", "host:1"), ("b", "host:2"), ("c", "host:3")];
     let mut config = Config::new("a", "data").initial_cluster(members);
     for _ in 0..25 {
         if input.is_empty() {
             break;
         }
-        let knob = input.byte();
-        config = set(config, knob % 24, input);
+        let setting = input.byte();
+        config = set(config, setting % 24, input);
     }
     config
 }
 
-fn set(config: Config, knob: u8, input: &mut Input<'_>) -> Config {
-    match knob {
+fn set(config: Config, setting: u8, input: &mut CaseReader<'_>) -> Config {
+    match setting {
         0 => with_name(config, text(input)),
         1 => with_data_dir(config, PathBuf::from(text(input))),
         2 => config.wal_dir(text(input)),
@@ -85,12 +85,12 @@ fn set(config: Config, knob: u8, input: &mut Input<'_>) -> Config {
     }
 }
 
-fn count(input: &mut Input<'_>) -> usize {
+fn count(input: &mut CaseReader<'_>) -> usize {
     usize::try_from(input.number()).unwrap_or(usize::MAX)
 }
 
 /// Reads a text. Most texts are short, so that some are equal. A few are too long.
-fn text(input: &mut Input<'_>) -> String {
+fn text(input: &mut CaseReader<'_>) -> String {
     match input.byte() {
         short @ 0..64 => char::from(b'a' + short % 4).to_string(),
         long @ 64..80 => "x".repeat(usize::from(long - 63) * 80),
@@ -99,7 +99,7 @@ fn text(input: &mut Input<'_>) -> String {
     }
 }
 
-fn span(input: &mut Input<'_>) -> Duration {
+fn span(input: &mut CaseReader<'_>) -> Duration {
     match input.byte() % 3 {
         0 => Duration::from_millis(input.number()),
         1 => Duration::from_nanos(input.number()),
@@ -116,7 +116,7 @@ fn check(config: &Config) {
         }
         return;
     }
-    bounds(config);
+    check_limits(config);
     let Ok(founding) = initial_members(config) else {
         // Without a list that names the member, only a directory with data can be opened.
         let config = config.clone().vfs(Arc::new(MemoryDisk::new()));
@@ -127,11 +127,11 @@ fn check(config: &Config) {
     assert!(node != NodeId::new(0));
     assert!(founding.iter().any(|member| member.id == node));
     assert!(founding.windows(2).all(|pair| pair[0].id < pair[1].id), "MEM-5");
-    opens(config);
+    check_opens(config);
 }
 
 /// Checks the limits on which the core relies.
-fn bounds(config: &Config) {
+fn check_limits(config: &Config) {
     let config = Settings::new(config);
     assert!(config.tick >= Duration::from_millis(1));
     let ticks = config.election_ticks;
@@ -146,7 +146,7 @@ fn bounds(config: &Config) {
 }
 
 /// Checks that a member can open with the configuration, and can open again.
-fn opens(config: &Config) {
+fn check_opens(config: &Config) {
     // The configuration may name a backup, which does not exist.
     let config = without_initial_backup(config).vfs(Arc::new(MemoryDisk::new()));
     let random = || Ok(Incarnation::new(7));

@@ -1,9 +1,9 @@
 //! Damages the bytes of a file.
 
-use super::input::Input;
+use super::input::CaseReader;
 
 /// Damages the bytes once, in the way that the input selects.
-pub(super) fn damage(input: &mut Input<'_>, bytes: &mut Vec<u8>) {
+pub(super) fn damage(input: &mut CaseReader<'_>, bytes: &mut Vec<u8>) {
     let kind = input.byte() % 7;
     let at = usize::from(input.short()).checked_rem(bytes.len()).unwrap_or(0);
     match kind {
@@ -32,7 +32,7 @@ pub(super) fn damage(input: &mut Input<'_>, bytes: &mut Vec<u8>) {
 }
 
 /// Adds a small positive or negative number to the 8 bytes at `at`.
-pub(super) fn add(input: &mut Input<'_>, bytes: &mut [u8], at: usize) {
+pub(super) fn add(input: &mut CaseReader<'_>, bytes: &mut [u8], at: usize) {
     let by = i64::from(input.byte().cast_signed());
     let Some(rest) = bytes.get_mut(at..) else { return };
     if let Some(number) = rest.first_chunk_mut::<8>() {

@@ -12,7 +12,7 @@
 use bytes::Bytes;
 
 use super::deliver::{self, MEMBERS};
-use super::input::Input;
+use super::input::CaseReader;
 use super::members::{VOTERS, address, frame};
 use quorate::internals::{
     Envelope, EnvelopeAddress, EnvelopeBody, ErrorKind, HEADER_BYTES, RaftRole, Replica,
@@ -22,7 +22,7 @@ use quorate::{Error, Incarnation, NodeId, Term};
 /// The offset of the sender in a frame.
 const SENDER: usize = 16;
 /// The maximum amount by which one message can increase the term of a member.
-const LEAP: u64 = 1 << 32;
+const MAX_TERM_INCREASE: u64 = 1 << 32;
 /// More ticks than a follower waits before it asks for votes.
 const ELECTION_TICKS: usize = 24;
 
@@ -32,16 +32,16 @@ pub fn envelope(data: &[u8]) {
     let from = VOTERS[1];
     match Envelope::open(&me, from, Bytes::copy_from_slice(data)) {
         Ok(envelope) => opened(&envelope, data[1], &data[HEADER_BYTES..]),
-        Err(error) => refused(&error),
+        Err(error) => check_rejection(&error),
     }
     // Decode the body again with a valid header, because random headers are almost never valid.
     let Some(body) = data.get(HEADER_BYTES..) else { return };
-    let mended = frame(data[1], &address(from), me.node, me.incarnation, body);
-    opened(&Envelope::open(&me, from, mended).unwrap(), data[1], body);
-    follow(data[1], Input::new(&data[SENDER..]).byte(), body);
+    let with_valid_header = frame(data[1], &address(from), me.node, me.incarnation, body);
+    opened(&Envelope::open(&me, from, with_valid_header).unwrap(), data[1], body);
+    check_follower(data[1], CaseReader::new(&data[SENDER..]).byte(), body);
 }
 
-fn refused(error: &Error) {
+fn check_rejection(error: &Error) {
     let kinds =
         [ErrorKind::Invalid, ErrorKind::Corrupt, ErrorKind::Foreign, ErrorKind::NewerFormat];
     assert!(kinds.contains(&error.kind()), "{error:?}");
@@ -50,13 +50,13 @@ fn refused(error: &Error) {
 
 fn opened(envelope: &Envelope, kind: u8, bytes: &[u8]) {
     match envelope.clone().take_body() {
-        Ok(body) => again(&body, kind, bytes),
+        Ok(body) => check_round_trip(&body, kind, bytes),
         Err(malformed) => assert!(!malformed.what.is_empty()),
     }
 }
 
 /// Checks that a decoded body encodes to the same bytes again.
-fn again(body: &EnvelopeBody, kind: u8, bytes: &[u8]) {
+fn check_round_trip(body: &EnvelopeBody, kind: u8, bytes: &[u8]) {
     let (me, you) = (address(VOTERS[0]), address(VOTERS[1]));
     let sealed = body.seal(&you, me.node, me.incarnation);
     assert_eq!((sealed[1], &sealed[HEADER_BYTES..]), (kind, bytes), "{body:?}");
@@ -65,9 +65,9 @@ fn again(body: &EnvelopeBody, kind: u8, bytes: &[u8]) {
 }
 
 /// Checks that a new follower can process the envelope twice and continue.
-fn follow(kind: u8, sender: u8, body: &[u8]) {
+fn check_follower(kind: u8, sender: u8, body: &[u8]) {
     let members = deliver::cluster();
-    members.distrust();
+    members.allow_byzantine();
     let me = members.address(0).unwrap();
     let stranger = EnvelopeAddress { node: NodeId::new(9), ..me };
     let from = members.address(1 + usize::from(sender) % MEMBERS).unwrap_or(stranger);
@@ -85,7 +85,7 @@ fn follow(kind: u8, sender: u8, body: &[u8]) {
         }
         let status = members.inspect(0, Replica::status).unwrap();
         assert_eq!(status.role, RaftRole::Follower, "one envelope changed the role");
-        let near = term..=Term::new(term.get() + LEAP);
+        let near = term..=Term::new(term.get() + MAX_TERM_INCREASE);
         assert!(near.contains(&status.term), "the term changed from {term} to {}", status.term);
         assert!(status.commit <= status.last_index, "{status:?}");
         term = status.term;
@@ -113,7 +113,7 @@ mod tests {
     fn corpus_has_the_current_format() {
         let mut kinds = BTreeMap::new();
         for (_, case) in corpus("deliver") {
-            for (kind, body) in deliver::heard(&case) {
+            for (kind, body) in deliver::delivered(&case) {
                 let first = body.first().copied().unwrap_or_default();
                 kinds.entry((kind, first)).or_insert(body);
             }

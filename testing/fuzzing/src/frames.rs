@@ -8,7 +8,7 @@
 
 use bytes::BytesMut;
 
-use super::input::Input;
+use super::input::CaseReader;
 
 #[allow(dead_code, reason = "the rest of the transport uses the other items")]
 #[path = "../../../crates/quorate-tcp/src/codec.rs"]
@@ -18,7 +18,7 @@ use codec::{DecodedFrame, Hello, decode_frame, encode_length};
 
 /// Runs a case: the size of the pieces, the limit, and the data of a connection.
 pub fn frames(data: &[u8]) {
-    let mut input = Input::new(data);
+    let mut input = CaseReader::new(data);
     let (piece_bytes, max_bytes) = (1 + input.below(64), usize::from(input.short()));
     let data = input.take(data.len());
     let (frames, rest) = receive(data, data.len().max(1), max_bytes);

@@ -5,9 +5,9 @@
 /// Values are encoded one after the other, and the length of some data comes before the data. If
 /// the fuzzer copies a part of one case into another, the part therefore keeps its meaning.
 #[derive(Clone, Debug)]
-pub(super) struct Input<'a>(&'a [u8]);
+pub(super) struct CaseReader<'a>(&'a [u8]);
 
-impl<'a> Input<'a> {
+impl<'a> CaseReader<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
@@ -74,20 +74,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_ended_is_zeros() {
-        let mut input = Input::new(&[7, 3, 0, b'a', b'b']);
+    fn exhausted_input_yields_zeros() {
+        let mut input = CaseReader::new(&[7, 3, 0, b'a', b'b']);
         assert_eq!((input.byte(), input.bytes()), (7, b"ab".as_slice()), "the remaining bytes");
         assert_eq!((input.byte(), input.number(), input.bytes()), (0, 0, b"".as_slice()));
         assert!(input.is_empty());
     }
 
     #[test]
-    fn numbers_are_near_where_things_turn_over() {
-        let number = |bytes: &[u8]| Input::new(bytes).number();
+    fn numbers_favor_overflow_boundaries() {
+        let number = |bytes: &[u8]| CaseReader::new(bytes).number();
         assert_eq!((number(&[0xf7]), number(&[0xf8, 1, 2])), (0xf7, 0x201));
         assert_eq!((number(&[0xf9, 62]), number(&[0xfa, 62])), (1 << 62, (1 << 62) - 1));
         assert_eq!((number(&[0xfb, 0]), number(&[0xff, 9])), (u64::MAX, 9));
-        assert_eq!(Input::new(&[9]).below(4), 1);
-        assert_eq!(Input::new(&[9]).below(0), 0);
+        assert_eq!(CaseReader::new(&[9]).below(4), 1);
+        assert_eq!(CaseReader::new(&[9]).below(0), 0);
     }
 }

@@ -10,7 +10,7 @@
 //!   write. This state machine applies further entries, or rejects them with an error.
 
 use super::damage::{add, damage};
-use super::input::Input;
+use super::input::CaseReader;
 use super::members::{CLUSTER, genesis};
 use super::{command, disk};
 use quorate::internals::{
@@ -22,7 +22,7 @@ use quorate_sim::MemoryDisk;
 
 /// Runs a case.
 pub fn snapshot_read(data: &[u8]) {
-    let mut input = Input::new(data);
+    let mut input = CaseReader::new(data);
     match input.byte() % 3 {
         0 => received(&mut input),
         1 => on_disk(&mut input),
@@ -34,19 +34,19 @@ fn opened(disk: &MemoryDisk) -> Result<OpenedStorage> {
     disk::open(disk, 4 << 10, 2)
 }
 
-fn write(opened: &OpenedStorage, image: &StateSnapshot) -> SnapshotInfo {
-    let (revision, compacted) = (image.revision(), image.compacted());
+fn write(opened: &OpenedStorage, snapshot: &StateSnapshot) -> SnapshotInfo {
+    let (revision, compacted) = (snapshot.revision(), snapshot.compacted());
     let head = SnapshotHeader {
         cluster: CLUSTER,
-        metadata: image.metadata().clone(),
+        metadata: snapshot.metadata().clone(),
         revision,
         compacted,
     };
-    opened.snapshots.write(&head, image.sections().map(Ok)).unwrap()
+    opened.snapshots.write(&head, snapshot.sections().map(Ok)).unwrap()
 }
 
 /// Checks the error for an invalid file.
-fn refused(error: &Error) {
+fn check_rejection(error: &Error) {
     let kinds = [ErrorKind::Corrupt, ErrorKind::Foreign, ErrorKind::NewerFormat];
     assert!(kinds.contains(&error.kind()), "{error:?}");
     assert!(!error.to_string().is_empty());
@@ -61,9 +61,9 @@ fn number(file: &[u8], at: usize) -> u64 {
 }
 
 /// Receives a snapshot file with any damage as if it were the announced file.
-fn received(input: &mut Input<'_>) {
+fn received(input: &mut CaseReader<'_>) {
     let sender = MemoryDisk::new();
-    let machine = command::machine(&mut Input::new(input.bytes()));
+    let machine = command::machine(&mut CaseReader::new(input.bytes()));
     if machine.applied().0 == genesis().metadata.index {
         return; // no member sends a snapshot of the initial state
     }
@@ -83,9 +83,9 @@ fn received(input: &mut Input<'_>) {
         stage.write(have, piece).unwrap();
     }
     match stage.finish() {
-        Err(error) => refused(&error),
+        Err(error) => check_rejection(&error),
         Ok((head, sections)) => match StateMachine::restore(sections, &head.metadata) {
-            Err(error) => refused(&error),
+            Err(error) => check_rejection(&error),
             Ok(machine) => {
                 again(&machine);
                 let info = node.snapshots.adopt(&mut stage).unwrap();
@@ -104,31 +104,31 @@ fn received(input: &mut Input<'_>) {
 
 /// Checks that the state snapshot of a state machine restores the same state.
 fn again(machine: &StateMachine) {
-    let image = machine.snapshot();
-    let restored = StateMachine::restore(image.sections().map(Ok), image.metadata()).unwrap();
-    assert_eq!(restored.snapshot().hash(), image.hash());
+    let snapshot = machine.snapshot();
+    let restored = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata()).unwrap();
+    assert_eq!(restored.snapshot().hash(), snapshot.hash());
 }
 
 // ---- on disk
 
 /// Writes two snapshots, damages one or both of them, and opens the directory again.
-fn on_disk(input: &mut Input<'_>) {
+fn on_disk(input: &mut CaseReader<'_>) {
     let disk = MemoryDisk::new();
     let mut node = opened(&disk).unwrap();
-    let (mut machine, mut images) = (StateMachine::new(genesis()), Vec::new());
+    let (mut machine, mut snapshots) = (StateMachine::new(genesis()), Vec::new());
     for _ in 0..2 {
-        let (mut case, mut entries) = (Input::new(input.bytes()), Vec::new());
+        let (mut case, mut entries) = (CaseReader::new(input.bytes()), Vec::new());
         command::apply(&mut machine, &mut case, &mut entries);
         // Each batch fills its segment, so the next batch starts a new one.
         node.wal.append(&entries, None).unwrap();
         node.wal.sync().unwrap();
         if !entries.is_empty() {
-            images.push(machine.snapshot());
+            snapshots.push(machine.snapshot());
             write(&node, &machine.snapshot());
         }
     }
     let released = input.flag();
-    if released && let Some(oldest) = images.first() {
+    if released && let Some(oldest) = snapshots.first() {
         node.wal.prepare(0).unwrap();
         node.wal.release(oldest.metadata().index).unwrap();
     }
@@ -141,14 +141,15 @@ fn on_disk(input: &mut Input<'_>) {
         }
         if changes && bytes != whole {
             disk.put(path, &bytes);
-            images.retain(|image| !path.to_string_lossy().contains(&name(image.metadata())));
+            snapshots
+                .retain(|snapshot| !path.to_string_lossy().contains(&name(snapshot.metadata())));
         }
     }
-    found(&disk, &images, machine.applied().0, released);
+    found(&disk, &snapshots, machine.applied().0, released);
 }
 
-fn name(mark: &SnapshotMetadata) -> String {
-    format!("{:016x}-{:016x}", mark.index.get(), mark.term.get())
+fn name(metadata: &SnapshotMetadata) -> String {
+    format!("{:016x}-{:016x}", metadata.index.get(), metadata.term.get())
 }
 
 /// Opens the directory again. `whole` contains the state snapshots whose files are undamaged.
@@ -156,7 +157,7 @@ fn found(disk: &MemoryDisk, whole: &[StateSnapshot], last: Index, released: bool
     let node = match opened(disk) {
         Ok(node) => node,
         Err(error) => {
-            refused(&error);
+            check_rejection(&error);
             // The damage may also have changed the version or the cluster id, with a valid
             // checksum. The error then has another kind.
             let needed = released && whole.is_empty();
@@ -167,7 +168,7 @@ fn found(disk: &MemoryDisk, whole: &[StateSnapshot], last: Index, released: bool
             return;
         }
     };
-    let newest = whole.iter().map(StateSnapshot::metadata).max_by_key(|mark| mark.index);
+    let newest = whole.iter().map(StateSnapshot::metadata).max_by_key(|metadata| metadata.index);
     let start = newest.cloned().unwrap_or(genesis().metadata);
     assert_eq!(node.metadata, start, "DUR-18");
     let indexes: Vec<u64> = node.entries.iter().map(|entry| entry.index.get()).collect();
@@ -175,18 +176,18 @@ fn found(disk: &MemoryDisk, whole: &[StateSnapshot], last: Index, released: bool
     if let Some(info) = &node.snapshot {
         let (head, sections) = node.snapshots.open(info.metadata.index).unwrap();
         let machine = StateMachine::restore(sections, &head.metadata).unwrap();
-        let image = whole.iter().find(|image| *image.metadata() == info.metadata).unwrap();
-        assert_eq!(machine.snapshot().hash(), image.hash());
+        let snapshot = whole.iter().find(|snapshot| *snapshot.metadata() == info.metadata).unwrap();
+        assert_eq!(machine.snapshot().hash(), snapshot.hash());
     }
 }
 
 // ---- sections
 
 /// Changes the sections of a state snapshot.
-fn sections(input: &mut Input<'_>) {
-    let image = command::machine(&mut Input::new(input.bytes())).snapshot();
+fn sections(input: &mut CaseReader<'_>) {
+    let snapshot = command::machine(&mut CaseReader::new(input.bytes())).snapshot();
     let mut sections: Vec<(u8, Vec<u8>)> =
-        image.sections().map(|section| (section.kind, section.bytes.to_vec())).collect();
+        snapshot.sections().map(|section| (section.kind, section.bytes.to_vec())).collect();
     for _ in 0..1 + input.below(4) {
         let at = input.below(sections.len());
         let Some((_, bytes)) = sections.get_mut(at) else { break };
@@ -206,8 +207,8 @@ fn sections(input: &mut Input<'_>) {
     let sections: Vec<Section> =
         sections.into_iter().map(|(kind, bytes)| Section { kind, bytes: bytes.into() }).collect();
     let given: Vec<_> = sections.iter().cloned().map(Ok).collect();
-    match StateMachine::restore(given.into_iter(), image.metadata()) {
-        Err(error) => refused(&error),
+    match StateMachine::restore(given.into_iter(), snapshot.metadata()) {
+        Err(error) => check_rejection(&error),
         Ok(mut machine) => {
             let written: Vec<Section> = machine.snapshot().sections().collect();
             let bytes = |sections: Vec<Section>| -> Vec<u8> {
@@ -215,7 +216,7 @@ fn sections(input: &mut Input<'_>) {
             };
             assert_eq!(bytes(written), bytes(sections), "the restored state writes other bytes");
             again(&machine);
-            let mut case = Input::new(input.bytes());
+            let mut case = CaseReader::new(input.bytes());
             command::apply(&mut machine, &mut case, &mut Vec::new());
         }
     }

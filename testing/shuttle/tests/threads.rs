@@ -20,7 +20,7 @@ fn run(scenario: fn(), schedules: usize) {
     if let Ok(file) = var("SHUTTLE_REPLAY") {
         // Tests run in the directory of their package, but the path is relative to the repository.
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file);
-        return under(
+        return run_with(
             ReplayScheduler::new_from_file(file).expect("the file must contain a schedule"),
             scenario,
         );
@@ -29,12 +29,12 @@ fn run(scenario: fn(), schedules: usize) {
         .map(|text| text.parse().expect("SHUTTLE_SCHEDULES must be a number"));
     let schedules = given.unwrap_or(schedules);
     // At each step, run any thread that is not blocked.
-    under(RandomScheduler::new_from_seed(SEED, schedules), scenario);
+    run_with(RandomScheduler::new_from_seed(SEED, schedules), scenario);
     // Run one thread until it blocks, except for a few steps (PCT).
-    under(PctScheduler::new_from_seed(SEED, DEPTH, schedules), scenario);
+    run_with(PctScheduler::new_from_seed(SEED, DEPTH, schedules), scenario);
 }
 
-fn under(scheduler: impl Scheduler + 'static, scenario: fn()) {
+fn run_with(scheduler: impl Scheduler + 'static, scenario: fn()) {
     Runner::new(scheduler, config()).run(scenario);
 }
 
@@ -52,9 +52,9 @@ fn config() -> Config {
 /// Defines a test for each scenario of a module.
 ///
 /// The number is that of the schedules of each kind. Modules with short scenarios have more.
-macro_rules! room {
-    ($room:ident, $schedules:literal: $($scenario:ident),+ $(,)?) => {
-        mod $room {
+macro_rules! scenario_tests {
+    ($scenario_tests:ident, $schedules:literal: $($scenario:ident),+ $(,)?) => {
+        mod $scenario_tests {
             $(
                 #[test]
                 fn $scenario() {
@@ -65,51 +65,51 @@ macro_rules! room {
     };
 }
 
-room!(mailbox, 5_000:
-    no_post_is_left,
-    no_write_is_left,
-    who_ends_it_or_who_drives_tells_all,
-    a_turn_that_fails_tells_all,
+scenario_tests!(mailbox, 5_000:
+    every_request_is_processed,
+    every_write_reaches_the_log,
+    a_concurrent_halt_responds_to_all_requests,
+    a_failed_iteration_responds_to_all_requests,
 );
 
-room!(reply, 1_000:
-    it_finds_who_waits,
-    who_gathers_and_goes_is_driven,
-    who_polled_first_may_wait,
-    a_deadline_or_the_answer,
-    room_is_given_back,
+scenario_tests!(reply, 1_000:
+    responses_reach_blocking_and_async_callers,
+    a_dropped_batched_call_is_still_processed,
+    a_polled_call_can_then_block,
+    a_write_completes_or_times_out,
+    completed_requests_no_longer_count_as_pending,
 );
 
-room!(log, 1_000:
-    what_is_acknowledged_is_there,
-    what_may_go_goes,
-    nothing_is_written_behind_a_failure,
+scenario_tests!(log, 1_000:
+    acknowledged_writes_are_durable,
+    segments_are_released_while_the_log_is_busy,
+    nothing_is_written_after_a_failed_sync,
 );
 
-room!(park, 1_000:
-    a_deadline_wakes_it,
-    who_has_driven_long_leaves_the_rest,
+scenario_tests!(park, 1_000:
+    an_earlier_deadline_wakes_the_node_thread,
+    the_node_thread_takes_over_from_a_busy_caller,
 );
 
-room!(close, 1_000:
-    everybody_is_told,
-    a_held_write_gives_it_up_later,
-    held_housekeeping_gives_it_up_later,
-    who_is_last_closes_the_log,
-    it_halts_meanwhile,
+scenario_tests!(close, 1_000:
+    closing_responds_to_all_callers,
+    the_directory_is_unlocked_after_a_blocked_write,
+    the_directory_is_unlocked_after_blocked_housekeeping,
+    the_last_user_closes_the_log,
+    a_node_halts_while_it_closes,
 );
 
-room!(watch, 2_000:
+scenario_tests!(watch, 2_000:
     no_change_is_missed,
-    who_comes_meanwhile_misses_nothing,
-    who_sleeps_is_cancelled,
-    who_sleeps_is_told_of_the_end,
-    a_set_is_told_of_the_end,
-    a_timeout_or_a_change,
+    a_watcher_started_during_writes_misses_nothing,
+    an_idle_watcher_can_be_cancelled,
+    closing_ends_idle_and_starting_watchers,
+    closing_ends_watch_sets,
+    a_change_after_a_timeout_is_not_lost,
 );
 
-room!(pair, 1_000:
-    both_serve,
+scenario_tests!(pair, 1_000:
+    both_nodes_serve_concurrent_calls,
     the_leader_closes,
-    both_close,
+    both_nodes_close_at_once,
 );

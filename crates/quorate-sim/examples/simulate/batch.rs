@@ -6,7 +6,8 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use quorate_sim::{Failure, Profile, Report, Run, Seed};
+use quorate_sim::selftest::{Report, Run};
+use quorate_sim::{Failure, Profile, Seed};
 
 use crate::args::Options;
 

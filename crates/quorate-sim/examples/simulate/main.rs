@@ -33,7 +33,8 @@ use std::{env, fs};
 
 use args::Options;
 use batch::SeedRun;
-use quorate_sim::{Profile, Report};
+use quorate_sim::Profile;
+use quorate_sim::selftest::Report;
 use summary::Summary;
 
 /// The exit status after a failed run, or if a batch does not meet the conditions of `--strict`.
@@ -74,7 +75,7 @@ fn run_batch(options: &Options) -> ExitCode {
             } else {
                 print(&format!("{failure}\n\n"));
             }
-            summary.add_failed(job, failure.what);
+            summary.add_failed(job, failure.message);
             options.keep_going
         }
     });
@@ -114,13 +115,14 @@ fn replay(seed: u64, options: &Options) -> ExitCode {
 
 /// Describes the result of a run that passed.
 fn describe(report: &Report, profile: Profile) -> String {
-    let Report { seed, members, calls, answered, unknown, events, live_after, .. } = report;
-    let span = report.span.as_secs_f64();
+    let Report { seed, members, calls, succeeded, unknown, events, recovery_ticks, .. } = report;
+    let duration = report.duration.as_secs_f64();
     let hash = report.trace_hash;
     let mut text = format!(
         "seed {seed}, {profile}: passed\n\
-         {members} members, {calls} calls: {answered} completed, {unknown} with unknown outcome\n\
-         {span:.3} s of simulated time, {events} events, recovered after {live_after} ticks\n\
+         {members} members, {calls} calls: {succeeded} completed, {unknown} with unknown outcome\n\
+         {duration:.3} s of simulated time, {events} events, \
+         recovered after {recovery_ticks} ticks\n\
          trace hash {hash:016x}\n"
     );
     if report.leases > 0 {

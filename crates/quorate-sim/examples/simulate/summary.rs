@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 use std::time::{Duration, Instant};
 
-use quorate_sim::{Fault, RarePath, Report};
+use quorate_sim::Fault;
+use quorate_sim::selftest::{RarePath, Report};
 use serde_json::json;
 
 use crate::args::Options;
@@ -30,11 +31,11 @@ pub(crate) struct Summary {
 #[derive(Clone, Copy, Default)]
 struct RunTotals {
     calls: u64,
-    answered: u64,
+    succeeded: u64,
     unknown: u64,
     ticks: u64,
     events: u64,
-    span: Duration,
+    duration: Duration,
 }
 
 impl Summary {
@@ -55,11 +56,11 @@ impl Summary {
         self.runs += 1;
         let sums = &mut self.sums;
         sums.calls += report.calls;
-        sums.answered += report.answered;
+        sums.succeeded += report.succeeded;
         sums.unknown += report.unknown;
         sums.ticks += report.ticks;
         sums.events += report.events;
-        sums.span += report.span;
+        sums.duration += report.duration;
         for (fault, count) in &report.faults {
             *self.faults.entry(*fault).or_default() += count;
         }
@@ -67,14 +68,14 @@ impl Summary {
             let (times, runs) = self.paths.entry(*path).or_default();
             (*times, *runs) = (*times + count, *runs + 1);
         }
-        if self.slowest_recovery.is_none_or(|(ticks, _)| ticks < report.live_after) {
-            self.slowest_recovery = Some((report.live_after, job));
+        if self.slowest_recovery.is_none_or(|(ticks, _)| ticks < report.recovery_ticks) {
+            self.slowest_recovery = Some((report.recovery_ticks, job));
         }
     }
 
-    pub(crate) fn add_failed(&mut self, job: SeedRun, what: String) {
+    pub(crate) fn add_failed(&mut self, job: SeedRun, message: String) {
         self.runs += 1;
-        self.failed.push((job, what));
+        self.failed.push((job, message));
     }
 
     pub(crate) fn has_failures(&self) -> bool {
@@ -84,7 +85,7 @@ impl Summary {
     /// Returns the rare paths that runs with these options can reach.
     fn reachable_paths(&self) -> impl Iterator<Item = &'static RarePath> {
         let holders = self.options.holders;
-        RarePath::ALL.iter().filter(move |path| path.is_taken_by(holders))
+        RarePath::ALL.iter().filter(move |path| path.is_reachable(holders))
     }
 
     /// Returns the number of rare paths that were not reached.
@@ -101,8 +102,8 @@ impl Summary {
         let mut text = self.counts();
         text += &self.table_of_faults();
         text += &self.table_of_paths();
-        for (SeedRun { seed, profile }, what) in &self.failed {
-            let _ = writeln!(text, "FAILED: seed {seed}, {profile}: {what}");
+        for (SeedRun { seed, profile }, message) in &self.failed {
+            let _ = writeln!(text, "FAILED: seed {seed}, {profile}: {message}");
         }
         if self.misses_paths() {
             let (missed, runs) = (self.unreached_paths(), self.runs);
@@ -114,12 +115,12 @@ impl Summary {
     }
 
     fn counts(&self) -> String {
-        let RunTotals { calls, answered, unknown, ticks, events, span } = self.sums;
+        let RunTotals { calls, succeeded, unknown, ticks, events, duration } = self.sums;
         let rows: [(&str, &dyn Display); 7] = [
             ("runs", &self.runs),
             ("failed", &self.failed.len()),
             ("calls", &calls),
-            ("  completed", &answered),
+            ("  completed", &succeeded),
             ("  with unknown outcome", &unknown),
             ("ticks of members", &ticks),
             ("events", &events),
@@ -128,10 +129,10 @@ impl Summary {
         for (name, count) in rows {
             let _ = writeln!(text, "{count:>12}  {name}");
         }
-        let _ = writeln!(text, "{:>12}  of simulated time", hours(span));
+        let _ = writeln!(text, "{:>12}  of simulated time", hours(duration));
         if let Some((ticks, SeedRun { seed, profile })) = self.slowest_recovery {
-            let what = "ticks until the slowest recovery from faults";
-            let _ = writeln!(text, "{ticks:>12}  {what} (seed {seed}, {profile})");
+            let message = "ticks until the slowest recovery from faults";
+            let _ = writeln!(text, "{ticks:>12}  {message} (seed {seed}, {profile})");
         }
         text
     }
@@ -192,7 +193,7 @@ impl Summary {
 
     /// Returns the summary as a JSON object.
     pub(crate) fn json(&self) -> String {
-        let RunTotals { calls, answered, unknown, ticks, events, span } = self.sums;
+        let RunTotals { calls, succeeded, unknown, ticks, events, duration } = self.sums;
         let named = |name: &dyn Display| name.to_string();
         let faults = Fault::ALL.iter().map(|fault| {
             (named(fault), json!(self.faults.get(fault).copied().unwrap_or_default()))
@@ -201,8 +202,8 @@ impl Summary {
             let (times, runs) = self.paths.get(path).copied().unwrap_or_default();
             (named(path), json!({ "times": times, "runs": runs }))
         });
-        let failed = self.failed.iter().map(|(SeedRun { seed, profile }, what)| {
-            json!({ "seed": seed, "profile": named(profile), "what": what })
+        let failed = self.failed.iter().map(|(SeedRun { seed, profile }, message)| {
+            json!({ "seed": seed, "profile": named(profile), "what": message })
         });
         let speed = self.measured();
         let object = json!({
@@ -210,12 +211,12 @@ impl Summary {
             "profiles": self.options.profiles.iter().map(|it| named(it)).collect::<Vec<_>>(),
             "runs": self.runs,
             "failed": failed.collect::<Vec<_>>(),
-            "calls": { "all": calls, "answered": answered, "unknown": unknown },
+            "calls": { "all": calls, "answered": succeeded, "unknown": unknown },
             "ticks": ticks,
             "events": events,
             // Every history is decided while it is recorded.
             "undecided": 0,
-            "simulated_seconds": span.as_secs_f64(),
+            "simulated_seconds": duration.as_secs_f64(),
             "faults": faults.collect::<serde_json::Map<_, _>>(),
             "paths": paths.collect::<serde_json::Map<_, _>>(),
             "speed": {
@@ -240,7 +241,7 @@ struct Speed {
     events: f64,
 }
 
-fn hours(span: Duration) -> String {
-    let minutes = span.as_secs() / 60;
+fn hours(duration: Duration) -> String {
+    let minutes = duration.as_secs() / 60;
     if minutes < 600 { format!("{minutes} min") } else { format!("{} h", minutes / 60) }
 }

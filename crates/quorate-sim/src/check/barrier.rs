@@ -16,16 +16,16 @@ use quorate::Revision;
 
 /// One opening of a double barrier.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Round {
+pub struct BarrierRound {
     pub name: Bytes,
     pub opened_at: Revision,
 }
 
 /// The clients that have entered double barriers.
 #[derive(Debug, Default)]
-pub struct Rounds {
+pub struct BarrierRounds {
     /// For each round, the revisions at which the keys of its participants were created.
-    entered: BTreeMap<Round, BTreeSet<Revision>>,
+    entered: BTreeMap<BarrierRound, BTreeSet<Revision>>,
 }
 
 /// Returns whether the key was absent at any of these revisions.
@@ -36,33 +36,38 @@ pub fn was_absent(model: &Model, key: &[u8], when: RangeInclusive<Revision>) -> 
         || changes.clone().any(|change| change.key == key && change.kv.is_none())
 }
 
-impl Rounds {
+impl BarrierRounds {
     /// Checks that a client may have entered a double barrier for `count` participants, and returns
     /// the round. `since` is the revision at which the client's key was created.
-    pub fn entered(
+    pub fn check_entered(
         &mut self,
         model: &Model,
         name: &Bytes,
         count: usize,
         since: Revision,
-    ) -> Result<Round, String> {
-        let Some((_, gone)) = places(model, name).find(|(made, _)| made.at.0 == since) else {
+    ) -> Result<BarrierRound, String> {
+        let Some((_, deleted_at)) =
+            participants(model, name).find(|(created, _)| created.at.0 == since)
+        else {
             return Err(format!("REC-38: no participant entered {name:?} at {since}"));
         };
         let ready = [&name[..], b"/ready"].concat().into();
-        let mut opened = model.generations(ready).map(|(made, _)| made.at.0);
-        let round = opened.find(|at| since < *at && gone.is_none_or(|gone| gone > *at));
+        let mut opened = model.generations(ready).map(|(created, _)| created.at.0);
+        let round =
+            opened.find(|at| since < *at && deleted_at.is_none_or(|deleted_at| deleted_at > *at));
         let Some(round) = round else {
             return Err(format!("REC-38: {name:?} has not opened since {since}"));
         };
-        let is_in = |made: &Change, gone: Option<Revision>| {
-            made.at.0 < round && gone.is_none_or(|gone| gone > round)
+        let is_present = |created: &Change, deleted_at: Option<Revision>| {
+            created.at.0 < round && deleted_at.is_none_or(|deleted_at| deleted_at > round)
         };
-        let present = places(model, name).filter(|(made, gone)| is_in(made, *gone)).count();
+        let present = participants(model, name)
+            .filter(|(created, deleted_at)| is_present(created, *deleted_at))
+            .count();
         if present < count {
             return Err(format!("REC-38: {name:?} opened at {round} with {present} of {count}"));
         }
-        let id = Round { name: name.clone(), opened_at: round };
+        let id = BarrierRound { name: name.clone(), opened_at: round };
         let entered = self.entered.entry(id.clone()).or_default();
         entered.insert(since);
         if entered.len() > count {
@@ -73,13 +78,14 @@ impl Rounds {
 }
 
 /// Returns a participant of this round that has not left, as the revision at which it entered.
-pub fn still_in(model: &Model, round: &Round) -> Option<Revision> {
-    let mut all = places(model, &round.name).filter(|(made, _)| made.at.0 < round.opened_at);
-    all.find(|(_, gone)| gone.is_none()).map(|(made, _)| made.at.0)
+pub fn remaining_participant(model: &Model, round: &BarrierRound) -> Option<Revision> {
+    let mut all =
+        participants(model, &round.name).filter(|(created, _)| created.at.0 < round.opened_at);
+    all.find(|(_, deleted_at)| deleted_at.is_none()).map(|(created, _)| created.at.0)
 }
 
 /// Returns the creation of each participant's key, and the revision of its deletion.
-fn places<'a>(
+fn participants<'a>(
     model: &'a Model,
     name: &Bytes,
 ) -> impl Iterator<Item = (&'a Change, Option<Revision>)> {

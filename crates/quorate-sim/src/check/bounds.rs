@@ -21,53 +21,53 @@
 
 use std::collections::BTreeMap;
 
-use crate::seen::{CheckResult, Checker, Clocks, MemberEvent};
+use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
 use quorate::internals::{BoundedSize, Driver, Mailbox, Replica, RetainedLog};
 use quorate::{Index, NodeId};
 
 /// A member is checked after one of this many event-loop iterations.
-const ONE_IN: u32 = 16;
+const CHECK_INTERVAL: u32 = 16;
 
 /// Compares the sizes of all collections with their limits. See the module documentation.
 #[derive(Debug, Default)]
 pub struct BoundsChecker {
-    members: BTreeMap<NodeId, Member>,
+    members: BTreeMap<NodeId, BoundsState>,
     /// A buffer that all checks reuse.
     sizes: Vec<BoundedSize>,
 }
 
 #[derive(Debug, Default)]
-struct Member {
+struct BoundsState {
     /// The number of event-loop iterations until the next check.
-    wait: u32,
+    countdown: u32,
     /// The index of the newest snapshot at the last check.
-    saved: Index,
+    snapshot_index_seen: Index,
     /// Whether the member has been sending a snapshot to another member since the last check.
-    sent: bool,
+    was_sending: bool,
     /// Whether another snapshot was being sent when the newest one was created. More entries may
     /// then remain before the newest one.
-    excused: bool,
+    may_keep_more: bool,
 }
 
 impl BoundsChecker {
-    fn turned(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
+    fn on_iteration(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
         let member = self.members.entry(node).or_default();
         let retained = replica.retained_log();
-        member.sent |= retained.outgoing_transfers > 0;
-        if let Some(wait) = member.wait.checked_sub(1) {
-            member.wait = wait;
+        member.was_sending |= retained.outgoing_transfers > 0;
+        if let Some(countdown) = member.countdown.checked_sub(1) {
+            member.countdown = countdown;
             return Ok(());
         }
-        member.wait = ONE_IN - 1;
-        member.retains(node, &retained)?;
+        member.countdown = CHECK_INTERVAL - 1;
+        member.check_retained_log(node, &retained)?;
         self.sizes.clear();
         replica.sizes(&mut self.sizes);
-        within(node, &self.sizes)
+        check_limits(node, &self.sizes)
     }
 }
 
-impl Member {
-    fn retains(&mut self, node: NodeId, retained: &RetainedLog) -> CheckResult {
+impl BoundsState {
+    fn check_retained_log(&mut self, node: NodeId, retained: &RetainedLog) -> CheckOutcome {
         let RetainedLog {
             base,
             snapshot_index,
@@ -77,14 +77,14 @@ impl Member {
             log_bytes,
             snapshot_log_bytes,
         } = *retained;
-        let sent = std::mem::replace(&mut self.sent, outgoing_transfers > 0);
-        if std::mem::replace(&mut self.saved, snapshot_index) != snapshot_index {
-            self.excused = sent;
+        let was_sending = std::mem::replace(&mut self.was_sending, outgoing_transfers > 0);
+        if std::mem::replace(&mut self.snapshot_index_seen, snapshot_index) != snapshot_index {
+            self.may_keep_more = was_sending;
         }
         // The log of a member that joins or rejoins is empty until it receives a snapshot.
         let kept =
             if base.get() == 0 { 0 } else { snapshot_index.get().saturating_sub(base.get()) };
-        if kept > max_catchup_entries && !self.excused {
+        if kept > max_catchup_entries && !self.may_keep_more {
             return Err(format!(
                 "member {node} keeps too many entries before its snapshot at {snapshot_index} in \
                  memory: {kept} (limit {max_catchup_entries})"
@@ -100,7 +100,7 @@ impl Member {
     }
 }
 
-fn within(node: NodeId, sizes: &[BoundedSize]) -> CheckResult {
+fn check_limits(node: NodeId, sizes: &[BoundedSize]) -> CheckOutcome {
     let over = sizes.iter().find(|size| size.value > size.limit);
     over.map_or(Ok(()), |BoundedSize { name, value, limit }| {
         Err(format!("member {node} exceeds a limit: {value} {name} (limit {limit})"))
@@ -112,27 +112,27 @@ impl Checker for BoundsChecker {
         "bounds"
     }
 
-    fn see(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckResult {
+    fn on_event(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckOutcome {
         match event {
             MemberEvent::Opened { node, .. } => {
                 self.members.remove(node);
                 Ok(())
             }
-            MemberEvent::Turned { node, replica } => self.turned(*node, replica),
+            MemberEvent::Iterated { node, replica } => self.on_iteration(*node, replica),
             MemberEvent::Durable { .. } | MemberEvent::Ended { .. } => Ok(()),
         }
     }
 
-    fn host(&mut self, node: NodeId, driver: &Driver, mailbox: &Mailbox) -> CheckResult {
+    fn check_driver(&mut self, node: NodeId, driver: &Driver, mailbox: &Mailbox) -> CheckOutcome {
         self.sizes.clear();
         driver.sizes(mailbox, &mut self.sizes);
-        within(node, &self.sizes)
+        check_limits(node, &self.sizes)
     }
 
-    fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckResult {
+    fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckOutcome {
         for (node, replica) in members {
-            self.members.entry(*node).or_default().wait = 0;
-            self.turned(*node, replica)?;
+            self.members.entry(*node).or_default().countdown = 0;
+            self.on_iteration(*node, replica)?;
         }
         Ok(())
     }

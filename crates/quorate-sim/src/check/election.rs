@@ -9,7 +9,7 @@
 //! An observer reports when it has skipped changes. Between two such reports it returns consecutive
 //! states of the election, without omissions or inventions. The first state is the one at its start
 //! or a later one, and an observer never returns to an older state (`REC-23`). Whether it reaches
-//! the final state is checked after the end of the faults (`run/holders/together.rs`), because its
+//! the final state is checked after the end of the faults (`selftest/run/holders/`), because its
 //! member may lag before.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::model::Model;
-use crate::seen::CheckResult;
+use crate::checker::CheckOutcome;
 use quorate::Revision;
 
 /// The fencing token of the leader and the value that it proclaims, or `None` without a leader.
@@ -25,7 +25,7 @@ pub type ObservedLeader = Option<(Revision, Bytes)>;
 
 /// The states of an election that one observer has returned.
 #[derive(Debug)]
-pub struct Observations {
+pub struct ObserverHistory {
     directory: Bytes,
     /// The newest revision at the start of the observer. The first state is from this revision or
     /// a later one.
@@ -34,41 +34,41 @@ pub struct Observations {
     all: Vec<Option<ObservedLeader>>,
 }
 
-impl Observations {
+impl ObserverHistory {
     pub fn new(directory: Bytes, since: Revision) -> Self {
         Self { directory, since, all: Vec::new() }
     }
 
     /// Adds a state, or `None` for a report of skipped changes.
-    pub fn see(&mut self, sight: Option<ObservedLeader>) {
-        self.all.push(sight);
+    pub fn push(&mut self, state: Option<ObservedLeader>) {
+        self.all.push(state);
     }
 
     /// Returns whether it observes this election, but has not returned this state last.
-    pub fn lacks(&self, directory: &[u8], leads: &ObservedLeader) -> bool {
-        self.directory == directory && self.all.last() != Some(&Some(leads.clone()))
+    pub fn missing(&self, directory: &[u8], leader: &ObservedLeader) -> bool {
+        self.directory == directory && self.all.last() != Some(&Some(leader.clone()))
     }
 
     /// Checks that the returned states are those of the event log.
-    pub fn check(&self, model: &Model) -> CheckResult {
+    pub fn check(&self, model: &Model) -> CheckOutcome {
         let all = changes(model, &self.directory);
         let mut from = all.partition_point(|(at, _)| *at <= self.since).saturating_sub(1);
-        for stretch in self.all.split(Option::is_none) {
-            let seen: Vec<&ObservedLeader> = stretch.iter().flatten().collect();
+        for segment in self.all.split(Option::is_none) {
+            let seen: Vec<&ObservedLeader> = segment.iter().flatten().collect();
             let later = all.get(from..).unwrap_or_default();
-            let is_so = |part: &[(Revision, ObservedLeader)]| {
-                part.iter().map(|(_, leads)| leads).eq(seen.iter().copied())
+            let matches = |part: &[(Revision, ObservedLeader)]| {
+                part.iter().map(|(_, leader)| leader).eq(seen.iter().copied())
             };
             // The first match is as good as any other, because later states only have to follow it.
-            let found = later.windows(seen.len().max(1)).position(is_so);
-            let Some(place) = found else {
+            let found = later.windows(seen.len().max(1)).position(matches);
+            let Some(position) = found else {
                 let since = self.since;
                 return Err(format!(
                     "REC-23: an observer since {since} returned {seen:?}, not a part of {later:?}"
                 ));
             };
             // After skipped changes, the observer may return the same state again.
-            from += place + seen.len() - 1;
+            from += position + seen.len() - 1;
         }
         Ok(())
     }
@@ -79,7 +79,7 @@ fn changes(model: &Model, directory: &[u8]) -> Vec<(Revision, ObservedLeader)> {
     let mut all: Vec<(Revision, ObservedLeader)> = vec![(Revision::new(0), None)];
     let mut candidates: BTreeMap<(Revision, &Bytes), &Bytes> = BTreeMap::new();
     let mut at = Revision::new(0);
-    let mut see = |at: Revision, candidates: &BTreeMap<(Revision, &Bytes), &Bytes>| {
+    let mut add_state = |at: Revision, candidates: &BTreeMap<(Revision, &Bytes), &Bytes>| {
         let first = candidates.first_key_value();
         let now = first.map(|((token, _), value)| (*token, (*value).clone()));
         if all.last().is_none_or(|(_, last)| *last != now) {
@@ -91,7 +91,7 @@ fn changes(model: &Model, directory: &[u8]) -> Vec<(Revision, ObservedLeader)> {
             continue;
         }
         if change.at.0 > at {
-            see(at, &candidates);
+            add_state(at, &candidates);
             at = change.at.0;
         }
         match &change.kv {
@@ -99,6 +99,6 @@ fn changes(model: &Model, directory: &[u8]) -> Vec<(Revision, ObservedLeader)> {
             None => candidates.retain(|(_, key), _| **key != change.key),
         }
     }
-    see(at, &candidates);
+    add_state(at, &candidates);
     all
 }

@@ -16,14 +16,14 @@
 //!
 //! These checks do not depend on the clocks. That two holders never rely on the same lock
 //! at the same time depends on the clocks. It is checked when the clients of the workload use their
-//! locks (`workload/hold/`).
+//! locks (`selftest/workload/`).
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use super::model::{Change, Model};
-use crate::seen::CheckResult;
+use crate::checker::CheckOutcome;
 use quorate::Revision;
 
 /// The name of a wait queue. The keys of its entries begin with the name and "/".
@@ -41,7 +41,7 @@ impl QueueName {
     }
 
     /// Returns the key that the holders write in their guarded transactions.
-    pub fn fenced(&self) -> Bytes {
+    pub fn fenced_key(&self) -> Bytes {
         [b"k/fenced/", &self.0[..]].concat().into()
     }
 }
@@ -61,16 +61,16 @@ impl HoldMode {
     /// Returns whether all of these may hold at the same time.
     pub fn may_all_hold(modes: &[Self]) -> bool {
         let Some(first) = modes.first() else { return true };
-        let most = match first {
+        let limit = match first {
             Self::Exclusive => 1,
             Self::Shared => usize::MAX,
             Self::Permit(permits) => *permits,
         };
-        modes.len() <= most && modes.iter().all(|mode| mode == first)
+        modes.len() <= limit && modes.iter().all(|mode| mode == first)
     }
 
-    /// Returns how many older entries that conflict with this one it can tolerate while it holds.
-    fn spared(self) -> usize {
+    /// Returns how many older conflicting entries may exist while this entry holds.
+    fn tolerated_conflicts(self) -> usize {
         match self {
             Self::Exclusive | Self::Shared => 0,
             Self::Permit(permits) => permits.saturating_sub(1),
@@ -78,7 +78,7 @@ impl HoldMode {
     }
 
     /// Returns whether the older entry `key` conflicts with this one.
-    fn yields_to(self, name: &QueueName, key: &[u8]) -> bool {
+    fn conflicts_with(self, name: &QueueName, key: &[u8]) -> bool {
         let reads = key.get(name.directory().len()..).is_some_and(|it| it.starts_with(b"read/"));
         self != Self::Shared || !reads
     }
@@ -90,12 +90,12 @@ pub struct WaitQueues {
     /// The token of each acquisition, and which others may hold at the same time.
     acquired: BTreeMap<QueueName, BTreeMap<Revision, HoldMode>>,
     /// The guarded writes by value. Each value is unique.
-    writes: BTreeMap<Bytes, Write>,
+    writes: BTreeMap<Bytes, GuardedWrite>,
 }
 
 /// A write in a guarded transaction.
 #[derive(Clone, Debug)]
-struct Write {
+struct GuardedWrite {
     name: QueueName,
     mode: HoldMode,
     token: Revision,
@@ -106,7 +106,7 @@ struct Write {
 impl WaitQueues {
     /// Checks an acquisition that was reported to a client. `is_excused` is set if the client's
     /// lease may have ended without its knowledge.
-    pub fn acquired(
+    pub fn check_acquired(
         &mut self,
         model: &Model,
         name: &QueueName,
@@ -114,8 +114,8 @@ impl WaitQueues {
         key: &[u8],
         token: Revision,
         is_excused: bool,
-    ) -> CheckResult {
-        check_turn(model, name, mode, key, token)?;
+    ) -> CheckOutcome {
+        check_could_hold(model, name, mode, key, token)?;
         let acquired = self.acquired.entry(name.clone()).or_default();
         let mut later = acquired.range(token..);
         let wrong = later.find(|(other, with)| {
@@ -130,41 +130,41 @@ impl WaitQueues {
 
     /// Checks a leadership that was reported as resumed with its earlier token. The key must still
     /// have existed at `since`, the newest revision at the time of the request.
-    pub fn resumed(
+    pub fn check_resumed(
         model: &Model,
         name: &QueueName,
         key: &[u8],
         token: Revision,
         since: Revision,
-    ) -> CheckResult {
-        let mut own = entries(model, name).filter(|(made, _)| made.at.0 == token);
-        if own.any(|(_, gone)| gone.is_some_and(|gone| gone <= since)) {
+    ) -> CheckOutcome {
+        let mut own = entries(model, name).filter(|(created, _)| created.at.0 == token);
+        if own.any(|(_, deleted_at)| deleted_at.is_some_and(|deleted_at| deleted_at <= since)) {
             return Err(format!("REC-24: {token} of {name:?} was deleted before it was resumed"));
         }
-        let checked = check_turn(model, name, HoldMode::Exclusive, key, token);
-        checked.map_err(|what| format!("REC-24: {what}"))
+        let checked = check_could_hold(model, name, HoldMode::Exclusive, key, token);
+        checked.map_err(|message| format!("REC-24: {message}"))
     }
 
     /// Records that a guard is about to write this value to the fenced key of its wait queue.
-    pub fn writes(&mut self, name: &QueueName, mode: HoldMode, token: Revision, value: Bytes) {
-        self.writes.insert(value, Write { name: name.clone(), mode, token, written: None });
+    pub fn begin_write(&mut self, name: &QueueName, mode: HoldMode, token: Revision, value: Bytes) {
+        self.writes.insert(value, GuardedWrite { name: name.clone(), mode, token, written: None });
     }
 
     /// Records whether this write was reported as committed.
-    pub fn wrote(&mut self, value: &Bytes, written: bool) {
+    pub fn end_write(&mut self, value: &Bytes, written: bool) {
         if let Some(write) = self.writes.get_mut(value) {
             write.written = Some(written);
         }
     }
 
     /// Checks all guarded writes at the end of the run.
-    pub fn check_end(&self, model: &Model) -> CheckResult {
+    pub fn check_end(&self, model: &Model) -> CheckOutcome {
         let mut seen: BTreeMap<&[u8], Revision> = BTreeMap::new();
         let mut newest: BTreeMap<&QueueName, Vec<(Revision, HoldMode)>> = BTreeMap::new();
         for change in model.between(Revision::new(0)..=model.revision()) {
             let Some(kv) = &change.kv else { continue };
             let Some(write) = self.writes.get(&kv.value) else { continue };
-            let (at, Write { name, mode, token, .. }) = (change.at.0, write);
+            let (at, GuardedWrite { name, mode, token, .. }) = (change.at.0, write);
             if seen.insert(&kv.value, at).is_some() {
                 return Err(format!("INV-6: {:?} was written twice", kv.value));
             }
@@ -185,8 +185,8 @@ impl WaitQueues {
             }
         }
         for (value, write) in &self.writes {
-            let is_there = seen.contains_key(&value[..]);
-            if write.written.is_some_and(|written| written != is_there) {
+            let exists = seen.contains_key(&value[..]);
+            if write.written.is_some_and(|written| written != exists) {
                 return Err(format!(
                     "REC-14: {value:?} was reported as written or lost, but is not: {write:?}"
                 ));
@@ -206,27 +206,29 @@ fn entries<'a>(
 
 /// Checks that the key was able to hold at some moment: it existed, and there were few enough older
 /// entries that conflict with it.
-fn check_turn(
+fn check_could_hold(
     model: &Model,
     name: &QueueName,
     mode: HoldMode,
     key: &[u8],
     token: Revision,
-) -> CheckResult {
+) -> CheckOutcome {
     let (mut own, mut before) = (None, Vec::new());
-    for (made, gone) in entries(model, name) {
-        if made.at.0 == token && made.key == key {
-            own = Some(gone);
-        } else if made.at.0 < token && mode.yields_to(name, &made.key) {
-            before.push((made.at.0, gone));
+    for (created, deleted_at) in entries(model, name) {
+        if created.at.0 == token && created.key == key {
+            own = Some(deleted_at);
+        } else if created.at.0 < token && mode.conflicts_with(name, &created.key) {
+            before.push((created.at.0, deleted_at));
         }
     }
     let Some(own) = own else {
         return Err(format!("REC-5: no key of {name:?} was created at {token}"));
     };
     // The number of older entries only decreases, so it is lowest just before the key's deletion.
-    before.retain(|(_, gone)| gone.is_none_or(|gone| own.is_some_and(|own| gone >= own)));
-    let Some((first, _)) = before.get(mode.spared()) else { return Ok(()) };
+    before.retain(|(_, deleted_at)| {
+        deleted_at.is_none_or(|deleted_at| own.is_some_and(|own| deleted_at >= own))
+    });
+    let Some((first, _)) = before.get(mode.tolerated_conflicts()) else { return Ok(()) };
     Err(match own {
         None => format!("REC-7: {token} is reported to hold {name:?}, but {first} still exists"),
         Some(_) => {
@@ -237,6 +239,6 @@ fn check_turn(
 
 /// Returns whether the key with this token existed when a value was written at `at`.
 fn is_held(model: &Model, name: &QueueName, token: Revision, at: Revision) -> bool {
-    let mut own = entries(model, name).filter(|(made, _)| made.at.0 == token);
-    own.any(|(_, gone)| token < at && gone.is_none_or(|gone| gone > at))
+    let mut own = entries(model, name).filter(|(created, _)| created.at.0 == token);
+    own.any(|(_, deleted_at)| token < at && deleted_at.is_none_or(|deleted_at| deleted_at > at))
 }

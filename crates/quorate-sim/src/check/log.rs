@@ -24,7 +24,8 @@
 //!
 //! # Damage
 //!
-//! The simulation may damage a disk ([`Checker::damaged`]). The conditions above still apply:
+//! The simulation may damage a disk ([`Checker::on_disk_damaged`]). The conditions above still
+//! apply:
 //!
 //! *A damaged disk counts toward a quorum.* The member cannot know of the damage. It syncs and
 //! acknowledges the entry, and the leader counts the acknowledgement. That is correct as long as no
@@ -40,21 +41,21 @@ mod quorum;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::ballot::Ballot;
-use super::row::{Known, Line};
-use crate::seen::{CheckResult, Checker, Clocks, MemberEvent};
+use super::term_log::{EntryRegistry, TermLog};
+use super::vote::TermAndVote;
+use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
 use quorate::internals::{ConfState, LogWrite, RaftRole, Replica, ReplicaView};
 use quorate::{Incarnation, Index, NodeId, Term};
 
 /// Checks logs, terms, votes and disks. See the module documentation.
 #[derive(Debug, Default)]
 pub struct LogChecker {
-    known: Known,
-    committed: Committed,
+    known: EntryRegistry,
+    committed: CommittedLog,
     /// The member on each machine.
-    members: BTreeMap<NodeId, Member>,
+    members: BTreeMap<NodeId, MemberLog>,
     /// The disks that the simulation has replaced, by the ids of their members.
-    replaced: BTreeMap<NodeId, Disk>,
+    replaced: BTreeMap<NodeId, SyncedDisk>,
     /// The leader of each term.
     leaders: BTreeMap<Term, NodeId>,
     /// Whether a member has made any decision. Until then, the members that open show the initial
@@ -64,32 +65,32 @@ pub struct LogChecker {
 
 /// Every entry that a member reported as committed.
 #[derive(Debug, Default)]
-struct Committed {
-    line: Line,
+struct CommittedLog {
+    terms: TermLog,
     /// For each term, the highest entry that a member in this term was the first to report. The
     /// leader that committed the entry is in that term, or has just left it.
     highest: BTreeMap<Term, Index>,
 }
 
-impl Committed {
+impl CommittedLog {
     /// Records that member `node`, which is in term `now`, reports `entry` as committed.
-    fn hear(&mut self, node: NodeId, now: Term, entry: (Index, Term)) -> CheckResult {
+    fn record(&mut self, node: NodeId, now: Term, entry: (Index, Term)) -> CheckOutcome {
         let (index, term) = entry;
-        match self.line.term(index) {
+        match self.terms.term(index) {
             Some(known) if known == term => Ok(()),
             Some(known) => Err(format!(
                 "entry {index} was committed with term {known}, but member {node} committed an \
                  entry of term {term} there"
             )),
-            None if index < self.line.base().0 => Ok(()),
-            None if self.line.put(entry) => {
+            None if index < self.terms.base().0 => Ok(()),
+            None if self.terms.put(entry) => {
                 self.highest.insert(now, index);
                 Ok(())
             }
             None => Err(format!(
                 "member {node} has a snapshot at entry {index}, but no entry after {} was ever \
                  committed",
-                self.line.last().0
+                self.terms.last().0
             )),
         }
     }
@@ -97,33 +98,33 @@ impl Committed {
     /// The last entry that was committed before `term`.
     fn before(&self, term: Term) -> Option<(Index, Term)> {
         let index = *self.highest.range(..term).map(|(_, index)| index).max()?;
-        Some((index, self.line.term(index)?))
+        Some((index, self.terms.term(index)?))
     }
 }
 
 /// The last observed state of a member.
 #[derive(Debug)]
-struct Member {
+struct MemberLog {
     id: NodeId,
     incarnation: Incarnation,
     /// The term on its disk when it opened.
     opened: Term,
     role: RaftRole,
-    ballot: Ballot,
+    vote_state: TermAndVote,
     commit: Index,
     applied: Index,
     conf: ConfState,
     /// The log in memory.
-    log: Line,
-    disk: Disk,
+    log: TermLog,
+    disk: SyncedDisk,
 }
 
 /// The synced contents of a disk.
 #[derive(Clone, Debug)]
-struct Disk {
-    log: Line,
+struct SyncedDisk {
+    log: TermLog,
     /// The newest term and vote.
-    kept: Ballot,
+    stored_vote: TermAndVote,
     /// The index of the newest snapshot that was received. The log has no entries before it.
     installed: Index,
     /// The first entry of each unfinished write that replaces entries on disk or in other
@@ -136,88 +137,96 @@ struct Disk {
 }
 
 impl LogChecker {
-    fn opened(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
-        let (id, mut look) = (replica.address().node, replica.inspect());
+    fn on_opened(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
+        let (id, mut view) = (replica.address().node, replica.inspect());
         if replica.is_founding() {
             // The only founder commits its first entry while it opens, and appends it next.
-            look.log.commit = look.log.commit.min(look.last().0);
+            view.log.commit = view.log.commit.min(view.last().0);
         }
-        let look = &look;
+        let view = &view;
         let before = self.members.get(&node).filter(|member| !member.disk.removed);
         let damaged = before.is_some_and(|member| member.disk.damaged);
-        let (base, mut installed) = (look.log.base, look.log.base.0);
-        if let Some(Member { incarnation, disk, .. }) = before {
-            self.recalls(*incarnation, disk, look).map_err(|what| {
+        let (base, mut installed) = (view.log.base, view.log.base.0);
+        if let Some(MemberLog { incarnation, disk, .. }) = before {
+            self.check_recovered(*incarnation, disk, view).map_err(|message| {
                 let why = if damaged { " (with a disk that was damaged on purpose)" } else { "" };
-                format!("member {node}{why} opens without what was synced: {what}")
+                format!("member {node}{why} opens without what was synced: {message}")
             })?;
             let received = disk.log.term(base.0) != Some(base.1) && base.0 > disk.log.base().0;
             installed = if received { base.0 } else { disk.installed };
         }
         let mut term = base.1;
-        for entry in look.log.entries.iter() {
-            self.known.enter(node, Some(term), entry)?;
+        for entry in view.log.entries.iter() {
+            self.known.record_entries(node, Some(term), entry)?;
             term = entry.term;
         }
-        let (log, kept) = (Line::of(look), Ballot::written(&look.log.written_hard_state));
+        let (log, stored_vote) =
+            (TermLog::of(view), TermAndVote::written(&view.log.written_hard_state));
         let replacing = VecDeque::new();
-        let member = Member {
+        let member = MemberLog {
             id,
-            incarnation: look.incarnation,
-            opened: kept.term,
+            incarnation: view.incarnation,
+            opened: stored_vote.term,
             role: RaftRole::Follower,
-            ballot: kept,
-            commit: look.log.commit,
-            applied: look.applied.0,
-            conf: look.conf.clone(),
-            disk: Disk { log: log.clone(), kept, installed, replacing, damaged, removed: false },
+            vote_state: stored_vote,
+            commit: view.log.commit,
+            applied: view.applied.0,
+            conf: view.conf.clone(),
+            disk: SyncedDisk {
+                log: log.clone(),
+                stored_vote,
+                installed,
+                replacing,
+                damaged,
+                removed: false,
+            },
             log,
         };
         self.members.insert(node, member);
-        if self.committed.line.last().0 < self.founding_index() {
+        if self.committed.terms.last().0 < self.founding_index() {
             // A founder that loses its disk before the cluster is founded loses nothing.
             self.replaced.remove(&id);
         }
-        if !self.begun && base.0 > self.committed.line.last().0 {
-            // The initial state of all members.
-            self.committed = Committed { line: Line::new(base), ..Committed::default() };
+        if !self.begun && base.0 > self.committed.terms.last().0 {
+            // This snapshot is the initial state of all members.
+            self.committed = CommittedLog { terms: TermLog::new(base), ..CommittedLog::default() };
         }
-        self.hear_commits(node, look, base.0)
+        self.record_commits(node, view, base.0)
     }
 
     /// Returns the index of the first entry of every log, which lists the founders.
     fn founding_index(&self) -> Index {
-        self.committed.line.base().0.next()
+        self.committed.terms.base().0.next()
     }
 
     /// Checks an iteration with the configuration that consensus uses, which may be unapplied.
-    fn check_iteration(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
-        let (id, look) = (replica.address().node, replica.inspect());
+    fn check_iteration(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
+        let (id, view) = (replica.address().node, replica.inspect());
         if let Some(member) = self.members.get_mut(&node).filter(|member| member.id != id) {
             // The node has rejoined. It keeps its term and its state, but begins with an empty log.
-            (member.id, member.commit, member.log) = (id, Index::default(), Line::default());
-            (member.disk.log, member.disk.removed) = (Line::default(), true);
+            (member.id, member.commit, member.log) = (id, Index::default(), TermLog::default());
+            (member.disk.log, member.disk.removed) = (TermLog::default(), true);
         }
         let active = replica.has_unapplied().then(|| replica.active_conf());
-        self.turned(node, &ReplicaView { conf: active.as_ref().unwrap_or(look.conf), ..look })
+        self.on_iteration(node, &ReplicaView { conf: active.as_ref().unwrap_or(view.conf), ..view })
     }
 
     /// Checks that a member that opens has recovered everything that was synced.
-    fn recalls(
+    fn check_recovered(
         &self,
         incarnation: Incarnation,
-        disk: &Disk,
-        look: &ReplicaView<'_>,
-    ) -> CheckResult {
-        if incarnation != look.incarnation {
-            let (was, is) = (incarnation, look.incarnation);
+        disk: &SyncedDisk,
+        view: &ReplicaView<'_>,
+    ) -> CheckOutcome {
+        if incarnation != view.incarnation {
+            let (was, is) = (incarnation, view.incarnation);
             return Err(format!("its directory was replaced: incarnation {was} is now {is}"));
         }
-        let kept = Ballot::written(&look.log.written_hard_state);
-        if let Some(broken) = kept.breaks(disk.kept) {
-            return Err(format!("{broken}, but its disk contained {}", disk.kept));
+        let stored_vote = TermAndVote::written(&view.log.written_hard_state);
+        if let Some(violation) = stored_vote.violation_of(disk.stored_vote) {
+            return Err(format!("{violation}, but its disk contained {}", disk.stored_vote));
         }
-        let (base, begin) = (look.log.base, disk.log.base());
+        let (base, begin) = (view.log.base, disk.log.base());
         // An opened or received snapshot is durable. Only damage excuses an older one, and only if
         // the log reaches back to it (DUR-18).
         if base.0 < disk.installed || (base.0 < begin.0 && !disk.damaged) {
@@ -227,7 +236,7 @@ impl LogChecker {
         if base.0 > begin.0 && disk.log.term(base.0) != Some(base.1) {
             // The log starts at a received snapshot whose installation was not synced yet. Before,
             // the log was shorter or had other entries from this position on.
-            let known = self.committed.line.holds(base);
+            let known = self.committed.terms.contains(base);
             let text = "its snapshot ends at an entry that was never committed";
             return if known {
                 Ok(())
@@ -235,65 +244,65 @@ impl LogChecker {
                 Err(format!("{text}: {} of term {}", base.0, base.1))
             };
         }
-        same_entries(disk, look, begin.0.max(base.0))
+        check_synced_entries(disk, view, begin.0.max(base.0))
     }
 
-    fn turned(&mut self, node: NodeId, look: &ReplicaView<'_>) -> CheckResult {
+    fn on_iteration(&mut self, node: NodeId, view: &ReplicaView<'_>) -> CheckOutcome {
         self.begun = true;
         let Some(member) = self.members.get_mut(&node) else {
             return Err(format!("member {node} made a decision, but has never opened"));
         };
-        let ballot = Ballot::of(look);
-        if let Some(broken) = ballot.breaks(member.ballot) {
-            return Err(format!("the state of member {node} went back: {broken}"));
+        let vote_state = TermAndVote::of(view);
+        if let Some(violation) = vote_state.violation_of(member.vote_state) {
+            return Err(format!("the state of member {node} went back: {violation}"));
         }
-        let (commit, applied) = (look.log.commit, look.applied.0);
-        member.check_indexes(node, look)?;
-        let new = new_entries(node, member, look)?;
+        let (commit, applied) = (view.log.commit, view.applied.0);
+        member.check_indexes(node, view)?;
+        let new = new_entries(node, member, view)?;
         if new <= member.log.last().0
-            && let Some(term) = look.term(new)
+            && let Some(term) = view.term(new)
         {
             member.disk.replacing.push_back((new, term));
         }
         let since = std::mem::replace(&mut member.commit, commit);
-        let role = std::mem::replace(&mut member.role, look.log.role);
-        let elected = look.log.role == RaftRole::Leader
-            && (role != RaftRole::Leader || ballot.term != member.ballot.term);
+        let role = std::mem::replace(&mut member.role, view.log.role);
+        let elected = view.log.role == RaftRole::Leader
+            && (role != RaftRole::Leader || vote_state.term != member.vote_state.term);
         let moved = std::mem::replace(&mut member.applied, applied) != applied;
-        member.ballot = ballot;
-        self.enter(node, look, new)?;
-        if commit > self.committed.line.last().0 {
-            self.is_on_quorum(node, look)?;
+        member.vote_state = vote_state;
+        self.record_entries(node, view, new)?;
+        if commit > self.committed.terms.last().0 {
+            self.check_commit_quorum(node, view)?;
         }
         if commit > since {
-            self.hear_commits(node, look, since.next())?;
+            self.record_commits(node, view, since.next())?;
         }
         if moved {
             // All entries up to `commit` are recorded by now.
-            self.committed.hear(node, ballot.term, look.applied)?;
+            self.committed.record(node, vote_state.term, view.applied)?;
         }
         if elected {
-            self.elected(node, look)?;
+            self.check_new_leader(node, view)?;
         }
         // Update this last: the checks above may need the configuration before a change.
-        if let Some(member) = self.members.get_mut(&node).filter(|it| it.conf != *look.conf) {
-            member.conf.clone_from(look.conf);
+        if let Some(member) = self.members.get_mut(&node).filter(|it| it.conf != *view.conf) {
+            member.conf.clone_from(view.conf);
         }
         Ok(())
     }
 
     /// Records the entries from `new` on.
-    fn enter(&mut self, node: NodeId, look: &ReplicaView<'_>, new: Index) -> CheckResult {
+    fn record_entries(&mut self, node: NodeId, view: &ReplicaView<'_>, new: Index) -> CheckOutcome {
         let Some(member) = self.members.get_mut(&node) else { return Ok(()) };
-        if member.log.base() != look.log.base {
-            member.log.begin_behind(look.log.base);
+        if member.log.base() != view.log.base {
+            member.log.start_after(view.log.base);
         }
-        for entry in look.log.entries.iter_from(new.get()) {
+        for entry in view.log.entries.iter_from(new.get()) {
             let before = member.log.term(Index::new(entry.index.get().saturating_sub(1)));
             // A member that is the only voter leads before the new term is on its disk. It sends
             // the entries of this time to no other member (R4), and they may differ after a crash.
-            if entry.term <= member.disk.kept.term {
-                self.known.enter(node, before, entry)?;
+            if entry.term <= member.disk.stored_vote.term {
+                self.known.record_entries(node, before, entry)?;
             }
             if !member.log.put((entry.index, entry.term)) {
                 return Err(format!("member {node} has a gap before entry {}", entry.index));
@@ -303,22 +312,27 @@ impl LogChecker {
     }
 
     /// Records the committed entries from `since` on, except those that only the snapshot contains.
-    fn hear_commits(&mut self, node: NodeId, look: &ReplicaView<'_>, since: Index) -> CheckResult {
-        let mut index = since.max(look.log.base.0);
-        while index <= look.log.commit {
-            let Some(term) = look.term(index) else {
+    fn record_commits(
+        &mut self,
+        node: NodeId,
+        view: &ReplicaView<'_>,
+        since: Index,
+    ) -> CheckOutcome {
+        let mut index = since.max(view.log.base.0);
+        while index <= view.log.commit {
+            let Some(term) = view.term(index) else {
                 return Err(format!(
                     "member {node} reports entry {index} as committed, but does not have it"
                 ));
             };
-            self.committed.hear(node, look.log.term, (index, term))?;
+            self.committed.record(node, view.log.term, (index, term))?;
             index = index.next();
         }
         Ok(())
     }
 
-    fn elected(&mut self, node: NodeId, look: &ReplicaView<'_>) -> CheckResult {
-        let term = look.log.term;
+    fn check_new_leader(&mut self, node: NodeId, view: &ReplicaView<'_>) -> CheckOutcome {
+        let term = view.log.term;
         let first = *self.leaders.entry(term).or_insert(node);
         if first != node {
             return Err(format!("term {term} has two leaders: member {first} and member {node}"));
@@ -330,77 +344,78 @@ impl LogChecker {
                  opened: it was restarted, and was not elected since"
             ));
         }
-        self.has_votes(node, look)?;
+        self.check_vote_quorum(node, view)?;
         let Some((index, entry_term)) = self.committed.before(term) else { return Ok(()) };
-        if index >= look.log.base.0 && look.term(index) != Some(entry_term) {
+        if index >= view.log.base.0 && view.term(index) != Some(entry_term) {
             return Err(format!(
                 "member {node} leads term {term} without entry {index} of term {entry_term}, which \
                  was committed in an earlier term: its log ends at {} of term {}",
-                look.last().0,
-                look.last().1
+                view.last().0,
+                view.last().1
             ));
         }
         Ok(())
     }
 
-    fn durable(&mut self, node: NodeId, batch: &[LogWrite]) -> CheckResult {
-        let Some(Member { disk, .. }) = self.members.get_mut(&node) else {
+    fn on_durable(&mut self, node: NodeId, batch: &[LogWrite]) -> CheckOutcome {
+        let Some(MemberLog { disk, .. }) = self.members.get_mut(&node) else {
             return Err(format!("member {node} wrote to its disk, but has never opened"));
         };
-        for persist in batch {
-            if let Some(mark) = &persist.install_snapshot {
-                let base = (mark.index, mark.term);
-                if !self.committed.line.holds(base) {
+        for write in batch {
+            if let Some(metadata) = &write.install_snapshot {
+                let base = (metadata.index, metadata.term);
+                if !self.committed.terms.contains(base) {
                     return Err(format!(
                         "member {node} installed a snapshot at entry {} of term {}, which was \
                          never committed",
-                        mark.index, mark.term
+                        metadata.index, metadata.term
                     ));
                 }
-                disk.log.begin_behind(base);
-                (disk.installed, disk.removed) = (mark.index, false);
+                disk.log.start_after(base);
+                (disk.installed, disk.removed) = (metadata.index, false);
             }
-            let first = persist.entries.first();
+            let first = write.entries.first();
             let replaces = first.is_some_and(|first| first.index <= disk.log.last().0);
-            let line = &self.committed.line;
-            let held = replaces.then(|| line.agrees_with(&disk.log, Index::new(u64::MAX)));
+            let terms = &self.committed.terms;
+            let last_common =
+                replaces.then(|| terms.last_common_index(&disk.log, Index::new(u64::MAX)));
             if let Some(first) = first {
                 disk.synced((first.index, first.term));
             }
-            for entry in &persist.entries {
+            for entry in &write.entries {
                 let before = disk.log.term(Index::new(entry.index.get().saturating_sub(1)));
-                self.known.enter(node, before, entry)?;
+                self.known.record_entries(node, before, entry)?;
                 if !disk.log.put((entry.index, entry.term)) {
                     return Err(format!("member {node} wrote entry {} after a gap", entry.index));
                 }
             }
-            if let Some(held) = held.flatten()
-                && let Some(term) = line.term(held)
-                && !disk.log.holds((held, term))
+            if let Some(last_common) = last_common.flatten()
+                && let Some(term) = terms.term(last_common)
+                && !disk.log.contains((last_common, term))
             {
                 let (last, last_term) = disk.log.last();
                 return Err(format!(
-                    "the disk of member {node} has lost the committed entry {held} of term {term}: \
-                     its log now ends at {last} of term {last_term}"
+                    "the disk of member {node} has lost the committed entry {last_common} of term \
+                     {term}: its log now ends at {last} of term {last_term}"
                 ));
             }
-            if let Some(state) = &persist.hard_state {
-                let kept = Ballot::written(state);
-                if let Some(broken) = kept.breaks(disk.kept) {
-                    return Err(format!("the disk of member {node} went back: {broken}"));
+            if let Some(state) = &write.hard_state {
+                let stored_vote = TermAndVote::written(state);
+                if let Some(violation) = stored_vote.violation_of(disk.stored_vote) {
+                    return Err(format!("the disk of member {node} went back: {violation}"));
                 }
-                disk.kept = kept;
+                disk.stored_vote = stored_vote;
             }
         }
         Ok(())
     }
 }
 
-impl Member {
+impl MemberLog {
     /// Checks that the member applies only what is committed and on its own disk, and that neither
     /// index decreases.
-    fn check_indexes(&self, node: NodeId, look: &ReplicaView<'_>) -> CheckResult {
-        let (commit, (applied, term)) = (look.log.commit, look.applied);
+    fn check_indexes(&self, node: NodeId, view: &ReplicaView<'_>) -> CheckOutcome {
+        let (commit, (applied, term)) = (view.log.commit, view.applied);
         if commit < self.commit || applied < self.applied {
             return Err(format!(
                 "member {node} went back from commit {} and applied {} to commit {commit} and \
@@ -413,7 +428,7 @@ impl Member {
                 "member {node} has applied entry {applied}, but its commit index is only {commit}"
             ));
         }
-        if applied != self.applied && !self.disk.log.holds(look.applied) {
+        if applied != self.applied && !self.disk.log.contains(view.applied) {
             let (last, last_term) = self.disk.log.last();
             return Err(format!(
                 "member {node} has applied entry {applied} of term {term}, and its own disk ends \
@@ -424,7 +439,7 @@ impl Member {
     }
 }
 
-impl Disk {
+impl SyncedDisk {
     /// Records that the write with this first entry is synced, and so are all earlier writes.
     fn synced(&mut self, first: (Index, Term)) {
         if let Some(at) = self.replacing.iter().position(|new| *new == first) {
@@ -434,13 +449,13 @@ impl Disk {
 }
 
 /// Returns the index of the first new entry. Fails if the log changed in a way that is not allowed.
-fn new_entries(node: NodeId, member: &Member, look: &ReplicaView<'_>) -> Result<Index, String> {
-    let (base, last) = (look.log.base.0, look.last().0);
-    let new = member.log.first_new(look);
+fn new_entries(node: NodeId, member: &MemberLog, view: &ReplicaView<'_>) -> Result<Index, String> {
+    let (base, last) = (view.log.base.0, view.last().0);
+    let new = member.log.first_new(view);
     let end = member.log.last().0;
     let replaced = new <= member.commit;
     // If the old log had diverged, the new snapshot may end before it.
-    let installed = base > member.log.base().0 && !member.log.holds(look.log.base);
+    let installed = base > member.log.base().0 && !member.log.contains(view.log.base);
     if replaced || (last < end && new > last && !installed) {
         return Err(format!(
             "the log of member {node} changed from entry {} on, but everything up to {} is \
@@ -453,19 +468,23 @@ fn new_entries(node: NodeId, member: &Member, look: &ReplicaView<'_>) -> Result<
 }
 
 /// Checks that the synced entries from `index` on are present.
-fn same_entries(disk: &Disk, look: &ReplicaView<'_>, mut index: Index) -> CheckResult {
+fn check_synced_entries(
+    disk: &SyncedDisk,
+    view: &ReplicaView<'_>,
+    mut index: Index,
+) -> CheckOutcome {
     let end = disk.log.last().0;
     while index <= end {
-        let Some(is) = look.term(index) else {
-            let last = look.last().0;
+        let Some(is) = view.term(index) else {
+            let last = view.last().0;
             return Err(format!("its log ends at {last}, but was synced up to {end}"));
         };
         let was = disk.log.term(index).unwrap_or_default();
         if was != is {
             // An unfinished write may have replaced this entry, together with all later ones.
-            let handed = disk.replacing.contains(&(index, is));
+            let was_being_written = disk.replacing.contains(&(index, is));
             let text = format!("entry {index} has term {is}, but was synced with term {was}");
-            return if handed { Ok(()) } else { Err(text) };
+            return if was_being_written { Ok(()) } else { Err(text) };
         }
         index = index.next();
     }
@@ -477,25 +496,25 @@ impl Checker for LogChecker {
         "logs"
     }
 
-    fn see(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckResult {
+    fn on_event(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckOutcome {
         match event {
-            MemberEvent::Opened { node, replica } => self.opened(*node, replica),
-            MemberEvent::Durable { node, batch } => self.durable(*node, batch),
-            MemberEvent::Turned { node, replica } => self.check_iteration(*node, replica),
+            MemberEvent::Opened { node, replica } => self.on_opened(*node, replica),
+            MemberEvent::Durable { node, batch } => self.on_durable(*node, batch),
+            MemberEvent::Iterated { node, replica } => self.check_iteration(*node, replica),
             MemberEvent::Ended { .. } => Ok(()),
         }
     }
 
     /// Records the damage. See the module documentation.
-    fn damaged(&mut self, node: NodeId) {
+    fn on_disk_damaged(&mut self, node: NodeId) {
         if let Some(member) = self.members.get_mut(&node) {
             member.disk.damaged = true;
         }
     }
 
-    /// Permits the member to open with new directories. What it reported before still counts, as
+    /// Permits the member to open with a new directory. What it reported before still counts, as
     /// with a damaged disk.
-    fn replaced(&mut self, node: NodeId) {
+    fn on_disk_replaced(&mut self, node: NodeId) {
         if let Some(member) = self.members.get_mut(&node) {
             self.replaced.entry(member.id).or_insert_with(|| member.disk.clone());
             member.disk.removed = true;

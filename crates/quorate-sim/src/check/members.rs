@@ -14,16 +14,16 @@
 //!    the proposal, it steps down when it applies the change.
 //! 9. A new address counts once the same data directory runs there. No two members share an
 //!    address, unless one replaces the other.
-//! 10. A cluster is founded once, by all founders. Until then, each one says for whom it waits.
+//! 10. A cluster is founded once, by all founders. Until then, each one lists the missing ones.
 //! 11. A member that has lost its data never takes part with its old id again. No other member
 //!     believes that it has lost its data.
-//! 12. A node that is not a member receives only a bare rejection (`stranger.rs`).
+//! 12. A node that is not a member receives only a bare rejection (`world/stranger.rs`).
 
 mod changes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::seen::{CheckResult, Checker, Clocks, MemberEvent, is_active};
+use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_active};
 use quorate::internals::{
     ClusterView, Command, ConfState, Entry, EntryKind, LogWrite, Membership, Replica,
     decode_command,
@@ -66,7 +66,7 @@ struct ObservedNode {
 }
 
 impl MembersChecker {
-    fn observe(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
+    fn observe(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
         self.advance(replica)?;
         let (id, members) = (replica.address().node, replica.machine().members());
         let observed = self.machines.entry(node).or_default();
@@ -90,35 +90,35 @@ impl MembersChecker {
     }
 
     /// Follows the entries that a member is the first to commit or to apply.
-    fn advance(&mut self, replica: &Replica) -> CheckResult {
-        let (look, members) = (replica.inspect(), replica.machine().members());
-        let new = look.log.entries.iter_from(self.committed.next().get());
-        for entry in new.take_while(|entry| entry.index <= look.log.commit) {
+    fn advance(&mut self, replica: &Replica) -> CheckOutcome {
+        let (view, members) = (replica.inspect(), replica.machine().members());
+        let new = view.log.entries.iter_from(self.committed.next().get());
+        for entry in new.take_while(|entry| entry.index <= view.log.commit) {
             self.committed = entry.index;
             self.entries.extend(concerns_members(entry).then_some(entry.index));
         }
-        if look.applied.0 <= self.applied {
+        if view.applied.0 <= self.applied {
             return Ok(());
         }
-        self.applied = look.applied.0;
-        if *look.conf != self.conf {
-            self.check_transition(look.conf)?;
-            self.conf.clone_from(look.conf);
+        self.applied = view.applied.0;
+        if *view.conf != self.conf {
+            self.check_transition(view.conf)?;
+            self.conf.clone_from(view.conf);
         }
         if *members != self.members {
             self.check_addresses(members)?;
             if members.is_founded() && !self.members.is_founded() {
                 self.check_founders(members)?;
             }
-            let gone = self.members.iter().filter(|member| members.get(member.id).is_none());
-            self.removed.extend(gone.map(|member| (member.id, self.applied)));
+            let missing = self.members.iter().filter(|member| members.get(member.id).is_none());
+            self.removed.extend(missing.map(|member| (member.id, self.applied)));
             self.members.clone_from(members);
         }
         Ok(())
     }
 
     /// Checks the list of a member that has opened, installed a snapshot or applied a change.
-    fn check_list(&mut self, replica: &Replica) -> CheckResult {
+    fn check_list(&mut self, replica: &Replica) -> CheckOutcome {
         let machine = replica.machine();
         let (members, conf, applied) = (machine.members(), machine.conf(), machine.applied().0);
         for (&id, _) in self.removed.iter().filter(|(_, at)| **at <= applied) {
@@ -148,7 +148,7 @@ impl MembersChecker {
         Ok(())
     }
 
-    fn check_addresses(&self, members: &Membership) -> CheckResult {
+    fn check_addresses(&self, members: &Membership) -> CheckOutcome {
         for member in members.iter() {
             let (id, address) = (member.id, &member.address);
             let shares = |other: &&quorate::internals::Member| {
@@ -174,7 +174,7 @@ impl MembersChecker {
         Ok(())
     }
 
-    fn check_founders(&self, members: &Membership) -> CheckResult {
+    fn check_founders(&self, members: &Membership) -> CheckOutcome {
         for founder in self.members.iter() {
             let bound = members.get(founder.id).and_then(|member| member.incarnation);
             let owner = bound.and_then(|it| self.directories.get(&it)).map(|(id, _)| *id);
@@ -187,7 +187,7 @@ impl MembersChecker {
     }
 
     /// Checks that a founder names all founders that have never run.
-    fn check_waiting(&self, replica: &Replica) -> CheckResult {
+    fn check_waiting(&self, replica: &Replica) -> CheckOutcome {
         let MemberState::Founding { waiting_for } = replica.status().state else { return Ok(()) };
         let has_run = |id| self.directories.values().any(|(owner, _)| *owner == id);
         let mut absent = replica.machine().members().iter().filter(|it| !has_run(it.id));
@@ -199,7 +199,7 @@ impl MembersChecker {
         }
     }
 
-    fn note_running(&mut self, replica: &Replica, addresses: &[String]) {
+    fn record_running(&mut self, replica: &Replica, addresses: &[String]) {
         let own = replica.address();
         let (_, known) = self.directories.entry(own.incarnation).or_insert((own.node, Vec::new()));
         for address in addresses {
@@ -209,7 +209,7 @@ impl MembersChecker {
         }
     }
 
-    fn note_synced(&mut self, id: NodeId, index: Index) {
+    fn record_synced(&mut self, id: NodeId, index: Index) {
         let synced = self.synced.entry(id).or_default();
         *synced = index.max(*synced);
     }
@@ -239,15 +239,15 @@ impl Checker for MembersChecker {
         "members"
     }
 
-    fn see(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckResult {
+    fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
         match *event {
             MemberEvent::Opened { node, replica } => {
                 self.machines.entry(node).or_default().checked = None;
-                self.note_synced(replica.address().node, replica.inspect().last().0);
+                self.record_synced(replica.address().node, replica.inspect().last().0);
                 self.observe(node, replica)
             }
-            MemberEvent::Turned { node, replica } => {
-                self.note_running(replica, clocks.addresses(node));
+            MemberEvent::Iterated { node, replica } => {
+                self.record_running(replica, clocks.addresses(node));
                 if replica.is_founding() {
                     self.check_waiting(replica)?;
                 }
@@ -255,14 +255,14 @@ impl Checker for MembersChecker {
             }
             MemberEvent::Durable { node, batch } => {
                 let id = self.machines.entry(node).or_default().id;
-                self.note_synced(id, batch.iter().map(last_index).max().unwrap_or_default());
+                self.record_synced(id, batch.iter().map(last_index).max().unwrap_or_default());
                 Ok(())
             }
             MemberEvent::Ended { .. } => Ok(()),
         }
     }
 
-    fn replaced(&mut self, node: NodeId) {
+    fn on_disk_replaced(&mut self, node: NodeId) {
         let observed = self.machines.entry(node).or_default();
         observed.has_new_disk = true;
         if self.members.get(observed.id).is_some_and(|member| member.incarnation.is_some()) {
@@ -270,7 +270,7 @@ impl Checker for MembersChecker {
         }
     }
 
-    fn retired(&mut self, node: NodeId, error: &Error) -> CheckResult {
+    fn on_retired(&mut self, node: NodeId, error: &Error) -> CheckOutcome {
         let ObservedNode { id, has_new_disk, .. } = *self.machines.entry(node).or_default();
         if error.is_removed() && !self.removed.contains_key(&id) {
             return Err(format!("invariant 7: member {id} is not removed, but halts: {error}"));
@@ -281,7 +281,7 @@ impl Checker for MembersChecker {
         Ok(())
     }
 
-    fn end(&mut self, _: &[(NodeId, &Replica)]) -> CheckResult {
+    fn end(&mut self, _: &[(NodeId, &Replica)]) -> CheckOutcome {
         if self.conf.voters_outgoing.is_empty() && self.members.pending().is_none() {
             return Ok(());
         }

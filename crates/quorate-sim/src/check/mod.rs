@@ -47,7 +47,6 @@
 //! message promises, then the effects reveal it: a commit or a vote that is not on the disks of a
 //! quorum. The run itself checks that the cluster makes progress.
 
-mod ballot;
 pub mod barrier;
 mod bounds;
 pub mod election;
@@ -58,18 +57,19 @@ mod members;
 pub mod model;
 pub mod queue;
 pub mod replay;
-mod row;
 mod state;
+mod term_log;
+mod vote;
 pub mod watch;
 
 use self::bounds::BoundsChecker;
 use self::log::LogChecker;
 use self::members::MembersChecker;
 use self::state::StateChecker;
-use super::seen::Checker;
+use crate::checker::Checker;
 
 /// Returns the checkers that observe members. Every simulated cluster has them.
-pub(super) fn protocol() -> Vec<Box<dyn Checker>> {
+pub(super) fn protocol_checkers() -> Vec<Box<dyn Checker>> {
     vec![
         Box::new(LogChecker::default()),
         Box::new(MembersChecker::default()),

@@ -319,7 +319,7 @@ impl Model {
     ///
     /// These are all changes after the compacted revision, and for each key the last one at or
     /// before it, unless that is a deletion at an earlier revision (`CMP-4`, `CMP-5`).
-    pub fn kept(&self) -> Vec<Change> {
+    pub fn retained_changes(&self) -> Vec<Change> {
         let is_kept = |change: &&Change| {
             let Some(compacted) = self.compacted.filter(|at| change.at.0 <= *at) else {
                 return true;

@@ -31,20 +31,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::model::{Change, Model};
-use crate::seen::CheckResult;
+use crate::checker::CheckOutcome;
 use quorate::Revision;
 
 /// If a queue changes more often than this during a request, the consumer may have met so many
 /// conflicts that it took the item that it saw.
-const FOILED: usize = 8;
+const MAX_CHANGES_BEFORE_OVERTAKING: usize = 8;
 
 /// The name of a queue. The keys of its items begin with the name and "/".
-pub type Queue = Bytes;
+pub type WorkQueueName = Bytes;
 
 /// An item that a consumer received.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Item {
-    pub queue: Queue,
+pub struct ReceivedItem {
+    pub queue: WorkQueueName,
     pub revision: Revision,
     pub priority: u16,
     pub value: Bytes,
@@ -52,88 +52,93 @@ pub struct Item {
 
 /// What is known about the outcome of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told<T> {
+pub enum CallOutcome<T> {
     /// The call may have taken effect or not.
     Unknown,
     /// The call did not take effect.
-    Not,
+    NotApplied,
     /// The call took effect, with this result.
-    Done(T),
+    Applied(T),
 }
 
 /// The requests and responses of all producers and consumers.
 #[derive(Debug, Default)]
-pub struct Queues {
+pub struct WorkQueues {
     /// The enqueued items by value. Each value is unique.
-    puts: BTreeMap<Bytes, Put>,
+    puts: BTreeMap<Bytes, EnqueueRequest>,
     /// The items that consumers took, by queue and revision.
-    taken: BTreeSet<(Queue, Revision)>,
+    taken: BTreeSet<(WorkQueueName, Revision)>,
     /// The acknowledgements, by the value that each one writes.
-    acks: BTreeMap<Bytes, Ack>,
+    acks: BTreeMap<Bytes, AckRequest>,
     /// For each queue, the number of dequeues that may have taken an item without a response.
-    doubts: BTreeMap<Queue, usize>,
+    unknown_dequeues: BTreeMap<WorkQueueName, usize>,
 }
 
 /// A request to enqueue an item.
 #[derive(Debug)]
-struct Put {
-    queue: Queue,
+struct EnqueueRequest {
+    queue: WorkQueueName,
     /// The item is attached to a lease, and may be deleted with it.
     leased: bool,
-    told: Told<Revision>,
+    outcome: CallOutcome<Revision>,
 }
 
 /// A request to acknowledge a claimed item.
 #[derive(Debug)]
-struct Ack {
-    item: Item,
+struct AckRequest {
+    item: ReceivedItem,
     token: Revision,
-    told: Told<()>,
+    outcome: CallOutcome<()>,
 }
 
 /// An item in the event log, with its creation and deletion.
 ///
-/// An item that was dequeued but not delivered is created again, so it has several lives.
-struct Life<'a> {
+/// An item that was dequeued but not delivered is created again, so it has several generations.
+struct ItemGeneration<'a> {
     /// The revision at which the item was enqueued, from its key.
     enqueued: Revision,
-    made: &'a Change,
-    gone: Option<Revision>,
+    created: &'a Change,
+    deleted_at: Option<Revision>,
     priority: u16,
 }
 
-impl Life<'_> {
+impl ItemGeneration<'_> {
     fn rank(&self) -> (u16, Revision) {
         (self.priority, self.enqueued)
     }
 
     /// Returns whether the item existed just before a revision.
-    fn is_before(&self, at: Revision) -> bool {
-        self.made.at.0 < at && self.gone.is_none_or(|gone| gone >= at)
+    fn existed_before(&self, at: Revision) -> bool {
+        self.created.at.0 < at && self.deleted_at.is_none_or(|deleted_at| deleted_at >= at)
     }
 }
 
-impl Queues {
-    pub fn enqueues(&mut self, queue: &Queue, value: Bytes, leased: bool) {
-        let put = Put { queue: queue.clone(), leased, told: Told::Unknown };
+impl WorkQueues {
+    pub fn begin_enqueue(&mut self, queue: &WorkQueueName, value: Bytes, leased: bool) {
+        let put = EnqueueRequest { queue: queue.clone(), leased, outcome: CallOutcome::Unknown };
         self.puts.insert(value, put);
     }
 
-    pub fn enqueued(&mut self, value: &Bytes, told: Told<Revision>) {
+    pub fn end_enqueue(&mut self, value: &Bytes, outcome: CallOutcome<Revision>) {
         if let Some(put) = self.puts.get_mut(value) {
-            put.told = told;
+            put.outcome = outcome;
         }
     }
 
     /// Records a dequeue with an unknown outcome, which may have taken an item.
-    pub fn doubt(&mut self, queue: &Queue) {
-        *self.doubts.entry(queue.clone()).or_default() += 1;
+    pub fn record_unknown_dequeue(&mut self, queue: &WorkQueueName) {
+        *self.unknown_dequeues.entry(queue.clone()).or_default() += 1;
     }
 
     /// Checks an item that a consumer dequeued. The consumer read the queue at `since` or later.
-    pub fn taken(&mut self, model: &Model, item: &Item, since: Revision) -> CheckResult {
-        let life = of(model, item, Revision::new(u64::MAX))?;
-        let Some(at) = life.gone else {
+    pub fn check_taken(
+        &mut self,
+        model: &Model,
+        item: &ReceivedItem,
+        since: Revision,
+    ) -> CheckOutcome {
+        let generation = find_generation(model, item, Revision::new(u64::MAX))?;
+        let Some(at) = generation.deleted_at else {
             return Err(format!("REC-40: {item:?} was taken, but still exists"));
         };
         if !self.taken.insert((item.queue.clone(), item.revision)) {
@@ -144,68 +149,74 @@ impl Queues {
         }
         // The consumer may have adopted an earlier request of its member.
         let since = since.min(Revision::new(at.get() - 1));
-        was_first(model, &life, item, at, since)
+        check_was_first(model, &generation, item, at, since)
     }
 
     /// Checks an item that a consumer claimed at revision `token`. The consumer read the queue at
     /// `since` or later.
-    pub fn claimed(model: &Model, item: &Item, token: Revision, since: Revision) -> CheckResult {
-        let life = of(model, item, token)?;
-        let key = claim_key(&item.queue, &life.made.key);
+    pub fn check_claimed(
+        model: &Model,
+        item: &ReceivedItem,
+        token: Revision,
+        since: Revision,
+    ) -> CheckOutcome {
+        let generation = find_generation(model, item, token)?;
+        let key = claim_key(&item.queue, &generation.created.key);
         if model.find(&key, token).is_none_or(|change| change.kv.is_none()) {
             return Err(format!("REC-40: {item:?} was claimed at {token}, but has no claim key"));
         }
-        if !life.is_before(token) {
+        if !generation.existed_before(token) {
             return Err(format!("REC-40: {item:?} was claimed at {token}, but did not exist"));
         }
-        was_first(model, &life, item, token, since)
+        check_was_first(model, &generation, item, token, since)
     }
 
     /// Returns whether the item was already claimed before revision `token`.
-    pub fn is_claimed_again(model: &Model, item: &Item, token: Revision) -> bool {
-        let Ok(life) = of(model, item, token) else { return false };
-        let mut claims = model.generations(claim_key(&item.queue, &life.made.key));
-        claims.any(|(made, _)| made.at.0 < token)
+    pub fn is_claimed_again(model: &Model, item: &ReceivedItem, token: Revision) -> bool {
+        let Ok(generation) = find_generation(model, item, token) else { return false };
+        let mut claims = model.generations(claim_key(&item.queue, &generation.created.key));
+        claims.any(|(created, _)| created.at.0 < token)
     }
 
     /// Records that a consumer is about to acknowledge its claimed item, and to write `done` with
     /// the acknowledgement.
-    pub fn acks(&mut self, item: Item, token: Revision, done: Bytes) {
-        self.acks.insert(done, Ack { item, token, told: Told::Unknown });
+    pub fn begin_ack(&mut self, item: ReceivedItem, token: Revision, done: Bytes) {
+        self.acks.insert(done, AckRequest { item, token, outcome: CallOutcome::Unknown });
     }
 
-    pub fn acked(&mut self, done: &Bytes, told: Told<()>) {
+    pub fn end_ack(&mut self, done: &Bytes, outcome: CallOutcome<()>) {
         if let Some(ack) = self.acks.get_mut(done) {
-            ack.told = told;
+            ack.outcome = outcome;
         }
     }
 
     /// Returns the acknowledgement that was applied at a revision.
-    fn ack_at(&self, model: &Model, at: Revision) -> Option<&Ack> {
+    fn ack_at(&self, model: &Model, at: Revision) -> Option<&AckRequest> {
         let mut changes = model.between(at..=at).iter();
         changes.find_map(|change| self.acks.get(&change.kv.as_ref()?.value))
     }
 
     /// Checks all items and acknowledgements at the end of the run. `is_emptied` is set if
     /// consumers have emptied all queues, which is impossible without a quorum.
-    pub fn check_end(&self, model: &Model, is_emptied: bool) -> CheckResult {
-        let queues: BTreeSet<&Queue> = self.puts.values().map(|put| &put.queue).collect();
+    pub fn check_end(&self, model: &Model, is_emptied: bool) -> CheckOutcome {
+        let queues: BTreeSet<&WorkQueueName> = self.puts.values().map(|put| &put.queue).collect();
         let mut seen: BTreeMap<&Bytes, Revision> = BTreeMap::new();
         for queue in queues {
             let mut lost = Vec::new();
-            let last_lives: BTreeMap<_, _> =
-                lives(model, queue).map(|life| (&life.made.key, life)).collect();
-            for life in last_lives.into_values() {
-                let Some(kv) = &life.made.kv else { continue };
-                let made = life.enqueued;
+            let last_generations: BTreeMap<_, _> = item_generations(model, queue)
+                .map(|generation| (&generation.created.key, generation))
+                .collect();
+            for generation in last_generations.into_values() {
+                let Some(kv) = &generation.created.kv else { continue };
+                let created = generation.enqueued;
                 let Some(put) = self.puts.get(&kv.value).filter(|put| put.queue == queue) else {
                     return Err(format!("REC-40: {:?} in {queue:?} was not enqueued", kv.value));
                 };
-                if seen.insert(&kv.value, made).is_some() {
+                if seen.insert(&kv.value, created).is_some() {
                     return Err(format!("INV-6: {:?} was enqueued twice", kv.value));
                 }
-                let is_taken = self.taken.contains(&(queue.clone(), made));
-                let Some(gone) = life.gone else {
+                let is_taken = self.taken.contains(&(queue.clone(), created));
+                let Some(deleted_at) = generation.deleted_at else {
                     if is_taken {
                         return Err(format!("REC-48: {kv:?} was delivered, and has returned"));
                     }
@@ -214,50 +225,56 @@ impl Queues {
                     }
                     continue;
                 };
-                if !is_taken && !put.leased && self.ack_at(model, gone).is_none() {
-                    lost.push((made, gone));
+                if !is_taken && !put.leased && self.ack_at(model, deleted_at).is_none() {
+                    lost.push((created, deleted_at));
                 }
             }
-            if lost.len() > self.doubts.get(queue).copied().unwrap_or_default() {
+            if lost.len() > self.unknown_dequeues.get(queue).copied().unwrap_or_default() {
                 return Err(format!("REC-40: {queue:?} lost undelivered items: {lost:?}"));
             }
         }
         for (value, put) in &self.puts {
-            let is_so = match put.told {
-                Told::Unknown => true,
-                Told::Not => !seen.contains_key(value),
-                Told::Done(revision) => seen.get(value) == Some(&revision),
+            let matches = match put.outcome {
+                CallOutcome::Unknown => true,
+                CallOutcome::NotApplied => !seen.contains_key(value),
+                CallOutcome::Applied(revision) => seen.get(value) == Some(&revision),
             };
-            if !is_so {
+            if !matches {
                 return Err(format!("REC-40: wrong response to enqueuing {value:?}: {put:?}"));
             }
         }
-        let leased = |ack: &Ack| self.puts.get(&ack.item.value).is_some_and(|put| put.leased);
+        let leased =
+            |ack: &AckRequest| self.puts.get(&ack.item.value).is_some_and(|put| put.leased);
         self.acks.iter().try_for_each(|(done, ack)| ack.check_end(model, done, leased(ack)))
     }
 }
 
-impl Ack {
+impl AckRequest {
     /// Checks that the acknowledgement was applied while its claim existed, together with its
     /// write, or not at all. An item that is `leased` may already be deleted then, and the
     /// acknowledgement succeeds nevertheless.
-    fn check_end(&self, model: &Model, done: &Bytes, leased: bool) -> CheckResult {
-        let (Self { item, token, told }, key) = (self, done_key(&self.item.queue));
+    fn check_end(&self, model: &Model, done: &Bytes, leased: bool) -> CheckOutcome {
+        let (Self { item, token, outcome }, key) = (self, done_key(&self.item.queue));
         let is_own = |change: &&Change| change.kv.as_ref().is_some_and(|kv| kv.value == done);
         let mut written = model.changes_of(&key).filter(is_own).map(|change| change.at.0);
         let (at, again) = (written.next(), written.next());
         if again.is_some() {
             return Err(format!("INV-6: {item:?} was acknowledged twice"));
         }
-        if matches!((told, at), (Told::Not, Some(_)) | (Told::Done(()), None)) {
+        if matches!(
+            (outcome, at),
+            (CallOutcome::NotApplied, Some(_)) | (CallOutcome::Applied(()), None)
+        ) {
             return Err(format!("REC-40: wrong response to acknowledging {item:?}: {self:?}"));
         }
         let Some(at) = at else { return Ok(()) };
-        let life = of(model, item, *token)?;
-        let claim = claim_key(&item.queue, &life.made.key);
-        let claimed = model.generations(claim).find(|(made, _)| made.at.0 == *token);
-        let is_held = claimed.is_some_and(|(_, gone)| gone == Some(at));
-        let is_removed = life.gone.is_some_and(|gone| gone == at || (leased && gone < at));
+        let generation = find_generation(model, item, *token)?;
+        let claim = claim_key(&item.queue, &generation.created.key);
+        let claimed = model.generations(claim).find(|(created, _)| created.at.0 == *token);
+        let is_held = claimed.is_some_and(|(_, deleted_at)| deleted_at == Some(at));
+        let is_removed = generation
+            .deleted_at
+            .is_some_and(|deleted_at| deleted_at == at || (leased && deleted_at < at));
         if !is_held || !is_removed {
             return Err(format!("REC-40: {item:?} was acknowledged at {at} without a claim"));
         }
@@ -266,48 +283,56 @@ impl Ack {
 }
 
 /// Returns the key that acknowledgements write.
-pub fn done_key(queue: &Queue) -> Bytes {
+pub fn done_key(queue: &WorkQueueName) -> Bytes {
     [b"k/done/", &queue[..]].concat().into()
 }
 
-fn directory(queue: &Queue) -> Bytes {
+fn directory(queue: &WorkQueueName) -> Bytes {
     [&queue[..], b"/"].concat().into()
 }
 
-fn claim_key(queue: &Queue, item: &[u8]) -> Bytes {
+fn claim_key(queue: &WorkQueueName, item: &[u8]) -> Bytes {
     let directory = directory(queue);
     let rest = item.get(directory.len()..).unwrap_or_default();
     [&directory[..], b"~", rest].concat().into()
 }
 
 /// Returns all items that a queue ever had.
-fn lives<'a>(model: &'a Model, queue: &Queue) -> impl Iterator<Item = Life<'a>> {
+fn item_generations<'a>(
+    model: &'a Model,
+    queue: &WorkQueueName,
+) -> impl Iterator<Item = ItemGeneration<'a>> {
     let directory = directory(queue);
     let all = model.generations(directory.clone());
-    all.filter_map(move |(made, gone)| {
-        let rest = made.key.get(directory.len()..)?;
+    all.filter_map(move |(created, deleted_at)| {
+        let rest = created.key.get(directory.len()..)?;
         if rest.first() == Some(&b'~') {
             return None;
         }
         let digits = rest.strip_prefix(b"p").and_then(|rest| rest.get(..5));
         let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
         let enqueued = u64::from_str_radix(std::str::from_utf8(rest.get(7..23)?).ok()?, 16).ok()?;
-        Some(Life {
+        Some(ItemGeneration {
             enqueued: Revision::new(enqueued),
-            made,
-            gone,
+            created,
+            deleted_at,
             priority: digits.unwrap_or_default(),
         })
     })
 }
 
-/// Finds the last life before `at` of an item that a consumer received.
-fn of<'a>(model: &'a Model, item: &Item, at: Revision) -> Result<Life<'a>, String> {
-    let all = lives(model, &item.queue);
-    let all = all.filter(|life| life.enqueued == item.revision && life.made.at.0 < at);
-    let is_same = |life: &Life<'_>| {
-        let kv = life.made.kv.as_ref();
-        life.priority == item.priority && kv.is_some_and(|kv| kv.value == item.value)
+/// Finds the last generation before `at` of an item that a consumer received.
+fn find_generation<'a>(
+    model: &'a Model,
+    item: &ReceivedItem,
+    at: Revision,
+) -> Result<ItemGeneration<'a>, String> {
+    let all = item_generations(model, &item.queue);
+    let all = all
+        .filter(|generation| generation.enqueued == item.revision && generation.created.at.0 < at);
+    let is_same = |generation: &ItemGeneration<'_>| {
+        let kv = generation.created.kv.as_ref();
+        generation.priority == item.priority && kv.is_some_and(|kv| kv.value == item.value)
     };
     let found = all.filter(is_same).last();
     found.ok_or_else(|| format!("REC-40: {item:?} was delivered, but never enqueued"))
@@ -315,33 +340,37 @@ fn of<'a>(model: &'a Model, item: &Item, at: Revision) -> Result<Life<'a>, Strin
 
 /// Checks that an item was the first available one when it was taken or claimed. An earlier item
 /// counts as available if it had no claim since the consumer read the queue.
-fn was_first(
+fn check_was_first(
     model: &Model,
-    life: &Life<'_>,
-    item: &Item,
+    generation: &ItemGeneration<'_>,
+    item: &ReceivedItem,
     at: Revision,
     since: Revision,
-) -> CheckResult {
+) -> CheckOutcome {
     // The consumer saw the item, so it read the queue after the item was enqueued.
     let seen = since.max(item.revision);
-    let is_free = |other: &Life<'_>| {
-        let mut claims = model.generations(claim_key(&item.queue, &other.made.key));
-        claims.all(|(made, gone)| made.at.0 >= at || gone.is_some_and(|gone| gone <= seen))
+    let is_free = |other: &ItemGeneration<'_>| {
+        let mut claims = model.generations(claim_key(&item.queue, &other.created.key));
+        claims.all(|(created, deleted_at)| {
+            created.at.0 >= at || deleted_at.is_some_and(|deleted_at| deleted_at <= seen)
+        })
     };
-    let first = lives(model, &item.queue)
-        .filter(|other| other.rank() < life.rank() && other.is_before(at))
+    let first = item_generations(model, &item.queue)
+        .filter(|other| other.rank() < generation.rank() && other.existed_before(at))
         .filter(is_free)
-        .min_by_key(Life::rank);
+        .min_by_key(ItemGeneration::rank);
     let Some(first) = first else { return Ok(()) };
-    if first.priority < life.priority {
+    if first.priority < generation.priority {
         let directory = directory(&item.queue);
         let between = model.between(since..=at).iter();
-        if between.filter(|change| change.key.starts_with(&directory)).count() > FOILED {
+        if between.filter(|change| change.key.starts_with(&directory)).count()
+            > MAX_CHANGES_BEFORE_OVERTAKING
+        {
             return Ok(());
         }
         let rank = first.rank();
         return Err(format!("REC-41: at {at} {item:?} was delivered, but {rank:?} is more urgent"));
     }
-    let made = first.enqueued;
-    Err(format!("REC-40: at {at} {item:?} was delivered, but {made} was before it"))
+    let created = first.enqueued;
+    Err(format!("REC-40: at {at} {item:?} was delivered, but {created} was before it"))
 }

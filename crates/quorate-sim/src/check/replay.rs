@@ -27,8 +27,8 @@ use parking_lot::Mutex;
 
 use self::calls::AppliedWrite;
 use super::model::{Change, Model};
-use crate::history::{CallError, CallResponse, Horizon, Operation};
-use crate::seen::{CheckResult, Checker, Clocks, MemberEvent};
+use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
+use crate::history::{CallError, CallResponse, Operation, StateVersion};
 use quorate::internals::{
     BootId, Command, CommandResponse, ConfState, Entry, EntryKind, OpCommand, Origin, Replica,
     StateMachine, decode_command,
@@ -52,25 +52,25 @@ pub struct Replay {
     /// A command with too many changes for its entry. It takes effect with a later entry.
     unfinished: Option<Command>,
     /// The proposals that have taken effect.
-    applied: BTreeSet<(Source, u64)>,
+    applied: BTreeSet<(Proposer, u64)>,
     /// For each member, its newest boot and the lowest proposal that it still waited for.
     newest: BTreeMap<(NodeId, Incarnation), (u32, u64)>,
     /// The state of the member on each machine.
-    members: BTreeMap<NodeId, MemberState>,
+    members: BTreeMap<NodeId, ReplayedMember>,
     /// The machine of each member.
     machines: BTreeMap<NodeId, NodeId>,
     /// The writes that took effect, and that no response has confirmed yet.
     unconfirmed: Vec<AppliedWrite>,
     /// The newest state in any response to a client.
-    acknowledged: Horizon,
+    acknowledged: StateVersion,
 }
 
 /// A member and the number of its boot. Each boot numbers its proposals from 1.
-type Source = (NodeId, Incarnation, BootId);
+type Proposer = (NodeId, Incarnation, BootId);
 
 /// The state of a member after the last iteration of its event loop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MemberState {
+pub struct ReplayedMember {
     /// The number of times that the member has started.
     pub boot: u32,
     pub is_up: bool,
@@ -85,16 +85,16 @@ impl Replay {
         Self { max_changes, ..Self::default() }
     }
 
-    pub fn member(&self, node: NodeId) -> MemberState {
+    pub fn member(&self, node: NodeId) -> ReplayedMember {
         self.members.get(&node).copied().unwrap_or_default()
     }
 
-    pub fn set_member(&mut self, node: NodeId, member: MemberState) {
+    pub fn set_member(&mut self, node: NodeId, member: ReplayedMember) {
         self.members.insert(node, member);
     }
 
     /// Replays the entries that a member is the first to apply, and records its state.
-    fn observe(&mut self, node: NodeId, replica: &Replica, opens: bool) -> CheckResult {
+    fn observe(&mut self, node: NodeId, replica: &Replica, opens: bool) -> CheckOutcome {
         let view = replica.inspect();
         self.machines.insert(replica.address().node, node);
         if self.machine.is_none() {
@@ -115,7 +115,7 @@ impl Replay {
         let new = new.take_while(|entry| entry.index <= view.log.commit);
         self.committed.extend(new.map(|entry| (entry.index, entry.clone())));
         let (mvcc, before) = (replica.machine().mvcc(), self.member(node));
-        let state = MemberState {
+        let state = ReplayedMember {
             boot: before.boot.saturating_add(opens.into()),
             is_up: true,
             revision: mvcc.revision(),
@@ -137,7 +137,7 @@ impl Replay {
     }
 
     /// Begins with the state of the first member. It is empty, except in a restored cluster.
-    fn begin(&mut self, replica: &Replica) -> CheckResult {
+    fn begin(&mut self, replica: &Replica) -> CheckOutcome {
         let snapshot = replica.machine().snapshot();
         let restored = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata());
         let mut machine = restored.map_err(|error| error.to_string())?;
@@ -151,7 +151,7 @@ impl Replay {
         self.machine.as_ref().map(|machine| machine.applied().0)
     }
 
-    fn apply(&mut self, entry: &Entry, conf: &ConfState) -> CheckResult {
+    fn apply(&mut self, entry: &Entry, conf: &ConfState) -> CheckOutcome {
         let Some(machine) = &mut self.machine else { return Ok(()) };
         if entry.kind == EntryKind::ConfChange {
             let changed = machine.apply_conf(entry, conf.clone());
@@ -177,7 +177,7 @@ impl Replay {
         if may_apply {
             let index = entry.index;
             self.execute(index, &origin, command, &applied.response, revision)
-                .map_err(|what| format!("entry {index}: {what}"))?;
+                .map_err(|message| format!("entry {index}: {message}"))?;
         }
         if revision != self.model.revision() {
             let (index, node, expected) = (entry.index, origin.node, self.model.revision());
@@ -209,7 +209,7 @@ impl Replay {
         command: Option<Command>,
         response: &CommandResponse,
         revision: Revision,
-    ) -> CheckResult {
+    ) -> CheckOutcome {
         let whole_store = Bytes::new();
         match response {
             CommandResponse::Postponed | CommandResponse::Superseded => return Ok(()),
@@ -227,7 +227,7 @@ impl Replay {
         }
         let op = command.filter(|command| !enqueues(command)).and_then(Operation::of_command);
         let Some((op, response)) = op.zip(CallResponse::of_command(response)) else {
-            self.adopt(revision);
+            self.copy_changes(revision);
             self.record(origin);
             return Ok(());
         };
@@ -256,7 +256,7 @@ impl Replay {
     }
 
     /// Copies the changes of a command that the model does not know, up to a revision.
-    fn adopt(&mut self, revision: Revision) {
+    fn copy_changes(&mut self, revision: Revision) {
         let next = self.model.revision().next();
         let Some(machine) = self.machine.as_ref().filter(|_| next <= revision) else { return };
         let mut changes = Vec::new();
@@ -268,9 +268,9 @@ impl Replay {
 
     /// Compares the final state of a member with the model. All members have the same state, which
     /// `state.rs` checks.
-    fn check_end(&self, replica: &Replica) -> CheckResult {
+    fn check_end(&self, replica: &Replica) -> CheckOutcome {
         let snapshot = replica.machine().snapshot();
-        let (stored, kept) = (snapshot.records().map(Change::from), self.model.kept());
+        let (stored, kept) = (snapshot.records().map(Change::from), self.model.retained_changes());
         let mut pairs =
             stored.map(Some).chain([None]).zip(kept.into_iter().map(Some).chain([None]));
         match pairs.find(|(stored, kept)| stored != kept) {
@@ -296,21 +296,21 @@ impl Checker for ReplayChecker {
         "replay"
     }
 
-    fn see(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckResult {
+    fn on_event(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckOutcome {
         let mut replay = self.0.lock();
         match event {
             MemberEvent::Opened { node, replica } => replay.observe(*node, replica, true),
-            MemberEvent::Turned { node, replica } => replay.observe(*node, replica, false),
+            MemberEvent::Iterated { node, replica } => replay.observe(*node, replica, false),
             MemberEvent::Ended { node } => {
                 let member = replay.member(*node);
-                replay.set_member(*node, MemberState { is_up: false, ..member });
+                replay.set_member(*node, ReplayedMember { is_up: false, ..member });
                 Ok(())
             }
             MemberEvent::Durable { .. } => Ok(()),
         }
     }
 
-    fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckResult {
+    fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckOutcome {
         members.first().map_or(Ok(()), |(_, replica)| self.0.lock().check_end(replica))
     }
 }

@@ -11,39 +11,39 @@
 
 use std::collections::BTreeMap;
 
-use crate::seen::{CheckResult, Checker, Clocks, MemberEvent};
+use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
 use quorate::internals::{Replica, StateMachine};
 use quorate::{Index, NodeId, Revision, Term};
 
 /// The whole state is compared at one in this many indexes.
-const ONE_IN: u64 = 32;
+const HASH_INTERVAL: u64 = 32;
 
 /// The checker of the replicated state. See the module documentation.
 #[derive(Debug, Default)]
 pub struct StateChecker {
     /// The state of the first member that stopped at each index.
-    stops: BTreeMap<Index, Stop>,
+    samples: BTreeMap<Index, StateSample>,
     /// The index at which each member stopped last.
     last: BTreeMap<NodeId, Index>,
 }
 
 /// A member between two iterations of its event loop.
 #[derive(Clone, Copy, Debug)]
-struct Stop {
+struct StateSample {
     node: NodeId,
-    at: Cheap,
+    at: StateSummary,
     hash: Option<u32>,
 }
 
 /// The part of the state that is cheap to compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Cheap {
+struct StateSummary {
     applied: (Index, Term),
     revision: Revision,
     compacted: Option<Revision>,
 }
 
-impl Cheap {
+impl StateSummary {
     fn of(machine: &StateMachine) -> Self {
         let mvcc = machine.mvcc();
         let (revision, compacted) = (mvcc.revision(), mvcc.compacted());
@@ -51,25 +51,30 @@ impl Cheap {
     }
 }
 
-fn is_drawn(index: Index) -> bool {
+fn is_hashed(index: Index) -> bool {
     // Mix the bits, so that members that stop only at every second index are hashed too.
     let mixed = index.get().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-    mixed.is_multiple_of(ONE_IN)
+    mixed.is_multiple_of(HASH_INTERVAL)
 }
 
 impl StateChecker {
     /// Compares a member with the first one that stopped at the same index.
     ///
     /// `hash` computes the hash of the whole state. It is called only at the selected indexes.
-    fn stop(&mut self, node: NodeId, at: Cheap, hash: impl FnOnce() -> u32) -> CheckResult {
+    fn compare(
+        &mut self,
+        node: NodeId,
+        at: StateSummary,
+        hash: impl FnOnce() -> u32,
+    ) -> CheckOutcome {
         let index = at.applied.0;
         if self.last.insert(node, index) == Some(index) {
             return Ok(());
         }
-        let hash = is_drawn(index).then(hash);
-        let first = self.stops.entry(index).or_insert(Stop { node, at, hash });
+        let hash = is_hashed(index).then(hash);
+        let first = self.samples.entry(index).or_insert(StateSample { node, at, hash });
         if first.at != at || first.hash != hash {
-            let (one, other) = (show(first.at, first.hash), show(at, hash));
+            let (one, other) = (describe(first.at, first.hash), describe(at, hash));
             return Err(format!(
                 "members differ at applied index {index}: member {} had {one}, and member {node} \
                  has {other}",
@@ -80,17 +85,17 @@ impl StateChecker {
     }
 
     /// Compares all members after they have converged.
-    fn at_rest(members: &[(NodeId, Stop)]) -> CheckResult {
+    fn compare_final(members: &[(NodeId, StateSample)]) -> CheckOutcome {
         let Some(((one, first), others)) = members.split_first() else { return Ok(()) };
-        for (other, stop) in others {
-            if (first.at, first.hash) != (stop.at, stop.hash) {
+        for (other, sample) in others {
+            if (first.at, first.hash) != (sample.at, sample.hash) {
                 return Err(format!(
                     "members differ at the end of the run: member {one} has applied index {} and \
                      has {}, and member {other} has applied index {} and has {}",
                     first.at.applied.0,
-                    show(first.at, first.hash),
-                    stop.at.applied.0,
-                    show(stop.at, stop.hash)
+                    describe(first.at, first.hash),
+                    sample.at.applied.0,
+                    describe(sample.at, sample.hash)
                 ));
             }
         }
@@ -98,7 +103,7 @@ impl StateChecker {
     }
 }
 
-fn show(at: Cheap, hash: Option<u32>) -> String {
+fn describe(at: StateSummary, hash: Option<u32>) -> String {
     let compacted = at.compacted.map_or_else(String::new, |at| format!(" compacted at {at}"));
     let hash = hash.map_or_else(String::new, |hash| format!(" with hash {hash:08x}"));
     format!("term {}, revision {}{compacted}{hash}", at.applied.1, at.revision)
@@ -109,7 +114,7 @@ impl Checker for StateChecker {
         "state"
     }
 
-    fn see(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckResult {
+    fn on_event(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckOutcome {
         let (node, replica) = match event {
             MemberEvent::Opened { node, replica } => {
                 // The member may restart at the same index, with the state from its disk. Compare
@@ -117,22 +122,22 @@ impl Checker for StateChecker {
                 self.last.remove(node);
                 (*node, replica)
             }
-            MemberEvent::Turned { node, replica } => (*node, replica),
+            MemberEvent::Iterated { node, replica } => (*node, replica),
             MemberEvent::Durable { .. } | MemberEvent::Ended { .. } => return Ok(()),
         };
         let machine = replica.machine();
-        self.stop(node, Cheap::of(machine), || machine.hash())
+        self.compare(node, StateSummary::of(machine), || machine.hash())
     }
 
-    fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckResult {
-        let stops: Vec<(NodeId, Stop)> = members
+    fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckOutcome {
+        let samples: Vec<(NodeId, StateSample)> = members
             .iter()
             .map(|(node, replica)| {
                 let machine = replica.machine();
-                let at = Cheap::of(machine);
-                (*node, Stop { node: *node, at, hash: Some(machine.hash()) })
+                let at = StateSummary::of(machine);
+                (*node, StateSample { node: *node, at, hash: Some(machine.hash()) })
             })
             .collect();
-        Self::at_rest(&stops)
+        Self::compare_final(&samples)
     }
 }

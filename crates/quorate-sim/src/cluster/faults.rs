@@ -25,18 +25,18 @@ impl Cluster {
 
     /// Blocks all messages from one member to another, but not in the other direction.
     pub fn cut(&self, from: &str, to: &str) -> Result<()> {
-        let (from, to) = (self.place(from)?, self.place(to)?);
+        let (from, to) = (self.position(from)?, self.position(to)?);
         self.shared.world.lock().network.cut(from, to);
         Ok(())
     }
 
     /// Blocks all messages between a member and the other members.
     pub fn isolate(&self, member: &str) -> Result<()> {
-        let place = self.place(member)?;
+        let position = self.position(member)?;
         let mut world = self.shared.world.lock();
-        for other in (0..world.nodes.len()).filter(|other| *other != place) {
-            world.network.cut(place, other);
-            world.network.cut(other, place);
+        for other in (0..world.nodes.len()).filter(|other| *other != position) {
+            world.network.cut(position, other);
+            world.network.cut(other, position);
         }
         Ok(())
     }
@@ -48,47 +48,50 @@ impl Cluster {
 
     /// Kills the process of a member. Its disk keeps all written data, even if it was not synced.
     pub fn crash(&self, member: &str) -> Result<()> {
-        let place = self.place(member)?;
-        self.shared.world.lock().crash(place, false);
+        let position = self.position(member)?;
+        self.shared.world.lock().crash(position, false);
         Ok(())
     }
 
     /// Cuts the power of a member. Any part of the data that was not synced may be lost.
     pub fn cut_power(&self, member: &str) -> Result<()> {
-        let place = self.place(member)?;
-        self.shared.world.lock().crash(place, true);
+        let position = self.position(member)?;
+        self.shared.world.lock().crash(position, true);
         Ok(())
     }
 
     /// Starts a member that is down. It is up after the simulation has run for a moment.
     pub fn start(&self, member: &str) -> Result<()> {
-        let place = self.place(member)?;
+        let position = self.position(member)?;
         let mut world = self.shared.world.lock();
-        if let Some(node) = world.nodes.get_mut(place).filter(|node| node.is_retired()) {
+        if let Some(node) = world.nodes.get_mut(position).filter(|node| node.is_retired()) {
             node.state = ProcessState::Down;
         }
-        world.open_after(place, Duration::ZERO);
+        world.open_after(position, Duration::ZERO);
         Ok(())
     }
 
-    /// Pauses the process of a member for the duration `span`. The process does not notice it.
-    pub fn pause(&self, member: &str, span: Duration) -> Result<()> {
-        let place = self.place(member)?;
-        self.shared.world.lock().pause(place, span);
+    /// Pauses the process of a member for the duration `duration`. The process does not notice it.
+    pub fn pause(&self, member: &str, duration: Duration) -> Result<()> {
+        let position = self.position(member)?;
+        self.shared.world.lock().pause(position, duration);
         Ok(())
     }
 
-    /// Stalls the disk of a member: it does not respond for the duration `span`.
-    pub fn stall_disk(&self, member: &str, span: Duration) -> Result<()> {
-        let place = self.place(member)?;
-        self.shared.world.lock().stall(place, span);
+    /// Stalls the disk of a member: it does not respond for the duration `duration`.
+    pub fn stall_disk(&self, member: &str, duration: Duration) -> Result<()> {
+        let position = self.position(member)?;
+        self.shared.world.lock().stall(position, duration);
         Ok(())
     }
 
     /// Returns whether a member has refused to open because its data is damaged.
     pub fn refuses(&self, member: &str) -> Result<bool> {
-        let place = self.place(member)?;
+        let position = self.position(member)?;
         let world = self.shared.world.lock();
-        Ok(world.nodes.get(place).is_some_and(|node| matches!(node.state, ProcessState::Refused)))
+        Ok(world
+            .nodes
+            .get(position)
+            .is_some_and(|node| matches!(node.state, ProcessState::Refused)))
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Cluster;
 use crate::disk::MemoryDisk;
-use crate::node::{Node, ProcessState};
+use crate::node::{ProcessState, SimNode};
 use quorate::internals::{ErrorInternals, ErrorKind};
 use quorate::members::{Invitation, MemberState, Members};
 use quorate::{Config, Error, Result};
@@ -43,7 +43,7 @@ impl Cluster {
     ///
     /// Fails with [`is_closed`](Error::is_closed) while the member is down.
     pub fn members(&self, member: &str) -> Result<Members> {
-        Ok(quorate::internals::members(&self.gate(member)?))
+        Ok(quorate::internals::members(&self.node_api(member)?))
     }
 
     /// Returns whether a member takes part in the cluster, or why it has halted permanently.
@@ -100,18 +100,18 @@ impl Cluster {
     /// It is a failure if the member takes part with its old id again. So use only a copy that the
     /// other members can recognize as old.
     pub fn restore_disk(&self, member: &str, copy: &MemoryDisk) -> Result<()> {
-        let place = self.place(member)?;
-        self.shared.world.lock().replace_disk(place, copy.fork());
+        let position = self.position(member)?;
+        self.shared.world.lock().replace_disk(position, copy.fork());
         Ok(())
     }
 
     pub(crate) fn with_machine<T>(
         &self,
         member: &str,
-        with: impl FnOnce(&mut Node) -> T,
+        with: impl FnOnce(&mut SimNode) -> T,
     ) -> Result<T> {
-        let place = self.place(member)?;
-        let found = self.shared.world.lock().nodes.get_mut(place).map(with);
+        let position = self.position(member)?;
+        let found = self.shared.world.lock().nodes.get_mut(position).map(with);
         found.ok_or_else(|| Error::invalid(format!("no member {member:?}")))
     }
 }

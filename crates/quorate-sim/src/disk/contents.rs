@@ -24,20 +24,20 @@ const KEPT_IMAGES: usize = 2_000;
 
 /// The content of a file, with the images that a power failure may restore.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Contents {
+pub(super) struct SectorFile {
     /// The current content.
     bytes: Vec<u8>,
     /// The minimum length after a power failure. It is never more than the current length.
     synced_len: usize,
     /// The largest offset at which a write since the last sync ended.
-    reach: usize,
+    written_end: usize,
     /// The sectors before each write, in the order of the writes.
     images: Vec<(usize, [u8; SECTOR])>,
     /// The number of images that are older than a failed sync.
-    doubtful: usize,
+    failed_sync_images: usize,
 }
 
-impl Contents {
+impl SectorFile {
     pub(super) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
@@ -46,11 +46,11 @@ impl Contents {
         self.bytes.len()
     }
 
-    /// Returns how many of `len` bytes fit at `offset` if the file may grow by `room` bytes.
+    /// Returns how many of `len` bytes fit at `offset` if the file may grow by `free_bytes` bytes.
     ///
     /// If not all bytes fit, the file grows only up to the end of a sector.
-    pub(super) fn fitting(&self, offset: usize, len: usize, room: usize) -> usize {
-        let most = self.bytes.len().saturating_add(room);
+    pub(super) fn bytes_that_fit(&self, offset: usize, len: usize, free_bytes: usize) -> usize {
+        let most = self.bytes.len().saturating_add(free_bytes);
         if offset.saturating_add(len) <= most {
             return len;
         }
@@ -76,11 +76,11 @@ impl Contents {
             self.bytes.resize(offset, 0);
         }
         let (over, beyond) = data.split_at((self.bytes.len() - offset).min(data.len()));
-        if let Some(place) = self.bytes.get_mut(offset..offset + over.len()) {
-            place.copy_from_slice(over);
+        if let Some(target) = self.bytes.get_mut(offset..offset + over.len()) {
+            target.copy_from_slice(over);
         }
         self.bytes.extend_from_slice(beyond);
-        self.reach = self.reach.max(end);
+        self.written_end = self.written_end.max(end);
     }
 
     /// Makes everything that was written since the last sync durable.
@@ -88,25 +88,27 @@ impl Contents {
     /// Sectors are written completely, so the durable length includes the whole last sector. Of the
     /// data of a failed sync, only the sectors that were written again become durable.
     pub(super) fn sync(&mut self) {
-        let reach = self.reach.next_multiple_of(SECTOR).min(self.bytes.len());
-        self.synced_len = self.synced_len.max(reach);
-        self.reach = 0;
-        let rewritten: BTreeSet<_> = match self.doubtful {
+        let written_end = self.written_end.next_multiple_of(SECTOR).min(self.bytes.len());
+        self.synced_len = self.synced_len.max(written_end);
+        self.written_end = 0;
+        let rewritten: BTreeSet<_> = match self.failed_sync_images {
             0 => BTreeSet::new(),
-            doubtful => self.images.drain(doubtful..).map(|(sector, _)| sector).collect(),
+            failed_sync_images => {
+                self.images.drain(failed_sync_images..).map(|(sector, _)| sector).collect()
+            }
         };
-        self.images.truncate(self.doubtful);
+        self.images.truncate(self.failed_sync_images);
         self.images.retain(|(sector, _)| !rewritten.contains(sector));
         self.images.shrink_to(KEPT_IMAGES);
-        self.doubtful = self.images.len();
+        self.failed_sync_images = self.images.len();
     }
 
     /// Marks the data that was written since the last sync as doubtful, because a sync has failed.
     ///
     /// No later sync makes this data durable, unless it is written again first.
     pub(super) fn sync_failed(&mut self) {
-        self.reach = 0;
-        self.doubtful = self.images.len();
+        self.written_end = 0;
+        self.failed_sync_images = self.images.len();
     }
 
     /// Simulates a power failure that loses a random part of the data that is not durable.
@@ -118,34 +120,34 @@ impl Contents {
         let kept = match rng.below(3) {
             0 => old,
             1 => new,
-            _ => (old + rng.place(new - old + 1)).next_multiple_of(SECTOR).min(new),
+            _ => (old + rng.position(new - old + 1)).next_multiple_of(SECTOR).min(new),
         };
         self.bytes.resize(kept.next_multiple_of(SECTOR), 0);
         self.images.sort_by_key(|(sector, _)| *sector);
         for images in self.images.chunk_by(|a, b| a.0 == b.0) {
-            let drawn = rng.place(images.len() + 1);
+            let drawn = rng.position(images.len() + 1);
             if let Some(image) = images.get(drawn) {
-                put_back(image, &mut self.bytes);
+                restore_sector(image, &mut self.bytes);
             }
         }
         self.bytes.truncate(kept);
-        self.settle_at(kept);
+        self.mark_durable(kept);
     }
 
     /// Simulates a power failure that loses everything that is not durable.
     pub(super) fn lose_all(&mut self) {
         self.bytes.resize(self.synced_len.next_multiple_of(SECTOR), 0);
         for image in self.images.iter().rev() {
-            put_back(image, &mut self.bytes);
+            restore_sector(image, &mut self.bytes);
         }
         self.bytes.truncate(self.synced_len);
-        self.settle_at(self.synced_len);
+        self.mark_durable(self.synced_len);
     }
 
     /// Changes the bytes directly, without a write. The result is durable.
     pub(super) fn edit<T>(&mut self, edit: impl FnOnce(&mut Vec<u8>) -> T) -> T {
         let result = edit(&mut self.bytes);
-        self.settle_at(self.bytes.len());
+        self.mark_durable(self.bytes.len());
         result
     }
 
@@ -155,7 +157,7 @@ impl Contents {
         let sectors = 0..self.synced_len.div_ceil(SECTOR);
         let sectors: Vec<_> = sectors.filter(|sector| !dirty.contains(sector)).collect();
         let start = rng.pick(&sectors)? * SECTOR;
-        let at = start + rng.place((self.synced_len - start).min(SECTOR));
+        let at = start + rng.position((self.synced_len - start).min(SECTOR));
         let bit = rng.below(8);
         *self.bytes.get_mut(at)? ^= 1 << bit;
         Some(at)
@@ -167,15 +169,15 @@ impl Contents {
         self.images.len() * SECTOR
     }
 
-    fn settle_at(&mut self, len: usize) {
-        (self.synced_len, self.reach, self.doubtful) = (len, 0, 0);
+    fn mark_durable(&mut self, len: usize) {
+        (self.synced_len, self.written_end, self.failed_sync_images) = (len, 0, 0);
         self.images.clear();
     }
 }
 
 /// Copies an image into a sector, unless the sector is after the end of `bytes`.
-fn put_back((sector, image): &(usize, [u8; SECTOR]), bytes: &mut [u8]) {
-    if let Some(place) = bytes.get_mut(sector * SECTOR..(sector + 1) * SECTOR) {
-        place.copy_from_slice(image);
+fn restore_sector((sector, image): &(usize, [u8; SECTOR]), bytes: &mut [u8]) {
+    if let Some(target) = bytes.get_mut(sector * SECTOR..(sector + 1) * SECTOR) {
+        target.copy_from_slice(image);
     }
 }

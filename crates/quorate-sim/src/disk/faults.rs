@@ -19,7 +19,7 @@ pub enum Plan {
 
 /// The counters of a disk since its creation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct DiskCounters {
     /// All operations that change the disk: writes, syncs and changes of names.
     pub operations: u64,
     /// Operations that failed because of the [`Plan`].
@@ -28,7 +28,7 @@ pub struct Tally {
 
 /// The effect of the planned faults on one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum FaultEffect {
     /// No fault concerns the operation.
     Passes,
     /// The operation fails. Later operations are not affected.
@@ -39,7 +39,7 @@ pub(super) enum Verdict {
     Off,
 }
 
-impl Verdict {
+impl FaultEffect {
     pub(super) fn result(self) -> io::Result<()> {
         match self {
             Self::Passes => Ok(()),
@@ -51,7 +51,7 @@ impl Verdict {
 
 /// The planned faults of a disk.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Faults {
+pub(super) struct PlannedFaults {
     plan: Plan,
     /// The number of operations since the plan was set.
     operations: u64,
@@ -65,7 +65,7 @@ pub(super) struct Faults {
     pub(super) capacity: Option<u64>,
 }
 
-impl Faults {
+impl PlannedFaults {
     pub(super) fn plan(&mut self, plan: Plan) {
         self.plan = plan;
         self.operations = 0;
@@ -73,7 +73,7 @@ impl Faults {
     }
 
     /// Removes all planned faults and the capacity limit.
-    pub(super) fn mend(&mut self) {
+    pub(super) fn clear_faults(&mut self) {
         *self = Self { operations: self.operations, ..Self::default() };
     }
 
@@ -85,25 +85,25 @@ impl Faults {
     }
 
     /// Counts an operation that changes the disk, and returns the effect of the plan on it.
-    pub(super) fn judge(&mut self) -> Verdict {
+    pub(super) fn next_effect(&mut self) -> FaultEffect {
         let number = self.operations;
         self.operations += 1;
         if self.off {
-            return Verdict::Off;
+            return FaultEffect::Off;
         }
         match self.plan {
-            Plan::FailAt(at) if number == at => Verdict::Fails,
+            Plan::FailAt(at) if number == at => FaultEffect::Fails,
             Plan::StopAt(at) if number >= at => {
                 self.off = true;
-                Verdict::Stops
+                FaultEffect::Stops
             }
-            _ => Verdict::Passes,
+            _ => FaultEffect::Passes,
         }
     }
 }
 
 /// Counts down to a single failure, and returns whether it is due now.
-pub(super) fn falls_due(left: &mut Option<u64>) -> bool {
+pub(super) fn count_down(left: &mut Option<u64>) -> bool {
     let is_due = *left == Some(0);
     *left = left.and_then(|count| count.checked_sub(1));
     is_due

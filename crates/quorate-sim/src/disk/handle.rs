@@ -3,27 +3,27 @@
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 
-use super::faults::{Verdict, falls_due};
-use super::names::Slot;
-use super::{MemoryDisk, State, to_usize};
+use super::faults::{FaultEffect, count_down};
+use super::names::FileId;
+use super::{MemoryDisk, MemoryDiskState, to_usize};
 use quorate::VfsFile;
 
 /// The maximum size of a file. A write beyond it is rejected, because its offset must be wrong.
 const MAX_FILE_BYTES: u64 = 1 << 32;
 
 /// An open file.
-pub(super) struct Handle {
+pub(super) struct OpenFile {
     pub(super) disk: MemoryDisk,
-    pub(super) slot: Slot,
-    /// The `State::life` in which the file was opened. In any other, all calls fail.
-    pub(super) life: u64,
+    pub(super) slot: FileId,
+    /// The `MemoryDiskState::life` in which the file was opened. In any other, all calls fail.
+    pub(super) generation: u64,
     pub(super) writes: bool,
 }
 
-impl Handle {
-    fn with<T>(&self, act: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
+impl OpenFile {
+    fn with<T>(&self, act: impl FnOnce(&mut MemoryDiskState) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.disk.state.lock();
-        if state.life != self.life {
+        if state.generation != self.generation {
             return Err(io::Error::other(
                 "the file was opened before the last kill or power failure",
             ));
@@ -32,17 +32,17 @@ impl Handle {
     }
 
     /// Returns the current path of the file for the operation log.
-    fn name(&self, state: &State) -> String {
+    fn name(&self, state: &MemoryDiskState) -> String {
         let name = state.names.name_of(self.slot);
         name.map_or_else(|| "removed".into(), |path| path.display().to_string())
     }
 }
 
-impl VfsFile for Handle {
+impl VfsFile for OpenFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
         self.with(|state| {
-            if falls_due(&mut state.faults.reads_until_failure) {
-                Verdict::Fails.result()?;
+            if count_down(&mut state.faults.reads_until_failure) {
+                FaultEffect::Fails.result()?;
             }
             let bytes = state.files.get(self.slot).map_or(&[][..], |file| file.contents.bytes());
             let from = bytes.get(to_usize(offset)..).unwrap_or_default();
@@ -57,7 +57,9 @@ impl VfsFile for Handle {
     /// Writes `bytes`. If the power fails during the write, the file contains all bytes, but none
     /// of them is durable. The power failure then loses a part of them, as in an interrupted write.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let text = |state: &State| format!("write {} {offset}+{}", self.name(state), bytes.len());
+        let text = |state: &MemoryDiskState| {
+            format!("write {} {offset}+{}", self.name(state), bytes.len())
+        };
         self.with(|state| {
             if !self.writes {
                 return Err(io::Error::new(ErrorKind::PermissionDenied, "opened for reading only"));
@@ -65,15 +67,15 @@ impl VfsFile for Handle {
             if offset.saturating_add(bytes.len() as u64) > MAX_FILE_BYTES {
                 return Err(ErrorKind::FileTooLarge.into());
             }
-            state.operate(text, |state, verdict| {
-                if matches!(verdict, Verdict::Fails | Verdict::Off) {
-                    return verdict.result();
+            state.operate(text, |state, effect| {
+                if matches!(effect, FaultEffect::Fails | FaultEffect::Off) {
+                    return effect.result();
                 }
-                let (offset, room) = (to_usize(offset), to_usize(state.room()));
+                let (offset, free_bytes) = (to_usize(offset), to_usize(state.free_bytes()));
                 let contents = &mut state.file(self.slot)?.contents;
-                let fitting = contents.fitting(offset, bytes.len(), room);
+                let fitting = contents.bytes_that_fit(offset, bytes.len(), free_bytes);
                 contents.write(offset, bytes.get(..fitting).unwrap_or(bytes));
-                verdict.result()?;
+                effect.result()?;
                 if fitting < bytes.len() { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
             })
         })
@@ -81,18 +83,18 @@ impl VfsFile for Handle {
 
     fn sync(&self) -> io::Result<()> {
         self.with(|state| {
-            let text = |state: &State| format!("sync {}", self.name(state));
-            state.operate(text, |state, verdict| {
-                let is_planned =
-                    verdict == Verdict::Passes && falls_due(&mut state.faults.syncs_until_failure);
-                let verdict = if is_planned { Verdict::Fails } else { verdict };
+            let text = |state: &MemoryDiskState| format!("sync {}", self.name(state));
+            state.operate(text, |state, effect| {
+                let is_planned = effect == FaultEffect::Passes
+                    && count_down(&mut state.faults.syncs_until_failure);
+                let effect = if is_planned { FaultEffect::Fails } else { effect };
                 let contents = &mut state.file(self.slot)?.contents;
-                match verdict {
-                    Verdict::Passes => contents.sync(),
-                    Verdict::Fails => contents.sync_failed(),
-                    Verdict::Stops | Verdict::Off => {}
+                match effect {
+                    FaultEffect::Passes => contents.sync(),
+                    FaultEffect::Fails => contents.sync_failed(),
+                    FaultEffect::Stops | FaultEffect::Off => {}
                 }
-                verdict.result()
+                effect.result()
             })
         })
     }
@@ -102,10 +104,10 @@ impl VfsFile for Handle {
     }
 }
 
-impl Drop for Handle {
+impl Drop for OpenFile {
     fn drop(&mut self) {
         let mut state = self.disk.state.lock();
-        if state.life != self.life {
+        if state.generation != self.generation {
             return;
         }
         if let Ok(file) = state.file(self.slot) {
@@ -118,17 +120,18 @@ impl Drop for Handle {
 }
 
 /// A file lock, which is released when this value is dropped.
-pub(super) struct Held {
+pub(super) struct FileLock {
     pub(super) disk: MemoryDisk,
     pub(super) path: PathBuf,
-    /// The `State::life` in which the lock was acquired. In any other, the lock has no effect.
-    pub(super) life: u64,
+    /// The `MemoryDiskState::life` in which the lock was acquired. In any other, the lock has no
+    /// effect.
+    pub(super) generation: u64,
 }
 
-impl Drop for Held {
+impl Drop for FileLock {
     fn drop(&mut self) {
         let mut state = self.disk.state.lock();
-        if state.life == self.life {
+        if state.generation == self.generation {
             state.locks.remove(&self.path);
         }
     }

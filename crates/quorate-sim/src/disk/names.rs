@@ -6,44 +6,44 @@ use std::path::{Path, PathBuf};
 
 use super::super::rng::SimRng;
 
-/// The index of a file in `State::files`.
-pub(super) type Slot = usize;
+/// The index of a file in `MemoryDiskState::files`.
+pub(super) type FileId = usize;
 
 /// The names of all files, and the directories.
 #[derive(Clone, Default)]
-pub(super) struct Names {
+pub(super) struct Namespace {
     /// The current names.
-    seen: BTreeMap<PathBuf, Slot>,
+    current: BTreeMap<PathBuf, FileId>,
     /// The durable names.
-    durable: BTreeMap<PathBuf, Slot>,
-    /// The changes from `durable` to `seen`, in order.
-    unsynced: Vec<Change>,
+    durable: BTreeMap<PathBuf, FileId>,
+    /// The changes from `durable` to `current`, in order.
+    unsynced: Vec<NameChange>,
     /// All created directories and their ancestors. They are durable at once.
     dirs: BTreeSet<PathBuf>,
 }
 
 #[derive(Clone)]
-enum Change {
-    Add(PathBuf, Slot),
+enum NameChange {
+    Add(PathBuf, FileId),
     Remove(PathBuf),
-    Rename(PathBuf, PathBuf, Slot),
+    Rename(PathBuf, PathBuf, FileId),
 }
 
-impl Change {
+impl NameChange {
     fn dir(&self) -> Option<&Path> {
         match self {
             Self::Add(path, _) | Self::Remove(path) | Self::Rename(path, _, _) => path.parent(),
         }
     }
 
-    fn mentions(&self, slot: Slot) -> bool {
+    fn mentions(&self, slot: FileId) -> bool {
         match self {
             Self::Add(_, of) | Self::Rename(_, _, of) => *of == slot,
             Self::Remove(_) => false,
         }
     }
 
-    fn apply(&self, names: &mut BTreeMap<PathBuf, Slot>) {
+    fn apply(&self, names: &mut BTreeMap<PathBuf, FileId>) {
         match self {
             Self::Add(path, slot) => {
                 names.insert(path.clone(), *slot);
@@ -59,28 +59,28 @@ impl Change {
     }
 }
 
-impl Names {
-    pub(super) fn find(&self, path: &Path) -> io::Result<Slot> {
-        self.seen.get(path).copied().ok_or_else(|| not_found(path))
+impl Namespace {
+    pub(super) fn find(&self, path: &Path) -> io::Result<FileId> {
+        self.current.get(path).copied().ok_or_else(|| not_found(path))
     }
 
     /// Returns every current name and its file.
-    pub(super) fn seen(&self) -> impl Iterator<Item = (&Path, Slot)> {
-        self.seen.iter().map(|(path, slot)| (path.as_path(), *slot))
+    pub(super) fn current(&self) -> impl Iterator<Item = (&Path, FileId)> {
+        self.current.iter().map(|(path, slot)| (path.as_path(), *slot))
     }
 
     /// Returns every durable name and its file.
-    pub(super) fn durable(&self) -> impl Iterator<Item = (&Path, Slot)> {
+    pub(super) fn durable(&self) -> impl Iterator<Item = (&Path, FileId)> {
         self.durable.iter().map(|(path, slot)| (path.as_path(), *slot))
     }
 
     /// Returns a current name of the file, if it has one.
-    pub(super) fn name_of(&self, slot: Slot) -> Option<&Path> {
-        self.seen().find(|(_, of)| *of == slot).map(|(path, _)| path)
+    pub(super) fn name_of(&self, slot: FileId) -> Option<&Path> {
+        self.current().find(|(_, of)| *of == slot).map(|(path, _)| path)
     }
 
     /// Returns whether a name refers to the file, or may do so after a power failure.
-    pub(super) fn lead_to(&self, slot: Slot) -> bool {
+    pub(super) fn may_refer_to(&self, slot: FileId) -> bool {
         self.name_of(slot).is_some()
             || self.durable().any(|(_, of)| of == slot)
             || self.unsynced.iter().any(|change| change.mentions(slot))
@@ -88,23 +88,24 @@ impl Names {
 
     /// Returns whether a directory exists. The root and the working directory always exist.
     pub(super) fn has_dir(&self, dir: &Path) -> bool {
-        let given = dir.as_os_str().is_empty() || dir == Path::new(".") || dir.parent().is_none();
-        given || self.dirs.contains(dir)
+        let is_implicit =
+            dir.as_os_str().is_empty() || dir == Path::new(".") || dir.parent().is_none();
+        is_implicit || self.dirs.contains(dir)
     }
 
     /// Returns an error if the path, or one of its ancestors, is a file.
     pub(super) fn check_no_file(&self, dir: &Path) -> io::Result<()> {
-        let file = dir.ancestors().find(|path| self.seen.contains_key(*path));
-        let refusal = |path: &Path| {
+        let file = dir.ancestors().find(|path| self.current.contains_key(*path));
+        let not_a_directory = |path: &Path| {
             let text = format!("{} is a file", path.display());
             io::Error::new(ErrorKind::NotADirectory, text)
         };
-        file.map_or(Ok(()), |path| Err(refusal(path)))
+        file.map_or(Ok(()), |path| Err(not_a_directory(path)))
     }
 
     /// Returns an error if no new file can be created at this path.
     pub(super) fn check_free(&self, path: &Path) -> io::Result<()> {
-        if self.seen.contains_key(path) || self.has_dir(path) {
+        if self.current.contains_key(path) || self.has_dir(path) {
             return Err(ErrorKind::AlreadyExists.into());
         }
         let dir = path.parent().unwrap_or(path);
@@ -112,7 +113,7 @@ impl Names {
     }
 
     /// Returns the file at `from`, or an error if it cannot be renamed to `to`.
-    pub(super) fn check_rename(&self, from: &Path, to: &Path) -> io::Result<Slot> {
+    pub(super) fn check_rename(&self, from: &Path, to: &Path) -> io::Result<FileId> {
         let slot = self.find(from)?;
         if self.has_dir(to) {
             return Err(ErrorKind::IsADirectory.into());
@@ -131,25 +132,25 @@ impl Names {
 
     /// Returns the names in a directory: first the files, then the directories.
     pub(super) fn list(&self, dir: &Path) -> Vec<String> {
-        let paths = self.seen.keys().chain(&self.dirs);
+        let paths = self.current.keys().chain(&self.dirs);
         let within = paths.filter(|path| path.parent() == Some(dir));
         within.filter_map(|path| path.file_name()?.to_str()).map(String::from).collect()
     }
 
-    pub(super) fn add(&mut self, path: &Path, slot: Slot) {
-        self.change(Change::Add(path.to_path_buf(), slot));
+    pub(super) fn add(&mut self, path: &Path, slot: FileId) {
+        self.change(NameChange::Add(path.to_path_buf(), slot));
     }
 
     pub(super) fn remove(&mut self, path: &Path) {
-        self.change(Change::Remove(path.to_path_buf()));
+        self.change(NameChange::Remove(path.to_path_buf()));
     }
 
-    pub(super) fn rename(&mut self, from: &Path, to: &Path, slot: Slot) {
-        self.change(Change::Rename(from.to_path_buf(), to.to_path_buf(), slot));
+    pub(super) fn rename(&mut self, from: &Path, to: &Path, slot: FileId) {
+        self.change(NameChange::Rename(from.to_path_buf(), to.to_path_buf(), slot));
     }
 
-    fn change(&mut self, change: Change) {
-        change.apply(&mut self.seen);
+    fn change(&mut self, change: NameChange) {
+        change.apply(&mut self.current);
         self.unsynced.push(change);
     }
 
@@ -170,18 +171,18 @@ impl Names {
                 change.apply(&mut self.durable);
             }
         }
-        self.seen.clone_from(&self.durable);
+        self.current.clone_from(&self.durable);
     }
 
     /// Simulates a power failure that loses all changes that are not durable.
     pub(super) fn lose_all(&mut self) {
         self.unsynced.clear();
-        self.seen.clone_from(&self.durable);
+        self.current.clone_from(&self.durable);
     }
 
     /// Removes a name directly. The removal is durable.
     pub(super) fn delete(&mut self, path: &Path) {
-        self.seen.remove(path);
+        self.current.remove(path);
         self.durable.remove(path);
     }
 }

@@ -35,7 +35,7 @@ fn a_kill_loses_nothing_and_makes_nothing_durable() {
 }
 
 #[test]
-fn what_was_opened_dies_with_its_process() {
+fn open_files_and_locks_end_with_their_process() {
     let end: [fn(&MemoryDisk); 3] =
         [MemoryDisk::kill, MemoryDisk::lose, |disk| disk.power_failure(Seed::new(1))];
     for end in end {
@@ -67,11 +67,11 @@ fn a_plan_fails_one_operation_and_nothing_else() {
     file.write_at(1, &[4]).unwrap();
     file.sync().unwrap();
     assert_eq!(bytes(&disk, "a")[..3], [2, 4, 1]);
-    assert_eq!(disk.tally().failed_operations, 1);
+    assert_eq!(disk.counters().failed_operations, 1);
 }
 
 #[test]
-fn a_plan_stops_the_power_and_says_so() {
+fn a_planned_power_failure_fails_all_later_operations() {
     let (disk, file) = with_a_file();
     disk.plan(Plan::StopAt(1));
     file.write_at(0, &[2]).unwrap();
@@ -88,7 +88,7 @@ fn a_plan_stops_the_power_and_says_so() {
 
 /// `DUR-21`: After a failed sync, another sync succeeds but does not make the data durable.
 #[test]
-fn a_sync_that_failed_is_not_made_good_by_another() {
+fn a_retried_sync_does_not_make_data_durable() {
     let (disk, file) = with_a_file();
     disk.fail_sync(1);
     file.sync().unwrap();
@@ -127,7 +127,7 @@ fn a_sync_that_failed_is_not_made_good_by_another() {
 }
 
 #[test]
-fn a_full_disk_takes_what_there_is_room_for() {
+fn a_full_disk_writes_only_what_fits() {
     let (disk, file) = with_a_file();
     let is_full = |result: io::Result<()>| {
         assert_eq!(result.unwrap_err().kind(), ErrorKind::StorageFull);
@@ -164,7 +164,7 @@ fn one_read_fails() {
 }
 
 #[test]
-fn a_bit_rots_where_it_was_synced_and_nowhere_else() {
+fn bit_rot_affects_only_synced_data() {
     let (disk, file) = with_a_file();
     create(&disk, "unnamed").write_at(0, &[7; SECTOR]).unwrap();
     file.write_at(SECTOR as u64, &[2; 10]).unwrap();
@@ -174,9 +174,9 @@ fn a_bit_rots_where_it_was_synced_and_nowhere_else() {
     let mut sectors = BTreeSet::new();
     for seed in 0..64 {
         let (disk, mut rng) = (disk.fork(), SimRng::new(Seed::new(seed)));
-        let seen = bytes(&disk, "unnamed");
+        let current = bytes(&disk, "unnamed");
         let (path, offset) = disk.rot(&mut rng).unwrap();
-        assert_eq!((path.as_path(), seen), (Path::new("a"), bytes(&disk, "unnamed")));
+        assert_eq!((path.as_path(), current), (Path::new("a"), bytes(&disk, "unnamed")));
         let after = bytes(&disk, "a");
         let differ: Vec<_> = (0..after.len()).filter(|at| before[*at] != after[*at]).collect();
         assert_eq!(differ, [to_usize(offset)]);
@@ -190,7 +190,7 @@ fn a_bit_rots_where_it_was_synced_and_nowhere_else() {
 
 /// Every snapshot is a new file, so the disk must free the removed ones during a long run.
 #[test]
-fn files_that_nothing_leads_to_are_freed() {
+fn unreachable_files_are_freed() {
     let disk = MemoryDisk::new();
     for round in 0..100_u64 {
         // The file exists if a power failure undid the rename.
@@ -212,7 +212,7 @@ fn files_that_nothing_leads_to_are_freed() {
 }
 
 #[test]
-fn a_sync_leaves_no_trace_behind() {
+fn a_sync_frees_the_saved_sectors() {
     let (disk, file) = with_a_file();
     for _ in 0..10_000 {
         file.write_at(100, &[2; 300]).unwrap();
@@ -238,7 +238,7 @@ fn everything(disk: &MemoryDisk) -> BTreeMap<PathBuf, Vec<u8>> {
 /// The permitted states are the combinations of 2 names, an optional second file, 3 contents of the
 /// first sector and 7 possible ends of the file.
 #[test]
-fn every_outcome_that_is_allowed_is_reached() {
+fn power_failures_reach_exactly_the_permitted_states() {
     let disk = MemoryDisk::new();
     let file = disk.open(Path::new("a"), OpenMode::Create).unwrap();
     file.write_at(0, &[1; SECTOR]).unwrap();

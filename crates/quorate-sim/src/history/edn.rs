@@ -7,7 +7,7 @@ use std::fmt::{self, Write};
 
 use bytes::Bytes;
 
-use super::{Call, CallEnd, CallError, CallResponse, History, Kv, Operation};
+use super::{CallEnd, CallError, CallResponse, History, Kv, Operation, RecordedCall};
 use quorate::internals::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand, Query,
     TxnCommand,
@@ -32,7 +32,7 @@ impl History {
     }
 
     fn write_edn(&self, out: &mut String) -> fmt::Result {
-        let mut events: Vec<(u64, &Call, Option<&CallEnd>)> = Vec::new();
+        let mut events: Vec<(u64, &RecordedCall, Option<&CallEnd>)> = Vec::new();
         for call in self.calls() {
             events.push((call.invoked, call, None));
             events.extend(call.end.as_ref().map(|end| (end.returned, call, Some(end))));
@@ -89,7 +89,7 @@ struct Processes {
 }
 
 impl Processes {
-    fn begin(&mut self, call: &Call) -> u64 {
+    fn begin(&mut self, call: &RecordedCall) -> u64 {
         let process = self.idle.remove(&call.client).unwrap_or_else(|| {
             self.count += 1;
             self.count.saturating_sub(1)
@@ -98,7 +98,7 @@ impl Processes {
         process
     }
 
-    fn end(&mut self, call: &Call, is_unknown: bool) -> u64 {
+    fn end(&mut self, call: &RecordedCall, is_unknown: bool) -> u64 {
         let process = self.pending.remove(&call.invoked).unwrap_or_default();
         if !is_unknown {
             self.idle.insert(call.client, process);
@@ -115,7 +115,7 @@ fn kind_of_end(op: &Operation, response: &CallResponse) -> &'static str {
     }
 }
 
-fn write_call(out: &mut String, call: &Call) -> fmt::Result {
+fn write_call(out: &mut String, call: &RecordedCall) -> fmt::Result {
     let serializable = match &call.op {
         Operation::Get { serializable, .. }
         | Operation::Range { serializable, .. }

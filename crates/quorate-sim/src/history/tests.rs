@@ -15,9 +15,9 @@ fn failed(outcome: WriteOutcome, error: CallError) -> CallResponse {
 
 /// A history that is written by hand. Each event is one nanosecond after the previous one.
 #[derive(Default)]
-struct Written(History);
+struct HistoryBuilder(History);
 
-impl Written {
+impl HistoryBuilder {
     fn begin(&mut self, client: u32, member: u64, op: Operation) -> usize {
         let now = Instant::from_nanos(self.0.events + 1);
         self.0.begin(client, NodeId::new(member), CallStart::default(), now, op)
@@ -48,43 +48,43 @@ fn kv(value: &'static str, modified: u64, version: u64) -> Kv {
 
 /// Returns a history with every kind of call, option and response.
 fn every_kind() -> History {
-    let mut written = Written::default();
+    let mut builder = HistoryBuilder::default();
     let (first, second) = (kv("x", 2, 1), kv("y", 3, 2));
     let got = |revision, kv| CallResponse::Get { revision: rev(revision), kv };
-    written.call(
+    builder.call(
         1,
         Operation::Put(put("a", "x")),
         CallResponse::Put { revision: rev(2), prev: None },
     );
-    let lost = written.begin(2, 1, Operation::Put(put("b", "lost")));
+    let lost = builder.begin(2, 1, Operation::Put(put("b", "lost")));
     let replaced = CallResponse::Put { revision: rev(3), prev: Some(first.clone()) };
-    written.call(1, Operation::Put(PutCommand { prev: true, ..put("a", "y") }), replaced);
-    written.call(1, get("a", None, false), got(3, Some(second.clone())));
-    written.call(1, get("a", Some(2), false), got(3, Some(first.clone())));
-    written.call(1, get("a", None, true), got(2, Some(first)));
-    written.end(lost, failed(WriteOutcome::Unknown, CallError::Timeout));
+    builder.call(1, Operation::Put(PutCommand { prev: true, ..put("a", "y") }), replaced);
+    builder.call(1, get("a", None, false), got(3, Some(second.clone())));
+    builder.call(1, get("a", Some(2), false), got(3, Some(first.clone())));
+    builder.call(1, get("a", None, true), got(2, Some(first)));
+    builder.end(lost, failed(WriteOutcome::Unknown, CallError::Timeout));
     // After an unknown outcome, the client continues as another process.
-    written.call(2, get("none", None, false), got(3, None));
+    builder.call(2, get("none", None, false), got(3, None));
     let delete = |range: KeyRange, prev| Operation::Delete(DeleteCommand { range, prev });
-    written.begin(3, 1, delete(("q".."r").into(), false));
+    builder.begin(3, 1, delete(("q".."r").into(), false));
     let overloaded = failed(WriteOutcome::NotApplied, CallError::Overloaded);
-    written.call(3, Operation::Put(put("c", "no")), overloaded);
+    builder.call(3, Operation::Put(put("c", "no")), overloaded);
     let range = |query| Operation::Range { query, serializable: false };
     let kvs = vec![second.clone()];
     let all = CallResponse::Range { revision: rev(3), kvs, more: false, count: 1 };
-    written.call(1, range(Query::new(KeyRange::all())), all);
+    builder.call(1, range(Query::new(KeyRange::all())), all);
     let deleted = CallResponse::Deleted { revision: rev(4), deleted: 1, prev: vec![second] };
-    written.call(1, delete(KeyRange::key("a"), true), deleted);
+    builder.call(1, delete(KeyRange::key("a"), true), deleted);
     let compact = Operation::Compact { revision: rev(4) };
-    written.call(1, compact, CallResponse::Compacted { revision: rev(4) });
+    builder.call(1, compact, CallResponse::Compacted { revision: rev(4) });
     let compacted = failed(WriteOutcome::NotApplied, CallError::Compacted(rev(4)));
-    written.call(1, get("a", Some(2), false), compacted);
+    builder.call(1, get("a", Some(2), false), compacted);
     let query = Query { limit: 2, count_only: true, ..Query::new(KeyRange::starting_at("a")) };
-    let count = written.begin(1, 2, range(query));
+    let count = builder.begin(1, 2, range(query));
     let none = CallResponse::Range { revision: rev(4), kvs: Vec::new(), more: false, count: 0 };
-    written.end(count, none);
-    written.begin(1, 1, Operation::Txn { txn: every_option(), serializable: false });
-    written.0
+    builder.end(count, none);
+    builder.begin(1, 1, Operation::Txn { txn: every_option(), serializable: false });
+    builder.0
 }
 
 /// Returns a transaction with every condition and every option.
@@ -135,17 +135,17 @@ const EDN: &str = include_str!("tests/every_kind.edn");
 #[test]
 fn a_history_has_the_format_of_jepsen() {
     let text = every_kind().edn();
-    for (written, expected) in text.lines().zip(EDN.lines()) {
-        assert_eq!(written, expected);
+    for (builder, expected) in text.lines().zip(EDN.lines()) {
+        assert_eq!(builder, expected);
     }
     assert_eq!(text, EDN);
 }
 
 #[test]
 fn strings_contain_any_byte() {
-    let mut written = Written::default();
+    let mut builder = HistoryBuilder::default();
     let value = Bytes::from_static(b"\"\\\n\x00\x7f\xc3\xbc ~");
-    written.begin(1, 1, Operation::Put(PutCommand::new("k".into(), value)));
-    let text = written.0.edn();
+    builder.begin(1, 1, Operation::Put(PutCommand::new("k".into(), value)));
+    let text = builder.0.edn();
     assert!(text.contains(r#"[:w "k" "\"\\\u000a\u0000\u007f\u00c3\u00bc ~"]"#), "{text}");
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::watched::Notes;
+use crate::selftest::watch_checks::WatchChecks;
 use crate::{Builder, Cluster, Seed};
 use quorate::internals::{EntryKind, RaftRole, Replica};
 use quorate::members::{MemberList, MemberRole, MemberState, Members};
@@ -51,7 +51,7 @@ impl MemberScenario {
             move |config: Config| change(config.promotion_delay(HEARTBEAT).segment_bytes(64 << 10));
         let cluster = Builder::new(Seed::new(7)).members(founders).config(configure);
         let cluster = cluster.build().unwrap();
-        Notes::new(&cluster, u64::MAX);
+        WatchChecks::new(&cluster, u64::MAX);
         Self(cluster)
     }
 
@@ -59,18 +59,18 @@ impl MemberScenario {
 
     fn lead(&self, name: &str) {
         let leader = self.wait_for_leader().unwrap();
-        self.pass(ELECTION);
+        self.advance(ELECTION);
         self.transfer_leader(&leader, name).unwrap().wait().unwrap();
-        self.pass(HEARTBEAT);
+        self.advance(HEARTBEAT);
     }
 
-    fn pass(&self, span: Duration) {
-        self.run_for(span).unwrap();
+    fn advance(&self, duration: Duration) {
+        self.run_for(duration).unwrap();
     }
 
     /// Runs the cluster until the first event after which a condition holds.
     #[track_caller]
-    fn until(&self, holds: impl Fn() -> bool) {
+    fn wait_until(&self, holds: impl Fn() -> bool) {
         assert!(self.run_until(ELECTION * 60, |_| holds()).unwrap(), "the condition never holds");
     }
 
@@ -114,7 +114,7 @@ impl MemberScenario {
                 && machine.members().pending().is_none()
                 && replica.status().state == MemberState::Active
         };
-        self.until(|| self.is(name, is_voter));
+        self.wait_until(|| self.satisfies(name, is_voter));
     }
 
     fn remove(&self, through: &str, name: &str) {
@@ -123,30 +123,30 @@ impl MemberScenario {
 
     #[track_caller]
     fn await_state(&self, name: &str, state: &MemberState) {
-        self.until(|| self.state(name).is_ok_and(|now| now == *state));
+        self.wait_until(|| self.state(name).is_ok_and(|now| now == *state));
     }
 
     /// Waits until a member has halted permanently.
     #[track_caller]
     fn await_halt(&self, name: &str, state: &MemberState) {
-        self.until(|| !self.names().iter().any(|running| running == name));
+        self.wait_until(|| !self.names().iter().any(|running| running == name));
         assert_eq!(self.state(name).unwrap(), *state);
     }
 
-    fn boot_up(&self, name: &str) {
+    fn start_and_wait(&self, name: &str) {
         self.start(name).unwrap();
-        self.until(|| self.is_up(name).unwrap());
+        self.wait_until(|| self.is_up(name).unwrap());
     }
 
     fn restart(&self, name: &str) {
         self.cut_power(name).unwrap();
-        self.boot_up(name);
+        self.start_and_wait(name);
     }
 
     /// Cuts a link, and drops the envelopes that are on it.
-    fn sever(&self, from: &str, to: &str) {
+    fn cut_and_drop(&self, from: &str, to: &str) {
         self.cut(from, to).unwrap();
-        let (from, to) = (self.place(from).unwrap(), self.place(to).unwrap());
+        let (from, to) = (self.position(from).unwrap(), self.position(to).unwrap());
         self.shared.world.lock().drop_envelopes(from, to);
     }
 
@@ -183,23 +183,23 @@ impl MemberScenario {
     }
 
     /// Inspects a running member.
-    fn look<T>(&self, name: &str, look: impl FnOnce(&Replica) -> T) -> T {
-        self.with_machine(name, |node| look(node.replica().unwrap())).unwrap()
+    fn inspect<T>(&self, name: &str, inspect: impl FnOnce(&Replica) -> T) -> T {
+        self.with_machine(name, |node| inspect(node.replica().unwrap())).unwrap()
     }
 
     /// Returns whether a member runs and meets a condition.
-    fn is(&self, name: &str, condition: impl FnOnce(&Replica) -> bool) -> bool {
+    fn satisfies(&self, name: &str, condition: impl FnOnce(&Replica) -> bool) -> bool {
         self.with_machine(name, |node| node.replica().is_some_and(condition)).unwrap()
     }
 
     fn list(&self, name: &str) -> MemberList {
-        self.look(name, |replica| replica.member_list().0)
+        self.inspect(name, |replica| replica.member_list().0)
     }
 
     /// Returns the names of the voters that a member lists. Consensus must have the same ones.
     #[track_caller]
     fn voters(&self, name: &str) -> String {
-        let (list, conf) = (self.list(name), self.look(name, Replica::active_conf));
+        let (list, conf) = (self.list(name), self.inspect(name, Replica::active_conf));
         let voters = list.members.iter().filter(|member| member.role == MemberRole::Voter);
         assert_eq!(voters.clone().map(|member| member.id).collect::<Vec<_>>(), conf.voters);
         assert_eq!(conf.voters_outgoing, []);
@@ -210,7 +210,7 @@ impl MemberScenario {
 
     /// Ends all faults, and checks that all voters have the same members and accept a write.
     #[track_caller]
-    fn end_with(&self, voters: &str) {
+    fn settle_with_voters(&self, voters: &str) {
         self.settle().unwrap();
         voters.split(' ').for_each(|name| self.put(name, 1));
         self.settle().unwrap();

@@ -5,7 +5,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Args, ClusterScript, ScriptResult, output};
+use super::{ClusterScript, ScriptArgs, ScriptResult, output};
 use quorate::internals::{
     Command, CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand,
     PendingDeletion, SessionInternals, StoreInternals, TxnCommand, end_sessions,
@@ -23,7 +23,7 @@ struct KeyArg {
     range: KeyRange,
 }
 
-impl Args<'_> {
+impl ScriptArgs<'_> {
     fn timeout(&mut self) -> ScriptResult<Duration> {
         Ok(self.key("timeout")?.map_or(LONG_TIMEOUT, Duration::from_millis))
     }
@@ -79,7 +79,7 @@ impl ClusterScript {
         Ok(())
     }
 
-    pub(super) fn call_command(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult {
+    pub(super) fn call_command(&mut self, name: &str, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let member: String = args.next()?;
         if name == "transfer" {
             let to: String = args.next()?;
@@ -95,7 +95,10 @@ impl ClusterScript {
                 let call = store.delete(range).timeout(LONG_TIMEOUT);
                 self.spawn(format!("delete {text}"), async move {
                     let deleted = call.await?;
-                    Ok(format!("{} gone at revision {}", deleted.deleted, deleted.header.revision))
+                    Ok(format!(
+                        "{} deleted at revision {}",
+                        deleted.deleted, deleted.header.revision
+                    ))
                 })?;
             }
             "swap" => self.swap(&store, args)?,
@@ -115,8 +118,8 @@ impl ClusterScript {
                 let results = Arc::clone(&self.results);
                 self.cluster()?.spawn(async move {
                     let line = match call.await {
-                        Ok(response) => format!("{member} holds {}", format_range(&response)),
-                        Err(error) => format!("{member} says: {error}"),
+                        Ok(response) => format!("{member} reads {}", format_range(&response)),
+                        Err(error) => format!("{member} fails: {error}"),
                     };
                     results.lock().push(line);
                 });
@@ -125,7 +128,7 @@ impl ClusterScript {
         self.finish()
     }
 
-    fn put(&mut self, store: &Store, args: &mut Args<'_>) -> ScriptResult {
+    fn put(&mut self, store: &Store, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let (key, value): (String, String) = (args.next()?, args.next()?);
         let repeats = args.key("size")?.map_or(1, |size: usize| size.div_ceil(value.len()));
         let value = value.repeat(repeats);
@@ -136,7 +139,7 @@ impl ClusterScript {
     }
 
     /// Compares the last modification of a key, and sets the key or reads it.
-    fn swap(&mut self, store: &Store, args: &mut Args<'_>) -> ScriptResult {
+    fn swap(&mut self, store: &Store, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let (key, value): (String, String) = (args.next()?, args.next()?);
         let seen = Revision::new(args.key("seen")?.unwrap_or(0));
         let keys = [Some(key.clone()), args.key("also")?].into_iter().flatten();
@@ -152,15 +155,18 @@ impl ClusterScript {
                 |got: GetResponse| got.kv.as_ref().map_or("nothing".to_owned(), output::key_value);
             Ok(match response.branch {
                 Branch::Then((puts, past)) => {
-                    let past = past.map_or(String::new(), |past| format!(", it was {}", kv(past)));
+                    let past =
+                        past.map_or(String::new(), |past| format!(", old value {}", kv(past)));
                     format!("{} put at revision {revision}{past}", puts.len())
                 }
-                Branch::Else(got) => format!("no, it is {}, revision {revision}", kv(got)),
+                Branch::Else(got) => {
+                    format!("comparison failed, found {}, revision {revision}", kv(got))
+                }
             })
         })
     }
 
-    fn read(&mut self, store: &Store, args: &mut Args<'_>) -> ScriptResult {
+    fn read(&mut self, store: &Store, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let (KeyArg { text, range }, at) = (args.range()?, args.revision()?);
         let mut text = format!("read {text}");
         if let Some(at) = at {
@@ -180,7 +186,7 @@ impl ClusterScript {
 
     // ---- leases
 
-    pub(super) fn lease_command(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult {
+    pub(super) fn lease_command(&mut self, name: &str, args: &mut ScriptArgs<'_>) -> ScriptResult {
         match name {
             "close" | "release" | "abandon" => self.end_session(name, args)?,
             "delete-later" => self.delete_later(args)?,
@@ -216,23 +222,23 @@ impl ClusterScript {
             "revoke" => {
                 let call = store.revoke(lease).timeout(timeout);
                 self.spawn(format!("revoke {id}"), async move {
-                    Ok(format!("gone, revision {}", call.await?.header.revision))
+                    Ok(format!("revoked, revision {}", call.await?.header.revision))
                 })?;
             }
             "keep" => {
                 let call = store.keep_alive(lease).timeout(timeout);
                 self.spawn(format!("keep {id}"), async move {
-                    Ok(format!("{:?} again", call.await?.ttl))
+                    Ok(format!("renewed for {:?}", call.await?.ttl))
                 })?;
             }
             "left" => {
                 let call = store.time_to_live(lease).keys().timeout(timeout);
-                self.spawn(format!("left of {id}"), async move {
+                self.spawn(format!("time to live of {id}"), async move {
                     let left = call.await?;
                     let keys: String =
                         left.keys.iter().map(|key| format!(" {}", key.escape_ascii())).collect();
-                    let gone = "gone".to_owned();
-                    Ok(left.remaining.map_or(gone, |remaining| format!("{remaining:?}{keys}")))
+                    let missing = "not found".to_owned();
+                    Ok(left.remaining.map_or(missing, |remaining| format!("{remaining:?}{keys}")))
                 })?;
             }
             _ => {
@@ -242,7 +248,7 @@ impl ClusterScript {
                     let session = call.await?;
                     let left = session.remaining().as_millis();
                     sessions.lock().push((number, session));
-                    Ok(format!("held for {left}ms"))
+                    Ok(format!("valid for {left}ms"))
                 })?;
             }
         }
@@ -250,7 +256,7 @@ impl ClusterScript {
     }
 
     /// Ends a session: it is closed, dropped (so that its node revokes the lease), or orphaned.
-    fn end_session(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult {
+    fn end_session(&mut self, name: &str, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let opened_by: u64 = args.next()?;
         let closed = self.sessions.lock().extract_if(.., |it| it.0 == opened_by).next();
         let (_, session) = closed.ok_or("no such session")?;
@@ -266,7 +272,7 @@ impl ClusterScript {
     }
 
     /// Leaves the deletion of an existing key to the node of a session, as a lock does.
-    fn delete_later(&self, args: &mut Args<'_>) -> ScriptResult {
+    fn delete_later(&self, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let opened_by: u64 = args.next()?;
         let (store, key) = (self.store(&args.next::<String>()?)?, args.next::<String>()?);
         let (_, found) = store.node().reader()?.get(key.as_bytes(), None)?;

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::{Args, ClusterScript, ScriptResult, output};
+use super::{ClusterScript, ScriptArgs, ScriptResult, output};
 use crate::control::NEVER;
 use crate::disk::{MemoryDisk, Plan};
 use crate::network::HeldEnvelope;
-use crate::node::Node;
-use crate::process::{During, Power};
+use crate::node::SimNode;
 use crate::rng::{Seed, SimRng};
-use crate::world::{Next, World};
+use crate::world::process::{InterruptedIo, PowerFailure};
+use crate::world::{SimEvent, World};
 
 /// The kinds of envelopes in scripts, and the beginning of their text.
 const KINDS: [(&str, &str); 16] = [
@@ -54,7 +54,7 @@ impl EnvelopeFilter {
 
     fn matches(&self, world: &World, held: &HeldEnvelope) -> bool {
         let HeldEnvelope { from, to, envelope } = held;
-        let text = world.trace.read(*to, envelope);
+        let text = world.trace.envelope_text(*to, envelope);
         let term = self.term.map(|term| format!("(term {term})"));
         self.from.is_none_or(|sender| sender == *from)
             && self.to.is_none_or(|receiver| receiver == *to)
@@ -71,7 +71,7 @@ impl EnvelopeFilter {
 }
 
 impl ClusterScript {
-    fn filter(&self, args: &mut Args<'_>) -> ScriptResult<EnvelopeFilter> {
+    fn filter(&self, args: &mut ScriptArgs<'_>) -> ScriptResult<EnvelopeFilter> {
         let mut end = |name: &str| -> ScriptResult<Option<usize>> {
             args.key::<String>(name)?.map(|name| self.member(&name)).transpose()
         };
@@ -86,7 +86,11 @@ impl ClusterScript {
         Ok(EnvelopeFilter { from, to, kind, term: args.key("term")?, count: args.key("count")? })
     }
 
-    pub(super) fn network_command(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult {
+    pub(super) fn network_command(
+        &mut self,
+        name: &str,
+        args: &mut ScriptArgs<'_>,
+    ) -> ScriptResult {
         let filter = self.filter(args)?;
         match name {
             "hold" | "flow" => {
@@ -97,7 +101,7 @@ impl ClusterScript {
             }
             "deliver" => {
                 if self.deliver(&filter, true)? == 0 {
-                    self.print("nothing like that is held");
+                    self.print("no held envelope matches");
                 }
             }
             "drop" => {
@@ -111,7 +115,7 @@ impl ClusterScript {
                     positions.iter().filter_map(|at| world.held.get(*at).cloned()).collect();
                 world.held.extend(copies);
                 drop(world);
-                self.print(format!("{} held twice", positions.len()));
+                self.print(format!("{} duplicated", positions.len()));
             }
             "cut" => {
                 let (from, to): (String, String) = (args.next()?, args.next()?);
@@ -145,7 +149,7 @@ impl ClusterScript {
         let count = taken.len();
         for HeldEnvelope { from, to, envelope } in taken {
             let mut world = self.world()?.lock();
-            let text = world.trace.read(to, &envelope);
+            let text = world.trace.envelope_text(to, &envelope);
             let (sender, receiver) = (world.name(from), world.name(to));
             let suffix = if world.arrive(from, to, envelope) { "" } else { ": it is down" };
             drop(world);
@@ -159,7 +163,11 @@ impl ClusterScript {
 
     // ---- machines
 
-    pub(super) fn machine_command(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult {
+    pub(super) fn machine_command(
+        &mut self,
+        name: &str,
+        args: &mut ScriptArgs<'_>,
+    ) -> ScriptResult {
         if name == "start" {
             let members = self.members(&args.rest())?;
             let mut world = self.world()?.lock();
@@ -182,15 +190,15 @@ impl ClusterScript {
             }
             "crash" | "power" => {
                 let within = args.key("within")?.unwrap_or(0);
-                let during = match args.key::<String>("during")?.as_deref() {
-                    None => During::Nothing,
-                    Some("sync") => During::Batch(within),
-                    Some(_) => During::Job(within),
+                let interrupted = match args.key::<String>("during")?.as_deref() {
+                    None => InterruptedIo::Nothing,
+                    Some("sync") => InterruptedIo::Batch(within),
+                    Some(_) => InterruptedIo::Job(within),
                 };
                 let rng = args.key("seed")?.map(|seed| SimRng::new(Seed::new(seed)));
-                let lost = rng.map_or(Power::Lost, Power::Drawn);
-                let power = if name == "power" { lost } else { Power::Stays };
-                self.world()?.lock().stop(member, during, power);
+                let lost = rng.map_or(PowerFailure::LoseAll, PowerFailure::LoseRandom);
+                let power = if name == "power" { lost } else { PowerFailure::None };
+                self.world()?.lock().stop(member, interrupted, power);
             }
             "replace" => {
                 self.cluster()?.wipe(&member_name)?;
@@ -198,7 +206,7 @@ impl ClusterScript {
             }
             "rot" => {
                 let path = self.rot(member, &args.next::<String>()?, args.key("at")?)?;
-                self.print(format!("{member_name} rots in {path}"));
+                self.print(format!("{member_name} has a flipped bit in {path}"));
             }
             "full" => {
                 let disk = self.disk(member)?;
@@ -209,7 +217,7 @@ impl ClusterScript {
                 let at = args.key("at")?.ok_or("missing at=")?;
                 let mut world = self.world()?.lock();
                 let node = world.nodes.get_mut(member).ok_or("no such member")?;
-                node.excused = true;
+                node.has_io_faults = true;
                 node.disk.plan(Plan::FailAt(at));
             }
             _ => return Err(format!("unknown command: {name}").into()),
@@ -220,7 +228,7 @@ impl ClusterScript {
     /// Completes the current batch of a stalled disk, and describes it.
     fn sync(&self, member: usize) -> ScriptResult<String> {
         let mut world = self.world()?.lock();
-        let running = world.nodes.get(member).and_then(Node::running);
+        let running = world.nodes.get(member).and_then(SimNode::running);
         let batch = running.and_then(|running| running.writing.as_deref());
         let text = batch.map_or_else(|| "nothing".to_owned(), |it| output::log_writes(&world, it));
         world.write(member);
@@ -230,13 +238,13 @@ impl ClusterScript {
     /// Completes the oldest snapshot job of a stalled disk, and describes it.
     fn job(&self, member: usize) -> ScriptResult<String> {
         let mut world = self.world()?.lock();
-        let running = world.nodes.get(member).and_then(Node::running);
+        let running = world.nodes.get(member).and_then(SimNode::running);
         let job = running.filter(|running| running.working).and_then(|it| it.queues.jobs.front());
         let text = job.map(output::snapshot_job);
         if text.is_some() {
-            world.work(member);
+            world.run_snapshot_job(member);
         }
-        Ok(format!("is asked to {}", text.unwrap_or("do nothing".to_owned())))
+        Ok(format!("runs a job: {}", text.unwrap_or("none is pending".to_owned())))
     }
 
     fn disk(&self, member: usize) -> ScriptResult<MemoryDisk> {
@@ -260,33 +268,33 @@ impl ClusterScript {
                 *byte ^= 0x10;
             }
         })?;
-        self.world()?.lock().tell_damaged(member);
+        self.world()?.lock().notify_damaged(member);
         Ok(path.display().to_string())
     }
 }
 
 impl World {
     /// Pauses a member's process until it is [resumed](Self::resume).
-    pub(super) fn pause_until_resumed(&mut self, place: usize) {
-        if let Some(node) = self.nodes.get_mut(place) {
+    pub(super) fn pause_until_resumed(&mut self, position: usize) {
+        if let Some(node) = self.nodes.get_mut(position) {
             node.paused_until = NEVER;
         }
     }
 
     /// Resumes the process and the disk of a member. The disk completes its pending operations.
-    pub(super) fn resume(&mut self, place: usize) {
-        let Some(node) = self.nodes.get_mut(place) else { return };
+    pub(super) fn resume(&mut self, position: usize) {
+        let Some(node) = self.nodes.get_mut(position) else { return };
         node.paused_until = 0;
         node.stalled_until = 0;
-        let life = node.life;
+        let generation = node.generation;
         let Some(running) = node.running() else { return };
         let (writing, working) = (running.writing.is_some(), running.working);
         if writing {
-            self.plan(Duration::ZERO, Next::Written { node: place, life });
+            self.schedule(Duration::ZERO, SimEvent::WriteDone { node: position, generation });
         }
         if working {
-            self.plan(Duration::ZERO, Next::Worked { node: place, life });
+            self.schedule(Duration::ZERO, SimEvent::JobDone { node: position, generation });
         }
-        self.turn_soon(place);
+        self.schedule_iteration(position);
     }
 }

@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 
 use super::machines::VOTE_KINDS;
-use super::{Args, ClusterScript, ScriptResult};
+use super::{ClusterScript, ScriptArgs, ScriptResult};
 use crate::network::HeldEnvelope;
-use crate::node::{Node, ProcessState};
-use crate::trace::Event;
+use crate::node::{ProcessState, SimNode};
+use crate::trace::TraceEvent;
 use crate::world::World;
 use quorate::internals::{HardState, LogWrite, Output, RaftRole, Record, Replica, Ticket};
 use quorate::members::MemberState;
@@ -26,7 +26,7 @@ pub(super) struct PrintedState {
 
 impl PrintedState {
     /// Adds a line for each change.
-    fn update(&mut self, world: &World, node: &Node, lines: &mut Vec<String>) {
+    fn update(&mut self, world: &World, node: &SimNode, lines: &mut Vec<String>) {
         let Some(replica) = node.replica() else {
             *self = Self::default();
             return;
@@ -37,7 +37,7 @@ impl PrintedState {
             (_, Some(term)) if self.leads != leads => {
                 lines.push(format!("{name} leads term {term}"));
             }
-            (Some(_), None) => lines.push(format!("{name} leads no more")),
+            (Some(_), None) => lines.push(format!("{name} no longer leads")),
             _ => {}
         }
         let snapshot = status.snapshot_index.get();
@@ -48,7 +48,7 @@ impl PrintedState {
         let batch = batch.filter(|_| node.stalled_until > world.now);
         let writing = batch.and_then(|batch| batch.first()).map(|write| write.ticket);
         if let Some(batch) = batch.filter(|_| writing != self.writing) {
-            lines.push(format!("{name} is to write {}", log_writes(world, batch)));
+            lines.push(format!("{name} starts writing {}", log_writes(world, batch)));
         }
         *self = Self { leads, snapshot: Some(snapshot), writing };
     }
@@ -58,15 +58,15 @@ impl PrintedState {
 ///
 /// Of the held envelopes, this excludes heartbeats that confirm no read, and votes while `elect`
 /// runs.
-fn is_notable(world: &World, event: &Event, is_electing: bool) -> bool {
+fn is_notable(world: &World, event: &TraceEvent, is_electing: bool) -> bool {
     match event {
-        Event::Sent { .. }
-        | Event::Arrived { .. }
-        | Event::Turned { .. }
-        | Event::Synced { .. }
-        | Event::Snapshot { .. } => false,
-        Event::Held { to, envelope, .. } => {
-            let text = world.trace.read(*to, envelope);
+        TraceEvent::Sent { .. }
+        | TraceEvent::Arrived { .. }
+        | TraceEvent::Iterated { .. }
+        | TraceEvent::Synced { .. }
+        | TraceEvent::Snapshot { .. } => false,
+        TraceEvent::Held { to, envelope, .. } => {
+            let text = world.trace.envelope_text(*to, envelope);
             let is_heartbeat = text.starts_with("heartbeat") && !text.contains("read round");
             let is_vote = VOTE_KINDS.iter().any(|kind| text.starts_with(kind));
             !(is_heartbeat || is_electing && is_vote)
@@ -115,7 +115,7 @@ impl ClusterScript {
     }
 
     /// Runs a command that prints one line for each of the named members, or for all.
-    pub(super) fn print_members(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult {
+    pub(super) fn print_members(&mut self, name: &str, args: &mut ScriptArgs<'_>) -> ScriptResult {
         // `sizes a NAME` prints the sizes whose name contains this text.
         let size_name = if name == "sizes" { args.key::<String>("of")? } else { None };
         for member in self.members(&args.rest())? {
@@ -131,7 +131,7 @@ impl ClusterScript {
                     _ => sizes(replica, &size_name.clone().unwrap_or_default()),
                 },
                 None if matches!(node.state, ProcessState::Refused) => " does not open".to_owned(),
-                None if node.is_retired() => " has halted for good".to_owned(),
+                None if node.is_retired() => " has halted permanently".to_owned(),
                 None => " is down".to_owned(),
             };
             let text = format!("{}{text}", node.name);
@@ -141,7 +141,7 @@ impl ClusterScript {
         Ok(())
     }
 
-    pub(super) fn print_command(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult {
+    pub(super) fn print_command(&mut self, name: &str, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let lines: Vec<String> = match name {
             "trace" => {
                 self.prints_all = args.next::<String>()? == "on";
@@ -150,7 +150,7 @@ impl ClusterScript {
             "held" => {
                 let world = self.world()?.lock();
                 let line = |HeldEnvelope { from, to, envelope }: &HeldEnvelope| {
-                    let text = world.trace.read(*to, envelope);
+                    let text = world.trace.envelope_text(*to, envelope);
                     format!("{} → {} {text}", world.name(*from), world.name(*to))
                 };
                 world.held.iter().map(line).collect()
@@ -182,12 +182,12 @@ fn member_name(world: &World, id: NodeId) -> String {
 
 fn status(world: &World, replica: &Replica) -> String {
     let status = replica.status();
-    let leader = status.leader.map_or_else(|| "nobody".to_owned(), |id| member_name(world, id));
+    let follows = |id| format!("follows {}", member_name(world, id));
     let role = match status.role {
         RaftRole::Leader => "leads".to_owned(),
-        RaftRole::Follower => format!("follows {leader}"),
-        RaftRole::PreCandidate => "asks who would vote".to_owned(),
-        RaftRole::Candidate => "stands".to_owned(),
+        RaftRole::Follower => status.leader.map_or_else(|| "has no leader".to_owned(), follows),
+        RaftRole::PreCandidate => "is a pre-candidate".to_owned(),
+        RaftRole::Candidate => "is a candidate".to_owned(),
     };
     let mut text = format!(" {role} in term {}: ", status.term);
     let (last, commit, applied) = (status.last_index, status.commit, status.applied);
@@ -208,10 +208,10 @@ fn status(world: &World, replica: &Replica) -> String {
 /// Formats the progress of garbage collection.
 fn removed(replica: &Replica) -> String {
     let mvcc = replica.machine().mvcc();
-    let show = |at: Option<Revision>| at.map_or_else(|| "nowhere".to_owned(), |at| at.to_string());
+    let show = |at: Option<Revision>| at.map_or_else(|| "none".to_owned(), |at| at.to_string());
     let (removed, compacted) = (show(mvcc.collected()), show(mvcc.compacted()));
     let versions = mvcc.stats().versions;
-    format!(" has removed up to {removed} of {compacted}, {versions} versions")
+    format!(" has collected garbage up to {removed}, compacted to {compacted}, {versions} versions")
 }
 
 /// Formats all versions that are kept, including tombstones.
@@ -221,7 +221,7 @@ fn history(replica: &Replica) -> String {
     let record = |record: &Record| {
         let (at, key) = (record.main(), String::from_utf8_lossy(record.key()));
         if record.is_tombstone() {
-            return format!("{at}: {key} gone");
+            return format!("{at}: {key} deleted");
         }
         format!("{at}: {key}={}", short(record.value()))
     };
@@ -291,17 +291,17 @@ pub(super) fn watch_batch(batch: &Result<WatchBatch, WatchEnd>) -> String {
         Err(end) => return format!("ends: {end}"),
     };
     if batch.is_progress() {
-        return format!("is up to {}", batch.revision());
+        return format!("reports progress up to {}", batch.revision());
     }
     let events: Vec<String> = batch.events().iter().map(change).collect();
-    let rest = if batch.is_fragment() { ", and more is to come" } else { "" };
-    format!("is given {}, up to {}{rest}", events.join(", "), batch.revision())
+    let rest = if batch.is_fragment() { ", fragment" } else { "" };
+    format!("receives {}, up to {}{rest}", events.join(", "), batch.revision())
 }
 
 fn change(event: &Change) -> String {
     let text = match event.kind() {
         EventKind::Put => key_value(event.kv()),
-        EventKind::Delete => format!("{} gone@{}", short(event.key()), event.revision()),
+        EventKind::Delete => format!("{} deleted@{}", short(event.key()), event.revision()),
     };
     let new = if event.is_create() { " new" } else { "" };
     let was = event.prev().map_or_else(String::new, |prev| format!(" was {}", key_value(prev)));
@@ -330,12 +330,14 @@ pub(super) fn snapshot_job(job: &Output) -> String {
     match job {
         Output::TakeSnapshot(image) => format!("write the snapshot at {}", image.metadata().index),
         Output::ReadChunk { offset, len, .. } => format!("read {len} bytes at {offset}"),
-        Output::Stage(file) => format!("make room for the snapshot at {}", file.metadata.index),
-        Output::StageChunk { offset, bytes, .. } => {
-            format!("keep {} bytes at {offset}", bytes.len())
+        Output::Stage(file) => {
+            format!("prepare to receive the snapshot at {}", file.metadata.index)
         }
-        Output::StageFinish { .. } => "check what it has received".to_owned(),
-        Output::Unstage { .. } => "discard what it has received".to_owned(),
+        Output::StageChunk { offset, bytes, .. } => {
+            format!("store {} bytes at {offset}", bytes.len())
+        }
+        Output::StageFinish { .. } => "verify the received snapshot".to_owned(),
+        Output::Unstage { .. } => "discard the received snapshot".to_owned(),
         Output::DropState(_) => "free the old state".to_owned(),
         _ => "do another job".to_owned(),
     }

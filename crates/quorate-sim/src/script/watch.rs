@@ -11,25 +11,25 @@ use bytes::Bytes;
 use futures_core::stream::Stream;
 use parking_lot::Mutex;
 
-use super::{Args, ClusterScript, ScriptResult, output};
-use crate::check::watch::WatchOptions;
+use super::{ClusterScript, ScriptArgs, ScriptResult, output};
+use crate::check::watch::WatcherSpec;
 use crate::cluster::Cluster;
-use crate::watched::{Notes, WatchedId};
-use crate::workload;
+use crate::selftest::watch_checks::{WatchChecks, WatcherId};
+use crate::selftest::workload;
 use quorate::watch::{WatchBatch, WatchEnd, Watcher};
 use quorate::{KeyRange, Revision};
 
 /// The watchers of a script, numbered from 1.
 #[derive(Default)]
-pub(super) struct Watchers {
-    notes: Option<Notes>,
+pub(super) struct ScriptWatchers {
+    watch_checks: Option<WatchChecks>,
     all: Vec<ScriptWatcher>,
 }
 
 /// A watcher, and its id in the records of the checkers.
 #[derive(Clone)]
 struct ScriptWatcher {
-    id: WatchedId,
+    id: WatcherId,
     shared: Arc<Mutex<SharedWatcher>>,
     is_followed: bool,
 }
@@ -62,20 +62,20 @@ impl SharedWatcher {
     }
 }
 
-impl Watchers {
+impl ScriptWatchers {
     pub(super) fn new(cluster: &Cluster, max_pinned: u64) -> Self {
-        Self { notes: Some(Notes::new(cluster, max_pinned)), all: Vec::new() }
+        Self { watch_checks: Some(WatchChecks::new(cluster, max_pinned)), all: Vec::new() }
     }
 
     /// Returns what a followed watcher still has to receive, if anything.
-    pub(super) fn lacking(&self) -> Option<String> {
+    pub(super) fn first_missing(&self) -> Option<String> {
         let follows = |id| self.all.iter().any(|watcher| watcher.is_followed && watcher.id == id);
-        self.notes.as_ref()?.lacking(follows)
+        self.watch_checks.as_ref()?.first_missing(follows)
     }
 }
 
 impl ClusterScript {
-    pub(super) fn watch_command(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult {
+    pub(super) fn watch_command(&mut self, name: &str, args: &mut ScriptArgs<'_>) -> ScriptResult {
         if name == "watch" {
             self.start_watcher(args)?;
             return self.finish();
@@ -83,50 +83,50 @@ impl ClusterScript {
         let number: usize = args.next()?;
         let found = number.checked_sub(1).and_then(|position| self.watchers.all.get(position));
         let ScriptWatcher { id, shared, .. } = found.cloned().ok_or("no such watcher")?;
-        let notes = self.watchers.notes.clone().ok_or("no cluster yet")?;
+        let watch_checks = self.watchers.watch_checks.clone().ok_or("no cluster yet")?;
         match name {
             "next" => {
                 let next = shared.lock().get()?.try_next();
                 let text = match next.transpose() {
                     Some(batch) => {
-                        notes.told(self.cluster()?, id, &batch);
+                        watch_checks.check_update(self.cluster()?, id, &batch);
                         output::watch_batch(&batch)
                     }
-                    None => "has nothing".to_owned(),
+                    None => "has no events".to_owned(),
                 };
                 self.print(format!("watcher {number} {text}"));
             }
             "follow" => self.follow(number)?,
             "progress" => {
-                notes.requested(self.cluster()?, id);
+                watch_checks.requested(self.cluster()?, id);
                 let mut shared = shared.lock();
                 shared.get()?.request_progress();
                 shared.wake();
             }
             "cancel" => {
-                notes.cancelled(self.cluster()?, id);
+                watch_checks.on_cancelled(self.cluster()?, id);
                 let canceller = shared.lock().get()?.canceller();
                 canceller.cancel();
             }
             _ => {
-                let next = notes.dropped(id).unwrap_or_default();
+                let next = watch_checks.on_dropped(id).unwrap_or_default();
                 let mut shared = shared.lock();
                 drop(shared.watcher.take());
                 shared.wake();
                 drop(shared);
-                self.print(format!("watcher {number} is left at {next}"));
+                self.print(format!("watcher {number} is dropped, next revision {next}"));
             }
         }
         self.finish()
     }
 
-    fn start_watcher(&mut self, args: &mut Args<'_>) -> ScriptResult {
+    fn start_watcher(&mut self, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let (member, key): (String, String) = (args.next()?, args.next()?);
         let progress = args.key("progress")?.map(Duration::from_millis);
         let mut is = |name: &str, value: &str| -> ScriptResult<bool> {
             Ok(args.key::<String>(name)?.is_some_and(|given| given == value))
         };
-        let options = WatchOptions {
+        let options = WatcherSpec {
             scope: Bytes::new(),
             no_puts: is("puts", "no")?,
             no_deletes: is("deletes", "no")?,
@@ -154,18 +154,18 @@ impl ClusterScript {
             }
         };
         let (node, created) = (self.cluster()?.machine_id(&member)?, watcher.created_revision());
-        let notes = self.watchers.notes.as_ref().ok_or("no cluster yet")?;
-        let id = notes.begin(self.cluster()?, node, created, &options);
+        let watch_checks = self.watchers.watch_checks.as_ref().ok_or("no cluster yet")?;
+        let id = watch_checks.begin(self.cluster()?, node, created, &options);
         let shared = Arc::new(Mutex::new(SharedWatcher { watcher: Some(watcher), waker: None }));
         self.watchers.all.push(ScriptWatcher { id, shared, is_followed: false });
         let number = self.watchers.all.len();
-        self.print(format!("watcher {number} at {member}, made at revision {created}"));
+        self.print(format!("watcher {number} at {member}, created at revision {created}"));
         if is_followed { self.follow(number) } else { Ok(()) }
     }
 
     /// Prints the events of a watcher from now on, as soon as they arrive.
     fn follow(&mut self, number: usize) -> ScriptResult {
-        let notes = self.watchers.notes.clone().ok_or("no cluster yet")?;
+        let watch_checks = self.watchers.watch_checks.clone().ok_or("no cluster yet")?;
         let (cluster, results) = (self.cluster()?.clone(), Arc::clone(&self.results));
         let found = number.checked_sub(1).and_then(|at| self.watchers.all.get_mut(at));
         let watcher = found.ok_or("no such watcher")?;
@@ -174,7 +174,7 @@ impl ClusterScript {
         cluster.spawn(async move {
             let next = || std::future::poll_fn(|context| shared.lock().poll(context));
             while let Some(batch) = next().await {
-                notes.told(&inside, id, &batch);
+                watch_checks.check_update(&inside, id, &batch);
                 let text = output::watch_batch(&batch);
                 results.lock().push(format!("watcher {number} {text}"));
             }

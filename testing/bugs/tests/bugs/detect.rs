@@ -9,7 +9,8 @@ use quorate_bugs::with_bug;
 
 use super::fuzzing::store::store_model;
 use super::simulator::script::{ClusterScript, SCRIPTS};
-use super::simulator::{Failure, Fault, Faults, Profile, Report, Run, Seed};
+use super::simulator::selftest::Run;
+use super::simulator::{Fault, Faults, Profile, Seed};
 
 /// The name of a bug.
 pub struct Bug(pub &'static str);
@@ -51,7 +52,7 @@ impl Bug {
             .filter_map(|seed| with_bug(self.0, || run(Seed::new(seed))).expect("a panic").err());
         let failure = failures.find(|failure| {
             first.get_or_insert_with(|| format!("{failure:?}"));
-            texts.iter().any(|text| failure.what.contains(text))
+            texts.iter().any(|text| failure.message.contains(text))
         });
         let Some(failure) = failure else {
             panic!("none of {texts:?} in {seeds} runs: {first:?}");

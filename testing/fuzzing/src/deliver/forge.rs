@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::super::input::Input;
+use super::super::input::CaseReader;
 use super::super::members::{frame, parts};
 use super::MEMBERS;
 use quorate::internals::{
@@ -43,7 +43,7 @@ impl Forger {
     }
 
     /// Creates an envelope with numbers near those in the state of the receiver.
-    pub(super) fn forge(&self, input: &mut Input<'_>, replica: &Replica) -> Option<Forged> {
+    pub(super) fn forge(&self, input: &mut CaseReader<'_>, replica: &Replica) -> Option<Forged> {
         let (sender, shape) = (input.below(MEMBERS + 1), input.byte());
         if sender == self.to {
             return None;
@@ -81,7 +81,7 @@ impl Forger {
         let lost = |incarnation: Incarnation| Incarnation::new(incarnation.get() ^ 1_000);
         let has_lost_disk = shape & 0x10 != 0;
         let incarnation = if has_lost_disk { lost(from.incarnation) } else { from.incarnation };
-        let meant = match shape & 0x60 {
+        let to_incarnation = match shape & 0x60 {
             0x60 => lost(to.incarnation),
             0x40 => Incarnation::default(),
             _ => to.incarnation,
@@ -89,7 +89,7 @@ impl Forger {
         let sender = EnvelopeAddress { incarnation, ..from };
         Some(Forged {
             from: from.node,
-            envelope: frame(kind, &sender, to.node, meant, &body),
+            envelope: frame(kind, &sender, to.node, to_incarnation, &body),
             kind,
         })
     }
@@ -97,7 +97,12 @@ impl Forger {
     /// Returns a hello with a view like that of the receiver, and maybe a reply to its boot.
     ///
     /// The stranger lists itself as a member, and knows everything except the founders.
-    fn hello(&self, input: &mut Input<'_>, replica: &Replica, from: &EnvelopeAddress) -> Bytes {
+    fn hello(
+        &self,
+        input: &mut CaseReader<'_>,
+        replica: &Replica,
+        from: &EnvelopeAddress,
+    ) -> Bytes {
         let (_, mut view) = replica.member_list();
         view.version = Index::new(near(input, replica));
         view.members.truncate(input.below(8));
@@ -142,7 +147,7 @@ impl Forger {
     }
 
     /// Writes commands that a follower forwards to the leader. Most have an origin of the sender.
-    fn forward(&self, input: &mut Input<'_>, from: &EnvelopeAddress, body: &mut BytesMut) {
+    fn forward(&self, input: &mut CaseReader<'_>, from: &EnvelopeAddress, body: &mut BytesMut) {
         let count = input.below(6);
         body.put_u32_le(u32::try_from(count).unwrap());
         for _ in 0..count {
@@ -157,7 +162,7 @@ impl Forger {
 }
 
 /// Returns a number equal or close to one that has a meaning for the replica.
-fn near(input: &mut Input<'_>, replica: &Replica) -> u64 {
+fn near(input: &mut CaseReader<'_>, replica: &Replica) -> u64 {
     let status = replica.status();
     let byte = input.byte();
     let base = match byte >> 5 {
@@ -176,7 +181,7 @@ fn near(input: &mut Input<'_>, replica: &Replica) -> u64 {
 }
 
 /// Writes a Raft message in the format of `wire.rs`.
-fn message(forger: &Forger, input: &mut Input<'_>, replica: &Replica, body: &mut BytesMut) {
+fn message(forger: &Forger, input: &mut CaseReader<'_>, replica: &Replica, body: &mut BytesMut) {
     let kind = input.byte() % 11;
     body.put_u8(kind);
     body.put_u64_le(near(input, replica));
@@ -213,7 +218,7 @@ fn message(forger: &Forger, input: &mut Input<'_>, replica: &Replica, body: &mut
     }
 }
 
-fn entries(forger: &Forger, input: &mut Input<'_>, replica: &Replica, body: &mut BytesMut) {
+fn entries(forger: &Forger, input: &mut CaseReader<'_>, replica: &Replica, body: &mut BytesMut) {
     let count = input.below(5);
     body.put_u32_le(u32::try_from(count).unwrap());
     for _ in 0..count {
@@ -234,7 +239,7 @@ fn entries(forger: &Forger, input: &mut Input<'_>, replica: &Replica, body: &mut
 }
 
 /// Returns the encoding of a `ConfChangeV2` with up to three changes.
-fn conf_change(forger: &Forger, input: &mut Input<'_>) -> Vec<u8> {
+fn conf_change(forger: &Forger, input: &mut CaseReader<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for _ in 0..input.below(4) {
         let (kind, mut id) = (input.byte() % 4, forger.id(input.byte() % 10).get());
@@ -251,7 +256,7 @@ fn conf_change(forger: &Forger, input: &mut Input<'_>) -> Vec<u8> {
 }
 
 /// Writes a configuration: four lists of nodes, and a flag.
-fn configuration(forger: &Forger, input: &mut Input<'_>, body: &mut BytesMut) {
+fn configuration(forger: &Forger, input: &mut CaseReader<'_>, body: &mut BytesMut) {
     for _ in 0..4 {
         let set = input.byte();
         body.put_u32_le(set.count_ones());
@@ -264,7 +269,7 @@ fn configuration(forger: &Forger, input: &mut Input<'_>, body: &mut BytesMut) {
 }
 
 /// Writes the offer of a snapshot that does not exist.
-fn offer(forger: &Forger, input: &mut Input<'_>, replica: &Replica, body: &mut BytesMut) {
+fn offer(forger: &Forger, input: &mut CaseReader<'_>, replica: &Replica, body: &mut BytesMut) {
     for _ in 0..4 {
         body.put_u64_le(near(input, replica));
     }
@@ -274,7 +279,7 @@ fn offer(forger: &Forger, input: &mut Input<'_>, replica: &Replica, body: &mut B
 }
 
 /// Returns the payload of a put, a delete or an announcement with the origin `from`.
-fn command(input: &mut Input<'_>, from: &EnvelopeAddress) -> Bytes {
+fn command(input: &mut CaseReader<'_>, from: &EnvelopeAddress) -> Bytes {
     let what = input.byte();
     let (key, prev) = (Bytes::from(vec![b'a' + what % 4]), what & 0x80 != 0);
     let command = match what >> 2 & 7 {

@@ -8,13 +8,13 @@
 //!
 //! This is checked:
 //! - No step makes a member panic or send more than a limited number of envelopes.
-//! - Without a *lie*, which is a forged or changed message of the consensus protocol or about the
+//! - Without a *Byzantine* message, which is a forged or changed message about consensus or the
 //!   members, no member halts, whatever other envelopes it receives, and the checkers of the
 //!   simulator find no violation.
-//! - Nothing that a node outside the cluster sends is a lie. It changes neither the stage, the
-//!   view, the term nor the log of a member, and the response reveals nothing.
-//! - After a lie, a member may halt with an error that describes the contradiction, but must not
-//!   panic. Raft cannot protect the log from lies of a member (R13 in
+//! - No message from a node outside the cluster counts as Byzantine. It changes neither the stage,
+//!   the view, the term nor the log of a member, and the response reveals nothing.
+//! - After a Byzantine message, a member may halt with an error that describes the contradiction,
+//!   but must not panic. Raft cannot protect the log from a Byzantine member (R13 in
 //!   `replication/consensus/mod.rs`).
 
 mod forge;
@@ -24,7 +24,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use self::forge::Forger;
-use super::input::Input;
+use super::input::CaseReader;
 use super::members::{frame, parts};
 use quorate::internals::{Input as ReplicaInput, MIN_MESSAGE_BYTES, RaftRole, Replica};
 use quorate::{Config, Revision};
@@ -46,9 +46,9 @@ const BURST_BYTES: usize = 4 << 20;
 const ELECTION_TICKS: usize = 24;
 
 /// An option in the first byte of a case: the first member is elected before the first step.
-const LED: u8 = 1;
+const ELECT_FIRST: u8 = 1;
 /// An option in the first byte of a case: work on snapshots waits for a step.
-const SLOW: u8 = 2;
+const MANUAL_SNAPSHOT_JOBS: u8 = 2;
 
 /// The kinds of steps, by their byte.
 pub(super) mod step {
@@ -77,12 +77,12 @@ pub fn deliver(data: &[u8]) {
     drop(run(data));
 }
 
-fn run(data: &[u8]) -> Network {
-    let mut input = Input::new(data);
+fn run(data: &[u8]) -> FuzzedCluster {
+    let mut input = CaseReader::new(data);
     let switches = input.byte();
-    let mut network = Network::new(switches & SLOW != 0);
+    let mut network = FuzzedCluster::new(switches & MANUAL_SNAPSHOT_JOBS != 0);
     network.settle();
-    if switches & LED != 0 {
+    if switches & ELECT_FIRST != 0 {
         network.elect(0);
     }
     while !input.is_empty() && network.work_left > 0 {
@@ -105,19 +105,19 @@ pub(super) fn cluster() -> ControlledCluster {
 }
 
 /// The cluster of a case, and the state of its network.
-struct Network {
+struct FuzzedCluster {
     members: ControlledCluster,
-    /// See [`SLOW`].
+    /// See [`MANUAL_SNAPSHOT_JOBS`].
     slow: bool,
     /// Which members are isolated.
     cut: [bool; MEMBERS],
     /// The number of steps, deliveries and syncs that may still follow.
     work_left: usize,
     #[cfg(test)]
-    heard: Vec<(u8, Bytes)>,
+    delivered: Vec<(u8, Bytes)>,
 }
 
-impl Network {
+impl FuzzedCluster {
     fn new(slow: bool) -> Self {
         Self {
             members: cluster(),
@@ -125,7 +125,7 @@ impl Network {
             cut: [false; MEMBERS],
             work_left: WORK,
             #[cfg(test)]
-            heard: Vec::new(),
+            delivered: Vec::new(),
         }
     }
 
@@ -152,7 +152,7 @@ impl Network {
             return;
         }
         #[cfg(test)]
-        self.heard.push(parts(&envelope));
+        self.delivered.push(parts(&envelope));
         let sender = self.members.cluster().id(NAMES[from]).unwrap();
         self.act(|members| members.deliver(sender, to, envelope));
         self.finish_jobs();
@@ -172,7 +172,10 @@ impl Network {
 
     fn finish_jobs(&mut self) {
         for member in 0..MEMBERS {
-            while !self.slow && self.work_left > 0 && self.act(|members| members.work(member)) {}
+            while !self.slow
+                && self.work_left > 0
+                && self.act(|members| members.run_snapshot_job(member))
+            {}
         }
     }
 
@@ -182,7 +185,7 @@ impl Network {
             let mut is_busy = false;
             for member in 0..MEMBERS {
                 is_busy |= self.act(|members| members.sync(member));
-                while self.work_left > 0 && self.act(|members| members.work(member)) {
+                while self.work_left > 0 && self.act(|members| members.run_snapshot_job(member)) {
                     is_busy = true;
                 }
             }
@@ -213,11 +216,13 @@ impl Network {
         }
     }
 
-    fn step(&mut self, input: &mut Input<'_>) {
+    fn step(&mut self, input: &mut CaseReader<'_>) {
         let step = input.byte() % step::COUNT;
         match step {
             step::TICK_ALL => (0..MEMBERS).for_each(|at| self.act(|members| members.tick(at))),
-            step::DELIVER | step::REPEAT | step::LOSE | step::CHANGE => self.underway(step, input),
+            step::DELIVER | step::REPEAT | step::LOSE | step::CHANGE => {
+                self.step_in_flight(step, input)
+            }
             step::SETTLE => self.settle(),
             _ => {
                 let member = input.below(MEMBERS);
@@ -227,7 +232,7 @@ impl Network {
     }
 
     /// Delivers, repeats, loses or changes an envelope in the network.
-    fn underway(&mut self, step: u8, input: &mut Input<'_>) {
+    fn step_in_flight(&mut self, step: u8, input: &mut CaseReader<'_>) {
         let at = input.below(self.members.in_flight(|held| held.len()));
         if step == step::CHANGE {
             return self.change(at, input);
@@ -242,7 +247,7 @@ impl Network {
     }
 
     /// Adds a small positive or negative number to a number in the body of an envelope.
-    fn change(&mut self, at: usize, input: &mut Input<'_>) {
+    fn change(&mut self, at: usize, input: &mut CaseReader<'_>) {
         let (offset, by) = (input.byte(), input.byte().cast_signed());
         let Some(HeldEnvelope { from, to, envelope }) =
             self.members.in_flight(|held| held.get(at).cloned())
@@ -261,17 +266,17 @@ impl Network {
         let [from, to] = [from, to].map(|member| self.members.address(member).unwrap());
         let changed = frame(kind, &from, to.node, to.incarnation, &body);
         self.members.in_flight(|held| held[at].envelope = changed);
-        self.note_lie(kind);
+        self.allow_byzantine_after(kind);
     }
 
-    fn note_lie(&self, kind: u8) {
+    fn allow_byzantine_after(&self, kind: u8) {
         if matches!(kind, forge::RAFT | forge::OFFER | forge::HELLO | forge::PROGRESS) {
-            self.members.distrust();
+            self.members.allow_byzantine();
         }
     }
 
     /// Runs a step that concerns one member.
-    fn at(&mut self, member: usize, step: u8, input: &mut Input<'_>) {
+    fn at(&mut self, member: usize, step: u8, input: &mut CaseReader<'_>) {
         match step {
             step::TICK => self.act(|members| members.tick(member)),
             step::FORGE => {
@@ -282,7 +287,7 @@ impl Network {
                 if forged.from == forge::STRANGER {
                     return self.arrive_from_stranger(member, forged.envelope);
                 }
-                self.note_lie(forged.kind);
+                self.allow_byzantine_after(forged.kind);
                 self.act(|members| members.deliver(forged.from, member, forged.envelope));
                 self.finish_jobs();
             }
@@ -301,7 +306,7 @@ impl Network {
                 self.act(|members| members.report(member, ReplicaInput::Unreachable(other)));
             }
             step::WORK => {
-                self.act(|members| members.work(member));
+                self.act(|members| members.run_snapshot_job(member));
             }
             step::ELECT => self.elect(member),
             _ => self.cut[member] = !self.cut[member],
@@ -309,7 +314,7 @@ impl Network {
     }
 
     /// Starts a call of a client. Its result does not matter.
-    fn call(&mut self, member: usize, step: u8, input: &mut Input<'_>) {
+    fn call(&mut self, member: usize, step: u8, input: &mut CaseReader<'_>) {
         let cluster = self.members.cluster().clone();
         let Ok(store) = cluster.store(NAMES[member]) else { return };
         let (what, key) = (input.byte(), vec![b'a' + input.byte() % 4]);
@@ -337,8 +342,8 @@ impl Network {
 
 /// Returns the kind and the body of each envelope that arrives in a case.
 #[cfg(test)]
-pub(super) fn heard(data: &[u8]) -> Vec<(u8, Bytes)> {
-    run(data).heard
+pub(super) fn delivered(data: &[u8]) -> Vec<(u8, Bytes)> {
+    run(data).delivered
 }
 
 #[cfg(test)]
@@ -350,7 +355,7 @@ mod tests {
     #[test]
     fn a_stranger_changes_no_member() {
         for seed in 0..16 {
-            let (mut rng, mut network) = (SimRng::new(Seed::new(seed)), Network::new(false));
+            let (mut rng, mut network) = (SimRng::new(Seed::new(seed)), FuzzedCluster::new(false));
             if seed % 4 > 0 {
                 network.settle();
             }
@@ -360,7 +365,7 @@ mod tests {
             for shape in (0..16).chain([8; 200]) {
                 let mut case = vec![u8::try_from(MEMBERS).unwrap(), shape];
                 case.extend((0..64).map(|_| rng.number().to_le_bytes()[0]));
-                network.at(rng.place(MEMBERS), step::FORGE, &mut Input::new(&case));
+                network.at(rng.position(MEMBERS), step::FORGE, &mut CaseReader::new(&case));
             }
         }
     }

@@ -36,9 +36,9 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use self::step::Step;
-pub(super) use self::step::{Draw, Horizon, NESTED};
-use super::input::Input;
+use self::step::ModelStep;
+pub(super) use self::step::{NESTED, RevisionWindow, StepDecoder};
+use super::input::CaseReader;
 use super::members::{VOTERS, genesis};
 use quorate::internals::{
     BootId, Command, CommandResponse, Entry, EntryKind, GcLimits, Lease, LongRead, MvccReader,
@@ -73,13 +73,13 @@ const LAZY: usize = 2;
 
 /// Runs a case, which consists of steps.
 pub fn store_model(data: &[u8]) {
-    let mut input = Input::new(data);
-    let (mut reference, mut stores) = (Reference::default(), Stores::new());
+    let mut input = CaseReader::new(data);
+    let (mut reference, mut stores) = (Reference::default(), ModelledStores::new());
     for _ in 0..STEPS {
         if input.is_empty() {
             break;
         }
-        let step = Step::draw(&mut input, reference.horizon());
+        let step = ModelStep::draw(&mut input, reference.window());
         reference.apply(&step);
         stores.apply(&step, &reference);
         stores.check(&reference.model);
@@ -91,33 +91,33 @@ pub fn store_model(data: &[u8]) {
 #[derive(Clone, Debug, Default)]
 struct Reference {
     model: Model,
-    told: Option<CallResponse>,
+    expected: Option<CallResponse>,
 }
 
 impl Reference {
-    fn horizon(&self) -> Horizon {
-        Horizon { compacted: self.model.compacted(), newest: self.model.revision() }
+    fn window(&self) -> RevisionWindow {
+        RevisionWindow { compacted: self.model.compacted(), newest: self.model.revision() }
     }
 
-    fn apply(&mut self, step: &Step) {
+    fn apply(&mut self, step: &ModelStep) {
         match step {
-            Step::Grant(lease, scope) => self.model.grant(*lease, scope),
-            Step::Revoke(lease, scope) => self.model.revoke(*lease, scope),
+            ModelStep::Grant(lease, scope) => self.model.grant(*lease, scope),
+            ModelStep::Revoke(lease, scope) => self.model.revoke(*lease, scope),
             _ => {}
         }
-        self.told = step.op().map(|op| self.model.apply(&op));
+        self.expected = step.op().map(|op| self.model.apply(&op));
     }
 }
 
 /// A proposal that is in the log.
-struct Sent {
+struct SentProposal {
     payload: Bytes,
     origin: Origin,
     outcome: CommandResponse,
 }
 
 /// The state machines, and the state of the clients that use them.
-struct Stores {
+struct ModelledStores {
     machines: [StateMachine; 3],
     /// Reads the first machine.
     ///
@@ -128,10 +128,10 @@ struct Stores {
     /// The sequence number of the next proposal.
     sequence: u64,
     /// The latest proposals, oldest first.
-    sent: VecDeque<Sent>,
+    sent: VecDeque<SentProposal>,
 }
 
-impl Stores {
+impl ModelledStores {
     fn new() -> Self {
         let mut machines = [(); 3].map(|()| StateMachine::new(genesis()));
         machines[LAZY].respond_only_to(VOTERS[1], BootId::new(1));
@@ -140,34 +140,36 @@ impl Stores {
         Self { machines, reader, pins, boot: 1, sequence: 1, sent }
     }
 
-    fn apply(&mut self, step: &Step, reference: &Reference) {
-        let told = reference.told.as_ref();
+    fn apply(&mut self, step: &ModelStep, reference: &Reference) {
+        let expected = reference.expected.as_ref();
         match step {
-            Step::Call(_) | Step::Many { .. } => {
-                let is = step.op().map(|op| self.call(&op));
-                assert_eq!(is.as_ref(), told, "{step:?}");
+            ModelStep::Call(_) | ModelStep::Many { .. } => {
+                let actual = step.op().map(|op| self.call(&op));
+                assert_eq!(actual.as_ref(), expected, "{step:?}");
             }
-            Step::Repeat(back) => self.repeat(*back),
-            Step::Boot => (self.boot, self.sequence) = (self.boot + 1, 1),
-            Step::Tidy(work) => drop(self.machines[FIRST].collect_garbage(pace(work + 1))),
-            Step::Pin(at) => self.pin(*at, told),
-            Step::Unpin(place) => drop(self.pins.remove(*place)),
-            Step::Restore(from) => self.restore(*from),
+            ModelStep::Repeat(back) => self.repeat(*back),
+            ModelStep::Boot => (self.boot, self.sequence) = (self.boot + 1, 1),
+            ModelStep::CollectGarbage(work) => {
+                drop(self.machines[FIRST].collect_garbage(gc_limits(work + 1)))
+            }
+            ModelStep::Pin(at) => self.pin(*at, expected),
+            ModelStep::Unpin(place) => drop(self.pins.remove(*place)),
+            ModelStep::Restore(from) => self.restore(*from),
             // `check` compares the effects of these two, so their responses are not needed.
-            Step::Grant(lease, scope) => {
+            ModelStep::Grant(lease, scope) => {
                 let (lease, scope) = (*lease, scope.clone());
                 self.propose(&Command::Grant { lease, ttl: 1, scope });
             }
-            Step::Revoke(lease, scope) => {
+            ModelStep::Revoke(lease, scope) => {
                 let (lease, scope, granted_at) = (*lease, scope.clone(), Index::default());
                 self.propose(&Command::Revoke { lease, granted_at, scope });
             }
         }
-        while self.machines[EAGER].collect_garbage(pace(100)) {}
+        while self.machines[EAGER].collect_garbage(gc_limits(100)) {}
     }
 
     fn call(&mut self, op: &Operation) -> CallResponse {
-        let told = match op {
+        let expected = match op {
             Operation::Put(put) => Ok(self.write(&Command::Put(put.clone()))),
             Operation::Delete(delete) => Ok(self.write(&Command::Delete(delete.clone()))),
             Operation::Compact { revision } => {
@@ -194,7 +196,7 @@ impl Stores {
                 page.map(|page| CallResponse::of_page(&page, self.reader.revision()))
             }
         };
-        told.unwrap_or_else(|error| (&error).into())
+        expected.unwrap_or_else(|error| (&error).into())
     }
 
     fn write(&mut self, command: &Command) -> CallResponse {
@@ -212,8 +214,8 @@ impl Stores {
         let payload = payload.freeze();
         let [outcome, eager, lazy] = self.commit(&payload);
         assert_eq!(eager, outcome, "garbage collection affects the response to {command:?}");
-        assert_eq!(remembered(&lazy), remembered(&outcome), "{command:?}");
-        self.sent.push_back(Sent { payload, origin, outcome: outcome.clone() });
+        assert_eq!(recorded_part(&lazy), recorded_part(&outcome), "{command:?}");
+        self.sent.push_back(SentProposal { payload, origin, outcome: outcome.clone() });
         if self.sent.len() > REMEMBERED {
             self.sent.pop_front();
         }
@@ -234,12 +236,12 @@ impl Stores {
     /// Adds a proposal to the log again, and checks that this has no effect.
     fn repeat(&mut self, back: usize) {
         let Some(place) = self.sent.len().checked_sub(back + 1) else { return };
-        let Sent { payload, origin, outcome } = &self.sent[place];
+        let SentProposal { payload, origin, outcome } = &self.sent[place];
         let Origin { node, boot, sequence, .. } = *origin;
         // The latest proposal contains the newest boot and watermark that the machines know.
         let last = self.sent.back().map_or(*origin, |sent| sent.origin);
         let late = (boot, sequence) < (last.boot, last.watermark);
-        let wanted = if late { CommandResponse::Superseded } else { remembered(outcome) };
+        let wanted = if late { CommandResponse::Superseded } else { recorded_part(outcome) };
         for machine in &self.machines {
             assert_eq!(machine.recorded_response(node, boot, sequence).as_ref(), Some(&wanted));
         }
@@ -251,19 +253,21 @@ impl Stores {
         );
     }
 
-    fn pin(&mut self, at: Option<Revision>, told: Option<&CallResponse>) {
+    fn pin(&mut self, at: Option<Revision>, expected: Option<&CallResponse>) {
         match self.reader.pin(at) {
             Ok(pin) => {
                 assert!(
-                    matches!(told, Some(CallResponse::Get { .. })),
-                    "expected {told:?}, but the revision was pinned"
+                    matches!(expected, Some(CallResponse::Get { .. })),
+                    "expected {expected:?}, but the revision was pinned"
                 );
                 self.pins.push_back(pin);
                 if self.pins.len() > LONG_READS {
                     self.pins.pop_front();
                 }
             }
-            Err(error) => assert_eq!(told, Some(&CallResponse::from(&error)), "the error of a pin"),
+            Err(error) => {
+                assert_eq!(expected, Some(&CallResponse::from(&error)), "the error of a pin")
+            }
         }
     }
 
@@ -281,7 +285,7 @@ impl Stores {
 
     /// Compares all machines with the model, and with a machine that is restored from a snapshot.
     fn check(&self, model: &Model) {
-        let kept = model.kept();
+        let kept = model.retained_changes();
         let hash = self.machines[FIRST].hash();
         let restored = restored(&self.machines[FIRST]);
         assert_eq!(restored.hash(), hash, "INV-11: restored machine");
@@ -329,13 +333,13 @@ impl Stores {
                 self.machines.iter().map(StateMachine::reader).chain([self.reader.clone()])
             {
                 let page = reader.query(&query).unwrap();
-                matches(model, at, &page.kvs);
+                check_keys(model, at, &page.kvs);
             }
         }
         for pin in &self.pins {
             let behind = model.revision().get() - pin.revision().get();
             match scan(pin) {
-                Ok(kvs) => matches(model, pin.revision(), &kvs),
+                Ok(kvs) => check_keys(model, pin.revision(), &kvs),
                 Err(error) => {
                     assert!(
                         behind > MAX_PINNED,
@@ -353,33 +357,33 @@ impl Stores {
         self.pins.clear();
         let hash = self.machines[FIRST].hash();
         for machine in &mut self.machines {
-            while machine.collect_garbage(pace(7)) {}
+            while machine.collect_garbage(gc_limits(7)) {}
             let mvcc = machine.mvcc();
             assert_eq!(mvcc.collected(), model.compacted(), "CMP-8");
-            assert_eq!(mvcc.stats().versions, model.kept().len(), "CMP-8");
+            assert_eq!(mvcc.stats().versions, model.retained_changes().len(), "CMP-8");
         }
         self.check(model);
         assert_eq!(self.machines[FIRST].hash(), hash, "HSH-3");
     }
 }
 
-fn matches(model: &Model, at: Revision, kvs: &[KeyValue]) {
+fn check_keys(model: &Model, at: Revision, kvs: &[KeyValue]) {
     let all = KeyRange::all();
     assert!(kvs.iter().map(Kv::from).eq(model.live(&all, at).cloned()), "at {at}: {kvs:?}");
 }
 
 /// Returns the limits of a GC step that examines `work` records.
-fn pace(work: usize) -> GcLimits {
+fn gc_limits(work: usize) -> GcLimits {
     GcLimits { work, max_pinned_revisions: MAX_PINNED, oldest_watched: None }
 }
 
 fn restored(machine: &StateMachine) -> StateMachine {
-    let image = machine.snapshot();
-    StateMachine::restore(image.sections().map(Ok), image.metadata()).unwrap()
+    let snapshot = machine.snapshot();
+    StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata()).unwrap()
 }
 
 /// Returns the part of a response that is recorded for repeated proposals. It contains no records.
-fn remembered(outcome: &CommandResponse) -> CommandResponse {
+fn recorded_part(outcome: &CommandResponse) -> CommandResponse {
     match outcome.clone() {
         CommandResponse::Put { revision, .. } => CommandResponse::Put { revision, prev: None },
         CommandResponse::Deleted { revision, count, .. } => {

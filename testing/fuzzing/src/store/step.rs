@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::super::input::Input;
+use super::super::input::CaseReader;
 use quorate::internals::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand, Query,
     RevisionBounds, TxnCommand,
@@ -25,7 +25,7 @@ pub(crate) const NESTED: usize = 2;
 
 /// One step of a case.
 #[derive(Clone, Debug)]
-pub(super) enum Step {
+pub(super) enum ModelStep {
     Call(Operation),
     /// Puts this many keys in one transaction, so that history blocks fill up and leaves split.
     Many {
@@ -37,7 +37,7 @@ pub(super) enum Step {
     /// Restarts the node that proposes.
     Boot,
     /// Runs a garbage collection step that examines this many records, plus one.
-    Tidy(usize),
+    CollectGarbage(usize),
     /// Begins a long read at this revision.
     Pin(Option<Revision>),
     /// Ends a long read: the oldest one, or the one this many reads after it.
@@ -52,12 +52,12 @@ pub(super) enum Step {
 
 /// The revisions near which a step selects its own revisions.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Horizon {
+pub(crate) struct RevisionWindow {
     pub(crate) compacted: Option<Revision>,
     pub(crate) newest: Revision,
 }
 
-impl Step {
+impl ModelStep {
     /// Returns the step as a call to the model, or `None` if it has no result to compare.
     pub(super) fn op(&self) -> Option<Operation> {
         match self {
@@ -83,8 +83,8 @@ impl Step {
     }
 
     /// Decodes the next step of a case.
-    pub(super) fn draw(input: &mut Input<'_>, horizon: Horizon) -> Self {
-        let mut draw = Draw { input, horizon };
+    pub(super) fn draw(input: &mut CaseReader<'_>, window: RevisionWindow) -> Self {
+        let mut draw = StepDecoder { input, window };
         match draw.input.byte() % 15 {
             0 => Self::Call(Operation::Put(draw.put())),
             1 => Self::Call(Operation::Delete(draw.delete())),
@@ -94,10 +94,10 @@ impl Step {
             }
             3 => Self::Call(Operation::Range { query: draw.query(), serializable: true }),
             4 => {
-                let revision = draw.revision().unwrap_or(horizon.newest);
+                let revision = draw.revision().unwrap_or(window.newest);
                 Self::Call(Operation::Compact { revision })
             }
-            5 => Self::Tidy(usize::from(draw.input.byte())),
+            5 => Self::CollectGarbage(usize::from(draw.input.byte())),
             6 => Self::Restore(draw.input.below(3)),
             7 => Self::Pin(draw.revision()),
             8 => Self::Unpin(draw.input.below(4)),
@@ -115,12 +115,12 @@ impl Step {
 }
 
 /// Decodes the parts of a step.
-pub(crate) struct Draw<'a, 'b> {
-    pub(crate) input: &'a mut Input<'b>,
-    pub(crate) horizon: Horizon,
+pub(crate) struct StepDecoder<'a, 'b> {
+    pub(crate) input: &'a mut CaseReader<'b>,
+    pub(crate) window: RevisionWindow,
 }
 
-impl Draw<'_, '_> {
+impl StepDecoder<'_, '_> {
     pub(crate) fn put(&mut self) -> PutCommand {
         let (key, flags) = (self.key(), self.input.byte());
         let (prev, ignore_value) = (flags & 1 != 0, flags & 6 == 6);
@@ -232,9 +232,9 @@ impl Draw<'_, '_> {
         let (from, back) = match byte {
             0..0x40 => return None,
             0xff => return Some(Revision::new(u64::MAX)),
-            0x40..0xc0 => (self.horizon.newest.get() + 1, u64::from(byte) % 32),
+            0x40..0xc0 => (self.window.newest.get() + 1, u64::from(byte) % 32),
             _ => {
-                let compacted = self.horizon.compacted.unwrap_or_default();
+                let compacted = self.window.compacted.unwrap_or_default();
                 (compacted.get() + 3, u64::from(byte) % 6)
             }
         };

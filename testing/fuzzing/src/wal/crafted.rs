@@ -2,8 +2,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::super::input::Input;
-use super::history::stamp;
+use super::super::input::CaseReader;
+use super::history::sector_checksum;
 use super::{CLUSTER, VOTERS, incarnation};
 use quorate::internals::checksum;
 
@@ -18,46 +18,46 @@ const CONTENT: usize = 496;
 const RECORDS_AT: u64 = 4096;
 
 /// The state of a valid log that continues the records so far.
-struct Log {
+struct CraftedLog {
     /// The index and the term of the last entry.
     last: (u64, u64),
     /// The checksum of the last record of the previous segment, before its seal.
     link: u32,
     /// Whether all sectors contain the correct synced end.
-    honest: bool,
+    has_valid_synced_ends: bool,
 }
 
 /// Generates up to four segments, and passes each one to `put` with its sequence.
 ///
 /// Returns whether all sectors contain the correct synced end.
-pub(super) fn files(input: &mut Input<'_>, mut put: impl FnMut(u64, Vec<u8>)) -> bool {
-    let mut log = Log { last: (1, 1), link: 0, honest: true };
+pub(super) fn files(input: &mut CaseReader<'_>, mut put: impl FnMut(u64, Vec<u8>)) -> bool {
+    let mut log = CraftedLog { last: (1, 1), link: 0, has_valid_synced_ends: true };
     for sequence in 1..=SEGMENTS {
         put(sequence, segment(input, sequence, &mut log));
         if input.is_empty() {
             break;
         }
     }
-    log.honest
+    log.has_valid_synced_ends
 }
 
-fn segment(input: &mut Input<'_>, sequence: u64, log: &mut Log) -> Vec<u8> {
-    let oddities = input.byte();
+fn segment(input: &mut CaseReader<'_>, sequence: u64, log: &mut CraftedLog) -> Vec<u8> {
+    let anomalies = input.byte();
     let mut before = log.last;
-    if oddities & 1 != 0 {
+    if anomalies & 1 != 0 {
         before = (input.number(), input.number());
     }
     let header = header(sequence, before.0, before.1, log.link);
     let seed = u32::from_le_bytes(*header[72..].first_chunk().unwrap());
     let (mut records, mut chain) = (BytesMut::new(), seed);
-    if oddities & 2 == 0 {
+    if anomalies & 2 == 0 {
         // Every segment begins with the log start and the hard state.
         let first = |kind| CraftedHeader { kind, index: 1, term: 1 };
         chain = put_record(&mut records, chain, first(MARK), &mark(1, 1, true));
         chain = put_record(&mut records, chain, first(HARD_STATE), &[0; 8]);
     }
     log.link = chain;
-    let mut vouched = end_of(&records);
+    let mut synced_end = end_of(&records);
     for _ in 0..RECORDS {
         if input.is_empty() {
             break;
@@ -73,15 +73,15 @@ fn segment(input: &mut Input<'_>, sequence: u64, log: &mut Log) -> Vec<u8> {
             log.link = chain;
         }
     }
-    if oddities & 4 != 0 {
-        log.honest = false;
-        vouched = input.number();
+    if anomalies & 4 != 0 {
+        log.has_valid_synced_ends = false;
+        synced_end = input.number();
     }
     let mut file = Vec::new();
     put_sector(&mut file, &header, 0, 0);
     file.resize(4096, 0);
-    records.chunks(CONTENT).for_each(|content| put_sector(&mut file, content, vouched, seed));
-    put_sector(&mut file, &[], vouched, seed);
+    records.chunks(CONTENT).for_each(|content| put_sector(&mut file, content, synced_end, seed));
+    put_sector(&mut file, &[], synced_end, seed);
     // Add a sector of zeros, as if a batch had never reached the disk.
     file.resize(file.len() + 512, 0);
     file
@@ -101,7 +101,11 @@ struct CraftedHeader {
 }
 
 /// Returns a record that continues the log, or one with any index and term.
-fn any_record(input: &mut Input<'_>, kind: u8, log: &mut Log) -> (CraftedHeader, Bytes) {
+fn any_record(
+    input: &mut CaseReader<'_>,
+    kind: u8,
+    log: &mut CraftedLog,
+) -> (CraftedHeader, Bytes) {
     let how = input.byte();
     let (index, term) = match how & 3 {
         0 => (log.last.0.saturating_add(1), log.last.1),
@@ -168,12 +172,12 @@ fn put_record(out: &mut BytesMut, chain: u32, head: CraftedHeader, payload: &[u8
 }
 
 /// Appends a sector with its checksum to the file.
-fn put_sector(file: &mut Vec<u8>, content: &[u8], vouched: u64, tag: u32) {
+fn put_sector(file: &mut Vec<u8>, content: &[u8], synced_end: u64, tag: u32) {
     let at = file.len();
     file.extend_from_slice(content);
     file.resize(at + CONTENT, 0);
-    file.extend_from_slice(&vouched.to_le_bytes());
+    file.extend_from_slice(&synced_end.to_le_bytes());
     file.extend_from_slice(&tag.to_le_bytes());
-    let stamp = stamp(file, at, &file[at..]);
-    file.extend_from_slice(&stamp);
+    let sector_checksum = sector_checksum(file, at, &file[at..]);
+    file.extend_from_slice(&sector_checksum);
 }

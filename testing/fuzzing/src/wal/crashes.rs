@@ -38,10 +38,10 @@ fn run(log: &mut LogHistory, rng: &mut SimRng, steps: usize) -> Result<()> {
         log.open()?;
     }
     for _ in 0..steps {
-        let operation = OPERATIONS[rng.place(OPERATIONS.len())];
+        let operation = OPERATIONS[rng.position(OPERATIONS.len())];
         let bytes: Vec<u8> = (0..8).map(|_| rng.number().to_le_bytes()[0]).collect();
         let operation = if rng.below(30) == 0 { operation::REOPEN } else { operation };
-        log.run(operation, &mut Input::new(&bytes))?;
+        log.run(operation, &mut CaseReader::new(&bytes))?;
     }
     Ok(())
 }
@@ -60,11 +60,11 @@ fn crash(log: &mut LogHistory, rng: &mut SimRng) {
 fn file_operations(seed: u64) -> u64 {
     let mut log = LogHistory::new(seed);
     run(&mut log, &mut SimRng::new(Seed::new(seed)), STEPS).unwrap();
-    log.disk.tally().operations
+    log.disk.counters().operations
 }
 
 /// Injects the first failure into a run, and then others, some of them while the log is opened.
-fn survives(seed: u64, first: Plan, rng: &mut SimRng) {
+fn check_recovery(seed: u64, first: Plan, rng: &mut SimRng) {
     let mut log = LogHistory::new(seed);
     log.disk.plan(first);
     log.disk.record();
@@ -88,9 +88,9 @@ fn survives(seed: u64, first: Plan, rng: &mut SimRng) {
     for _ in 0..rng.below(4) {
         let at = rng.below(50);
         log.disk.plan(if rng.below(2) == 0 { Plan::StopAt(at) } else { Plan::FailAt(at) });
-        let steps = rng.place(10);
-        let refused = run(&mut log, rng, steps).err().filter(|error| !error.is_io());
-        assert!(refused.is_none(), "{refused:?}");
+        let steps = rng.position(10);
+        let unexpected = run(&mut log, rng, steps).err().filter(|error| !error.is_io());
+        assert!(unexpected.is_none(), "{unexpected:?}");
         crash(&mut log, rng);
     }
     log.disk.plan(Plan::Nothing);
@@ -107,7 +107,7 @@ fn power_failures_lose_nothing_that_was_synced() {
     for seed in 0..40 {
         for stop in 0..=file_operations(seed) {
             let mut rng = SimRng::new(Seed::new(seed << 32 | stop));
-            survives(seed, Plan::StopAt(stop), &mut rng);
+            check_recovery(seed, Plan::StopAt(stop), &mut rng);
         }
     }
 }
@@ -117,7 +117,7 @@ fn a_failed_operation_stops_the_log_and_loses_nothing_that_was_synced() {
     for seed in 0..40 {
         for fail in 0..file_operations(seed) {
             let mut rng = SimRng::new(Seed::new(seed << 32 | fail));
-            survives(seed, Plan::FailAt(fail), &mut rng);
+            check_recovery(seed, Plan::FailAt(fail), &mut rng);
         }
     }
 }
@@ -144,17 +144,17 @@ fn an_interrupted_creation_never_loses_the_initial_snapshot() {
     };
     let whole = MemoryDisk::new();
     create(&whole).unwrap();
-    for stop in 0..=whole.tally().operations {
+    for stop in 0..=whole.counters().operations {
         for seed in 0..20 {
             let disk = MemoryDisk::new();
             disk.plan(Plan::StopAt(stop));
-            assert_eq!(create(&disk).is_ok(), stop == whole.tally().operations);
+            assert_eq!(create(&disk).is_ok(), stop == whole.counters().operations);
             disk.crash(&mut SimRng::new(Seed::new(seed << 32 | stop)));
             disk.plan(Plan::Nothing);
             let has_data = has_data(&disk, &options()).unwrap();
             let node = if has_data { open(&disk) } else { create(&disk) }.unwrap();
             assert_eq!((node.metadata.index, node.identity.cluster), (index, cluster));
-            lives_on(&disk, node);
+            check_accepts_appends(&disk, node);
             let (_, read) = open(&disk).unwrap().snapshots.open(index).unwrap();
             assert!(read.map(Result::unwrap).eq(sections(index)));
             let snapshots = disk::list(&disk, "data/snapshots");

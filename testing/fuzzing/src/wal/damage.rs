@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 
 use super::super::damage::damage;
 use super::super::disk;
-use super::super::input::Input;
+use super::super::input::CaseReader;
 use super::history::{
-    LogHistory, Moment, RECORDS, SECTOR, end_of, is_whole, sequence, stamp, witnesses,
+    LogHistory, RECORDS, SECTOR, StateIndex, end_of, has_valid_checksum, sector_checksum, sequence,
+    valid_sectors,
 };
 
 /// Damages the files of a closed log.
@@ -24,7 +25,7 @@ impl<'a> LogDamage<'a> {
     }
 
     /// Damages one file.
-    pub(super) fn act(&mut self, input: &mut Input<'_>) {
+    pub(super) fn act(&mut self, input: &mut CaseReader<'_>) {
         let kind = input.byte() % 6;
         let mut paths: Vec<_> = disk::segments(&self.log.disk);
         paths.retain(|path| sequence(path).is_some());
@@ -59,7 +60,7 @@ impl<'a> LogDamage<'a> {
                 content.truncate(SECTOR - 4);
                 damage(input, &mut content);
                 content.resize(SECTOR - 4, 0);
-                content.extend_from_slice(&stamp(&bytes, sector, &content));
+                content.extend_from_slice(&sector_checksum(&bytes, sector, &content));
                 copy(Some(content), &mut bytes, sector);
             }
             _ => damage(input, &mut bytes),
@@ -75,7 +76,7 @@ impl<'a> LogDamage<'a> {
     /// Returns the oldest state that the log may have when it is opened again.
     ///
     /// Returns `None` if there is no such limit: a checksum was forged, or no segment is left.
-    pub(super) fn floor(&self) -> Option<Moment> {
+    pub(super) fn floor(&self) -> Option<StateIndex> {
         if self.forged {
             return None;
         }
@@ -90,34 +91,35 @@ impl<'a> LogDamage<'a> {
         Some(before.map_or(floor, |before| before.min(floor)))
     }
 
-    fn ends(&self) -> &BTreeMap<(u64, u64), Moment> {
+    fn ends(&self) -> &BTreeMap<(u64, u64), StateIndex> {
         self.log.ends.as_ref().unwrap()
     }
 
     /// Returns the first state that was synced in this segment.
-    fn begin_of(&self, sequence: u64) -> Moment {
+    fn begin_of(&self, sequence: u64) -> StateIndex {
         *self.ends().range((sequence, 0)..).next().unwrap().1
     }
 
     /// Returns the oldest state that recovery may find in this segment.
-    fn of_segment(&self, sequence: u64, path: &Path, now: &[u8]) -> Moment {
+    fn of_segment(&self, sequence: u64, path: &Path, now: &[u8]) -> StateIndex {
         let was = &self.before[path];
         let end = end_of(was);
         let lost = (RECORDS..usize::try_from(end).unwrap()).step_by(SECTOR).any(|at| {
             let (was, left) = (was.get(at..at + SECTOR), now.get(at..at + SECTOR));
             let blank = |left: &[u8]| left.iter().all(|byte| *byte == 0);
-            was != left && left.is_none_or(|left| is_whole(now, at) || blank(left))
+            was != left && left.is_none_or(|left| has_valid_checksum(now, at) || blank(left))
         });
-        let vouched = witnesses(now).map(|(_, vouched)| vouched).max().unwrap_or_default();
-        let known = self.ends().get(&(sequence, if lost { vouched } else { end }));
+        let synced_end =
+            valid_sectors(now).map(|(_, synced_end)| synced_end).max().unwrap_or_default();
+        let known = self.ends().get(&(sequence, if lost { synced_end } else { end }));
         known.copied().unwrap_or_else(|| self.begin_of(sequence))
     }
 
     /// Returns whether a segment still has valid sectors after the end of its records.
-    pub(super) fn any_left(&self) -> bool {
+    pub(super) fn has_sectors_after_end(&self) -> bool {
         files(self.log).iter().filter(|(path, _)| sequence(path).is_some()).any(|(_, now)| {
             let end = end_of(now).next_multiple_of(SECTOR as u64);
-            witnesses(now).any(|(at, _)| at as u64 > end)
+            valid_sectors(now).any(|(at, _)| at as u64 > end)
         })
     }
 }

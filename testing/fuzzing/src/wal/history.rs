@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use super::super::disk;
-use super::super::input::Input;
+use super::super::input::CaseReader;
 use super::{SEGMENT_BYTES, genesis, hard_state, open, wal_dir};
 use quorate::internals::{
     Entry, EntryKind, HardState, OpenedStorage, Section, SnapshotFileId, SnapshotHeader,
@@ -71,7 +71,7 @@ impl LogState {
     }
 
     /// Returns whether the opened log has this state. It may lack entries before a snapshot.
-    fn explains(&self, node: &OpenedStorage) -> bool {
+    fn matches(&self, node: &OpenedStorage) -> bool {
         let rest = self.entries.iter().filter(|entry| entry.index > node.metadata.index);
         let commit = self.hard_state.commit.min(self.last().0).max(node.metadata.index);
         self.term(node.metadata.index) == Some(node.metadata.term)
@@ -81,7 +81,7 @@ impl LogState {
 }
 
 /// The position of a state in the sequence of all states of a log.
-pub(super) type Moment = usize;
+pub(super) type StateIndex = usize;
 
 /// A log, and the states that it had.
 pub(super) struct LogHistory {
@@ -91,13 +91,13 @@ pub(super) struct LogHistory {
     node: Option<OpenedStorage>,
     states: Vec<LogState>,
     /// The state that the last sync made durable.
-    durable: Moment,
+    durable: StateIndex,
     /// Entries up to this index are not replaced, and snapshots contain no later ones.
     commit: Index,
     /// The index of the newest snapshot.
     snapshot: Index,
     /// The state at each end of a segment, by its sequence and offset, if these are recorded.
-    pub(super) ends: Option<BTreeMap<(u64, u64), Moment>>,
+    pub(super) ends: Option<BTreeMap<(u64, u64), StateIndex>>,
     /// Earlier contents of the files.
     pub(super) old: BTreeMap<PathBuf, Vec<u8>>,
 }
@@ -124,7 +124,7 @@ impl LogHistory {
     pub(super) fn write_all(operations: &[u8]) -> Self {
         let mut log = Self { ends: Some(BTreeMap::new()), ..Self::new(0) };
         log.open().unwrap();
-        let mut input = Input::new(operations);
+        let mut input = CaseReader::new(operations);
         for _ in 0..MAX_OPERATIONS {
             if input.is_empty() {
                 break;
@@ -157,11 +157,11 @@ impl LogHistory {
     pub(super) fn open(&mut self) -> Result<()> {
         self.close();
         let node = disk::open(&self.disk, SEGMENT_BYTES, self.max_snapshots)?;
-        let found = self.explain(&node, self.durable);
+        let found = self.find_state(&node, self.durable);
         assert!(node.metadata.index >= self.snapshot, "DUR-18: a snapshot is missing");
         // Up to two regular snapshots, a received one, and one for each failed removal.
-        let (snapshots, tally) = (node.snapshots.list(), self.disk.tally());
-        assert!(snapshots.len() as u64 <= 3 + tally.failed_operations, "{snapshots:?}");
+        let (snapshots, counters) = (node.snapshots.list(), self.disk.counters());
+        assert!(snapshots.len() as u64 <= 3 + counters.failed_operations, "{snapshots:?}");
         for info in snapshots {
             let (header, sections) = node.snapshots.open(info.metadata.index)?;
             let intact = self::sections(header.metadata.index);
@@ -178,7 +178,7 @@ impl LogHistory {
     }
 
     /// Runs an operation. Only the first ones sync what they write, in the cases of the fuzzer.
-    pub(super) fn run(&mut self, operation: u8, input: &mut Input<'_>) -> Result<()> {
+    pub(super) fn run(&mut self, operation: u8, input: &mut CaseReader<'_>) -> Result<()> {
         match operation {
             operation::APPEND => {
                 let (last, term) = self.newest().last();
@@ -227,7 +227,12 @@ impl LogHistory {
     }
 
     /// Writes up to four entries, starting at index `first`.
-    fn write_entries(&mut self, first: Index, term: Term, input: &mut Input<'_>) -> Result<()> {
+    fn write_entries(
+        &mut self,
+        first: Index,
+        term: Term,
+        input: &mut CaseReader<'_>,
+    ) -> Result<()> {
         let (count, mut index) = (1 + input.below(4), first);
         let (mut entries, mut states, mut state) = (Vec::new(), Vec::new(), self.newest());
         for _ in 0..count {
@@ -284,7 +289,7 @@ impl LogHistory {
     }
 
     /// Receives and installs a snapshot from a leader whose log is longer.
-    fn install(&mut self, input: &mut Input<'_>) -> Result<()> {
+    fn install(&mut self, input: &mut CaseReader<'_>) -> Result<()> {
         let (last, term) = self.newest().last();
         let index = Index::new(last.get() + 1 + u64::from(input.byte() % 9));
         let header = header(index, Term::new(term.get() + 1));
@@ -318,24 +323,24 @@ impl LogHistory {
 
     /// Assigns the newest state to each end of a segment that was not recorded before.
     fn record_ends(&mut self) {
-        let (Some(ends), moment) = (&mut self.ends, self.states.len() - 1) else { return };
+        let (Some(ends), state_index) = (&mut self.ends, self.states.len() - 1) else { return };
         for path in disk::segments(&self.disk) {
             let Some(sequence) = sequence(&path) else { continue };
             let end = end_of(&disk::read(&self.disk, &path));
-            ends.entry((sequence, end)).or_insert(moment);
+            ends.entry((sequence, end)).or_insert(state_index);
         }
     }
 
     /// Returns whether this state equals the last one.
-    pub(super) fn is_last(&self, moment: Moment) -> bool {
-        self.states[moment] == self.newest()
+    pub(super) fn is_last(&self, state_index: StateIndex) -> bool {
+        self.states[state_index] == self.newest()
     }
 
     /// Returns the newest state that equals the opened log.
     ///
     /// Panics if there is none, or if it is older than the state `floor`.
-    pub(super) fn explain(&self, node: &OpenedStorage, floor: Moment) -> Moment {
-        let Some(found) = self.states.iter().rposition(|state| state.explains(node)) else {
+    pub(super) fn find_state(&self, node: &OpenedStorage, floor: StateIndex) -> StateIndex {
+        let Some(found) = self.states.iter().rposition(|state| state.matches(node)) else {
             panic!("unknown log: {:?}, {:?}, {:?}", node.metadata, node.hard_state, node.entries);
         };
         let is_kept = found >= floor || self.states[floor..].contains(&self.states[found]);
@@ -370,7 +375,7 @@ pub(super) fn sequence(path: &std::path::Path) -> Option<u64> {
 
 /// Returns the offset at which the records of a segment end, according to their lengths.
 pub(super) fn end_of(file: &[u8]) -> u64 {
-    let content: Vec<u8> = witnesses(file)
+    let content: Vec<u8> = valid_sectors(file)
         .zip((RECORDS..).step_by(SECTOR))
         .take_while(|((at, _), next)| at == next)
         .flat_map(|((at, _), _)| &file[at..at + CONTENT])
@@ -387,24 +392,24 @@ pub(super) fn end_of(file: &[u8]) -> u64 {
 /// Returns the valid sectors that were written for the current segment in this file.
 ///
 /// Each item is the offset of a sector, and the synced end in it.
-pub(super) fn witnesses(file: &[u8]) -> impl Iterator<Item = (usize, u64)> {
+pub(super) fn valid_sectors(file: &[u8]) -> impl Iterator<Item = (usize, u64)> {
     let seed = file.get(72..76);
     let sectors = (RECORDS..file.len()).step_by(SECTOR);
     sectors.filter_map(move |at| {
-        let sector = file.get(at..at + SECTOR).filter(|_| is_whole(file, at))?;
-        let vouched = u64::from_le_bytes(*sector[CONTENT..].first_chunk()?);
-        (sector.get(504..508) == seed).then_some((at, vouched))
+        let sector = file.get(at..at + SECTOR).filter(|_| has_valid_checksum(file, at))?;
+        let synced_end = u64::from_le_bytes(*sector[CONTENT..].first_chunk()?);
+        (sector.get(504..508) == seed).then_some((at, synced_end))
     })
 }
 
 /// Returns whether the checksum of the sector at `at` is valid, for any segment in this file.
-pub(super) fn is_whole(file: &[u8], at: usize) -> bool {
+pub(super) fn has_valid_checksum(file: &[u8], at: usize) -> bool {
     let covered = file.get(at..at + SECTOR).and_then(<[u8]>::split_last_chunk::<4>);
-    covered.is_some_and(|(covered, stored)| stamp(file, at, covered) == *stored)
+    covered.is_some_and(|(covered, stored)| sector_checksum(file, at, covered) == *stored)
 }
 
 /// Returns the valid checksum of the sector at `at`. It depends on the file and the offset.
-pub(super) fn stamp(file: &[u8], at: usize, covered: &[u8]) -> [u8; 4] {
+pub(super) fn sector_checksum(file: &[u8], at: usize, covered: &[u8]) -> [u8; 4] {
     let id = file.get(76..80).and_then(<[u8]>::first_chunk).filter(|_| at > 0);
     let id = id.map_or(0, |id| u32::from_le_bytes(*id));
     let place = u32::try_from(at / SECTOR).unwrap();

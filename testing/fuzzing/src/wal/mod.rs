@@ -34,7 +34,7 @@ use bytes::Bytes;
 use self::damage::LogDamage;
 use self::history::LogHistory;
 use super::disk;
-use super::input::Input;
+use super::input::CaseReader;
 use super::members::{CLUSTER, VOTERS, genesis, incarnation};
 use quorate::internals::{
     Consensus, ConsensusInit, Entry, EntryKind, ErrorKind, HardState, OpenedStorage,
@@ -44,8 +44,8 @@ use quorate_sim::MemoryDisk;
 
 /// Runs a case.
 pub fn wal_scan(data: &[u8]) {
-    let mut input = Input::new(data);
-    if input.flag() { harmed(&mut input) } else { crafted(&mut input) }
+    let mut input = CaseReader::new(data);
+    if input.flag() { damaged(&mut input) } else { crafted(&mut input) }
 }
 
 /// Each segment contains only a few batches.
@@ -64,31 +64,31 @@ fn open(disk: &MemoryDisk) -> Result<OpenedStorage> {
 }
 
 /// Opens a log with generated segments, in the directory of a log that was closed.
-fn crafted(input: &mut Input<'_>) {
+fn crafted(input: &mut CaseReader<'_>) {
     let disk = MemoryDisk::new();
     open(&disk).map(drop).unwrap();
-    let honest = crafted::files(input, |sequence, file| {
+    let has_valid_synced_ends = crafted::files(input, |sequence, file| {
         disk.put(&wal_dir().join(format!("{sequence:016x}.wal")), &file);
     });
     match open(&disk) {
         Ok(node) => {
-            is_a_log(&node);
-            if honest {
-                lives_on(&disk, node);
+            check_log_invariants(&node);
+            if has_valid_synced_ends {
+                check_accepts_appends(&disk, node);
             }
         }
-        Err(error) => refused(&error),
+        Err(error) => check_rejection(&error),
     }
 }
 
-fn refused(error: &Error) {
+fn check_rejection(error: &Error) {
     let kinds = [ErrorKind::Corrupt, ErrorKind::Foreign, ErrorKind::NewerFormat];
     assert!(kinds.contains(&error.kind()), "{error:?}");
     assert!(error.to_string().contains("data"), "{error}");
 }
 
 /// Checks what consensus and the state machine assume about a recovered log.
-fn is_a_log(node: &OpenedStorage) {
+fn check_log_invariants(node: &OpenedStorage) {
     let mut last = (node.metadata.index, node.metadata.term);
     for entry in &node.entries {
         assert_eq!(entry.index, last.0.next(), "the entries have a gap");
@@ -120,7 +120,7 @@ fn is_a_log(node: &OpenedStorage) {
 }
 
 /// Checks that the log accepts another entry, and still has it after the next open.
-fn lives_on(disk: &MemoryDisk, mut node: OpenedStorage) {
+fn check_accepts_appends(disk: &MemoryDisk, mut node: OpenedStorage) {
     let last = node
         .entries
         .last()
@@ -142,26 +142,26 @@ fn lives_on(disk: &MemoryDisk, mut node: OpenedStorage) {
 }
 
 /// Writes a log, damages its files, opens it again and checks the result.
-fn harmed(input: &mut Input<'_>) {
+fn damaged(input: &mut CaseReader<'_>) {
     let history = LogHistory::write_all(input.bytes());
     let mut damage = LogDamage::new(&history);
     for _ in 0..1 + input.below(4) {
         damage.act(input);
     }
-    let (floor, any, left) = (damage.floor(), damage.any(), damage.any_left());
+    let (floor, any, left) = (damage.floor(), damage.any(), damage.has_sectors_after_end());
     match open(&history.disk) {
         Err(error) => {
-            refused(&error);
+            check_rejection(&error);
             assert!(any, "an unchanged log was rejected: {error}");
         }
         Ok(node) => {
-            is_a_log(&node);
+            check_log_invariants(&node);
             if let Some(floor) = floor {
-                let found = history.explain(&node, floor);
+                let found = history.find_state(&node, floor);
                 let whole = history.is_last(found);
-                let told = whole || !left || node.truncated.is_some();
-                assert!(told, "DUR-11: the loss is not reported");
-                lives_on(&history.disk, node);
+                let is_reported = whole || !left || node.truncated.is_some();
+                assert!(is_reported, "DUR-11: the loss is not reported");
+                check_accepts_appends(&history.disk, node);
             }
         }
     }

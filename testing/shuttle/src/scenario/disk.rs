@@ -8,20 +8,20 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::sync::place::Place;
+use crate::sync::monitor::Monitor;
 use crate::{OpenMode, Vfs, VfsFile, VfsLock};
 
 /// An in-memory disk. Its clones share all files.
 #[derive(Clone, Default)]
-pub(super) struct Disk(Arc<Place<State>>);
+pub(super) struct BlockingDisk(Arc<Monitor<DiskContents>>);
 
 #[derive(Debug, Default)]
-struct State {
+struct DiskContents {
     files: Vec<Vec<u8>>,
     names: BTreeMap<PathBuf, usize>,
     dirs: BTreeSet<PathBuf>,
     locks: BTreeSet<PathBuf>,
-    hold: Hold,
+    hold: BlockedSyncs,
     /// The number of threads that are blocked in a sync.
     held: usize,
     failing: bool,
@@ -30,12 +30,12 @@ struct State {
     /// The number of threads that write or sync a segment of the log.
     writers: usize,
     /// Descriptions of all detected violations.
-    wrong: Vec<String>,
+    violations: Vec<String>,
 }
 
 /// The syncs that block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Hold {
+enum BlockedSyncs {
     #[default]
     Nothing,
     /// Syncs of segments that receive entries.
@@ -45,36 +45,36 @@ enum Hold {
 }
 
 struct File {
-    disk: Disk,
+    disk: BlockingDisk,
     file: usize,
     /// Whether this is a segment of the log, or will become one.
     segment: bool,
 }
 
-struct Locked {
-    disk: Disk,
+struct DirectoryLock {
+    disk: BlockingDisk,
     path: PathBuf,
 }
 
-impl Disk {
+impl BlockingDisk {
     /// Makes all writes to the log block in their sync.
-    pub(super) fn hold_writes(&self) {
-        self.0.change(|state| state.hold = Hold::Segments);
+    pub(super) fn block_writes(&self) {
+        self.0.change(|state| state.hold = BlockedSyncs::Segments);
     }
 
     /// Makes the preparation of the next segment block.
-    pub(super) fn hold_housekeeping(&self) {
-        self.0.change(|state| state.hold = Hold::Directories);
+    pub(super) fn block_housekeeping(&self) {
+        self.0.change(|state| state.hold = BlockedSyncs::Directories);
     }
 
     /// Waits until a thread is blocked in a sync.
-    pub(super) fn wait_for_one_held(&self) {
+    pub(super) fn wait_for_blocked_sync(&self) {
         self.0.wait(|state| (state.held > 0).then_some(()));
     }
 
     /// Unblocks all syncs.
-    pub(super) fn let_go(&self) {
-        self.0.change(|state| state.hold = Hold::Nothing);
+    pub(super) fn unblock(&self) {
+        self.0.change(|state| state.hold = BlockedSyncs::Nothing);
     }
 
     /// Makes all syncs fail.
@@ -93,32 +93,32 @@ impl Disk {
     }
 
     pub(super) fn is_free(&self) -> bool {
-        self.0.look(|state| state.locks.is_empty())
+        self.0.read(|state| state.locks.is_empty())
     }
 
     /// Panics if a violation was detected.
     pub(super) fn check(&self) {
-        let wrong = self.0.look(|state| state.wrong.clone());
-        assert!(wrong.is_empty(), "{wrong:?}");
+        let violations = self.0.read(|state| state.violations.clone());
+        assert!(violations.is_empty(), "{violations:?}");
     }
 
     /// Blocks while syncs of this kind are blocked. Returns an error if syncs fail.
-    fn sync(&self, hold: Hold) -> io::Result<()> {
-        let holds = |state: &State| hold != Hold::Nothing && state.hold == hold;
-        if self.0.look(holds) {
+    fn sync(&self, hold: BlockedSyncs) -> io::Result<()> {
+        let holds = |state: &DiskContents| hold != BlockedSyncs::Nothing && state.hold == hold;
+        if self.0.read(holds) {
             self.0.change(|state| state.held += 1);
             self.0.wait(|state| (!holds(state)).then_some(()));
             self.0.change(|state| state.held -= 1);
         }
         let failed = self.0.change(|state| {
-            state.failed |= state.failing && hold == Hold::Segments;
+            state.failed |= state.failing && hold == BlockedSyncs::Segments;
             state.failing
         });
         if failed { Err(io::Error::other("injected")) } else { Ok(()) }
     }
 }
 
-impl State {
+impl DiskContents {
     fn spares(&self) -> bool {
         self.names.keys().any(|path| path.extension().is_some_and(|found| found == "spare"))
     }
@@ -134,16 +134,16 @@ fn is_log(dir: &Path) -> bool {
 
 impl File {
     /// Accesses the file, and records a violation if it is used concurrently or after a failure.
-    fn alone<T>(&self, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    fn exclusively<T>(&self, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         if !self.segment {
             return act();
         }
         self.disk.0.change(|state| {
             if state.failed {
-                state.wrong.push("the log is written after a failure".to_owned());
+                state.violations.push("the log is written after a failure".to_owned());
             }
             if state.writers > 0 {
-                state.wrong.push("two threads write the log at the same time".to_owned());
+                state.violations.push("two threads write the log at the same time".to_owned());
             }
             state.writers += 1;
         });
@@ -155,7 +155,7 @@ impl File {
 
 impl VfsFile for File {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
-        self.disk.0.look(|state| {
+        self.disk.0.read(|state| {
             let bytes = &state.files[self.file];
             let from = &bytes[usize::try_from(offset).unwrap().min(bytes.len())..];
             let len = from.len().min(buf.len());
@@ -165,7 +165,7 @@ impl VfsFile for File {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let write = |state: &mut State| {
+        let write = |state: &mut DiskContents| {
             let file = &mut state.files[self.file];
             let from = usize::try_from(offset).unwrap();
             let end = from + bytes.len();
@@ -174,30 +174,30 @@ impl VfsFile for File {
             }
             file[from..end].copy_from_slice(bytes);
         };
-        self.alone(|| {
+        self.exclusively(|| {
             self.disk.0.change(write);
             Ok(())
         })
     }
 
     fn sync(&self) -> io::Result<()> {
-        let hold = if self.segment { Hold::Segments } else { Hold::Nothing };
-        self.alone(|| self.disk.sync(hold))
+        let hold = if self.segment { BlockedSyncs::Segments } else { BlockedSyncs::Nothing };
+        self.exclusively(|| self.disk.sync(hold))
     }
 
     fn size(&self) -> io::Result<u64> {
-        Ok(self.disk.0.look(|state| state.files[self.file].len() as u64))
+        Ok(self.disk.0.read(|state| state.files[self.file].len() as u64))
     }
 }
 
-impl Vfs for Disk {
+impl Vfs for BlockingDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         self.0.change(|state| state.dirs.insert(dir.to_path_buf()));
         Ok(())
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.0.look(|state| {
+        self.0.read(|state| {
             if !state.dirs.contains(dir) {
                 return Err(ErrorKind::NotFound.into());
             }
@@ -240,18 +240,18 @@ impl Vfs for Disk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.sync(if is_log(dir) { Hold::Directories } else { Hold::Nothing })
+        self.sync(if is_log(dir) { BlockedSyncs::Directories } else { BlockedSyncs::Nothing })
     }
 
     fn lock(&self, path: &Path) -> io::Result<VfsLock> {
         if !self.0.change(|state| state.locks.insert(path.to_path_buf())) {
             return Err(ErrorKind::WouldBlock.into());
         }
-        Ok(Box::new(Locked { disk: self.clone(), path: path.to_path_buf() }))
+        Ok(Box::new(DirectoryLock { disk: self.clone(), path: path.to_path_buf() }))
     }
 }
 
-impl Drop for Locked {
+impl Drop for DirectoryLock {
     fn drop(&mut self) {
         self.disk.0.change(|state| state.locks.remove(&self.path));
     }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use shuttle::future::block_on;
 
-use super::disk::Disk;
-use super::lone::{Lone, write};
-use super::{PATIENCE, all_answered, end, start, told};
+use super::disk::BlockingDisk;
+use super::manual_node::{ManualNode, write};
+use super::{LONG_TIMEOUT, assert_responded, assert_response_counts, join, spawn};
 use crate::ids::Index;
 use crate::node::node_api::SubmitMode;
 
@@ -18,13 +18,13 @@ const LARGE: usize = 30 << 10;
 /// Writes with the callers' threads and the log thread at the same time.
 ///
 /// All writes must be acknowledged, and the directory must contain them after the node is closed.
-pub fn what_is_acknowledged_is_there() {
-    let lone = Lone::lead();
-    let (disk, store, shared) = (lone.disk.clone(), lone.store(), Arc::clone(&lone.shared));
-    let node = lone.run();
-    let lent = ["a", "b"].map(|key| {
+pub fn acknowledged_writes_are_durable() {
+    let manual = ManualNode::leader();
+    let (disk, store, shared) = (manual.disk.clone(), manual.store(), Arc::clone(&manual.shared));
+    let node = manual.run();
+    let blocking = ["a", "b"].map(|key| {
         let store = store.clone();
-        start(move || {
+        spawn(move || {
             for _ in 0..2 {
                 store.put(key, "v").wait().expect("the node leads");
             }
@@ -32,16 +32,16 @@ pub fn what_is_acknowledged_is_there() {
     });
     // The next two callers do not write the log. The log thread or another caller does it for them.
     let queued =
-        start(move || write(&shared, SubmitMode::Async, PATIENCE).expect("the node is open"));
-    let awaited = start({
+        spawn(move || write(&shared, SubmitMode::Async, LONG_TIMEOUT).expect("the node is open"));
+    let awaited = spawn({
         let store = store.clone();
         move || drop(block_on(store.put("c", "v")).expect("the node leads"))
     });
-    end(queued).recv().expect("there is a response").expect("the node leads");
-    lent.into_iter().for_each(end);
-    end(awaited);
-    node.close(PATIENCE).wait().expect("the node can be closed");
-    all_answered(0);
+    join(queued).recv().expect("there is a response").expect("the node leads");
+    blocking.into_iter().for_each(join);
+    join(awaited);
+    node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
+    assert_response_counts(0);
     disk.check();
     for (key, count) in [("a", 2), ("b", 2), ("c", 1), ("k", 1)] {
         assert_eq!(versions(&disk, key), count, "{key}");
@@ -49,63 +49,64 @@ pub fn what_is_acknowledged_is_there() {
 }
 
 /// Opens the directory, and returns how often the key was written.
-fn versions(disk: &Disk, key: &'static str) -> u64 {
-    let again = Lone::lead_again(disk);
+fn versions(disk: &BlockingDisk, key: &'static str) -> u64 {
+    let again = ManualNode::reopen_leader(disk);
     let read = again.store().get(key).serializable().wait().expect("the node is open");
     read.kv.map_or(0, |kv| kv.version())
 }
 
 /// Releases segments while another thread uses the log. The log thread must still release them.
-pub fn what_may_go_goes() {
-    let lone = Lone::lead();
-    let (disk, store, shared) = (lone.disk.clone(), lone.store(), Arc::clone(&lone.shared));
+pub fn segments_are_released_while_the_log_is_busy() {
+    let manual = ManualNode::leader();
+    let (disk, store, shared) = (manual.disk.clone(), manual.store(), Arc::clone(&manual.shared));
     for _ in 0..3 {
-        let put = start({
+        let put = spawn({
             let store = store.clone();
             move || store.put("large", vec![0; LARGE]).wait()
         });
-        end(put).expect("the node leads");
+        join(put).expect("the node leads");
     }
-    let node = lone.run();
-    let lent = start(move || store.put("a", "v").wait());
-    let told = start(move || shared.log.release(Index::new(u64::MAX)));
-    end(told);
+    let node = manual.run();
+    let blocking = spawn(move || store.put("a", "v").wait());
+    let releaser = spawn(move || shared.log.release(Index::new(u64::MAX)));
+    join(releaser);
     disk.wait_for_a_spare();
-    end(lent).expect("the node leads");
-    node.close(PATIENCE).wait().expect("the node can be closed");
-    all_answered(0);
+    join(blocking).expect("the node leads");
+    node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
+    assert_response_counts(0);
     disk.check();
 }
 
 /// Lets a sync fail while other writes are queued. Their callers must get an error.
 ///
 /// Nothing may be written to the log after the failure.
-pub fn nothing_is_written_behind_a_failure() {
-    let lone = Lone::lead();
-    let (disk, store, shared) = (lone.disk.clone(), lone.store(), Arc::clone(&lone.shared));
-    let node = lone.run();
-    let lent = ["a", "b"].map(|key| {
+pub fn nothing_is_written_after_a_failed_sync() {
+    let manual = ManualNode::leader();
+    let (disk, store, shared) = (manual.disk.clone(), manual.store(), Arc::clone(&manual.shared));
+    let node = manual.run();
+    let blocking = ["a", "b"].map(|key| {
         let store = store.clone();
-        start(move || store.put(key, "v").wait())
+        spawn(move || store.put(key, "v").wait())
     });
-    let awaited = start({
+    let awaited = spawn({
         let store = store.clone();
         move || block_on(store.put("c", "v"))
     });
-    let fails = start({
+    let fails = spawn({
         let disk = disk.clone();
         move || disk.fail()
     });
-    end(fails);
-    let answers = lent.into_iter().chain([awaited]).map(|caller| told(end(caller)));
-    for error in answers.filter_map(crate::Result::err) {
+    join(fails);
+    let responses =
+        blocking.into_iter().chain([awaited]).map(|caller| assert_responded(join(caller)));
+    for error in responses.filter_map(crate::Result::err) {
         assert!(error.is_halted(), "{error:?}");
     }
     // All syncs fail from now on. This write causes a failure, or finds that the node has halted.
     let error = store.put("d", "v").wait().expect_err("the disk fails");
     assert!(error.is_halted(), "{error:?}");
     assert!(shared.halted.get().is_some());
-    assert!(node.close(PATIENCE).wait().expect_err("the node has halted").is_halted());
+    assert!(node.close(LONG_TIMEOUT).wait().expect_err("the node has halted").is_halted());
     assert!(disk.is_free(), "the directory is still locked");
     disk.check();
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::super::shared::NodeShared;
-use super::lone::{Lone, ask, write};
-use super::{PATIENCE, all_answered, end, start};
+use super::manual_node::{ManualNode, submit_read, write};
+use super::{LONG_TIMEOUT, assert_response_counts, join, spawn};
 use crate::node::node_api::{NodeApi, SubmitMode};
 use crate::replication::io::Output;
 use crate::sync::oneshot::Receiver;
@@ -12,124 +12,124 @@ use crate::transport::EnvelopeReceiver;
 use crate::{Error, NodeId, Result};
 
 /// Submits requests to a node without threads. When all callers are done, no input may be left.
-pub fn no_post_is_left() {
-    let lone = Lone::lead();
-    let shared = &lone.shared;
-    let posts = [SubmitMode::Async, SubmitMode::Batched, SubmitMode::Blocking].map(|then| {
+pub fn every_request_is_processed() {
+    let manual = ManualNode::leader();
+    let shared = &manual.shared;
+    let submitters = [SubmitMode::Async, SubmitMode::Batched, SubmitMode::Blocking].map(|then| {
         let shared = Arc::clone(shared);
-        start(move || {
-            let answer = ask(&shared, then).expect("the node is open");
+        spawn(move || {
+            let response = submit_read(&shared, then).expect("the node is open");
             match then {
                 SubmitMode::Async => {}
                 SubmitMode::Batched => NodeApi::process_submitted(&*shared),
-                SubmitMode::Blocking => shared.run_log_io(&mut || answer.has_message()),
+                SubmitMode::Blocking => shared.run_log_io(&mut || response.has_message()),
             }
-            answer
+            response
         })
     });
     let others = [
-        start({
+        spawn({
             let shared = Arc::clone(shared);
             move || shared.report_unreachable(NodeId::new(7))
         }),
-        start({
+        spawn({
             let shared = Arc::clone(shared);
             // This thread holds the driver lock for another purpose.
             move || shared.with_replica(|replica| assert!(replica.leads_alone()))
         }),
     ];
-    let answers = posts.map(end);
-    others.into_iter().for_each(end);
+    let responses = submitters.map(join);
+    others.into_iter().for_each(join);
     assert!(!shared.mailbox.has_input(), "an input was not processed");
-    for answer in answers {
-        assert!(answer.has_message(), "a request got no response");
-        answer.recv().expect("there is a response").expect("the node leads");
+    for response in responses {
+        assert!(response.has_message(), "a request got no response");
+        response.recv().expect("there is a response").expect("the node leads");
     }
-    all_answered(0);
+    assert_response_counts(0);
 }
 
 /// Submits writes to a node without threads. All of them must be processed and reach the log.
-pub fn no_write_is_left() {
-    let lone = Lone::lead();
+pub fn every_write_reaches_the_log() {
+    let manual = ManualNode::leader();
     let writes = [0; 3].map(|_| {
-        let shared = Arc::clone(&lone.shared);
-        start(move || write(&shared, SubmitMode::Async, PATIENCE).expect("the node is open"))
+        let shared = Arc::clone(&manual.shared);
+        spawn(move || write(&shared, SubmitMode::Async, LONG_TIMEOUT).expect("the node is open"))
     });
-    let answers = writes.map(end);
-    assert!(!lone.shared.mailbox.has_input(), "an input was not processed");
-    lone.settle();
-    for answer in answers {
-        assert!(answer.has_message(), "a write got no response");
-        answer.recv().expect("there is a response").expect("the node leads");
+    let responses = writes.map(join);
+    assert!(!manual.shared.mailbox.has_input(), "an input was not processed");
+    manual.settle();
+    for response in responses {
+        assert!(response.has_message(), "a write got no response");
+        response.recv().expect("there is a response").expect("the node leads");
     }
-    all_answered(0);
-    lone.disk.check();
+    assert_response_counts(0);
+    manual.disk.check();
 }
 
 /// Halts the node while other threads submit requests and run the event loop.
 ///
 /// Every accepted request must get a response from one of these threads, because no other thread
 /// would send it later.
-pub fn who_ends_it_or_who_drives_tells_all() {
-    let lone = Lone::lead();
-    let shared = &lone.shared;
-    let posts = [SubmitMode::Async, SubmitMode::Batched, SubmitMode::Async].map(|then| {
+pub fn a_concurrent_halt_responds_to_all_requests() {
+    let manual = ManualNode::leader();
+    let shared = &manual.shared;
+    let submitters = [SubmitMode::Async, SubmitMode::Batched, SubmitMode::Async].map(|then| {
         let shared = Arc::clone(shared);
-        start(move || ask(&shared, then))
+        spawn(move || submit_read(&shared, then))
     });
-    let ends = start({
+    let ends = spawn({
         let shared = Arc::clone(shared);
         move || shared.halt(Error::corrupt("injected by the scenario"))
     });
-    let answers = posts.map(end);
-    end(ends);
-    all_told(answers.into_iter().collect());
+    let responses = submitters.map(join);
+    join(ends);
+    assert_all_responded(responses.into_iter().collect());
 }
 
 /// Lets an iteration of the event loop fail.
 ///
 /// Its thread must respond to all pending requests, including those that were submitted meanwhile.
-pub fn a_turn_that_fails_tells_all() {
-    let lone = Lone::lead_with(|config| config.snapshot_count(4));
-    let shared = &lone.shared;
+pub fn a_failed_iteration_responds_to_all_requests() {
+    let manual = ManualNode::leader_with(|config| config.snapshot_count(4));
+    let shared = &manual.shared;
     // No snapshot thread takes jobs from the queue. It is full now, so the next job halts the node.
     while shared.queue_snapshot_job(Output::Unstage { hash: 0 }).is_ok() {}
     let written =
-        [0; 4].map(|_| write(shared, SubmitMode::Async, PATIENCE).expect("the node is open"));
+        [0; 4].map(|_| write(shared, SubmitMode::Async, LONG_TIMEOUT).expect("the node is open"));
     assert!(shared.log.write_batch(shared).expect("the disk works"));
-    let drives = start({
+    let drives = spawn({
         let shared = Arc::clone(shared);
         move || NodeShared::run_event_loop(&shared)
     });
-    let posts = [0; 2].map(|_| {
+    let submitters = [0; 2].map(|_| {
         let shared = Arc::clone(shared);
-        start(move || ask(&shared, SubmitMode::Async))
+        spawn(move || submit_read(&shared, SubmitMode::Async))
     });
-    end(drives);
-    let answers = posts.map(end);
-    for answer in written {
-        assert!(answer.has_message(), "a caller waits forever");
+    join(drives);
+    let responses = submitters.map(join);
+    for response in written {
+        assert!(response.has_message(), "a caller waits forever");
     }
-    all_told(answers.into_iter().collect());
+    assert_all_responded(responses.into_iter().collect());
     assert!(shared.halted.get().is_some());
 }
 
 /// Checks that each request to a halted node was rejected, or was accepted and got a response.
-fn all_told(answers: Vec<Result<Receiver<Result<()>>>>) {
+fn assert_all_responded(responses: Vec<Result<Receiver<Result<()>>>>) {
     let mut refused = 0;
-    for answer in answers {
-        match answer {
+    for response in responses {
+        match response {
             Err(error) => {
                 assert!(error.is_halted(), "{error:?}");
                 refused += 1;
             }
-            Ok(answer) => {
-                assert!(answer.has_message(), "a caller waits forever");
-                if let Err(error) = answer.recv().expect("there is a response") {
+            Ok(response) => {
+                assert!(response.has_message(), "a caller waits forever");
+                if let Err(error) = response.recv().expect("there is a response") {
                     assert!(error.is_halted(), "{error:?}");
                 }
             }
         }
     }
-    all_answered(refused);
+    assert_response_counts(refused);
 }

@@ -15,9 +15,9 @@
 //!   watch.rs     watchers that become idle while other threads write and notify them
 //! ```
 //!
-//! There are two kinds of nodes. A [`lone::Lone`] has only the threads of the scenario, and is
-//! already the leader when they start. A run then has few steps, so few schedules cover much of it.
-//! If the node's own threads matter, the scenario uses a [`Node`](crate::Node) and its public
+//! There are two kinds of nodes. A [`manual::ManualNode`] has only the threads of the scenario, and
+//! is already the leader when they start. A run then has few steps, so few schedules cover much of
+//! it. If the node's own threads matter, the scenario uses a [`Node`](crate::Node) and its public
 //! methods.
 //!
 //! No scenario panics on purpose: the destructors of a panicking thread would call the scheduler,
@@ -26,8 +26,8 @@
 pub mod close;
 mod disk;
 pub mod log;
-mod lone;
 pub mod mailbox;
+mod manual_node;
 pub mod pair;
 pub mod park;
 pub mod reply;
@@ -37,25 +37,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Result;
-use crate::sync::place::Place;
+use crate::sync::monitor::Monitor;
 use crate::sync::{oneshot, thread, time};
 
 /// A timeout that expires only if the operation is stuck.
-const PATIENCE: Duration = Duration::from_secs(3_600);
+const LONG_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The interval at which a node's clock ticks.
 const TICK: Duration = Duration::from_millis(100);
 
 /// The number of steps of other threads between two ticks. With fewer, timeouts expire too early.
-const STEPS_OF_A_TICK: usize = 30;
+const STEPS_PER_TICK: usize = 30;
 
 /// Starts a thread of the scenario.
-fn start<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> thread::JoinHandle<T> {
+fn spawn<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> thread::JoinHandle<T> {
     thread::spawn(run)
 }
 
 /// Joins a thread of the scenario, and returns its result.
-fn end<T>(handle: thread::JoinHandle<T>) -> T {
+fn join<T>(handle: thread::JoinHandle<T>) -> T {
     handle.join().expect("a panic ends the run earlier")
 }
 
@@ -63,8 +63,8 @@ fn end<T>(handle: thread::JoinHandle<T>) -> T {
 ///
 /// Time advances tick by tick, so that no timeout expires before the other threads have run.
 fn while_time_passes<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> T {
-    let done = Arc::new(Place::new(false));
-    let running = start({
+    let done = Arc::new(Monitor::new(false));
+    let running = spawn({
         let done = Arc::clone(&done);
         move || {
             let result = run();
@@ -72,29 +72,29 @@ fn while_time_passes<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static
             result
         }
     });
-    while !done.look(|done| *done) {
+    while !done.read(|done| *done) {
         time::pass(TICK);
-        for _ in 0..STEPS_OF_A_TICK {
+        for _ in 0..STEPS_PER_TICK {
             thread::yield_now();
         }
     }
-    end(running)
+    join(running)
 }
 
 /// Checks that every request got a response, except for those that were rejected at once.
 ///
 /// `refused` is the number of rejected requests.
-fn all_answered(refused: usize) {
+fn assert_response_counts(refused: usize) {
     let count = oneshot::count();
     assert_eq!(count.dropped, refused, "{count:?}");
-    assert_eq!(count.answered, count.asked - refused, "{count:?}");
+    assert_eq!(count.responded, count.requests - refused, "{count:?}");
 }
 
 /// Waits until every request has a response. If one never gets it, the run exceeds its step limit.
-fn wait_for_all_answers() {
+fn wait_for_all_responses() {
     loop {
         let count = oneshot::count();
-        if count.answered + count.dropped == count.asked {
+        if count.responded + count.dropped == count.requests {
             return;
         }
         thread::yield_now();
@@ -102,9 +102,9 @@ fn wait_for_all_answers() {
 }
 
 /// Checks that a failed call got a response, and that its request was not just dropped.
-fn told<T>(answer: Result<T>) -> Result<T> {
-    if let Err(error) = &answer {
+fn assert_responded<T>(response: Result<T>) -> Result<T> {
+    if let Err(error) = &response {
         assert!(!error.to_string().contains("before it responded"), "{error:?}");
     }
-    answer
+    response
 }

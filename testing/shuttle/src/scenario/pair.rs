@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use shuttle::future::block_on;
 
-use super::disk::Disk;
-use super::lone::{Lone, config};
-use super::{TICK, all_answered, end, start, told, while_time_passes};
+use super::disk::BlockingDisk;
+use super::manual_node::{ManualNode, config};
+use super::{TICK, assert_responded, assert_response_counts, join, spawn, while_time_passes};
 use crate::replication::Replica;
 use crate::sync::{self, time};
 use crate::{Inbox, Lane, Node, NodeId, Peer, Store, Transport};
@@ -17,19 +17,19 @@ use crate::{Inbox, Lane, Node, NodeId, Peer, Store, Transport};
 /// The inboxes of the nodes of a run.
 ///
 /// The lock is held only to find an inbox, and no other thread is scheduled meanwhile.
-type Wires = Arc<Mutex<BTreeMap<NodeId, Inbox>>>;
+type Inboxes = Arc<Mutex<BTreeMap<NodeId, Inbox>>>;
 
 /// A transport that delivers on the sending thread, and reports at once if the delivery fails.
-struct CommandMessage {
-    wires: Wires,
+struct DirectTransport {
+    inboxes: Inboxes,
     inbox: OnceLock<Inbox>,
 }
 
-impl Transport for CommandMessage {
+impl Transport for DirectTransport {
     fn start(&self, inbox: Inbox) {
-        let mut wires = self.wires.lock().unwrap_or_else(PoisonError::into_inner);
-        wires.insert(inbox.id(), inbox.clone());
-        drop(wires);
+        let mut inboxes = self.inboxes.lock().unwrap_or_else(PoisonError::into_inner);
+        inboxes.insert(inbox.id(), inbox.clone());
+        drop(inboxes);
         drop(self.inbox.set(inbox));
     }
 
@@ -37,9 +37,9 @@ impl Transport for CommandMessage {
 
     fn send(&self, to: NodeId, _lane: Lane, envelope: Bytes) {
         let here = self.inbox.get().expect("the node has started its transport");
-        let wires = self.wires.lock().unwrap_or_else(PoisonError::into_inner);
-        let there = wires.get(&to).cloned();
-        drop(wires);
+        let inboxes = self.inboxes.lock().unwrap_or_else(PoisonError::into_inner);
+        let there = inboxes.get(&to).cloned();
+        drop(inboxes);
         if there.is_none_or(|there| there.deliver(here.id(), envelope).is_err()) {
             here.report_unreachable(to);
         }
@@ -47,20 +47,20 @@ impl Transport for CommandMessage {
 }
 
 /// Starts a run with two members, one of which is the leader.
-fn pair() -> [Lone; 2] {
+fn pair() -> [ManualNode; 2] {
     sync::begin();
-    let wires = Wires::default();
+    let inboxes = Inboxes::default();
     let nodes = ["a", "b"].map(|name| {
-        let disk = Disk::default();
-        let wire = CommandMessage { wires: Arc::clone(&wires), inbox: OnceLock::new() };
-        Lone::open(&disk, config(name, &["a", "b"], &disk), Box::new(wire))
+        let disk = BlockingDisk::default();
+        let transport = DirectTransport { inboxes: Arc::clone(&inboxes), inbox: OnceLock::new() };
+        ManualNode::open(&disk, config(name, &["a", "b"], &disk), Box::new(transport))
     });
     while !nodes.iter().all(|node| {
         let status = node.shared.with_replica(|replica| replica.status());
         status.leader.is_some() && status.commit == status.last_index
     }) {
         time::pass(TICK);
-        nodes.iter().for_each(Lone::settle);
+        nodes.iter().for_each(ManualNode::settle);
     }
     nodes
 }
@@ -69,23 +69,23 @@ fn pair() -> [Lone; 2] {
 ///
 /// Both nodes exchange envelopes for each request. No time passes, so no timeout hides a lost
 /// envelope or wake-up.
-pub fn both_serve() {
+pub fn both_nodes_serve_concurrent_calls() {
     let pair = pair();
     let disks = pair.each_ref().map(|node| node.disk.clone());
-    let stores = pair.each_ref().map(Lone::store);
-    let nodes = pair.map(Lone::run);
+    let stores = pair.each_ref().map(ManualNode::store);
+    let nodes = pair.map(ManualNode::run);
     let writes = stores.each_ref().map(|store| {
         let store = store.clone();
-        start(move || drop(store.put("a", "v").wait().expect("both nodes are running")))
+        spawn(move || drop(store.put("a", "v").wait().expect("both nodes are running")))
     });
     let reads =
-        stores.map(|store| start(move || drop(block_on(store.get("a")).expect("both nodes run"))));
-    writes.into_iter().chain(reads).for_each(end);
-    all_answered(0);
+        stores.map(|store| spawn(move || drop(block_on(store.get("a")).expect("both nodes run"))));
+    writes.into_iter().chain(reads).for_each(join);
+    assert_response_counts(0);
     // Drop the nodes instead of closing them, because closing transfers the leadership and takes
     // time.
     drop(nodes);
-    disks.iter().for_each(Disk::check);
+    disks.iter().for_each(BlockingDisk::check);
 }
 
 /// The timeout for closing a node.
@@ -96,9 +96,9 @@ const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Writes through a node while this node or the other one closes.
 fn calls(store: &Store) {
-    if let Err(error) = told(store.put("a", "v").wait_timeout(Duration::from_secs(1))) {
-        let gone = error.is_timeout() || error.is_unavailable() || error.is_closed();
-        assert!(gone, "{error:?}");
+    if let Err(error) = assert_responded(store.put("a", "v").wait_timeout(Duration::from_secs(1))) {
+        let is_expected = error.is_timeout() || error.is_unavailable() || error.is_closed();
+        assert!(is_expected, "{error:?}");
     }
 }
 
@@ -113,10 +113,10 @@ pub fn the_leader_closes() {
 /// Closes both nodes at once, each on its own thread.
 ///
 /// Their last envelopes then arrive at nodes that are already closing.
-pub fn both_close() {
+pub fn both_nodes_close_at_once() {
     closes(|nodes| {
-        let is_closing = nodes.map(|node| start(move || node.close(DEADLINE).wait()));
-        is_closing.into_iter().for_each(|closes| end(closes).expect("the node can be closed"));
+        let is_closing = nodes.map(|node| spawn(move || node.close(DEADLINE).wait()));
+        is_closing.into_iter().for_each(|closes| join(closes).expect("the node can be closed"));
         None
     });
 }
@@ -130,14 +130,14 @@ fn closes(close: impl FnOnce([Node; 2]) -> Option<Node> + Send + 'static) {
         pair.swap(0, 1);
     }
     let disks = pair.each_ref().map(|node| node.disk.clone());
-    let stores = pair.each_ref().map(Lone::store);
-    let nodes = pair.map(Lone::run);
+    let stores = pair.each_ref().map(ManualNode::store);
+    let nodes = pair.map(ManualNode::run);
     while_time_passes(move || {
-        let callers = stores.map(|store| start(move || calls(&store)));
+        let callers = stores.map(|store| spawn(move || calls(&store)));
         let left = close(nodes);
-        callers.into_iter().for_each(end);
+        callers.into_iter().for_each(join);
         drop(left);
     });
-    assert!(disks.iter().all(Disk::is_free), "a directory is still locked");
-    disks.iter().for_each(Disk::check);
+    assert!(disks.iter().all(BlockingDisk::is_free), "a directory is still locked");
+    disks.iter().for_each(BlockingDisk::check);
 }

@@ -8,143 +8,143 @@ use std::time::Duration;
 
 use shuttle::future::block_on;
 
-use super::lone::{Lone, ask, write};
-use super::{PATIENCE, all_answered, end, start, wait_for_all_answers};
+use super::manual_node::{ManualNode, submit_read, write};
+use super::{LONG_TIMEOUT, assert_response_counts, join, spawn, wait_for_all_responses};
 use crate::node::node_api::{NodeApi, SubmitMode};
 use crate::sync::time;
 use crate::{Error, Put, Store};
 
 /// Polls a call once, like a task that may never poll it again.
-fn look(put: &mut Put) {
+fn poll_once(put: &mut Put) {
     let context = &mut Context::from_waker(Waker::noop());
-    if let Poll::Ready(answer) = Pin::new(put).poll(context) {
-        answer.expect("the node leads");
+    if let Poll::Ready(response) = Pin::new(put).poll(context) {
+        response.expect("the node leads");
     }
 }
 
 /// Waits for responses in all ways at the same time.
 ///
 /// Some callers write the log while they wait, some await a future, and one drops its call.
-pub fn it_finds_who_waits() {
-    let lone = Lone::lead();
-    let (disk, store) = (lone.disk.clone(), lone.store());
-    let node = lone.run();
-    let paths: [fn(&Store); 4] = [
+pub fn responses_reach_blocking_and_async_callers() {
+    let manual = ManualNode::leader();
+    let (disk, store) = (manual.disk.clone(), manual.store());
+    let node = manual.run();
+    let calls: [fn(&Store); 4] = [
         |store| drop(store.put("a", "v").wait().expect("the node leads")),
         |store| drop(block_on(store.put("b", "v")).expect("the node leads")),
         |store| {
             let mut put = store.put("c", "v");
-            look(&mut put);
+            poll_once(&mut put);
             // The response may arrive after this.
             drop(put);
         },
         |store| drop(block_on(store.get("a")).expect("the node leads")),
     ];
-    let callers = paths.map(|way| {
+    let callers = calls.map(|call| {
         let store = store.clone();
-        start(move || way(&store))
+        spawn(move || call(&store))
     });
-    callers.into_iter().for_each(end);
+    callers.into_iter().for_each(join);
     // The node accepted the dropped call before this one, so both have a response after this.
     store.put("d", "v").wait().expect("the node leads");
-    node.close(PATIENCE).wait().expect("the node can be closed");
-    all_answered(0);
+    node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
+    assert_response_counts(0);
     disk.check();
 }
 
 /// Drops a future that waits for other requests of its batch, before it is polled again.
 ///
 /// Its request must be processed, although no other thread runs the event loop.
-pub fn who_gathers_and_goes_is_driven() {
-    let lone = Lone::lead();
-    let (disk, store) = (lone.disk.clone(), lone.store());
-    let node = lone.run();
-    let stays = start({
+pub fn a_dropped_batched_call_is_still_processed() {
+    let manual = ManualNode::leader();
+    let (disk, store) = (manual.disk.clone(), manual.store());
+    let node = manual.run();
+    let waiter = spawn({
         let store = store.clone();
         move || drop(block_on(store.put("a", "v")).expect("the node leads"))
     });
-    let goes = start(move || {
+    let dropper = spawn(move || {
         let mut put = store.put("b", "v");
-        look(&mut put);
+        poll_once(&mut put);
         drop(put);
     });
-    end(stays);
-    end(goes);
-    wait_for_all_answers();
-    node.close(PATIENCE).wait().expect("the node can be closed");
-    all_answered(0);
+    join(waiter);
+    join(dropper);
+    wait_for_all_responses();
+    node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
+    assert_response_counts(0);
     disk.check();
 }
 
 /// Polls a call first and then blocks on it. The thread is parked, and does not write the log.
-pub fn who_polled_first_may_wait() {
-    let lone = Lone::lead();
-    let store = lone.store();
-    let node = lone.run();
+pub fn a_polled_call_can_then_block() {
+    let manual = ManualNode::leader();
+    let store = manual.store();
+    let node = manual.run();
     let callers = ["a", "b"].map(|key| {
         let store = store.clone();
-        start(move || {
+        spawn(move || {
             let mut put = store.put(key, "v");
             match Pin::new(&mut put).poll(&mut Context::from_waker(Waker::noop())) {
-                Poll::Ready(answer) => drop(answer.expect("the node leads")),
+                Poll::Ready(response) => drop(response.expect("the node leads")),
                 Poll::Pending => drop(put.wait().expect("the node leads")),
             }
         })
     });
-    callers.into_iter().for_each(end);
-    node.close(PATIENCE).wait().expect("the node can be closed");
-    all_answered(0);
+    callers.into_iter().for_each(join);
+    node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
+    assert_response_counts(0);
 }
 
 /// Unblocks the disk while a write expires.
 ///
 /// The caller must get the response or a timeout error, and later requests must work as usual.
-pub fn a_deadline_or_the_answer() {
-    let lone = Lone::lead();
-    let (disk, store) = (lone.disk.clone(), lone.store());
-    let node = lone.run();
-    disk.hold_writes();
-    let caller = start({
+pub fn a_write_completes_or_times_out() {
+    let manual = ManualNode::leader();
+    let (disk, store) = (manual.disk.clone(), manual.store());
+    let node = manual.run();
+    disk.block_writes();
+    let caller = spawn({
         let store = store.clone();
         move || store.put("a", "v").wait_timeout(Duration::from_millis(10))
     });
-    let lets_go = start({
+    let unblocks = spawn({
         let disk = disk.clone();
-        move || disk.let_go()
+        move || disk.unblock()
     });
-    let passes = start(|| time::pass(Duration::from_millis(20)));
-    end(lets_go);
-    end(passes);
-    let answer = end(caller);
-    assert!(answer.as_ref().map_or_else(Error::is_timeout, |_| true), "{answer:?}");
+    let passes = spawn(|| time::pass(Duration::from_millis(20)));
+    join(unblocks);
+    join(passes);
+    let response = join(caller);
+    assert!(response.as_ref().map_or_else(Error::is_timeout, |_| true), "{response:?}");
     store.put("b", "v").wait().expect("the node leads");
-    node.close(PATIENCE).wait().expect("the node can be closed");
-    all_answered(0);
+    node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
+    assert_response_counts(0);
     disk.check();
 }
 
 /// Submits the maximum number of pending requests twice. The first ones no longer count then.
-pub fn room_is_given_back() {
+pub fn completed_requests_no_longer_count_as_pending() {
     const ROOM: usize = 3;
-    let lone = Lone::lead_with(|config| config.max_pending_requests(ROOM));
+    let manual = ManualNode::leader_with(|config| config.max_pending_requests(ROOM));
     let callers = [0; ROOM].map(|_| {
-        let shared = Arc::clone(&lone.shared);
-        start(move || {
-            let answer =
-                write(&shared, SubmitMode::Blocking, PATIENCE).expect("the limit is not exceeded");
-            shared.run_log_io(&mut || answer.has_message());
-            answer
+        let shared = Arc::clone(&manual.shared);
+        spawn(move || {
+            let response = write(&shared, SubmitMode::Blocking, LONG_TIMEOUT)
+                .expect("the limit is not exceeded");
+            shared.run_log_io(&mut || response.has_message());
+            response
         })
     });
     // Write what the callers' threads have not written.
-    let answers = callers.map(end);
-    lone.settle();
-    assert!(answers.iter().all(|answer| answer.has_message()), "a request got no response");
-    let again =
-        [0; ROOM].map(|_| write(&lone.shared, SubmitMode::Batched, PATIENCE).expect("room left"));
-    let more = ask(&lone.shared, SubmitMode::Batched);
+    let responses = callers.map(join);
+    manual.settle();
+    assert!(responses.iter().all(|response| response.has_message()), "a request got no response");
+    let again = [0; ROOM]
+        .map(|_| write(&manual.shared, SubmitMode::Batched, LONG_TIMEOUT).expect("room left"));
+    let more = submit_read(&manual.shared, SubmitMode::Batched);
     assert!(more.is_err_and(|error| error.is_overloaded()), "the limit was ignored");
-    lone.settle();
-    assert!(again.iter().all(|answer| answer.has_message()), "a request got no response");
-    all_answered(1);
+    manual.settle();
+    assert!(again.iter().all(|response| response.has_message()), "a request got no response");
+    assert_response_counts(1);
 }

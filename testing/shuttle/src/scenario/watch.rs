@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use shuttle::future::block_on;
 
-use super::lone::Lone;
-use super::{PATIENCE, all_answered, end, start};
+use super::manual_node::ManualNode;
+use super::{LONG_TIMEOUT, assert_response_counts, join, spawn};
 use crate::sync::time;
 use crate::{Event, KeyRange, Revision, Store, WatchEnd, Watcher};
 
 /// Receives events up to the revision `upto`. Checks that they are in order and not repeated.
-fn take(watcher: &mut Watcher, upto: Revision) -> Vec<Revision> {
+fn receive_up_to(watcher: &mut Watcher, upto: Revision) -> Vec<Revision> {
     let mut revisions = Vec::new();
     while revisions.last().is_none_or(|last| *last < upto) {
         let batch =
@@ -29,17 +29,17 @@ fn put(store: &Store, key: &'static str) -> Revision {
 ///
 /// Two threads block on watchers in two different groups, and a third one awaits the next change.
 pub fn no_change_is_missed() {
-    let lone = Lone::lead();
-    let store = lone.store();
-    let node = lone.run();
+    let manual = ManualNode::leader();
+    let store = manual.store();
+    let node = manual.run();
     let first = Revision::new(2);
     let last = Revision::new(3);
     let blocked = ["k", "all"].map(|range| {
         let range = if range == "k" { KeyRange::key("k") } else { KeyRange::all() };
         let mut watcher = store.watch(range).start().expect("the node is open");
-        start(move || assert_eq!(take(&mut watcher, last), [first, last]))
+        spawn(move || assert_eq!(receive_up_to(&mut watcher, last), [first, last]))
     });
-    let awaited = start({
+    let awaited = spawn({
         let mut watcher = store.watch("k").start().expect("the node is open");
         move || {
             let mut next = || block_on(watcher.next()).expect("the watcher has not ended");
@@ -51,112 +51,112 @@ pub fn no_change_is_missed() {
     });
     let writers = [0, 1].map(|_| {
         let store = store.clone();
-        start(move || put(&store, "k"))
+        spawn(move || put(&store, "k"))
     });
-    assert_eq!(writers.map(end).iter().max(), Some(&last));
-    blocked.into_iter().for_each(end);
-    end(awaited);
-    node.close(PATIENCE).wait().expect("the node can be closed");
-    all_answered(0);
+    assert_eq!(writers.map(join).iter().max(), Some(&last));
+    blocked.into_iter().for_each(join);
+    join(awaited);
+    node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
+    assert_response_counts(0);
 }
 
 /// Starts the first watcher of a node and another one during writes.
 ///
 /// Each must receive all changes after the revision at which it was created.
-pub fn who_comes_meanwhile_misses_nothing() {
-    let lone = Lone::lead();
-    let store = lone.store();
-    let node = lone.run();
+pub fn a_watcher_started_during_writes_misses_nothing() {
+    let manual = ManualNode::leader();
+    let store = manual.store();
+    let node = manual.run();
     let arrivals = [0, 1].map(|_| {
         let store = store.clone();
-        start(move || {
+        spawn(move || {
             let mut watcher = store.watch("k").start().expect("the node is open");
             let (created, last) = (watcher.created_revision(), Revision::new(3));
             if created < last {
                 let all = (created.get() + 1..=last.get()).map(Revision::new);
-                assert_eq!(take(&mut watcher, last), all.collect::<Vec<_>>());
+                assert_eq!(receive_up_to(&mut watcher, last), all.collect::<Vec<_>>());
             }
         })
     });
-    let writer = start({
+    let writer = spawn({
         let store = store.clone();
         move || [put(&store, "k"), put(&store, "k")]
     });
-    end(writer);
-    arrivals.into_iter().for_each(end);
-    node.close(PATIENCE).wait().expect("the node can be closed");
-    all_answered(0);
+    join(writer);
+    arrivals.into_iter().for_each(join);
+    node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
+    assert_response_counts(0);
 }
 
 /// Cancels a watcher from another thread during a write. It must end, whether it is idle or not.
-pub fn who_sleeps_is_cancelled() {
-    let lone = Lone::lead();
-    let store = lone.store();
-    let node = lone.run();
+pub fn an_idle_watcher_can_be_cancelled() {
+    let manual = ManualNode::leader();
+    let store = manual.store();
+    let node = manual.run();
     let watcher = store.watch("k").start().expect("the node is open");
     let canceller = watcher.canceller();
-    let sleeper = start(move || {
+    let sleeper = spawn(move || {
         let last = watcher.into_iter().find_map(Result::err);
         assert!(matches!(last, Some(WatchEnd::Cancelled)), "{last:?}");
     });
-    let writer = start({
+    let writer = spawn({
         let store = store.clone();
         move || put(&store, "k")
     });
-    let cancels = start(move || canceller.cancel());
-    end(cancels);
-    end(sleeper);
-    end(writer);
-    node.close(PATIENCE).wait().expect("the node can be closed");
+    let cancels = spawn(move || canceller.cancel());
+    join(cancels);
+    join(sleeper);
+    join(writer);
+    node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
 }
 
 /// Closes the node while one watcher is idle and another one starts. Both must end.
-pub fn who_sleeps_is_told_of_the_end() {
-    let lone = Lone::lead();
-    let store = lone.store();
-    let node = lone.run();
+pub fn closing_ends_idle_and_starting_watchers() {
+    let manual = ManualNode::leader();
+    let store = manual.store();
+    let node = manual.run();
     let watcher = store.watch("k").start().expect("the node is open");
     let ends = |watcher: Watcher| {
         let last = watcher.into_iter().find_map(Result::err);
         assert!(matches!(last, Some(WatchEnd::Closed)), "{last:?}");
     };
-    let sleeper = start(move || ends(watcher));
-    let wait_turn = start(move || match store.watch("k").start() {
+    let sleeper = spawn(move || ends(watcher));
+    let starter = spawn(move || match store.watch("k").start() {
         Ok(watcher) => ends(watcher),
         Err(error) => assert!(error.is_closed(), "{error:?}"),
     });
-    node.close(PATIENCE).wait().expect("the node can be closed");
-    end(sleeper);
-    end(wait_turn);
+    node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
+    join(sleeper);
+    join(starter);
 }
 
 /// Closes the node while two threads wait for watch sets: one with a watcher, one without.
-pub fn a_set_is_told_of_the_end() {
-    let lone = Lone::lead();
-    let store = lone.store();
-    let node = lone.run();
+pub fn closing_ends_watch_sets() {
+    let manual = ManualNode::leader();
+    let store = manual.store();
+    let node = manual.run();
     let sets = [false, true].map(|watches| {
         let mut set = store.watch_set();
         if watches {
             set.add(store.watch("k")).expect("the node is open");
         }
-        start(move || {
+        spawn(move || {
             // The set may first report the end of its watcher.
             let last = set.into_iter().find_map(Result::err);
             assert!(matches!(last, Some(WatchEnd::Closed)), "{last:?}");
         })
     });
-    node.close(PATIENCE).wait().expect("the node can be closed");
-    sets.into_iter().for_each(end);
+    node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
+    sets.into_iter().for_each(join);
 }
 
 /// Waits for a change with a timeout. A change that arrives later must not be lost.
-pub fn a_timeout_or_a_change() {
-    let lone = Lone::lead();
-    let store = lone.store();
-    let node = lone.run();
+pub fn a_change_after_a_timeout_is_not_lost() {
+    let manual = ManualNode::leader();
+    let store = manual.store();
+    let node = manual.run();
     let mut watcher = store.watch("k").start().expect("the node is open");
-    let waits = start(move || {
+    let waits = spawn(move || {
         let soon = watcher.next_timeout(Duration::from_millis(10)).expect("the node is open");
         let batch = match soon {
             Some(batch) => batch,
@@ -164,11 +164,11 @@ pub fn a_timeout_or_a_change() {
         };
         assert_eq!(batch.events().len(), 1);
     });
-    let passes = start(|| time::pass(Duration::from_millis(20)));
-    let writer = start(move || put(&store, "k"));
-    end(passes);
-    end(waits);
-    end(writer);
-    node.close(PATIENCE).wait().expect("the node can be closed");
-    all_answered(0);
+    let passes = spawn(|| time::pass(Duration::from_millis(20)));
+    let writer = spawn(move || put(&store, "k"));
+    join(passes);
+    join(waits);
+    join(writer);
+    node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
+    assert_response_counts(0);
 }

@@ -4,20 +4,20 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::place::Place;
+use super::monitor::Monitor;
 use super::time;
 
-struct Queue<T> {
+struct ChannelState<T> {
     waiting: VecDeque<T>,
     bound: usize,
     senders: usize,
     /// Whether the receiver was dropped.
-    deserted: bool,
+    is_receiver_dropped: bool,
 }
 
-pub(crate) struct Sender<T>(Arc<Place<Queue<T>>>);
+pub(crate) struct Sender<T>(Arc<Monitor<ChannelState<T>>>);
 
-pub(crate) struct Receiver<T>(Arc<Place<Queue<T>>>);
+pub(crate) struct Receiver<T>(Arc<Monitor<ChannelState<T>>>);
 
 pub(crate) enum TrySendError<T> {
     Full(T),
@@ -34,12 +34,13 @@ pub(crate) enum RecvTimeoutError {
 }
 
 /// The maximum capacity of a queue. It is small, so that scenarios can fill every queue.
-const MOST: usize = 4;
+const MAX_CAPACITY: usize = 4;
 
 pub(crate) fn bounded<T>(bound: usize) -> (Sender<T>, Receiver<T>) {
-    let bound = bound.min(MOST);
-    let queue = Queue { waiting: VecDeque::new(), bound, senders: 1, deserted: false };
-    let queue = Arc::new(Place::new(queue));
+    let bound = bound.min(MAX_CAPACITY);
+    let queue =
+        ChannelState { waiting: VecDeque::new(), bound, senders: 1, is_receiver_dropped: false };
+    let queue = Arc::new(Monitor::new(queue));
     (Sender(Arc::clone(&queue)), Receiver(queue))
 }
 
@@ -48,7 +49,7 @@ impl<T> Sender<T> {
     pub(crate) fn send(&self, mut value: T) -> Result<(), TrySendError<T>> {
         loop {
             self.0.wait(|queue| {
-                let may_continue = queue.deserted || queue.waiting.len() < queue.bound;
+                let may_continue = queue.is_receiver_dropped || queue.waiting.len() < queue.bound;
                 may_continue.then_some(())
             });
             match self.try_send(value) {
@@ -60,7 +61,7 @@ impl<T> Sender<T> {
 
     pub(crate) fn try_send(&self, value: T) -> Result<(), TrySendError<T>> {
         self.0.change(|queue| {
-            if queue.deserted {
+            if queue.is_receiver_dropped {
                 return Err(TrySendError::Disconnected(value));
             }
             if queue.waiting.len() >= queue.bound {
@@ -85,7 +86,7 @@ impl<T> Drop for Sender<T> {
     }
 }
 
-impl<T> Queue<T> {
+impl<T> ChannelState<T> {
     /// Returns the next value, or `Some(None)` if there will be none. `None` means to wait.
     fn next(&mut self) -> Option<Option<T>> {
         match self.waiting.pop_front() {
@@ -102,11 +103,11 @@ impl<T: Send + 'static> Receiver<T> {
 
     /// Waits for the next value. Fails if there will be none.
     pub(crate) fn recv(&self) -> Result<T, RecvError> {
-        self.0.wait(Queue::next).ok_or(RecvError)
+        self.0.wait(ChannelState::next).ok_or(RecvError)
     }
 
     pub(crate) fn recv_timeout(&self, span: Duration) -> Result<T, RecvTimeoutError> {
-        match self.0.wait_until(time::after(span), Queue::next) {
+        match self.0.wait_until(time::after(span), ChannelState::next) {
             Some(Some(value)) => Ok(value),
             Some(None) => Err(RecvTimeoutError::Disconnected),
             None => Err(RecvTimeoutError::Timeout),
@@ -117,7 +118,7 @@ impl<T: Send + 'static> Receiver<T> {
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         let left = self.0.change(|queue| {
-            queue.deserted = true;
+            queue.is_receiver_dropped = true;
             std::mem::take(&mut queue.waiting)
         });
         drop(left);

@@ -38,7 +38,7 @@ impl<T> Mutex<T> {
     /// It polls, because the waits of shuttle have no timeouts.
     pub(crate) fn try_lock_for(&self, span: Duration) -> Option<MutexGuard<'_, T>> {
         let until = time::after(span);
-        let sleeper: Arc<dyn Sleeper> = Arc::new(Awake);
+        let sleeper: Arc<dyn Sleeper> = Arc::new(PollingSleeper);
         time::enter(until, &sleeper);
         let guard = loop {
             let guard = self.try_lock();
@@ -53,10 +53,10 @@ impl<T> Mutex<T> {
 }
 
 /// Registers the deadline of a thread that polls, and therefore does not need to be woken.
-struct Awake;
+struct PollingSleeper;
 
-impl Sleeper for Awake {
-    fn ring(&self) {}
+impl Sleeper for PollingSleeper {
+    fn wake(&self) {}
 }
 
 impl<T: fmt::Debug> fmt::Debug for Mutex<T> {

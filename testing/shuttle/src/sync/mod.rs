@@ -12,8 +12,8 @@
 //!   std::thread                  thread.rs    shuttle's threads, and `park_timeout`
 //! ```
 //!
-//! Everything that waits for another thread uses [`place::Place`]. Waits with a timeout also use
-//! [`time`], which advances only when a scenario says so. No timeout can therefore hide a lost
+//! Everything that waits for another thread uses [`monitor::Monitor`]. Waits with a timeout also
+//! use [`time`], which advances only when a scenario says so. No timeout can therefore hide a lost
 //! wake-up: all threads wait, and shuttle reports a deadlock.
 //!
 //! Weak memory is not covered. The fences of the main package have no effect here, so the tests do
@@ -21,10 +21,10 @@
 
 pub(crate) mod channel;
 mod lock;
+pub(crate) mod monitor;
 mod once;
 pub(crate) mod oneshot;
 mod park;
-pub(crate) mod place;
 pub(crate) mod thread;
 pub(crate) mod time;
 

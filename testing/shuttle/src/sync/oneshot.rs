@@ -7,30 +7,30 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use super::place::Place;
+use super::monitor::Monitor;
 use super::time;
 
 /// The number of requests in a run, and of their responses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Count {
+pub(crate) struct ResponseCounts {
     /// All requests.
-    pub(crate) asked: usize,
+    pub(crate) requests: usize,
     /// Requests with a response, even if the caller no longer waits for it.
-    pub(crate) answered: usize,
+    pub(crate) responded: usize,
     /// Requests whose sender was dropped without a response.
     pub(crate) dropped: usize,
 }
 
 thread_local! {
-    static COUNT: Cell<Count> = const { Cell::new(Count { asked: 0, answered: 0, dropped: 0 }) };
+    static COUNT: Cell<ResponseCounts> = Cell::default();
 }
 
 pub(super) fn begin() {
-    COUNT.set(Count::default());
+    COUNT.set(ResponseCounts::default());
 }
 
 /// Returns the statistics of the current run.
-pub(crate) fn count() -> Count {
+pub(crate) fn count() -> ResponseCounts {
     COUNT.get()
 }
 
@@ -40,16 +40,16 @@ struct Slot<T> {
     /// Whether no message will arrive, because it was taken or the sender was dropped.
     closed: bool,
     /// Whether the receiver was dropped.
-    deserted: bool,
+    is_receiver_dropped: bool,
     waker: Option<Waker>,
 }
 
 /// The sender of a response. It is `None` after the response was sent.
 #[derive(Debug)]
-pub(crate) struct Sender<T>(Option<Arc<Place<Slot<T>>>>);
+pub(crate) struct Sender<T>(Option<Arc<Monitor<Slot<T>>>>);
 
 #[derive(Debug)]
-pub(crate) struct Receiver<T>(Arc<Place<Slot<T>>>);
+pub(crate) struct Receiver<T>(Arc<Monitor<Slot<T>>>);
 
 #[derive(Debug)]
 pub(crate) struct AsyncReceiver<T>(Receiver<T>);
@@ -66,18 +66,22 @@ pub(crate) enum RecvTimeoutError {
 }
 
 pub(crate) fn channel<T>() -> (Sender<T>, Receiver<T>) {
-    COUNT.with(|count| count.set(Count { asked: count.get().asked + 1, ..count.get() }));
-    let slot = Slot { message: None, closed: false, deserted: false, waker: None };
-    let slot = Arc::new(Place::new(slot));
+    COUNT.with(|count| {
+        count.set(ResponseCounts { requests: count.get().requests + 1, ..count.get() })
+    });
+    let slot = Slot { message: None, closed: false, is_receiver_dropped: false, waker: None };
+    let slot = Arc::new(Monitor::new(slot));
     (Sender(Some(Arc::clone(&slot))), Receiver(slot))
 }
 
 impl<T> Sender<T> {
     pub(crate) fn send(mut self, message: T) -> Result<(), SendError<T>> {
-        COUNT.with(|count| count.set(Count { answered: count.get().answered + 1, ..count.get() }));
+        COUNT.with(|count| {
+            count.set(ResponseCounts { responded: count.get().responded + 1, ..count.get() })
+        });
         let Some(slot) = self.0.take() else { return Err(SendError(message)) };
         let waker = slot.change(|slot| {
-            if slot.deserted {
+            if slot.is_receiver_dropped {
                 return Err(SendError(message));
             }
             slot.message = Some(message);
@@ -90,14 +94,16 @@ impl<T> Sender<T> {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.0.as_ref().is_none_or(|slot| slot.look(|slot| slot.deserted))
+        self.0.as_ref().is_none_or(|slot| slot.read(|slot| slot.is_receiver_dropped))
     }
 }
 
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
         let Some(slot) = self.0.take() else { return };
-        COUNT.with(|count| count.set(Count { dropped: count.get().dropped + 1, ..count.get() }));
+        COUNT.with(|count| {
+            count.set(ResponseCounts { dropped: count.get().dropped + 1, ..count.get() })
+        });
         let waker = slot.change(|slot| {
             slot.closed = true;
             slot.waker.take()
@@ -123,11 +129,11 @@ impl<T> Slot<T> {
 
 impl<T> Receiver<T> {
     pub(crate) fn has_message(&self) -> bool {
-        self.0.look(|slot| slot.message.is_some())
+        self.0.read(|slot| slot.message.is_some())
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.0.look(|slot| slot.closed)
+        self.0.read(|slot| slot.closed)
     }
 
     #[expect(clippy::needless_pass_by_value, reason = "has the same signature as the original")]
@@ -149,7 +155,7 @@ impl<T: Send + 'static> Receiver<T> {
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         let left = self.0.change(|slot| {
-            slot.deserted = true;
+            slot.is_receiver_dropped = true;
             (slot.message.take(), slot.waker.take())
         });
         drop(left);

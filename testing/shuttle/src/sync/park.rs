@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::place::Place;
+use super::monitor::Monitor;
 use super::time;
 
 pub(crate) struct Parker(Unparker);
 
 #[derive(Clone)]
-pub(crate) struct Unparker(Arc<Place<bool>>);
+pub(crate) struct Unparker(Arc<Monitor<bool>>);
 
 impl Parker {
     pub(crate) fn new() -> Self {
-        Self(Unparker(Arc::new(Place::new(false))))
+        Self(Unparker(Arc::new(Monitor::new(false))))
     }
 
     pub(crate) fn unparker(&self) -> &Unparker {

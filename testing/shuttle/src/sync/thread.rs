@@ -11,7 +11,7 @@ pub(crate) use shuttle::thread::*;
 struct Parked(Thread);
 
 impl Sleeper for Parked {
-    fn ring(&self) {
+    fn wake(&self) {
         self.0.unpark();
     }
 }

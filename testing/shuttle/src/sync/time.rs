@@ -13,45 +13,45 @@ use crate::time::Instant;
 /// The time that one reading of the clock takes.
 ///
 /// After three readings, the 60 µs are over for which a caller's thread polls for its response.
-const LOOK: Duration = Duration::from_micros(20);
+const READ_COST: Duration = Duration::from_micros(20);
 
 /// A thread that waits for a deadline.
 pub(crate) trait Sleeper: Send + Sync {
     /// Wakes the thread. This is called when its deadline is reached.
-    fn ring(&self);
+    fn wake(&self);
 }
 
-struct Time {
+struct SimulatedTime {
     now: Instant,
     /// The waiting threads and their deadlines.
     sleepers: Vec<(Instant, Arc<dyn Sleeper>)>,
     /// When each thread last read the clock.
-    looks: BTreeMap<usize, Instant>,
+    last_reads: BTreeMap<usize, Instant>,
 }
 
-impl Time {
+impl SimulatedTime {
     const fn begin() -> Self {
         let now = Instant::from_nanos(0);
-        Self { now, sleepers: Vec::new(), looks: BTreeMap::new() }
+        Self { now, sleepers: Vec::new(), last_reads: BTreeMap::new() }
     }
 }
 
 thread_local! {
-    static TIME: RefCell<Time> =
-        const { RefCell::new(Time::begin()) };
+    static TIME: RefCell<SimulatedTime> =
+        const { RefCell::new(SimulatedTime::begin()) };
 }
 
 pub(super) fn begin() {
     // Do not drop what a failed run has left: the objects of shuttle behind it no longer exist.
-    std::mem::forget(TIME.replace(Time::begin()));
+    std::mem::forget(TIME.replace(SimulatedTime::begin()));
 }
 
 /// Advances the time a little and returns it. Nodes read their clock with this function.
 pub(crate) fn read() -> Instant {
     let me = me();
     TIME.with_borrow_mut(|time| {
-        time.now = time.now.after(LOOK);
-        time.looks.insert(me, time.now);
+        time.now = time.now.after(READ_COST);
+        time.last_reads.insert(me, time.now);
         time.now
     })
 }
@@ -63,7 +63,7 @@ pub(crate) fn read() -> Instant {
 /// later. This is harmless, and scenarios need not allow for it.
 pub(super) fn after(span: Duration) -> Instant {
     let me = me();
-    TIME.with_borrow(|time| time.looks.get(&me).copied().unwrap_or(time.now).after(span))
+    TIME.with_borrow(|time| time.last_reads.get(&me).copied().unwrap_or(time.now).after(span))
 }
 
 fn me() -> usize {
@@ -98,5 +98,5 @@ pub(crate) fn pass(span: Duration) {
         let due = time.sleepers.iter().filter(|(until, _)| *until <= time.now);
         due.map(|(_, sleeper)| Arc::clone(sleeper)).collect()
     });
-    due.iter().for_each(|sleeper| sleeper.ring());
+    due.iter().for_each(|sleeper| sleeper.wake());
 }

@@ -10,8 +10,8 @@
 //!   clock of holder 2  ─────────────────────────┤ 9.118 ─ 9.200  violation: a later deadline
 //! ```
 //!
-//! This requires that the clocks run at the specified rates. [`Leases::loose`]
-//! disables it if they do not. `workload/hold/` checks what a holder observes of its session.
+//! This requires that the clocks run at the specified rates. [`Leases::set_unreliable_clocks`]
+//! disables it if they do not. `selftest/workload/` checks what a holder observes of its session.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::seen::{CheckResult, Checker, Clocks, MemberEvent};
+use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
 use quorate::internals::{Instant, ManagedLease, Replica, deadline};
 use quorate::{Index, LeaseId, NodeId, Term};
 
@@ -27,11 +27,11 @@ use quorate::{Index, LeaseId, NodeId, Term};
 #[derive(Debug, Default)]
 pub struct Leases {
     /// Whether clocks may deviate further than deadlines allow for.
-    loose: bool,
+    unreliable_clocks: bool,
     leases: BTreeMap<LeaseId, LeaseRecord>,
-    claims: Vec<Claim>,
-    /// See [`outlived`](Self::outlived).
-    outlived: usize,
+    claims: Vec<LeaseClaim>,
+    /// See [`expired_in_later_term`](Self::expired_in_later_term).
+    expired_in_later_term: usize,
     /// The applied index of each member at its last check.
     applied: BTreeMap<NodeId, Index>,
 }
@@ -46,22 +46,22 @@ struct LeaseRecord {
     term: Term,
     /// Whether a client has revoked the lease, or may have done so.
     revoked: bool,
-    ended: Option<Ended>,
+    ended: Option<LeaseEnd>,
 }
 
 /// The moment at which the first member ended a lease.
 #[derive(Clone, Debug)]
-struct Ended {
+struct LeaseEnd {
     by: NodeId,
     /// The true time.
-    truth: Instant,
+    true_time: Instant,
     /// The readings of the clocks of all members.
     clocks: BTreeMap<NodeId, Instant>,
 }
 
 /// A holder that relies on a lease.
 #[derive(Debug)]
-struct Claim {
+struct LeaseClaim {
     node: NodeId,
     lease: LeaseId,
     /// Set as long as the holder may receive a later deadline.
@@ -72,26 +72,26 @@ struct Claim {
 
 /// How long a holder relies on a lease, by the clock of its member.
 #[derive(Debug)]
-pub enum Until {
+pub enum Reliance {
     /// As long as this lease is renewed.
-    Kept(Weak<ManagedLease>),
-    Fixed(Instant),
+    Renewed(Weak<ManagedLease>),
+    Until(Instant),
 }
 
-impl Claim {
-    fn new(node: NodeId, lease: LeaseId, until: Until) -> Self {
+impl LeaseClaim {
+    fn new(node: NodeId, lease: LeaseId, until: Reliance) -> Self {
         let (managed, latest) = match until {
-            Until::Kept(managed) => (Some(managed), Instant::default()),
-            Until::Fixed(latest) => (None, latest),
+            Reliance::Renewed(managed) => (Some(managed), Instant::default()),
+            Reliance::Until(latest) => (None, latest),
         };
         let mut claim = Self { node, lease, managed, latest };
-        claim.look();
+        claim.observe();
         claim
     }
 
     /// Updates the latest deadline. If a lease ends early, its deadline changes to a time in the
     /// past. The later deadline that the holder received before still counts.
-    fn look(&mut self) {
+    fn observe(&mut self) {
         let Some(managed) = &self.managed else { return };
         match managed.upgrade() {
             Some(managed) => self.latest = self.latest.max(managed.deadline()),
@@ -103,15 +103,15 @@ impl Claim {
 impl Leases {
     /// Sets whether clocks may deviate further than deadlines allow for. When they no longer may,
     /// the deadlines up to now are not checked.
-    pub fn loose(&mut self, loose: bool) {
-        self.loose = loose;
-        if !loose {
+    pub fn set_unreliable_clocks(&mut self, unreliable_clocks: bool) {
+        self.unreliable_clocks = unreliable_clocks;
+        if !unreliable_clocks {
             self.claims.clear();
         }
     }
 
-    pub fn is_loose(&self) -> bool {
-        self.loose
+    pub fn has_unreliable_clocks(&self) -> bool {
+        self.unreliable_clocks
     }
 
     /// Records the grant of a lease, which every member that has applied `from` has had. If an
@@ -125,20 +125,20 @@ impl Leases {
     }
 
     /// Records that a client is about to revoke the lease, or may be.
-    pub fn revoking(&mut self, lease: LeaseId) {
+    pub fn record_revoke(&mut self, lease: LeaseId) {
         if let Some(record) = self.leases.get_mut(&lease).filter(|it| it.ended.is_none()) {
             record.revoked = true;
         }
     }
 
     /// Returns whether the lease may end before the deadline of its holder.
-    pub fn is_excused(&self, lease: LeaseId) -> bool {
-        self.loose || self.leases.get(&lease).is_none_or(|record| record.revoked)
+    pub fn may_end_early(&self, lease: LeaseId) -> bool {
+        self.unreliable_clocks || self.leases.get(&lease).is_none_or(|record| record.revoked)
     }
 
     /// Records that a holder at member `node` relies on the lease.
-    pub fn claim(&mut self, node: NodeId, lease: LeaseId, until: Until) {
-        self.claims.push(Claim::new(node, lease, until));
+    pub fn claim(&mut self, node: NodeId, lease: LeaseId, until: Reliance) {
+        self.claims.push(LeaseClaim::new(node, lease, until));
     }
 
     /// Returns whether any member has ended the lease. This includes unknown leases.
@@ -147,33 +147,34 @@ impl Leases {
     }
 
     /// Returns whether a member had ended the lease before this true time.
-    pub fn had_ended(&self, lease: LeaseId, at: Instant) -> bool {
+    pub fn had_ended_before(&self, lease: LeaseId, at: Instant) -> bool {
         let ended = self.leases.get(&lease).and_then(|record| record.ended.as_ref());
-        ended.is_some_and(|ended| ended.truth < at)
+        ended.is_some_and(|ended| ended.true_time < at)
     }
 
     /// Returns how many leases expired in a later term than that of their grant.
-    pub fn outlived(&self) -> usize {
-        self.outlived
+    pub fn expired_in_later_term(&self) -> usize {
+        self.expired_in_later_term
     }
 
-    /// Checks a member that has applied the log up to `applied`. `is_there` returns whether it has
+    /// Checks a member that has applied the log up to `applied`. `exists` returns whether it has
     /// a lease.
-    fn look(
+    fn observe(
         &mut self,
         node: NodeId,
         applied: Index,
         term: Term,
-        is_there: impl Fn(LeaseId) -> bool,
+        exists: impl Fn(LeaseId) -> bool,
         clocks: impl Fn() -> (Instant, BTreeMap<NodeId, Instant>),
-    ) -> CheckResult {
+    ) -> CheckOutcome {
         if self.applied.insert(node, applied) != Some(applied) {
             let running = self.leases.iter_mut().filter(|(_, it)| it.ended.is_none());
             for (lease, record) in running {
-                if record.from <= applied && !is_there(*lease) {
-                    let (truth, clocks) = clocks();
-                    self.outlived += usize::from(!record.revoked && record.term < term);
-                    record.ended = Some(Ended { by: node, truth, clocks });
+                if record.from <= applied && !exists(*lease) {
+                    let (true_time, clocks) = clocks();
+                    self.expired_in_later_term +=
+                        usize::from(!record.revoked && record.term < term);
+                    record.ended = Some(LeaseEnd { by: node, true_time, clocks });
                 }
             }
         }
@@ -181,31 +182,32 @@ impl Leases {
     }
 
     /// Compares all deadlines with the ends of their leases.
-    fn check_deadlines(&mut self) -> CheckResult {
-        self.claims.iter_mut().for_each(Claim::look);
+    fn check_deadlines(&mut self) -> CheckOutcome {
+        self.claims.iter_mut().for_each(LeaseClaim::observe);
         for claim in &self.claims {
             let Some(record) = self.leases.get(&claim.lease) else { continue };
             let Some(ended) = &record.ended else { continue };
             let Some(at) = ended.clocks.get(&claim.node).copied() else { continue };
-            let (Claim { node, lease, latest, .. }, Ended { by, truth, .. }) = (claim, ended);
-            let (latest, truth) = (*latest, Duration::from_nanos(truth.nanos()));
+            let (LeaseClaim { node, lease, latest, .. }, LeaseEnd { by, true_time, .. }) =
+                (claim, ended);
+            let (latest, true_time) = (*latest, Duration::from_nanos(true_time.nanos()));
             let over = latest.since(at);
-            if latest > at && !record.revoked && !self.loose {
+            if latest > at && !record.revoked && !self.unreliable_clocks {
                 return Err(format!(
-                    "LSE-11: lease {lease} was ended by member {by} at {truth:?}, {over:?} before \
-                     the deadline of its holder at member {node}"
+                    "LSE-11: lease {lease} was ended by member {by} at {true_time:?}, {over:?} \
+                     before the deadline of its holder at member {node}"
                 ));
             }
             if latest > deadline(at, record.ttl) {
                 return Err(format!(
-                    "LSE-13: lease {lease} was ended by member {by} at {truth:?}, but renewed \
+                    "LSE-13: lease {lease} was ended by member {by} at {true_time:?}, but renewed \
                      after that for its holder at member {node}, for {over:?}"
                 ));
             }
         }
         // Keep only the claims whose result can still change.
         let leases = &self.leases;
-        let may_change = |it: &Claim| {
+        let may_change = |it: &LeaseClaim| {
             it.managed.is_some() || leases.get(&it.lease).is_some_and(|lease| lease.ended.is_none())
         };
         self.claims.retain(may_change);
@@ -217,13 +219,13 @@ impl Leases {
 pub struct LeaseChecker(pub Arc<Mutex<Leases>>);
 
 impl LeaseChecker {
-    fn turned(&self, node: NodeId, replica: &Replica, clocks: Clocks<'_>) -> CheckResult {
+    fn on_iteration(&self, node: NodeId, replica: &Replica, clocks: Clocks<'_>) -> CheckOutcome {
         let leases = replica.machine().leases();
         let (applied, term) = replica.machine().applied();
-        let all = || (clocks.truth(), clocks.all().collect());
+        let all = || (clocks.true_time(), clocks.all().collect());
         // An expired lease may be deleted later, but can no longer be used.
-        let is_there = |lease| leases.get(lease).is_some_and(|lease| leases.is_alive(lease));
-        self.0.lock().look(node, applied, term, is_there, all)
+        let exists = |lease| leases.get(lease).is_some_and(|lease| leases.is_alive(lease));
+        self.0.lock().observe(node, applied, term, exists, all)
     }
 }
 
@@ -232,10 +234,10 @@ impl Checker for LeaseChecker {
         "leases"
     }
 
-    fn see(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckResult {
+    fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
         match event {
-            MemberEvent::Opened { node, replica } | MemberEvent::Turned { node, replica } => {
-                self.turned(*node, replica, clocks)
+            MemberEvent::Opened { node, replica } | MemberEvent::Iterated { node, replica } => {
+                self.on_iteration(*node, replica, clocks)
             }
             MemberEvent::Durable { .. } | MemberEvent::Ended { .. } => Ok(()),
         }

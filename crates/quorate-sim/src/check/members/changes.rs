@@ -1,27 +1,27 @@
 //! Checks the changes of the configuration: when a leader proposes them, and when they are applied.
 
-use super::{CheckResult, MembersChecker};
+use super::{CheckOutcome, MembersChecker};
 use quorate::internals::{ConfState, Entry, EntryKind, RaftRole, Replica};
 use quorate::{Index, NodeId, Term};
 
 impl MembersChecker {
     /// Checks the role of a leader, and the changes that it has appended after the entry `last`.
-    pub(super) fn check_leader(&self, replica: &Replica, last: (Index, Term)) -> CheckResult {
-        let (id, look) = (replica.address().node, replica.inspect());
-        if look.log.role != RaftRole::Leader {
+    pub(super) fn check_leader(&self, replica: &Replica, last: (Index, Term)) -> CheckOutcome {
+        let (id, view) = (replica.address().node, replica.inspect());
+        if view.log.role != RaftRole::Leader {
             return Ok(());
         }
-        if !look.conf.is_voter(id) && !replica.active_conf().is_voter(id) {
+        if !view.conf.is_voter(id) && !replica.active_conf().is_voter(id) {
             return Err(format!("invariant 8: member {id} leads, but is not a voter"));
         }
-        let is_change = |it: &&Entry| it.kind == EntryKind::ConfChange && it.term == look.log.term;
-        let mut new = look.log.entries.iter_from(last.0.next().get()).filter(is_change);
+        let is_change = |it: &&Entry| it.kind == EntryKind::ConfChange && it.term == view.log.term;
+        let mut new = view.log.entries.iter_from(last.0.next().get()).filter(is_change);
         new.try_for_each(|entry| self.check_proposal(replica, entry))
     }
 
-    fn check_proposal(&self, replica: &Replica, entry: &Entry) -> CheckResult {
-        let (id, look, index) = (replica.address().node, replica.inspect(), entry.index);
-        let mut open = look.log.entries.iter_from(look.log.commit.next().get());
+    fn check_proposal(&self, replica: &Replica, entry: &Entry) -> CheckOutcome {
+        let (id, view, index) = (replica.address().node, replica.inspect(), entry.index);
+        let mut open = view.log.entries.iter_from(view.log.commit.next().get());
         if open.any(|other| other.kind == EntryKind::ConfChange && other.index < index) {
             return Err(format!("invariant 1: change {index} follows one that is not committed"));
         }
@@ -29,18 +29,18 @@ impl MembersChecker {
             // The end of a joint configuration, which is the same for every leader.
             return Ok(());
         }
-        if look.term(look.log.commit) != Some(look.log.term) {
+        if view.term(view.log.commit) != Some(view.log.term) {
             return Err(format!("invariant 1: change {index} precedes the first commit of a term"));
         }
         let Some(pending) = replica.machine().members().pending() else {
             return Err(format!("invariant 1: change {index} has no request"));
         };
-        let voters = pending.voters(look.conf);
+        let voters = pending.voters(view.conf);
         if !voters.contains(&id) {
             return Err(format!("invariant 8: member {id} proposes to leave while it leads"));
         }
         let has_request = |id: &&NodeId| self.synced.get(*id) >= Some(&pending.requested_at);
-        if let Some(new) = voters.iter().find(|it| !look.conf.is_voter(**it) && !has_request(it)) {
+        if let Some(new) = voters.iter().find(|it| !view.conf.is_voter(**it) && !has_request(it)) {
             return Err(format!("invariant 2: change {index} promotes {new}, which lacks entries"));
         }
         if voters.iter().filter(has_request).count() <= voters.len() / 2 {
@@ -52,12 +52,12 @@ impl MembersChecker {
     }
 
     /// Checks the next configuration against the current one.
-    pub(super) fn check_transition(&self, new: &ConfState) -> CheckResult {
+    pub(super) fn check_transition(&self, new: &ConfState) -> CheckOutcome {
         let old = &self.conf;
         if old.voters.is_empty() {
             return Ok(());
         }
-        let fail = |what: &str| Err(format!("{what}: {old:?} becomes {new:?}"));
+        let fail = |message: &str| Err(format!("{message}: {old:?} becomes {new:?}"));
         let added: Vec<_> = new.voters.iter().filter(|id| !old.voters.contains(id)).collect();
         let dropped = old.voters.iter().filter(|id| !new.voters.contains(id)).count();
         let is_valid = match (old.voters_outgoing.is_empty(), new.voters_outgoing.is_empty()) {

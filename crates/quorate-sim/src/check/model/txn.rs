@@ -99,14 +99,14 @@ impl Model {
 fn holds_for(compare: &CompareCondition, kv: Option<&Kv>) -> bool {
     let missing = Revision::default();
     let ordering = match &compare.target {
-        CompareTarget::Version(given) => kv.map_or(0, |kv| kv.version).cmp(given),
-        CompareTarget::CreateRevision(given) => kv.map_or(missing, |kv| kv.create).cmp(given),
-        CompareTarget::ModRevision(given) => kv.map_or(missing, |kv| kv.modified).cmp(given),
-        CompareTarget::Lease(given) => kv.map(|kv| kv.lease).unwrap_or_default().cmp(given),
+        CompareTarget::Version(operand) => kv.map_or(0, |kv| kv.version).cmp(operand),
+        CompareTarget::CreateRevision(operand) => kv.map_or(missing, |kv| kv.create).cmp(operand),
+        CompareTarget::ModRevision(operand) => kv.map_or(missing, |kv| kv.modified).cmp(operand),
+        CompareTarget::Lease(operand) => kv.map(|kv| kv.lease).unwrap_or_default().cmp(operand),
         // No call of the model writes an attribute.
-        CompareTarget::Attribute(given) => None.cmp(given),
-        CompareTarget::Value(given) => match kv {
-            Some(kv) => kv.value.cmp(given),
+        CompareTarget::Attribute(operand) => None.cmp(operand),
+        CompareTarget::Value(operand) => match kv {
+            Some(kv) => kv.value.cmp(operand),
             None => return false,
         },
     };

@@ -1,8 +1,10 @@
 //! Checks the responses to the calls of clients.
 
 use super::Replay;
-use crate::history::{Call, CallError, CallResponse, CallStart, History, Horizon, Operation};
-use crate::seen::CheckResult;
+use crate::checker::CheckOutcome;
+use crate::history::{
+    CallError, CallResponse, CallStart, History, Operation, RecordedCall, StateVersion,
+};
 use quorate::{Index, NodeId, WriteOutcome};
 
 /// A write that has taken effect.
@@ -20,7 +22,7 @@ pub(super) struct AppliedWrite {
 
 impl AppliedWrite {
     /// Returns whether the call may have led to this write.
-    fn is_of(&self, call: &Call) -> bool {
+    fn matches_call(&self, call: &RecordedCall) -> bool {
         self.member == call.member && self.index > call.start.applied && self.op == call.op
     }
 }
@@ -32,15 +34,15 @@ impl Replay {
         CallStart {
             boot: member.boot.saturating_sub(1),
             applied: self.last_index().unwrap_or_default(),
-            member: Horizon { revision: member.revision, compacted: member.compacted },
+            member: StateVersion { revision: member.revision, compacted: member.compacted },
             acknowledged: self.acknowledged,
         }
     }
 
     /// Checks the response to a call that has just ended.
-    pub fn check_response(&mut self, call: &Call) -> CheckResult {
+    pub fn check_response(&mut self, call: &RecordedCall) -> CheckOutcome {
         let Some(response) = call.response() else { return Ok(()) };
-        let mut shown = Horizon::default();
+        let mut shown = StateVersion::default();
         match response {
             CallResponse::Failed { outcome: WriteOutcome::NotApplied, error } => match error {
                 CallError::Compacted(compacted) => shown.compacted = *compacted,
@@ -57,7 +59,7 @@ impl Replay {
         } else {
             self.confirm_write(call, response)
         }
-        .map_err(|what| format!("{what}: {call}"))?;
+        .map_err(|message| format!("{message}: {call}"))?;
         if let (Operation::Compact { revision }, Some(_)) = (&call.op, response.revision()) {
             shown.compacted = *revision;
         }
@@ -66,15 +68,16 @@ impl Replay {
     }
 
     /// Finds the entry that led to the response, which no other call may use.
-    fn confirm_write(&mut self, call: &Call, response: &CallResponse) -> CheckResult {
+    fn confirm_write(&mut self, call: &RecordedCall, response: &CallResponse) -> CheckOutcome {
         // Equal writes are interchangeable. The first one is the best choice, since calls that
         // began later need a later entry.
-        let is_this = |write: &AppliedWrite| write.is_of(call) && write.response == *response;
+        let is_this =
+            |write: &AppliedWrite| write.matches_call(call) && write.response == *response;
         if let Some(at) = self.unconfirmed.iter().position(is_this) {
             self.unconfirmed.remove(at);
             return Ok(());
         }
-        Err(match self.unconfirmed.iter().find(|write| write.is_of(call)) {
+        Err(match self.unconfirmed.iter().find(|write| write.matches_call(call)) {
             Some(write) => {
                 format!("INV-1: wrong response, expected {:.1000}", write.response.to_string())
             }
@@ -84,10 +87,16 @@ impl Replay {
 
     /// Checks that a read returns the state of the model at the revision in its header, and that
     /// this state is new enough.
-    fn check_read(&self, call: &Call, response: &CallResponse, shown: Horizon) -> CheckResult {
+    fn check_read(
+        &self,
+        call: &RecordedCall,
+        response: &CallResponse,
+        shown: StateVersion,
+    ) -> CheckOutcome {
         let start = &call.start;
         let is_serializable = call.op.is_serializable();
-        let acknowledged = if is_serializable { Horizon::default() } else { start.acknowledged };
+        let acknowledged =
+            if is_serializable { StateVersion::default() } else { start.acknowledged };
         let least = start.member.max(acknowledged);
         let requested = call.op.requested(Some(response));
         let is_old = match response {
@@ -133,16 +142,17 @@ impl Replay {
     /// Checks that a call without a known outcome explains every change that no response confirmed.
     ///
     /// All changes must come from recorded calls, and all of these calls must have ended.
-    pub fn check_unconfirmed(&self, history: &History) -> CheckResult {
+    pub fn check_unconfirmed(&self, history: &History) -> CheckOutcome {
         let calls = history.calls();
-        let mut unknown: Vec<&Call> = calls.iter().filter(|call| call.is_unknown_write()).collect();
+        let mut unknown: Vec<&RecordedCall> =
+            calls.iter().filter(|call| call.is_unknown_write()).collect();
         for write in self.unconfirmed.iter().filter(|write| write.is_change) {
-            if let Some(at) = unknown.iter().position(|call| write.is_of(call)) {
+            if let Some(at) = unknown.iter().position(|call| write.matches_call(call)) {
                 unknown.remove(at);
                 continue;
             }
             let (index, op) = (write.index, &write.op);
-            return Err(match calls.iter().find(|call| write.is_of(call)) {
+            return Err(match calls.iter().find(|call| write.matches_call(call)) {
                 Some(call) => format!("SEL-12, INV-6: entry {index} applied this write: {call}"),
                 None => format!("INV-1: no call explains entry {index}: {op}"),
             });

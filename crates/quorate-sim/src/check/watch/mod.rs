@@ -20,14 +20,14 @@ use bytes::Bytes;
 
 use super::model::{Change, Position};
 use super::replay::Replay;
+use crate::checker::CheckOutcome;
+use crate::coverage::RarePath;
 use crate::history::Kv;
-use crate::rare_paths::RarePath;
-use crate::seen::CheckResult;
 use quorate::{Event, EventKind, KeyRange, KeyValue, NodeId, Revision};
 
 /// The options of a watcher.
 #[derive(Clone, Debug)]
-pub struct WatchOptions {
+pub struct WatcherSpec {
     /// The key prefix of the scoped handle that started the watcher. All watched keys start with
     /// it, but the events contain the keys without it.
     pub scope: Bytes,
@@ -46,7 +46,7 @@ pub struct WatchOptions {
     pub leader: bool,
 }
 
-impl WatchOptions {
+impl WatcherSpec {
     /// Returns whether the watched range contains a key, which is given with its scope.
     pub fn covers(&self, key: &[u8]) -> bool {
         key.strip_prefix(self.scope.as_ref()).is_some_and(|inner| self.range.contains(inner))
@@ -89,14 +89,14 @@ impl DeliveredEvent {
             revision: event.revision(),
             is_put: event.kind() == EventKind::Put,
             is_create: event.is_create(),
-            kv: named_in(scope, event.kv()),
-            prev: event.prev().map(|prev| named_in(scope, prev)),
+            kv: with_scope(scope, event.kv()),
+            prev: event.prev().map(|prev| with_scope(scope, prev)),
         }
     }
 }
 
 /// Converts a record from a handle with this scope, and adds the scope to its key.
-pub fn named_in(scope: &[u8], kv: &KeyValue) -> Kv {
+pub fn with_scope(scope: &[u8], kv: &KeyValue) -> Kv {
     let kv = Kv::from(kv);
     Kv { key: Bytes::from([scope, kv.key.as_ref()].concat()), ..kv }
 }
@@ -108,7 +108,7 @@ pub enum EndReason {
     Compacted(Revision),
     NoLeader,
     /// The node was closed or has halted.
-    Node,
+    SimNode,
 }
 
 /// Identifies a set of watchers.
@@ -118,7 +118,7 @@ pub struct SetId(pub u64);
 /// The state of the checker for one watcher: its options, and what it has delivered.
 #[derive(Clone, Debug)]
 pub struct WatcherCheck {
-    options: WatchOptions,
+    options: WatcherSpec,
     /// The set that contains the watcher. The watchers of a set report their progress together.
     pub set: Option<SetId>,
     node: NodeId,
@@ -127,7 +127,7 @@ pub struct WatcherCheck {
     /// The number of snapshots that the member had installed when the watcher started.
     installs: u64,
     /// Nothing that the watcher needs was compacted when it started.
-    was_there: bool,
+    start_was_readable: bool,
     /// Garbage collection waits for the watcher while it is at most this many revisions behind.
     max_pinned: u64,
     /// The first revision that the watcher may deliver.
@@ -135,7 +135,7 @@ pub struct WatcherCheck {
     /// The watcher has delivered all events before this revision.
     next: Revision,
     /// The number of events of the revision `next` that were delivered in fragments.
-    pieces: usize,
+    fragment_events: usize,
     last: Option<Position>,
     /// The consumer has requested a progress notification.
     requested: bool,
@@ -149,7 +149,7 @@ impl WatcherCheck {
         replay: &Replay,
         node: NodeId,
         created: Revision,
-        options: WatchOptions,
+        options: WatcherSpec,
         max_pinned: u64,
     ) -> Result<Self, String> {
         let member = replay.member(node);
@@ -165,11 +165,11 @@ impl WatcherCheck {
             boot: member.boot,
             created,
             installs: member.installs,
-            was_there: member.compacted <= first,
+            start_was_readable: member.compacted <= first,
             max_pinned,
             first,
             next: first,
-            pieces: 0,
+            fragment_events: 0,
             last: None,
             requested: false,
             cancelled: false,
@@ -192,47 +192,48 @@ impl WatcherCheck {
         self.cancelled = true;
     }
 
-    pub fn options(&self) -> &WatchOptions {
+    pub fn options(&self) -> &WatcherSpec {
         &self.options
     }
 
     /// Checks a requested progress notification of the set that contains the watcher (`WAT-25`).
-    pub fn progress(&mut self, replay: &Replay, upto: Revision) -> CheckResult {
+    pub fn progress(&mut self, replay: &Replay, upto: Revision) -> CheckOutcome {
         self.request();
-        self.batch(replay, &[], upto, false)
+        self.check_batch(replay, &[], upto, false)
     }
 
     /// Checks a batch that the watcher delivers. Its bookmark is `upto`.
-    pub fn batch(
+    pub fn check_batch(
         &mut self,
         replay: &Replay,
-        given: &[DeliveredEvent],
+        delivered: &[DeliveredEvent],
         upto: Revision,
         is_fragment: bool,
-    ) -> CheckResult {
+    ) -> CheckOutcome {
         if let Some(ended) = self.ended {
             return Err(format!("justified (WAT-8): delivers a batch after its end: {ended:?}"));
         }
         let mut last = self.last;
-        for event in given {
-            last = Some(self.event(replay, event, last)?);
+        for event in delivered {
+            last = Some(self.check_event(replay, event, last)?);
         }
-        self.form(replay, given, upto, is_fragment)?;
-        let due = self.due(replay, upto, is_fragment);
-        self.nothing_is_missing(given, &due, upto, is_fragment)?;
-        if given.is_empty() {
+        self.check_shape(replay, delivered, upto, is_fragment)?;
+        let due = self.expected_events(replay, upto, is_fragment);
+        self.check_complete(delivered, &due, upto, is_fragment)?;
+        if delivered.is_empty() {
             self.requested = false;
         }
-        let begun = given.iter().filter(|event| event.revision > upto).count();
-        let goes_on = upto.next() == self.next;
-        self.pieces = if goes_on { self.pieces + begun } else { begun };
+        let begun = delivered.iter().filter(|event| event.revision > upto).count();
+        let continues_revision = upto.next() == self.next;
+        self.fragment_events =
+            if continues_revision { self.fragment_events + begun } else { begun };
         self.next = self.next.max(upto.next());
         self.last = last;
         Ok(())
     }
 
     /// Checks one event against the history and the previous event. Returns its position.
-    fn event(
+    fn check_event(
         &self,
         replay: &Replay,
         event: &DeliveredEvent,
@@ -269,12 +270,17 @@ impl WatcherCheck {
         if before.is_some_and(|before| change.at < before) {
             return Err(format!("ordered (WAT-15): delivers {name} after a later event"));
         }
-        self.before(replay, event, &name)?;
+        self.check_prev_value(replay, event, &name)?;
         Ok(change.at)
     }
 
     /// Checks the previous value in an event.
-    fn before(&self, replay: &Replay, event: &DeliveredEvent, name: &str) -> CheckResult {
+    fn check_prev_value(
+        &self,
+        replay: &Replay,
+        event: &DeliveredEvent,
+        name: &str,
+    ) -> CheckOutcome {
         let before = Revision::new(event.revision.get().saturating_sub(1));
         let was = replay.model.last(event.key(), before).and_then(|change| change.kv.as_ref());
         match (&event.prev, was.filter(|_| self.options.prev && !event.is_create)) {
@@ -288,15 +294,15 @@ impl WatcherCheck {
     }
 
     /// Checks the bookmark and the size of a batch, and whether it may be empty or a fragment.
-    fn form(
+    fn check_shape(
         &self,
         replay: &Replay,
-        given: &[DeliveredEvent],
+        delivered: &[DeliveredEvent],
         upto: Revision,
         is_fragment: bool,
-    ) -> CheckResult {
+    ) -> CheckOutcome {
         let (next, has) = (self.next, replay.member(self.node).revision);
-        if given.is_empty() {
+        if delivered.is_empty() {
             if !self.options.progress && !self.requested {
                 return Err(format!("filtered (WAT-20): unrequested empty batch up to {upto}"));
             }
@@ -310,13 +316,15 @@ impl WatcherCheck {
         if upto > has {
             return Err(format!("bookmarkable (WAT-23): is up to {upto}, but its member to {has}"));
         }
-        if is_fragment && (self.options.fragment.is_none() || given.is_empty()) {
+        if is_fragment && (self.options.fragment.is_none() || delivered.is_empty()) {
             return Err(format!("atomic (WAT-21): empty or unrequested fragment after {upto}"));
         }
-        let bytes: usize = given.iter().map(DeliveredEvent::bytes).sum();
-        if let Some(most) = self.options.fragment.filter(|most| bytes > *most && given.len() > 1) {
+        let bytes: usize = delivered.iter().map(DeliveredEvent::bytes).sum();
+        if let Some(limit) =
+            self.options.fragment.filter(|limit| bytes > *limit && delivered.len() > 1)
+        {
             return Err(format!(
-                "atomic (WAT-21): too large a batch: {bytes} bytes (limit {most})"
+                "atomic (WAT-21): too large a batch: {bytes} bytes (limit {limit})"
             ));
         }
         Ok(())
@@ -324,29 +332,34 @@ impl WatcherCheck {
 
     /// Returns the events that a batch must contain. For a fragment, this includes all events of
     /// the next revision, of which it contains only the first ones.
-    fn due<'a>(&self, replay: &'a Replay, upto: Revision, fragment: bool) -> Vec<&'a Change> {
+    fn expected_events<'a>(
+        &self,
+        replay: &'a Replay,
+        upto: Revision,
+        fragment: bool,
+    ) -> Vec<&'a Change> {
         let end = if fragment { upto.next() } else { upto };
         let changes = replay.model.between(self.next.max(self.first)..=end);
-        let mut skip = self.pieces;
+        let mut skip = self.fragment_events;
         let due = changes.iter().filter(|change| self.options.wants(change));
         due.filter(|change| {
-            let is_given = change.at.0 == self.next && skip > 0;
-            skip = skip.saturating_sub(usize::from(is_given));
-            !is_given
+            let is_delivered = change.at.0 == self.next && skip > 0;
+            skip = skip.saturating_sub(usize::from(is_delivered));
+            !is_delivered
         })
         .collect()
     }
 
     /// Checks that a batch contains all events that are `due`, and none of a later revision.
-    fn nothing_is_missing(
+    fn check_complete(
         &self,
-        given: &[DeliveredEvent],
+        delivered: &[DeliveredEvent],
         due: &[&Change],
         upto: Revision,
         is_fragment: bool,
-    ) -> CheckResult {
+    ) -> CheckOutcome {
         let end = if is_fragment { upto.next() } else { upto };
-        if let Some(event) = given.iter().find(|event| event.revision > end) {
+        if let Some(event) = delivered.iter().find(|event| event.revision > end) {
             let revision = event.revision;
             return Err(format!(
                 "atomic (WAT-16): contains an event of {revision}, but is only up to {upto}"
@@ -355,17 +368,17 @@ impl WatcherCheck {
         let fits = |(event, change): &(&DeliveredEvent, &&Change)| {
             event.revision == change.at.0 && *event.key() == change.key
         };
-        let met = given.iter().zip(due).take_while(fits).count();
-        let Some(missing) = due.get(met) else {
+        let matched = delivered.iter().zip(due).take_while(fits).count();
+        let Some(missing) = due.get(matched) else {
             if is_fragment {
                 return Err(format!("atomic (WAT-21): the last part after {upto} is a fragment"));
             }
             return Ok(());
         };
         let (key, (revision, _)) = (missing.key.escape_ascii(), missing.at);
-        let begun = given.last().map(|event| event.revision);
-        let begun = begun.or(Some(self.next).filter(|_| self.pieces > 0));
-        if met < given.len() {
+        let begun = delivered.last().map(|event| event.revision);
+        let begun = begun.or(Some(self.next).filter(|_| self.fragment_events > 0));
+        if matched < delivered.len() {
             Err(format!("reliable (WAT-15): skips \"{key}\" at {revision} before a later event"))
         } else if is_fragment && revision > upto {
             Ok(())
@@ -377,7 +390,7 @@ impl WatcherCheck {
     }
 
     /// Checks the reason why the watcher ends.
-    pub fn end(&mut self, replay: &Replay, ended: EndReason) -> CheckResult {
+    pub fn end(&mut self, replay: &Replay, ended: EndReason) -> CheckOutcome {
         let member = replay.member(self.node);
         let (first, next) = (self.first, self.next);
         self.ended = Some(ended);
@@ -386,8 +399,8 @@ impl WatcherCheck {
             EndReason::Cancelled => "it was not cancelled".to_owned(),
             EndReason::NoLeader if self.options.leader => return Ok(()),
             EndReason::NoLeader => "it does not require a leader".to_owned(),
-            EndReason::Node if !member.is_up || member.boot != self.boot => return Ok(()),
-            EndReason::Node => "its node is running".to_owned(),
+            EndReason::SimNode if !member.is_up || member.boot != self.boot => return Ok(()),
+            EndReason::SimNode => "its node is running".to_owned(),
             EndReason::Compacted(at) if at > replay.model.compacted().unwrap_or_default() => {
                 format!("there was no compaction at {at}")
             }
@@ -396,14 +409,14 @@ impl WatcherCheck {
             }
             EndReason::Compacted(at) => {
                 let behind = member.revision.next().get().saturating_sub(next.get());
-                let is_near = self.was_there && behind <= self.max_pinned;
+                let is_near = self.start_was_readable && behind <= self.max_pinned;
                 if !is_near || member.installs != self.installs {
                     return Ok(());
                 }
-                let most = self.max_pinned;
+                let limit = self.max_pinned;
                 format!(
                     "compaction at {at} must wait for it: it started at {first}, and its next \
-                     revision {next} is {behind} behind (limit {most})"
+                     revision {next} is {behind} behind (limit {limit})"
                 )
             }
         };
@@ -412,7 +425,7 @@ impl WatcherCheck {
 
     /// Returns what the watcher has not delivered at the end of a run: an event, or the end of its
     /// node.
-    pub fn lacks(&self, replay: &Replay) -> Option<String> {
+    pub fn missing(&self, replay: &Replay) -> Option<String> {
         let member = replay.member(self.node);
         if self.ended.is_some() {
             return None;
@@ -421,32 +434,32 @@ impl WatcherCheck {
             return Some("complete (INV-8): did not report the end of its node".to_owned());
         }
         let newest = member.revision;
-        let missing = self.due(replay, newest, false).into_iter().next()?;
+        let missing = self.expected_events(replay, newest, false).into_iter().next()?;
         let (key, (revision, _)) = (missing.key.escape_ascii(), missing.at);
         Some(format!("complete (INV-8, WAT-34): never delivered \"{key}\" at {revision}"))
     }
 
-    /// Returns the rare paths that a batch shows. Must be called before [`Self::batch`].
-    pub fn rarity(
+    /// Returns the rare paths that a batch shows. Must be called before [`Self::check_batch`].
+    pub fn rare_paths(
         &self,
         replay: &Replay,
-        given: &[DeliveredEvent],
+        delivered: &[DeliveredEvent],
         is_fragment: bool,
     ) -> Vec<RarePath> {
         let has_begun = self.next > self.first;
         let waited = self.options.from.is_some_and(|from| from > self.created.next());
         let installed = replay.member(self.node).installs != self.installs;
-        let some = !given.is_empty();
+        let some = !delivered.is_empty();
         let paths = [
-            (some && installed, RarePath::WatcherInstalled),
-            (some && waited && !has_begun, RarePath::FutureArrives),
-            (is_fragment, RarePath::RevisionInPieces),
+            (some && installed, RarePath::SnapshotUnderWatcher),
+            (some && waited && !has_begun, RarePath::FutureRevisionDelivered),
+            (is_fragment, RarePath::RevisionFragmented),
         ];
         paths.into_iter().filter_map(|(is, path)| is.then_some(path)).collect()
     }
 
     /// Returns whether the watcher is running and waits for a future revision.
-    pub fn waits(&self, replay: &Replay) -> bool {
+    pub fn waits_for_future(&self, replay: &Replay) -> bool {
         let newest = replay.member(self.node).revision;
         self.ended.is_none() && self.options.from.is_some_and(|from| from > newest)
     }
@@ -457,7 +470,7 @@ impl WatcherCheck {
     /// Watchers that wait for a future revision are excluded.
     pub fn is_behind(&self, replay: &Replay) -> bool {
         let newest = replay.member(self.node).revision;
-        self.ended.is_none() && !self.waits(replay) && self.next <= newest
+        self.ended.is_none() && !self.waits_for_future(replay) && self.next <= newest
     }
 }
 

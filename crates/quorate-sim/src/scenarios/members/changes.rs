@@ -15,9 +15,9 @@ fn a_member_that_was_down_while_all_others_were_replaced_catches_up() {
         it.await_voter(new);
         it.await_halt(old, &MemberState::Removed);
     }
-    it.boot_up("c");
+    it.start_and_wait("c");
     assert_eq!(it.voters("c"), "a b c");
-    it.end_with("c d e");
+    it.settle_with_voters("c d e");
 }
 
 #[test]
@@ -28,12 +28,12 @@ fn two_members_move_at_once() {
         it.start(name).unwrap();
     }
     let address = |name| it.list("c").named(name).unwrap().address.clone();
-    it.until(|| address("a") == "new-a" && address("b") == "new-b");
+    it.wait_until(|| address("a") == "new-a" && address("b") == "new-b");
     it.settle().unwrap();
     it.crash("c").unwrap();
     it.put("a", 1);
     it.put("b", 1);
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 }
 
 /// The remaining voter may need the vote of the other one until it has stored the removal.
@@ -65,7 +65,7 @@ fn interrupt_removal(leaving: &str, stays: &str, victims: &[&str], steps: u64) -
     it.remove(stays, leaving);
     it.await_halt(leaving, &MemberState::Removed);
     it.restart(stays);
-    it.end_with(stays);
+    it.settle_with_voters(stays);
     Some(has_left)
 }
 
@@ -74,7 +74,7 @@ fn writes_continue_from_one_to_three_to_five_to_three_to_one() {
     let it = MemberScenario::new(1);
     let longest = it.write_load("a");
     let longest_since = || {
-        it.pass(HEARTBEAT / 10);
+        it.advance(HEARTBEAT / 10);
         std::mem::take(&mut *longest.lock())
     };
     ["b", "c", "d", "e"].into_iter().for_each(|name| it.add("a", name));
@@ -88,11 +88,11 @@ fn writes_continue_from_one_to_three_to_five_to_three_to_one() {
     it.remove("a", "b");
     let with_handover = longest_since();
     assert!(Duration::ZERO < with_handover && with_handover < HEARTBEAT, "{with_handover:?}");
-    it.end_with("a");
+    it.settle_with_voters("a");
 }
 
 #[test]
-fn changes_that_would_cost_the_quorum_are_refused() {
+fn changes_that_would_lose_the_quorum_are_refused() {
     let it = MemberScenario::new(3);
     assert!(it.finish(it.at("a").may_stop(it.id_of("b"))).unwrap());
     it.crash("c").unwrap();
@@ -100,7 +100,7 @@ fn changes_that_would_cost_the_quorum_are_refused() {
     assert!(it.finish(it.at("a").may_stop(it.id_of("c"))).unwrap());
     let error = it.finish(it.at("a").remove(it.id_of("b"))).unwrap_err();
     assert!(error.is_no_quorum() && error.to_string().contains("lack c"), "{error}");
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn a_learner_that_lags_is_not_promoted() {
     it.crash("d").unwrap();
     let error = it.finish(it.at("a").promote(it.id_of("d"))).unwrap_err();
     assert!(error.is_unavailable() && error.to_string().contains("not caught up"), "{error}");
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 }
 
 /// The new leader has the pending change, but not the configuration that its predecessor proposed.
@@ -119,26 +119,26 @@ fn a_learner_that_lags_is_not_promoted() {
 fn a_new_leader_continues_a_change() {
     let it = MemberScenario::new(5);
     it.begin(it.at("b").remove(it.id_of("e")));
-    it.until(|| it.is("a", has_uncommitted_change));
+    it.wait_until(|| it.satisfies("a", has_uncommitted_change));
     let is_pending = |replica: &Replica| replica.machine().members().pending().is_some();
-    ["b", "c", "d", "e"].into_iter().for_each(|name| it.sever("a", name));
+    ["b", "c", "d", "e"].into_iter().for_each(|name| it.cut_and_drop("a", name));
     it.crash("a").unwrap();
-    it.pass(ELECTION / 2);
-    assert!(!it.is("b", has_uncommitted_change));
+    it.advance(ELECTION / 2);
+    assert!(!it.satisfies("b", has_uncommitted_change));
     it.await_halt("e", &MemberState::Removed);
-    it.until(|| !it.is("b", is_pending));
-    it.end_with("a b c d");
+    it.wait_until(|| !it.satisfies("b", is_pending));
+    it.settle_with_voters("a b c d");
 }
 
-/// The leader greets the silent old member, whose address leads to its replacement.
+/// The leader sends a hello to the old member, whose address now belongs to its replacement.
 #[test]
 fn a_reply_at_the_old_address_does_not_confirm_a_new_one() {
     let it = MemberScenario::with(3, |config| config.promotion_delay(ELECTION * 20));
     it.replace("a", "c", "c");
     it.await_state("c", &MemberState::Active);
-    it.pass(ELECTION * 3);
+    it.advance(ELECTION * 3);
     let error = it.finish(it.at("a").set_address(it.id_of("c"), "nowhere")).unwrap_err();
     assert!(error.to_string().contains("has not responded"), "{error}");
     it.await_voter("c");
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 }

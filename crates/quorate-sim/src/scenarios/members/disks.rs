@@ -12,18 +12,18 @@ fn copy_between_writes(it: &MemberScenario, restarts: bool) -> MemoryDisk {
         it.restart("c");
     }
     it.put("c", 5);
-    it.pass(ELECTION / 2);
+    it.advance(ELECTION / 2);
     copy
 }
 
 fn start_with(it: &MemberScenario, disk: &MemoryDisk) {
     it.restore_disk("c", disk).unwrap();
-    it.boot_up("c");
+    it.start_and_wait("c");
 }
 
 /// The copy repeats the number of the boot, and with it the numbers of the writes.
 #[test]
-fn no_write_through_a_copy_from_an_earlier_boot_gets_the_response_of_an_older_one() {
+fn a_write_through_an_old_disk_copy_gets_no_stale_response() {
     let it = MemberScenario::new(3);
     let copy = copy_between_writes(&it, true);
     // Only the number of the boot can reveal the copy: the others forget what `c` has acknowledged.
@@ -43,7 +43,7 @@ fn no_write_through_a_copy_from_an_earlier_boot_gets_the_response_of_an_older_on
     }
     it.replace("a", "c", "c");
     it.await_voter("c");
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn a_copy_from_the_latest_boot_is_recognized_while_the_leader_is_down() {
     it.crash("a").unwrap();
     start_with(&it, &copy);
     it.await_halt("c", &MemberState::DataLost);
-    assert!(!it.run_until(ELECTION * 10, |_| it.is("b", leads)).unwrap());
+    assert!(!it.run_until(ELECTION * 10, |_| it.satisfies("b", leads)).unwrap());
     it.settle().unwrap();
     it.put("b", 1);
 }
@@ -79,7 +79,7 @@ fn a_member_rejoins_with_an_empty_disk_and_with_both_kinds_of_copies() {
         it.await_voter("c");
         assert!(it.id_of("c") != old && it.list("c").get(old).is_none());
         it.restart("c");
-        it.end_with("a b c");
+        it.settle_with_voters("a b c");
     }
 }
 
@@ -92,14 +92,14 @@ fn a_member_that_has_missed_a_move_does_not_report_a_wiped_member_as_removed() {
     it.settle().unwrap();
     it.cut("a", "b").unwrap();
     it.move_to("c", "new").unwrap();
-    it.boot_up("c");
+    it.start_and_wait("c");
     let address = |at| it.list(at).named("c").unwrap().address.clone();
-    it.until(|| address("a") == "new");
+    it.wait_until(|| address("a") == "new");
     it.cut("a", "c").unwrap();
     start_with(&it, &MemoryDisk::new());
-    it.pass(ELECTION / 2);
+    it.advance(ELECTION / 2);
     assert_eq!((it.state("c").unwrap(), address("b").as_str()), (MemberState::DataLost, "c"));
     it.heal();
     it.await_voter("c");
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 }

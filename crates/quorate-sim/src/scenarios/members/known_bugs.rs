@@ -16,21 +16,21 @@ fn members_that_never_start_do_not_delay_writes() {
         it.finish(it.at("a").invite(name, name)).unwrap();
         assert_eq!(it.list("a").named(name).unwrap().role, MemberRole::Invited);
     }
-    it.until(|| it.is("a", |replica| replica.machine().members().iter().len() == 1));
+    it.wait_until(|| it.satisfies("a", |replica| replica.machine().members().iter().len() == 1));
     assert!(*longest.lock() < HEARTBEAT / 10, "{longest:?}");
-    it.end_with("a");
+    it.settle_with_voters("a");
 }
 
 /// Leaves `a` cut off with the uncommitted removal of `c`, which the next leader refuses.
 fn strand_a_removal(it: &MemberScenario) {
     it.begin(it.at("a").remove(it.id_of("c")));
-    it.until(|| it.is("a", has_uncommitted_change));
-    it.sever("a", "b");
-    it.sever("a", "c");
+    it.wait_until(|| it.satisfies("a", has_uncommitted_change));
+    it.cut_and_drop("a", "b");
+    it.cut_and_drop("a", "c");
     it.isolate("a").unwrap();
-    it.until(|| it.is("b", leads) || it.is("c", leads));
-    it.pass(ELECTION * 3);
-    assert!(it.is("b", |replica| replica.machine().members().pending().is_none()));
+    it.wait_until(|| it.satisfies("b", leads) || it.satisfies("c", leads));
+    it.advance(ELECTION * 3);
+    assert!(it.satisfies("b", |replica| replica.machine().members().pending().is_none()));
 }
 
 /// openraft#1808
@@ -42,41 +42,46 @@ fn a_snapshot_replaces_an_uncommitted_change_in_a_lagging_log() {
     it.isolate("a").unwrap();
     it.await_voter("d");
     it.put("b", 20);
-    assert!(it.is("a", has_uncommitted_change));
+    assert!(it.satisfies("a", has_uncommitted_change));
     it.heal();
-    it.until(|| it.is("a", |replica| replica.counters().installed_snapshots > 0));
+    it.wait_until(|| it.satisfies("a", |replica| replica.counters().installed_snapshots > 0));
     assert_eq!(it.voters("a"), "a b c d");
     it.restart("a");
     assert_eq!(it.voters("a"), "a b c d");
-    it.end_with("a b c d");
+    it.settle_with_voters("a b c d");
 }
 
 /// openraft#2091. A leader never proposes its own removal, but it can inherit the entry.
 #[test]
-fn a_leader_with_its_own_removal_crashes_before_it_spreads() {
+fn a_leader_crashes_before_it_replicates_its_own_removal() {
     for crashes in [true, false] {
         let it = MemberScenario::new(3);
         it.begin(it.at("a").remove(it.id_of("a")));
-        it.until(|| it.is("b", has_uncommitted_change) || it.is("c", has_uncommitted_change));
-        let (proposer, other) = if it.is("b", leads) { ("b", "c") } else { ("c", "b") };
-        it.sever(proposer, other);
-        it.until(|| it.is("a", has_uncommitted_change));
-        it.sever("a", proposer);
-        it.pass(HEARTBEAT);
+        it.wait_until(|| {
+            it.satisfies("b", has_uncommitted_change) || it.satisfies("c", has_uncommitted_change)
+        });
+        let (proposer, other) = if it.satisfies("b", leads) { ("b", "c") } else { ("c", "b") };
+        it.cut_and_drop(proposer, other);
+        it.wait_until(|| it.satisfies("a", has_uncommitted_change));
+        it.cut_and_drop("a", proposer);
+        it.advance(HEARTBEAT);
         it.crash(proposer).unwrap();
-        it.until(|| it.is("a", leads));
-        assert!(it.is("a", has_uncommitted_change) && !it.is(other, has_uncommitted_change));
+        it.wait_until(|| it.satisfies("a", leads));
+        assert!(
+            it.satisfies("a", has_uncommitted_change)
+                && !it.satisfies(other, has_uncommitted_change)
+        );
         if crashes {
-            it.sever("a", other);
+            it.cut_and_drop("a", other);
             it.crash("a").unwrap();
         } else {
-            it.until(|| !it.is("a", has_uncommitted_change));
-            it.until(|| !it.is("a", leads));
+            it.wait_until(|| !it.satisfies("a", has_uncommitted_change));
+            it.wait_until(|| !it.satisfies("a", leads));
         }
         it.heal();
-        it.boot_up(proposer);
-        it.until(|| it.is("b", leads) || it.is("c", leads));
-        it.end_with("b c");
+        it.start_and_wait(proposer);
+        it.wait_until(|| it.satisfies("b", leads) || it.satisfies("c", leads));
+        it.settle_with_voters("b c");
         it.await_halt("a", &MemberState::Removed);
     }
 }
@@ -90,14 +95,14 @@ fn adding_and_removing_a_member_at_once_ends_outside_a_joint_state() {
     };
     let it = MemberScenario::new(3);
     it.invite("a", "d");
-    it.until(|| it.is("a", is_promoting));
+    it.wait_until(|| it.satisfies("a", is_promoting));
     it.remove("b", "d");
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 
     it.replace("a", "c", "e");
-    it.until(|| it.is("a", is_joint));
+    it.wait_until(|| it.satisfies("a", is_joint));
     it.remove("b", "e");
-    it.end_with("a b");
+    it.settle_with_voters("a b");
 }
 
 /// openraft, "dynamic membership"
@@ -109,17 +114,17 @@ fn a_member_that_is_added_again_never_elects_itself_by_an_old_configuration() {
     it.add("a", "c");
     it.remove("b", "a");
     it.invite("b", "a");
-    it.until(|| it.is("a", |replica| replica.counters().installed_snapshots > 0));
+    it.wait_until(|| it.satisfies("a", |replica| replica.counters().installed_snapshots > 0));
     it.isolate("a").unwrap();
     it.put("b", 10);
-    let applied = |name| it.look(name, |replica| replica.machine().applied());
+    let applied = |name| it.inspect(name, |replica| replica.machine().applied());
     assert!(applied("a") < applied("b"));
     it.restart("a");
-    let stands = |replica: &Replica| replica.status().role != RaftRole::Follower;
-    assert!(!it.run_until(ELECTION * 10, |_| it.is("a", stands)).unwrap());
+    let campaigns = |replica: &Replica| replica.status().role != RaftRole::Follower;
+    assert!(!it.run_until(ELECTION * 10, |_| it.satisfies("a", campaigns)).unwrap());
     it.heal();
     it.await_voter("a");
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 }
 
 /// openraft, "dynamic membership"
@@ -135,7 +140,7 @@ fn the_address_of_a_stranger_creates_no_second_quorum() {
     assert_eq!(it.list("a").named("b").unwrap().address, "b");
     it.crash("c").unwrap();
     it.put("b", 1);
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 }
 
 /// vault#32099, etcd#21610
@@ -149,16 +154,16 @@ fn a_slow_joiner_does_not_remove_itself_because_of_older_entries() {
     it.cut("a", "c").unwrap();
     it.cut("b", "c").unwrap();
     it.invite("a", "d");
-    let snapshot = it.look("a", |replica| replica.status().snapshot_index);
+    let snapshot = it.inspect("a", |replica| replica.status().snapshot_index);
     assert!(snapshot.get() > 1 && snapshot < it.list("a").version);
     it.cut("d", "a").unwrap();
     it.cut("d", "b").unwrap();
-    it.pass(ELECTION * 5);
+    it.advance(ELECTION * 5);
     assert!(it.list("c").named("d").is_none());
     assert_eq!(it.state("d").unwrap(), MemberState::Joining);
     it.heal();
     it.await_voter("d");
-    it.end_with("a b c d");
+    it.settle_with_voters("a b c d");
 }
 
 /// etcd#21694
@@ -170,11 +175,11 @@ fn a_learner_with_a_new_address_stays_a_learner_and_can_be_promoted() {
     it.add_address("d", "new").unwrap();
     it.finish(it.at("b").set_address(it.id_of("d"), "new")).unwrap();
     it.with_machine("d", |node| node.addresses.retain(|address| address == "new")).unwrap();
-    it.pass(ELECTION * 3);
+    it.advance(ELECTION * 3);
     let listed = it.list("d").named("d").cloned().unwrap();
     assert_eq!((listed.role, listed.address.as_str()), (MemberRole::Learner, "new"));
     it.finish(it.at("b").promote(it.id_of("d"))).unwrap();
-    it.end_with("a b c d");
+    it.settle_with_voters("a b c d");
 }
 
 /// etcd#18347
@@ -183,12 +188,12 @@ fn consensus_and_the_list_agree_after_a_promotion_and_a_restart() {
     let it = MemberScenario::new(3);
     it.add("a", "d");
     it.put("a", 1);
-    it.pass(HEARTBEAT);
+    it.advance(HEARTBEAT);
     for name in it.names() {
         it.restart(&name);
         assert_eq!(it.voters(&name), "a b c d");
     }
-    it.end_with("a b c d");
+    it.settle_with_voters("a b c d");
 }
 
 /// etcd#20967
@@ -200,14 +205,14 @@ fn no_removed_member_returns_with_a_backup() {
     old.put("a", 10);
     let new = Builder::new(Seed::new(8)).members(2).backup(old.backup("a").unwrap());
     let new = MemberScenario(new.build().unwrap());
-    new.end_with("a b");
+    new.settle_with_voters("a b");
     assert_eq!(new.list("a").members.len(), 2);
 
     // The old cluster remembers the removal in its snapshots.
     old.names().iter().for_each(|name| old.restart(name));
-    old.boot_up("d");
+    old.start_and_wait("d");
     old.await_halt("d", &MemberState::Removed);
-    old.end_with("a b c");
+    old.settle_with_voters("a b c");
 }
 
 /// dragonboat#414
@@ -218,11 +223,11 @@ fn the_members_of_an_old_snapshot_are_not_newer_than_the_live_ones() {
     it.put("a", 20);
     it.isolate("c").unwrap();
     it.restart("c");
-    assert!(it.look("c", |replica| replica.status().snapshot_index) > version);
+    assert!(it.inspect("c", |replica| replica.status().snapshot_index) > version);
     assert_eq!(it.list("c").version, version);
     it.finish(it.at("a").invite_learner("d", "d")).unwrap();
     it.heal();
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
     assert!(it.list("c").version > version && it.list("c").named("d").is_some());
 }
 
@@ -231,22 +236,22 @@ fn the_members_of_an_old_snapshot_are_not_newer_than_the_live_ones() {
 fn a_snapshot_right_after_a_change_contains_it() {
     let it = MemberScenario::with(3, |config| with_snapshots(config).snapshot_count(1));
     // A snapshot is due when the log is as large as the state, so change the members until then.
-    let snapshot = || it.look("a", |replica| replica.status().snapshot_index);
+    let snapshot = || it.inspect("a", |replica| replica.status().snapshot_index);
     let is_right_after_a_change = |round: &u32| {
         it.put("a", u64::from(round % 5));
         let (members, id) = (it.at("b"), it.id_of("c"));
         let change = if round.is_multiple_of(2) { members.demote(id) } else { members.promote(id) };
         it.finish(change).unwrap();
-        it.pass(HEARTBEAT);
+        it.advance(HEARTBEAT);
         // The configuration is in the entry before the one that ends the change.
         snapshot().next() >= it.list("a").version
     };
     let round = (0..100).find(is_right_after_a_change).unwrap();
     let (index, voters) = (snapshot(), if round.is_multiple_of(2) { "a b" } else { "a b c" });
     it.restart("a");
-    assert_eq!(it.look("a", |replica| replica.inspect().log.base.0), index);
+    assert_eq!(it.inspect("a", |replica| replica.inspect().log.base.0), index);
     assert_eq!(it.voters("a"), voters);
-    it.end_with(voters);
+    it.settle_with_voters(voters);
 }
 
 /// braft#182, openraft#2051
@@ -255,8 +260,8 @@ fn different_changes_of_two_leaders_do_not_both_commit() {
     let it = MemberScenario::new(3);
     strand_a_removal(&it);
     it.finish(it.at("b").demote(it.id_of("a"))).unwrap();
-    assert!(it.is("a", has_uncommitted_change));
-    it.end_with("b c");
+    assert!(it.satisfies("a", has_uncommitted_change));
+    it.settle_with_voters("b c");
     assert_eq!(it.voters("a"), "b c");
 }
 
@@ -266,7 +271,7 @@ fn two_members_serve_after_a_voter_and_its_new_replacement_die() {
     let it = MemberScenario::new(3);
     it.crash("c").unwrap();
     it.replace("a", "c", "d");
-    it.until(|| it.is("a", is_joint));
+    it.wait_until(|| it.satisfies("a", is_joint));
     it.crash("d").unwrap();
     it.put("b", 3);
     it.restart("a");
@@ -274,7 +279,7 @@ fn two_members_serve_after_a_voter_and_its_new_replacement_die() {
     it.wait_for_leader().unwrap();
     it.put("b", 3);
     assert_eq!(it.voters("b"), "a b d");
-    it.end_with("a b d");
+    it.settle_with_voters("a b d");
 }
 
 /// diom#701
@@ -285,19 +290,19 @@ fn a_joiner_that_is_killed_between_any_two_steps_finishes_the_join() {
         let it = MemberScenario::new(3);
         it.invite("a", "d");
         let progress = || {
-            let operations = it.with_machine("d", |node| node.disk.tally().operations).unwrap();
-            (operations, it.state("d").ok(), it.look("a", |replica| replica.machine().applied()))
+            let operations = it.with_machine("d", |node| node.disk.counters().operations).unwrap();
+            (operations, it.state("d").ok(), it.inspect("a", |replica| replica.machine().applied()))
         };
-        let is_done = || it.is("d", |replica| replica.machine().conf().voters.len() == 4);
+        let is_done = || it.satisfies("d", |replica| replica.machine().conf().voters.len() == 4);
         for _ in 0..steps {
             let before = progress();
-            it.until(|| progress() != before);
+            it.wait_until(|| progress() != before);
         }
         let was_done = is_done();
         states.push(it.state("d").unwrap());
         it.restart("d");
         it.await_voter("d");
-        it.end_with("a b c d");
+        it.settle_with_voters("a b c d");
         if was_done {
             break;
         }

@@ -2,7 +2,7 @@
 
 use super::{ELECTION, MemberScenario, with_snapshots};
 use crate::rng::{Seed, SimRng};
-use crate::stranger::Stranger;
+use crate::world::stranger::Stranger;
 use quorate::internals::Replica;
 use quorate::members::MemberState;
 
@@ -21,62 +21,62 @@ fn no_envelope_of_a_stranger_harms_a_healthy_cluster() {
     let it = MemberScenario::with(3, |config| {
         with_snapshots(config).max_message_bytes(quorate::internals::MIN_MESSAGE_BYTES)
     });
-    let term = it.look("a", Replica::term);
+    let term = it.inspect("a", Replica::term);
     attack(&it);
     it.crash("c").unwrap();
     it.put("b", 20);
-    it.boot_up("c");
+    it.start_and_wait("c");
     let store = it.store("c").unwrap();
     it.block_on(store.put("large", vec![0; 200 << 10])).unwrap().unwrap();
     it.block_on(store.get("key")).unwrap().unwrap();
-    it.pass(ELECTION * 2);
-    assert_eq!(it.look("a", Replica::term), term);
+    it.advance(ELECTION * 2);
+    assert_eq!(it.inspect("a", Replica::term), term);
     it.with_machine("c", |node| node.disk.set_capacity(Some(node.disk.used()))).unwrap();
     let (store, large) = (it.store("a").unwrap(), vec![0; 200 << 10]);
     (0..20).for_each(|_| drop(it.block_on(store.put("large", large.clone())).unwrap().unwrap()));
-    it.pass(ELECTION);
+    it.advance(ELECTION);
     assert_eq!(end_attack(&it), Vec::from_iter(1..=11));
     it.with_machine("c", |node| node.disk.set_capacity(None)).unwrap();
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 }
 
 /// MEM-34.
 #[test]
-fn a_stranger_changes_the_stage_of_no_founder_and_no_invited_member() {
+fn a_stranger_cannot_affect_founders_or_invited_members() {
     let it = MemberScenario::unfounded(3, |config| config.rejoin(true));
     attack(&it);
     it.crash("c").unwrap();
-    it.pass(ELECTION * 5);
+    it.advance(ELECTION * 5);
     assert_eq!(it.state("a").unwrap(), MemberState::Founding { waiting_for: vec!["c".into()] });
-    it.boot_up("c");
+    it.start_and_wait("c");
     it.lead("a");
     it.invite("a", "d");
-    ["a", "b", "c"].into_iter().for_each(|name| it.sever("d", name));
-    it.pass(ELECTION * 5);
+    ["a", "b", "c"].into_iter().for_each(|name| it.cut_and_drop("d", name));
+    it.advance(ELECTION * 5);
     assert_eq!(it.state("d").unwrap(), MemberState::Joining);
     it.heal();
     it.await_voter("d");
-    it.end_with("a b c d");
+    it.settle_with_voters("a b c d");
 }
 
 /// MEM-35. The stranger knows everything that the removed member knew.
 #[test]
-fn a_former_member_offers_no_view_to_a_member_without_a_leader() {
+fn a_leaderless_member_ignores_views_from_a_former_member() {
     let it = MemberScenario::new(4);
     it.remove("a", "d");
     it.await_halt("d", &MemberState::Removed);
     it.put("c", 2);
     it.settle().unwrap();
     ["a", "b"].into_iter().for_each(|name| it.crash(name).unwrap());
-    let view = || it.look("c", |replica| replica.known_view().clone());
+    let view = || it.inspect("c", |replica| replica.known_view().clone());
     let before = view();
     attack(&it);
-    it.pass(ELECTION * 5);
+    it.advance(ELECTION * 5);
     assert_eq!(view(), before);
     it.restart("c");
-    it.pass(ELECTION * 5);
+    it.advance(ELECTION * 5);
     assert_eq!(it.state("c").unwrap(), MemberState::Starting);
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 }
 
 /// MEM-34. An unknown id in a genuine view would prove that the only voter is an old copy.
@@ -87,13 +87,13 @@ fn a_former_member_does_not_halt_the_last_voter() {
     it.remove("a", "b");
     it.join(it.finish(it.at("a").invite_learner("c", "c")).unwrap()).unwrap();
     attack(&it);
-    it.pass(ELECTION * 5);
-    it.end_with("a");
+    it.advance(ELECTION * 5);
+    it.settle_with_voters("a");
 }
 
 /// MEM-35. `c` knows a secret, and none of the members that run when it returns.
 #[test]
-fn a_member_finds_its_way_back_while_a_former_member_offers_views() {
+fn a_member_reconnects_despite_forged_views_of_a_former_member() {
     let it = MemberScenario::new(4);
     it.remove("a", "d");
     it.put("c", 2);
@@ -107,10 +107,10 @@ fn a_member_finds_its_way_back_while_a_former_member_offers_views() {
     // The remaining member needs the vote of `c`.
     it.crash("e").unwrap();
     attack(&it);
-    it.boot_up("c");
-    assert_eq!(it.look("c", |replica| replica.known_view().secrets.len()), 1);
+    it.start_and_wait("c");
+    assert_eq!(it.inspect("c", |replica| replica.known_view().secrets.len()), 1);
     it.await_state("c", &MemberState::Active);
     it.wait_for_leader().unwrap();
     it.put("c", 1);
-    it.end_with("c e f");
+    it.settle_with_voters("c e f");
 }

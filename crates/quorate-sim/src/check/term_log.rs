@@ -1,0 +1,213 @@
+//! What the checkers know about logs.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+
+use crate::checker::CheckOutcome;
+use quorate::internals::{Entry, EntryKind, ReplicaView, checksum};
+use quorate::{Index, NodeId, Term};
+
+/// The terms of the entries of a log. Entries with the same index and term are the same entry,
+/// which [`EntryRegistry`] verifies.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct TermLog {
+    /// The index and term of the entry before the first one.
+    base: (Index, Term),
+    terms: VecDeque<Term>,
+}
+
+impl TermLog {
+    pub(super) fn new(base: (Index, Term)) -> Self {
+        Self { base, terms: VecDeque::new() }
+    }
+
+    /// Returns the log that a member has in memory.
+    pub(super) fn of(view: &ReplicaView<'_>) -> Self {
+        let terms = view.log.entries.iter().map(|entry| entry.term).collect();
+        Self { base: view.log.base, terms }
+    }
+
+    pub(super) fn base(&self) -> (Index, Term) {
+        self.base
+    }
+
+    pub(super) fn last(&self) -> (Index, Term) {
+        let index = self.base.0.get().saturating_add(self.terms.len() as u64);
+        (Index::new(index), self.terms.back().copied().unwrap_or(self.base.1))
+    }
+
+    pub(super) fn term(&self, index: Index) -> Option<Term> {
+        let Some(at) = index.get().checked_sub(self.base.0.next().get()) else {
+            return (index == self.base.0).then_some(self.base.1);
+        };
+        self.terms.get(usize::try_from(at).ok()?).copied()
+    }
+
+    /// Returns whether the log contains an entry, itself or in the snapshot before it.
+    pub(super) fn contains(&self, (index, term): (Index, Term)) -> bool {
+        index < self.base.0 || self.term(index) == Some(term)
+    }
+
+    /// Writes an entry, which replaces the entry at its index and all later ones.
+    ///
+    /// Returns false and changes nothing if the entry would leave a gap, or if a snapshot covers
+    /// it.
+    pub(super) fn put(&mut self, (index, term): (Index, Term)) -> bool {
+        let Some(at) = index.get().checked_sub(self.base.0.next().get()) else { return false };
+        let at = usize::try_from(at).unwrap_or(usize::MAX);
+        if at > self.terms.len() {
+            return false;
+        }
+        self.terms.truncate(at);
+        self.terms.push_back(term);
+        true
+    }
+
+    /// Replaces everything up to `base` by a snapshot. Later entries remain only if the log
+    /// contains the entry at `base`.
+    pub(super) fn start_after(&mut self, base: (Index, Term)) {
+        if self.term(base.0) != Some(base.1) {
+            self.terms.clear();
+        }
+        let passed = base.0.get().saturating_sub(self.base.0.get());
+        let passed = usize::try_from(passed).unwrap_or(usize::MAX).min(self.terms.len());
+        self.terms.drain(..passed);
+        self.base = base;
+    }
+
+    /// Returns the first index at which a member's log in memory differs from this older state of
+    /// it.
+    ///
+    /// A log changes only at its end, so the search goes backward and stops at the first equal
+    /// entry.
+    pub(super) fn first_new(&self, view: &ReplicaView<'_>) -> Index {
+        let mut new = view.last().0.next();
+        while new > view.log.base.0.next() {
+            let below = Index::new(new.get().saturating_sub(1));
+            if self.term(below) == view.term(below) {
+                break;
+            }
+            new = below;
+        }
+        new
+    }
+
+    /// Returns the highest index up to `upto` at which both logs have the same entry.
+    pub(super) fn last_common_index(&self, other: &Self, upto: Index) -> Option<Index> {
+        let mut at = upto.min(self.last().0).min(other.last().0);
+        while at >= self.base.0 && at >= other.base.0 {
+            if self.term(at) == other.term(at) {
+                return Some(at);
+            }
+            at = Index::new(at.get().checked_sub(1)?);
+        }
+        None
+    }
+}
+
+/// Every entry that was ever seen.
+#[derive(Debug, Default)]
+pub(super) struct EntryRegistry(BTreeMap<(Index, Term), EntryFingerprint>);
+
+/// The properties of an entry that are compared.
+#[derive(Clone, Copy, Debug)]
+struct EntryFingerprint {
+    /// The term of the entry before it.
+    before: Option<Term>,
+    content: EntryDigest,
+    /// The member on which the entry was seen first.
+    owner: NodeId,
+}
+
+/// The kind of an entry, and the length and checksum of its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct EntryDigest {
+    kind: EntryKind,
+    bytes: usize,
+    sum: u32,
+}
+
+impl EntryDigest {
+    fn of(entry: &Entry) -> Self {
+        Self { kind: entry.kind, bytes: entry.data.len(), sum: checksum(0, &entry.data) }
+    }
+}
+
+impl fmt::Display for EntryDigest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = if self.kind == EntryKind::Normal { "" } else { " of a conf change" };
+        write!(f, "{} bytes{kind} with checksum {:08x}", self.bytes, self.sum)
+    }
+}
+
+impl EntryRegistry {
+    /// Records an entry that follows an entry of the term `before`, and compares it with the known
+    /// one.
+    pub(super) fn record_entries(
+        &mut self,
+        owner: NodeId,
+        before: Option<Term>,
+        entry: &Entry,
+    ) -> CheckOutcome {
+        let content = EntryDigest::of(entry);
+        let new = EntryFingerprint { before, content, owner };
+        let old = self.0.entry((entry.index, entry.term)).or_insert(new);
+        let Entry { index, term, .. } = entry;
+        if old.content != content {
+            return Err(format!(
+                "entry {index} of term {term} has two contents: {} on member {}, and {} on member \
+                 {owner}",
+                old.content, old.owner, content
+            ));
+        }
+        if let (Some(one), Some(other)) = (old.before, before)
+            && one != other
+        {
+            return Err(format!(
+                "entry {index} of term {term} follows an entry of term {one} on member {}, and \
+                 one of term {other} on member {owner}",
+                old.owner
+            ));
+        }
+        old.before = old.before.or(before);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(index: u64, term: u64) -> (Index, Term) {
+        (Index::new(index), Term::new(term))
+    }
+
+    fn term_log(index: u64, term: u64, terms: &[u64]) -> TermLog {
+        let terms = terms.iter().copied().map(Term::new).collect();
+        TermLog { base: at(index, term), terms }
+    }
+
+    #[test]
+    fn entries_are_overwritten_at_the_end_and_compacted_at_the_front() {
+        let mut log = term_log(4, 1, &[1, 2, 2]);
+        assert_eq!(log.last(), at(7, 2));
+        assert!(!log.put(at(9, 2)) && !log.put(at(4, 2)), "a gap, and a compacted entry");
+        assert!(log.put(at(6, 3)));
+        assert_eq!(log, term_log(4, 1, &[1, 3]));
+        assert!(log.contains(at(3, 9)) && log.contains(at(4, 1)) && log.contains(at(6, 3)));
+        assert!(!log.contains(at(6, 2)) && !log.contains(at(7, 3)));
+        log.start_after(at(5, 1));
+        assert_eq!(log, term_log(5, 1, &[3]));
+        log.start_after(at(6, 4));
+        assert_eq!(log, term_log(6, 4, &[]), "the snapshot has another entry at index 6");
+        log.start_after(at(9, 5));
+        assert_eq!(log.last(), at(9, 5));
+    }
+
+    #[test]
+    fn two_logs_agree_up_to_their_first_difference() {
+        let (one, other) = (term_log(1, 1, &[1, 2, 2, 2]), term_log(2, 1, &[2, 3, 3]));
+        let agree = |upto| one.last_common_index(&other, Index::new(upto)).map(Index::get);
+        assert_eq!((agree(9), agree(2), agree(1)), (Some(3), Some(2), None));
+    }
+}

@@ -1,0 +1,99 @@
+//! The interface between the simulation and its checkers.
+
+use crate::node::SimNode;
+use quorate::internals::{ConfState, Driver, Instant, LogWrite, Mailbox, Replica};
+use quorate::members::MemberState;
+use quorate::{Error, NodeId};
+
+/// The result of a check. An error describes the violated guarantee.
+pub(crate) type CheckOutcome = Result<(), String>;
+
+/// An event of a member. The checkers receive the events in the order in which they happened.
+///
+/// `node` identifies the machine: it is the id of the first member that ran there. The replica has
+/// the id of the current one.
+pub(crate) enum MemberEvent<'a> {
+    /// The member opened. Its replica has the state that was on the disk.
+    Opened { node: NodeId, replica: &'a Replica },
+    /// These log writes are synced to the disk. The replica has not been notified yet.
+    Durable { node: NodeId, batch: &'a [LogWrite] },
+    /// The replica has processed inputs. No other member or caller has received the output yet.
+    Iterated { node: NodeId, replica: &'a Replica },
+    /// The member stopped: it was killed, lost power, halted or was closed.
+    Ended { node: NodeId },
+}
+
+/// The clocks of all members at the time of an event.
+#[derive(Clone, Copy)]
+pub(crate) struct Clocks<'a> {
+    /// The simulated time in nanoseconds, on which all clocks are based.
+    pub(super) true_time: u64,
+    pub(super) nodes: &'a [SimNode],
+}
+
+impl Clocks<'_> {
+    pub(crate) fn true_time(&self) -> Instant {
+        Instant::from_nanos(self.true_time)
+    }
+
+    /// Returns the addresses at which a machine receives envelopes.
+    pub(crate) fn addresses(&self, node: NodeId) -> &[String] {
+        self.nodes.iter().find(|it| it.id == node).map_or(&[], |it| &it.addresses)
+    }
+
+    /// Returns the time of each member's own clock.
+    pub(crate) fn all(&self) -> impl Iterator<Item = (NodeId, Instant)> {
+        self.nodes.iter().map(|node| (node.id, node.clock.at(self.true_time)))
+    }
+}
+
+/// A checker that observes members. It must know a guarantee, not how the library implements it.
+pub(crate) trait Checker: Send {
+    /// Returns what it checks, in a word or two. The text of a failure contains this name.
+    fn name(&self) -> &'static str;
+
+    /// Checks an event. The error contains the guarantee and what happened instead.
+    fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome;
+
+    /// Notes that the disk of this member was damaged deliberately, so its data may be lost.
+    fn on_disk_damaged(&mut self, _node: NodeId) {}
+
+    /// Notes that the disk of this member was deliberately replaced by an empty one or an old copy.
+    fn on_disk_replaced(&mut self, _node: NodeId) {}
+
+    /// Checks that this member has a reason to halt as removed or with lost data.
+    fn on_retired(&mut self, _node: NodeId, _error: &Error) -> CheckOutcome {
+        Ok(())
+    }
+
+    /// Checks the state of a member outside of its replica. This happens after some iterations
+    /// only.
+    fn check_driver(
+        &mut self,
+        _node: NodeId,
+        _driver: &Driver,
+        _mailbox: &Mailbox,
+    ) -> CheckOutcome {
+        Ok(())
+    }
+
+    /// Checks the final state, after all faults have ended and all events were processed.
+    ///
+    /// `members` contains the members that are up, in order.
+    fn end(&mut self, _members: &[(NodeId, &Replica)]) -> CheckOutcome {
+        Ok(())
+    }
+}
+
+/// Returns whether a member takes part in the cluster.
+pub(super) fn is_active(replica: &Replica) -> bool {
+    replica.status().state == MemberState::Active
+}
+
+/// Returns whether the members that `counts` selects are a quorum, also of a joint configuration.
+pub(super) fn is_quorum(conf: &ConfState, counts: impl Fn(NodeId) -> bool) -> bool {
+    let is_majority =
+        |voters: &[NodeId]| voters.iter().filter(|id| counts(**id)).count() > voters.len() / 2;
+    is_majority(&conf.voters)
+        && (conf.voters_outgoing.is_empty() || is_majority(&conf.voters_outgoing))
+}

@@ -1,0 +1,305 @@
+//! Coverage of the simulation: how often each fault occurred and each rare path was reached.
+//!
+//! Successful runs prove nothing about the paths that they did not reach, whatever the workload was
+//! meant to do. The rare paths are therefore a closed list, [`RarePath`], and the program
+//! `examples/simulate/` reports those that no run has reached.
+//!
+//! Most paths are detected from outside: from the state of members as the checkers see it, from the
+//! envelopes between members, and from the results that clients receive. If only the member knows,
+//! it counts them itself ([`ReplicaCounters`](quorate::internals::ReplicaCounters)).
+
+mod members;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use crate::disk::MemoryDisk;
+use crate::faults::Fault;
+use crate::history::{CallError, CallResponse, History, Operation, RecordedCall};
+pub(super) use members::Coverage;
+use members::StaleLeaderPeriod;
+use quorate::internals::{CompareCondition, CompareOperator, CompareTarget, Settings, TxnCommand};
+use quorate::{Config, Index, Revision, Vfs, WriteOutcome};
+
+macro_rules! coverage {
+    ($($group:ident { $($path:ident = $name:literal;)+ })+) => {
+        /// A rare path through the code of a cluster. Runs that never reach it do not test it.
+        ///
+        /// ```
+        /// use quorate_sim::selftest::RarePath;
+        ///
+        /// assert_eq!(RarePath::TornTail.to_string(), "an incomplete batch is truncated");
+        /// assert!(RarePath::TornTail.is_taken_by(true));
+        /// assert!(!RarePath::ClaimedAgain.is_taken_by(false));
+        /// ```
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[non_exhaustive]
+        pub enum RarePath {
+            $($(#[doc = concat!("Reached when ", $name, ".")] $path,)+)+
+        }
+
+        impl RarePath {
+            /// All rare paths.
+            pub const ALL: &'static [Self] = &[$($(Self::$path,)+)+];
+
+            /// Returns whether runs of one kind can reach this path.
+            ///
+            /// With `holders`, these are the runs whose clients hold leases
+            /// ([`Run::holders`](crate::selftest::run::Run)), otherwise the runs whose clients read
+            /// and write.
+            pub const fn is_reachable(self, holders: bool) -> bool {
+                let clients = match self {
+                    $($(Self::$path)|+ => ClientKind::$group,)+
+                };
+                match clients {
+                    ClientKind::All => true,
+                    ClientKind::Callers => !holders,
+                    ClientKind::HolderWorkload => holders,
+                }
+            }
+
+            const fn name(self) -> &'static str {
+                match self {
+                    $($(Self::$path => $name,)+)+
+                }
+            }
+        }
+    };
+}
+
+/// The clients of the runs that can reach a path.
+enum ClientKind {
+    All,
+    /// Clients that read and write.
+    Callers,
+    /// Clients that hold leases.
+    HolderWorkload,
+}
+
+coverage! {
+    All {
+        SnapshotInstalled = "a snapshot is installed";
+        SnapshotUnderWrites = "a snapshot is installed while writes are pending";
+        LeaderEndsUnsynced = "a leader ends with unsynced entries";
+        UnsyncedLeaderReplaced = "a leader with unsynced entries is replaced";
+        TwoLeaders = "two members are leaders, in different terms";
+        EntriesInherited = "a new leader has uncommitted entries of earlier terms";
+        LongerLog = "a member has a longer log than the new leader";
+        WriteRedirected = "a write is also sent to another leader";
+        WriteRepeated = "a write is sent to the same leader again";
+        RepeatSkipped = "a repeated write is not applied again";
+        AbandonedSkipped = "an abandoned write is not applied";
+        EntriesReplaced = "entries on a disk are replaced";
+        TornTail = "an incomplete batch is truncated";
+        SegmentRotated = "the log continues in a new segment";
+        SegmentReused = "a released log segment is reused";
+        OlderSnapshot = "an older snapshot is opened because the newest is damaged";
+        ReadRoundRepeated = "a read needs a second read round";
+        ReadIndexRepeated = "a read-index request is sent again";
+        Halt = "a member halts";
+        DamageRefused = "a member refuses to open a damaged disk";
+        CrashWhileOpening = "a process crashes while it opens";
+        FullDiskRecovered = "a member recovers from a full disk";
+        BlackoutRecovered = "a cluster recovers after all members were down";
+        Handover = "leadership is transferred";
+        ElectionWithoutWinner = "an election has no winner";
+        SplitVote = "an election with several candidates has no winner";
+        PreVoteRefused = "a pre-vote is rejected";
+        WatcherCompacted = "a watcher ends because of a compaction";
+        SnapshotUnderWatcher = "a member with a watcher installs a snapshot";
+        WatcherMoved = "a watcher continues at another member";
+        FutureRevisionDelivered = "a watcher receives the future revision that it waited for";
+        WatcherRelisted = "a watcher continues from a new list after a compaction";
+        SetProgress = "a watch set reports its progress";
+        SetProgressDelayed = "a watch set cannot report its progress yet";
+        RevisionFragmented = "a revision arrives in fragments";
+        SyncOverdue = "a sync takes too long";
+        SlowLeaderReplaced = "a leader whose sync takes too long is replaced";
+        MemberJoined = "a learner becomes a voter";
+        MemberReplaced = "a joint change replaces a voter";
+        LeaderRemoved = "the leader is removed";
+        RemovedItself = "a member removes itself";
+        MemberDemoted = "a voter is demoted";
+        MemberPromoted = "a caller promotes a learner";
+        ChangeRefused = "a change of the members is refused";
+        InvitationUnused = "an invitation is never used";
+        AddressSet = "the leader changes the address of a member";
+        MemberMoved = "a member restarts at another address";
+        RemovedHalts = "a removed member halts";
+        DiskWiped = "a member starts with an empty disk";
+        DiskRestored = "a member starts with an old copy of its disk";
+        DataLossHalts = "a member halts because it has lost its data";
+        Rejoined = "a member that has lost its data rejoins";
+    }
+    Callers {
+        SnapshotResumed = "an interrupted snapshot transfer is resumed";
+        StaleLeaderRead = "a former leader does not respond to a read";
+        WriteUnknown = "the outcome of a write is unknown";
+        WriteNotApplied = "a write fails and is not applied";
+        CompareAndSetFailed = "a compare-and-set fails";
+        TxnRefused = "a transaction is rejected because of the current state";
+        NestedElse = "a nested transaction takes its else branch";
+        ReadDuringCompaction = "a read of an old revision overlaps with a compaction";
+    }
+    HolderWorkload {
+        LeaseOutlivesLeader = "a lease expires under a later leader than it was granted by";
+        LeasesSurviveRestart = "all members restart while leases are active";
+        LeasesInSnapshot = "the next leader receives leases in a snapshot";
+        HolderPaused = "a client is paused until its session is lost";
+        GuardLostInTxn = "a guard is lost during its transaction";
+        WaiterLost = "a session is lost while its client is in a wait queue";
+        AbandonedEntryDeleted = "a member deletes an abandoned queue entry";
+        PermitsDiffer = "a semaphore is requested with a different number of permits";
+        LeaderOutranked = "a leader stops its work for a preferred candidate";
+        LeadershipResumed = "a leadership is resumed";
+        ObserverSkips = "an observer of an election skips changes";
+        ClaimedAgain = "an item of a queue is claimed again";
+        AckTooLate = "a claim is lost before it is acknowledged";
+        DequeueUnknown = "the outcome of a dequeue is unknown";
+        ParticipantLost = "a participant without a session leaves a double barrier";
+    }
+}
+
+impl fmt::Display for RarePath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+/// Returns the indexes of all snapshots that this member has found damaged.
+pub(super) fn broken_snapshots(disk: &MemoryDisk, config: &Config) -> BTreeSet<Index> {
+    let names = disk.list(&Settings::new(config).data_dir.join("snapshots")).unwrap_or_default();
+    let broken = names.iter().filter_map(|name| {
+        let (index, _) = name.strip_suffix(".broken")?.split_once('-')?;
+        u64::from_str_radix(index, 16).ok().map(Index::new)
+    });
+    broken.collect()
+}
+
+/// How often each fault occurred and each rare path was reached.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct CoverageCounts {
+    pub(super) faults: BTreeMap<Fault, u64>,
+    pub(super) paths: BTreeMap<RarePath, u64>,
+}
+
+impl CoverageCounts {
+    fn hit(&mut self, path: RarePath) {
+        *self.paths.entry(path).or_default() += 1;
+    }
+
+    /// Adds the increase of a counter, if there is one.
+    fn add(&mut self, path: RarePath, before: u64, now: u64) {
+        if now > before {
+            *self.paths.entry(path).or_default() += now - before;
+        }
+    }
+}
+
+// ---- results of clients
+
+/// A successful compaction, with the positions of its start and its end in the order of all events.
+struct CompactionCall {
+    invoked: u64,
+    returned: u64,
+    revision: Revision,
+}
+
+fn count_results(
+    history: &History,
+    stale_leader_periods: &[StaleLeaderPeriod],
+    counts: &mut CoverageCounts,
+) {
+    let compactions: Vec<CompactionCall> =
+        history.calls().iter().filter_map(CompactionCall::of).collect();
+    for call in history.calls() {
+        if let Operation::Txn { txn, .. } = &call.op {
+            transaction(txn, call, counts);
+        }
+        if !call.op.is_read() && !matches!(call.op, Operation::Compact { .. }) {
+            write(call, counts);
+        } else if call.op.is_read() {
+            read(call, stale_leader_periods, &compactions, counts);
+        }
+    }
+}
+
+fn transaction(txn: &TxnCommand, call: &RecordedCall, counts: &mut CoverageCounts) {
+    let guarded = |compare: &CompareCondition| {
+        matches!(compare.target, CompareTarget::ModRevision(_))
+            && compare.operator == CompareOperator::Equal
+    };
+    match call.response() {
+        Some(CallResponse::Txn { succeeded, responses, .. }) => {
+            if !succeeded && !call.op.is_read() && txn.compares.iter().any(guarded) {
+                counts.hit(RarePath::CompareAndSetFailed);
+            }
+            let is_else = |response: &CallResponse| {
+                matches!(response, CallResponse::Txn { succeeded: false, .. })
+            };
+            if responses.iter().any(is_else) {
+                counts.hit(RarePath::NestedElse);
+            }
+        }
+        Some(CallResponse::Failed {
+            error: CallError::KeyNotFound | CallError::Compacted(_) | CallError::FutureRevision(_),
+            ..
+        }) => counts.hit(RarePath::TxnRefused),
+        _ => {}
+    }
+}
+
+fn write(call: &RecordedCall, counts: &mut CoverageCounts) {
+    match call.response() {
+        None | Some(CallResponse::Failed { outcome: WriteOutcome::Unknown, .. }) => {
+            counts.hit(RarePath::WriteUnknown);
+        }
+        Some(CallResponse::Failed { outcome: WriteOutcome::NotApplied, .. }) => {
+            counts.hit(RarePath::WriteNotApplied);
+        }
+        Some(_) => {}
+    }
+}
+
+fn read(
+    call: &RecordedCall,
+    stale_leader_periods: &[StaleLeaderPeriod],
+    compactions: &[CompactionCall],
+    counts: &mut CoverageCounts,
+) {
+    let returned = call.end.as_ref().map_or(u64::MAX, |end| end.returned);
+    if let Some(at) = call.op.requested(call.response()).into_iter().min()
+        && compactions
+            .iter()
+            .any(|it| it.revision > at && it.invoked < returned && it.returned > call.invoked)
+    {
+        counts.hit(RarePath::ReadDuringCompaction);
+    }
+    let refused = match call.response() {
+        Some(CallResponse::Failed {
+            error: CallError::Compacted(_) | CallError::FutureRevision(_),
+            ..
+        }) => false,
+        Some(CallResponse::Failed { .. }) => true,
+        _ => false,
+    };
+    let began = call.invoked_at.nanos();
+    let is_stale_leader = |period: &StaleLeaderPeriod| {
+        period.member == call.member && (period.from..period.to).contains(&began)
+    };
+    if refused && !call.op.is_serializable() && stale_leader_periods.iter().any(is_stale_leader) {
+        counts.hit(RarePath::StaleLeaderRead);
+    }
+}
+
+impl CompactionCall {
+    fn of(call: &RecordedCall) -> Option<Self> {
+        let Operation::Compact { revision } = call.op else { return None };
+        let end = call.end.as_ref()?;
+        matches!(end.response, CallResponse::Compacted { .. }).then_some(Self {
+            invoked: call.invoked,
+            returned: end.returned,
+            revision,
+        })
+    }
+}

@@ -1,0 +1,372 @@
+//! Finds rare paths by comparing the state of each member with its previous state.
+
+use std::collections::BTreeMap;
+
+use super::{CoverageCounts, RarePath, count_results};
+use crate::checker::MemberEvent;
+use crate::faults::Fault;
+use crate::history::History;
+use quorate::internals::{
+    EnvelopeBody, LogWrite, RaftRole, Replica, ReplicaCounters, TransferStage, WalStats,
+};
+use quorate::{Index, NodeId, Term};
+
+/// A period in which a member led although another member led in a higher term.
+///
+/// The times are simulated times in nanoseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct StaleLeaderPeriod {
+    pub(super) member: NodeId,
+    pub(super) from: u64,
+    pub(super) to: u64,
+}
+
+/// Observes the members of a simulation, and counts faults and rare paths.
+///
+/// Members are identified by their position in the cluster.
+#[derive(Debug, Default)]
+pub(crate) struct Coverage {
+    pub(crate) counts: CoverageCounts,
+    members: Vec<ObservedMember>,
+    /// The candidates of each term that has no leader yet, with one bit for each member.
+    candidates_by_term: BTreeMap<Term, u64>,
+    /// The member that was elected last.
+    leader: Option<usize>,
+    /// The member to which the leadership was last transferred. It may not be elected yet.
+    handover: Option<usize>,
+    /// Whether all members were down at the same time and no leader was elected since.
+    is_after_blackout: bool,
+    stale_leader_periods: Vec<StaleLeaderPeriod>,
+}
+
+/// The state of a member after its last event loop iteration.
+#[derive(Debug)]
+struct ObservedMember {
+    id: NodeId,
+    up: bool,
+    is_voter: bool,
+    role: RaftRole,
+    term: Term,
+    /// The position of the last log entry: in memory, and on the disk.
+    last: (Index, Term),
+    durable: (Index, Term),
+    /// The number of pending writes.
+    open_writes: usize,
+    counters: ReplicaCounters,
+    log: WalStats,
+    /// Whether the current sync takes too long.
+    overdue: bool,
+    /// The last snapshot transfer that the member acknowledged.
+    transfer: u64,
+    /// Whether the disk is full.
+    is_disk_full: bool,
+    /// Whether the disk was full and the member has not applied an entry since it has space again.
+    awaits_recovery: bool,
+    applied: Index,
+    /// Since when the member leads although another member leads in a higher term.
+    stale_since: Option<u64>,
+}
+
+impl ObservedMember {
+    fn new(id: NodeId) -> Self {
+        Self {
+            id,
+            up: false,
+            is_voter: false,
+            role: RaftRole::Follower,
+            term: Term::default(),
+            last: Default::default(),
+            durable: Default::default(),
+            open_writes: 0,
+            counters: ReplicaCounters::default(),
+            log: WalStats::default(),
+            overdue: false,
+            transfer: 0,
+            is_disk_full: false,
+            awaits_recovery: false,
+            applied: Index::default(),
+            stale_since: None,
+        }
+    }
+
+    fn leads(&self) -> bool {
+        self.up && self.role == RaftRole::Leader
+    }
+
+    fn has_unsynced(&self) -> bool {
+        self.last != self.durable
+    }
+}
+
+impl Coverage {
+    /// Adds the next machine.
+    pub(crate) fn add_member(&mut self, id: NodeId) {
+        self.members.push(ObservedMember::new(id));
+    }
+
+    pub(crate) fn fault(&mut self, fault: Fault) {
+        *self.counts.faults.entry(fault).or_default() += 1;
+    }
+
+    pub(crate) fn hit(&mut self, path: RarePath) {
+        self.counts.hit(path);
+    }
+
+    /// Counts the rare results in a complete history.
+    pub(crate) fn count_history(&mut self, history: &History) {
+        count_results(history, &self.stale_leader_periods, &mut self.counts);
+    }
+
+    /// Processes an event of a member that the checkers also see.
+    pub(crate) fn on_event(&mut self, now: u64, event: &MemberEvent<'_>) {
+        match *event {
+            MemberEvent::Opened { node, replica } => self.on_opened(node, replica),
+            MemberEvent::Durable { node, batch } => self.on_durable(node, batch),
+            MemberEvent::Iterated { node, replica } => self.on_iteration(now, node, replica),
+            MemberEvent::Ended { node } => self.on_ended(now, node),
+        }
+    }
+
+    fn position_of(&self, id: NodeId) -> Option<usize> {
+        self.members.iter().position(|member| member.id == id)
+    }
+
+    // ---- events
+
+    fn on_opened(&mut self, id: NodeId, replica: &Replica) {
+        let view = replica.inspect();
+        let Some(member) = self.members.iter_mut().find(|it| it.id == id) else { return };
+        *member = ObservedMember {
+            up: true,
+            is_voter: view.conf.is_voter(replica.address().node),
+            role: view.log.role,
+            term: view.log.term,
+            last: view.last(),
+            durable: view.last(),
+            applied: view.applied.0,
+            awaits_recovery: member.awaits_recovery,
+            ..ObservedMember::new(id)
+        };
+    }
+
+    fn on_durable(&mut self, id: NodeId, batch: &[LogWrite]) {
+        let Some(member) = self.members.iter_mut().find(|it| it.id == id) else { return };
+        for write in batch {
+            if let Some(metadata) = &write.install_snapshot {
+                self.counts.hit(RarePath::SnapshotInstalled);
+                if member.open_writes > 0 {
+                    self.counts.hit(RarePath::SnapshotUnderWrites);
+                }
+                member.durable = (metadata.index, metadata.term);
+            }
+            let (Some(first), Some(last)) = (write.entries.first(), write.entries.last()) else {
+                continue;
+            };
+            if first.index <= member.durable.0 {
+                self.counts.hit(RarePath::EntriesReplaced);
+            }
+            member.durable = (last.index, last.term);
+        }
+    }
+
+    fn on_iteration(&mut self, now: u64, id: NodeId, replica: &Replica) {
+        let Some(position) = self.position_of(id) else { return };
+        let Some(member) = self.members.get_mut(position) else { return };
+        let view = replica.inspect();
+        member.last = view.last();
+        member.open_writes = replica.pending_writes();
+        member.count(replica.counters(), &mut self.counts);
+        let applied = std::mem::replace(&mut member.applied, view.applied.0);
+        if member.awaits_recovery && !member.is_disk_full && view.applied.0 > applied {
+            member.awaits_recovery = false;
+            self.counts.hit(RarePath::FullDiskRecovered);
+        }
+        let is_voter = view.conf.is_voter(replica.address().node);
+        if !std::mem::replace(&mut member.is_voter, is_voter) && is_voter {
+            let is_joint = !view.conf.voters_outgoing.is_empty();
+            self.counts.hit(if is_joint {
+                RarePath::MemberReplaced
+            } else {
+                RarePath::MemberJoined
+            });
+        }
+        let (role, term) = (view.log.role, view.log.term);
+        if (role, term) == (member.role, member.term) {
+            return;
+        }
+        (member.role, member.term) = (role, term);
+        self.end_stale_period(now, position);
+        match role {
+            RaftRole::Candidate => {
+                *self.candidates_by_term.entry(term).or_default() |= 1 << position
+            }
+            RaftRole::Leader => self.on_elected(now, position, replica),
+            RaftRole::Follower | RaftRole::PreCandidate => {}
+        }
+    }
+
+    fn on_ended(&mut self, now: u64, id: NodeId) {
+        let Some(position) = self.position_of(id) else { return };
+        self.end_stale_period(now, position);
+        let Some(member) = self.members.get_mut(position) else { return };
+        if member.leads() && member.has_unsynced() {
+            self.counts.hit(RarePath::LeaderEndsUnsynced);
+        }
+        let was_up = std::mem::take(&mut member.up);
+        self.is_after_blackout |=
+            was_up && self.members.len() > 1 && self.members.iter().all(|it| !it.up);
+    }
+
+    // ---- elections
+
+    fn on_elected(&mut self, now: u64, position: usize, replica: &Replica) {
+        let view = replica.inspect();
+        let (term, commit) = (view.log.term, view.log.commit);
+        // The last entry from before the election. The log already has an entry of the new term.
+        let inherited = view.log.entries.iter().rev().find(|entry| entry.term < term);
+        let inherited = inherited.map_or(view.log.base.0, |entry| entry.index);
+        if inherited > commit {
+            self.counts.hit(RarePath::EntriesInherited);
+        }
+        let mut others = self.members.iter().enumerate().filter(|(other, _)| *other != position);
+        if others.any(|(_, other)| other.up && other.last.0 > inherited) {
+            self.counts.hit(RarePath::LongerLog);
+        }
+        self.count_elections(term);
+        self.replace_leader(now, position, term);
+        if std::mem::take(&mut self.is_after_blackout) {
+            self.counts.hit(RarePath::BlackoutRecovered);
+        }
+        if self.handover.take() == Some(position) {
+            self.counts.hit(RarePath::Handover);
+        }
+    }
+
+    /// Counts the earlier terms in which no candidate won.
+    fn count_elections(&mut self, term: Term) {
+        let later = self.candidates_by_term.split_off(&term);
+        for candidates in std::mem::replace(&mut self.candidates_by_term, later).into_values() {
+            self.counts.hit(RarePath::ElectionWithoutWinner);
+            if candidates.count_ones() > 1 {
+                self.counts.hit(RarePath::SplitVote);
+            }
+        }
+        self.candidates_by_term.remove(&term);
+    }
+
+    fn replace_leader(&mut self, now: u64, position: usize, term: Term) {
+        let before = self.leader.replace(position).filter(|before| *before != position);
+        if let Some(before) = before.and_then(|before| self.members.get(before))
+            && before.up
+        {
+            if before.has_unsynced() {
+                self.counts.hit(RarePath::UnsyncedLeaderReplaced);
+            }
+            if before.overdue {
+                self.counts.hit(RarePath::SlowLeaderReplaced);
+            }
+        }
+        let rivals = self.members.iter_mut().enumerate();
+        let mut superior = None;
+        for (_, rival) in rivals.filter(|(other, rival)| *other != position && rival.leads()) {
+            self.counts.hit(RarePath::TwoLeaders);
+            if rival.term < term {
+                rival.stale_since.get_or_insert(now);
+            } else {
+                superior = Some(now);
+            }
+        }
+        if let Some(member) = self.members.get_mut(position) {
+            member.stale_since = superior;
+        }
+    }
+
+    fn end_stale_period(&mut self, now: u64, position: usize) {
+        let Some(member) = self.members.get_mut(position) else { return };
+        if let Some(from) = member.stale_since.take() {
+            self.stale_leader_periods.push(StaleLeaderPeriod { member: member.id, from, to: now });
+        }
+    }
+
+    // ---- other observations
+
+    /// Processes a message of a rare kind.
+    pub(crate) fn on_message(&mut self, from: usize, to: usize, body: &EnvelopeBody) {
+        match body {
+            EnvelopeBody::Raft(message) if message.is_pre_vote_rejection() => {
+                self.counts.hit(RarePath::PreVoteRefused);
+            }
+            EnvelopeBody::Raft(message) if message.is_leadership_transfer() => {
+                self.handover = Some(to);
+            }
+            // The first acknowledgement of a transfer contains the size that is already stored.
+            EnvelopeBody::ChunkAck { transfer, stored_bytes, stage: TransferStage::Receiving } => {
+                let Some(member) = self.members.get_mut(from) else { return };
+                let known = std::mem::replace(&mut member.transfer, *transfer) == *transfer;
+                if !known && *stored_bytes > 0 {
+                    self.counts.hit(RarePath::SnapshotResumed);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Processes the statistics of a member's log after a write.
+    pub(crate) fn log(&mut self, position: usize, stats: WalStats) {
+        let Some(member) = self.members.get_mut(position) else { return };
+        let before = std::mem::replace(&mut member.log, stats);
+        self.counts.add(RarePath::SegmentRotated, before.rotations, stats.rotations);
+        self.counts.add(RarePath::SegmentReused, before.reused_files, stats.reused_files);
+    }
+
+    /// Records whether a sync of this member takes too long.
+    pub(crate) fn set_overdue(&mut self, position: usize, overdue: bool) {
+        if overdue {
+            self.hit(RarePath::SyncOverdue);
+        }
+        if let Some(member) = self.members.get_mut(position) {
+            member.overdue = overdue;
+        }
+    }
+
+    /// Records whether the disk of this member is full.
+    pub(crate) fn set_disk_full(&mut self, position: usize, awaits_recovery: bool) {
+        if let Some(member) = self.members.get_mut(position) {
+            member.is_disk_full = awaits_recovery;
+            member.awaits_recovery |= awaits_recovery;
+        }
+    }
+}
+
+impl ObservedMember {
+    /// Adds the changes of the member's own counters since its last event loop iteration.
+    fn count(&mut self, now: ReplicaCounters, counts: &mut CoverageCounts) {
+        let before = std::mem::replace(&mut self.counters, now);
+        if before == now {
+            return;
+        }
+        counts.add(
+            RarePath::WriteRedirected,
+            before.write_retries.leader_changed,
+            now.write_retries.leader_changed,
+        );
+        counts.add(
+            RarePath::WriteRepeated,
+            before.write_retries.timed_out,
+            now.write_retries.timed_out,
+        );
+        counts.add(
+            RarePath::ReadRoundRepeated,
+            before.read_retries.leader_changed,
+            now.read_retries.leader_changed,
+        );
+        counts.add(
+            RarePath::ReadIndexRepeated,
+            before.read_retries.timed_out,
+            now.read_retries.timed_out,
+        );
+        counts.add(RarePath::RepeatSkipped, before.repeated_entries, now.repeated_entries);
+        counts.add(RarePath::AbandonedSkipped, before.superseded_entries, now.superseded_entries);
+        counts.add(RarePath::AbandonedEntryDeleted, before.deletions, now.deletions);
+    }
+}

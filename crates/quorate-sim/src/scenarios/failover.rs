@@ -1,0 +1,206 @@
+//! Tests of how sessions and leaderships outlive the leader of the cluster.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::{Builder, Cluster, Faults, Seed};
+use quorate::election::Leadership;
+use quorate::{Config, Op, Revision, Session};
+
+/// The number of sessions at each member. Their renewals are spread over time.
+const SESSIONS: u32 = 14;
+
+/// Why the cluster elects another leader.
+#[derive(Clone, Copy, Debug)]
+enum LeaderLoss {
+    Crash,
+    Transfer,
+    Isolation,
+    /// The process of the leader stops for a while.
+    Pause,
+    SlowDisk,
+}
+
+const LOSSES: [LeaderLoss; 5] = [
+    LeaderLoss::Crash,
+    LeaderLoss::Transfer,
+    LeaderLoss::Isolation,
+    LeaderLoss::Pause,
+    LeaderLoss::SlowDisk,
+];
+
+/// The sessions of a cluster, each with the name of its member.
+struct OpenSessions {
+    cluster: Cluster,
+    sessions: Vec<(String, Session)>,
+    ttl: Duration,
+}
+
+impl OpenSessions {
+    /// Opens sessions with the shortest TTL at the members that have none.
+    fn fill(&mut self) {
+        let has_none = |name: &String| self.sessions.iter().all(|(member, _)| member != name);
+        let missing: Vec<String> = self.cluster.names().into_iter().filter(has_none).collect();
+        for _ in 0..SESSIONS {
+            for name in &missing {
+                let open = self.cluster.store(name).unwrap().session(Duration::ZERO);
+                let session = self.cluster.block_on(open).unwrap().unwrap();
+                self.ttl = session.ttl();
+                self.sessions.push((name.clone(), session));
+            }
+            self.cluster.run_for(self.ttl / 3 / SESSIONS).unwrap();
+        }
+    }
+
+    /// Replaces the leader, and waits until its loss would have ended every session.
+    fn replace_leader(&mut self, loss: LeaderLoss) {
+        let Self { cluster, sessions, ttl } = self;
+        let leader = cluster.wait_for_leader().unwrap();
+        match loss {
+            LeaderLoss::Crash => cluster.crash(&leader).unwrap(),
+            LeaderLoss::Transfer => {
+                let to = cluster.names().into_iter().find(|name| *name != leader).unwrap();
+                let transfer = cluster.transfer_leader(&leader, &to).unwrap();
+                cluster.block_on(transfer).unwrap().unwrap();
+            }
+            LeaderLoss::Isolation => cluster.isolate(&leader).unwrap(),
+            LeaderLoss::Pause => cluster.pause(&leader, *ttl).unwrap(),
+            LeaderLoss::SlowDisk => cluster.stall_disk(&leader, *ttl).unwrap(),
+        }
+        if !matches!(loss, LeaderLoss::Transfer) {
+            // The sessions of this member end with it, or cannot be renewed.
+            sessions.retain(|(member, _)| *member != leader);
+        }
+        cluster.run_for(*ttl * 5 / 4).unwrap();
+        assert_ne!(cluster.wait_for_leader().unwrap(), leader, "{loss:?}");
+        let lost = sessions.iter().filter(|(_, session)| session.is_lost()).count();
+        assert_eq!(lost, 0, "lost of {} sessions (TTL {ttl:?}): {loss:?}", sessions.len());
+        if matches!(loss, LeaderLoss::Crash) {
+            cluster.start(&leader).unwrap();
+        }
+        cluster.heal();
+        cluster.run_for(*ttl / 2).unwrap();
+    }
+}
+
+fn keep_sessions_through_elections(members: usize, heartbeat_ms: u64, election_ms: u64) {
+    let ms = Duration::from_millis;
+    let delay = ms(heartbeat_ms) / 200..ms(heartbeat_ms) / 10;
+    for seed in 0..8 {
+        let config = move |config: Config| {
+            config.heartbeat_interval(ms(heartbeat_ms)).election_timeout(ms(election_ms))
+        };
+        let cluster = Builder::new(Seed::new(seed)).members(members).config(config);
+        let cluster = cluster.faults(Faults::none().delay(delay.clone())).build().unwrap();
+        cluster.wait_for_leader().unwrap();
+        let mut open = OpenSessions { cluster, sessions: Vec::new(), ttl: Duration::ZERO };
+        for round in 0..15 {
+            open.fill();
+            // Each election begins at another time after the last renewals.
+            open.cluster.run_for(open.ttl * round / 45).unwrap();
+            open.replace_leader(LOSSES[round as usize % LOSSES.len()]);
+        }
+    }
+}
+
+#[test]
+fn lse_27_sessions_with_the_shortest_ttl_outlive_elections() {
+    keep_sessions_through_elections(3, 100, 1_000);
+}
+
+#[test]
+fn lse_27_sessions_outlive_elections_in_a_larger_cluster() {
+    keep_sessions_through_elections(5, 100, 1_000);
+}
+
+#[test]
+fn lse_27_sessions_outlive_elections_with_the_shortest_election_timeout() {
+    keep_sessions_through_elections(3, 20, 100);
+}
+
+/// Cuts all links for 30 seconds, so that the cluster has no majority.
+fn isolate_all(cluster: &Cluster) {
+    cluster.names().iter().for_each(|name| cluster.isolate(name).unwrap());
+    let (cluster, clock) = (cluster.clone(), cluster.clock());
+    cluster.clone().spawn(async move {
+        clock.sleep(Duration::from_secs(30)).await;
+        cluster.heal();
+    });
+}
+
+/// With the longer TTL, requests of the work time out before the leadership is lost.
+const TTLS: [Duration; 2] = [Duration::from_secs(4), Duration::from_secs(20)];
+
+#[test]
+fn rec_44_a_candidate_leads_again_after_30_s_without_a_majority() {
+    for ttl in TTLS {
+        let cluster = Cluster::new(Seed::new(7)).unwrap();
+        cluster.wait_for_leader().unwrap();
+        let tokens: Arc<Mutex<Vec<Revision>>> = Arc::default();
+        for name in cluster.names() {
+            let (store, clock, tokens) =
+                (cluster.store(&name).unwrap(), cluster.clock(), Arc::clone(&tokens));
+            cluster.spawn(async move {
+                let work = async |leadership: &Leadership| {
+                    tokens.lock().push(leadership.token());
+                    loop {
+                        leadership.txn().then(Op::put("leader", name.clone())).await?;
+                        clock.sleep(Duration::from_millis(100)).await;
+                    }
+                };
+                let ended: quorate::Result<()> =
+                    store.election("e").lead_cloned(ttl, "", work).await;
+                panic!("{name} has stopped: {ended:?}");
+            });
+        }
+        cluster.run_for(Duration::from_secs(5)).unwrap();
+        assert_eq!(tokens.lock().len(), 1);
+        isolate_all(&cluster);
+        cluster.run_for(Duration::from_secs(30)).unwrap();
+        let before = tokens.lock().len();
+        assert!(cluster.run_until(ttl * 3, |_| tokens.lock().len() > before).unwrap());
+        assert!(tokens.lock().is_sorted_by(|one, next| one < next));
+    }
+}
+
+#[test]
+fn rec_44_a_blocking_candidate_leads_again_after_30_s_without_a_majority() {
+    for ttl in TTLS {
+        let cluster = Cluster::new(Seed::new(7)).unwrap();
+        let store = cluster.store(&cluster.wait_for_leader().unwrap()).unwrap();
+        let mut terms = 0;
+        let done = store.election("e").lead_blocking(ttl, "", |leadership| {
+            terms += 1;
+            if terms == 1 {
+                isolate_all(&cluster);
+                while !leadership.is_lost() {
+                    leadership.txn().then(Op::put("leader", "")).wait()?;
+                }
+            }
+            Ok::<_, quorate::Error>(terms)
+        });
+        assert!(done.unwrap() > 1);
+        assert!(cluster.clock().now() > Duration::from_secs(30));
+    }
+}
+
+/// A node that is closed or killed ends its candidates.
+#[test]
+fn rec_44_a_candidate_ends_with_its_node() {
+    let cluster = Cluster::new(Seed::new(7)).unwrap();
+    let leader = cluster.wait_for_leader().unwrap();
+    let store = cluster.store(&leader).unwrap();
+    let ended: Arc<Mutex<Option<quorate::Result<()>>>> = Arc::default();
+    let slot = Arc::clone(&ended);
+    cluster.spawn(async move {
+        let result = store.election("e").lead(TTLS[0], "", async |_| pending().await).await;
+        *slot.lock() = Some(result);
+    });
+    cluster.run_for(Duration::from_secs(1)).unwrap();
+    cluster.crash(&leader).unwrap();
+    cluster.run_for(Duration::from_secs(1)).unwrap();
+    assert!(ended.lock().take().unwrap().unwrap_err().is_closed());
+}

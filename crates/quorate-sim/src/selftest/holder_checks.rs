@@ -1,0 +1,420 @@
+//! Checks what clients with leases hold and observe: locks, elections, queues and so on.
+//!
+//! Most of it is compared with the replayed log. Whether two clients rely on the same lock at the
+//! same time depends on the clocks of their members, so that is checked here.
+
+mod guard;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+pub(crate) use self::guard::{Guard, QueueGuard};
+use crate::check::barrier::{self, BarrierRound, BarrierRounds};
+use crate::check::election::{ObservedLeader, ObserverHistory};
+use crate::check::lease::{LeaseChecker, Leases, Reliance};
+use crate::check::lock::{HoldMode, QueueName, WaitQueues};
+use crate::check::model::Model;
+use crate::check::queue::{ReceivedItem, WorkQueues};
+use crate::check::replay::SharedReplay;
+use crate::cluster::Cluster;
+use crate::coverage::RarePath;
+use crate::failure::Failure;
+use crate::local_clock::system_time;
+use crate::node::SimNode;
+use crate::rng::SimRng;
+use quorate::internals::{Instant, MvccReader, RaftRole, Replica, StoreInternals};
+use quorate::{Index, KeyRange, LeaseId, NodeId, Revision, Store, Term};
+
+/// The prefixes of all entries in wait queues. No other keys have these prefixes.
+const WAIT_QUEUES: [&str; 4] = ["k/lines/", "k/seats/", "k/stocks/", "k/permits/"];
+
+/// The checks that all clients with leases share. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct HolderChecks {
+    cluster: Cluster,
+    replay: SharedReplay,
+    pub(crate) leases: Arc<Mutex<Leases>>,
+    records: Arc<Mutex<HolderRecords>>,
+}
+
+/// What clients hold and observe.
+#[derive(Default)]
+pub(crate) struct HolderRecords {
+    pub(crate) wait_queues: WaitQueues,
+    pub(crate) queues: WorkQueues,
+    /// The states that each observer of an election has returned, by the number of its client.
+    pub(crate) observers: BTreeMap<u64, ObserverHistory>,
+    rounds: BarrierRounds,
+    guards: Vec<GuardRecord>,
+    /// The numbers of leases and locks that clients have held so far.
+    counts: (u64, u64),
+}
+
+/// A guard that a client holds or has held.
+struct GuardRecord {
+    name: QueueName,
+    mode: HoldMode,
+    holder: LeaseHolder,
+    guard: Weak<dyn Guard>,
+}
+
+/// The process of a member through which a client holds something, and the lease for it.
+#[derive(Clone, Copy)]
+pub(crate) struct LeaseHolder {
+    pub(crate) process: ProcessId,
+    pub(crate) lease: LeaseId,
+}
+
+/// Identifies one process of a member. Each restart of the member starts another process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ProcessId {
+    pub(crate) node: NodeId,
+    position: usize,
+    generation: u64,
+}
+
+impl HolderChecks {
+    /// Creates the records of a cluster whose clients have no leases yet.
+    ///
+    /// `unreliable_clocks` means that the clocks are worse than deadlines allow for.
+    pub(crate) fn new(cluster: &Cluster, replay: &SharedReplay, unreliable_clocks: bool) -> Self {
+        let leases = Arc::<Mutex<Leases>>::default();
+        leases.lock().set_unreliable_clocks(unreliable_clocks);
+        let mut world = cluster.shared.world.lock();
+        world.add_checker(Box::new(LeaseChecker(Arc::clone(&leases))));
+        world.replay_opened();
+        drop(world);
+        let (cluster, replay) = (cluster.clone(), Arc::clone(replay));
+        Self { cluster, replay, leases, records: Arc::default() }
+    }
+
+    /// Calls `check` with the records and the replayed log. An error is a violation, which fails
+    /// the run.
+    pub(crate) fn check<T: Default>(
+        &self,
+        check: impl FnOnce(&mut HolderRecords, &Model) -> Result<T, String>,
+    ) -> T {
+        let checked = check(&mut self.records.lock(), &self.replay.lock().model);
+        checked.unwrap_or_else(|message| {
+            self.cluster.fail(message);
+            T::default()
+        })
+    }
+
+    /// Calls `record` with the records.
+    pub(crate) fn record<T>(&self, record: impl FnOnce(&mut HolderRecords) -> T) -> T {
+        record(&mut self.records.lock())
+    }
+
+    /// Returns the numbers of leases and locks that clients have held so far.
+    pub(crate) fn counts(&self) -> (u64, u64) {
+        self.record(|records| records.counts)
+    }
+
+    /// Returns the newest revision that any member has applied.
+    pub(crate) fn newest(&self) -> Revision {
+        self.replay.lock().model.revision()
+    }
+
+    /// Records that a client of this member received a lease.
+    pub(crate) fn record_grant(
+        &self,
+        process: ProcessId,
+        lease: LeaseId,
+        ttl: Duration,
+        until: Reliance,
+    ) {
+        self.record(|records| records.counts.0 += 1);
+        let (applied, term) = self.cluster.applied(process);
+        let mut leases = self.leases.lock();
+        leases.begin(lease, ttl, applied, term);
+        leases.claim(process.node, lease, until);
+    }
+
+    // ---- guards
+
+    /// Checks and records that a client acquired a lock, a permit or a leadership.
+    pub(crate) fn check_acquired(
+        &self,
+        name: &QueueName,
+        mode: HoldMode,
+        key: &[u8],
+        holder: LeaseHolder,
+        guard: &Arc<dyn Guard>,
+    ) {
+        let is_excused = self.leases.lock().may_end_early(holder.lease);
+        self.check(|records, model| {
+            records.counts.1 += 1;
+            records.wait_queues.check_acquired(model, name, mode, key, guard.token(), is_excused)
+        });
+        self.add_guard(name, mode, holder, guard);
+    }
+
+    /// Checks and records that a client resumed a leadership. `since` was the newest revision when
+    /// the client made the call.
+    pub(crate) fn check_resumed(
+        &self,
+        name: &QueueName,
+        key: &[u8],
+        holder: LeaseHolder,
+        since: Revision,
+        guard: &Arc<dyn Guard>,
+    ) {
+        self.check(|_, model| WaitQueues::check_resumed(model, name, key, guard.token(), since));
+        self.add_guard(name, HoldMode::Exclusive, holder, guard);
+    }
+
+    /// Checks and records that a client claimed an item. Two clients never rely on the same item.
+    pub(crate) fn check_claimed(
+        &self,
+        item: &ReceivedItem,
+        since: Revision,
+        holder: LeaseHolder,
+        claim: &Arc<dyn Guard>,
+    ) {
+        let is_again = self.check(|_, model| {
+            WorkQueues::check_claimed(model, item, claim.token(), since)?;
+            Ok(WorkQueues::is_claimed_again(model, item, claim.token()))
+        });
+        if is_again {
+            self.cluster.record_rare_path(RarePath::ClaimedAgain);
+        }
+        let name = QueueName::of(&item.queue, '#', item.revision);
+        self.add_guard(&name, HoldMode::Exclusive, holder, claim);
+    }
+
+    /// Checks and records that a client entered a double barrier for `count` participants.
+    pub(crate) fn check_entered(
+        &self,
+        name: &Bytes,
+        count: usize,
+        holder: LeaseHolder,
+        guard: &Arc<dyn Guard>,
+    ) -> Option<BarrierRound> {
+        let round = self.check(|records, model| {
+            records.rounds.check_entered(model, name, count, guard.token()).map(Some)
+        })?;
+        self.add_guard(
+            &QueueName::of(&round.name, '@', round.opened_at),
+            HoldMode::Shared,
+            holder,
+            guard,
+        );
+        Some(round)
+    }
+
+    /// Checks that all participants have left a double barrier, and that none of them still relies
+    /// on it.
+    pub(crate) fn check_left(&self, round: &BarrierRound) {
+        let valid = self.valid_guards().remove(&QueueName::of(&round.name, '@', round.opened_at));
+        self.check(|_, model| match (barrier::remaining_participant(model, round), valid) {
+            (None, None) => Ok(()),
+            (still, valid) => Err(format!(
+                "REC-38: a client left {round:?}, but {still:?} has not left, or {valid:?} rely \
+                 on it"
+            )),
+        });
+    }
+
+    /// Records a new guard, and checks that it conflicts with no other guard.
+    fn add_guard(
+        &self,
+        name: &QueueName,
+        mode: HoldMode,
+        holder: LeaseHolder,
+        guard: &Arc<dyn Guard>,
+    ) {
+        let (name, guard) = (name.clone(), Arc::downgrade(guard));
+        self.record(|records| records.guards.push(GuardRecord { name, mode, holder, guard }));
+        self.check_conflicts();
+    }
+
+    /// Checks that guards that clients rely on now do not conflict, each by its member's clock.
+    ///
+    /// Guards are exempt if their lease may have been revoked, or if the clocks are unreliable.
+    pub(crate) fn check_conflicts(&self) {
+        for (name, all) in &self.valid_guards() {
+            let modes: Vec<HoldMode> = all.iter().map(|(_, mode)| *mode).collect();
+            if !HoldMode::may_all_hold(&modes) {
+                let text = format!("REC-7: conflicting guards of {name:?} are valid: {all:?}");
+                self.cluster.fail(text);
+            }
+        }
+    }
+
+    /// Checks that no other client relies on `name` now if this client does so until `until`.
+    pub(crate) fn check_alone(
+        &self,
+        name: &QueueName,
+        holder: LeaseHolder,
+        until: std::time::Instant,
+    ) {
+        let now = system_time(self.cluster.local_time(holder.process));
+        let lease = holder.lease;
+        if until <= now || self.leases.lock().may_end_early(lease) {
+            return;
+        }
+        if let Some(others) = self.valid_guards().get(name) {
+            let text = format!("REC-7: {name:?} belongs to {lease}, but {others:?} rely on it");
+            self.cluster.fail(text);
+        }
+    }
+
+    /// Returns the tokens of all guards that clients rely on now. Also checks that each guard is
+    /// either valid or lost.
+    fn valid_guards(&self) -> BTreeMap<QueueName, Vec<(Revision, HoldMode)>> {
+        let mut valid: BTreeMap<QueueName, Vec<(Revision, HoldMode)>> = BTreeMap::new();
+        let mut records = self.records.lock();
+        records.guards.retain(|held| held.guard.strong_count() > 0);
+        for GuardRecord { name, mode, holder: LeaseHolder { process, lease }, guard } in
+            &records.guards
+        {
+            let Some(guard) = guard.upgrade() else { continue };
+            let is_valid = guard.valid_until() > system_time(self.cluster.local_time(*process));
+            if is_valid == guard.is_lost() {
+                self.cluster.fail(format!("REC-14: {guard:?} must be either valid or lost"));
+            }
+            if is_valid && !self.leases.lock().may_end_early(*lease) {
+                valid.entry(name.clone()).or_default().push((guard.token(), *mode));
+            }
+        }
+        valid
+    }
+
+    // ---- other observations
+
+    /// Checks that a barrier was not held at some revision from `since` on.
+    pub(crate) fn was_absent(&self, name: &[u8], since: Revision) {
+        self.check(|_, model| {
+            let newest = model.revision();
+            if barrier::was_absent(model, name, since..=newest) {
+                return Ok(());
+            }
+            let name = name.escape_ascii();
+            Err(format!("REC-37: {name} was held at every revision from {since} to {newest}"))
+        });
+    }
+
+    /// Returns a violation if an observer of this election has not seen its current state yet.
+    pub(crate) fn find_lagging_observer(
+        &self,
+        directory: &[u8],
+        leader: &ObservedLeader,
+    ) -> Option<String> {
+        self.record(|records| {
+            let mut observers = records.observers.iter();
+            let (client, seen) = observers.find(|(_, seen)| seen.missing(directory, leader))?;
+            Some(format!("REC-23: observer {client} has not seen {leader:?} yet: {seen:?}"))
+        })
+    }
+
+    /// Returns a key that is in a wait queue at the newest revision.
+    pub(crate) fn find_queue_entry(&self) -> Option<String> {
+        let model = &self.replay.lock().model;
+        let mut waiting = WAIT_QUEUES.iter().filter_map(|queue| {
+            let first = model.live(&KeyRange::prefix(*queue), model.revision()).next();
+            first.map(|kv| kv.key.escape_ascii().to_string())
+        });
+        waiting.next()
+    }
+
+    /// Checks at the end of a run everything that could not be decided before.
+    pub(crate) fn check_end(&self) -> Result<(), Failure> {
+        // Without a quorum, the queues could not be emptied.
+        let has_quorum = self.cluster.has_quorum();
+        self.check(|records, model| {
+            records.wait_queues.check_end(model)?;
+            records.queues.check_end(model, has_quorum)?;
+            records.observers.values().try_for_each(|seen| seen.check(model))
+        });
+        let expired_in_later_term = self.leases.lock().expired_in_later_term();
+        (0..expired_in_later_term)
+            .for_each(|_| self.cluster.record_rare_path(RarePath::LeaseOutlivesLeader));
+        self.cluster.failure().map_or(Ok(()), Err)
+    }
+}
+
+/// Returns the revision that a member has applied. Later reads from it return no older state.
+pub(crate) fn applied_revision(store: &Store) -> Revision {
+    store.node().reader().map(MvccReader::revision).unwrap_or_default()
+}
+
+/// Methods for clients with leases.
+impl Cluster {
+    /// Returns the current process of a member, or `None` if the member is not running.
+    pub(crate) fn process_of(&self, name: &str) -> Option<ProcessId> {
+        let world = self.shared.world.lock();
+        let position = world.nodes.iter().position(|node| node.name == name)?;
+        let node = world.nodes.get(position).filter(|node| node.running().is_some())?;
+        Some(ProcessId { node: node.id, position, generation: node.generation })
+    }
+
+    /// Returns the time of the member's own clock.
+    pub(crate) fn local_time(&self, process: ProcessId) -> Instant {
+        self.shared.world.lock().local_now(process.position)
+    }
+
+    /// Returns whether this process is still running.
+    pub(crate) fn is_running(&self, process: ProcessId) -> bool {
+        self.shared.world.lock().is_current_generation(process.position, process.generation)
+    }
+
+    /// Returns whether the member's process is paused, or was paused during the last `duration`.
+    pub(crate) fn was_paused(&self, process: ProcessId, duration: Duration) -> bool {
+        let world = self.shared.world.lock();
+        let paused = world.nodes.get(process.position).map(|node| node.paused_until);
+        Instant::from_nanos(paused.unwrap_or_default()).after(duration)
+            >= Instant::from_nanos(world.now())
+    }
+
+    fn applied(&self, process: ProcessId) -> (Index, Term) {
+        let world = self.shared.world.lock();
+        let replica = world.nodes.get(process.position).and_then(SimNode::replica);
+        replica.map_or(<(Index, Term)>::default(), |replica| replica.machine().applied())
+    }
+
+    /// Advances the clock of each member by a random time, because the clocks of real machines have
+    /// different start times too. Must be called before anything happens in the cluster.
+    pub(crate) fn randomize_clock_offsets(&self, rng: &mut SimRng) {
+        let mut world = self.shared.world.lock();
+        let now = world.now();
+        for position in 0..world.nodes.len() {
+            let ahead = rng.duration(Duration::ZERO, Duration::from_secs(1_000));
+            if let Some(node) = world.nodes.get_mut(position) {
+                node.clock.jump(now, ahead);
+            }
+            world.schedule_iteration(position);
+        }
+    }
+
+    /// Returns the leases that the leader knows, and their remaining TTLs as the leader counts
+    /// them.
+    pub(crate) fn remaining_ttls(&self) -> Vec<(LeaseId, Duration)> {
+        let world = self.shared.world.lock();
+        let mut replicas = world.nodes.iter().filter_map(SimNode::replica);
+        let leads = |replica: &&Replica| replica.status().role == RaftRole::Leader;
+        let Some(leader) = replicas.find(leads) else { return Vec::new() };
+        let left = |lease| Some((lease, leader.lease_info(lease, b"")?.remaining_ttl));
+        leader.machine().leases().ids_by_expiry().filter_map(left).collect()
+    }
+
+    /// Returns the number of snapshots that a member has installed since it was opened.
+    pub(crate) fn installed_snapshots(&self, name: &str) -> u64 {
+        let world = self.shared.world.lock();
+        let node = world.nodes.iter().find(|node| node.name == name);
+        node.and_then(SimNode::replica).map_or(0, |replica| replica.counters().installed_snapshots)
+    }
+
+    /// Returns the name of a running member that still has this lease.
+    pub(crate) fn member_with_lease(&self, lease: LeaseId) -> Option<String> {
+        let world = self.shared.world.lock();
+        let has = |node: &&SimNode| {
+            node.replica().is_some_and(|it| it.machine().leases().get(lease).is_some())
+        };
+        world.nodes.iter().find(has).map(|node| node.name.clone())
+    }
+}

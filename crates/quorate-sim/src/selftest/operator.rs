@@ -1,0 +1,296 @@
+//! The operator of a run: a task that changes the members at random, and destroys their data.
+//!
+//! It works while faults occur, so any call can be refused or have an unknown outcome. It therefore
+//! relies only on the list of the members: `repair.rs` finishes whatever is incomplete there.
+
+mod disks;
+mod repair;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::cluster::Cluster;
+use crate::coverage::RarePath;
+use crate::node::SimNode;
+use crate::rng::SimRng;
+use crate::world::World;
+use quorate::members::{Invitation, MemberInfo, MemberList, MemberRole, Members};
+use quorate::{Call, Error, NodeId, WriteOutcome};
+
+/// The number of members at which the operator invites no more.
+const MAX_MEMBERS: usize = 6;
+
+/// The names of the machines that the operator uses.
+const NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
+
+/// What the operator is doing. `None` when it has finished.
+pub(crate) type Activity = Arc<Mutex<Option<String>>>;
+
+/// Changes the members of a cluster. See the module documentation.
+///
+/// Its methods return `None` if a step is refused or impossible, or the quorum is lost for ever.
+pub(crate) struct Operator {
+    cluster: Cluster,
+    rng: SimRng,
+    election: Duration,
+    founders: usize,
+    /// The number of addresses that it has invented.
+    addresses: u64,
+    activity: Activity,
+}
+
+impl Operator {
+    /// Starts a task that changes the members for the time `duration`, and then finishes all
+    /// changes.
+    pub(crate) fn start(
+        cluster: &Cluster,
+        rng: SimRng,
+        election: Duration,
+        duration: Duration,
+    ) -> Activity {
+        let activity = Arc::new(Mutex::new(Some("starts".to_owned())));
+        let operator = Self {
+            cluster: cluster.clone(),
+            rng,
+            election,
+            founders: cluster.names().len(),
+            addresses: 0,
+            activity: Arc::clone(&activity),
+        };
+        cluster.spawn(operator.run(duration));
+        activity
+    }
+
+    async fn run(mut self, duration: Duration) {
+        let (clock, pause) =
+            (self.cluster.clock(), self.rng.duration(Duration::ZERO, duration / 5));
+        while clock.now() < duration {
+            self.step().await;
+            if self.rng.chance(600_000) {
+                self.repair().await;
+            }
+            clock.sleep(self.rng.duration(Duration::ZERO, pause)).await;
+        }
+        self.repair().await;
+        *self.activity.lock() = None;
+    }
+
+    async fn step(&mut self) -> Option<()> {
+        let list = self.list().await?;
+        if self.rng.chance(150_000) {
+            self.request_concurrent_change(&list);
+        }
+        let leader = list.leader.and_then(|id| list.get(id)).filter(|_| self.rng.chance(250_000));
+        let member = leader.or(self.rng.pick(&list.members))?;
+        match self.rng.below(16) {
+            0..=2 if list.members.len() < MAX_MEMBERS => self.invite(&list).await,
+            0..=4 => self.remove(member, list.leader).await,
+            5 | 6 => {
+                let (name, address) = self.unused_machine(&list)?;
+                self.replace(member.id, &name, &address).await
+            }
+            7 => self.demote(member).await,
+            8 => self.promote(&list).await,
+            9 => self.set_address(member).await,
+            10 => self.restart_if_allowed(member).await,
+            11 => self.move_machine().await,
+            12 | 13 => self.wipe().await,
+            14 => self.restore().await,
+            _ => self.start_removed(),
+        }
+    }
+
+    // ---- changes
+
+    /// Requests a change without waiting for it, so that it competes with the next one.
+    fn request_concurrent_change(&mut self, list: &MemberList) -> Option<()> {
+        let (through, member) = (self.rng.pick(&list.members)?, self.rng.pick(&list.members)?);
+        let members = self.cluster.members(&through.name).ok()?;
+        let call = match self.rng.below(3) {
+            0 => members.remove(member.id),
+            1 => members.demote(member.id),
+            _ => members.promote(member.id),
+        };
+        self.set_activity(&format!("lets {} request a change of {}", through.name, member.name));
+        let call = call.timeout(self.rng.duration(self.election / 10, self.election * 4));
+        self.cluster.spawn(async move { drop(call.await) });
+        Some(())
+    }
+
+    async fn invite(&mut self, list: &MemberList) -> Option<()> {
+        let ((name, address), stays_learner) =
+            (self.unused_machine(list)?, self.rng.chance(250_000));
+        self.set_activity(&format!("invites {name}"));
+        let invite = |members: &Members| {
+            if stays_learner {
+                members.invite_learner(&name, &address)
+            } else {
+                members.invite(&name, &address)
+            }
+        };
+        let invitation = self.change(None, invite).await?;
+        self.start_invited(invitation)
+    }
+
+    async fn replace(&mut self, old: NodeId, name: &str, address: &str) -> Option<()> {
+        self.set_activity(&format!("replaces {old} by {name}"));
+        let invitation = self.change(None, |members| members.replace(old, name, address)).await?;
+        self.start_invited(invitation)
+    }
+
+    /// Starts the invited member, or sometimes forgets to.
+    fn start_invited(&mut self, invitation: Invitation) -> Option<()> {
+        if self.rng.chance(100_000) {
+            self.cluster.record_rare_path(RarePath::InvitationUnused);
+            return None;
+        }
+        self.set_activity(&format!("starts {} as {}", invitation.name(), invitation.id()));
+        self.cluster.join(invitation).ok()
+    }
+
+    async fn remove(&mut self, member: &MemberInfo, leader: Option<NodeId>) -> Option<()> {
+        self.set_activity(&format!("removes {}", member.name));
+        let through = Some(member.name.as_str()).filter(|_| self.rng.chance(300_000));
+        self.change(through, |members| members.remove(member.id)).await?;
+        if leader == Some(member.id) {
+            self.cluster.record_rare_path(RarePath::LeaderRemoved);
+        }
+        through.map(|_| self.cluster.record_rare_path(RarePath::RemovedItself))
+    }
+
+    async fn demote(&mut self, member: &MemberInfo) -> Option<()> {
+        self.set_activity(&format!("demotes {}", member.name));
+        self.change(None, |members| members.demote(member.id)).await?;
+        (member.role == MemberRole::Voter)
+            .then(|| self.cluster.record_rare_path(RarePath::MemberDemoted))
+    }
+
+    async fn promote(&mut self, list: &MemberList) -> Option<()> {
+        let learner = list.members.iter().find(|member| member.role != MemberRole::Voter)?;
+        self.set_activity(&format!("promotes {}", learner.name));
+        self.change(None, |members| members.promote(learner.id)).await?;
+        self.cluster.record_rare_path(RarePath::MemberPromoted);
+        Some(())
+    }
+
+    /// Sets an address at which the member is reachable, or sometimes one that leads nowhere.
+    async fn set_address(&mut self, member: &MemberInfo) -> Option<()> {
+        let address = self.new_address(&member.name);
+        self.set_activity(&format!("sets the address {address}"));
+        if self.rng.chance(750_000) {
+            self.cluster.add_address(&member.name, &address).ok()?;
+        }
+        self.change(None, |members| members.set_address(member.id, &address)).await?;
+        self.cluster.record_rare_path(RarePath::AddressSet);
+        Some(())
+    }
+
+    async fn restart_if_allowed(&mut self, member: &MemberInfo) -> Option<()> {
+        self.set_activity(&format!("asks whether {} may stop", member.name));
+        self.change(None, |members| members.may_stop(member.id)).await?.then_some(())?;
+        self.restart(&member.name)
+    }
+
+    fn restart(&self, name: &str) -> Option<()> {
+        self.cluster.is_up(name).ok()?.then_some(())?;
+        self.cluster.crash(name).and_then(|()| self.cluster.start(name)).ok()
+    }
+
+    /// Restarts a member at another address. Its disk must know where the others are.
+    async fn move_machine(&mut self) -> Option<()> {
+        let member = self.pick_when(disks::has_stored_members).await?;
+        let address = self.new_address(&member.name);
+        self.set_activity(&format!("moves a machine to {address}"));
+        self.cluster.move_to(&member.name, &address).ok()?;
+        self.cluster.start(&member.name).ok()?;
+        while self.list().await?.get(member.id)?.address != address {
+            self.world().machine_of(member.id)?;
+            self.pause().await?;
+        }
+        self.cluster.record_rare_path(RarePath::MemberMoved);
+        Some(())
+    }
+
+    /// Starts a removed member again, with its old data.
+    fn start_removed(&self) -> Option<()> {
+        let world = self.world();
+        let is_removed = |node: &&SimNode| node.is_retired() && !world.lost.contains(&node.member);
+        let name = world.nodes.iter().find(is_removed)?.name.clone();
+        drop(world);
+        self.set_activity(&format!("starts the removed member {name}"));
+        self.cluster.start(&name).ok()
+    }
+
+    /// Returns the name and the address of a machine that is not in use.
+    fn unused_machine(&self, list: &MemberList) -> Option<(String, String)> {
+        let world = self.world();
+        let is_used = |name: &str| world.nodes.iter().any(|it| it.name == name && it.can_run());
+        let name = NAMES.into_iter().find(|name| list.named(name).is_none() && !is_used(name))?;
+        Some((name.to_owned(), name.to_owned()))
+    }
+
+    fn new_address(&mut self, name: &str) -> String {
+        self.addresses += 1;
+        format!("{name}-{}", self.addresses)
+    }
+
+    // ---- calls and waiting
+
+    /// Repeats a call until it succeeds or is refused. The first attempt goes through `first`.
+    async fn change<T: Send + 'static>(
+        &mut self,
+        mut first: Option<&str>,
+        call: impl Fn(&Members) -> Call<T>,
+    ) -> Option<T> {
+        loop {
+            let names = self.cluster.names();
+            let name = first.take().or(self.rng.pick(&names).map(String::as_str))?;
+            if let Ok(members) = self.cluster.members(name) {
+                match call(&members).timeout(self.election * 4).await {
+                    Ok(response) => return Some(response),
+                    Err(error) if is_refusal(&error) => {
+                        self.cluster.note(format!("the operator is refused: {error}"));
+                        self.cluster.record_rare_path(RarePath::ChangeRefused);
+                        return None;
+                    }
+                    Err(_) => {}
+                }
+            }
+            self.pause().await?;
+        }
+    }
+
+    async fn list(&mut self) -> Option<MemberList> {
+        loop {
+            if let Some(list) = self.change(None, Members::list).await {
+                return Some(list);
+            }
+            self.pause().await?;
+        }
+    }
+
+    /// Waits a moment. Returns `None` if the faults have ended and the cluster has no quorum.
+    async fn pause(&mut self) -> Option<()> {
+        self.cluster.clock().sleep(self.rng.duration(self.election / 20, self.election / 4)).await;
+        let world = self.world();
+        (world.faults_enabled || world.is_any_down() || world.has_quorum()).then_some(())
+    }
+
+    fn set_activity(&self, activity: &str) {
+        if self.activity.lock().replace(activity.to_owned()).as_deref() != Some(activity) {
+            self.cluster.note(format!("the operator {activity}"));
+        }
+    }
+
+    fn world(&self) -> MutexGuard<'_, World> {
+        self.cluster.shared.world.lock()
+    }
+}
+
+fn is_refusal(error: &Error) -> bool {
+    let is_wrong = error.is_member_not_found() || error.is_member_exists();
+    let is_early = error.is_no_quorum() || error.is_overloaded() || error.is_unavailable();
+    (is_wrong || is_early) && error.outcome() == WriteOutcome::NotApplied
+}

@@ -1,0 +1,521 @@
+//! A complete run of the simulator: clients with faults, then recovery, then the checkers.
+
+mod holders;
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::holder_checks::HolderChecks;
+use super::operator::Operator;
+use super::watch_checks::{WatchChecks, WatchPhase};
+use super::workload::{CheckedCaller, HolderWorkload, KvWorkload, WatchWorkload};
+use crate::cluster::Cluster;
+use crate::cluster::builder::Builder;
+use crate::coverage::RarePath;
+use crate::failure::Failure;
+use crate::faults::{Fault, Faults, Profile};
+use crate::history::{CallResponse, History, Operation, RecordedCall};
+use crate::rng::{Seed, SimRng};
+use crate::simulation::panic_text;
+use crate::world::stranger::{ATTACK_RATE, Stranger};
+use quorate::internals::{PutCommand, Settings};
+use quorate::{Config, Store};
+
+/// The default number of calls in a run.
+const CALLS: u64 = 2_000;
+
+/// The number of election timeouts within which a cluster must work again after all faults.
+const RECOVERY_ELECTIONS: u32 = 20;
+
+/// The number of election timeouts within which the changes of the members must end after all
+/// faults, not counting the time until invitations expire.
+const MEMBER_CHANGE_ELECTIONS: u32 = 150;
+
+/// The time after which an unused invitation expires.
+const INVITATION_TTL: Duration = Duration::from_secs(2);
+
+/// The time within which all members must reach the same state after the last write.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The key that each member reads and writes after the faults have ended.
+const RECOVERY_KEY: &str = "peace";
+
+/// A run of the simulator, with random clients, settings and faults from one seed.
+///
+/// In the first phase, clients make calls while faults occur, and every result must be correct. In
+/// the second phase, there are no faults, and everything must soon work again.
+///
+/// ```
+/// use quorate_sim::selftest::Run;
+/// use quorate_sim::{Profile, Seed};
+///
+/// # fn main() -> Result<(), quorate_sim::Failure> {
+/// let report = Run::new(Seed::new(7)).profile(Profile::Network).calls(100).run()?;
+/// assert!(report.answered > 0);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Run {
+    seed: Seed,
+    profile: Profile,
+    /// Replaces the faults of the profile.
+    faults: Option<Faults>,
+    members: Option<usize>,
+    calls: u64,
+    /// Whether the clients hold leases.
+    holders: bool,
+    ticks: Option<u64>,
+    trace: bool,
+    history: bool,
+}
+
+/// The results of a run without a violation.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Report {
+    /// The seed of the run.
+    pub seed: Seed,
+    /// The number of founders.
+    pub members: usize,
+    /// The number of calls that the clients made.
+    pub calls: u64,
+    /// The number of successful calls.
+    pub succeeded: u64,
+    /// The number of calls with an unknown outcome: the write may or may not be applied.
+    pub unknown: u64,
+    /// The number of watchers.
+    pub watchers: u64,
+    /// The number of events that all watchers received together.
+    pub watch_events: u64,
+    /// The number of leases that clients held, in a run with [`holders`](Run::holders).
+    pub leases: u64,
+    /// The number of locks that clients acquired, in such a run.
+    pub locks: u64,
+    /// The duration of the run in simulated time.
+    pub duration: Duration,
+    /// The duration in ticks (half a heartbeat interval), multiplied by the number of members.
+    pub ticks: u64,
+    /// The number of events in the event log.
+    pub events: u64,
+    /// The number of ticks from the end of the faults until all members worked again.
+    pub recovery_ticks: u64,
+    /// How often each fault occurred.
+    pub faults: BTreeMap<Fault, u64>,
+    /// How often each rare path was reached.
+    pub paths: BTreeMap<RarePath, u64>,
+    /// A hash of all events, which is equal for equal runs.
+    pub trace_hash: u64,
+    /// All events, one in each line, if [`Run::trace`] was called.
+    pub trace: Vec<String>,
+    /// The calls of the clients and their results, if [`Run::history`] was called.
+    pub history: String,
+}
+
+impl Run {
+    /// Creates a run with the default profile, in which every kind of fault can occur.
+    pub fn new(seed: Seed) -> Self {
+        Self {
+            seed,
+            profile: Profile::default(),
+            faults: None,
+            members: None,
+            calls: CALLS,
+            holders: false,
+            ticks: None,
+            trace: false,
+            history: false,
+        }
+    }
+
+    /// Sets the profile, which determines the faults.
+    pub fn profile(mut self, profile: Profile) -> Self {
+        self.profile = profile;
+        self
+    }
+
+    /// Sets the faults, in place of those of a profile. The members then do not change.
+    pub fn faults(mut self, faults: Faults) -> Self {
+        self.faults = Some(faults);
+        self
+    }
+
+    /// Sets the number of founders, from 1 to 16. By default, it is random.
+    pub fn members(mut self, count: usize) -> Self {
+        self.members = Some(count);
+        self
+    }
+
+    /// Sets the number of calls that the clients make. The default is 2,000.
+    pub fn calls(mut self, calls: u64) -> Self {
+        self.calls = calls;
+        self
+    }
+
+    /// Makes the clients hold leases instead of reading and writing. The clock errors are then
+    /// within the limits that lease holders rely on. With clock faults, some runs exceed these
+    /// limits, and do not check deadlines.
+    pub fn holders(mut self) -> Self {
+        self.holders = true;
+        self
+    }
+
+    /// Sets the duration of the first phase in ticks of a member. By default, it is random.
+    pub fn ticks(mut self, ticks: u64) -> Self {
+        self.ticks = Some(ticks);
+        self
+    }
+
+    /// Keeps all events as text, in [`Report::trace`] or [`Failure::events`].
+    pub fn trace(mut self) -> Self {
+        self.trace = true;
+        self
+    }
+
+    /// Keeps the calls of the clients and their results, in [`Report::history`] or
+    /// [`Failure::history`]. The format is EDN with one event in each line, as Jepsen uses it.
+    pub fn history(mut self) -> Self {
+        self.history = true;
+        self
+    }
+
+    /// Returns the command that repeats this run and prints its events. There is no such command
+    /// for custom faults and members: such a run needs the program that created it.
+    ///
+    /// ```
+    /// # use quorate_sim::selftest::Run;
+    /// # use quorate_sim::{Profile, Seed};
+    /// let command = Run::new(Seed::new(7)).profile(Profile::Disk).command();
+    /// assert!(command.contains("--replay 7 --profile disk"));
+    /// ```
+    pub fn command(&self) -> String {
+        let Self { seed, profile, .. } = self;
+        if self.faults.is_some() || self.members.is_some() {
+            return format!("the same program, with Seed::new({seed})");
+        }
+        let calls = if self.calls == CALLS { None } else { Some(self.calls) };
+        let option =
+            |name, value: Option<u64>| value.map_or(String::new(), |it| format!(" {name} {it}"));
+        let (calls, ticks) = (option("--calls", calls), option("--ticks", self.ticks));
+        let holders = if self.holders { " --holders" } else { "" };
+        format!(
+            "cargo run --release -p quorate-sim --example simulate -- \
+             --replay {seed} --profile {profile}{holders}{calls}{ticks} --trace"
+        )
+    }
+
+    /// Executes the run.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a guarantee was violated, or if anything panicked.
+    pub fn run(&self) -> Result<Report, Failure> {
+        let history = Arc::<Mutex<History>>::default();
+        let ran = catch_unwind(AssertUnwindSafe(|| self.run_recorded(&history)));
+        let ran = ran.unwrap_or_else(|panic| {
+            let message = format!("panic: {}", panic_text(&*panic));
+            Err(Failure { message, replay: Some(self.command()), ..Failure::unknown(self.seed) })
+        });
+        if !self.history {
+            return ran;
+        }
+        let history = history.lock().edn();
+        match ran {
+            Ok(report) => Ok(Report { history, ..report }),
+            Err(failure) => Err(Failure { history, ..failure }),
+        }
+    }
+
+    fn run_recorded(&self, history: &Arc<Mutex<History>>) -> Result<Report, Failure> {
+        let mut rng = SimRng::for_component(self.seed, "run");
+        let mut settings = RunSettings::draw(&mut rng);
+        settings.members = self.members.unwrap_or(settings.members);
+        let duration = match self.ticks {
+            Some(ticks) => {
+                (settings.heartbeat / 2).saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX))
+            }
+            None => rng.duration(Duration::from_secs(2), Duration::from_secs(20)),
+        };
+        let mut watchers = WatchWorkload::draw(self.seed, duration);
+        let (own, max_pinned) = (settings.clone(), watchers.max_pinned);
+        let faults = self.faults.clone().unwrap_or_else(|| self.profile.faults(self.seed));
+        let (faults, unreliable_clocks) = if self.holders {
+            holders::limit_clock_faults(faults, self.seed)
+        } else {
+            (faults, true)
+        };
+        let cluster = Builder::new(self.seed)
+            .members(settings.members)
+            .config(move |config| own.apply(config).max_pinned_revisions(max_pinned))
+            .faults(faults)
+            .replay(self.command())
+            .draw_max_changes()
+            .build()
+            .map_err(|error| Failure::before(self.seed, &error))?;
+        if self.trace {
+            cluster.shared.world.lock().trace.keep_all();
+        }
+        cluster.shared.world.lock().set_watch_limits(watchers.watch_limits);
+        let watch_checks = WatchChecks::new(&cluster, max_pinned);
+        let (history, replay) = (Arc::clone(history), Arc::clone(&watch_checks.replay));
+        let recorder = CheckedCaller { cluster: cluster.clone(), history, replay };
+        let workload = KvWorkload::draw(&mut rng, self.calls, duration);
+        let holder_checks = self
+            .holders
+            .then(|| HolderChecks::new(&cluster, &watch_checks.replay, unreliable_clocks));
+        let observers = match &holder_checks {
+            Some(holder_checks) => {
+                let min_ttl = settings.election * 3 / 2;
+                HolderWorkload::draw(self.seed, min_ttl, duration).start(&cluster, holder_checks)
+            }
+            None => {
+                workload.start(&cluster, &mut rng, &recorder);
+                0
+            }
+        };
+        let endless_tasks = observers + watchers.start(&cluster, workload.keys, &watch_checks);
+        self.run_faults(&cluster, &settings, duration)?;
+        let recovery_ticks = check_recovery(&cluster, &settings, &recorder, endless_tasks)?;
+        if let Some(holder_checks) = &holder_checks {
+            holders::check_after_faults(&cluster, &settings, holder_checks)?;
+        }
+        check_watchers_catch_up(&cluster, &settings, &watch_checks)?;
+        cluster.settle()?;
+        match &holder_checks {
+            Some(holder_checks) => holder_checks.check_end()?,
+            None => recorder.check_end()?,
+        }
+        let report = self.report(&cluster, &settings, &recorder.history.lock(), recovery_ticks);
+        let (watchers, watch_events) = watch_checks.counts();
+        let (leases, locks) = holder_checks.map_or((0, 0), |holder_checks| holder_checks.counts());
+        Ok(Report { watchers, watch_events, leases, locks, ..report })
+    }
+
+    /// Runs the first phase. If the members change, it ends when all changes are complete.
+    fn run_faults(
+        &self,
+        cluster: &Cluster,
+        settings: &RunSettings,
+        duration: Duration,
+    ) -> Result<(), Failure> {
+        if self.faults.is_some() || !self.profile.changes_members(self.seed) {
+            return cluster.run_for(duration);
+        }
+        let mut rng = SimRng::for_component(self.seed, "stranger");
+        cluster.shared.world.lock().stranger =
+            rng.chance(300_000).then(|| Stranger::new(rng, ATTACK_RATE));
+        let rng = SimRng::for_component(self.seed, "operator");
+        let activity = Operator::start(cluster, rng, settings.election, duration);
+        cluster.run_for(duration)?;
+        cluster.end_faults();
+        let bound = settings.election * MEMBER_CHANGE_ELECTIONS + INVITATION_TTL * 10;
+        cluster.run_until(bound, |_| activity.lock().is_none())?;
+        if let Some(activity) = activity.lock().clone() {
+            cluster.fail(format!("{bound:?} after the last fault, the operator still {activity}"));
+        }
+        cluster.failure().map_or(Ok(()), Err)
+    }
+
+    fn report(
+        &self,
+        cluster: &Cluster,
+        settings: &RunSettings,
+        history: &History,
+        recovery_ticks: u64,
+    ) -> Report {
+        let calls = history.calls().iter();
+        let has_succeeded =
+            |call: &&RecordedCall| call.response().is_some_and(|it| it.revision().is_some());
+        let succeeded = calls.clone().filter(has_succeeded).count() as u64;
+        let unknown = calls.filter(|call| call.is_unknown_write()).count() as u64;
+        let mut world = cluster.shared.world.lock();
+        world.coverage.count_history(history);
+        let (counts, events) = (world.coverage.counts.clone(), world.trace.count());
+        let trace = world.trace.take_lines();
+        drop(world);
+        let duration = cluster.clock().now();
+        Report {
+            seed: self.seed,
+            members: settings.members,
+            calls: history.calls().len() as u64,
+            succeeded,
+            unknown,
+            watchers: 0,
+            watch_events: 0,
+            leases: 0,
+            locks: 0,
+            duration,
+            ticks: ticks(duration, settings.heartbeat / 2) * settings.members as u64,
+            events,
+            recovery_ticks,
+            faults: counts.faults,
+            paths: counts.paths,
+            trace_hash: cluster.trace_hash(),
+            trace,
+            history: String::new(),
+        }
+    }
+}
+
+/// Ends the faults, and checks that the cluster soon works and that all clients get a result.
+/// Returns the number of ticks until all members that can open read and write again.
+fn check_recovery(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    recorder: &CheckedCaller,
+    endless_tasks: usize,
+) -> Result<u64, Failure> {
+    cluster.end_faults();
+    cluster.run_until(Duration::from_secs(60), |it| it.shared.world.lock().is_unblocked())?;
+    // Writes fail until the last reports of full disks have expired, to and from the leader. Such
+    // a report may still be on its way.
+    cluster.run_until(Duration::from_secs(60), |it| !it.shared.world.lock().has_full_disk())?;
+    let delayed_until = Duration::from_nanos(cluster.shared.world.lock().delayed_until);
+    cluster.run_for(delayed_until.saturating_sub(cluster.clock().now()))?;
+    cluster.run_for(settings.election * 3)?;
+    let begun = cluster.clock().now();
+    let bound = settings.election * RECOVERY_ELECTIONS;
+    let has_opened = |cluster: &Cluster, name: &String| {
+        let (up, refuses) = (cluster.is_up(name), cluster.refuses(name));
+        up.unwrap_or_default() || refuses.unwrap_or_default()
+    };
+    cluster.run_until(bound, |it| it.names().iter().all(|name| has_opened(it, name)))?;
+    let refuses = |name: &String| cluster.refuses(name).unwrap_or_default();
+    if !cluster.has_quorum() {
+        // The disks of too many members are damaged, and these members correctly refuse to open.
+        if !cluster.names().iter().any(refuses) {
+            cluster.fail("the voters have no quorum, although no disk is damaged");
+        }
+        return cluster.run_for(bound).map(|()| 0);
+    }
+    for name in cluster.names().into_iter().filter(|name| !refuses(name)) {
+        let Ok(store) = cluster.store(&name) else {
+            cluster.fail(format!("{name} is not up {bound:?} after the last fault"));
+            break;
+        };
+        let value = Bytes::from(name.clone());
+        let put = Operation::Put(PutCommand::new(RECOVERY_KEY.into(), value));
+        let get = Operation::Get { key: RECOVERY_KEY.into(), at: None, serializable: false };
+        for op in [get, put] {
+            let limit = bound.saturating_sub(cluster.clock().now().saturating_sub(begun));
+            let limit = limit.max(Duration::from_millis(1));
+            let response = call_and_record(cluster, recorder, &name, &store, op, limit)?;
+            if let CallResponse::Failed { error, .. } = response {
+                cluster.fail(format!("{name} fails {bound:?} after the last fault: {error:?}"));
+            }
+        }
+    }
+    let took = cluster.clock().now().saturating_sub(begun);
+    let all = |cluster: &Cluster| cluster.tasks() == endless_tasks;
+    if !cluster.run_until(Duration::from_secs(3_600), all)? {
+        cluster.fail("a client got no result within an hour");
+    }
+    cluster.failure().map_or_else(|| Ok(ticks(took, settings.heartbeat / 2)), Err)
+}
+
+/// Checks that all watchers soon receive the remaining events, when there are no more writes.
+/// They must then report the newest revision on request.
+fn check_watchers_catch_up(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    watch_checks: &WatchChecks,
+) -> Result<(), Failure> {
+    watch_checks.set_phase(WatchPhase::ReceiveOnly);
+    cluster.run_until(SETTLE_TIMEOUT, Cluster::is_settled)?;
+    let missing = retry_until_none(cluster, settings, || watch_checks.first_missing(|_| true))?;
+    watch_checks.set_phase(WatchPhase::RequestProgress);
+    let behind = retry_until_none(cluster, settings, || watch_checks.first_without_progress())?;
+    watch_checks.set_phase(WatchPhase::Done);
+    if let Some(message) = missing.or(behind) {
+        cluster.fail(message);
+    }
+    cluster.failure().map_or(Ok(()), Err)
+}
+
+/// Waits until `find_problem` returns `None`. Returns its last result if that takes too long.
+fn retry_until_none(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    find_problem: impl Fn() -> Option<String>,
+) -> Result<Option<String>, Failure> {
+    for _ in 0..RECOVERY_ELECTIONS {
+        cluster.run_for(settings.heartbeat)?;
+        if find_problem().is_none() {
+            return Ok(None);
+        }
+    }
+    Ok(find_problem())
+}
+
+/// Makes a call from an additional client and records it.
+fn call_and_record(
+    cluster: &Cluster,
+    recorder: &CheckedCaller,
+    name: &str,
+    store: &Store,
+    op: Operation,
+    limit: Duration,
+) -> Result<CallResponse, Failure> {
+    let (recorder, name, store) = (recorder.clone(), name.to_owned(), store.clone());
+    cluster.block_on(async move { recorder.call(u32::MAX, &name, &store, &op, limit).await })
+}
+
+fn ticks(duration: Duration, tick: Duration) -> u64 {
+    u64::try_from(duration.as_nanos() / tick.as_nanos().max(1)).unwrap_or(u64::MAX)
+}
+
+/// The random settings of a cluster.
+#[derive(Clone, Debug)]
+struct RunSettings {
+    members: usize,
+    heartbeat: Duration,
+    election: Duration,
+    snapshot_count: u64,
+    catchup: u64,
+    snapshots: usize,
+    /// Members whose names sort before this one have the smallest limit on envelopes.
+    small_before: &'static str,
+    inflight: usize,
+}
+
+impl RunSettings {
+    fn draw(rng: &mut SimRng) -> Self {
+        let heartbeat = rng.duration(Duration::from_millis(4), Duration::from_millis(100));
+        let ratio = u32::try_from(5 + rng.below(10)).unwrap_or(10);
+        Self {
+            members: [1, 3, 3, 3, 3, 3, 5, 5, 2, 4].get(rng.position(10)).copied().unwrap_or(3),
+            heartbeat,
+            election: heartbeat * ratio,
+            snapshot_count: [10, 50, 300, 100_000].get(rng.position(4)).copied().unwrap_or(50),
+            catchup: [0, 5, 5_000].get(rng.position(3)).copied().unwrap_or(0),
+            snapshots: 1 + rng.position(5),
+            small_before: ["", "", "b", "z"].get(rng.position(4)).copied().unwrap_or_default(),
+            inflight: 1 + rng.position(64),
+        }
+    }
+
+    fn apply(&self, config: Config) -> Config {
+        let config = config
+            .heartbeat_interval(self.heartbeat)
+            .election_timeout(self.election)
+            .snapshot_count(self.snapshot_count)
+            .snapshot_catchup_entries(self.catchup)
+            .max_snapshots(self.snapshots)
+            .max_inflight_appends(self.inflight)
+            .promotion_delay(self.election / 2)
+            .invitation_ttl(INVITATION_TTL)
+            .segment_bytes(64 << 10);
+        if Settings::new(&config).name.as_str() >= self.small_before {
+            return config;
+        }
+        // The smallest allowed limits: snapshots are sent in many chunks, and other members must
+        // split what they would otherwise send in one envelope.
+        config.max_request_bytes(48 << 10).max_message_bytes(64 << 10).snapshot_log_bytes(64 << 10)
+    }
+}

@@ -1,0 +1,103 @@
+//! Runs whose clients hold leases: the limits for their clocks, and the checks after the faults.
+
+mod cleanup;
+mod expiry;
+mod participants;
+
+use std::time::Duration;
+
+use self::cleanup::Participant;
+use super::{RunSettings, retry_until_none};
+use crate::cluster::Cluster;
+use crate::failure::Failure;
+use crate::faults::{Fault, Faults};
+use crate::rng::{Seed, SimRng};
+use crate::selftest::holder_checks::HolderChecks;
+
+/// The maximum error of a clock in millionths. The rates of two clocks then differ by less than one
+/// thousandth, for which lease deadlines have a margin.
+const MAX_CLOCK_RATE: u32 = 499;
+
+/// The number of TTLs for which a session is kept after the faults.
+const KEPT_TTLS: u32 = 4;
+
+/// Limits the clock errors of these faults to those that lease deadlines tolerate.
+///
+/// If the errors are larger, some of the runs keep them. Deadlines are then meaningless, and the
+/// function returns `true`.
+pub(super) fn limit_clock_faults(faults: Faults, seed: Seed) -> (Faults, bool) {
+    let mut rng = SimRng::for_component(seed, "clocks");
+    let tolerated = faults.clone().without(Fault::ClockJump);
+    let rate = faults.clock_rate.min(MAX_CLOCK_RATE);
+    let tolerated = tolerated.clock_rate(if rng.chance(500_000) { MAX_CLOCK_RATE } else { rate });
+    let exceeds_tolerance = faults.has(Fault::ClockJump) || faults.clock_rate > MAX_CLOCK_RATE;
+    if exceeds_tolerance && rng.chance(300_000) { (faults, true) } else { (tolerated, false) }
+}
+
+/// Checks leases and sessions, after the faults have ended and the clients have stopped.
+///
+/// Abandoned leases must expire in time, even if the leader changes, and no session may be lost.
+pub(super) fn check_after_faults(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    checks: &HolderChecks,
+) -> Result<(), Failure> {
+    if !cluster.has_quorum() {
+        return Ok(());
+    }
+    let mut leases = checks.leases.lock();
+    if leases.has_unreliable_clocks() {
+        // The clocks are accurate from here on.
+        leases.set_unreliable_clocks(false);
+    }
+    drop(leases);
+    expiry::check_expiry(cluster, settings, checks)?;
+    let leftover = retry_until_none(cluster, settings, || checks.find_queue_entry())?;
+    if let Some(key) = leftover.filter(|_| cluster.remaining_ttls().is_empty()) {
+        cluster.fail(format!("REC-25: no lease is left, but the key {key} still exists"));
+    }
+    check_sessions(cluster, settings, checks)
+}
+
+/// Checks that no session is lost without a fault (`REC-1`), or leaves a lease behind (`REC-3`).
+///
+/// The sessions have the shortest TTL.
+fn check_sessions(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    checks: &HolderChecks,
+) -> Result<(), Failure> {
+    let mut participants = Vec::new();
+    for name in cluster.names() {
+        let Ok(store) = cluster.store(&name) else { continue };
+        let open = store.session(Duration::ZERO);
+        match cluster.block_on(open)? {
+            Ok(session) => participants.push(Participant { store, session }),
+            Err(error) => cluster.fail(format!("REC-1: {name} cannot open a session: {error}")),
+        }
+    }
+    let ttl = participants.iter().map(|it| it.session.ttl()).max().unwrap_or_default();
+    let begun = cluster.clock().now();
+    if let (Some(one), Some(other)) = (participants.first(), participants.last()) {
+        cleanup::check_cleanup(cluster, settings, checks, one, other)?;
+        cleanup::drain_queues(cluster, checks, &other.store)?;
+        participants::check_queue(cluster, settings, &participants)?;
+        participants::check_barrier(cluster, settings, &participants)?;
+        participants::check_double_barrier(cluster, settings, &participants)?;
+        participants::check_priority(cluster, settings, one, other)?;
+        participants::check_observers(cluster, settings, checks, other)?;
+    }
+    let took = cluster.clock().now().saturating_sub(begun);
+    cluster.run_for((ttl * KEPT_TTLS).saturating_sub(took))?;
+    if let Some(Participant { session: lost, .. }) =
+        participants.iter().find(|it| it.session.is_lost())
+    {
+        cluster.fail(format!("REC-1: a session was lost without a fault: {lost:?}"));
+    }
+    drop(participants);
+    let left = || cluster.remaining_ttls().first().map(|(lease, _)| *lease);
+    if let Some(lease) = retry_until_none(cluster, settings, || left().map(|it| it.to_string()))? {
+        cluster.fail(format!("REC-3: lease {lease} still exists after its session was dropped"));
+    }
+    cluster.failure().map_or(Ok(()), Err)
+}

@@ -1,0 +1,107 @@
+//! Checks of locks, semaphores and queues without faults.
+//!
+//! A released lock or permit must leave nothing behind, although its session still exists.
+
+use bytes::Bytes;
+
+use crate::check::queue::ReceivedItem;
+use crate::cluster::Cluster;
+use crate::failure::Failure;
+use crate::selftest::holder_checks::{HolderChecks, applied_revision};
+use crate::selftest::run::{RunSettings, retry_until_none};
+use crate::selftest::workload::{is_priority_queue, queue_names};
+
+use quorate::queue::QueueItem;
+use quorate::{Session, Store};
+
+/// A store handle and a session, both at the same member.
+pub(super) struct Participant {
+    pub(super) store: Store,
+    pub(super) session: Session,
+}
+
+/// Checks that wait queues are empty after all holders have released and all waiters timed out.
+pub(super) fn check_cleanup(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    checks: &HolderChecks,
+    one: &Participant,
+    other: &Participant,
+) -> Result<(), Failure> {
+    let brief = settings.election * 2;
+    let Participant { store, session } = one;
+    let lock = cluster.block_on(store.lock("k/lines/0").acquire(session))?;
+    let wait = other.store.lock("k/lines/0").acquire(&other.session).timeout(brief);
+    expect_timeout(cluster, "k/lines/0", &lock, cluster.block_on(wait)?);
+    let write = cluster.block_on(store.rw_lock("k/stocks/0").write(session))?;
+    let wait = other.store.rw_lock("k/stocks/0").read(&other.session).timeout(brief);
+    expect_timeout(cluster, "k/stocks/0", &write, cluster.block_on(wait)?);
+    let permit = cluster.block_on(store.semaphore("k/permits/0", 1).acquire(session))?;
+    let wait = other.store.semaphore("k/permits/0", 1).acquire(&other.session).timeout(brief);
+    expect_timeout(cluster, "k/permits/0", &permit, cluster.block_on(wait)?);
+    // Two guards are dropped, and one is released explicitly.
+    drop((lock, permit));
+    if let Ok(write) = write {
+        match cluster.block_on(write.release())? {
+            Ok(true) => {}
+            released => cluster.fail(format!("REC-12: the release returned {released:?}")),
+        }
+    }
+    let left = retry_until_none(cluster, settings, || checks.find_queue_entry())?;
+    if let Some(key) = left {
+        cluster.fail(format!("REC-10, REC-12: {key} exists without a holder or a waiter"));
+    }
+    cluster.failure().map_or(Ok(()), Err)
+}
+
+/// Takes the remaining items from all queues, so that the checkers see where each item went.
+pub(super) fn drain_queues(
+    cluster: &Cluster,
+    checks: &HolderChecks,
+    store: &Store,
+) -> Result<(), Failure> {
+    for queue in queue_names() {
+        loop {
+            let since = applied_revision(store);
+            let item = match try_dequeue(cluster, store, &queue)? {
+                Ok(None) => break,
+                Ok(Some(item)) => item,
+                Err(error) => {
+                    cluster.fail(format!("REC-40: dequeue failed without a fault: {error}"));
+                    break;
+                }
+            };
+            let QueueItem { revision, priority, value, .. } = item;
+            let item = ReceivedItem { queue: queue.clone(), revision, priority, value };
+            checks.check(|it, model| it.queues.check_taken(model, &item, since));
+        }
+    }
+    cluster.failure().map_or(Ok(()), Err)
+}
+
+fn try_dequeue(
+    cluster: &Cluster,
+    store: &Store,
+    queue: &Bytes,
+) -> Result<quorate::Result<Option<QueueItem>>, Failure> {
+    if is_priority_queue(queue) {
+        return cluster.block_on(store.priority_queue(queue.clone()).try_dequeue());
+    }
+    cluster.block_on(store.queue(queue.clone()).try_dequeue())
+}
+
+/// Checks that the first caller holds `name` and that the second one timed out.
+fn expect_timeout<T: std::fmt::Debug, U: std::fmt::Debug>(
+    cluster: &Cluster,
+    name: &str,
+    holds: &quorate::Result<T>,
+    waits: quorate::Result<U>,
+) {
+    match (holds, waits) {
+        (Ok(_), Err(error)) if error.is_timeout() => {}
+        (held, waited) => cluster.fail(format!(
+            "REC-7: two sessions requested {name} without a fault: the first got {held:?}, the \
+             second {waited:?}"
+        )),
+    }
+}

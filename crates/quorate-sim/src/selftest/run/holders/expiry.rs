@@ -1,0 +1,175 @@
+//! Checks that leases expire on time after the leader changes or all members restart.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::check::lease::Reliance;
+use crate::cluster::Cluster;
+use crate::coverage::RarePath;
+use crate::failure::Failure;
+use crate::rng::SimRng;
+use crate::selftest::holder_checks::HolderChecks;
+use crate::selftest::run::{RECOVERY_ELECTIONS, RunSettings};
+use quorate::internals::deadline;
+
+/// The maximum number of election timeouts between two ticks, which replicate the lease clock.
+const CHECKPOINT: u32 = 10;
+
+/// The election timeouts that a lease runs before a restart of all members, and has left then.
+///
+/// The first number exceeds the time that a restart may forget. Otherwise, a lease that wrongly got
+/// its full TTL again would still expire in time.
+const RESTART_TIMING: (u32, u32) = (2 * CHECKPOINT, CHECKPOINT);
+
+/// The maximum number of entries to write until a member needs a snapshot.
+const MAX_ENTRIES: u64 = 400;
+
+/// An event while leases run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LeaderChange {
+    /// A member becomes the leader that was up all the time.
+    Transfer,
+    /// All members stop and start again.
+    Restart,
+    /// A member becomes the leader that was down, and then received a snapshot or log entries.
+    ReturningMember,
+}
+
+impl LeaderChange {
+    /// Returns the election timeouts before the event, and those that are left of a lease then.
+    fn when(self) -> (u32, u32) {
+        if self == Self::Restart { RESTART_TIMING } else { (3, 9) }
+    }
+}
+
+/// Checks that all leases expire on time although another member leads (`LSE-16`).
+///
+/// A lease may expire late by one election timeout, plus the time between the last tick and the
+/// moment at which the new leader received it. That is at most the time until all members have
+/// settled here. It is never more than a checkpoint interval, because the next tick is due then.
+/// After a restart of all members (`LSE-18`), it may be a whole checkpoint interval.
+pub(super) fn check_expiry(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    checks: &HolderChecks,
+) -> Result<(), Failure> {
+    let mut rng = SimRng::for_component(cluster.seed(), "peace");
+    let change = match rng.below(4) {
+        0 => LeaderChange::Restart,
+        1 => LeaderChange::ReturningMember,
+        _ => LeaderChange::Transfer,
+    };
+    let absent = (change == LeaderChange::ReturningMember).then(|| follower(cluster)).flatten();
+    let absent = absent.filter(|_| may_lag_behind_snapshot(cluster, settings));
+    if let Some(absent) = &absent {
+        drop(cluster.crash(absent));
+    }
+    let requested_at = cluster.clock().now();
+    let (elapsed, left) = change.when();
+    grant(cluster, settings.election * (elapsed + left), checks)?;
+    if let Some(absent) = &absent {
+        write_until_snapshot(cluster, settings)?;
+        drop(cluster.start(absent));
+    }
+    // A member that was down measures the time from now on at the latest, whether it received a
+    // snapshot or entries.
+    cluster.run_until(settings.election * RECOVERY_ELECTIONS, Cluster::is_settled)?;
+    let checkpoint = settings.election * CHECKPOINT;
+    let lag = cluster.clock().now().saturating_sub(requested_at).min(checkpoint);
+    // The log does not contain the time that passes from here on. Only the clocks measure it.
+    cluster.run_for(settings.election * elapsed)?;
+    let left = cluster.remaining_ttls();
+    if change == LeaderChange::Restart {
+        restart(cluster, settings, &mut rng)?;
+        cluster.record_rare_path(RarePath::LeasesSurviveRestart);
+    }
+    let begun = cluster.clock().now();
+    let late = settings.election + if change == LeaderChange::Restart { checkpoint } else { lag };
+    if absent.as_ref().is_some_and(|absent| cluster.installed_snapshots(absent) > 0) {
+        cluster.record_rare_path(RarePath::LeasesInSnapshot);
+    }
+    if change != LeaderChange::Restart {
+        transfer_leadership(cluster, absent);
+    }
+    for (lease, left) in left {
+        let until = begun + left + late;
+        cluster.run_for(until.saturating_sub(cluster.clock().now()))?;
+        if let Some(name) = cluster.member_with_lease(lease) {
+            cluster.fail(format!(
+                "LSE-16: lease {lease} had {left:?} left, but {name} still has it {late:?} after \
+                 its expiry ({change:?})"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Grants a lease that is not renewed, and that must last as long as promised.
+///
+/// The log contains a tick before it, which all members have once they have settled.
+fn grant(cluster: &Cluster, ttl: Duration, checks: &HolderChecks) -> Result<(), Failure> {
+    let Some(leader) = cluster.leader() else { return Ok(()) };
+    let (Some(process), Ok(store)) = (cluster.process_of(&leader), cluster.store(&leader)) else {
+        return Ok(());
+    };
+    let requested_at = cluster.local_time(process);
+    if let Ok(granted) = cluster.block_on(store.grant(ttl))? {
+        let until = Reliance::Until(deadline(requested_at, granted.ttl));
+        checks.record_grant(process, granted.id, granted.ttl, until);
+    }
+    Ok(())
+}
+
+/// Returns whether a member can be down, and would need a snapshot after a few entries.
+fn may_lag_behind_snapshot(cluster: &Cluster, settings: &RunSettings) -> bool {
+    let names = cluster.names();
+    let all_up = names.iter().all(|name| cluster.is_up(name).unwrap_or_default());
+    let entries = settings.snapshot_count.saturating_add(settings.catchup);
+    all_up && names.len() > 2 && entries < MAX_ENTRIES
+}
+
+/// Writes so many entries that a member that is down needs a snapshot.
+fn write_until_snapshot(cluster: &Cluster, settings: &RunSettings) -> Result<(), Failure> {
+    let Some(store) = cluster.leader().and_then(|leader| cluster.store(&leader).ok()) else {
+        return Ok(());
+    };
+    for number in 0..settings.snapshot_count * 2 + settings.catchup {
+        let put = store.put("much", Bytes::from(number.to_string()));
+        cluster.block_on(put)?.ok();
+    }
+    Ok(())
+}
+
+/// Kills all members or cuts their power, and starts them again.
+fn restart(cluster: &Cluster, settings: &RunSettings, rng: &mut SimRng) -> Result<(), Failure> {
+    let refuses = |name: &String| cluster.refuses(name).unwrap_or_default();
+    let names: Vec<String> = cluster.names().into_iter().filter(|name| !refuses(name)).collect();
+    let is_power = rng.chance(500_000);
+    for name in &names {
+        drop(if is_power { cluster.cut_power(name) } else { cluster.crash(name) });
+    }
+    cluster.run_for(rng.duration(Duration::ZERO, settings.election * 2))?;
+    for name in &names {
+        drop(cluster.start(name));
+    }
+    cluster.run_until(settings.election * RECOVERY_ELECTIONS, |it| it.leader().is_some())?;
+    Ok(())
+}
+
+/// Returns a member that is up and does not lead.
+fn follower(cluster: &Cluster) -> Option<String> {
+    let leader = cluster.leader()?;
+    let up = |name: &String| *name != leader && cluster.is_up(name).unwrap_or_default();
+    cluster.names().into_iter().find(up)
+}
+
+/// Requests a leadership transfer to `to`, or else to any follower. The transfer may fail.
+fn transfer_leadership(cluster: &Cluster, to: Option<String>) {
+    let (Some(leader), Some(to)) = (cluster.leader(), to.or_else(|| follower(cluster))) else {
+        return;
+    };
+    if let Ok(transfer) = cluster.transfer_leader(&leader, &to) {
+        cluster.spawn(async move { drop(transfer.await) });
+    }
+}

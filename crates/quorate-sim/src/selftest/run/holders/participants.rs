@@ -1,0 +1,258 @@
+//! Checks of queues, barriers and elections with several participants, without faults.
+//!
+//! No call may return too early, and every call must return in the end.
+
+use std::future::Future;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::cleanup::Participant;
+use crate::cluster::Cluster;
+use crate::failure::Failure;
+use crate::selftest::holder_checks::HolderChecks;
+use crate::selftest::run::{RECOVERY_ELECTIONS, RunSettings, retry_until_none};
+use crate::selftest::workload::election_names;
+
+use quorate::barrier::BarrierGuard;
+use quorate::election::{Election, Leadership};
+
+/// The results of concurrent calls, in the order in which the calls returned.
+struct ConcurrentCalls<T> {
+    cluster: Cluster,
+    all: Arc<Mutex<Vec<T>>>,
+}
+
+impl<T: Send + 'static> ConcurrentCalls<T> {
+    fn new(cluster: &Cluster) -> Self {
+        Self { cluster: cluster.clone(), all: Arc::default() }
+    }
+
+    /// Makes a call in the background. The call must not fail.
+    fn start(&self, call: impl Future<Output = quorate::Result<T>> + Send + 'static) {
+        let (cluster, all) = (self.cluster.clone(), Arc::clone(&self.all));
+        self.cluster.spawn(async move {
+            match call.await {
+                Ok(returned) => all.lock().push(returned),
+                Err(error) => cluster.fail(format!("REC-37: call failed without a fault: {error}")),
+            }
+        });
+    }
+
+    /// Waits until `count` calls have returned, and checks that no more of them return.
+    fn expect_returned(
+        &self,
+        settings: &RunSettings,
+        count: usize,
+        message: &str,
+    ) -> Result<(), Failure> {
+        let returned = || self.all.lock().len();
+        self.cluster.run_until(settings.election * RECOVERY_ELECTIONS, |_| returned() >= count)?;
+        self.cluster.run_for(settings.election)?;
+        if returned() != count {
+            let returned = returned();
+            self.cluster.fail(format!("{message}: {returned} calls returned (expected {count})"));
+        }
+        self.cluster.failure().map_or(Ok(()), Err)
+    }
+
+    fn take(&self) -> Vec<T> {
+        std::mem::take(&mut *self.all.lock())
+    }
+}
+
+/// Checks that all callers wait for a held barrier, and continue when it is released (`REC-37`).
+pub(super) fn check_barrier(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    participants: &[Participant],
+) -> Result<(), Failure> {
+    const NAME: &str = "k/gates/peace";
+    let Some(Participant { store, .. }) = participants.first() else { return Ok(()) };
+    if !cluster.block_on(store.barrier(NAME).hold())?.is_ok_and(|mine| mine) {
+        cluster.fail("REC-37: a new barrier could not be held without a fault");
+    }
+    let passed = ConcurrentCalls::new(cluster);
+    for Participant { store, .. } in participants {
+        passed.start(store.barrier(NAME).pass());
+    }
+    passed.expect_returned(settings, 0, "REC-37: waiting for a held barrier")?;
+    drop(cluster.block_on(store.barrier(NAME).release())?);
+    passed.expect_returned(settings, participants.len(), "REC-37: waiting for a released barrier")
+}
+
+/// Checks that each added item of a queue goes to one waiting consumer (`REC-40`).
+pub(super) fn check_queue(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    participants: &[Participant],
+) -> Result<(), Failure> {
+    const NAME: &str = "k/jobs/peace";
+    let dequeued = ConcurrentCalls::new(cluster);
+    for Participant { store, .. } in participants {
+        dequeued.start(store.queue(NAME).dequeue());
+    }
+    dequeued.expect_returned(settings, 0, "REC-40: taking items from an empty queue")?;
+    for (number, Participant { store, .. }) in participants.iter().enumerate() {
+        drop(cluster.block_on(store.queue(NAME).enqueue(number.to_string()))?);
+        dequeued.expect_returned(
+            settings,
+            number + 1,
+            "REC-40: taking items that were added one by one",
+        )?;
+    }
+    Ok(())
+}
+
+/// Checks that a double barrier opens only when all participants have come (`REC-38`).
+///
+/// The same must apply when they leave.
+pub(super) fn check_double_barrier(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    participants: &[Participant],
+) -> Result<(), Failure> {
+    const NAME: &str = "k/parties/peace";
+    let Some((Participant { store: last, session }, others)) = participants.split_last() else {
+        return Ok(());
+    };
+    let count = participants.len();
+    let entered = ConcurrentCalls::new(cluster);
+    for Participant { store, session } in others {
+        entered.start(store.double_barrier(NAME, count).enter(session));
+    }
+    entered.expect_returned(
+        settings,
+        0,
+        "REC-38: entering a double barrier without the last participant",
+    )?;
+    entered.start(last.double_barrier(NAME, count).enter(session));
+    entered.expect_returned(
+        settings,
+        count,
+        "REC-38: entering a double barrier with all participants",
+    )?;
+    let (left, mut all) = (ConcurrentCalls::new(cluster), entered.take());
+    let one = all.pop();
+    for entered in all {
+        left.start(entered.leave());
+    }
+    left.expect_returned(
+        settings,
+        0,
+        "REC-38: leaving a double barrier without the last participant",
+    )?;
+    one.map(BarrierGuard::leave).into_iter().for_each(|leave| left.start(leave));
+    left.expect_returned(settings, count, "REC-38: leaving a double barrier with all participants")
+}
+
+/// Checks that a candidate with a higher priority is elected before an earlier one (`REC-17`).
+pub(super) fn check_priority(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    one: &Participant,
+    other: &Participant,
+) -> Result<(), Failure> {
+    const NAME: &str = "k/seats/peace";
+    let elected = ConcurrentCalls::new(cluster);
+    elected.start(one.store.election(NAME).campaign(&one.session, "first"));
+    elected.expect_returned(settings, 1, "REC-16: campaigning as the only candidate")?;
+    elected.start(other.store.election(NAME).campaign(&other.session, "usual"));
+    elected.expect_returned(settings, 1, "REC-16: campaigning while another candidate leads")?;
+    elected.start(one.store.election(NAME).priority(5).campaign(&one.session, "preferred"));
+    elected.expect_returned(
+        settings,
+        1,
+        "REC-16: campaigning with priority while another candidate leads",
+    )?;
+    for expected in ["first", "preferred", "usual"] {
+        let Some(leadership) = elected.take().pop() else { break };
+        let leader = cluster.block_on(other.store.election(NAME).leader())?.ok().flatten();
+        if leader.as_ref().is_none_or(|it| it.value != expected || it.token != leadership.token()) {
+            cluster.fail(format!("REC-22: the leader is {leader:?} (expected {expected:?})"));
+        }
+        outranked(cluster, settings, &leadership, expected == "first")?;
+        resign(cluster, leadership)?;
+        let next = usize::from(expected != "usual");
+        elected.expect_returned(
+            settings,
+            next,
+            "REC-25: campaigning when the leader has resigned",
+        )?;
+    }
+    cluster.failure().map_or(Ok(()), Err)
+}
+
+/// Checks that all observers of an election see a new leader and its resignation (`REC-23`).
+pub(super) fn check_observers(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    checks: &HolderChecks,
+    participant: &Participant,
+) -> Result<(), Failure> {
+    let Participant { store, session } = participant;
+    for name in election_names() {
+        let election = store.election(name.clone());
+        match cluster.block_on(election.campaign(session, "peace"))? {
+            Ok(leadership) => {
+                check_observed(cluster, settings, checks, &name, &election)?;
+                resign(cluster, leadership)?;
+            }
+            Err(error) => cluster.fail(format!("REC-16: campaign failed without a fault: {error}")),
+        }
+        check_observed(cluster, settings, checks, &name, &election)?;
+    }
+    cluster.failure().map_or(Ok(()), Err)
+}
+
+/// Checks that all observers of an election soon see its current state.
+fn check_observed(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    checks: &HolderChecks,
+    name: &str,
+    election: &Election,
+) -> Result<(), Failure> {
+    let leadership = match cluster.block_on(election.leader())? {
+        Ok(leader) => leader.map(|it| (it.token, it.value)),
+        Err(error) => {
+            cluster.fail(format!("REC-22: reading the leader failed without a fault: {error}"));
+            return Ok(());
+        }
+    };
+    let directory = format!("{name}/");
+    let unseen = retry_until_none(cluster, settings, || {
+        checks.find_lagging_observer(directory.as_bytes(), &leadership)
+    })?;
+    unseen.into_iter().for_each(|message| cluster.fail(message));
+    Ok(())
+}
+
+/// Checks that a leader is notified if a preferred candidate waits, and only then.
+fn outranked(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    leadership: &Leadership,
+    expected: bool,
+) -> Result<(), Failure> {
+    let (returned, outranked) = (ConcurrentCalls::new(cluster), leadership.outranked());
+    returned.start(async move {
+        outranked.await;
+        Ok(())
+    });
+    returned.expect_returned(
+        settings,
+        usize::from(expected),
+        "REC-16: waiting for a preferred candidate",
+    )
+}
+
+fn resign(cluster: &Cluster, leadership: Leadership) -> Result<(), Failure> {
+    match cluster.block_on(async move { leadership.resign().await })? {
+        Ok(true) => Ok(()),
+        resigned => {
+            cluster.fail(format!("REC-21: the resignation returned {resigned:?}"));
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Random clients that read and write keys.
+
+mod draw;
+mod holder;
+mod perform;
+mod waker;
+mod watch;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+pub(crate) use self::holder::{HolderWorkload, election_names, is_priority_queue, queue_names};
+pub(crate) use self::perform::CheckedCaller;
+pub(crate) use self::watch::WatchWorkload;
+#[cfg(test)]
+pub(crate) use self::watch::watch;
+use crate::cluster::Cluster;
+use crate::history::{CallResponse, Operation};
+use crate::rng::SimRng;
+use quorate::internals::{
+    CompareCondition, CompareOperator, CompareTarget, OpCommand, PutCommand, Query, TxnCommand,
+};
+use quorate::{KeyRange, Revision, Store};
+
+/// The parameters of the clients in one run. They are drawn from the seed.
+#[derive(Clone, Debug)]
+pub(crate) struct KvWorkload {
+    pub(crate) clients: u32,
+    /// The number of calls of all clients together.
+    pub(crate) calls: u64,
+    /// The number of keys. Clients use the first few more often than the others.
+    pub(crate) keys: u64,
+    /// The probability, per million, that a call uses one of the few hot keys instead of any key.
+    hot: u32,
+    /// The maximum size of a value.
+    value_bytes: usize,
+    /// The maximum pause of a client between two bursts.
+    pause: Duration,
+    /// The number of calls in a burst, which has no pauses.
+    burst: u64,
+    mix: CallMix,
+    /// The timeout of a call.
+    timeout: Duration,
+}
+
+/// How often clients make each kind of call. All numbers are probabilities per million.
+#[derive(Clone, Copy, Debug)]
+struct CallMix {
+    writes: u32,
+    ranges: u32,
+    serializable: u32,
+    past: u32,
+    deletes: u32,
+    compactions: u32,
+    /// Transactions: random ones, read-only ones and compare-and-set.
+    txns: u32,
+    /// Rare options of reads and puts.
+    options: u32,
+    /// A transfer of the leadership before a call.
+    leader_transfers: u32,
+}
+
+/// The number of hot keys.
+const HOT_KEYS: u64 = 3;
+
+/// The maximum number of levels of nested transactions in a transaction.
+const MAX_NESTING: u32 = 2;
+
+/// The maximum number of calls of one compare-and-set: a read and two transactions.
+const MAX_CAS_CALLS: u32 = 3;
+
+impl KvWorkload {
+    /// Draws the parameters for a run of `calls` calls, which takes about `duration`.
+    pub(crate) fn draw(rng: &mut SimRng, calls: u64, duration: Duration) -> Self {
+        let clients = 1 + u32::try_from(rng.below(24)).unwrap_or_default();
+        let keys = [2, 10, 50, 500].get(rng.position(4)).copied().unwrap_or(10);
+        let value_bytes = [16, 16, 64, 1_024, 16_384].get(rng.position(5)).copied().unwrap_or(16);
+        let burst = [1, 1, 5, 50].get(rng.position(4)).copied().unwrap_or(1);
+        let each = calls / u64::from(clients);
+        let pauses = u32::try_from((each / burst).max(1)).unwrap_or(u32::MAX);
+        let mut part = |max: u64| u32::try_from(rng.below(max)).unwrap_or_default() * 10_000;
+        let mix = CallMix {
+            writes: 200_000 + part(60),
+            ranges: part(40),
+            serializable: part(60),
+            past: part(30),
+            deletes: part(40),
+            compactions: part(3),
+            txns: part(50),
+            options: part(30),
+            leader_transfers: part(2),
+        };
+        Self {
+            clients,
+            calls,
+            keys,
+            hot: part(100),
+            value_bytes,
+            pause: (duration / pauses).saturating_mul(2),
+            burst,
+            mix,
+            timeout: rng.duration(Duration::from_millis(300), Duration::from_secs(4)),
+        }
+    }
+
+    /// Starts the clients as tasks.
+    pub(crate) fn start(&self, cluster: &Cluster, rng: &mut SimRng, recorder: &CheckedCaller) {
+        for number in 0..self.clients {
+            let client = KvClient {
+                number,
+                cluster: cluster.clone(),
+                rng: rng.fork(),
+                workload: self.clone(),
+                recorder: recorder.clone(),
+                writes: 0,
+                newest: Revision::new(1),
+            };
+            cluster.spawn(client.run());
+        }
+    }
+}
+
+/// A client. It makes one call after the other, each through a random member.
+struct KvClient {
+    number: u32,
+    cluster: Cluster,
+    rng: SimRng,
+    workload: KvWorkload,
+    recorder: CheckedCaller,
+    /// The number of values that this client has created. It makes each value unique.
+    writes: u64,
+    /// The highest revision in the responses to this client.
+    newest: Revision,
+}
+
+impl KvClient {
+    async fn run(mut self) {
+        let calls = self.workload.calls / u64::from(self.workload.clients);
+        let clock = self.cluster.clock();
+        for call in 0..calls {
+            if call % self.workload.burst == 0 {
+                let pause = self.rng.duration(Duration::ZERO, self.workload.pause);
+                clock.sleep(pause).await;
+            }
+            let names = self.cluster.names();
+            if self.rng.chance(self.workload.mix.leader_transfers) {
+                self.transfer_leadership(&names).await;
+            }
+            let Some(name) = self.rng.pick(&names) else { return };
+            // Skip members that are down.
+            let Ok(store) = self.cluster.store(name) else { continue };
+            if self.rng.chance(self.workload.mix.txns) {
+                self.transact(name, &store).await;
+                continue;
+            }
+            let op = self.draw();
+            self.call(name, &store, &op).await;
+        }
+    }
+
+    /// Uses a transaction in one of the ways in which programs do.
+    async fn transact(&mut self, name: &str, store: &Store) {
+        match self.rng.below(4) {
+            0 | 1 => self.compare_and_set(name, store).await,
+            2 => {
+                let op = self.draw_read_only_txn();
+                self.call(name, store, &op).await;
+            }
+            _ => {
+                let (txn, serializable) = (self.draw_txn(MAX_NESTING), false);
+                self.call(name, store, &Operation::Txn { txn, serializable }).await;
+            }
+        }
+    }
+
+    /// Reads a key, and writes it if it has not changed (`INV-5`). Otherwise, tries again.
+    async fn compare_and_set(&mut self, name: &str, store: &Store) {
+        let key = self.key();
+        // A serializable read may return an old state. The write then fails more often, but must
+        // not overwrite a newer value.
+        let serializable = self.rng.chance(300_000);
+        let mut read = Operation::Get { key: key.clone(), at: None, serializable };
+        for _ in 0..MAX_CAS_CALLS {
+            let seen = match self.call(name, store, &read).await {
+                CallResponse::Get { kv, .. } => kv.map(|kv| kv.modified),
+                CallResponse::Txn { succeeded: false, mut responses, .. } => {
+                    match responses.pop() {
+                        Some(CallResponse::Range { kvs, .. }) => kvs.first().map(|kv| kv.modified),
+                        _ => return,
+                    }
+                }
+                _ => return,
+            };
+            let put = PutCommand {
+                prev: self.rng.chance(300_000),
+                ..PutCommand::new(key.clone(), self.value())
+            };
+            read = Operation::Txn {
+                txn: TxnCommand {
+                    compares: vec![unchanged(key.clone(), seen)],
+                    success: vec![OpCommand::Put(put)],
+                    failure: vec![OpCommand::Range(Query::new(KeyRange::key(key.clone())))],
+                },
+                serializable: false,
+            };
+        }
+    }
+
+    /// Makes a call and returns its response.
+    async fn call(&mut self, name: &str, store: &Store, op: &Operation) -> CallResponse {
+        let timeout = self.workload.timeout;
+        let response = self.recorder.call(self.number, name, store, op, timeout).await;
+        self.newest = response.revision().unwrap_or_default().max(self.newest);
+        response
+    }
+
+    /// Transfers the leadership to a random member. The result does not matter.
+    async fn transfer_leadership(&mut self, names: &[String]) {
+        let (leader, to) = (self.cluster.leader(), self.rng.pick(names));
+        let (Some(leader), Some(to)) = (leader, to) else { return };
+        if let Ok(transfer) = self.cluster.transfer_leader(&leader, to) {
+            drop(transfer.timeout(self.workload.timeout).await);
+        }
+    }
+}
+
+/// Returns the condition that a key has not changed since it was read.
+fn unchanged(key: Bytes, seen: Option<Revision>) -> CompareCondition {
+    let target = CompareTarget::ModRevision(seen.unwrap_or_default());
+    CompareCondition { range: KeyRange::key(key), operator: CompareOperator::Equal, target }
+}

@@ -1,0 +1,209 @@
+//! Draws the calls of the clients, and their arguments.
+
+use bytes::Bytes;
+
+use super::{HOT_KEYS, KvClient, MAX_NESTING};
+use crate::history::Operation;
+use quorate::internals::{
+    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand, Query,
+    TxnCommand,
+};
+use quorate::{KeyRange, LeaseId, Order, Revision, SortBy};
+
+impl KvClient {
+    pub(super) fn draw(&mut self) -> Operation {
+        let mix = self.workload.mix;
+        if self.rng.chance(mix.compactions) {
+            let back = self.rng.below(100);
+            let revision = Revision::new(self.newest.get().saturating_sub(back).max(1));
+            return Operation::Compact { revision };
+        }
+        if self.rng.chance(mix.writes) {
+            if !self.rng.chance(mix.deletes) {
+                let key = self.key();
+                return Operation::Put(self.put(key));
+            }
+            return Operation::Delete(self.delete());
+        }
+        let serializable = self.rng.chance(mix.serializable);
+        let at = self.rng.chance(mix.past).then(|| self.past());
+        if self.rng.chance(mix.ranges) {
+            return Operation::Range { query: Query { at, ..self.query() }, serializable };
+        }
+        Operation::Get { key: self.key(), at, serializable }
+    }
+
+    /// Draws a transaction that only reads, sometimes with a condition.
+    pub(super) fn draw_read_only_txn(&mut self) -> Operation {
+        let serializable = self.rng.chance(self.workload.mix.serializable);
+        let mut txn = TxnCommand::default();
+        if self.rng.chance(500_000) {
+            txn.compares.push(self.compare());
+            txn.failure.push(OpCommand::Range(self.query()));
+        }
+        for _ in 0..=self.rng.below(2) {
+            let at = self.rng.chance(self.workload.mix.past).then(|| self.past());
+            txn.success.push(OpCommand::Range(Query { at, ..self.query() }));
+        }
+        Operation::Txn { txn, serializable }
+    }
+
+    /// Draws a transaction, which usually contains writes.
+    pub(super) fn draw_txn(&mut self, nested: u32) -> TxnCommand {
+        let mut txn = TxnCommand::default();
+        for _ in 0..self.rng.below(3) {
+            txn.compares.push(self.compare());
+        }
+        txn.success = self.branch(nested);
+        if self.rng.chance(500_000) {
+            txn.failure = self.branch(nested);
+        }
+        txn
+    }
+
+    /// Draws the operations of a branch.
+    ///
+    /// Each operation writes another key, and each nesting level has its own keys, so that no key
+    /// is written twice (`TXN-9`).
+    fn branch(&mut self, nested: u32) -> Vec<OpCommand> {
+        let (mut ops, first) = (Vec::new(), self.number());
+        for step in 0..=self.rng.below(4) {
+            let key = match MAX_NESTING - nested {
+                0 => name((first + step) % self.workload.keys.max(8)),
+                depth => Bytes::from(format!("n{depth}/{step}")),
+            };
+            ops.push(match self.rng.below(8) {
+                0 | 1 => OpCommand::Range(self.query()),
+                2 => OpCommand::Delete(DeleteCommand {
+                    range: KeyRange::key(key),
+                    prev: step % 2 == 0,
+                }),
+                3 if nested > 0 => {
+                    ops.push(OpCommand::Txn(self.draw_txn(nested - 1)));
+                    return ops;
+                }
+                4 if step == 0 && nested == MAX_NESTING => {
+                    return vec![OpCommand::Delete(self.delete())];
+                }
+                _ => OpCommand::Put(self.put(key)),
+            });
+        }
+        ops
+    }
+
+    /// Draws a condition that is true in about half of the cases.
+    fn compare(&mut self) -> CompareCondition {
+        let range = if self.rng.chance(800_000) { KeyRange::key(self.key()) } else { self.range() };
+        let newest = self.newest.get();
+        let near = Revision::new(newest.saturating_sub(self.rng.below(20)));
+        let (target, usual) = match self.rng.below(5) {
+            0 => (CompareTarget::Version(self.rng.below(4)), CompareOperator::Greater),
+            1 => (CompareTarget::CreateRevision(Revision::default()), CompareOperator::NotEqual),
+            2 => (
+                CompareTarget::Value(Bytes::from(self.rng.below(24).to_string())),
+                CompareOperator::Less,
+            ),
+            3 => (CompareTarget::Lease(LeaseId::new(0)), CompareOperator::Equal),
+            _ => (CompareTarget::ModRevision(near), CompareOperator::Less),
+        };
+        let operators = [
+            CompareOperator::Equal,
+            CompareOperator::NotEqual,
+            CompareOperator::Greater,
+            CompareOperator::Less,
+        ];
+        let drawn = self.rng.pick(&operators).copied().unwrap_or(usual);
+        let operator = if self.rng.chance(500_000) { usual } else { drawn };
+        CompareCondition { range, operator, target }
+    }
+
+    fn put(&mut self, key: Bytes) -> PutCommand {
+        let prev = self.rng.chance(500_000);
+        if self.rng.chance(self.workload.mix.options / 4) {
+            return PutCommand { prev, ignore_value: true, ..PutCommand::new(key, Bytes::new()) };
+        }
+        PutCommand { prev, ..PutCommand::new(key, self.value()) }
+    }
+
+    /// Draws a deletion.
+    fn delete(&mut self) -> DeleteCommand {
+        let prev = self.rng.chance(500_000);
+        let range = match self.rng.below(10) {
+            0..8 => KeyRange::key(self.key()),
+            8 => KeyRange::starting_at("k"),
+            _ => KeyRange::prefix(self.key().slice(..4)),
+        };
+        DeleteCommand { range, prev }
+    }
+
+    /// Draws a query. Most queries return keys in the default order and have no rare options.
+    fn query(&mut self) -> Query {
+        let mut query = Query::new(self.range());
+        query.limit = if self.rng.chance(500_000) { self.rng.position(20) } else { 0 };
+        query.count_only = self.rng.chance(100_000);
+        let rare = self.workload.mix.options;
+        if self.rng.chance(rare) {
+            let by = [SortBy::Version, SortBy::CreateRevision, SortBy::ModRevision, SortBy::Value];
+            query.sort = self.rng.pick(&by).copied().unwrap_or_default();
+        }
+        if self.rng.chance(rare) {
+            query.order = Order::Descending;
+        }
+        query.keys_only = self.rng.chance(rare);
+        if self.rng.chance(rare) {
+            let past = self.past();
+            let bounds = if self.rng.chance(500_000) {
+                &mut query.mod_revision
+            } else {
+                &mut query.create_revision
+            };
+            if self.rng.chance(500_000) {
+                bounds.min = past;
+            } else {
+                bounds.max = past;
+            }
+        }
+        query
+    }
+
+    /// Draws a revision near the newest known one. It may be in the future.
+    fn past(&mut self) -> Revision {
+        let back = self.rng.below(50);
+        Revision::new((self.newest.get() + 3).saturating_sub(back).max(1))
+    }
+
+    fn number(&mut self) -> u64 {
+        let hot = self.rng.chance(self.workload.hot);
+        self.rng.below(if hot { HOT_KEYS } else { self.workload.keys })
+    }
+
+    pub(super) fn key(&mut self) -> Bytes {
+        name(self.number())
+    }
+
+    fn range(&mut self) -> KeyRange {
+        match self.rng.below(4) {
+            0 => KeyRange::all(),
+            1 => KeyRange::starting_at(self.key()),
+            2 => KeyRange::prefix(self.key().slice(..4)),
+            _ => {
+                let (one, other) = (self.key(), self.key());
+                KeyRange::from(one.clone().min(other.clone())..one.max(other))
+            }
+        }
+    }
+
+    /// Returns a unique value. It contains the number of the client and the number of its write.
+    pub(super) fn value(&mut self) -> Bytes {
+        self.writes += 1;
+        let mut value = format!("{}.{}", self.number, self.writes).into_bytes();
+        let longest = if self.rng.chance(100_000) { self.workload.value_bytes } else { 16 };
+        let len = self.rng.position(longest);
+        value.resize(value.len().max(len), b' ');
+        Bytes::from(value)
+    }
+}
+
+pub(super) fn name(number: u64) -> Bytes {
+    Bytes::from(format!("k{number:04}"))
+}

@@ -1,0 +1,525 @@
+//! Random clients that use leases, sessions, locks, elections, queues and barriers.
+//!
+//! A client uses one lease after the other, each through a random member:
+//!
+//! - It opens a session, or adopts the lease of another client. It puts keys with the lease and
+//!   detaches keys from it, and is sometimes paused together with its member. In the end it closes,
+//!   drops, orphans or revokes the session, or waits until it is lost.
+//! - It compares each observation of its session with the clock of the member and with earlier
+//!   observations (`REC-2`).
+//! - With the session, it acquires locks and permits and takes part in elections (`request.rs`,
+//!   `lock.rs`, `election.rs`), takes items from queues (`queue.rs`) and waits at barriers
+//!   (`barrier.rs`).
+//! - Sometimes it uses a lease without a session, and may or may not renew it.
+//!
+//! Other clients only observe elections.
+
+mod barrier;
+mod election;
+mod lock;
+mod queue;
+mod request;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use self::election::AbandonedLeadership;
+pub(crate) use self::queue::{is_priority_queue, queue_names};
+pub(crate) use self::request::election_names;
+use super::waker::with_timeout;
+use crate::check::lease::Reliance;
+use crate::cluster::Cluster;
+use crate::coverage::RarePath;
+use crate::rng::{Seed, SimRng};
+use crate::selftest::holder_checks::{Guard, HolderChecks, LeaseHolder, ProcessId};
+use quorate::internals::{Instant, SessionInternals, deadline};
+use quorate::lease::OpenSession;
+use quorate::{LeaseId, Result, Session, Store};
+
+/// The number of the client that enqueues items.
+const PRODUCER: u64 = 1;
+
+/// The maximum delay, by the clock of the member, until a task that waits for a loss wakes.
+const MAX_WAKE_DELAY: Duration = Duration::from_millis(50);
+
+/// The parameters of the clients that use leases in one run.
+///
+/// They are drawn from the seed with a separate rng.
+#[derive(Clone, Debug)]
+pub(crate) struct HolderWorkload {
+    rng: SimRng,
+    count: u64,
+    /// The minimum TTL of the cluster.
+    min_ttl: Duration,
+    /// The longest TTL that clients request.
+    max_ttl: Duration,
+    /// The maximum time for which a client uses a session.
+    kept: Duration,
+    /// The timeout of a call.
+    timeout: Duration,
+    /// The time after which clients start nothing new.
+    until: Duration,
+}
+
+impl HolderWorkload {
+    pub(crate) fn draw(seed: Seed, min_ttl: Duration, duration: Duration) -> Self {
+        let mut rng = SimRng::for_component(seed, "holders");
+        let times = u32::try_from(2 + rng.below(8)).unwrap_or(2);
+        Self {
+            count: 1 + rng.below(8),
+            min_ttl,
+            max_ttl: min_ttl * times,
+            kept: rng.duration(duration / 20, duration / 2),
+            timeout: rng.duration(Duration::from_millis(300), Duration::from_secs(4)),
+            until: duration,
+            rng,
+        }
+    }
+
+    /// Starts the clients as tasks, and returns the number of observers.
+    ///
+    /// All tasks except the observers end by themselves.
+    pub(crate) fn start(&mut self, cluster: &Cluster, checks: &HolderChecks) -> usize {
+        cluster.randomize_clock_offsets(&mut self.rng);
+        let mut observers = 0;
+        let shared = Arc::<SharedByHolders>::default();
+        for number in 0..self.count.max(PRODUCER) + 1 {
+            let holder = Holder {
+                number,
+                cluster: cluster.clone(),
+                rng: self.rng.fork(),
+                checks: checks.clone(),
+                workload: self.clone(),
+                shared: Arc::clone(&shared),
+                puts: 0,
+                leaked: Vec::new(),
+            };
+            if number % 3 == 2 {
+                observers += 1;
+                cluster.spawn(holder.observe());
+            } else if number == PRODUCER {
+                cluster.spawn(holder.produce());
+            } else {
+                shared.busy.fetch_add(1, Ordering::Relaxed);
+                cluster.spawn(holder.run());
+            }
+        }
+        observers
+    }
+}
+
+/// The state that all clients of a run share.
+#[derive(Default)]
+struct SharedByHolders {
+    /// Orphaned leases that other clients can adopt.
+    left: Mutex<Vec<LeaseId>>,
+    /// Leaderships that other clients can resume.
+    abandoned: Mutex<Vec<AbandonedLeadership>>,
+    /// The guards of these leaderships. Dropping them would delete the keys.
+    kept: Mutex<Vec<Arc<dyn Guard>>>,
+    /// The number of clients that have not ended, without observers and the client that enqueues.
+    busy: AtomicUsize,
+    /// The queues and barriers at which clients wait, once for each waiting client.
+    waiting: Mutex<Vec<Bytes>>,
+    /// Queue handles that several clients of the same process share.
+    handles: Mutex<Vec<queue::SharedQueueHandle>>,
+}
+
+/// A client that uses leases.
+struct Holder {
+    number: u64,
+    cluster: Cluster,
+    rng: SimRng,
+    checks: HolderChecks,
+    workload: HolderWorkload,
+    shared: Arc<SharedByHolders>,
+    puts: u64,
+    /// Guards that the client never releases. Their keys are deleted when their session ends.
+    leaked: Vec<Arc<dyn Guard>>,
+}
+
+/// A running member through which a client holds something.
+#[derive(Clone)]
+struct MemberHandle {
+    name: String,
+    process: ProcessId,
+    store: Store,
+}
+
+/// A session, and what its client knows of it.
+struct HeldSession {
+    session: Session,
+    member: MemberHandle,
+    view: SessionView,
+    /// The session has a key that is never released. Others wait for it until the session ends.
+    leaks: bool,
+    /// The session has waited in a queue, so its lease is not offered to other clients.
+    ///
+    /// A client that adopts the lease could otherwise wait for a key of the same lease that the
+    /// previous process has not deleted yet.
+    has_waited: bool,
+    /// The client that adopts the lease can resume a leadership, so the lease must not be revoked.
+    is_abandoned: bool,
+    /// The session has resumed a leadership, which its previous client may still release.
+    resumes: bool,
+}
+
+impl HeldSession {
+    fn new(session: Session, member: MemberHandle) -> Self {
+        let (view, leaks, has_waited) = (SessionView::default(), false, false);
+        Self { session, member, view, leaks, has_waited, is_abandoned: false, resumes: false }
+    }
+
+    fn holder(&self) -> LeaseHolder {
+        LeaseHolder { process: self.member.process, lease: self.session.lease() }
+    }
+}
+
+impl Holder {
+    async fn run(mut self) {
+        while self.cluster.clock().now() < self.workload.until && !self.cluster.has_failed() {
+            self.pause(Duration::from_millis(200)).await;
+            let Some(member) = self.draw_member() else { continue };
+            let abandoned = self.shared.abandoned.lock().pop();
+            if let Some(abandoned) = abandoned {
+                let session = member.store.session(Duration::ZERO).lease(abandoned.lease);
+                self.hold(member, session, Some(abandoned)).await;
+                continue;
+            }
+            match self.rng.below(10) {
+                0 => self.open_and_cancel(&member).await,
+                1 | 2 => self.grant(&member).await,
+                3 => {
+                    let left = self.shared.left.lock().pop();
+                    let Some(lease) = left else { continue };
+                    let session = member.store.session(Duration::ZERO).lease(lease);
+                    self.hold(member, session, None).await;
+                }
+                _ => {
+                    let session = member.store.session(self.ttl());
+                    self.hold(member, session, None).await;
+                }
+            }
+        }
+        self.shared.busy.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Returns a random member that is up.
+    fn draw_member(&mut self) -> Option<MemberHandle> {
+        let mut names = self.cluster.names();
+        names.retain(|name| self.cluster.is_up(name).unwrap_or_default());
+        let name = self.rng.pick(&names)?.clone();
+        let (process, store) = (self.cluster.process_of(&name)?, self.cluster.store(&name).ok()?);
+        Some(MemberHandle { name, process, store })
+    }
+
+    /// Draws a TTL. Sometimes it is below the minimum, to which the cluster raises it (`LSE-4`).
+    fn ttl(&mut self) -> Duration {
+        if self.rng.chance(200_000) {
+            return Duration::ZERO;
+        }
+        self.rng.duration(self.workload.min_ttl, self.workload.max_ttl)
+    }
+
+    async fn pause(&mut self, max_wait: Duration) {
+        let duration = self.rng.duration(Duration::ZERO, max_wait);
+        self.cluster.clock().sleep(duration).await;
+    }
+
+    fn key(&mut self) -> String {
+        format!("k/held/{}/{}", self.number, self.rng.below(3))
+    }
+
+    fn value(&mut self) -> String {
+        self.puts += 1;
+        format!("{}-{}", self.number, self.puts)
+    }
+
+    fn note(&self, text: impl FnOnce() -> String) {
+        self.cluster.note(format!("holder {} {}", self.number, text()));
+    }
+
+    // ---- leases without sessions
+
+    /// Opens a session and drops the call after up to 5 ms, which may leave an unknown lease.
+    async fn open_and_cancel(&mut self, member: &MemberHandle) {
+        let open = member.store.session(self.ttl()).timeout(self.workload.timeout);
+        let max_wait = self.rng.duration(Duration::ZERO, Duration::from_millis(5));
+        drop(with_timeout(&self.cluster.clock(), max_wait, open).await);
+    }
+
+    /// Grants a lease and uses it for a while. May renew or revoke it.
+    async fn grant(&mut self, member: &MemberHandle) {
+        let requested_at = self.cluster.local_time(member.process);
+        let call = member.store.grant(self.ttl()).timeout(self.workload.timeout);
+        let Ok(granted) = call.await else { return };
+        let (lease, ttl) = (granted.id, granted.ttl);
+        self.note(|| format!("is granted {lease} for {ttl:?} at {}", member.name));
+        let until = Reliance::Until(deadline(requested_at, ttl));
+        self.checks.record_grant(member.process, lease, ttl, until);
+        for _ in 0..self.rng.below(4) {
+            match self.rng.below(3) {
+                0 => drop(self.put(member, lease).await),
+                1 => self.keep_alive(lease).await,
+                _ => self.pause(ttl).await,
+            }
+        }
+        if self.rng.chance(200_000) {
+            self.revoke(member, lease).await;
+        }
+    }
+
+    /// Renews a lease once, through a random member.
+    ///
+    /// An ended lease must not be renewed (`LSE-13`), and an existing lease must be found
+    /// (`LSE-15`).
+    async fn keep_alive(&mut self, lease: LeaseId) {
+        let Some(member) = self.draw_member() else { return };
+        let (requested_at, began) =
+            (self.cluster.local_time(member.process), self.cluster.instant());
+        let call = member.store.keep_alive(lease).timeout(self.workload.timeout);
+        let kept = match call.await {
+            Ok(kept) => kept,
+            Err(error) => {
+                if error.is_lease_not_found() && !self.checks.leases.lock().has_ended(lease) {
+                    let text = format!("LSE-15: {} does not find the lease {lease}", member.name);
+                    self.cluster.fail(text);
+                }
+                return;
+            }
+        };
+        let mut leases = self.checks.leases.lock();
+        let is_late = leases.had_ended_before(lease, began);
+        let until = Reliance::Until(deadline(requested_at, kept.ttl));
+        leases.claim(member.process.node, lease, until);
+        drop(leases);
+        if is_late {
+            self.cluster.fail(format!("LSE-13: lease {lease} was renewed after its end"));
+        }
+    }
+
+    async fn put(&mut self, member: &MemberHandle, lease: LeaseId) -> Result<()> {
+        let (key, value) = (self.key(), self.value());
+        let put = member.store.put(key, value).timeout(self.workload.timeout);
+        put.lease(lease).await.map(|_| ())
+    }
+
+    /// Revokes a lease through a random member.
+    async fn revoke(&mut self, member: &MemberHandle, lease: LeaseId) {
+        let other = self.draw_member().unwrap_or_else(|| member.clone());
+        self.note(|| format!("revokes {lease} at {}", other.name));
+        self.checks.leases.lock().record_revoke(lease);
+        drop(other.store.revoke(lease).timeout(self.workload.timeout).await);
+    }
+
+    // ---- sessions
+
+    /// Opens a session, uses it for a while and ends it.
+    async fn hold(
+        &mut self,
+        member: MemberHandle,
+        open: OpenSession,
+        abandoned: Option<AbandonedLeadership>,
+    ) {
+        let Ok(session) = open.timeout(self.workload.timeout).await else { return };
+        let (lease, ttl) = (session.lease(), session.ttl());
+        let until = Reliance::Renewed(Arc::downgrade(session.managed_lease()));
+        self.checks.record_grant(member.process, lease, ttl, until);
+        self.note(|| format!("holds {lease} for {ttl:?} at {}", member.name));
+        let mut held = HeldSession::new(session, member);
+        if let Some(abandoned) = abandoned {
+            (held.resumes, held.has_waited) = (true, true);
+            self.resume(&mut held, abandoned).await;
+            return self.end(held).await;
+        }
+        let end =
+            self.cluster.clock().now() + self.rng.duration(Duration::ZERO, self.workload.kept);
+        while !held.leaks && self.cluster.clock().now() < end && !self.cluster.has_failed() {
+            if self.check_session(&mut held) {
+                break;
+            }
+            self.step(&mut held).await;
+        }
+        self.end(held).await;
+    }
+
+    /// Uses the session once, in a random way.
+    async fn step(&mut self, held: &mut HeldSession) {
+        let (member, lease, ttl) = (&held.member, held.session.lease(), held.session.ttl());
+        match self.rng.below(26) {
+            12..20 => self.lock(held).await,
+            20..24 => self.consume(held).await,
+            24.. => self.use_barrier(held).await,
+            0 | 1 => drop(self.put(member, lease).await),
+            2 => {
+                // This put detaches the key from the lease, so the key remains after the end of the
+                // lease.
+                let (key, value) = (self.key(), self.value());
+                drop(member.store.put(key, value).timeout(self.workload.timeout).await);
+            }
+            3 => {
+                let key = self.key();
+                drop(member.store.delete(key).timeout(self.workload.timeout).await);
+            }
+            4 => self.check_time_to_live(held).await,
+            5 => self.keep_alive(lease).await,
+            8 => {
+                // Compact at the newest revision, so that waiting clients and observers may be
+                // affected.
+                let revision = self.checks.newest();
+                drop(member.store.compact(revision).timeout(self.workload.timeout).await);
+            }
+            6 => self.pause_process(held, ttl).await,
+            7 => {
+                let limit = self.rng.duration(Duration::ZERO, ttl);
+                self.wait_for_loss(held, limit).await;
+            }
+            _ => self.pause(ttl / 2).await,
+        }
+    }
+
+    /// Pauses the client together with its member, sometimes for longer than the TTL.
+    ///
+    /// Afterwards, the client first checks its session.
+    async fn pause_process(&mut self, held: &mut HeldSession, ttl: Duration) {
+        let duration = self.rng.duration(Duration::ZERO, ttl * 2);
+        self.note(|| format!("is paused with {} for {duration:?}", held.member.name));
+        // The member must not be paused after the last fault.
+        let ends = self.cluster.clock().now() + duration;
+        if self.cluster.is_running(held.member.process) && ends < self.workload.until {
+            drop(self.cluster.pause(&held.member.name, duration));
+        }
+        self.cluster.clock().sleep(duration).await;
+        if !held.view.was_lost && self.check_session(held) {
+            self.cluster.record_rare_path(RarePath::HolderPaused);
+        }
+    }
+
+    /// Checks the response of `time_to_live`. A lease must be found until it has ended (`LSE-20`).
+    async fn check_time_to_live(&mut self, held: &mut HeldSession) {
+        let lease = held.session.lease();
+        let began = self.cluster.instant();
+        let view = held.member.store.time_to_live(lease).keys().timeout(self.workload.timeout);
+        let Ok(outcome) = view.await else { return };
+        let leases = self.checks.leases.lock();
+        let (had_ended, has_ended) =
+            (leases.had_ended_before(lease, began), leases.has_ended(lease));
+        drop(leases);
+        let wrong = match outcome.remaining {
+            None => !has_ended,
+            Some(left) => had_ended || left > held.session.ttl(),
+        };
+        if wrong {
+            self.cluster.fail(format!("LSE-20: wrong time to live of lease {lease}: {outcome:?}"));
+        }
+    }
+
+    /// Waits for the loss of the session for up to `limit`. The task must wake in time (`REC-2`).
+    async fn wait_for_loss(&mut self, held: &mut HeldSession, limit: Duration) {
+        let woken = with_timeout(&self.cluster.clock(), limit, held.session.lost()).await;
+        if woken.is_none() && self.is_wake_late(held) {
+            let lease = held.session.lease();
+            self.cluster.fail(format!("REC-2: the loss of lease {lease} was not reported"));
+        }
+        if self.check_session(held) != woken.is_some() && woken.is_some() {
+            self.cluster.fail("REC-2: a session was reported as lost, but is not");
+        }
+    }
+
+    /// Checks the session, and returns whether it is lost.
+    fn check_session(&self, held: &mut HeldSession) -> bool {
+        let now = self.cluster.local_time(held.member.process);
+        let is_running = self.cluster.is_running(held.member.process);
+        let has_ended = self.checks.leases.lock().has_ended(held.session.lease());
+        let checked = held.view.check(&held.session, now, is_running && !has_ended);
+        checked.unwrap_or_else(|message| {
+            self.cluster.fail(format!("{message}: {:?}", held.session));
+            true
+        })
+    }
+
+    /// Ends the session in a random way.
+    async fn end(&mut self, mut held: HeldSession) {
+        let lease = held.session.lease();
+        match self.rng.below(6) {
+            _ if held.is_abandoned => self.orphan(held),
+            0 => self.orphan(held),
+            1 => {
+                let member = held.member.clone();
+                self.revoke(&member, lease).await;
+                let limit = held.session.ttl() * 2;
+                self.wait_for_loss(&mut held, limit).await;
+                self.drop(held);
+            }
+            2 | 3 => self.drop(held),
+            _ => self.close(held).await,
+        }
+    }
+
+    fn orphan(&mut self, held: HeldSession) {
+        let lease = held.session.lease();
+        self.note(|| format!("orphans {lease}"));
+        // The lease is not revoked. It lasts until its deadline, and another client may adopt it.
+        let HeldSession { session, has_waited, .. } = held;
+        session.orphan();
+        if !has_waited && self.rng.chance(500_000) {
+            self.shared.left.lock().push(lease);
+        }
+    }
+
+    fn drop(&self, held: HeldSession) {
+        self.note(|| format!("drops {}", held.session.lease()));
+        self.checks.leases.lock().record_revoke(held.session.lease());
+        drop(held);
+    }
+
+    async fn close(&mut self, held: HeldSession) {
+        let lease = held.session.lease();
+        self.note(|| format!("closes {lease}"));
+        let began = self.cluster.instant();
+        self.checks.leases.lock().record_revoke(lease);
+        let was_lost = held.session.is_lost();
+        let closed = held.session.close().timeout(self.workload.timeout).await;
+        if closed.is_ok() && !was_lost && !self.checks.leases.lock().has_ended(lease) {
+            self.cluster.fail(format!("REC-3: lease {lease} was closed at {began:?}, but exists"));
+        }
+    }
+}
+
+/// The last observation of a session.
+#[derive(Debug, Default)]
+struct SessionView {
+    was_lost: bool,
+    deadline: Instant,
+}
+
+impl SessionView {
+    /// Checks a session, and returns whether it is lost.
+    ///
+    /// `now` is the time of the member's clock. `is_alive` is true if the lease and the member
+    /// still exist, so that the session can end only because its time is over.
+    fn check(&mut self, session: &Session, now: Instant, is_alive: bool) -> Result<bool, String> {
+        let deadline = session.managed_lease().deadline();
+        let (lost, remaining) = (session.is_lost(), session.remaining());
+        let left = if lost { Duration::ZERO } else { deadline.since(now) };
+        let wrong = if self.was_lost && !lost {
+            Some("REC-2: a lost session became valid again")
+        } else if deadline < self.deadline && !lost {
+            Some("REC-2: the deadline of a session decreased")
+        } else if now >= deadline && !lost {
+            Some("REC-2: a session is valid after its deadline")
+        } else if lost && now < self.deadline && is_alive && !self.was_lost {
+            Some("REC-2: a session was lost without a reason")
+        } else if remaining != left {
+            Some("REC-2: the remaining time of a session does not match its deadline")
+        } else {
+            None
+        };
+        (self.was_lost, self.deadline) = (lost, deadline);
+        wrong.map_or(Ok(lost), |wrong| Err(wrong.to_owned()))
+    }
+}

@@ -1,0 +1,148 @@
+//! Random use of barriers and double barriers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::queue::WaitingClient;
+use super::request::MAX_WAIT;
+use super::{HeldSession, Holder, MemberHandle};
+use crate::check::lock::QueueName;
+use crate::coverage::RarePath;
+use crate::selftest::holder_checks::Guard;
+use crate::selftest::workload::waker::with_timeout;
+use quorate::barrier::{Barrier, BarrierGuard};
+
+/// The number of barriers of each kind.
+const NAMES: u64 = 2;
+
+/// The prefix of the names of all barriers that are not double barriers.
+const BARRIER_PREFIX: &[u8] = b"k/gates/";
+
+fn barrier_handle(member: &MemberHandle, name: &Bytes) -> Barrier {
+    member.store.scoped("k/").barrier(name.slice(2..))
+}
+
+impl Holder {
+    /// Uses a barrier in a random way.
+    pub(super) async fn use_barrier(&mut self, held: &mut HeldSession) {
+        if self.rng.chance(500_000) {
+            held.has_waited = true;
+            return self.enter(held).await;
+        }
+        let name = [BARRIER_PREFIX, self.rng.below(NAMES).to_string().as_bytes()].concat().into();
+        match self.rng.below(6) {
+            0 | 1 => self.hold_barrier(held, &name).await,
+            2 => self.release_barrier(&held.member, &name).await,
+            _ => self.pass(&held.member, &name).await,
+        }
+    }
+
+    async fn hold_barrier(&mut self, held: &HeldSession, name: &Bytes) {
+        let since = self.checks.newest();
+        let (barrier, with_session) =
+            (barrier_handle(&held.member, name), self.rng.chance(500_000));
+        let hold = if with_session { barrier.hold_with(&held.session) } else { barrier.hold() };
+        let Ok(is_created) = hold.timeout(self.workload.timeout).await else { return };
+        if is_created {
+            // The call has created the key, so the key did not exist at that moment.
+            self.checks.was_absent(name, since);
+        }
+    }
+
+    /// Releases a barrier. After a success, it was not held at some moment during the call.
+    pub(super) async fn release_barrier(&mut self, member: &MemberHandle, name: &Bytes) {
+        let since = self.checks.newest();
+        let released = barrier_handle(member, name).release().timeout(self.workload.timeout).await;
+        if released.is_ok() {
+            self.checks.was_absent(name, since);
+        }
+    }
+
+    /// Waits until a barrier is released. The client in `feed` releases it in the end.
+    async fn pass(&mut self, member: &MemberHandle, name: &Bytes) {
+        let gives_up = self.rng.chance(250_000);
+        let limit = self.rng.duration(Duration::ZERO, self.workload.kept);
+        let limit = if gives_up { limit } else { MAX_WAIT };
+        let since = self.checks.newest();
+        let waiting = WaitingClient::new(&self.shared, name);
+        let passed =
+            with_timeout(&self.cluster.clock(), limit, barrier_handle(member, name).pass()).await;
+        drop(waiting);
+        match passed {
+            Some(Ok(())) => self.checks.was_absent(name, since),
+            None if !gives_up => {
+                let name = name.escape_ascii();
+                self.cluster.fail(format!("REC-37: a client still waits at barrier {name}"));
+            }
+            _ => {}
+        }
+    }
+
+    // ---- double barriers
+
+    /// Enters a double barrier and leaves it.
+    ///
+    /// Clients normally agree on the number of participants. A client with another number is
+    /// rejected, or is the first participant.
+    async fn enter(&mut self, held: &mut HeldSession) {
+        let number = self.rng.below(NAMES);
+        let usual = usize::try_from(number).unwrap_or_default() + 2;
+        let count = if self.rng.chance(50_000) { usual + 1 } else { usual };
+        let name = Bytes::from(format!("k/parties/{number}"));
+        let limit = self.rng.duration(Duration::ZERO, held.session.ttl() * 2);
+        let enter = held.member.store.double_barrier(name.clone(), count).enter(&held.session);
+        let entered = match with_timeout(&self.cluster.clock(), limit, enter).await {
+            Some(Ok(entered)) => Arc::new(entered),
+            Some(Err(error)) => return self.check_error(held, &error),
+            None => return,
+        };
+        self.note(|| format!("has entered {name:?}: {entered:?}"));
+        let holder = held.holder();
+        let shared_guard: Arc<dyn Guard> = Arc::<BarrierGuard>::clone(&entered);
+        let round = self.checks.check_entered(&name, count, holder, &shared_guard);
+        drop(shared_guard);
+        let Some(round) = round else { return };
+        let ttl = held.session.ttl();
+        match self.rng.below(4) {
+            0 => self.pause_process(held, ttl).await,
+            1 => {}
+            _ => self.pause(ttl / 2).await,
+        }
+        self.checks.check_conflicts();
+        if self.rng.chance(150_000) {
+            held.leaks = true;
+            return self.leaked.push(entered);
+        }
+        let Ok(entered) = Arc::try_unwrap(entered) else {
+            return self.cluster.fail("the guard of a double barrier is still in use");
+        };
+        if self.rng.chance(150_000) {
+            return drop(entered);
+        }
+        let leave = entered.leave();
+        match with_timeout(&self.cluster.clock(), MAX_WAIT, leave).await {
+            Some(Ok(was_in)) => {
+                if !was_in {
+                    self.cluster.record_rare_path(RarePath::ParticipantLost);
+                }
+                self.checks.check_left(&round);
+            }
+            Some(Err(_)) => {}
+            None => {
+                let name = QueueName(name);
+                self.cluster.fail(format!("REC-38: a client cannot leave {name:?}"));
+            }
+        }
+    }
+
+    /// Releases `name` if it is a barrier, so that waiting clients pass. Returns whether it is one.
+    pub(super) async fn release_if_barrier(&mut self, member: &MemberHandle, name: &Bytes) -> bool {
+        let is_barrier = name.starts_with(BARRIER_PREFIX);
+        if is_barrier {
+            self.release_barrier(member, name).await;
+        }
+        is_barrier
+    }
+}

@@ -1,0 +1,255 @@
+//! The work of leaders, which ends with the leadership, and leaderships that outlive their session.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::lock::HeldGuard;
+use super::request::draw_election;
+use super::{HeldSession, Holder, MAX_WAKE_DELAY};
+use crate::check::election::ObserverHistory;
+use crate::check::lock::{HoldMode, QueueName};
+use crate::cluster::Cluster;
+use crate::coverage::RarePath;
+use crate::rng::SimRng;
+use crate::selftest::holder_checks::{Guard, HolderChecks, LeaseHolder, ProcessId, QueueGuard};
+use crate::selftest::workload::waker::with_timeout;
+use quorate::election::{Leadership, Observed, Observer};
+use quorate::{LeaseId, Op, Revision};
+
+/// A leadership that its client has left without ending the lease.
+///
+/// A client that adopts the lease can resume the leadership.
+pub(super) struct AbandonedLeadership {
+    pub(super) name: QueueName,
+    pub(super) scope: &'static str,
+    pub(super) key: Bytes,
+    pub(super) token: Revision,
+    pub(super) lease: LeaseId,
+    /// The leadership was also released, so resuming it may fail.
+    is_released: bool,
+}
+
+/// The work of a leader. When the leadership is lost, it is dropped without a notification.
+struct LeaderWork {
+    cluster: Cluster,
+    checks: HolderChecks,
+    rng: SimRng,
+    name: QueueName,
+    process: ProcessId,
+    lease: LeaseId,
+    timeout: Duration,
+    /// The values to write, in this order.
+    values: Vec<Bytes>,
+    /// Set when the work is complete or dropped.
+    over: Arc<AtomicBool>,
+}
+
+impl Drop for LeaderWork {
+    fn drop(&mut self) {
+        self.over.store(true, Ordering::Relaxed);
+    }
+}
+
+impl LeaderWork {
+    /// Writes the values. Checks before and after each write that the client is the only leader.
+    async fn run(mut self, leadership: &Leadership) {
+        let mode = HoldMode::Exclusive;
+        for value in std::mem::take(&mut self.values) {
+            self.check(leadership);
+            let token = leadership.token();
+            self.checks
+                .record(|it| it.wait_queues.begin_write(&self.name, mode, token, value.clone()));
+            let put = Op::put(self.name.fenced_key(), value.clone());
+            let done = leadership.txn().then(put).timeout(self.timeout).await;
+            let outcome = match done {
+                Ok(done) => Some(done.succeeded()),
+                Err(error) => (!error.is_unknown()).then_some(false),
+            };
+            outcome.into_iter().for_each(|outcome| {
+                self.checks.record(|it| it.wait_queues.end_write(&value, outcome))
+            });
+            self.check(leadership);
+            let duration = self.rng.duration(Duration::ZERO, self.timeout);
+            self.cluster.clock().sleep(duration).await;
+        }
+        self.check(leadership);
+    }
+
+    fn check(&self, leadership: &Leadership) {
+        if leadership.is_lost() {
+            self.cluster.fail(format!("REC-25: work continues without leadership: {leadership:?}"));
+        }
+        let holder = LeaseHolder { process: self.process, lease: self.lease };
+        self.checks.check_alone(&self.name, holder, leadership.valid_until());
+    }
+}
+
+impl Holder {
+    /// Works as a leader for up to a random time.
+    pub(super) async fn run_work(
+        &mut self,
+        held: &mut HeldSession,
+        name: QueueName,
+        leadership: Leadership,
+    ) {
+        let token = leadership.token();
+        self.note(|| format!("works with token {token}"));
+        let values = (0..self.rng.below(6)).map(|_| format!("{token} {}", self.value()).into());
+        let work = LeaderWork {
+            values: values.collect(),
+            cluster: self.cluster.clone(),
+            checks: self.checks.clone(),
+            rng: self.rng.fork(),
+            name,
+            process: held.member.process,
+            lease: held.session.lease(),
+            timeout: self.workload.timeout,
+            over: Arc::default(),
+        };
+        let over = Arc::clone(&work.over);
+        let limit = self.rng.duration(Duration::ZERO, held.session.ttl() * 3);
+        let run = leadership.run(async move |leadership: &Leadership| work.run(leadership).await);
+        let (mut run, process) = (Box::pin(run), held.member.process);
+        match with_timeout(&self.cluster.clock(), limit, run.as_mut()).await {
+            Some(Ok(())) => {}
+            // If the session still exists, a candidate with a higher priority has taken over.
+            Some(Err(error)) if error.is_lost() => {
+                let is_alive = !self.check_session(held) && self.cluster.is_running(process);
+                if is_alive && !self.checks.leases.lock().has_ended(held.session.lease()) {
+                    self.cluster.record_rare_path(RarePath::LeaderOutranked);
+                }
+            }
+            Some(Err(error)) if self.cluster.is_running(process) => {
+                self.cluster.fail(format!("REC-25: work fails with {error}"));
+            }
+            Some(Err(_)) => {}
+            // After the end of the work, `run` may still delete the key, which takes time.
+            None if !over.load(Ordering::Relaxed) && self.is_wake_late(held) => {
+                let with_timeout = MAX_WAKE_DELAY;
+                self.cluster.fail(format!(
+                    "REC-2: leader {token} still works {with_timeout:?} after its loss"
+                ));
+            }
+            None => {}
+        }
+    }
+
+    // ---- resuming a leadership
+
+    /// Leaves the leadership to a client that adopts the lease.
+    ///
+    /// The guard is kept while other clients rely on the leadership. In some cases it is released
+    /// at once, and there may be nothing to resume.
+    pub(super) fn abandon(
+        &mut self,
+        held: &mut HeldSession,
+        name: QueueName,
+        scope: &'static str,
+        guard: QueueGuard,
+    ) {
+        let lease = held.session.lease();
+        let (key, token) = (guard.key().clone(), guard.token());
+        self.note(|| format!("leaves the leadership {token} to another client"));
+        let is_released = self.rng.chance(200_000);
+        self.shared.abandoned.lock().push(AbandonedLeadership {
+            name,
+            scope,
+            key,
+            token,
+            lease,
+            is_released,
+        });
+        if is_released {
+            drop(guard);
+        } else {
+            self.shared.kept.lock().push(Arc::new(guard));
+        }
+        held.leaks = true;
+        held.is_abandoned = true;
+    }
+
+    /// Resumes a leadership with a session that has adopted its lease (`REC-24`).
+    pub(super) async fn resume(&mut self, held: &mut HeldSession, abandoned: AbandonedLeadership) {
+        let AbandonedLeadership { name, scope, key, token, is_released, .. } = abandoned;
+        let store = held.member.store.clone();
+        let inner = name.0.slice(scope.len()..);
+        let election = store.scoped(scope).election(inner);
+        let whole = Bytes::from([scope.as_bytes(), &key[..]].concat());
+        let since = self.checks.newest();
+        let resume = election.resume(&held.session, key, token).timeout(self.workload.timeout);
+        let holder = held.holder();
+        match resume.await {
+            Ok(leadership) => {
+                self.note(|| format!("resumes {name:?} with token {token}"));
+                self.cluster.record_rare_path(RarePath::LeadershipResumed);
+                let guard = Arc::new(QueueGuard::Lead(leadership));
+                let shared_guard: Arc<dyn Guard> = Arc::<QueueGuard>::clone(&guard);
+                self.checks.check_resumed(&name, &whole, holder, since, &shared_guard);
+                drop(shared_guard);
+                self.use_guard(held, HeldGuard::new(name, scope, HoldMode::Exclusive, guard)).await;
+            }
+            Err(_) if is_released => {}
+            Err(error) => self.check_error(held, &error),
+        }
+    }
+
+    // ---- observing elections
+
+    /// Observes one election after the other, each through a random member.
+    ///
+    /// After the last fault, the client continues with the same observer until the run ends.
+    pub(super) async fn observe(mut self) {
+        while !self.cluster.has_failed() {
+            self.pause(Duration::from_millis(200)).await;
+            let Some(member) = self.draw_member() else { continue };
+            let (name, scope, election) = draw_election(&mut self.rng, &member);
+            let since = self.checks.newest();
+            let observe = election.observe().timeout(self.workload.timeout);
+            let Ok(observer) = observe.await else { continue };
+            let directory = [scope.as_bytes(), name.as_bytes(), b"/"].concat();
+            let (client, seen) = (self.number, ObserverHistory::new(directory.into(), since));
+            self.checks.record(|records| records.observers.insert(client, seen));
+            self.receive_leaders(observer).await;
+            self.checks.check(|records, model| {
+                records.observers.remove(&client).map_or(Ok(()), |seen| seen.check(model))
+            });
+        }
+    }
+
+    /// Receives events for a while, or until the member ends.
+    async fn receive_leaders(&mut self, mut observer: Observer) {
+        let clock = self.cluster.clock();
+        let until = clock.now() + self.rng.duration(Duration::ZERO, self.workload.kept);
+        let until = if until < self.workload.until { until } else { Duration::MAX };
+        loop {
+            let left = until.saturating_sub(clock.now());
+            let seen = match with_timeout(&clock, left, observer.next()).await {
+                Some(Some(Ok(Observed::Vacant))) => Some(None),
+                Some(Some(Ok(Observed::Elected(leader)))) => {
+                    Some(Some((leader.token, leader.value)))
+                }
+                Some(Some(Ok(Observed::Skipped))) => {
+                    self.cluster.record_rare_path(RarePath::ObserverSkips);
+                    None
+                }
+                Some(Some(Ok(_))) => {
+                    return self.cluster.fail("an observer returns an unknown event");
+                }
+                Some(Some(Err(_)) | None) | None => return,
+            };
+            self.checks.record(|records| {
+                if let Some(observations) = records.observers.get_mut(&self.number) {
+                    observations.push(seen);
+                }
+            });
+            if self.rng.chance(100_000) {
+                // Observers are slow only while faults occur.
+                let left = self.workload.until.saturating_sub(clock.now());
+                self.pause(left.min(Duration::from_secs(1))).await;
+            }
+        }
+    }
+}

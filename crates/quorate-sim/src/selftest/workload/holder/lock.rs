@@ -1,0 +1,212 @@
+//! What a client does with a lock, permit or leadership. `request.rs` contains the requests for
+//! them.
+
+use quorate::internals::SessionInternals;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::request::{Acquisition, GuardRequest};
+use super::{HeldSession, Holder, MAX_WAKE_DELAY};
+use crate::check::lock::{HoldMode, QueueName};
+use crate::coverage::RarePath;
+use crate::selftest::holder_checks::{Guard, QueueGuard};
+use crate::selftest::workload::waker::with_timeout;
+use quorate::{Error, Op};
+
+/// A guard, and the last observation of it.
+pub(super) struct HeldGuard {
+    name: QueueName,
+    scope: &'static str,
+    mode: HoldMode,
+    guard: Arc<QueueGuard>,
+    was_lost: bool,
+}
+
+impl HeldGuard {
+    pub(super) fn new(
+        name: QueueName,
+        scope: &'static str,
+        mode: HoldMode,
+        guard: Arc<QueueGuard>,
+    ) -> Self {
+        Self { name, scope, mode, guard, was_lost: false }
+    }
+}
+
+impl Holder {
+    /// Acquires a lock, permit or leadership, uses it and releases it.
+    pub(super) async fn lock(&mut self, held: &mut HeldSession) {
+        held.has_waited = true;
+        let request = GuardRequest::draw(&mut self.rng, &held.member);
+        let granted = match self.request_guard(held, &request).await {
+            Acquisition::Granted(granted) => granted,
+            Acquisition::GaveUp => None,
+            Acquisition::Failed(error) => {
+                if error.is_invalid() {
+                    self.cluster.record_rare_path(RarePath::PermitsDiffer);
+                }
+                self.check_error(held, &error);
+                None
+            }
+        };
+        let Some(guard) = granted else { return };
+        let GuardRequest { name, scope, mode, .. } = request;
+        let key = [scope.as_bytes(), guard.key()].concat();
+        let guard = Arc::new(guard);
+        self.note(|| format!("holds {name:?} ({mode:?}) with token {}", guard.token()));
+        let holder = held.holder();
+        let shared_guard: Arc<dyn Guard> = Arc::<QueueGuard>::clone(&guard);
+        self.checks.check_acquired(&name, mode, &key, holder, &shared_guard);
+        drop(shared_guard);
+        let runs_work = matches!(*guard, QueueGuard::Lead(_)) && self.rng.chance(300_000);
+        let guard = match if runs_work { Arc::try_unwrap(guard) } else { Err(guard) } {
+            Ok(QueueGuard::Lead(leadership)) => return self.run_work(held, name, leadership).await,
+            Ok(other) => Arc::new(other),
+            Err(guard) => guard,
+        };
+        self.use_guard(held, HeldGuard::new(name, scope, mode, guard)).await;
+    }
+
+    /// Checks the error of a request.
+    ///
+    /// A request may report a loss only if the session is lost, because no client deletes the keys
+    /// of others.
+    pub(super) fn check_error(&self, held: &mut HeldSession, error: &Error) {
+        self.note(|| format!("receives an error: {error}"));
+        let is_alive = self.cluster.is_running(held.member.process)
+            && !self.checks.leases.lock().has_ended(held.session.lease());
+        if error.is_lost() && is_alive && !self.check_session(held) {
+            self.cluster.fail(format!("REC-9: {:?} is valid, but: {error}", held.session));
+        }
+        if error.is_lost() {
+            self.cluster.record_rare_path(RarePath::WaiterLost);
+        }
+    }
+
+    // ---- while it is held
+
+    pub(super) async fn use_guard(&mut self, held: &mut HeldSession, mut guarded: HeldGuard) {
+        let ttl = held.session.ttl();
+        for _ in 0..self.rng.below(6) {
+            if self.check_guard(held, &mut guarded) && self.rng.chance(500_000) {
+                break;
+            }
+            match self.rng.below(7) {
+                0 | 1 => self.write(&guarded).await,
+                6 => self.proclaim(&guarded).await,
+                2 => self.pause_process(held, ttl).await,
+                3 => {
+                    let limit = self.rng.duration(Duration::ZERO, ttl);
+                    self.wait_for_guard(held, &mut guarded, limit).await;
+                }
+                _ => self.pause(ttl / 2).await,
+            }
+            if self.cluster.has_failed() {
+                return;
+            }
+        }
+        self.check_guard(held, &mut guarded);
+        self.release_guard(held, guarded).await;
+    }
+
+    /// Checks the guard, and returns whether it is lost.
+    ///
+    /// A lost guard stays lost, and a guard is lost together with its session.
+    fn check_guard(&self, held: &mut HeldSession, guarded: &mut HeldGuard) -> bool {
+        let (over, lost) = (self.check_session(held), guarded.guard.is_lost());
+        if (over || guarded.was_lost) && !lost {
+            self.cluster.fail(format!("REC-14: {:?} is valid after a loss", guarded.guard));
+        }
+        guarded.was_lost = lost;
+        self.checks.check_conflicts();
+        lost
+    }
+
+    /// Writes under the lock. The write must fail if the client knows that the lock is lost.
+    async fn write(&mut self, guarded: &HeldGuard) {
+        let token = guarded.guard.token();
+        let value = Bytes::from(format!("{token} {}", self.value()));
+        let was_known_lost = guarded.guard.is_lost();
+        let HeldGuard { name, mode, .. } = guarded;
+        self.checks.record(|it| it.wait_queues.begin_write(name, *mode, token, value.clone()));
+        let put = Op::put(guarded.name.fenced_key(), value.clone());
+        let call = guarded.guard.txn().then(put).timeout(self.workload.timeout);
+        let (outcome, is_lost) = match call.await {
+            Ok(done) => (Some(done.succeeded()), false),
+            Err(error) => ((!error.is_unknown()).then_some(false), error.is_lost()),
+        };
+        if let Some(written) = outcome {
+            self.checks.record(|it| it.wait_queues.end_write(&value, written));
+        }
+        if !was_known_lost && is_lost {
+            self.cluster.record_rare_path(RarePath::GuardLostInTxn);
+        }
+        if was_known_lost && outcome != Some(false) {
+            self.cluster.fail(format!("REC-14: the lost {:?} can write", guarded.guard));
+        }
+    }
+
+    /// Proclaims another value if the guard is a leadership.
+    async fn proclaim(&mut self, guarded: &HeldGuard) {
+        let value = self.value();
+        if let QueueGuard::Lead(leadership) = &*guarded.guard {
+            drop(leadership.proclaim(value).timeout(self.workload.timeout).await);
+        }
+    }
+
+    /// Waits for the loss of the guard for up to `limit`.
+    async fn wait_for_guard(
+        &mut self,
+        held: &mut HeldSession,
+        guarded: &mut HeldGuard,
+        limit: Duration,
+    ) {
+        let woken = with_timeout(&self.cluster.clock(), limit, guarded.guard.lost()).await;
+        if woken.is_none() && self.is_wake_late(held) {
+            self.cluster.fail(format!("REC-2: the loss of {:?} was not reported", guarded.guard));
+        }
+        if !self.check_guard(held, guarded) && woken.is_some() {
+            self.cluster.fail("REC-2: a guard was reported as lost, but is not");
+        }
+    }
+
+    /// Returns whether a task that waits for a loss should have been woken already.
+    pub(super) fn is_wake_late(&self, held: &HeldSession) -> bool {
+        let process = held.member.process;
+        let over = held.session.managed_lease().deadline().after(MAX_WAKE_DELAY);
+        let is_late = self.cluster.local_time(process) > over
+            && !self.cluster.was_paused(process, MAX_WAKE_DELAY);
+        is_late || !self.cluster.is_running(process)
+    }
+
+    /// Releases the guard in a random way, or never.
+    async fn release_guard(&mut self, held: &mut HeldSession, guarded: HeldGuard) {
+        let HeldGuard { name, scope, guard, was_lost, .. } = guarded;
+        self.note(|| format!("stops using {}", guard.token()));
+        let Ok(guard) = Arc::try_unwrap(guard) else {
+            return self.cluster.fail("a guard is still in use");
+        };
+        match self.rng.below(6) {
+            0 if matches!(guard, QueueGuard::Lead(_)) && self.rng.chance(700_000) => {
+                self.abandon(held, name, scope, guard);
+            }
+            0 => {
+                // The key is deleted when the session ends, and not before.
+                held.leaks = true;
+                self.leaked.push(Arc::new(guard));
+            }
+            1 | 2 => drop(guard),
+            _ => {
+                let released = guard.release(self.workload.timeout).await;
+                let is_excused = self.checks.leases.lock().may_end_early(held.session.lease());
+                let is_own = !held.resumes;
+                let still_held = is_own && !is_excused && !self.check_session(held) && !was_lost;
+                if still_held && released.is_ok_and(|held| !held) {
+                    self.cluster.fail("REC-12: the release of a held lock returned false");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Requests for locks, permits and leaderships, and how long a client waits for them.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::time::Duration;
+
+use super::{HeldSession, Holder, MemberHandle};
+use crate::check::lock::{HoldMode, QueueName};
+use crate::rng::SimRng;
+use crate::selftest::holder_checks::QueueGuard;
+use crate::selftest::workload::waker::with_timeout;
+use quorate::election::Election;
+use quorate::{Error, Result, Session, Store};
+
+/// The number of names of each kind. It is small, so that clients compete for them.
+const NAMES: u64 = 3;
+
+/// The time after which a client that still waits fails the run.
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(600);
+
+/// A lock, permit or leadership that a client wants to acquire.
+pub(super) struct GuardRequest {
+    /// The full name. It starts with `scope`, which the handle adds.
+    pub(super) name: QueueName,
+    pub(super) scope: &'static str,
+    pub(super) mode: HoldMode,
+    start: StartRequest,
+}
+
+/// Starts a request with a session and a value, which only leaders have.
+type StartRequest = Box<dyn Fn(&Session, String, WaitLimit) -> GuardCall + Send + Sync>;
+
+/// Returns a function that requests a guard through these methods of a lock.
+macro_rules! start_request {
+    ($lock:expr, $try:ident, $wait:ident) => {{
+        let lock = $lock;
+        Box::new(move |session: &Session, _: String, wait_limit: WaitLimit| match wait_limit {
+            WaitLimit::Try(limit) => {
+                call(lock.$try(session).timeout(limit), |it| it.map(QueueGuard::Lock))
+            }
+            WaitLimit::Timeout(limit) => {
+                call(lock.$wait(session).timeout(limit), |it| Some(QueueGuard::Lock(it)))
+            }
+            WaitLimit::Wait => call(lock.$wait(session), |it| Some(QueueGuard::Lock(it))),
+        })
+    }};
+}
+
+/// The result of a request.
+pub(super) enum Acquisition {
+    /// The guard, or `None` if the client did not want to wait.
+    Granted(Option<QueueGuard>),
+    Failed(Error),
+    /// The client stopped waiting.
+    GaveUp,
+}
+
+/// How long a client waits.
+#[derive(Clone, Copy)]
+enum WaitLimit {
+    /// It does not wait. The duration is the timeout of the call.
+    Try(Duration),
+    /// It waits for up to this duration.
+    Timeout(Duration),
+    Wait,
+}
+
+/// Draws an election. Returns its name within a scope, the scope and the handle.
+pub(super) fn draw_election(
+    rng: &mut SimRng,
+    member: &MemberHandle,
+) -> (String, &'static str, Election) {
+    let (_, name, scope, store) = draw_name(rng, member, "seats");
+    (name.clone(), scope, store.election(name))
+}
+
+/// Returns the names of all elections.
+pub(crate) fn election_names() -> impl Iterator<Item = String> {
+    (0..NAMES).map(|number| format!("k/seats/{number}"))
+}
+
+/// Draws a name of a kind, with or without a scope.
+///
+/// Returns its number, the name within the scope, the scope and a handle with this scope.
+fn draw_name(
+    rng: &mut SimRng,
+    member: &MemberHandle,
+    kind: &str,
+) -> (u64, String, &'static str, Store) {
+    let number = rng.below(NAMES);
+    if rng.chance(500_000) {
+        return (number, format!("{kind}/{number}"), "k/", member.store.scoped("k/"));
+    }
+    (number, format!("k/{kind}/{number}"), "", member.store.clone())
+}
+
+impl GuardRequest {
+    pub(super) fn draw(rng: &mut SimRng, member: &MemberHandle) -> Self {
+        match rng.below(20) {
+            0..7 => {
+                let (_, name, scope, store) = draw_name(rng, member, "lines");
+                let start = start_request!(store.lock(name.clone()), try_acquire, acquire);
+                Self::new(name, scope, HoldMode::Exclusive, start)
+            }
+            7..13 => {
+                let (name, scope, election) = draw_election(rng, member);
+                let priority = u32::try_from(rng.below(6).saturating_sub(3)).unwrap_or_default();
+                let election = election.priority(priority);
+                let start = move |session: &Session, value: String, _: WaitLimit| {
+                    call(election.campaign(session, value), |it| Some(QueueGuard::Lead(it)))
+                };
+                Self::new(name, scope, HoldMode::Exclusive, Box::new(start))
+            }
+            13..17 => {
+                let (_, name, scope, store) = draw_name(rng, member, "stocks");
+                let lock = store.rw_lock(name.clone());
+                if rng.chance(600_000) {
+                    let start = start_request!(lock, try_read, read);
+                    return Self::new(name, scope, HoldMode::Shared, start);
+                }
+                let start = start_request!(lock, try_write, write);
+                Self::new(name, scope, HoldMode::Exclusive, start)
+            }
+            _ => {
+                let (number, name, scope, store) = draw_name(rng, member, "permits");
+                // Clients normally agree on the number of permits. A client with another number is
+                // rejected, or is the only one.
+                let usual = usize::try_from(number).unwrap_or_default() + 1;
+                let permits = if rng.chance(50_000) { usual + 1 } else { usual };
+                let semaphore = store.semaphore(name.clone(), permits);
+                let start = start_request!(semaphore, try_acquire, acquire);
+                Self::new(name, scope, HoldMode::Permit(permits), start)
+            }
+        }
+    }
+
+    fn new(name: String, scope: &'static str, mode: HoldMode, start: StartRequest) -> Self {
+        Self { name: QueueName([scope, &name].concat().into()), scope, mode, start }
+    }
+}
+
+type GuardCall = Pin<Box<dyn Future<Output = Result<Option<QueueGuard>>> + Send>>;
+
+fn call<T: 'static>(
+    call: impl Future<Output = Result<T>> + Send + 'static,
+    into: fn(T) -> Option<QueueGuard>,
+) -> GuardCall {
+    Box::pin(async move { call.await.map(into) })
+}
+
+impl Holder {
+    /// Makes a request and waits for the result, sometimes only for a limited time.
+    ///
+    /// A request must receive a response after a finite time (`REC-8`).
+    pub(super) async fn request_guard(
+        &mut self,
+        held: &HeldSession,
+        request: &GuardRequest,
+    ) -> Acquisition {
+        let limit = self.rng.duration(Duration::ZERO, held.session.ttl() * 2);
+        let (wait_limit, value) = match self.rng.below(5) {
+            0 => (WaitLimit::Try(self.workload.timeout), self.value()),
+            1 => (WaitLimit::Timeout(limit), self.value()),
+            _ => (WaitLimit::Wait, self.value()),
+        };
+        let call = (request.start)(&held.session, value, wait_limit);
+        let gives_up = self.rng.chance(250_000);
+        let limit = if gives_up { limit } else { MAX_WAIT };
+        match with_timeout(&self.cluster.clock(), limit, call).await {
+            Some(Ok(result)) => Acquisition::Granted(result),
+            Some(Err(error)) => Acquisition::Failed(error),
+            None if gives_up => Acquisition::GaveUp,
+            None => {
+                let lease = held.session.lease();
+                self.cluster.fail(format!("REC-8: no response to a request of lease {lease}"));
+                Acquisition::GaveUp
+            }
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Makes calls through the public API, as a user does, and records and checks them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::check::replay::SharedReplay;
+use crate::cluster::Cluster;
+use crate::failure::Failure;
+use crate::history::{CallResponse, History, Operation};
+use quorate::internals::{
+    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand,
+};
+use quorate::txn::{Txn, TxnOp};
+use quorate::{Compare, Store};
+
+/// Makes the calls of all clients, and checks each response when it arrives. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct CheckedCaller {
+    pub(crate) cluster: Cluster,
+    pub(crate) history: Arc<Mutex<History>>,
+    pub(crate) replay: SharedReplay,
+}
+
+impl CheckedCaller {
+    /// Makes a call through a member, records it and returns its response.
+    pub(crate) async fn call(
+        &self,
+        client: u32,
+        name: &str,
+        store: &Store,
+        op: &Operation,
+        timeout: Duration,
+    ) -> CallResponse {
+        let member = self.cluster.machine_id(name).unwrap_or_default();
+        let start = self.replay.lock().begin_call(member);
+        let began = self.cluster.instant();
+        let index = self.history.lock().begin(client, member, start, began, op.clone());
+        let response = perform(store, op, timeout).await;
+        let now = self.cluster.instant();
+        let mut history = self.history.lock();
+        let call = history.end(index, now, response.clone());
+        let checked = call.map_or(Ok(()), |call| self.replay.lock().check_response(call));
+        drop(history);
+        if let Err(message) = checked {
+            self.cluster.fail(message);
+        }
+        response
+    }
+
+    /// Checks at the end of a run that the calls explain all changes.
+    pub(crate) fn check_end(&self) -> Result<(), Failure> {
+        let checked = self.replay.lock().check_unconfirmed(&self.history.lock());
+        if let Err(message) = checked {
+            self.cluster.fail(message);
+        }
+        self.cluster.failure().map_or(Ok(()), Err)
+    }
+}
+
+/// Applies the options of a query to a read.
+///
+/// This is a macro because single reads and reads in transactions have different builders.
+macro_rules! with_query_options {
+    ($read:expr, $query:expr) => {{
+        let query = $query;
+        let (modified, created) = (query.mod_revision, query.create_revision);
+        let read = $read
+            .limit(query.limit)
+            .sort_by(query.sort)
+            .order(query.order)
+            .min_mod_revision(modified.min)
+            .max_mod_revision(modified.max)
+            .min_create_revision(created.min)
+            .max_create_revision(created.max)
+            .at(query.at.unwrap_or_default());
+        let read = if query.keys_only { read.keys_only() } else { read };
+        if query.count_only { read.count_only() } else { read }
+    }};
+}
+
+/// Applies the options of a put. This is a macro for the same reason.
+macro_rules! with_put_options {
+    ($call_builder:expr, $put:expr) => {{
+        let (put, call_builder) = ($put, $call_builder);
+        let call_builder = if put.prev { call_builder.prev_value() } else { call_builder };
+        if put.ignore_value { call_builder.ignore_value() } else { call_builder }
+    }};
+}
+
+/// Builds a condition on an operand of any type.
+macro_rules! compare_with {
+    ($operand:expr, $operator:expr, $operand_value:expr) => {
+        match $operator {
+            CompareOperator::Equal => $operand.equals($operand_value),
+            CompareOperator::NotEqual => $operand.not_equals($operand_value),
+            CompareOperator::Greater => $operand.greater_than($operand_value),
+            CompareOperator::Less => $operand.less_than($operand_value),
+        }
+    };
+}
+
+/// Makes a call and returns its response.
+pub(crate) async fn perform(store: &Store, op: &Operation, timeout: Duration) -> CallResponse {
+    match op.clone() {
+        Operation::Put(put) => {
+            let call = with_put_options!(store.put(put.key.clone(), put.value.clone()), &put);
+            CallResponse::from(&call.timeout(timeout).await)
+        }
+        Operation::Delete(DeleteCommand { range, prev }) => {
+            let delete = store.delete(range).timeout(timeout);
+            let delete = if prev { delete.prev_values() } else { delete };
+            CallResponse::from(&delete.await)
+        }
+        Operation::Get { key, at, serializable } => {
+            let get = store.get(key).timeout(timeout).at(at.unwrap_or_default());
+            let get = if serializable { get.serializable() } else { get };
+            CallResponse::from(&get.await)
+        }
+        Operation::Range { query, serializable } => {
+            let read =
+                with_query_options!(store.range(query.range.clone()), &query).timeout(timeout);
+            let read = if serializable { read.serializable() } else { read };
+            CallResponse::from(&read.await)
+        }
+        Operation::Txn { txn, serializable } => {
+            let call = store.txn().timeout(timeout);
+            let call = if serializable { call.serializable() } else { call };
+            let call = txn.compares.iter().map(condition).fold(call, Txn::when);
+            let (then, or_else) = (ops(&txn.success), ops(&txn.failure));
+            CallResponse::from(&call.then(then).or_else(or_else).await)
+        }
+        Operation::Compact { revision } => {
+            CallResponse::from(&store.compact(revision).timeout(timeout).await)
+        }
+    }
+}
+
+fn ops(ops: &[OpCommand]) -> Vec<quorate::Op> {
+    ops.iter().map(op).collect()
+}
+
+fn op(op: &OpCommand) -> quorate::Op {
+    match op {
+        OpCommand::Put(put) => {
+            with_put_options!(quorate::Op::put(put.key.clone(), put.value.clone()), put).into()
+        }
+        OpCommand::Range(query) => {
+            with_query_options!(quorate::Op::range(query.range.clone()), query).into()
+        }
+        OpCommand::Delete(DeleteCommand { range, prev }) => {
+            let delete = quorate::Op::delete(range.clone());
+            if *prev { delete.prev_values() } else { delete }.into()
+        }
+        OpCommand::Txn(txn) => {
+            let nested = txn.compares.iter().map(condition);
+            let nested = nested.fold(quorate::Op::txn(), TxnOp::when);
+            nested.then(ops(&txn.success)).or_else(ops(&txn.failure)).into()
+        }
+        // No random call contains one: `holder/queue.rs` enqueues in transactions.
+        OpCommand::Enqueue(_) => {
+            quorate::Op::from(quorate::Op::txn().then(ops(&[])).or_else(ops(&[])))
+        }
+    }
+}
+
+fn condition(compare: &CompareCondition) -> Compare {
+    let range = compare.range.clone();
+    match compare.target.clone() {
+        CompareTarget::Version(operand_value) => {
+            compare_with!(Compare::version(range), compare.operator, operand_value)
+        }
+        CompareTarget::CreateRevision(operand_value) => {
+            compare_with!(Compare::create_revision(range), compare.operator, operand_value)
+        }
+        CompareTarget::ModRevision(operand_value) => {
+            compare_with!(Compare::mod_revision(range), compare.operator, operand_value)
+        }
+        CompareTarget::Value(operand_value) => {
+            compare_with!(Compare::value(range), compare.operator, operand_value)
+        }
+        CompareTarget::Lease(operand_value) => {
+            compare_with!(Compare::lease(range), compare.operator, operand_value)
+        }
+        CompareTarget::Attribute(Some(operand_value)) => {
+            Compare::attribute(range.start(), operand_value)
+        }
+        CompareTarget::Attribute(None) => Compare::no_attribute(range),
+    }
+}

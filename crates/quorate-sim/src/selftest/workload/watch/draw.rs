@@ -1,0 +1,110 @@
+//! Draws what consumers watch, and how fast they read.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{Consumer, ConsumerBehavior};
+use crate::check::watch::WatcherSpec;
+use crate::selftest::workload::draw;
+use quorate::watch::Watch;
+use quorate::{KeyRange, Revision, Store};
+
+/// The scopes of handles. They contain many keys, some of these keys, and those of transactions.
+const SCOPES: [&str; 3] = ["k", "k00", "n1/"];
+
+impl Consumer {
+    pub(super) fn draw_behavior(&mut self) -> ConsumerBehavior {
+        let requests_progress = self.rng.chance(500_000);
+        let (slow, stalls) = match self.rng.below(4) {
+            0 => (self.watchers.slow, 0),
+            1 => (Duration::ZERO, 1 + self.rng.below(20)),
+            _ => (Duration::ZERO, 0),
+        };
+        ConsumerBehavior { until: self.draw_deadline(), slow, stalls, requests_progress }
+    }
+
+    /// Draws the time until which a watcher is used.
+    pub(super) fn draw_deadline(&mut self) -> Duration {
+        self.cluster.clock().now() + self.rng.duration(Duration::ZERO, self.watchers.max_use)
+    }
+
+    pub(super) fn draw(&mut self) -> WatcherSpec {
+        let (scope, range) = self.range();
+        let newest = self.newest.get();
+        let (near, back) = (self.rng.below(50), self.rng.below(200));
+        let from = match self.rng.below(8) {
+            0 | 1 => Some(newest.saturating_sub(back).max(1)),
+            2 => Some(newest + 1 + near),
+            3 => Some(1),
+            _ => None,
+        };
+        WatcherSpec {
+            scope,
+            range,
+            from: from.map(Revision::new),
+            no_puts: self.rng.chance(100_000),
+            no_deletes: self.rng.chance(100_000),
+            prev: self.rng.chance(500_000),
+            progress: self.rng.chance(300_000),
+            fragment: self.rng.chance(250_000).then(|| self.rng.position(400) + 1),
+            leader: self.rng.chance(150_000),
+        }
+    }
+
+    /// Draws a scope, and a range within it.
+    fn range(&mut self) -> (Bytes, KeyRange) {
+        let key = draw::name(self.rng.below(self.keys));
+        if self.rng.chance(250_000) {
+            let scope = self.rng.pick(&SCOPES).copied().unwrap_or_default();
+            let inner = key.strip_prefix(scope.as_bytes()).unwrap_or(b"a");
+            let inner = Bytes::copy_from_slice(inner);
+            return (Bytes::from_static(scope.as_bytes()), self.range_around(inner, 1));
+        }
+        if self.rng.below(6) == 0 {
+            return (Bytes::new(), KeyRange::prefix("n1/"));
+        }
+        (Bytes::new(), self.range_around(key, 4))
+    }
+
+    /// Draws a range that contains `key`. A prefix has the first `shared` bytes of the key.
+    fn range_around(&mut self, key: Bytes, shared: usize) -> KeyRange {
+        match self.rng.below(5) {
+            0 | 1 => KeyRange::key(key),
+            2 => KeyRange::prefix(key.slice(..shared.min(key.len()))),
+            3 => KeyRange::starting_at(key),
+            _ => KeyRange::all(),
+        }
+    }
+}
+
+/// Applies the options of a watcher, except its first revision and its progress notifications.
+macro_rules! with_options {
+    ($watch:expr, $options:expr) => {{
+        let (mut watch, options) = ($watch, $options);
+        if options.no_puts {
+            watch = watch.no_puts();
+        }
+        if options.no_deletes {
+            watch = watch.no_deletes();
+        }
+        if options.prev {
+            watch = watch.prev_values();
+        }
+        if let Some(bytes) = options.fragment {
+            watch = watch.fragment_bytes(bytes);
+        }
+        if options.leader { watch.require_leader() } else { watch }
+    }};
+}
+
+/// Returns the handle with the scope of a watcher.
+pub(super) fn handle(store: &Store, options: &WatcherSpec) -> Store {
+    if options.scope.is_empty() { store.clone() } else { store.scoped(options.scope.clone()) }
+}
+
+/// Returns the request for a watcher, without an interval of progress notifications.
+pub(crate) fn watch(store: &Store, options: &WatcherSpec) -> Watch {
+    let watch = handle(store, options).watch(options.range.clone());
+    with_options!(watch.from_revision(options.from.unwrap_or_default()), options)
+}

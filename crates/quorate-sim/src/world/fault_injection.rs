@@ -1,0 +1,310 @@
+//! Injects faults into a simulation and ends them.
+
+use std::time::Duration;
+
+use super::{SimEvent, World};
+use crate::disk::Plan;
+use crate::faults::{Fault, Faults};
+use crate::node::SimNode;
+use crate::trace::TraceEvent;
+use quorate::internals::nanos;
+
+/// An action that ends a fault.
+#[derive(Clone, Debug)]
+pub(crate) enum FaultRecovery {
+    /// Restores links that were cut, unless `heal` has increased `World::healed` since.
+    RestoreLinks(Fault, Vec<(usize, usize)>, u64),
+    /// Removes the additional delay of a link.
+    RestoreLinkSpeed(usize, usize),
+    /// Removes the additional delay of a disk.
+    RestoreDiskSpeed(usize),
+    /// Removes the limit on the size of a disk.
+    RestoreDiskCapacity(usize),
+    /// Sets a new rate for a clock that was stopped.
+    RestoreClockRate(usize),
+}
+
+/// An injected disk failure affects one of the next operations, up to this number.
+const MAX_OPS_BEFORE_FAILURE: u64 = 40;
+
+/// The maximum free space of a disk that becomes full, in bytes.
+const MAX_FREE_BYTES: u64 = 64 << 10;
+
+impl World {
+    /// Injects these faults from now on. Each fault plans its next occurrence.
+    pub(crate) fn inject_faults(&mut self, faults: Faults) {
+        self.network.set_faults(&faults);
+        self.faults_enabled = true;
+        self.fault_generation += 1;
+        let kinds: Vec<Fault> = faults.kinds().collect();
+        self.faults = faults;
+        for fault in kinds {
+            self.schedule_next_fault(fault);
+        }
+        for position in 0..self.nodes.len() {
+            self.set_rate(position);
+        }
+    }
+
+    /// Ends all faults, injects no more, and starts the members that are down.
+    ///
+    /// Pauses of processes and stalls of disks last as long as planned.
+    pub(crate) fn end_faults(&mut self) {
+        self.faults_enabled = false;
+        self.stranger = None;
+        self.faults = Faults::none();
+        self.network.set_faults(&self.faults);
+        self.heal();
+        for position in 0..self.nodes.len() {
+            let Some(node) = self.nodes.get_mut(position) else { continue };
+            node.slow = Duration::ZERO;
+            node.disk.clear_faults();
+            node.has_io_faults = false;
+            self.start_if_down(position);
+            self.set_rate(position);
+        }
+    }
+
+    /// Removes all cuts and delays of links.
+    pub(crate) fn heal(&mut self) {
+        self.heal_count += 1;
+        self.network.heal();
+    }
+
+    /// Returns whether all pauses and stalls have ended.
+    pub(crate) fn is_unblocked(&self) -> bool {
+        self.nodes.iter().all(|node| node.blocked_until() <= self.now)
+    }
+
+    fn schedule_next_fault(&mut self, fault: Fault) {
+        if let Some(after) = self.faults.next(fault, &mut self.rng) {
+            self.schedule(after, SimEvent::BeginFault(fault, self.fault_generation));
+        }
+    }
+
+    pub(crate) fn begin_fault(&mut self, fault: Fault, fault_generation: u64) {
+        if !self.faults_enabled || fault_generation != self.fault_generation {
+            return;
+        }
+        self.schedule_next_fault(fault);
+        let duration = self.faults.draw_duration(fault, &mut self.rng);
+        let in_use = self.nodes.iter().enumerate().filter(|(_, node)| !node.is_retired());
+        let places: Vec<_> = in_use.map(|(position, _)| position).collect();
+        if let Some(&position) = self.rng.pick(&places)
+            && !(self.suspends_crashes && fault.ends_processes())
+        {
+            self.inject(fault, position, duration);
+        }
+    }
+
+    /// Injects a fault now. `position` is the affected member, if the fault concerns a single one.
+    pub(crate) fn inject(&mut self, fault: Fault, position: usize, duration: Duration) {
+        let message = match fault {
+            Fault::Partition => self.partition(duration),
+            Fault::OneWay => self.cut_one_way(position, duration),
+            Fault::SlowLink => self.slow_link(position, duration),
+            Fault::Crash | Fault::PowerLoss => {
+                self.crash(position, fault == Fault::PowerLoss);
+                self.open_after(position, duration);
+                Some(self.name(position))
+            }
+            Fault::Blackout => {
+                for position in 0..self.nodes.len() {
+                    self.crash(position, true);
+                    self.open_after(position, duration);
+                }
+                Some("all members".to_owned())
+            }
+            Fault::Pause => self.pause(position, duration),
+            Fault::ClockJump => self.jump(position, duration),
+            Fault::SlowDisk | Fault::StalledDisk => self.slow_disk(fault, position, duration),
+            Fault::FailedWrite | Fault::FailedRead | Fault::FullDisk => {
+                self.fail_disk(fault, position, duration)
+            }
+            Fault::BitRot | Fault::BitRotAnywhere => self.rot(fault, position),
+        };
+        if let Some(message) = message {
+            self.coverage.fault(fault);
+            self.add(TraceEvent::FaultBegan {
+                fault,
+                message: format!("{message}, for {duration:?}"),
+            });
+        }
+    }
+
+    pub(crate) fn end_fault(&mut self, recovery: FaultRecovery) {
+        let (fault, message) = match recovery {
+            FaultRecovery::RestoreLinks(fault, links, heal_count) => {
+                // If `heal` was called since, these links may have been cut for another reason.
+                if heal_count == self.heal_count {
+                    for (from, to) in links {
+                        self.network.restore(from, to);
+                    }
+                }
+                (fault, "links restored".to_owned())
+            }
+            FaultRecovery::RestoreLinkSpeed(from, to) => {
+                self.network.slow(from, to, Duration::ZERO);
+                (Fault::SlowLink, format!("{} → {}", self.name(from), self.name(to)))
+            }
+            FaultRecovery::RestoreDiskSpeed(position) => {
+                if let Some(node) = self.nodes.get_mut(position) {
+                    node.slow = Duration::ZERO;
+                }
+                (Fault::SlowDisk, self.name(position))
+            }
+            FaultRecovery::RestoreDiskCapacity(position) => {
+                if let Some(node) = self.nodes.get_mut(position) {
+                    node.disk.set_capacity(None);
+                }
+                (Fault::FullDisk, self.name(position))
+            }
+            FaultRecovery::RestoreClockRate(position) => {
+                self.set_rate(position);
+                (Fault::ClockJump, self.name(position))
+            }
+        };
+        self.add(TraceEvent::FaultEnded { fault, message });
+    }
+
+    // ---- links
+
+    fn partition(&mut self, duration: Duration) -> Option<String> {
+        let count = self.nodes.len();
+        if count < 2 {
+            return None;
+        }
+        // A random set of members that is neither empty nor complete.
+        let chosen = 1 + self.rng.below((1 << count.min(16)) - 2);
+        let side = |position: usize| chosen >> position & 1 == 1;
+        let mut links = Vec::new();
+        for from in 0..count {
+            links.extend((0..count).filter(|to| side(from) != side(*to)).map(|to| (from, to)));
+        }
+        let names: Vec<String> = (0..count)
+            .filter(|position| side(*position))
+            .map(|position| self.name(position))
+            .collect();
+        self.cut(Fault::Partition, links, duration);
+        Some(format!("{} separated from the others", names.join(" ")))
+    }
+
+    fn cut_one_way(&mut self, from: usize, duration: Duration) -> Option<String> {
+        let to = self.draw_other(from)?;
+        self.cut(Fault::OneWay, vec![(from, to)], duration);
+        Some(format!("{} → {}", self.name(from), self.name(to)))
+    }
+
+    fn cut(&mut self, fault: Fault, links: Vec<(usize, usize)>, duration: Duration) {
+        for (from, to) in &links {
+            self.network.cut(*from, *to);
+        }
+        self.schedule(
+            duration,
+            SimEvent::EndFault(FaultRecovery::RestoreLinks(fault, links, self.heal_count)),
+        );
+    }
+
+    fn slow_link(&mut self, from: usize, duration: Duration) -> Option<String> {
+        let to = self.draw_other(from)?;
+        let by = self.rng.duration(Duration::from_millis(5), Duration::from_millis(500));
+        self.network.slow(from, to, by);
+        self.schedule(duration, SimEvent::EndFault(FaultRecovery::RestoreLinkSpeed(from, to)));
+        Some(format!("{} → {} delayed by {by:?}", self.name(from), self.name(to)))
+    }
+
+    fn draw_other(&mut self, than: usize) -> Option<usize> {
+        let count = self.nodes.len();
+        let step = 1 + self.rng.position(count.checked_sub(1).filter(|others| *others > 0)?);
+        Some((than + step) % count)
+    }
+
+    // ---- processes and clocks
+
+    pub(crate) fn pause(&mut self, position: usize, duration: Duration) -> Option<String> {
+        let until = self.now.saturating_add(nanos(duration));
+        let node = self.nodes.get_mut(position)?;
+        node.paused_until = node.paused_until.max(until);
+        Some(node.name.clone())
+    }
+
+    fn jump(&mut self, position: usize, duration: Duration) -> Option<String> {
+        let (now, stops) = (self.now, self.rng.chance(500_000));
+        let node = self.nodes.get_mut(position)?;
+        if stops {
+            node.clock.set_rate(now, -999_000);
+            self.schedule(duration, SimEvent::EndFault(FaultRecovery::RestoreClockRate(position)));
+        } else {
+            node.clock.jump(now, duration);
+        }
+        self.schedule_iteration(position);
+        let how = if stops { "stops" } else { "jumps ahead" };
+        Some(format!("the clock of {} {how}", self.name(position)))
+    }
+
+    /// Sets a random rate for a clock, within the limits of the faults.
+    fn set_rate(&mut self, position: usize) {
+        let max_rate = u64::from(self.faults.clock_rate);
+        let drawn = i64::try_from(self.rng.below(2 * max_rate + 1)).unwrap_or_default();
+        let rate = drawn - i64::from(self.faults.clock_rate);
+        let now = self.now;
+        if let Some(node) = self.nodes.get_mut(position) {
+            node.clock.set_rate(now, rate);
+        }
+        self.schedule_iteration(position);
+    }
+
+    // ---- disks
+
+    fn slow_disk(&mut self, fault: Fault, position: usize, duration: Duration) -> Option<String> {
+        let by = self.rng.duration(Duration::from_millis(1), Duration::from_millis(100));
+        if fault == Fault::StalledDisk {
+            self.stall(position, duration);
+            return Some(self.name(position));
+        }
+        self.nodes.get_mut(position)?.slow = by;
+        self.schedule(duration, SimEvent::EndFault(FaultRecovery::RestoreDiskSpeed(position)));
+        Some(format!("{} delayed by {by:?}", self.name(position)))
+    }
+
+    pub(crate) fn stall(&mut self, position: usize, duration: Duration) {
+        let until = self.now.saturating_add(nanos(duration));
+        if let Some(node) = self.nodes.get_mut(position) {
+            node.stalled_until = node.stalled_until.max(until);
+        }
+    }
+
+    fn fail_disk(&mut self, fault: Fault, position: usize, duration: Duration) -> Option<String> {
+        let (at, sync) = (self.rng.below(MAX_OPS_BEFORE_FAILURE), self.rng.chance(500_000));
+        let node = self.nodes.get_mut(position)?;
+        node.has_io_faults = true;
+        match fault {
+            Fault::FailedWrite if sync => node.disk.fail_sync(at / 4),
+            Fault::FailedWrite => node.disk.plan(Plan::FailAt(at)),
+            Fault::FailedRead => node.disk.fail_read(at),
+            _ => {
+                let left = at * MAX_FREE_BYTES / MAX_OPS_BEFORE_FAILURE;
+                node.disk.set_capacity(Some(node.disk.used() + left));
+                self.schedule(
+                    duration,
+                    SimEvent::EndFault(FaultRecovery::RestoreDiskCapacity(position)),
+                );
+            }
+        }
+        Some(self.name(position))
+    }
+
+    fn rot(&mut self, fault: Fault, position: usize) -> Option<String> {
+        let node = self.nodes.get(position)?;
+        let is_intact = |other: &SimNode| !other.is_damaged && other.id != node.id;
+        if fault == Fault::BitRot && !node.is_damaged && !self.has_quorum_of(is_intact) {
+            return None;
+        }
+        let (path, offset) = node.disk.rot(&mut self.rng)?;
+        self.notify_damaged(position);
+        // The member detects the damage when it reads the file, so restart it.
+        self.crash(position, false);
+        self.open_after(position, Duration::from_millis(10));
+        Some(format!("{} at byte {offset} of {}", self.name(position), path.display()))
+    }
+}

@@ -1,0 +1,575 @@
+//! The life cycle of a simulated member: it opens, runs its event loop, writes, halts or crashes.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{SimEvent, World};
+use crate::checker::MemberEvent;
+use crate::coverage::{RarePath, broken_snapshots};
+use crate::disk::Plan;
+use crate::faults::Fault;
+use crate::node::{OutputQueues, ProcessState, RunningProcess, SimNode};
+use crate::node_api::SimNodeApi;
+use crate::rng::SimRng;
+use crate::trace::TraceEvent;
+use quorate::Error;
+use quorate::internals::{Input, LogRoom, LogWrite, NotifyBudget, nanos};
+use quorate::members::MemberState;
+
+/// The range of the duration of a sync on a disk without faults.
+const SYNC_LATENCY: (Duration, Duration) = (Duration::from_micros(50), Duration::from_micros(300));
+
+/// The number of records that one GC step examines. It is small, so that GC usually takes several
+/// steps.
+const GC_STEP_RECORDS: usize = 4;
+
+/// The range of the time between two GC steps.
+const GC_STEP_INTERVAL: (Duration, Duration) =
+    (Duration::from_micros(100), Duration::from_millis(5));
+
+/// The interval at which a full disk is checked for free space.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The range of the time until a person or a supervisor restarts a process that ended by itself.
+const RESTART_DELAY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+
+/// A crash during a write occurs within this number of disk operations.
+const MAX_OPS_BEFORE_CRASH: u64 = 12;
+
+/// How many processes in a million crash while they open, if the faults include crashes.
+const OPEN_CRASH_RATE: u32 = 150_000;
+
+/// A crash during the opening occurs within this number of disk operations.
+const MAX_OPS_BEFORE_OPEN_CRASH: u64 = 40;
+
+/// The disk I/O that the end of a process interrupts.
+///
+/// The number is the count of disk operations that still complete.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum InterruptedIo {
+    Nothing,
+    Batch(u64),
+    Job(u64),
+}
+
+/// Whether the machine loses power when the process ends.
+pub(crate) enum PowerFailure {
+    None,
+    /// The machine loses power and all unsynced data.
+    #[cfg_attr(not(test), expect(dead_code, reason = "only scripts use it, not random faults"))]
+    LoseAll,
+    /// The machine loses power and a random part of the unsynced data.
+    LoseRandom(SimRng),
+}
+
+impl World {
+    /// Starts the process of a member that is down.
+    pub(crate) fn open(&mut self, position: usize) {
+        let incarnation = self.incarnation();
+        let now = self.local_now(position);
+        let open_crash = self.draw_open_crash();
+        let max_changes = self.max_changes;
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        if !matches!(node.state, ProcessState::Down) {
+            return;
+        }
+        node.next_generation();
+        let broken = broken_snapshots(&node.disk, &node.config);
+        if let Some((within, power)) = open_crash {
+            node.disk.plan(Plan::StopAt(within));
+            // The process crashes, so the result does not matter.
+            drop(quorate::internals::open(&node.config, now, max_changes, || Ok(incarnation)));
+            return self.on_open_crash(position, power);
+        }
+        let opened =
+            match quorate::internals::open(&node.config, now, max_changes, || Ok(incarnation)) {
+                Ok(opened) => opened,
+                Err(error) => return self.on_open_error(position, &error),
+            };
+        let runtime = self.runtime.clone().expect("the builder sets the runtime first");
+        let replica = &opened.driver.replica;
+        let (cluster, limits) = (opened.address.cluster, opened.limits);
+        let api = Arc::new(SimNodeApi::new(
+            runtime,
+            position,
+            cluster,
+            limits,
+            opened.mailbox,
+            replica,
+            &self.wakeups,
+        ));
+        api.publish(&opened.driver.replica);
+        if let Some(step) = self.watch_limits.step {
+            api.watches.set_read_step(step);
+        }
+        let status = opened.driver.replica.status();
+        let mut now_broken = broken_snapshots(&node.disk, &node.config).into_iter();
+        let older = now_broken.any(|it| !broken.contains(&it) && it > status.snapshot_index);
+        let torn = opened.was_truncated;
+        node.state = ProcessState::Up(Box::new(RunningProcess {
+            api,
+            driver: opened.driver,
+            log: opened.log,
+            worker: opened.worker,
+            slow_disk_timeout: opened.slow_disk_timeout,
+            queues: OutputQueues::default(),
+            writing: None,
+            since: 0,
+            overdue: false,
+            full: false,
+            space_check_at: 0,
+            working: false,
+            _lock: opened.lock,
+        }));
+        for (reached, path) in [(torn, RarePath::TornTail), (older, RarePath::OlderSnapshot)] {
+            if reached {
+                self.coverage.hit(path);
+            }
+        }
+        self.update_member_id(position);
+        self.trace.set_address(position, opened.address);
+        let (applied, last) = (status.applied.get(), status.last_index.get());
+        self.add(TraceEvent::Opened { node: position, applied, last });
+        self.notify(position, |node, it| {
+            Some(MemberEvent::Opened { node, replica: it.replica()? })
+        });
+        self.schedule_iteration(position);
+    }
+
+    /// Decides at random whether the process crashes while it opens: after how many disk
+    /// operations, and whether the machine loses power. This requires that the current faults
+    /// include crashes.
+    fn draw_open_crash(&mut self) -> Option<(u64, PowerFailure)> {
+        let has = |fault| self.faults_enabled && !self.suspends_crashes && self.faults.has(fault);
+        let (killed, loses_power) = (has(Fault::Crash), has(Fault::PowerLoss));
+        if !(killed || loses_power) || !self.rng.chance(OPEN_CRASH_RATE) {
+            return None;
+        }
+        let loses_power = loses_power && (!killed || self.rng.chance(500_000));
+        let power = if loses_power {
+            PowerFailure::LoseRandom(self.rng.fork())
+        } else {
+            PowerFailure::None
+        };
+        Some((self.rng.below(MAX_OPS_BEFORE_OPEN_CRASH), power))
+    }
+
+    fn on_open_crash(&mut self, position: usize, power: PowerFailure) {
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        node.disk.plan(Plan::Nothing);
+        let loses_power = !matches!(power, PowerFailure::None);
+        end_machine(node, power);
+        self.coverage.hit(RarePath::CrashWhileOpening);
+        self.add(TraceEvent::Crashed { node: position, power: loses_power });
+        self.open_later(position);
+    }
+
+    /// Handles a member that fails to open. This is a violation unless a fault explains it.
+    fn on_open_error(&mut self, position: usize, error: &Error) {
+        let why = error.to_string();
+        self.add(TraceEvent::Refused { node: position, why: why.clone() });
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        if error.is_corrupt() && node.is_damaged {
+            node.state = ProcessState::Refused;
+            self.coverage.hit(RarePath::DamageRefused);
+        } else if error.is_data_lost() {
+            node.state = ProcessState::Retired(MemberState::DataLost);
+            self.notify_retired(position, error);
+        } else if is_explained_by_fault(node, error) {
+            self.open_later(position);
+        } else {
+            let name = self.name(position);
+            self.fail(format!("{name} refuses to open an undamaged disk: {why}"));
+        }
+    }
+
+    fn open_later(&mut self, position: usize) {
+        if self.is_manual {
+            return;
+        }
+        let after = self.rng.duration(RESTART_DELAY.0, RESTART_DELAY.1);
+        self.open_after(position, after);
+    }
+
+    pub(crate) fn start_if_down(&mut self, position: usize) {
+        if self.nodes.get(position).is_some_and(|node| matches!(node.state, ProcessState::Down)) {
+            self.open_after(position, Duration::ZERO);
+        }
+    }
+
+    pub(crate) fn open_after(&mut self, position: usize, after: Duration) {
+        let Some(generation) = self.nodes.get(position).map(|node| node.generation) else { return };
+        self.schedule(after, SimEvent::Open { node: position, generation });
+    }
+
+    // ---- the event loop
+
+    pub(crate) fn run_iteration(&mut self, position: usize) {
+        let now = self.local_now(position);
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        let clock = node.clock;
+        let Some(running) = node.running_mut() else { return };
+        let RunningProcess { driver, api, queues, .. } = running;
+        let api = Arc::clone(api);
+        api.set_iteration_time(now);
+        let result = driver.run_once(|| now, &api.mailbox, |output| queues.execute(output));
+        let responses = match result {
+            Ok(responses) => responses,
+            Err(error) => return self.halt(position, error),
+        };
+        api.publish(&driver.replica);
+        let sends = std::mem::take(&mut queues.sends);
+        let (applied, _) = driver.replica.machine().applied();
+        let (term, applied) = (driver.replica.term().get(), applied.get());
+        if self.update_member_id(position) {
+            self.coverage.hit(RarePath::Rejoined);
+        }
+        self.add(TraceEvent::Iterated { node: position, term, applied });
+        // Before garbage collection, so that the checkers see every version of each key.
+        self.notify(position, |node, it| {
+            Some(MemberEvent::Iterated { node, replica: it.replica()? })
+        });
+        let Some(running) = self.nodes.get_mut(position).and_then(SimNode::running_mut) else {
+            return;
+        };
+        running.driver.assist_gc();
+        let has_unapplied = running.driver.replica.has_unapplied();
+        let more = running.driver.collect_garbage(GC_STEP_RECORDS);
+        let wake_at = clock.when(running.driver.wake_at());
+        for (address, envelope) in sends {
+            self.send(position, &address, envelope);
+        }
+        responses.send(&api.mailbox);
+        let budget = NotifyBudget {
+            records: self.watch_limits.notify_budget,
+            watchers: self.watch_limits.notify_budget,
+        };
+        if api.watches.advance(now, budget, true) || has_unapplied {
+            self.schedule_iteration(position);
+        }
+        self.start_writing(position);
+        self.start_snapshot_job(position);
+        self.notify_driver(position);
+        let wake_at = if more { wake_at.min(self.next_gc_step()) } else { wake_at };
+        self.set_alarm(position, wake_at.max(self.now + 1));
+    }
+
+    /// Returns the time of the next GC step.
+    fn next_gc_step(&mut self) -> u64 {
+        let rest = if self.is_manual {
+            GC_STEP_INTERVAL.1
+        } else {
+            self.rng.duration(GC_STEP_INTERVAL.0, GC_STEP_INTERVAL.1)
+        };
+        self.now.saturating_add(u64::try_from(rest.as_nanos()).unwrap_or(u64::MAX))
+    }
+
+    // ---- the log
+
+    fn start_writing(&mut self, position: usize) {
+        let latency = self.draw_latency(SYNC_LATENCY.0, SYNC_LATENCY.1);
+        let now = self.now;
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        let (generation, begins) = (node.generation, now.max(node.stalled_until));
+        let takes = latency.saturating_add(node.slow);
+        let Some(running) = node.running_mut() else { return };
+        let queues = &mut running.queues;
+        let is_space_check_due = running.full && running.space_check_at <= now;
+        let idle = queues.writes.is_empty() && queues.release.is_none() && !is_space_check_due;
+        if running.writing.is_some() || idle {
+            return;
+        }
+        running.writing = Some(std::mem::take(&mut queues.writes));
+        running.since = now;
+        let done = begins.saturating_add(nanos(takes));
+        self.schedule_write_done(position, generation, done);
+    }
+
+    /// Schedules the end of the current batch. If the batch takes too long, also schedules a report
+    /// to the replica.
+    fn schedule_write_done(&mut self, position: usize, generation: u64, done: u64) {
+        let late = self.nodes.get(position).and_then(SimNode::overdue_at).unwrap_or(done);
+        if late < done {
+            self.schedule_at(
+                late.max(self.now),
+                SimEvent::WriteOverdue { node: position, generation },
+            );
+        }
+        self.schedule_at(done, SimEvent::WriteDone { node: position, generation });
+    }
+
+    /// Reports to the replica that the disk takes too long for a batch.
+    pub(crate) fn on_write_overdue(&mut self, position: usize, generation: u64) {
+        if !self.is_current_generation(position, generation) {
+            return;
+        }
+        let now = self.now;
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        // The batch that this event belongs to may be complete, and the disk may have another one.
+        let is_late = node.overdue_at().is_some_and(|late| late <= now);
+        let Some(running) = node.running_mut() else { return };
+        if is_late && !running.overdue {
+            running.overdue = true;
+            running.api.mailbox.push_report(Input::DiskOverdue(true));
+            self.coverage.set_overdue(position, true);
+            self.schedule_iteration(position);
+        }
+    }
+
+    /// Writes the current batch at its scheduled end, or later if the process is paused or the disk
+    /// is stalled.
+    pub(crate) fn on_write_done(&mut self, position: usize, generation: u64) {
+        if !self.is_current_generation(position, generation) {
+            return;
+        }
+        let now = self.now;
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        let again = node.blocked_until();
+        if now < again {
+            return self.schedule_write_done(position, generation, again);
+        }
+        self.write(position);
+    }
+
+    /// Writes the current batch to the disk, and reports the result to the replica.
+    pub(crate) fn write(&mut self, position: usize) {
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        let (generation, again) =
+            (node.generation, self.now.saturating_add(nanos(SPACE_CHECK_INTERVAL)));
+        let Some(running) = node.running_mut() else { return };
+        let Some(batch) = running.writing.take() else { return };
+        match running.log.write(&batch) {
+            Err(error) => return self.halt(position, error),
+            Ok(LogRoom::None) => {
+                running.writing = Some(batch);
+                self.update_disk_space(position, LogRoom::None);
+                return self.schedule_write_done(position, generation, again);
+            }
+            Ok(room) => self.update_disk_space(position, room),
+        }
+        self.on_durable(position, &batch);
+        let Some(running) = self.nodes.get_mut(position).and_then(|it| it.running_mut()) else {
+            return;
+        };
+        if let Some(last) = batch.last() {
+            running.api.mailbox.push_report(Input::Persisted(last.ticket));
+        }
+        if std::mem::take(&mut running.overdue) {
+            running.api.mailbox.push_report(Input::DiskOverdue(false));
+            self.coverage.set_overdue(position, false);
+        }
+        if running.queues.writes.is_empty() {
+            let release = running.queues.release.take();
+            match running.log.housekeep(release) {
+                Err(error) => return self.halt(position, error),
+                Ok(room) => self.update_disk_space(position, room),
+            }
+        }
+        if let Some(running) = self.nodes.get(position).and_then(SimNode::running) {
+            self.coverage.log(position, running.log.stats());
+        }
+        self.start_writing(position);
+        self.schedule_iteration(position);
+    }
+
+    /// Records whether the disk is full, and reports a change to the replica.
+    fn update_disk_space(&mut self, position: usize, room: LogRoom) {
+        let (full, space_check_at) =
+            (room != LogRoom::Enough, self.now.saturating_add(nanos(SPACE_CHECK_INTERVAL)));
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        let Some(running) = node.running_mut() else { return };
+        running.space_check_at = space_check_at;
+        if std::mem::replace(&mut running.full, full) != full {
+            running.api.mailbox.push_report(Input::DiskFull(full));
+            self.coverage.set_disk_full(position, full);
+            self.schedule_iteration(position);
+        }
+    }
+
+    fn on_durable(&mut self, position: usize, batch: &[LogWrite]) {
+        if let Some(entry) = batch.iter().filter_map(|persist| persist.entries.last()).next_back() {
+            self.add(TraceEvent::Synced { node: position, last: entry.index.get() });
+        }
+        self.notify_durable(position, batch);
+    }
+
+    // ---- snapshots
+
+    fn start_snapshot_job(&mut self, position: usize) {
+        let latency = self.draw_latency(SYNC_LATENCY.0, SYNC_LATENCY.1 * 10);
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        let (generation, slow) = (node.generation, node.slow);
+        let Some(running) = node.running_mut() else { return };
+        if running.working || running.queues.jobs.is_empty() {
+            return;
+        }
+        running.working = true;
+        self.schedule(
+            latency.saturating_add(slow),
+            SimEvent::JobDone { node: position, generation },
+        );
+    }
+
+    pub(crate) fn on_job_done(&mut self, position: usize, generation: u64) {
+        if !self.is_current_generation(position, generation) {
+            return;
+        }
+        let now = self.now;
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        let again = node.blocked_until();
+        if now < again {
+            return self.schedule_at(again, SimEvent::JobDone { node: position, generation });
+        }
+        self.run_snapshot_job(position);
+    }
+
+    /// Runs the oldest snapshot job.
+    pub(crate) fn run_snapshot_job(&mut self, position: usize) {
+        let Some(running) = self.nodes.get_mut(position).and_then(|it| it.running_mut()) else {
+            return;
+        };
+        running.working = false;
+        let Some(job) = running.queues.jobs.pop_front() else { return };
+        match running.worker.run_job(job, || false) {
+            Ok(Some(report)) => {
+                let taken = match &report {
+                    Input::SnapshotTaken { file, .. } => Some(file.metadata.index.get()),
+                    _ => None,
+                };
+                running.api.mailbox.push_report(report);
+                if let Some(index) = taken {
+                    self.add(TraceEvent::Snapshot { node: position, index });
+                }
+                self.schedule_iteration(position);
+            }
+            Ok(None) => {}
+            Err(error) => return self.halt(position, error),
+        }
+        self.start_snapshot_job(position);
+    }
+
+    // ---- the end
+
+    /// Halts a member after an error, and schedules its restart.
+    ///
+    /// This is a violation unless a disk fault explains it. A member that was removed or has lost
+    /// its data is not restarted, and the checkers verify the reason.
+    fn halt(&mut self, position: usize, error: Error) {
+        let text = match std::error::Error::source(&error) {
+            Some(cause) => format!("{error}: {cause}"),
+            None => error.to_string(),
+        };
+        self.add(TraceEvent::Halted { node: position, why: text.clone() });
+        let retired = final_state(&error);
+        if retired.is_some() {
+            self.notify_retired(position, &error);
+        }
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        let may_halt =
+            retired.is_some() || self.is_byzantine && (error.is_halted() || error.is_corrupt());
+        if !may_halt && (!is_explained_by_fault(node, &error) || is_full(&error)) {
+            let name = node.name.clone();
+            return self.fail(format!("{name} halts, but no disk fault explains it: {text}"));
+        }
+        self.coverage.hit(match retired {
+            Some(MemberState::Removed) => RarePath::RemovedHalts,
+            Some(_) => RarePath::DataLossHalts,
+            None => RarePath::Halt,
+        });
+        let next = retired.map_or(ProcessState::Down, ProcessState::Retired);
+        let ProcessState::Up(mut running) = std::mem::replace(&mut node.state, next) else {
+            return;
+        };
+        node.next_generation();
+        running.api.end(Some(Arc::new(error)));
+        let api = &running.api;
+        running.driver.take_unanswered(&api.mailbox, || api.end_error()).send(&api.mailbox);
+        drop(running);
+        self.notify_ended(position);
+        self.open_later(position);
+    }
+
+    /// Kills a process at a random disk operation. With `power`, the machine also loses power.
+    pub(crate) fn crash(&mut self, position: usize, power: bool) {
+        let (batch, within) = (self.rng.chance(500_000), self.rng.below(MAX_OPS_BEFORE_CRASH));
+        let interrupted =
+            if batch { InterruptedIo::Batch(within) } else { InterruptedIo::Job(within) };
+        let power =
+            if power { PowerFailure::LoseRandom(self.rng.fork()) } else { PowerFailure::None };
+        self.stop(position, interrupted, power);
+    }
+
+    pub(crate) fn stop(
+        &mut self,
+        position: usize,
+        interrupted: InterruptedIo,
+        power: PowerFailure,
+    ) {
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        if !node.can_run() {
+            return;
+        }
+        node.next_generation();
+        let state = std::mem::replace(&mut node.state, ProcessState::Down);
+        let mut reached = None;
+        if let ProcessState::Up(mut running) = state {
+            match interrupted {
+                InterruptedIo::Nothing => {}
+                InterruptedIo::Batch(within) => {
+                    node.disk.plan(Plan::StopAt(within));
+                    let batch = running.writing.take();
+                    let written = |room| room != LogRoom::None;
+                    reached = batch.filter(|batch| running.log.write(batch).is_ok_and(written));
+                }
+                InterruptedIo::Job(within) => {
+                    node.disk.plan(Plan::StopAt(within));
+                    let job = running.queues.jobs.pop_front().filter(|_| running.working);
+                    // The process is dead, so the report of the job is lost.
+                    drop(job.map(|job| running.worker.run_job(job, || false)));
+                }
+            }
+            node.disk.plan(Plan::Nothing);
+            running.api.end(None);
+            // Handles keep the mailbox alive. Without this, its pending requests would never end.
+            let api = &running.api;
+            running.driver.take_unanswered(&api.mailbox, || api.end_error()).drop_silently();
+        }
+        let loses_power = !matches!(power, PowerFailure::None);
+        end_machine(node, power);
+        if let Some(batch) = reached {
+            self.on_durable(position, &batch);
+        }
+        self.add(TraceEvent::Crashed { node: position, power: loses_power });
+        self.notify_ended(position);
+    }
+
+    fn notify_ended(&mut self, position: usize) {
+        self.notify(position, |node, _| Some(MemberEvent::Ended { node }));
+    }
+}
+
+fn end_machine(node: &SimNode, power: PowerFailure) {
+    match power {
+        PowerFailure::None => node.disk.kill(),
+        PowerFailure::LoseAll => node.disk.lose(),
+        PowerFailure::LoseRandom(mut rng) => node.disk.crash(&mut rng),
+    }
+}
+
+/// Returns the final state of a member that halts permanently with this error.
+fn final_state(error: &Error) -> Option<MemberState> {
+    let lost = error.is_data_lost().then_some(MemberState::DataLost);
+    error.is_removed().then_some(MemberState::Removed).or(lost)
+}
+
+/// Returns whether an injected fault explains the error: an I/O error on a disk that was made to
+/// fail, or a report of corruption on a disk that was damaged.
+fn is_explained_by_fault(node: &SimNode, error: &Error) -> bool {
+    (node.has_io_faults && error.is_io()) || (node.is_damaged && error.is_corrupt())
+}
+
+/// Returns whether an operation failed because the disk was full.
+fn is_full(error: &Error) -> bool {
+    error.io_error().is_some_and(|cause| cause.kind() == io::ErrorKind::StorageFull)
+}

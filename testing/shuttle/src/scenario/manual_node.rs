@@ -1,0 +1,117 @@
+//! A node without threads. A scenario runs it on its own threads, and can start the node's threads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::super::shared::NodeShared;
+use super::LONG_TIMEOUT;
+use super::disk::BlockingDisk;
+use crate::api::Store;
+use crate::node::node_api::{NodeApi, Request, SubmitMode};
+use crate::state_machine::txn::PutCommand;
+use crate::state_machine::{Command, CommandResponse};
+use crate::sync::oneshot::{self, Receiver};
+use crate::{Config, Inbox, Lane, Node, NodeId, Peer, Result, Transport, sync};
+
+/// A transport that drops all envelopes, because no other member is running.
+struct NullTransport;
+
+impl Transport for NullTransport {
+    fn start(&self, _inbox: Inbox) {}
+
+    fn members_changed(&self, _peers: &[Peer]) {}
+
+    fn send(&self, _to: NodeId, _lane: Lane, _envelope: bytes::Bytes) {}
+}
+
+/// A node whose threads are not running.
+pub(super) struct ManualNode {
+    pub(super) shared: Arc<NodeShared>,
+    pub(super) disk: BlockingDisk,
+}
+
+/// Returns the configuration of the member `name` in a cluster with these members.
+pub(super) fn config(name: &str, members: &[&str], disk: &BlockingDisk) -> Config {
+    Config::new(name, format!("/{name}"))
+        .initial_cluster(members.iter().map(|member| (*member, *member)))
+        .segment_bytes(64 << 10)
+        .request_timeout(LONG_TIMEOUT)
+        .vfs(Arc::new(disk.clone()))
+}
+
+impl ManualNode {
+    /// Starts a run with the only member of a cluster. It leads, and has no pending work.
+    pub(super) fn leader() -> Self {
+        Self::leader_with(|config| config)
+    }
+
+    /// Like [`leader`](Self::leader), but changes the configuration with `set`.
+    pub(super) fn leader_with(set: impl FnOnce(Config) -> Config) -> Self {
+        sync::begin();
+        let disk = BlockingDisk::default();
+        Self::leader_on(&disk, set(config("a", &["a"], &disk)))
+    }
+
+    /// Like [`leader`](Self::leader), but within a run, and on a disk that may contain files
+    /// already.
+    pub(super) fn reopen_leader(disk: &BlockingDisk) -> Self {
+        Self::leader_on(disk, config("a", &["a"], disk))
+    }
+
+    fn leader_on(disk: &BlockingDisk, config: Config) -> Self {
+        let manual = Self::open(disk, config, Box::new(NullTransport));
+        while !manual.shared.leads_alone() || manual.shared.mailbox.has_input() {
+            manual.settle();
+        }
+        manual
+    }
+
+    /// Starts a run with one of two members. The other one is not running, so there is no leader.
+    pub(super) fn without_quorum() -> Self {
+        sync::begin();
+        let disk = BlockingDisk::default();
+        Self::open(&disk, config("a", &["a", "b"], &disk), Box::new(NullTransport))
+    }
+
+    pub(super) fn open(disk: &BlockingDisk, config: Config, transport: Box<dyn Transport>) -> Self {
+        let shared = NodeShared::open(config, transport).expect("the directory is valid");
+        Self { shared, disk: disk.clone() }
+    }
+
+    /// Starts the threads of the node.
+    pub(super) fn run(self) -> Node {
+        Node::start(self.shared).expect("the threads start")
+    }
+
+    /// Processes all input and writes the log on this thread, until no work is left.
+    pub(super) fn settle(&self) {
+        NodeShared::run_event_loop(&self.shared);
+        while self.shared.log.write_batch(&self.shared).expect("the disk works") {
+            NodeShared::run_event_loop(&self.shared);
+        }
+    }
+
+    pub(super) fn store(&self) -> Store {
+        Store::new(Arc::clone(&self.shared) as Arc<dyn NodeApi>)
+    }
+}
+
+/// Submits a read, which does not need the disk.
+pub(super) fn submit_read(shared: &NodeShared, then: SubmitMode) -> Result<Receiver<Result<()>>> {
+    let (reply, response) = oneshot::channel();
+    shared.submit(Request::Read { timeout: LONG_TIMEOUT, response: reply }, then)?;
+    Ok(response)
+}
+
+/// Submits a write.
+pub(super) fn write(
+    shared: &NodeShared,
+    then: SubmitMode,
+    timeout: Duration,
+) -> Result<Receiver<Result<CommandResponse>>> {
+    let (key, value) = (b"k"[..].into(), b"v"[..].into());
+    let payload = Command::Put(PutCommand::new(key, value)).encode();
+    let (reply, response) = oneshot::channel();
+    shared.submit(Request::Write { payload, timeout, response: reply }, then)?;
+    Ok(response)
+}

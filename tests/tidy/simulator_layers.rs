@@ -1,0 +1,86 @@
+//! Checks that the modules of the simulator are layers, so that no imports form a circle.
+
+use super::paths::{module_of, used_paths};
+use super::source::{SourceTree, line_of};
+use super::{assert_error, assert_no_errors};
+
+const PACKAGE: &str = "crates/quorate-sim/";
+
+/// The modules from the bottom to the top. Each may use only those before it, except in unit tests.
+///
+/// A module that is not listed belongs to the folder that contains it. The public API ends with
+/// `cluster`, so it cannot depend on the workloads and scenarios of this repository.
+const LAYERS: &[&str] = &[
+    "rng",
+    "faults",
+    "tasks",
+    "local_clock",
+    "disk",
+    "network",
+    "failure",
+    "trace",
+    "node_api",
+    "node",
+    "history",
+    "checker",
+    "coverage",
+    "check",
+    "world",
+    "simulation",
+    "clock",
+    "cluster",
+    "control",
+    "selftest/watch_checks",
+    "selftest/holder_checks",
+    "selftest/workload",
+    "selftest/operator",
+    "selftest/run",
+    "selftest",
+    "script",
+    "scenarios",
+];
+
+/// Returns the position in [`LAYERS`] of the module to which a path belongs.
+fn layer_of(path: &[String]) -> Option<usize> {
+    let path = format!("{}/", path.join("/"));
+    LAYERS.iter().position(|name| path.starts_with(&format!("{name}/")))
+}
+
+fn check_layers(tree: &SourceTree) -> Vec<String> {
+    let mut errors = Vec::new();
+    for file in tree.rust().filter(|file| !file.is_all_test()) {
+        let path = file.path.strip_prefix(PACKAGE);
+        let Some(path) = path.filter(|path| path.starts_with("src/") && *path != "src/lib.rs")
+        else {
+            continue;
+        };
+        let Some(own) = layer_of(&module_of(path)) else {
+            errors.push(format!("{}: add its module to tests/tidy/simulator_layers.rs", file.path));
+            continue;
+        };
+        // An export of `lib.rs` has no layer. It is rejected, because it would hide its module.
+        let used = used_paths(path, &file.shipped).into_iter();
+        for used in used.filter(|used| layer_of(&used.path).is_none_or(|other| other > own)) {
+            let (line, item) = (line_of(&file.shipped, used.position), used.path.join("::"));
+            errors.push(format!("{}:{line}: {item} is not below {}", file.path, LAYERS[own]));
+        }
+    }
+    errors
+}
+
+#[test]
+fn modules_of_the_simulator_use_only_lower_layers() {
+    assert_no_errors(&check_layers(&SourceTree::load()));
+}
+
+#[test]
+fn an_import_from_a_higher_layer_is_detected() {
+    let check = |path: &str, text: &str| {
+        check_layers(&SourceTree::of(&[(format!("{PACKAGE}src/{path}").as_str(), text)]))
+    };
+    assert_no_errors(&check("world/process.rs", "use super::World;\nuse crate::node::SimNode;"));
+    assert_error(&check("node.rs", "use crate::world::World;"), "world::World is not below node");
+    assert_error(&check("selftest/workload.rs", "use super::run::Run;"), "selftest::run::Run");
+    assert_error(&check("node.rs", "use crate::Cluster;"), "Cluster is not below node");
+    assert_error(&check("elsewhere.rs", "fn f() {}"), "add its module");
+}

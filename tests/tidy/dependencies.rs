@@ -105,11 +105,11 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     ),
     (
         &["Instant::now", "SystemTime"],
-        // The simulator does not use the real time: `clock.rs` only converts simulated times.
+        // The simulator does not use the real time: it only converts simulated times.
         // The transport measures round trips with the clock of tokio, which tests can pause.
         &[
             "src/node/clock.rs",
-            "crates/quorate-sim/src/clock.rs",
+            "crates/quorate-sim/src/local_clock.rs",
             "crates/quorate-tcp/src/frames.rs",
         ],
         "pass the time as a parameter; the node reads the clock once for each batch",

@@ -53,12 +53,12 @@ fn config() -> Config {
 ///
 /// The number is that of the schedules of each kind. Modules with short scenarios have more.
 macro_rules! scenario_tests {
-    ($scenario_tests:ident, $schedules:literal: $($scenario:ident),+ $(,)?) => {
-        mod $scenario_tests {
+    ($module:ident, $schedules:literal: $($scenario:ident),+ $(,)?) => {
+        mod $module {
             $(
                 #[test]
                 fn $scenario() {
-                    super::run(quorate_shuttle::scenario::$room::$scenario, $schedules);
+                    super::run(quorate_shuttle::scenario::$module::$scenario, $schedules);
                 }
             )+
         }

@@ -3,8 +3,10 @@
 use std::io;
 use std::path::Path;
 
+use super::Cluster;
+use super::builder::Builder;
+use crate::disk::MemoryDisk;
 use crate::node::SimNode;
-use crate::{Builder, Cluster, MemoryDisk};
 use quorate::internals::{ErrorInternals, ErrorKind, save_backup};
 use quorate::{Error, Incarnation, OpenMode, Result, Vfs};
 

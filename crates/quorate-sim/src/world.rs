@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::fault_injection::FaultRecovery;
+use self::fault_injection::ActiveFault;
 use self::machines::{Configure, MAX_MACHINES, running_members};
 use crate::checker::{Checker, Clocks, MemberEvent};
 use crate::coverage::Coverage;
@@ -47,7 +47,7 @@ pub(super) enum SimEvent {
     Open { node: usize, generation: u64 },
     Wake(Waker),
     BeginFault(Fault, u64),
-    EndFault(FaultRecovery),
+    EndFault(ActiveFault),
 }
 
 /// An event in the queue. Events are ordered by time, and then by the order of their planning.
@@ -379,9 +379,9 @@ impl World {
             }
             SimEvent::Wake(waker) => waker.wake(),
             SimEvent::BeginFault(fault, fault_generation) => {
-                self.begin_fault(fault, fault_generation)
+                self.begin_fault(fault, fault_generation);
             }
-            SimEvent::EndFault(recovery) => self.end_fault(recovery),
+            SimEvent::EndFault(active) => self.end_fault(active),
         }
         for position in self.wakeups.take() {
             self.schedule_iteration(position);
@@ -453,9 +453,9 @@ impl World {
         node.alarm = None;
         let at = node.wake_at;
         if now < at {
-            self.set_alarm(position, at)
+            self.set_alarm(position, at);
         } else {
-            self.schedule_iteration_at(position, now)
+            self.schedule_iteration_at(position, now);
         }
     }
 

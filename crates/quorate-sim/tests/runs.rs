@@ -78,7 +78,7 @@ fn traces() -> String {
         let (hash, events) = (report.trace_hash, report.events);
         let mut results = DefaultHasher::new();
         report.history.hash(&mut results);
-        (report.watchers, report.watched).hash(&mut results);
+        (report.watchers, report.watch_events).hash(&mut results);
         let results = results.finish();
         writeln!(text, "trace {seed} {hash:016x} {events} {results:016x}").unwrap();
     }

@@ -198,7 +198,7 @@ impl Coverage {
         self.end_stale_period(now, position);
         match role {
             RaftRole::Candidate => {
-                *self.candidates_by_term.entry(term).or_default() |= 1 << position
+                *self.candidates_by_term.entry(term).or_default() |= 1 << position;
             }
             RaftRole::Leader => self.on_elected(now, position, replica),
             RaftRole::Follower | RaftRole::PreCandidate => {}

@@ -9,19 +9,19 @@ use crate::node::SimNode;
 use crate::trace::TraceEvent;
 use quorate::internals::nanos;
 
-/// An action that ends a fault.
+/// A fault that lasts until its scheduled end.
 #[derive(Clone, Debug)]
-pub(crate) enum FaultRecovery {
-    /// Restores links that were cut, unless `heal` has increased `World::healed` since.
-    RestoreLinks(Fault, Vec<(usize, usize)>, u64),
-    /// Removes the additional delay of a link.
-    RestoreLinkSpeed(usize, usize),
-    /// Removes the additional delay of a disk.
-    RestoreDiskSpeed(usize),
-    /// Removes the limit on the size of a disk.
-    RestoreDiskCapacity(usize),
-    /// Sets a new rate for a clock that was stopped.
-    RestoreClockRate(usize),
+pub(crate) enum ActiveFault {
+    /// Its end restores the links, unless `heal` has increased `World::healed` since.
+    CutLinks(Fault, Vec<(usize, usize)>, u64),
+    /// The link from one member to another has an additional delay.
+    SlowLink(usize, usize),
+    /// A disk has an additional delay.
+    SlowDisk(usize),
+    /// The size of a disk is limited.
+    FullDisk(usize),
+    /// A clock almost stands still, and gets a new rate at the end.
+    StoppedClock(usize),
 }
 
 /// An injected disk failure affects one of the next operations, up to this number.
@@ -132,9 +132,9 @@ impl World {
         }
     }
 
-    pub(crate) fn end_fault(&mut self, recovery: FaultRecovery) {
-        let (fault, message) = match recovery {
-            FaultRecovery::RestoreLinks(fault, links, heal_count) => {
+    pub(crate) fn end_fault(&mut self, active: ActiveFault) {
+        let (fault, message) = match active {
+            ActiveFault::CutLinks(fault, links, heal_count) => {
                 // If `heal` was called since, these links may have been cut for another reason.
                 if heal_count == self.heal_count {
                     for (from, to) in links {
@@ -143,23 +143,23 @@ impl World {
                 }
                 (fault, "links restored".to_owned())
             }
-            FaultRecovery::RestoreLinkSpeed(from, to) => {
+            ActiveFault::SlowLink(from, to) => {
                 self.network.slow(from, to, Duration::ZERO);
                 (Fault::SlowLink, format!("{} → {}", self.name(from), self.name(to)))
             }
-            FaultRecovery::RestoreDiskSpeed(position) => {
+            ActiveFault::SlowDisk(position) => {
                 if let Some(node) = self.nodes.get_mut(position) {
                     node.slow = Duration::ZERO;
                 }
                 (Fault::SlowDisk, self.name(position))
             }
-            FaultRecovery::RestoreDiskCapacity(position) => {
+            ActiveFault::FullDisk(position) => {
                 if let Some(node) = self.nodes.get_mut(position) {
                     node.disk.set_capacity(None);
                 }
                 (Fault::FullDisk, self.name(position))
             }
-            FaultRecovery::RestoreClockRate(position) => {
+            ActiveFault::StoppedClock(position) => {
                 self.set_rate(position);
                 (Fault::ClockJump, self.name(position))
             }
@@ -201,7 +201,7 @@ impl World {
         }
         self.schedule(
             duration,
-            SimEvent::EndFault(FaultRecovery::RestoreLinks(fault, links, self.heal_count)),
+            SimEvent::EndFault(ActiveFault::CutLinks(fault, links, self.heal_count)),
         );
     }
 
@@ -209,7 +209,7 @@ impl World {
         let to = self.draw_other(from)?;
         let by = self.rng.duration(Duration::from_millis(5), Duration::from_millis(500));
         self.network.slow(from, to, by);
-        self.schedule(duration, SimEvent::EndFault(FaultRecovery::RestoreLinkSpeed(from, to)));
+        self.schedule(duration, SimEvent::EndFault(ActiveFault::SlowLink(from, to)));
         Some(format!("{} → {} delayed by {by:?}", self.name(from), self.name(to)))
     }
 
@@ -233,7 +233,7 @@ impl World {
         let node = self.nodes.get_mut(position)?;
         if stops {
             node.clock.set_rate(now, -999_000);
-            self.schedule(duration, SimEvent::EndFault(FaultRecovery::RestoreClockRate(position)));
+            self.schedule(duration, SimEvent::EndFault(ActiveFault::StoppedClock(position)));
         } else {
             node.clock.jump(now, duration);
         }
@@ -263,7 +263,7 @@ impl World {
             return Some(self.name(position));
         }
         self.nodes.get_mut(position)?.slow = by;
-        self.schedule(duration, SimEvent::EndFault(FaultRecovery::RestoreDiskSpeed(position)));
+        self.schedule(duration, SimEvent::EndFault(ActiveFault::SlowDisk(position)));
         Some(format!("{} delayed by {by:?}", self.name(position)))
     }
 
@@ -285,10 +285,7 @@ impl World {
             _ => {
                 let left = at * MAX_FREE_BYTES / MAX_OPS_BEFORE_FAILURE;
                 node.disk.set_capacity(Some(node.disk.used() + left));
-                self.schedule(
-                    duration,
-                    SimEvent::EndFault(FaultRecovery::RestoreDiskCapacity(position)),
-                );
+                self.schedule(duration, SimEvent::EndFault(ActiveFault::FullDisk(position)));
             }
         }
         Some(self.name(position))

@@ -221,7 +221,7 @@ impl FuzzedCluster {
         match step {
             step::TICK_ALL => (0..MEMBERS).for_each(|at| self.act(|members| members.tick(at))),
             step::DELIVER | step::REPEAT | step::LOSE | step::CHANGE => {
-                self.step_in_flight(step, input)
+                self.step_in_flight(step, input);
             }
             step::SETTLE => self.settle(),
             _ => {

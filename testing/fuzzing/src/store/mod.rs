@@ -150,7 +150,7 @@ impl ModelledStores {
             ModelStep::Repeat(back) => self.repeat(*back),
             ModelStep::Boot => (self.boot, self.sequence) = (self.boot + 1, 1),
             ModelStep::CollectGarbage(work) => {
-                drop(self.machines[FIRST].collect_garbage(gc_limits(work + 1)))
+                self.machines[FIRST].collect_garbage(gc_limits(work + 1));
             }
             ModelStep::Pin(at) => self.pin(*at, expected),
             ModelStep::Unpin(place) => drop(self.pins.remove(*place)),
@@ -266,7 +266,7 @@ impl ModelledStores {
                 }
             }
             Err(error) => {
-                assert_eq!(expected, Some(&CallResponse::from(&error)), "the error of a pin")
+                assert_eq!(expected, Some(&CallResponse::from(&error)), "the error of a pin");
             }
         }
     }

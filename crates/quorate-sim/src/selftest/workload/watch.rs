@@ -327,7 +327,7 @@ impl Consumer {
                     phase = self.watch_checks.phase();
                     match phase {
                         WatchPhase::RequestProgress => {
-                            client.request_progress(&self.cluster, &self.watch_checks)
+                            client.request_progress(&self.cluster, &self.watch_checks);
                         }
                         WatchPhase::Done => return self.leave(client, None),
                         WatchPhase::Random | WatchPhase::ReceiveOnly => {}

@@ -69,7 +69,7 @@ impl LeaderWork {
                 Err(error) => (!error.is_unknown()).then_some(false),
             };
             outcome.into_iter().for_each(|outcome| {
-                self.checks.record(|it| it.wait_queues.end_write(&value, outcome))
+                self.checks.record(|it| it.wait_queues.end_write(&value, outcome));
             });
             self.check(leadership);
             let duration = self.rng.duration(Duration::ZERO, self.timeout);

@@ -100,7 +100,7 @@ impl GuardRequest {
             0..7 => {
                 let (_, name, scope, store) = draw_name(rng, member, "lines");
                 let start = start_request!(store.lock(name.clone()), try_acquire, acquire);
-                Self::new(name, scope, HoldMode::Exclusive, start)
+                Self::new(&name, scope, HoldMode::Exclusive, start)
             }
             7..13 => {
                 let (name, scope, election) = draw_election(rng, member);
@@ -109,17 +109,17 @@ impl GuardRequest {
                 let start = move |session: &Session, value: String, _: WaitLimit| {
                     call(election.campaign(session, value), |it| Some(QueueGuard::Lead(it)))
                 };
-                Self::new(name, scope, HoldMode::Exclusive, Box::new(start))
+                Self::new(&name, scope, HoldMode::Exclusive, Box::new(start))
             }
             13..17 => {
                 let (_, name, scope, store) = draw_name(rng, member, "stocks");
                 let lock = store.rw_lock(name.clone());
                 if rng.chance(600_000) {
                     let start = start_request!(lock, try_read, read);
-                    return Self::new(name, scope, HoldMode::Shared, start);
+                    return Self::new(&name, scope, HoldMode::Shared, start);
                 }
                 let start = start_request!(lock, try_write, write);
-                Self::new(name, scope, HoldMode::Exclusive, start)
+                Self::new(&name, scope, HoldMode::Exclusive, start)
             }
             _ => {
                 let (number, name, scope, store) = draw_name(rng, member, "permits");
@@ -129,13 +129,13 @@ impl GuardRequest {
                 let permits = if rng.chance(50_000) { usual + 1 } else { usual };
                 let semaphore = store.semaphore(name.clone(), permits);
                 let start = start_request!(semaphore, try_acquire, acquire);
-                Self::new(name, scope, HoldMode::Permit(permits), start)
+                Self::new(&name, scope, HoldMode::Permit(permits), start)
             }
         }
     }
 
-    fn new(name: String, scope: &'static str, mode: HoldMode, start: StartRequest) -> Self {
-        Self { name: QueueName([scope, &name].concat().into()), scope, mode, start }
+    fn new(name: &str, scope: &'static str, mode: HoldMode, start: StartRequest) -> Self {
+        Self { name: QueueName([scope, name].concat().into()), scope, mode, start }
     }
 }
 

@@ -20,7 +20,7 @@ const CHANGE_CALLERS: usize = 64;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A step of a measurement. It receives the id of the member that it concerns.
-type ChangeStep = fn(&mut LoadCluster, NodeId) -> BoxResult<()>;
+type ClusterAction = fn(&mut LoadCluster, NodeId) -> BoxResult<()>;
 
 /// A change of the members during puts.
 struct MeasuredChange {
@@ -28,23 +28,23 @@ struct MeasuredChange {
     /// If true, the change affects the leader, and the callers use a follower. If false, it affects
     /// a follower if there is one, and the callers use the leader.
     concerns_leader: bool,
-    change: ChangeStep,
+    change: ClusterAction,
     /// Prepares the cluster for the measurement without a change.
-    afterwards: ChangeStep,
+    afterwards: ClusterAction,
 }
 
 impl MeasuredChange {
-    const fn new(name: &'static str, change: ChangeStep, afterwards: ChangeStep) -> Self {
+    const fn new(name: &'static str, change: ClusterAction, afterwards: ClusterAction) -> Self {
         Self { name, concerns_leader: false, change, afterwards }
     }
 }
 
-const KEEP: ChangeStep = |_, _| Ok(());
-const REMOVE: ChangeStep = LoadCluster::remove_member;
-const ADD_ONE: ChangeStep = |cluster, _| add_voters(cluster, 1);
-const ADD_TWO: ChangeStep = |cluster, _| add_voters(cluster, 2);
-const REMOVE_ONE: ChangeStep = |cluster, _| remove_followers(cluster, 1);
-const REMOVE_TWO: ChangeStep = |cluster, _| remove_followers(cluster, 2);
+const KEEP: ClusterAction = |_, _| Ok(());
+const REMOVE: ClusterAction = LoadCluster::remove_member;
+const ADD_ONE: ClusterAction = |cluster, _| add_voters(cluster, 1);
+const ADD_TWO: ClusterAction = |cluster, _| add_voters(cluster, 2);
+const REMOVE_ONE: ClusterAction = |cluster, _| remove_followers(cluster, 1);
+const REMOVE_TWO: ClusterAction = |cluster, _| remove_followers(cluster, 2);
 
 /// After each of these, the cluster has as many voters as before.
 const CHANGES: [MeasuredChange; 6] = [
@@ -127,7 +127,7 @@ impl Bench {
         let mut more = ResultRecord::new();
         let (subject, store) = self.choose_members(measured)?;
         let meter = Meter::start(&self.cluster);
-        let (during, elapsed) = self.put_during((store, concurrency), self.options.span, |it| {
+        let (during, elapsed) = self.put_during(store, concurrency, self.options.span, |it| {
             let begun = Instant::now();
             (measured.change)(it, subject)?;
             more.seconds("change_s", begun.elapsed());
@@ -135,7 +135,7 @@ impl Bench {
         })?;
         (measured.afterwards)(&mut self.cluster, subject)?;
         let (_, store) = self.choose_members(measured)?;
-        let (without, other) = self.put_during((store, concurrency), elapsed, |_| Ok(()))?;
+        let (without, other) = self.put_during(store, concurrency, elapsed, |_| Ok(()))?;
         more.set("without_ops_per_s", without.hist.total() as f64 / other.as_secs_f64());
         more.set("without_p50_us", without.hist.quantile_us(0.5));
         more.set("without_p99_us", without.hist.quantile_us(0.99));
@@ -164,7 +164,8 @@ impl Bench {
     /// Runs `action` during puts, which last at least `span`. Returns their results and duration.
     fn put_during(
         &mut self,
-        (store, concurrency): (Store, usize),
+        store: Store,
+        concurrency: usize,
         span: Duration,
         action: impl FnOnce(&mut LoadCluster) -> BoxResult<()>,
     ) -> BoxResult<(CallerResults, Duration)> {

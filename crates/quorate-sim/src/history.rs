@@ -2,7 +2,7 @@
 //!
 //! A history contains only what clients can observe: each call, the member that received it, when
 //! it began, when it ended, and its response. It has no limit, so clients must limit the number of
-//! their calls. [`Replay`](crate::check::replay::Replay) checks the responses, and `edn.rs` exports
+//! their calls. `check/replay.rs` checks the responses, and `edn.rs` exports
 //! histories for other checkers.
 
 mod edn;
@@ -13,14 +13,13 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::check::replay::CallStart;
 use quorate::internals::{
     Command, CommandResponse, DeleteCommand, ErrorKind, Instant, OpCommand, OpCommandResponse,
     PutCommand, Query, RangePage, RangeScan, TxnCommand, TxnCommandResponse,
 };
 use quorate::kv::{CompactResponse, DeleteResponse, GetResponse, PutResponse, RangeResponse};
 use quorate::txn::{Branch, OpResponse, TxnResponse};
-use quorate::{Error, KeyValue, LeaseId, NodeId, Result, Revision, WriteOutcome};
+use quorate::{Error, Index, KeyValue, LeaseId, NodeId, Result, Revision, WriteOutcome};
 
 /// The maximum length of a call in the text of a failure.
 const MAX_TEXT: usize = 1_000;
@@ -28,7 +27,7 @@ const MAX_TEXT: usize = 1_000;
 /// The calls of all clients, in the order in which they began.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    calls: Vec<Call>,
+    calls: Vec<RecordedCall>,
     /// The number of events. The beginning and the end of a call are separate events.
     events: u64,
 }
@@ -38,7 +37,7 @@ pub struct History {
 /// A write without a response may have taken effect once at any time since the call began, or may
 /// still do so (`INV-6`).
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct RecordedCall {
     pub client: u32,
     /// The member that received the call.
     pub member: NodeId,
@@ -50,6 +49,33 @@ pub struct Call {
     pub invoked_at: Instant,
     /// The end of the call, or `None` if there was no response.
     pub end: Option<CallEnd>,
+}
+
+/// How new a state is: its revision, and the revision to which it is compacted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct StateVersion {
+    pub(crate) revision: Revision,
+    pub(crate) compacted: Revision,
+}
+
+impl StateVersion {
+    pub(crate) fn max(self, other: Self) -> Self {
+        let revision = self.revision.max(other.revision);
+        Self { revision, compacted: self.compacted.max(other.compacted) }
+    }
+}
+
+/// The state of the cluster when a call began.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CallStart {
+    /// How often the member had been restarted before.
+    pub boot: u32,
+    /// The last entry that any member had applied.
+    pub(crate) applied: Index,
+    /// The state of the member that receives the call.
+    pub(crate) member: StateVersion,
+    /// The newest state in any response to a client.
+    pub(crate) acknowledged: StateVersion,
 }
 
 /// The end of a call, with its response.
@@ -159,18 +185,25 @@ impl History {
     /// Records the beginning of a call, and returns its index.
     pub fn begin(
         &mut self,
-        (client, member): (u32, NodeId),
-        (start, now): (CallStart, Instant),
+        client: u32,
+        member: NodeId,
+        start: CallStart,
+        now: Instant,
         op: Operation,
     ) -> usize {
         self.events += 1;
         let (invoked, invoked_at) = (self.events, now);
-        self.calls.push(Call { client, member, op, start, invoked, invoked_at, end: None });
+        self.calls.push(RecordedCall { client, member, op, start, invoked, invoked_at, end: None });
         self.calls.len().saturating_sub(1)
     }
 
     /// Records the response to a call, and returns the call.
-    pub fn end(&mut self, index: usize, now: Instant, response: CallResponse) -> Option<&Call> {
+    pub fn end(
+        &mut self,
+        index: usize,
+        now: Instant,
+        response: CallResponse,
+    ) -> Option<&RecordedCall> {
         self.events += 1;
         let call = self.calls.get_mut(index)?;
         call.end = Some(CallEnd { returned: self.events, returned_at: now, response });
@@ -178,12 +211,12 @@ impl History {
     }
 
     /// Returns all calls, in the order in which they began.
-    pub fn calls(&self) -> &[Call] {
+    pub fn calls(&self) -> &[RecordedCall] {
         &self.calls
     }
 }
 
-impl Call {
+impl RecordedCall {
     pub fn response(&self) -> Option<&CallResponse> {
         self.end.as_ref().map(|end| &end.response)
     }
@@ -197,7 +230,7 @@ impl Call {
     }
 }
 
-impl fmt::Display for Call {
+impl fmt::Display for RecordedCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self.response() {
             Some(response) => format!("{} -> {response}", self.op),

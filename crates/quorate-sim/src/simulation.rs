@@ -6,14 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use super::tasks::Tasks;
-use super::world::World;
+use crate::node_api::Runtime;
+use crate::tasks::Tasks;
+use crate::world::World;
+use quorate::internals::Instant;
 
 /// The simulation and its tasks.
 ///
 /// Invariant: while the world is locked, no task is polled and no value of a user is dropped,
 /// because a task calls its handles, and they lock the world. Only callbacks of responses may run
-/// while it is locked. [`SimulatedNode`](super::node_api::SimulatedNode) expects that.
+/// while it is locked. [`SimNodeApi`](crate::node_api::SimNodeApi) expects that.
 pub(super) struct Simulation {
     pub(super) world: Mutex<World>,
     pub(super) tasks: Tasks,
@@ -24,10 +26,6 @@ pub(super) struct Simulation {
 impl Simulation {
     pub(super) fn new(world: World) -> Self {
         Self { world: Mutex::new(world), tasks: Tasks::default(), running: AtomicBool::new(false) }
-    }
-
-    pub(super) fn is_running(&self) -> bool {
-        self.running.load(Ordering::Relaxed)
     }
 
     /// Polls a task, or processes the next event.
@@ -54,7 +52,7 @@ impl Simulation {
                         return false;
                     }
                     if world.next_at().is_none_or(|at| at > end) {
-                        world.pass_until(end);
+                        world.advance_to(end);
                         return true;
                     }
                     world.step();
@@ -77,6 +75,32 @@ impl Simulation {
             self.world.lock().fail(format!("panic: {}", panic_text(&*panic)));
             false
         })
+    }
+}
+
+impl Runtime for Simulation {
+    fn try_local_now(&self, position: usize) -> Option<Instant> {
+        Some(self.world.try_lock()?.local_now(position))
+    }
+
+    fn try_wake(&self, position: usize) -> bool {
+        self.world.try_lock().map(|mut world| world.schedule_iteration(position)).is_some()
+    }
+
+    fn is_running(&self) -> bool {
+        self.running.load(Ordering::Relaxed)
+    }
+
+    fn step(&self) -> bool {
+        Self::step(self)
+    }
+
+    fn defer(&self, job: Box<dyn FnOnce() + Send>) {
+        self.tasks.spawn(async move { job() });
+    }
+
+    fn fail(&self, message: String) {
+        self.world.lock().fail(message);
     }
 }
 

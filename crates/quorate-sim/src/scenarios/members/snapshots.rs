@@ -66,7 +66,9 @@ fn a_caller_gets_no_partial_response_if_its_member_installs_a_snapshot_during_it
     // The put is postponed, but its entry makes a snapshot due.
     let put = it.store("a").unwrap().put("large", vec![0; 500 << 10]);
     it.spawn(async move { drop(put.await) });
-    it.until(|| it.is("a", |replica| replica.retained_log().snapshot_index > first_step));
+    it.until(|| {
+        it.is("a", |replica| replica.inspector().retained_log().snapshot_index > first_step)
+    });
     it.crash("b").unwrap();
     it.heal();
     it.until(|| it.is("c", is_unfinished));
@@ -81,7 +83,8 @@ fn the_transfer_to_a_member_ends_when_the_member_is_removed() {
     let it = MemberScenario::with(3, with_snapshots);
     it.put("a", 20);
     it.invite("a", "d");
-    let transfers = || it.look("a", |replica| replica.retained_log().outgoing_transfers);
+    let transfers =
+        || it.look("a", |replica| replica.inspector().retained_log().outgoing_transfers);
     it.until(|| transfers() == 1);
     it.sever("a", "d");
     it.remove("a", "d");

@@ -1,7 +1,7 @@
 //! Several async workers that share the items of a queue. Each item is processed exactly once.
 //!
 //! ```sh
-//! cargo run --release --example workers
+//! cargo run --release --features tokio --example workers
 //! ```
 //!
 //! [`work`] is the part to copy. A worker claims an item, processes it, and stores the result in

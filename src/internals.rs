@@ -1,4 +1,4 @@
-//! Internal items for the simulator `quorate-sim` and the tests of this repository.
+//! Internal items for the simulator `quorate-sim`, and the tools and benchmarks of this repository.
 //!
 //! They are not part of the API, and change in any release.
 
@@ -14,8 +14,8 @@ pub use crate::managed_lease::{
 };
 pub use crate::membership::{ClusterView, ViewMember};
 pub use crate::mvcc::{
-    GcLimits, LongRead, MvccReader, Query, RangePage, RangeScan, Record, RevisionBounds,
-    RevisionPin,
+    EventFilter, GcLimits, LongRead, Mvcc, MvccReader, Query, RangePage, RangeScan, Record,
+    RevisionBounds, RevisionPin,
 };
 pub use crate::node::driver::{
     Driver, LogStorage, MAX_SNAPSHOT_JOBS, Mailbox, OpenedMember, SnapshotWorker,
@@ -35,6 +35,7 @@ pub use crate::replication::members::{Hello, HelloReply, Verdict};
 pub use crate::replication::{
     NodeIdentity, Replica, ReplicaSettings, RestoredMember, RetentionPolicy,
 };
+pub use crate::simulated_disk::{disk, rng};
 pub use crate::state_machine::lease::{Lease, MAX_TTL_MS};
 pub use crate::state_machine::queue::{ClaimTag, EnqueueCommand, TakeCommand, UnclaimCommand};
 pub use crate::state_machine::txn::{
@@ -51,7 +52,7 @@ pub use crate::storage::{
     SnapshotInfo, StorageOptions, WalStats, has_data, open_with_entries as open_storage,
 };
 pub use crate::time::{Instant, nanos};
-pub use crate::watch_hub::{NotifyBudget, ReadStep, WatchHub};
+pub use crate::watch_hub::{CursorOutput, Notifier, NotifyBudget, ReadStep, WatchHub, WatchSpec};
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -230,10 +230,6 @@
     )
 )]
 
-// The source of the simulated disk calls this crate `quorate`.
-#[cfg(test)]
-extern crate self as quorate;
-
 mod api;
 mod application_code;
 mod codec;
@@ -249,15 +245,9 @@ mod managed_lease;
 mod membership;
 mod mvcc;
 mod node;
-/// The simulated disk of `quorate-sim`, for the unit tests.
-#[cfg(test)]
-#[path = "../crates/quorate-sim/src"]
-#[allow(dead_code, reason = "the simulator uses more of it")]
-mod simulated_disk {
-    pub mod disk;
-    pub mod rng;
-}
 mod replication;
+#[cfg(any(test, feature = "internals"))]
+mod simulated_disk;
 mod state_machine;
 mod storage;
 mod sync;

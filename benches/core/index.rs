@@ -1,18 +1,10 @@
-//! Compares the speed of the MVCC data structure with that of the standard library's `BTreeMap`.
-//!
-//! ```text
-//! cargo bench -p quorate-mvcc
-//! ```
+//! Compares the index of the store with the standard library's `BTreeMap`.
 //!
 //! Both data structures contain a million keys of 32 bytes with values of 256 bytes and the same
 //! metadata ([`MapEntry`]), inserted in the same random order. The map has only one version of each
-//! key, and supports only one thread. `docs/performance.md` contains the results.
+//! key, and supports only one thread.
 
-#![allow(clippy::disallowed_methods, reason = "a program, which reads the clock")]
-
-#[path = "mvcc/keys.rs"]
-mod keys;
-
+use std::cell::{LazyCell, RefCell};
 use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::sync::atomic::AtomicU64;
@@ -21,12 +13,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput};
-use quorate_mvcc::{Alone, KeyRange};
+use quorate::KeyRange;
+use quorate::internals::{Mvcc, Query};
 
-use keys::{key, mix};
+use crate::{VALUE, compact, key, put, scramble};
 
 const KEYS: u64 = 1_000_000;
-const VALUE: [u8; 256] = [7; 256];
 /// The number of operations in a batch. The cleanup after each batch is not measured.
 ///
 /// Each batch inserts different keys. The keys of earlier batches are still in the processor
@@ -71,33 +63,33 @@ impl VersionedMap {
 /// Returns a random existing key, which differs from call to call.
 fn nth_key(nth: &mut u64) -> Vec<u8> {
     *nth += 1;
-    key(mix(*nth) % KEYS)
+    key(scramble(*nth) % KEYS)
 }
 
-fn main() {
-    let mut criterion = Criterion::default()
-        .configure_from_args()
-        .sample_size(30)
-        .warm_up_time(Duration::from_secs(1))
-        .measurement_time(Duration::from_secs(4));
-    let (mut map, mut store) = (VersionedMap::default(), Alone::default());
-    let begun = Instant::now();
-    (0..KEYS).for_each(|number| map.put(&key(number), &VALUE));
-    let filled = Instant::now();
-    (0..KEYS).for_each(|number| store.put(&key(number), &VALUE));
-    eprintln!("filled the map in {:?}, and the store in {:?}", filled - begun, filled.elapsed());
-    get(&mut criterion, &map, &store);
-    range(&mut criterion, &map, &store);
-    count(&mut criterion, &map, &store);
-    insert(&mut criterion, &mut map, &mut store);
-    update(&mut criterion, &mut map, &mut store);
-    criterion.final_summary();
+/// The data structures are filled at their first use, so that other benchmarks start at once.
+type Lazy<T> = LazyCell<RefCell<T>>;
+
+pub(crate) fn run(criterion: &mut Criterion) {
+    let map: Lazy<VersionedMap> = LazyCell::new(|| {
+        let mut map = VersionedMap::default();
+        (0..KEYS).for_each(|number| map.put(&key(number), &VALUE));
+        RefCell::new(map)
+    });
+    let store: Lazy<Mvcc> = LazyCell::new(|| {
+        let mut store = Mvcc::new();
+        (0..KEYS).for_each(|number| put(&mut store, &key(number)));
+        RefCell::new(store)
+    });
+    for benchmark in [get, range, count, insert, update] {
+        benchmark(criterion, &map, &store);
+    }
 }
 
-fn get(criterion: &mut Criterion, map: &VersionedMap, store: &Alone) {
-    let mut group = criterion.benchmark_group("get");
+fn get(criterion: &mut Criterion, map: &Lazy<VersionedMap>, store: &Lazy<Mvcc>) {
+    let mut group = criterion.benchmark_group("index/get");
     let mut nth = 0;
     group.bench_function("map", |bench| {
+        let map = map.borrow();
         bench.iter_batched(
             || nth_key(&mut nth),
             |key| black_box(map.keys.get(key.as_slice()).cloned()),
@@ -105,19 +97,21 @@ fn get(criterion: &mut Criterion, map: &VersionedMap, store: &Alone) {
         );
     });
     group.bench_function("mvcc", |bench| {
+        let reader = store.borrow().reader();
         bench.iter_batched(
             || nth_key(&mut nth),
-            |key| black_box(store.get(&key).unwrap()),
+            |key| black_box(reader.get(&key, None).unwrap()),
             BatchSize::NumIterations(1000),
         );
     });
 }
 
-fn range(criterion: &mut Criterion, map: &VersionedMap, store: &Alone) {
-    let mut group = criterion.benchmark_group("range-1000");
+fn range(criterion: &mut Criterion, map: &Lazy<VersionedMap>, store: &Lazy<Mvcc>) {
+    let mut group = criterion.benchmark_group("index/range-1000");
     group.throughput(Throughput::Elements(1000));
     let mut nth = 0;
     group.bench_function("map", |bench| {
+        let map = map.borrow();
         bench.iter_batched(
             || Bytes::from(nth_key(&mut nth)),
             |start| {
@@ -128,21 +122,26 @@ fn range(criterion: &mut Criterion, map: &VersionedMap, store: &Alone) {
         );
     });
     group.bench_function("mvcc", |bench| {
+        let reader = store.borrow().reader();
         bench.iter_batched(
-            || KeyRange::starting_at(nth_key(&mut nth)),
-            |range| black_box(store.range(range, 1000).unwrap()),
+            || Query { limit: 1000, ..Query::new(KeyRange::starting_at(nth_key(&mut nth))) },
+            |query| black_box(reader.query(&query).unwrap()),
             BatchSize::SmallInput,
         );
     });
 }
 
-fn count(criterion: &mut Criterion, map: &VersionedMap, store: &Alone) {
-    let mut group = criterion.benchmark_group("count-100000");
-    let range = KeyRange::prefix("dir3/");
-    let counted = store.count(&range).unwrap();
-    assert_eq!(counted, KEYS / 10, "the prefix must contain a tenth of the keys");
-    group.bench_function("mvcc", |bench| bench.iter(|| store.count(black_box(&range)).unwrap()));
+fn count(criterion: &mut Criterion, map: &Lazy<VersionedMap>, store: &Lazy<Mvcc>) {
+    let mut group = criterion.benchmark_group("index/count-100000");
+    group.bench_function("mvcc", |bench| {
+        let reader = store.borrow().reader();
+        let query = Query { count_only: true, ..Query::new(KeyRange::prefix("dir3/")) };
+        let count = || reader.query(black_box(&query)).unwrap().count;
+        assert_eq!(count(), KEYS / 10, "the prefix must contain a tenth of the keys");
+        bench.iter(count);
+    });
     group.sample_size(10).bench_function("map", |bench| {
+        let map = map.borrow();
         let (start, end) = (Bytes::from_static(b"dir3/"), Bytes::from_static(b"dir30"));
         bench.iter(|| map.keys.range(start.clone()..end.clone()).count());
     });
@@ -170,11 +169,11 @@ fn time_inserts(
     spent
 }
 
-fn insert(criterion: &mut Criterion, map: &mut VersionedMap, store: &mut Alone) {
-    let mut group = criterion.benchmark_group("insert");
+fn insert(criterion: &mut Criterion, map: &Lazy<VersionedMap>, store: &Lazy<Mvcc>) {
+    let mut group = criterion.benchmark_group("index/insert");
     group.bench_function("map", |bench| {
+        let map = LazyCell::force(map);
         bench.iter_custom(|iterations| {
-            let map = std::cell::RefCell::new(&mut *map);
             time_inserts(
                 iterations,
                 |key| map.borrow_mut().put(key, &VALUE),
@@ -183,25 +182,27 @@ fn insert(criterion: &mut Criterion, map: &mut VersionedMap, store: &mut Alone) 
         });
     });
     group.bench_function("mvcc", |bench| {
+        let store = LazyCell::force(store);
+        let clear = |fresh: &[Vec<u8>]| {
+            let mut store = store.borrow_mut();
+            for key in fresh {
+                store.begin().delete(&KeyRange::key(key.clone()));
+            }
+            // A compaction keeps the tombstones at its own revision.
+            put(&mut store, b"last");
+            compact(&mut store);
+        };
         bench.iter_custom(|iterations| {
-            let store = std::cell::RefCell::new(&mut *store);
-            time_inserts(
-                iterations,
-                |key| store.borrow_mut().put(key, &VALUE),
-                |fresh| {
-                    fresh.iter().for_each(|key| store.borrow_mut().delete(key));
-                    store.borrow_mut().put(b"warm", b"");
-                    store.borrow_mut().compact().unwrap();
-                },
-            )
+            time_inserts(iterations, |key| put(&mut store.borrow_mut(), key), clear)
         });
     });
 }
 
-fn update(criterion: &mut Criterion, map: &mut VersionedMap, store: &mut Alone) {
-    let mut group = criterion.benchmark_group("update");
+fn update(criterion: &mut Criterion, map: &Lazy<VersionedMap>, store: &Lazy<Mvcc>) {
+    let mut group = criterion.benchmark_group("index/update");
     let mut nth = 0;
     group.bench_function("map", |bench| {
+        let mut map = map.borrow_mut();
         bench.iter_batched(
             || nth_key(&mut nth),
             |key| map.put(&key, &VALUE),
@@ -210,6 +211,7 @@ fn update(criterion: &mut Criterion, map: &mut VersionedMap, store: &mut Alone) 
     });
     // Between the batches, the history is compacted, which is not measured.
     group.bench_function("mvcc", |bench| {
+        let mut store = store.borrow_mut();
         bench.iter_custom(|iterations| {
             let mut spent = Duration::ZERO;
             let mut left = iterations;
@@ -217,9 +219,9 @@ fn update(criterion: &mut Criterion, map: &mut VersionedMap, store: &mut Alone) 
                 let now = left.min(BATCH_KEYS);
                 let keys: Vec<_> = (0..now).map(|_| nth_key(&mut nth)).collect();
                 let begun = Instant::now();
-                keys.iter().for_each(|key| store.put(key, &VALUE));
+                keys.iter().for_each(|key| put(&mut store, key));
                 spent += begun.elapsed();
-                store.compact().unwrap();
+                compact(&mut store);
                 left -= now;
             }
             spent

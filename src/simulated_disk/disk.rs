@@ -50,12 +50,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::rng::{Seed, SimRng};
+use crate::{OpenMode, Vfs, VfsFile, VfsLock};
 use contents::Contents;
 use faults::{Faults, Verdict};
 pub use faults::{Plan, Tally};
 use handle::{Handle, Held};
 use names::{Names, Slot};
-use quorate::{OpenMode, Vfs, VfsFile, VfsLock};
 
 /// A file system in memory for tests, which simulates power failures.
 ///
@@ -69,6 +69,7 @@ use quorate::{OpenMode, Vfs, VfsFile, VfsLock};
 /// use std::sync::Arc;
 /// use std::time::Duration;
 ///
+/// # mod quorate_sim { pub use quorate::internals::{disk::MemoryDisk, rng::Seed}; }
 /// use quorate_sim::{MemoryDisk, Seed};
 /// use quorate::{Config, LocalNetwork, Node};
 ///
@@ -142,6 +143,7 @@ impl MemoryDisk {
     /// use std::io::ErrorKind;
     /// use std::path::Path;
     ///
+    /// # mod quorate_sim { pub use quorate::internals::{disk::MemoryDisk, rng::Seed}; }
     /// use quorate_sim::MemoryDisk;
     /// use quorate::{OpenMode, Vfs};
     ///

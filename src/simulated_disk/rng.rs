@@ -3,10 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
-use quorate::internals::nanos;
+use crate::time::nanos;
 
 /// The initial value of a 64-bit FNV hash.
-pub(super) const FNV_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+pub const FNV_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 
 /// The factor by which each step of a 64-bit FNV hash multiplies.
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
@@ -14,22 +14,6 @@ const FNV_PRIME: u64 = 0x0100_0000_01b3;
 /// The seed of a simulation.
 ///
 /// Two runs of the same program with the same seed are identical, byte for byte.
-///
-/// ```
-/// use quorate_sim::{Cluster, Seed};
-/// use std::time::Duration;
-///
-/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let run = |seed| -> Result<u64, Box<dyn std::error::Error>> {
-///     let cluster = Cluster::new(Seed::new(seed))?;
-///     cluster.run_for(Duration::from_secs(5))?;
-///     Ok(cluster.trace_hash())
-/// };
-/// assert_eq!(run(7)?, run(7)?);
-/// assert_ne!(run(7)?, run(8)?);
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seed(u64);
 

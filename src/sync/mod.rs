@@ -1,8 +1,8 @@
 //! The synchronization primitives that the threads of a node share: locks, atomics and channels.
 //!
 //! The code of a node uses synchronization primitives and threads only through this module.
-//! `testing/shuttle` compiles the same source with replacements that let a test decide which thread
-//! runs next. If you add a name here, add it there too.
+//! `tools/instrumented/tests/threads` compiles the same source with replacements that let a test
+//! decide which thread runs next. If you add a name here, add it there too.
 //!
 //! Locks in `storage/`, `mvcc/` and `replication/` do not come from this module. While a thread
 //! holds one of them, it uses none of the primitives below, so it cannot block on another thread of

@@ -141,7 +141,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "src/node/local_network/",
             "crates/quorate-tcp/src/",
         ],
-        "use src/sync/mod.rs for synchronization, so that testing/shuttle can test it",
+        "use src/sync/mod.rs for synchronization, so that tests can control the schedule",
     ),
     (
         &["metrics::"],
@@ -154,11 +154,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         "the library opens no sockets and needs no runtime; the user chooses a Transport",
     ),
     (&["std::process", "std::env"], &[], "the library must not depend on the host process"),
-    (
-        &["fastrand::"],
-        &["crates/quorate-sim/src/rng.rs"],
-        "a simulation uses only the random numbers of its seed",
-    ),
+    (&["fastrand::"], &[], "a simulation uses only the random numbers of its seed: use SimRng"),
     (
         &["rand::", "RandomState"],
         &["src/replication/consensus/"],

@@ -15,22 +15,14 @@
     reason = "a test may panic"
 )]
 
-#[path = "tidy/dependencies.rs"]
 mod dependencies;
-#[path = "tidy/log_events.rs"]
 mod log_events;
-#[path = "tidy/pages.rs"]
 mod pages;
-#[path = "tidy/paths.rs"]
 mod paths;
-#[path = "tidy/quotes.rs"]
 mod quotes;
-#[path = "tidy/source.rs"]
 mod source;
-#[path = "tidy/style.rs"]
 mod style;
-#[path = "tidy/words.rs"]
-mod words;
+mod type_names;
 
 /// Asserts that a check found no errors. Prints all of them otherwise.
 #[track_caller]

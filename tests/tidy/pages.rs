@@ -75,17 +75,8 @@ fn is_page(path: &str) -> bool {
 }
 
 fn check_paths(tree: &SourceTree) -> Vec<String> {
-    const FOLDERS: &[&str] = &[
-        "src/",
-        "docs/",
-        "tests/",
-        "examples/",
-        "benches/",
-        "crates/",
-        "testing/",
-        "fuzz/",
-        ".ci/",
-    ];
+    const FOLDERS: &[&str] =
+        &["src/", "docs/", "tests/", "examples/", "benches/", "crates/", "tools/", "fuzz/", ".ci/"];
     let part = |c: char| c.is_ascii_alphanumeric() || "_-./".contains(c);
     let mut errors = Vec::new();
     for page in tree.0.iter().filter(|file| is_page(&file.path)) {

@@ -12,16 +12,19 @@ const LEFTOVER_MARKERS: &[&str] =
 
 /// The files that may sleep, with the reason. All other code must wait for an event.
 const MAY_SLEEP: &[(&str, &str)] = &[
-    ("benches/load/stalls.rs", "it measures how much later than planned a thread wakes up"),
-    ("benches/load/bench.rs", "it measures idle members, and puts before a compaction"),
-    ("benches/load/callers.rs", "callers can pause between two operations"),
-    ("benches/load/cluster.rs", "it waits for a leader before the measurement"),
-    ("benches/load/failover.rs", "it waits between two failovers"),
-    ("benches/load/leases.rs", "it measures idle sessions"),
-    ("benches/load/members.rs", "it measures puts for a fixed time around a change"),
-    ("benches/load/pacer.rs", "it sends writes at a fixed rate"),
-    ("benches/load/rest.rs", "it waits until the memory of an idle member stays the same"),
-    ("benches/load/watching.rs", "it sends writes at a fixed rate, and waits for the last events"),
+    ("tools/load/src/stalls.rs", "it measures how much later than planned a thread wakes up"),
+    ("tools/load/src/bench.rs", "it measures idle members, and puts before a compaction"),
+    ("tools/load/src/callers.rs", "callers can pause between two operations"),
+    ("tools/load/src/cluster.rs", "it waits for a leader before the measurement"),
+    ("tools/load/src/failover.rs", "it waits between two failovers"),
+    ("tools/load/src/leases.rs", "it measures idle sessions"),
+    ("tools/load/src/members.rs", "it measures puts for a fixed time around a change"),
+    ("tools/load/src/pacer.rs", "it sends writes at a fixed rate"),
+    ("tools/load/src/rest.rs", "it waits until the memory of an idle member stays the same"),
+    (
+        "tools/load/src/watching.rs",
+        "it sends writes at a fixed rate, and waits for the last events",
+    ),
     ("crates/quorate-tcp/src/incoming.rs", "it waits until there are free file descriptors"),
     ("crates/quorate-sim/src/clock.rs", "it implements simulated sleeps"),
     ("crates/quorate-sim/tests/scheduler.rs", "it sleeps in simulated time"),
@@ -33,7 +36,10 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("crates/quorate-sim/src/workload/hold/election.rs", "clients sleep in simulated time"),
     ("crates/quorate-sim/src/workload/watch.rs", "clients sleep in simulated time"),
     ("crates/quorate-sim/src/workload/watch/client.rs", "clients sleep in simulated time"),
-    ("testing/shuttle/src/sync/mod.rs", "with shuttle, a sleep only lets another thread run"),
+    (
+        "tools/instrumented/tests/threads/sync/mod.rs",
+        "with shuttle, a sleep only lets another thread run",
+    ),
 ];
 
 fn check_lengths(tree: &SourceTree) -> Vec<String> {
@@ -146,7 +152,8 @@ fn check_declared(tree: &SourceTree) -> Vec<String> {
         let name = name.trim_end_matches(".rs");
         let is_target = folder.ends_with("/tests") || folder.ends_with("/examples");
         let root = (is_target && !folder.contains("src/"))
-            || matches!(folder, "tests" | "examples" | "benches" | "fuzz/fuzz_targets")
+            || matches!(folder, "tests" | "examples" | "fuzz/fuzz_targets")
+            || folder.ends_with("/src/bin")
             || matches!(name, "lib" | "main" | "build");
         let declared = tree.rust().any(|parent| {
             children_of(&parent.path) == folder
@@ -251,5 +258,5 @@ fn an_undeclared_file_is_detected() {
     assert_error(&bad(("src/lib.rs", "// mod a;\nmod ab;"), "src/a.rs"), "src/a.rs: no module");
     assert_error(&bad(("src/lib.rs", "mod b;"), "src/b/c.rs"), "src/b/c.rs");
     assert_no_errors(&bad(("src/lib.rs", "mod a;"), "src/a/mod.rs"));
-    assert_no_errors(&bad(("tests/a.rs", "#[path = \"a/b.rs\"]\nmod b;"), "tests/a/b.rs"));
+    assert_no_errors(&bad(("tests/a/main.rs", "mod b;"), "tests/a/b.rs"));
 }

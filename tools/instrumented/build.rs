@@ -1,18 +1,21 @@
-//! Copies the library and the simulator to `OUT_DIR`, and adds the bugs in `bugs/`.
+//! Copies the source that each test compiles to a folder of `OUT_DIR`, and changes the copy.
 //!
-//! `src/lib.rs` describes the format of the bugs.
+//! `src/lib.rs` describes the format of the bugs, and `tests/threads/main.rs` the replaced modules.
 #![allow(clippy::disallowed_methods, reason = "reads the files of the repository")]
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Result;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-/// The copied folders, and the texts to replace, because `tests/bugs/main.rs` compiles them as one
-/// crate.
-const FOLDERS: [(&str, &[(&str, &str)]); 2] = [
-    // Without the unit tests.
-    ("src", &[("#[cfg(test)]", "#[cfg(any())]")]),
+/// A folder to copy, and the texts to replace in it.
+type Folder = (&'static str, &'static [(&'static str, &'static str)]);
+
+const WITHOUT_UNIT_TESTS: (&str, &str) = ("#[cfg(test)]", "#[cfg(any())]");
+
+/// The source that `tests/bugs/main.rs` compiles as one crate.
+const BUGS: &[Folder] = &[
+    ("src", &[WITHOUT_UNIT_TESTS]),
     // The unit tests become functions, which the tests of the bugs can call.
     (
         "crates/quorate-sim/src",
@@ -25,6 +28,22 @@ const FOLDERS: [(&str, &[(&str, &str)]); 2] = [
     ),
 ];
 
+/// The source that `tests/threads/main.rs` compiles.
+const THREADS: &[Folder] = &[(
+    "src",
+    &[
+        WITHOUT_UNIT_TESTS,
+        ("#[cfg(any(test, feature = \"internals\"))]", "#[cfg(any())]"),
+        // The test declares these two modules itself.
+        ("\nmod sync;", "\n"),
+        ("\nmod clock;", "\nuse crate::clock;"),
+        // The scenarios use the parts of a node.
+        ("\nmod ", "\npub(crate) mod "),
+        ("pub(super)", "pub(crate)"),
+        ("pub(in crate::node)", "pub(crate)"),
+    ],
+)];
+
 /// `include!` does not allow documentation and attributes of the whole file.
 const INNER: [(&str, &str); 2] = [("//!", "//"), ("\n#![", "\n#[")];
 
@@ -35,22 +54,36 @@ struct Change<'a> {
     new: Vec<&'a str>,
 }
 
+/// The changes of each file.
+type Changes<'a> = BTreeMap<&'a str, Vec<Change<'a>>>;
+
 fn main() -> Result<()> {
     println!("cargo::rerun-if-changed=bugs");
-    let out = std::env::var("OUT_DIR").expect("Cargo sets this variable");
-    let (root, out) = (Path::new("../.."), Path::new(&out));
-    let mut descriptions = String::new();
-    for entry in fs::read_dir("bugs")? {
-        descriptions += &fs::read_to_string(entry?.path())?;
+    let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("Cargo sets this variable"));
+    if cfg!(feature = "threads") {
+        copy(THREADS, &out.join("threads"), BTreeMap::new())?;
     }
-    let (mut changes, tests) = parse(&descriptions);
-    fs::write(out.join("tests.rs"), tests)?;
-    for (folder, replacements) in FOLDERS {
-        println!("cargo::rerun-if-changed=../../{folder}");
-        // Files that no longer exist in the repository must not stay there.
-        if out.join(folder).exists() {
-            fs::remove_dir_all(out.join(folder))?;
+    if cfg!(feature = "bugs") {
+        let mut descriptions = String::new();
+        for entry in fs::read_dir("bugs")? {
+            descriptions += &fs::read_to_string(entry?.path())?;
         }
+        let (changes, tests) = parse(&descriptions);
+        copy(BUGS, &out.join("bugs"), changes)?;
+        fs::write(out.join("bugs/tests.rs"), tests)?;
+    }
+    Ok(())
+}
+
+/// Copies folders of the repository to `out`, and adds the changes of each file.
+fn copy(folders: &[Folder], out: &Path, mut changes: Changes<'_>) -> Result<()> {
+    let root = Path::new("../..");
+    // Files that no longer exist in the repository must not stay there.
+    if out.exists() {
+        fs::remove_dir_all(out)?;
+    }
+    for (folder, replacements) in folders {
+        println!("cargo::rerun-if-changed=../../{folder}");
         let mut paths = Vec::new();
         find_files(root, folder, &mut paths)?;
         for path in paths {
@@ -58,7 +91,7 @@ fn main() -> Result<()> {
             if let Some(changes) = changes.remove(path.as_str()) {
                 text = add_bugs(&path, &text, &changes);
             }
-            for (old, new) in INNER.iter().chain(replacements) {
+            for (old, new) in INNER.iter().chain(*replacements) {
                 text = text.replace(old, new);
             }
             fs::create_dir_all(out.join(&path).with_file_name(""))?;
@@ -66,7 +99,7 @@ fn main() -> Result<()> {
         }
     }
     for (path, changes) in changes {
-        println!("cargo::error=testing/bugs: {}: there is no file {path}", changes[0].bug);
+        println!("cargo::error=the bug {}: there is no file {path}", changes[0].bug);
     }
     Ok(())
 }
@@ -86,7 +119,7 @@ fn find_files(root: &Path, folder: &str, paths: &mut Vec<String>) -> Result<()> 
 }
 
 /// Returns the changes of each file, and the source of a test for each bug.
-fn parse(descriptions: &str) -> (BTreeMap<&str, Vec<Change<'_>>>, String) {
+fn parse(descriptions: &str) -> (Changes<'_>, String) {
     let (mut files, mut tests) = (BTreeMap::<_, Vec<_>>::new(), String::new());
     for description in descriptions.split("=== ").skip(1) {
         let mut parts = description.split("\n--- ");
@@ -116,7 +149,7 @@ fn add_bugs(path: &str, text: &str, changes: &[Change<'_>]) -> String {
                 functions.entry(body).or_default().entry(change.bug).or_default().push(change)
             }
             Err(problem) => println!(
-                "cargo::error=testing/bugs: the bug {} does not fit {path} any more: {problem}. \
+                "cargo::error=the bug {} does not fit {path} any more: {problem}. \
                  Copy the current lines of that file to the description of the bug.",
                 change.bug
             ),
@@ -126,7 +159,7 @@ fn add_bugs(path: &str, text: &str, changes: &[Change<'_>]) -> String {
     for ((start, end), bugs) in functions {
         let body = format!("\n{}\n", lines[start..end].join("\n"));
         result += &lines[copied..start].join("\n");
-        result += "\nmatch quorate_bugs::injected() {\n";
+        result += "\nmatch quorate_instrumented::injected() {\n";
         for (bug, changes) in bugs {
             let changed = changes.iter().fold(body.clone(), |body, change| {
                 let [old, new] = [&change.old, &change.new].map(|lines| lines.join("\n"));

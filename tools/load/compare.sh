@@ -1,56 +1,52 @@
 #!/usr/bin/env bash
-# Runs the load benchmark and its peers, such as etcd, in turn on the same disk, and prints a table
-# of the results.
+# Runs the load benchmark and embedded etcd in turn on the same disk, and prints a table of the
+# results. Needs Linux, Python 3, and Go, which downloads and builds etcd.
 #
-#   PEER='/path/to/etcd-embed/run.sh' DIR=/path/on/a/real/disk benches/compare.sh
+#   DIR=/path/on/a/real/disk tools/load/compare.sh
 #
-# PEER       the commands of the peers, separated by ';'. They accept flags such as --workloads,
-#            --members and --conc. `env ETCD35=ROOT /path/to/run.sh` runs a newer etcd
-# PEER_FLAGS additional flags for all peers, such as --prevote for `failover`
-# DIR        the data directory, which all programs use in turn. A tmpfs does not work: it has no
+# DIR        the data directory, which both programs use in turn. A tmpfs does not work: it has no
 #            syncs
 # OUT        the file for the lines of JSON, which is overwritten (default: DIR/compare.jsonl)
 # MEMBERS    numbers of members, default "1 3"
 # WORKLOADS  default "put get-ser get-lin get-under-writes range count txn-cas delete". More
 #            workloads of both programs:
 #              load           takes long: a million keys, and puts during compactions
-#              watch-same watch-distinct watch-same-paced watch-distinct-paced
+#              watch-same watch-same-paced
 #              lease          grant, renew and revoke leases
 #              lease-expiry   how late 10,000 leases expire that are due at the same time
 #              rest           MEMBERS=1: memory, directory, start and puts during snapshots with KEYS
-#                             keys (default 1000000). The peer runs `load`, from which compare.py
+#                             keys (default 1000000). etcd runs `load`, from which compare.py
 #                             takes the same fields. Its start is not a new process
 #              mutex          lock and unlock: one caller, 16 with their own locks, 16 with the same
 #              failover       requires MEMBERS=3. The time from the failure of the leader until
 #                             another member acknowledges a put (failover-kill). For quorate also
 #                             the time until the next elected leader has written a key
 #                             (failover-election)
-#            Workloads of quorate only: watch-idle, idle-sessions
+#            Workloads of quorate only: watch-distinct, watch-distinct-paced, watch-idle,
+#            idle-sessions
 # CONC       numbers of callers, default "1,16,64,256,1024" (put), "1,16,64" (txn-cas),
 #            "1,16,64,256" (get, delete) and "1,64" (lease, and the writers of watch-same and
-#            watch-distinct). The peer always uses the default for lease, and may support only one
-#            writer. The other workloads have fixed numbers
+#            watch-distinct). The other workloads have fixed numbers
 # WATCHERS   numbers of watchers, default "1,100,1000"
 # STREAMS    numbers of streams for the watchers of one key, default "1 16". Each number is a row of
 #            its own in the table. quorate reads each stream with one task, and also measures a task
-#            for each watcher. The peer reads each watcher with its own goroutine
+#            for each watcher. etcd reads each watcher with its own goroutine
 # SECS WARM  seconds of a measurement and of its warm-up, default 5 and 1
 # ROUNDS     repetitions of everything, default 3
 # CALLERS    kinds of callers of quorate, default "tasks"; "tasks threads" runs both
 # ALONE      each round waits until other processes use fewer cores than this, default 0.3
 #
-# With PEER and DIR set, these commands create the tables for leases and locks, and for failovers
+# With DIR set, these commands create the tables for leases and locks, and for failovers
 # with their special columns:
 #
-#   MEMBERS=1 SECS=2 WORKLOADS="lease mutex lease-expiry idle-sessions" benches/compare.sh
-#   MEMBERS=3 ROUNDS=1 WORKLOADS=failover benches/compare.sh
-#   python3 benches/compare.py --fields median_ms,min_ms,max_ms DIR/compare.jsonl
+#   MEMBERS=1 SECS=2 WORKLOADS="lease mutex lease-expiry idle-sessions" tools/load/compare.sh
+#   MEMBERS=3 ROUNDS=1 WORKLOADS=failover tools/load/compare.sh
+#   python3 tools/load/compare.py --fields median_ms,min_ms,max_ms DIR/compare.jsonl
 #
 # This command ends with the table of a member at rest:
 #
-#   MEMBERS=1 WORKLOADS=rest benches/compare.sh
+#   MEMBERS=1 WORKLOADS=rest tools/load/compare.sh
 set -euo pipefail
-: "${PEER:?set it to a command that runs the peer, see the top of this file}"
 : "${DIR:?set it to a directory on the disk to measure, see the top of this file}"
 HERE=$(cd "$(dirname "$0")" && pwd)
 OUT=${OUT:-$DIR/compare.jsonl}
@@ -59,14 +55,11 @@ mkdir -p "$DIR"
 : >"$OUT"
 
 # Build everything before the first measurement.
-(cd "$HERE/.." && cargo build --release --quiet -p quorate-load)
-bench=$(cd "$HERE/.." && cargo build --release -p quorate-load --message-format=json 2>/dev/null |
-  python3 -c 'import json,sys
-for line in sys.stdin:
-    built = json.loads(line)
-    if built.get("executable") and built["target"]["name"] == "load": print(built["executable"])')
-IFS=';' read -ra peers <<<"$PEER"
-for peer in "${peers[@]}"; do $peer --build-only; done
+ROOT=$(cd "$HERE/../.." && pwd)
+target=${CARGO_TARGET_DIR:-$ROOT/target}
+cargo build --release --quiet --manifest-path "$HERE/Cargo.toml" --target-dir "$target" --bin load
+bench=$target/release/load etcd=$(realpath "$target")/release/etcd-load
+CGO_ENABLED=0 go build -C "$HERE/etcd" -o "$etcd" .
 
 # Waits until other processes use fewer than $ALONE cores for a second.
 quiet() {
@@ -90,7 +83,7 @@ for _ in $(seq "${ROUNDS:-3}"); do
         watch-* | lease) conc=${CONC:-1,64} ;;
         *) conc=${CONC:-1,16,64,256} ;;
       esac
-      more=() streams=1 ours=() theirs=$workload
+      more=() streams=0 ours=() theirs=$workload
       case $workload in
         watch-same*)
           more=(--watchers "${WATCHERS:-1,100,1000}") streams=${STREAMS:-1 16}
@@ -105,16 +98,12 @@ for _ in $(seq "${ROUNDS:-3}"); do
           --seconds "$SECS" --warm "$WARM" --callers "$callers" "${more[@]}" "${ours[@]}" |
           tee -a "$OUT"
       done
-      case $workload in watch-idle | idle-sessions) continue ;; esac
-      for peer in "${peers[@]}"; do
-        for spread in $streams; do
-          quiet
-          name=
-          if [ "$streams" != 1 ]; then name=" on $spread streams"; fi
-          $peer --dir "$DIR/peer" --members "$members" --workloads $theirs --conc "$conc" \
-            --rconc "$conc" --secs "$SECS" --warm "$WARM" --watch-streams "$spread" "${more[@]}" \
-            ${PEER_FLAGS:-} | sed "s/\"peer\":\"[^\"]*/&$name/" | tee -a "$OUT"
-        done
+      case $workload in watch-distinct* | watch-idle | idle-sessions) continue ;; esac
+      for spread in $streams; do
+        quiet
+        # shellcheck disable=SC2086 # the workload can have options
+        "$etcd" --dir "$DIR" --members "$members" --workload $theirs --concurrency "$conc" \
+          --seconds "$SECS" --warm "$WARM" --streams "$spread" "${more[@]}" | tee -a "$OUT"
       done
     done
   done

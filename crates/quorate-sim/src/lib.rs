@@ -118,7 +118,6 @@ pub mod check;
 mod clock;
 mod cluster;
 mod control;
-mod disk;
 #[cfg(test)]
 mod failover;
 mod failure;
@@ -144,16 +143,6 @@ mod node_api;
 mod operator;
 mod process;
 mod rare_paths;
-#[doc(hidden)]
-#[allow(
-    missing_docs,
-    missing_debug_implementations,
-    clippy::len_without_is_empty,
-    clippy::return_self_not_must_use,
-    rustdoc::private_intra_doc_links,
-    reason = "for the tests of this repository"
-)]
-pub mod rng;
 mod routing;
 mod run;
 #[cfg(test)]
@@ -169,16 +158,37 @@ mod watched;
 mod workload;
 mod world;
 
+use quorate::internals::disk;
+#[doc(hidden)]
+pub use quorate::internals::rng;
+
 pub use builder::Builder;
 pub use clock::{Clock, Sleep};
 pub use cluster::Cluster;
 #[doc(hidden)]
 pub use control::{ControlledCluster, HeldEnvelope};
+#[doc(inline)]
 pub use disk::MemoryDisk;
 #[doc(hidden)]
 pub use disk::Plan;
 pub use failure::Failure;
 pub use faults::{Fault, Faults, Profile};
 pub use rare_paths::RarePath;
+/// ```
+/// use quorate_sim::{Cluster, Seed};
+/// use std::time::Duration;
+///
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let run = |seed| -> Result<u64, Box<dyn std::error::Error>> {
+///     let cluster = Cluster::new(Seed::new(seed))?;
+///     cluster.run_for(Duration::from_secs(5))?;
+///     Ok(cluster.trace_hash())
+/// };
+/// assert_eq!(run(7)?, run(7)?);
+/// assert_ne!(run(7)?, run(8)?);
+/// # Ok(())
+/// # }
+/// ```
+#[doc(inline)]
 pub use rng::Seed;
 pub use run::{Report, Run};

@@ -71,6 +71,8 @@ mod outgoing;
 mod queue;
 mod resolver;
 mod scoped_task;
+#[cfg(any(test, feature = "test-util"))]
+mod test_authority;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -86,6 +88,8 @@ pub use transport::TcpTransport;
 #[doc(hidden)]
 pub mod internals {
     pub use crate::resolver::HostResolver;
+    #[cfg(any(test, feature = "test-util"))]
+    pub use crate::test_authority::TestAuthority;
     pub use crate::tls::{PeerCertificate, TlsContext, TlsOptions, wait_for_distrust};
 }
 

@@ -1,4 +1,10 @@
-//! Generates certificates. `tests/` uses this file too.
+//! Generates certificates for tests, examples and the load benchmark.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::new_without_default,
+    clippy::unwrap_used,
+    reason = "test code, which writes files and may panic"
+)]
 
 use std::path::Path;
 
@@ -6,13 +12,14 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair,
 use tempfile::TempDir;
 
 /// A certificate authority, and a directory with the file `ca.pem` and the files of the members.
-pub(crate) struct TestAuthority {
+#[derive(Debug)]
+pub struct TestAuthority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     dir: TempDir,
 }
 
 impl TestAuthority {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
@@ -21,12 +28,12 @@ impl TestAuthority {
         Self { issuer, dir }
     }
 
-    pub(crate) fn dir(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
     /// Writes `NAME.pem` and `NAME.key` with a certificate for a DNS name or an IP address.
-    pub(crate) fn issue(&self, name: &str, last_year: i32) {
+    pub fn issue(&self, name: &str, last_year: i32) {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
         params.not_after = date_time_ymd(last_year, 12, 31);

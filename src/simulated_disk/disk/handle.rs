@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::faults::{Verdict, falls_due};
 use super::names::Slot;
 use super::{MemoryDisk, State, to_usize};
-use quorate::VfsFile;
+use crate::VfsFile;
 
 /// The maximum size of a file. A write beyond it is rejected, because its offset must be wrong.
 const MAX_FILE_BYTES: u64 = 1 << 32;

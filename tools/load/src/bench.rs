@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use quorate::{KeyRange, Revision, Store};
 
 use crate::BoxResult;
-use crate::args::LoadOptions;
+use crate::args::{Compaction, LoadOptions};
 use crate::callers::{CallerResults, Callers, FILLERS, LoadCaller, LoadWorkload, Window};
 use crate::callers::{create_callers, fill, merge_results};
 use crate::cluster::LoadCluster;
@@ -99,7 +99,7 @@ impl Bench {
         let workload = Arc::new(Puts { keys: self.options.keys });
         for concurrency in self.options.concurrency(&PUT_CALLERS) {
             for _ in 0..self.options.repeat {
-                if self.options.compact {
+                if self.options.compact == Compaction::Before {
                     self.compact()?;
                 }
                 self.measure("put", concurrency, &workload, || Ok(ResultRecord::new()))?;

@@ -13,12 +13,11 @@ use quorate::kv::{
 };
 use quorate::lease::{Grant, GrantResponse};
 use quorate::{Call, Revision, Store};
+use tokio::runtime::{Builder, Runtime};
 
 use crate::BoxResult;
 use crate::args::CallerKind;
-use crate::executor::Executor;
 use crate::hist::Hist;
-use crate::random::LoadRng;
 use crate::stalls::Period;
 use crate::workloads::Fill;
 
@@ -85,7 +84,7 @@ pub(crate) trait LoadWorkload: Send + Sync + 'static {
 /// The state of one caller.
 pub(crate) struct LoadCaller {
     pub(crate) store: Store,
-    pub(crate) random: LoadRng,
+    pub(crate) random: fastrand::Rng,
     pub(crate) value: Bytes,
     /// The number of the caller, from 0.
     pub(crate) number: u64,
@@ -116,27 +115,25 @@ pub(crate) struct CallerResults {
     pub(crate) first_error: Option<String>,
 }
 
-/// The threads or executors that run the callers.
-pub(crate) enum Callers {
-    Tasks { executors: Vec<Executor>, next: AtomicUsize },
-    Tokio(tokio::runtime::Runtime),
-    Threads(Executor),
+/// The threads that run the callers.
+pub(crate) struct Callers {
+    kind: CallerKind,
+    /// New tasks go to these in turn.
+    runtimes: Vec<Runtime>,
+    next: AtomicUsize,
 }
 
 impl Callers {
     pub(crate) fn start(kind: CallerKind) -> BoxResult<Self> {
-        Ok(match kind {
-            CallerKind::Tasks => {
-                let executors = vec![Executor::start(), Executor::start()];
-                Self::Tasks { executors, next: AtomicUsize::new(0) }
-            }
-            CallerKind::Tokio => {
-                Self::Tokio(tokio::runtime::Builder::new_multi_thread().worker_threads(2).build()?)
-            }
-            // These callers have their own threads. The executor runs other tasks, such as puts
+        let runtime = |threads| Builder::new_multi_thread().worker_threads(threads).build();
+        let runtimes = match kind {
+            CallerKind::Tasks => vec![runtime(1)?, runtime(1)?],
+            CallerKind::Tokio => vec![runtime(2)?],
+            // These callers have their own threads. The runtime runs other tasks, such as puts
             // during a measurement of readers.
-            CallerKind::Threads => Self::Threads(Executor::start()),
-        })
+            CallerKind::Threads => vec![runtime(1)?],
+        };
+        Ok(Self { kind, runtimes, next: AtomicUsize::new(0) })
     }
 
     /// Starts the callers. Each sends its results to the returned channel when it ends.
@@ -150,16 +147,13 @@ impl Callers {
         for caller in callers {
             let (window, workload, done) =
                 (Arc::clone(window), Arc::clone(workload), Sender::clone(&done));
-            match self {
-                Self::Threads(_) => {
-                    thread::spawn(move || {
-                        // Sending fails if the benchmark has failed elsewhere.
-                        drop(done.send(loop_blocking(caller, &window, &*workload)));
-                    });
-                }
-                Self::Tasks { .. } | Self::Tokio(_) => self.spawn(async move {
+            // Sending fails if the benchmark has failed elsewhere.
+            if self.are_threads() {
+                thread::spawn(move || drop(done.send(loop_blocking(caller, &window, &*workload))));
+            } else {
+                self.spawn(async move {
                     drop(done.send(loop_awaiting(caller, &window, &*workload).await));
-                }),
+                });
             }
         }
         tallies
@@ -167,21 +161,13 @@ impl Callers {
 
     /// Returns whether callers are threads that block.
     pub(crate) fn are_threads(&self) -> bool {
-        matches!(self, Self::Threads(_))
+        self.kind == CallerKind::Threads
     }
 
     /// Runs a task concurrently with the callers.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        match self {
-            Self::Tasks { executors, next } => {
-                let at = next.fetch_add(1, Ordering::Relaxed) % executors.len().max(1);
-                if let Some(executor) = executors.get(at) {
-                    executor.spawn(task);
-                }
-            }
-            Self::Tokio(runtime) => drop(runtime.spawn(task)),
-            Self::Threads(executor) => executor.spawn(task),
-        }
+        let next = self.next.fetch_add(1, Ordering::Relaxed);
+        self.runtimes[next % self.runtimes.len()].spawn(task);
     }
 }
 
@@ -260,8 +246,10 @@ pub(crate) fn create_callers(
 ) -> Vec<LoadCaller> {
     let seed = std::process::id();
     let caller = |(at, store): (usize, &Store)| {
-        let mut random = LoadRng::new((u64::from(seed) << 32) + at as u64 * 7919);
-        let value = Bytes::from(random.bytes(value_bytes));
+        let mut random = fastrand::Rng::with_seed((u64::from(seed) << 32) + at as u64 * 7919);
+        let mut value = vec![0; value_bytes];
+        random.fill(&mut value);
+        let value = Bytes::from(value);
         LoadCaller { store: store.clone(), random, value, number: at as u64, last_revision: None }
     };
     stores.iter().cycle().take(concurrency).enumerate().map(caller).collect()

@@ -10,7 +10,6 @@ use quorate::{KeyRange, Op, Session, Store};
 use crate::BoxResult;
 use crate::bench::Bench;
 use crate::hist::Hist;
-use crate::random::LoadRng;
 use crate::report::{Figures, Meter, ResultRecord};
 
 /// The pause between two probes of the same member.
@@ -100,13 +99,13 @@ impl Bench {
         if self.cluster.members() < 3 {
             return Err(format!("{name} requires --members 3 or more").into());
         }
-        let mut random = LoadRng::new(u64::from(std::process::id()));
+        let mut random = fastrand::Rng::with_seed(u64::from(std::process::id()));
         let (mut latencies, mut times) = (Hist::new(), Vec::new());
         let meter = Meter::start(&self.cluster);
         let begun = Instant::now();
         for _ in 0..self.options.failovers {
             let leader = self.cluster.leader()?;
-            thread::sleep(PAUSE + Duration::from_millis(random.below(1000)));
+            thread::sleep(PAUSE + Duration::from_millis(random.u64(..1000)));
             let took = once(self, leader)?;
             latencies.add(took);
             times.push((took.as_secs_f64() * 1e4).round() / 10.0);

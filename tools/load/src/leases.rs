@@ -54,7 +54,7 @@ impl LoadWorkload for KeepAlives {
     type LoadCall = Call<KeepAliveResponse>;
 
     fn begin(&self, caller: &mut LoadCaller) -> Option<Call<KeepAliveResponse>> {
-        let at = caller.random.below(self.ids.len() as u64);
+        let at = caller.random.u64(..self.ids.len() as u64);
         self.ids.get(usize::try_from(at).ok()?).map(|id| caller.store.keep_alive(*id))
     }
 

@@ -4,14 +4,15 @@
 //! cargo run --release -p quorate-load -- put,get-lin --members 3 --concurrency 1,64 --seconds 5
 //! ```
 //!
-//! Each measurement prints a line of JSON. The workloads, keys (32 bytes), values, warm-up,
-//! histogram, checks and field names are the same as in the Go program. `compare.sh` runs both
-//! programs in turn, and `compare.py` prints a table of their results.
+//! Each measurement prints a line of JSON. The workloads, keys (32 bytes), values, warm-up, checks
+//! and field names are the same as in the Go program in `etcd/`. `compare.sh` runs both programs in
+//! turn, and `compare.py` prints a table of their results.
 //!
 //! `concurrency` callers run in a closed loop, in the same process as all members. The results
 //! include the cost of the load generator. With `--callers tasks`, a caller is a task on one of two
-//! threads, like a goroutine. With `tokio`, it is a task of tokio, and with `threads`, a blocking
-//! thread. With 64 or more callers, the latency consists mostly of waiting for other callers.
+//! threads, like a goroutine. With `tokio`, these threads steal tasks from each other, and with
+//! `threads`, a caller is a blocking thread. With 64 or more callers, the latency consists mostly
+//! of waiting for other callers.
 //!
 //! Every response is checked. Examples are that an existing key was found, that a range is
 //! complete, and that a delete removed one key. A wrong response counts as an error, and the JSON
@@ -26,9 +27,9 @@
 //! over several watch sets, each with its own task or thread. `watch-idle` compares the rate of
 //! puts with and without many idle watchers.
 //!
-//! Two workloads do not exist in the Go program. `transact-contended` is `txn-cas-contended` with
-//! `Store::transact`. `put-during-compaction-N` first overwrites all N keys, so that there are as
-//! many old versions to collect as keys.
+//! The Go program has no `watch-distinct`, `watch-idle` or `transact-contended`, which is
+//! `txn-cas-contended` with `Store::transact`. `put-during-compaction-N` first overwrites all N
+//! keys, so that there are as many old versions to collect as keys.
 //!
 //! The workloads that change the members do not exist there either. `join` measures the time until
 //! a new member votes. `member-changes` and `resize` measure puts during each change, and the same
@@ -47,55 +48,33 @@
     reason = "a program, which uses threads, clocks and the terminal"
 )]
 
-#[path = "load/args.rs"]
 mod args;
-#[path = "load/bench.rs"]
 mod bench;
-#[path = "load/callers.rs"]
 mod callers;
-#[path = "load/cluster.rs"]
 mod cluster;
-#[path = "load/disk.rs"]
 mod disk;
-#[path = "load/exchange.rs"]
 mod exchange;
-#[path = "load/executor.rs"]
-mod executor;
-#[path = "load/failover.rs"]
 mod failover;
-#[path = "load/hist.rs"]
 mod hist;
-#[path = "load/leases.rs"]
 mod leases;
-#[path = "load/locks.rs"]
 mod locks;
-#[path = "load/log_time.rs"]
 mod log_time;
-#[path = "load/machine.rs"]
 mod machine;
-#[path = "load/members.rs"]
 mod members;
-#[path = "load/pacer.rs"]
 mod pacer;
-#[path = "load/processes.rs"]
 mod processes;
-#[path = "load/random.rs"]
-mod random;
-#[path = "load/report.rs"]
 mod report;
-#[path = "load/rest.rs"]
 mod rest;
-#[path = "load/stalls.rs"]
 mod stalls;
 #[cfg(feature = "tcp")]
-#[path = "load/tcp.rs"]
 mod tcp;
-#[path = "load/watching.rs"]
 mod watching;
-#[path = "load/workloads.rs"]
 mod workloads;
 
 use std::process::ExitCode;
+
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser};
 
 use args::LoadOptions;
 use bench::Bench;
@@ -105,21 +84,15 @@ pub(crate) type BoxError = Box<dyn std::error::Error>;
 pub(crate) type BoxResult<T> = Result<T, BoxError>;
 
 fn main() -> ExitCode {
-    match LoadOptions::parse(std::env::args().skip(1)) {
-        Ok(Some(options)) => match run(options) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
-                eprintln!("load: {error}");
-                ExitCode::FAILURE
-            }
-        },
-        Ok(None) => {
-            eprint!("{}", args::USAGE);
-            ExitCode::SUCCESS
-        }
+    let options = LoadOptions::parse();
+    if let Err(message) = options.validate() {
+        LoadOptions::command().error(ErrorKind::ValueValidation, message).exit();
+    }
+    match run(options) {
+        Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("load: {error}\n\n{}", args::USAGE);
-            ExitCode::from(2)
+            eprintln!("load: {error}");
+            ExitCode::FAILURE
         }
     }
 }

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use quorate::Store;
 
 use crate::callers::Callers;
-use crate::random::LoadRng;
 use crate::workloads::key;
 
 /// The limit of pending puts. Further puts are delayed.
@@ -46,7 +45,7 @@ impl Pacer {
         (keys, value_bytes): (u64, usize),
     ) {
         let value = Bytes::from(vec![0; value_bytes]);
-        let mut random = LoadRng::new(3);
+        let mut random = fastrand::Rng::with_seed(3);
         let mut next = Instant::now();
         while !self.stop.load(Ordering::Relaxed) {
             next += Duration::from_secs(1) / rate;
@@ -55,7 +54,7 @@ impl Pacer {
                 thread::sleep(Duration::from_micros(50));
             }
             self.pending.fetch_add(1, Ordering::Relaxed);
-            let put = store.put(key(random.below(keys)), value.clone());
+            let put = store.put(key(random.u64(..keys)), value.clone());
             let pace = Arc::clone(self);
             callers.spawn(async move {
                 match put.await {

@@ -5,21 +5,18 @@ use std::net::TcpListener;
 use std::path::Path;
 
 use quorate::{Config, Node};
+use quorate_tcp::internals::TestAuthority;
 use quorate_tcp::{TcpTransport, Tls};
 
 use crate::BoxResult;
 use crate::cluster::{LoadMember, MemberNetwork};
 
-#[expect(clippy::unwrap_used, reason = "shared with the tests of the transport")]
-#[path = "../../crates/quorate-tcp/src/tests/certificates.rs"]
-mod certificates;
-
 /// The ports of this machine, and an authority for the certificates.
-pub(crate) struct TlsNetwork(certificates::TestAuthority);
+pub(crate) struct TlsNetwork(TestAuthority);
 
 impl TlsNetwork {
     pub(crate) fn new() -> Self {
-        Self(certificates::TestAuthority::new())
+        Self(TestAuthority::new())
     }
 
     /// Returns the directory with the certificates.

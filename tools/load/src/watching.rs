@@ -14,10 +14,10 @@ use quorate::watch::{WatchBatch, WatchCanceller, WatchEnd, WatchSet, WatchUpdate
 use quorate::{Store, WatchId};
 
 use crate::BoxResult;
+use crate::args::WriterKind;
 use crate::bench::Bench;
 use crate::callers::Callers;
 use crate::hist::Hist;
-use crate::random::LoadRng;
 use crate::report::{Figures, Meter, ResultRecord};
 use crate::workloads::{numbered, watched_key};
 
@@ -87,7 +87,7 @@ struct WriterResults {
 struct Writer {
     store: Store,
     course: Arc<MeasurementState>,
-    random: LoadRng,
+    random: fastrand::Rng,
     value_bytes: usize,
     written: WriterResults,
 }
@@ -190,13 +190,13 @@ impl Writer {
         course: &Arc<MeasurementState>,
         (place, value_bytes): (u64, usize),
     ) -> Self {
-        let (course, random) = (Arc::clone(course), LoadRng::new(place + 1));
+        let (course, random) = (Arc::clone(course), fastrand::Rng::with_seed(place + 1));
         Self { store, course, random, value_bytes, written: WriterResults::none() }
     }
 
     /// Returns the next put with its start time, or `None` at the end of the measurement.
     fn next(&mut self) -> Option<(u64, Put)> {
-        let key = self.course.plan.key(self.random.below(self.course.plan.watchers as u64));
+        let key = self.course.plan.key(self.random.u64(..self.course.plan.watchers as u64));
         let begun = self.course.now();
         if begun > self.course.to || self.written.error.is_some() {
             return None;
@@ -356,7 +356,7 @@ impl Bench {
             Ok(Writer::new(store(at)?.clone(), &course, size))
         };
         let writers = (0..plan.writers).map(writer).collect::<BoxResult<Vec<_>>>()?;
-        let threads = self.callers.are_threads() || self.options.writer_threads;
+        let threads = self.callers.are_threads() || self.options.writers == WriterKind::Threads;
         let written = start_writers(&self.callers, writers, threads);
 
         thread::sleep((zero + lead).saturating_duration_since(Instant::now()));
@@ -384,7 +384,7 @@ impl Bench {
         let mut more = ResultRecord::new();
         more.set("watchers", plan.watchers);
         more.set("streams", plan.streams);
-        more.set("writers", self.options.writer_threads.then_some("threads"));
+        more.set("writers", (self.options.writers == WriterKind::Threads).then_some("threads"));
         more.set("puts_per_s", written.latencies.total() as f64 / elapsed.as_secs_f64());
         more.set("put_p50_us", written.latencies.quantile_us(0.5));
         more.set("put_p99_us", written.latencies.quantile_us(0.99));

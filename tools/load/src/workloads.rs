@@ -51,7 +51,7 @@ impl LoadWorkload for Puts {
     type LoadCall = Put;
 
     fn begin(&self, caller: &mut LoadCaller) -> Option<Put> {
-        let key = key(caller.random.below(self.keys));
+        let key = key(caller.random.u64(..self.keys));
         Some(caller.store.put(key, caller.value.clone()))
     }
 
@@ -97,7 +97,7 @@ impl LoadWorkload for Gets {
     type LoadCall = Get;
 
     fn begin(&self, caller: &mut LoadCaller) -> Option<Get> {
-        let get = caller.store.get(key(caller.random.below(self.keys)));
+        let get = caller.store.get(key(caller.random.u64(..self.keys)));
         Some(if self.serializable { get.serializable() } else { get })
     }
 
@@ -121,7 +121,7 @@ impl LoadWorkload for Ranges {
     type LoadCall = RangeRead;
 
     fn begin(&self, caller: &mut LoadCaller) -> Option<RangeRead> {
-        let first = caller.random.below(self.keys.saturating_sub(RANGE));
+        let first = caller.random.u64(..self.keys - RANGE);
         let range = if self.open_end {
             caller.store.range(key(first)..)
         } else {
@@ -148,7 +148,7 @@ impl LoadWorkload for CountWorkload {
 
     fn begin(&self, caller: &mut LoadCaller) -> Option<RangeRead> {
         let range = if self.some {
-            let first = caller.random.below(self.keys.saturating_sub(RANGE));
+            let first = caller.random.u64(..self.keys - RANGE);
             KeyRange::from(key(first)..key(first + RANGE))
         } else {
             KeyRange::prefix("bench/")

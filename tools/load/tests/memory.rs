@@ -1,12 +1,17 @@
 //! Tests that a store returns the memory of deleted keys to the system.
 //!
-//! Each case of `benches/memory.rs` runs in its own process, so that it does not measure the memory
-//! of another case. The resident memory is measured after the allocator has returned its free
-//! memory to the system. It cannot return small gaps between used records, so they count.
+//! Each case of `src/bin/memory.rs` runs in its own process, so that it does not measure the
+//! memory of another case. The resident memory is measured after the allocator has returned its
+//! free memory to the system. It cannot return small gaps between used records, so they count.
+#![allow(
+    clippy::print_stdout,
+    clippy::unwrap_used,
+    reason = "a test prints its result, and may panic"
+)]
 
 use std::process::Command;
 
-/// Runs a case of `benches/memory.rs`, and returns the resident memory of the store in bytes.
+/// Runs a case of `src/bin/memory.rs`, and returns the resident memory of the store in bytes.
 ///
 /// The cases have up to a million keys of 32 bytes, with values of 256 bytes.
 fn resident(case: &str) -> u64 {

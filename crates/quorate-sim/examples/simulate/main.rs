@@ -43,19 +43,10 @@ const EXIT_FAILED: u8 = 1;
 const EXIT_INVALID_ARGUMENTS: u8 = 2;
 
 fn main() -> ExitCode {
-    match args::parse(env::args().skip(1)) {
-        Ok(Some(options)) => match options.replay {
-            Some(seed) => replay(seed, &options),
-            None => run_batch(&options),
-        },
-        Ok(None) => {
-            print(&args::help());
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            eprintln!("error: {error}\nTry --help.");
-            ExitCode::from(EXIT_INVALID_ARGUMENTS)
-        }
+    let options = args::parse(env::args().skip(1)).unwrap_or_else(|error| error.exit());
+    match options.replay {
+        Some(seed) => replay(seed, &options),
+        None => run_batch(&options),
     }
 }
 
@@ -155,6 +146,6 @@ mod tests {
         let (_, arguments) = command.split_once(" -- ").unwrap();
         let parsed = args::parse(arguments.split_whitespace().map(str::to_owned));
         let (replay, profiles) = (Some(7), vec![Profile::Disk]);
-        assert_eq!(parsed, Ok(Some(Options { replay, profiles, trace: true, ..options })));
+        assert_eq!(parsed.unwrap(), Options { replay, profiles, trace: true, ..options });
     }
 }

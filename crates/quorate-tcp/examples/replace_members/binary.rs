@@ -8,12 +8,12 @@ use std::process::Command;
 /// Returns the path of the example's binary, and builds it first if it is missing or outdated.
 ///
 /// `cargo test` has built the examples, and their binary is used as it is: another build could
-/// select other features and compile the library again. `cargo test --test kill` builds no
-/// examples.
+/// select other features and compile the library again. `cargo test --example NAME` builds
+/// no other example.
 pub(crate) fn build() -> PathBuf {
     let test = env::current_exe().expect("the path of this test is unknown");
-    // target/PROFILE/deps/kill-HASH
-    let folder = test.ancestors().nth(2).expect("this test is not in target/PROFILE/deps");
+    // target/PROFILE/examples/replace_members-HASH
+    let folder = test.ancestors().nth(2).expect("this test is not in target/PROFILE/examples");
     let profile = match folder.file_name().and_then(|name| name.to_str()) {
         Some("debug") | None => "dev",
         Some(name) => name,

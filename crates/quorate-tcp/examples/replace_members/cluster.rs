@@ -1,4 +1,4 @@
-//! A cluster of three processes with continuous writes. `examples/replace_members.rs` uses it too.
+//! A cluster of three processes with continuous writes.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::certificates::TestAuthority;
+use quorate_tcp::internals::TestAuthority;
+
 use super::ledger::WriteLog;
 use super::process::{Process, ProcessEvent, ProcessEventKind};
 

@@ -13,39 +13,14 @@
 //!
 //! A failure prints its seed. With `QUORATE_KILL_SEED=<seed>`, the test repeats the same kills. The
 //! timing of the processes does not depend on the seed.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    clippy::print_stdout,
-    clippy::string_slice,
-    clippy::unreachable,
-    clippy::unwrap_used,
-    reason = "a test may panic, and uses processes, files and the terminal"
-)]
-
-#[path = "kill/binary.rs"]
-mod binary;
-#[path = "../src/tests/certificates.rs"]
-mod certificates;
-#[path = "kill/cluster.rs"]
-mod cluster;
-#[path = "kill/ledger.rs"]
-mod ledger;
-#[path = "kill/members.rs"]
-mod members;
-#[path = "kill/process.rs"]
-mod process;
-#[path = "kill/rng.rs"]
-mod rng;
 
 use std::time::Duration;
 
-use cluster::{MEMBERS, ProcessCluster, ProcessOptions};
-use members::ReturnMethod;
-use rng::KillRng;
+use fastrand::Rng;
+
+use crate::binary;
+use crate::cluster::{MEMBERS, ProcessCluster, ProcessOptions};
+use crate::members::ReturnMethod;
 
 const KILLS: usize = 50;
 const DEFAULT_SEED: u64 = 0x71_756f_7261_7465;
@@ -55,7 +30,7 @@ fn acknowledged_writes_survive_sigkill_once() {
     let seed = std::env::var("QUORATE_KILL_SEED").ok();
     let seed = seed.map_or(DEFAULT_SEED, |seed| seed.parse().expect("a decimal seed"));
     println!("QUORATE_KILL_SEED={seed}");
-    let mut rng = KillRng::new(seed);
+    let mut rng = Rng::with_seed(seed);
     let mut cluster = start();
     for _ in 0..KILLS {
         wait_randomly(&mut cluster, &mut rng);
@@ -115,19 +90,19 @@ fn start() -> ProcessCluster {
 
 /// Waits for a random time. Usually, this first waits until some writes are acknowledged.
 /// Otherwise, the time is so short that a kill can interrupt a recovery or an election.
-fn wait_randomly(cluster: &mut ProcessCluster, rng: &mut KillRng) {
-    if rng.one_in(4) {
-        cluster.run_for(Duration::from_millis(rng.below(60)));
+fn wait_randomly(cluster: &mut ProcessCluster, rng: &mut Rng) {
+    if rng.u8(..4) == 0 {
+        cluster.run_for(Duration::from_millis(rng.u64(..60)));
     } else {
-        cluster.run_until_acknowledged(5 + rng.below(300));
-        cluster.run_for(Duration::from_micros(rng.below(3_000)));
+        cluster.run_until_acknowledged(5 + rng.u64(..300));
+        cluster.run_for(Duration::from_micros(rng.u64(..3_000)));
     }
 }
 
-fn kill(cluster: &mut ProcessCluster, rng: &mut KillRng) {
-    let first = usize::try_from(rng.below(3)).unwrap();
+fn kill(cluster: &mut ProcessCluster, rng: &mut Rng) {
+    let first = rng.usize(..MEMBERS);
     let victims: Vec<usize> = (first..MEMBERS).chain(0..first).collect();
-    match rng.below(6) {
+    match rng.u64(..6) {
         0 => {
             cluster.kill(&victims);
             cluster.restart(&victims);
@@ -140,8 +115,8 @@ fn kill(cluster: &mut ProcessCluster, rng: &mut KillRng) {
         _ => {
             cluster.kill(&victims[..1]);
             // Let the other members continue alone, in half of the cases.
-            if rng.one_in(2) {
-                cluster.run_until_acknowledged(1 + rng.below(80));
+            if rng.bool() {
+                cluster.run_until_acknowledged(1 + rng.u64(..80));
             }
             cluster.restart(&victims[..1]);
         }

@@ -28,17 +28,16 @@
     reason = "a program that uses processes, files and the terminal; a failed check is a panic"
 )]
 
-#[path = "../src/tests/certificates.rs"]
-mod certificates;
-#[path = "../tests/kill/cluster.rs"]
+#[cfg(test)]
+mod binary;
 mod cluster;
-#[path = "../tests/kill/ledger.rs"]
+#[cfg(test)]
+mod kill;
 mod ledger;
-#[path = "../tests/kill/members.rs"]
 mod members;
-#[path = "../tests/kill/process.rs"]
 mod process;
-#[path = "tcp_cluster.rs"]
+// The program of a member, which is an example of its own.
+#[path = "../tcp_cluster.rs"]
 mod tcp_cluster;
 
 use std::env;

@@ -8,12 +8,12 @@ use std::sync::mpsc::channel;
 use bytes::Bytes;
 use quorate::{Lane, NodeId, Transport};
 
-use super::certificates::TestAuthority;
 use super::connections::listen;
 use super::{CLUSTER, NodeReaction, Stranger, TIMEOUT, TestMember, endpoint, peer, tls};
 use crate::codec::Hello;
 use crate::endpoint::Endpoint;
 use crate::resolver::NameLookup;
+use crate::test_authority::TestAuthority;
 
 const NO_PEERS: &[(u64, SocketAddr)] = &[];
 /// No process listens here, and the system does not give the port to another test.

@@ -2,7 +2,6 @@
 #![expect(clippy::disallowed_methods, reason = "writes certificates, and measures real time")]
 
 mod addresses;
-pub(crate) mod certificates;
 mod connections;
 mod join;
 mod members;
@@ -26,9 +25,9 @@ use tokio::sync::watch;
 use tracing::Dispatch;
 use tracing::dispatcher::{DefaultGuard, set_default};
 
-use self::certificates::TestAuthority;
 use crate::counters::Counters;
 use crate::endpoint::{Endpoint, NodeInbox};
+use crate::test_authority::TestAuthority;
 use crate::{TcpTransport, Tls};
 
 /// The time limit for every wait.

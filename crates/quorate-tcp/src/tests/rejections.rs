@@ -6,9 +6,9 @@ use std::net::{Shutdown, TcpListener};
 use bytes::Bytes;
 use quorate::{ClusterId, Lane, NodeId};
 
-use super::certificates::TestAuthority;
 use super::{CLUSTER, MAX_MESSAGE_BYTES, Stranger, TestMember, tls};
 use crate::codec::Hello;
+use crate::test_authority::TestAuthority;
 
 const HELLO: Hello =
     Hello { cluster: CLUSTER, from: NodeId::new(2), to: NodeId::new(1), lane: Lane::Bulk };

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_bugs::with_bug;
+use quorate_instrumented::with_bug;
 
 use super::fuzzing::store::store_model;
 use super::simulator::script::{ClusterScript, SCRIPTS};

@@ -1,4 +1,4 @@
-//! Verifies that the tests of this repository detect each bug in `testing/bugs/bugs/`.
+//! Verifies that the tests of this repository detect each bug in `bugs/`.
 //!
 //! The library, the simulator and a fuzz target are compiled here as a single crate. So the
 //! compiler generates code only for the functions that the tests use.
@@ -8,12 +8,12 @@
 extern crate self as quorate;
 extern crate self as quorate_sim;
 
-include!(concat!(env!("OUT_DIR"), "/src/lib.rs"));
+include!(concat!(env!("OUT_DIR"), "/bugs/src/lib.rs"));
 
 pub use simulator::{check, history};
 
 mod simulator {
-    include!(concat!(env!("OUT_DIR"), "/crates/quorate-sim/src/lib.rs"));
+    include!(concat!(env!("OUT_DIR"), "/bugs/crates/quorate-sim/src/lib.rs"));
 }
 
 #[path = "../../../fuzzing/src"]
@@ -30,5 +30,5 @@ mod bugs {
     use super::detect::Bug;
     use super::simulator::{Fault, Profile::*, scenarios};
 
-    include!(concat!(env!("OUT_DIR"), "/tests.rs"));
+    include!(concat!(env!("OUT_DIR"), "/bugs/tests.rs"));
 }

@@ -1,14 +1,36 @@
-//! Runs each scenario with schedules from a fixed seed.
+//! Tests the library with locks, atomics and threads that a test schedules.
 //!
-//! The section "Threads under shuttle" in `docs/testing.md` describes what the scenarios show, and
-//! how to replay a failure.
-#![allow(clippy::disallowed_methods, reason = "reads options from environment variables")]
+//! ```text
+//!   src/**              a copy that `build.rs` makes, except for two modules:
+//!   src/sync/           replaced by sync/: the same names, implemented with shuttle
+//!   src/node/clock.rs   replaced by clock.rs, a simulated clock
+//! ```
+//!
+//! The library therefore needs no feature and no `cfg` for these tests, and they run the released
+//! code. Each function in [`scenario`] is a short test with one or two nodes, in which threads
+//! interact at one point. It runs with thousands of schedules from a fixed seed.
+//!
+//! `docs/testing.md` describes what the tests cover, and how to replay a failure.
+#![allow(
+    dead_code,
+    unfulfilled_lint_expectations,
+    unused_attributes,
+    unused_imports,
+    clippy::all,
+    reason = "the main package checks the copied source"
+)]
+
+mod clock;
+mod scenario;
+mod sync;
+
+include!(concat!(env!("OUT_DIR"), "/threads/src/lib.rs"));
 
 use std::env::var;
 use std::path::Path;
 
 use shuttle::scheduler::{PctScheduler, RandomScheduler, ReplayScheduler, Scheduler};
-use shuttle::{Config, FailurePersistence, MaxSteps, Runner};
+use shuttle::{FailurePersistence, MaxSteps, Runner};
 
 const SEED: u64 = 7;
 
@@ -38,8 +60,8 @@ fn under(scheduler: impl Scheduler + 'static, scenario: fn()) {
     Runner::new(scheduler, config()).run(scenario);
 }
 
-fn config() -> Config {
-    let mut config = Config::new();
+fn config() -> shuttle::Config {
+    let mut config = shuttle::Config::new();
     // Without optimization, the `raft` crate needs a large stack.
     config.stack_size = 1 << 20;
     // This detects threads that never stop running. No scenario needs as many steps.
@@ -58,7 +80,7 @@ macro_rules! room {
             $(
                 #[test]
                 fn $scenario() {
-                    super::run(quorate_shuttle::scenario::$room::$scenario, $schedules);
+                    super::run(crate::scenario::$room::$scenario, $schedules);
                 }
             )+
         }

@@ -1,7 +1,7 @@
 //! Measures the memory of the MVCC data structure, and how much of it compaction frees.
 //!
 //! ```text
-//! cargo run --release -p quorate-mvcc --bin memory
+//! cargo run --release -p quorate-load --bin memory
 //! ```
 //!
 //! Each case runs in its own process and prints a line of JSON. There are a million keys of 32
@@ -10,24 +10,24 @@
 //! - `full` writes all keys once.
 //! - `tenth` writes only a tenth of the keys.
 //! - `deleted` writes all keys, deletes nine tenths of them, and compacts the store. It should need
-//!   little more memory than `tenth`. A test in `testing/mvcc/tests/` allows a quarter more.
+//!   little more memory than `tenth`. A test in `tests/memory.rs` allows a quarter more.
 //!
 //! `resident_bytes` is the resident memory, measured after the allocator has returned its free
 //! memory to the system. `used_bytes` is the memory that the allocator has handed out.
 //! `beyond_bytes` is the used memory for each live key, without its key and value. The program
 //! requires Linux with glibc.
 
-#![allow(clippy::disallowed_methods, reason = "a program, which reads files")]
-
-#[path = "mvcc/keys.rs"]
-mod keys;
+#![allow(
+    clippy::disallowed_methods,
+    clippy::print_stdout,
+    reason = "a program, which reads files and prints its results"
+)]
 
 use std::error::Error;
 use std::process::Command;
 
-use quorate_mvcc::Alone;
-
-use keys::key;
+use quorate::internals::{GcLimits, Mvcc};
+use quorate::{KeyRange, LeaseId};
 
 const KEYS: u64 = 1_000_000;
 const KEY_BYTES: u64 = 32;
@@ -38,6 +38,17 @@ const VALUE: [u8; 256] = [7; 256];
 /// A tenth of the keys of each prefix remains.
 fn is_kept(number: u64) -> bool {
     (number / 10).is_multiple_of(10)
+}
+
+/// Returns a key of 32 bytes. There are ten prefixes with a tenth of the keys each.
+fn key(number: u64) -> Vec<u8> {
+    let random = fastrand::Rng::with_seed(number).u64(..);
+    format!("dir{}/{random:027x}", number % 10).into_bytes()
+}
+
+fn put(store: &mut Mvcc, number: u64) {
+    store.begin().put(&key(number), &VALUE, LeaseId::new(0));
+    store.publish();
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -55,18 +66,21 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 fn run(case: &str) -> Result<(), Box<dyn Error>> {
     let (resident, used) = memory()?;
-    let mut store = Alone::default();
+    let mut store = Mvcc::new();
     let all = case != "tenth";
     for number in (0..KEYS).filter(|number| all || is_kept(*number)) {
-        store.put(&key(number), &VALUE);
+        put(&mut store, number);
     }
     if case == "deleted" {
         for number in (0..KEYS).filter(|number| !is_kept(*number)) {
-            store.delete(&key(number));
+            store.begin().delete(&KeyRange::key(key(number)));
+            store.publish();
         }
         // Write once more, because a compaction keeps the tombstones at its own revision.
-        store.put(&key(0), &VALUE);
-        store.compact()?;
+        put(&mut store, 0);
+        store.compact(store.revision())?;
+        let step = GcLimits { work: 256, max_pinned_revisions: 0, oldest_watched: None };
+        while store.collect_garbage(step) {}
     }
     let keys = if case == "full" { KEYS } else { KEYS / 10 };
     let (resident, used) = (memory()?.0 - resident, memory()?.1 - used);
@@ -81,6 +95,7 @@ fn run(case: &str) -> Result<(), Box<dyn Error>> {
 
 /// Returns the resident memory, and the memory that the allocator has handed out, in bytes.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[expect(unsafe_code, reason = "only the C library knows the state of its allocator")]
 fn memory() -> Result<(u64, u64), Box<dyn Error>> {
     // SAFETY: these functions take no pointers and can be called at any time.
     let lent = unsafe {

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::shared::NodeShared;
 use super::PATIENCE;
 use super::disk::Disk;
 use crate::api::Store;
 use crate::node::node_api::{NodeApi, Request, SubmitMode};
+use crate::node::shared::NodeShared;
 use crate::state_machine::txn::PutCommand;
 use crate::state_machine::{Command, CommandResponse};
 use crate::sync::oneshot::{self, Receiver};

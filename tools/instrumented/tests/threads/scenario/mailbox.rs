@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::super::shared::NodeShared;
 use super::lone::{Lone, ask, write};
 use super::{PATIENCE, all_answered, end, start};
 use crate::node::node_api::{NodeApi, SubmitMode};
+use crate::node::shared::NodeShared;
 use crate::replication::io::Output;
 use crate::sync::oneshot::Receiver;
 use crate::transport::EnvelopeReceiver;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use super::super::shared::NodeShared;
 use super::lone::{Lone, ask, write};
 use super::{PATIENCE, all_answered, end, start};
 use crate::Result;
 use crate::node::node_api::SubmitMode;
+use crate::node::shared::NodeShared;
 use crate::sync::oneshot::AsyncReceiver;
 use crate::sync::place::Place;
 use crate::sync::time;

@@ -64,8 +64,7 @@ def add_rest_fields(rest, record):
     """Sets fields of the workload `rest` from a record of the peer's workload `load`."""
     workload = record["workload"]
     if workload == "after-load":
-        sizes = [record.get(part, 0) for part in ("db_mb", "snap_mb", "wal_mb")]
-        rest.update(loaded_rss_mib=record["rss_mb"], disk_mib=sum(sizes))
+        rest.update(loaded_rss_mib=record["rss_mb"], disk_mib=record["disk_mib"])
     elif workload == "put-at-load":
         rest["alone"] = record
     elif workload == "put-during-snapshot":

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the load benchmark and embedded etcd in turn on the same disk, and prints a table of the
-# results. Needs Linux, Python 3, and Go, which downloads and builds etcd.
+# results. Needs Python 3 and a Debian mirror, from which etcd/build.py takes Go and etcd.
 #
 #   DIR=/path/on/a/real/disk tools/load/compare.sh
 #
@@ -58,8 +58,8 @@ mkdir -p "$DIR"
 ROOT=$(cd "$HERE/../.." && pwd)
 target=${CARGO_TARGET_DIR:-$ROOT/target}
 cargo build --release --quiet --manifest-path "$HERE/Cargo.toml" --target-dir "$target" --bin load
-bench=$target/release/load etcd=$(realpath "$target")/release/etcd-load
-CGO_ENABLED=0 go build -C "$HERE/etcd" -o "$etcd" .
+bench=$target/release/load
+etcd=$("$HERE/etcd/build.py" "$target/interop/etcd-load")
 
 # Waits until other processes use fewer than $ALONE cores for a second.
 quiet() {

@@ -1,0 +1,123 @@
+package main
+
+import (
+	"crypto/rand"
+	"fmt"
+	"net"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/server/v3/embed"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3client"
+)
+
+type member struct {
+	config *embed.Config
+	etcd   *embed.Etcd
+	client *clientv3.Client
+}
+
+type cluster struct {
+	dir     string
+	members []*member
+	// The client of the first leader, which the callers use.
+	client *clientv3.Client
+}
+
+// startCluster starts members with etcd's default settings and a larger quota.
+func startCluster() *cluster {
+	c := &cluster{dir: filepath.Join(*dir, "etcd-load")}
+	check(os.RemoveAll(c.dir))
+	var founders []string
+	for number := range *members {
+		config := embed.NewConfig()
+		config.Name = fmt.Sprintf("m%d", number)
+		config.Dir = filepath.Join(c.dir, config.Name)
+		config.ListenClientUrls, config.ListenPeerUrls = freeURL(), freeURL()
+		config.AdvertiseClientUrls = config.ListenClientUrls
+		config.AdvertisePeerUrls = config.ListenPeerUrls
+		config.TickMs, config.ElectionMs = *heartbeatMs, *electionMs
+		config.QuotaBackendBytes = 8 << 30
+		config.LogLevel = "error"
+		founders = append(founders, config.Name+"="+config.ListenPeerUrls[0].String())
+		c.members = append(c.members, &member{config: config})
+	}
+	inParallel(*members, func(number int) {
+		c.members[number].config.InitialCluster = strings.Join(founders, ",")
+		c.members[number].start()
+	})
+	c.client = c.leader().client
+	return c
+}
+
+func freeURL() []url.URL {
+	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	defer listener.Close()
+	return []url.URL{{Scheme: "http", Host: listener.Addr().String()}}
+}
+
+func (m *member) start() {
+	m.etcd = must(embed.StartEtcd(m.config))
+	m.client = v3client.New(m.etcd.Server)
+	<-m.etcd.Server.ReadyNotify()
+}
+
+// leader waits until all members know the same leader, and returns it.
+func (c *cluster) leader() *member {
+	for range 3000 {
+		for _, candidate := range c.members {
+			isLeader := true
+			for _, m := range c.members {
+				isLeader = isLeader && m.etcd.Server.Leader() == candidate.etcd.Server.ID()
+			}
+			if isLeader {
+				return candidate
+			}
+		}
+		time.Sleep(5 * time.Millisecond)
+	}
+	panic("no leader")
+}
+
+// newClient returns a client of the leader with a watch stream of its own.
+func (c *cluster) newClient() *clientv3.Client {
+	return v3client.New(c.leader().etcd.Server)
+}
+
+// key returns a key of 32 bytes.
+func key(number int) string {
+	return fmt.Sprintf("bench/%026d", number)
+}
+
+func newValue() string {
+	value := make([]byte, *valueBytes)
+	must(rand.Read(value))
+	return string(value)
+}
+
+// fill writes count keys, in transactions of 100 puts.
+func (c *cluster) fill(count int, key func(int) string) {
+	value := newValue()
+	forEach((count+99)/100, 16, func(batch int) {
+		var puts []clientv3.Op
+		for number := batch * 100; number < min(count, batch*100+100); number++ {
+			puts = append(puts, clientv3.OpPut(key(number), value))
+		}
+		must(c.client.Txn(ctx).Then(puts...).Commit())
+	})
+}
+
+// settle lets each member commit its backend without a key, which empties its read buffer.
+// Otherwise reads would pay for the writes before them.
+func (c *cluster) settle() {
+	for range 4 {
+		lease := must(c.client.Grant(ctx, 3600))
+		time.Sleep(150 * time.Millisecond)
+		must(c.client.Revoke(ctx, lease.ID))
+		time.Sleep(150 * time.Millisecond)
+	}
+}

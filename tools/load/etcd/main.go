@@ -1,0 +1,94 @@
+// This program runs workloads of the load benchmark against etcd, embedded in this process.
+//
+// A call of the client is a function call, as with quorate. Each measurement prints a line of JSON
+// with the same fields as the load benchmark. ../compare.sh runs both programs in turn.
+package main
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"log"
+	"os"
+	"strconv"
+	"strings"
+)
+
+var (
+	workload     = flag.String("workload", "put", "the workload, with the name that the load benchmark uses")
+	dir          = flag.String("dir", os.TempDir(), "the data is in DIR/etcd-load, deleted before and after the run")
+	members      = flag.Int("members", 1, "the number of members")
+	callerCounts = flag.String("concurrency", "1,64", "the numbers of concurrent callers")
+	watchers     = flag.String("watchers", "1,100,1000", "the numbers of watchers")
+	streams      = flag.Int("streams", 0, "the number of streams for all watchers (at least 1 is used)")
+	rate         = flag.Int("rate", 100, "the puts per second of watch-same-paced")
+	span         = flag.Float64("seconds", 10, "the length of a measurement")
+	warm         = flag.Float64("warm", 1, "the length of the warm-up in seconds")
+	keys         = flag.Int("keys", 100_000, "the number of keys that exist before a measurement starts")
+	valueBytes   = flag.Int("value-bytes", 256, "the size of a value")
+	loadKeys     = flag.Int("load", 1_000_000, "the number of keys of the workload load")
+	leases       = flag.Int("leases", 10_000, "the number of leases that expire together")
+	failovers    = flag.Int("failovers", 10, "the number of failures of a leader")
+	heartbeatMs  = flag.Uint("heartbeat-ms", 100, "the heartbeat interval")
+	electionMs   = flag.Uint("election-ms", 1000, "the election timeout")
+)
+
+var ctx = context.Background()
+
+var workloads = map[string]func(*cluster){
+	"put":              (*cluster).puts,
+	"get-lin":          func(c *cluster) { c.gets("lin") },
+	"get-ser":          func(c *cluster) { c.gets("ser") },
+	"get-under-writes": (*cluster).getsUnderWrites,
+	"range":            (*cluster).ranges,
+	"count":            (*cluster).counts,
+	"txn-cas":          (*cluster).comparesAndSets,
+	"delete":           (*cluster).deletes,
+	"watch-same":       func(c *cluster) { c.watches(numbers(*callerCounts), 0) },
+	"watch-same-paced": func(c *cluster) { c.watches([]int{1}, *rate) },
+	"lease":            (*cluster).leaseCalls,
+	"lease-expiry":     (*cluster).leaseExpiry,
+	"mutex":            (*cluster).locks,
+	"failover":         (*cluster).failover,
+	"load":             (*cluster).load,
+}
+
+func main() {
+	flag.Parse()
+	run, ok := workloads[*workload]
+	if !ok || flag.NArg() > 0 {
+		flag.Usage()
+		os.Exit(2)
+	}
+	c := startCluster()
+	run(c)
+	// The members are not closed: the in-process client can block their shutdown.
+	check(os.RemoveAll(c.dir))
+}
+
+func check(err error) {
+	if err != nil {
+		log.Panic(err)
+	}
+}
+
+func must[T any](value T, err error) T {
+	check(err)
+	return value
+}
+
+// expect returns the error of a request, or an error if its response is wrong.
+func expect(err error, isRight func() bool) error {
+	if err == nil && !isRight() {
+		return fmt.Errorf("wrong response")
+	}
+	return err
+}
+
+// numbers parses a list such as "1,16".
+func numbers(list string) (parsed []int) {
+	for _, text := range strings.Split(list, ",") {
+		parsed = append(parsed, must(strconv.Atoi(text)))
+	}
+	return parsed
+}

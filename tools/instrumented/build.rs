@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 type Folder = (&'static str, &'static [(&'static str, &'static str)]);
 
 const WITHOUT_UNIT_TESTS: (&str, &str) = ("#[cfg(test)]", "#[cfg(any())]");
+const WITHOUT_INTERNALS: (&str, &str) =
+    ("#[cfg(any(test, feature = \"internals\"))]", "#[cfg(any())]");
 
 /// The source that `tests/bugs/main.rs` compiles as one crate.
 const BUGS: &[Folder] = &[
@@ -28,21 +30,23 @@ const BUGS: &[Folder] = &[
     ),
 ];
 
-/// The source that `tests/threads/main.rs` compiles.
-const THREADS: &[Folder] = &[(
-    "src",
-    &[
-        WITHOUT_UNIT_TESTS,
-        ("#[cfg(any(test, feature = \"internals\"))]", "#[cfg(any())]"),
-        // The test declares these two modules itself.
-        ("\nmod sync;", "\n"),
-        ("\nmod clock;", "\nuse crate::clock;"),
-        // The scenarios use the parts of a node.
-        ("\nmod ", "\npub(crate) mod "),
-        ("pub(super)", "pub(crate)"),
-        ("pub(in crate::node)", "pub(crate)"),
-    ],
-)];
+/// The source that `tests/threads/main.rs` compiles. It declares `sync` and `clock` itself.
+const THREADS: &[Folder] = &[
+    ("src", &[WITHOUT_UNIT_TESTS, WITHOUT_INTERNALS, ("\nmod sync;", "\n")]),
+    // Replaces the first copy of this folder. The scenarios use the private parts of a node.
+    (
+        "src/node",
+        &[
+            WITHOUT_UNIT_TESTS,
+            WITHOUT_INTERNALS,
+            ("\nmod clock;", "\nuse crate::clock;"),
+            ("\nmod ", "\npub(crate) mod "),
+            ("pub(super)", "pub(crate)"),
+            ("pub(in super::super)", "pub(crate)"),
+            ("pub(in crate::node)", "pub(crate)"),
+        ],
+    ),
+];
 
 /// `include!` does not allow documentation and attributes of the whole file.
 const INNER: [(&str, &str); 2] = [("//!", "//"), ("\n#![", "\n#[")];

@@ -19,6 +19,7 @@ pub struct TestAuthority {
 }
 
 impl TestAuthority {
+    /// Creates an authority with a new key and a new directory.
     pub fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -28,6 +29,7 @@ impl TestAuthority {
         Self { issuer, dir }
     }
 
+    /// Returns the directory with the files.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }

@@ -6,6 +6,7 @@ machine needs apt with a Debian mirror, but may run another version of Debian.
 """
 
 import os
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -13,13 +14,23 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.dont_write_bytecode = True
 sys.path.append(str(HERE.parents[2] / "crates/quorate-etcd/interop"))
-from packages import debian, run
+from packages import apt_of, debian, run
 
 GO = "1.24"
-PACKAGES = [f"golang-{GO}-go", f"golang-{GO}-src", "golang-github-hdrhistogram-hdrhistogram-go-dev"]
+PACKAGES = [f"golang-{GO}-go", "golang-etcd-server-dev",
+            "golang-github-hdrhistogram-hdrhistogram-go-dev"]
+
+
+def go_packages(folder):
+    """Yields the Go packages that apt would install on an empty system."""
+    plan = apt_of(folder, "trixie", "deb")("apt-get", "-oDir::State::status=/dev/null", "--simulate",
+                                           "--no-install-recommends", "install", *PACKAGES)
+    yield from re.findall(r"^Inst (golang-\S+)", plan, re.MULTILINE)
+
 
 folder = Path(sys.argv[1]).resolve()
-tree = debian(folder, "trixie", PACKAGES, go_libraries_of="golang-etcd-server-dev")
+# The generator runs only if the packages are not unpacked yet.
+tree = debian(folder, "trixie", go_packages(folder))
 source, go = folder / "src/etcd-load", tree / f"usr/lib/go-{GO}"
 shutil.rmtree(source, ignore_errors=True)
 shutil.copytree(HERE, source)

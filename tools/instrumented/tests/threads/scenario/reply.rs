@@ -10,9 +10,10 @@ use shuttle::future::block_on;
 
 use super::lone::{Lone, ask, write};
 use super::{PATIENCE, all_answered, end, start, wait_for_all_answers};
+use crate::kv::Put;
 use crate::node::node_api::{NodeApi, SubmitMode};
 use crate::sync::time;
-use crate::{Error, Put, Store};
+use crate::{Error, Store};
 
 /// Polls a call once, like a task that may never poll it again.
 fn look(put: &mut Put) {

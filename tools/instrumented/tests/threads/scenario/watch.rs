@@ -7,7 +7,8 @@ use shuttle::future::block_on;
 use super::lone::Lone;
 use super::{PATIENCE, all_answered, end, start};
 use crate::sync::time;
-use crate::{Event, KeyRange, Revision, Store, WatchEnd, Watcher};
+use crate::watch::{WatchEnd, Watcher};
+use crate::{Event, KeyRange, Revision, Store};
 
 /// Receives events up to the revision `upto`. Checks that they are in order and not repeated.
 fn take(watcher: &mut Watcher, upto: Revision) -> Vec<Revision> {

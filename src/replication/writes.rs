@@ -108,6 +108,8 @@ pub struct PendingWrites {
     window: VecDeque<Option<PendingWrite>>,
     /// All writes before this position in `window` were sent in the current term.
     next_unsent: usize,
+    /// The positions in `window` of the last batch. Writes between them may have been sent before.
+    last_batch: Vec<usize>,
     /// Whether `window` may contain postponed writes.
     has_postponed: bool,
     pub forwarded: ForwardedWrites,
@@ -127,6 +129,7 @@ impl PendingWrites {
             base: 1,
             window: VecDeque::new(),
             next_unsent: 0,
+            last_batch: Vec::new(),
             has_postponed: false,
             forwarded: ForwardedWrites::default(),
             continued: None,
@@ -209,6 +212,7 @@ impl PendingWrites {
     /// A larger write is returned alone. The result is empty if all pending writes have been sent.
     fn next_batch(&mut self, cx: &mut Context, max_bytes: usize) -> Vec<Bytes> {
         let (mut batch, mut bytes, term) = (Vec::new(), 0, cx.role.term);
+        self.last_batch.clear();
         while let Some(slot) = self.window.get_mut(self.next_unsent) {
             if let Some(pending) = slot.as_mut().filter(|pending| !pending.is_sent_in(term)) {
                 bytes += pending.payload.len();
@@ -225,6 +229,7 @@ impl PendingWrites {
                 pending.sent = Some((term, cx.now));
                 pending.attempts += 1;
                 batch.push(pending.payload.clone());
+                self.last_batch.push(self.next_unsent);
             }
             self.next_unsent += 1;
         }
@@ -247,16 +252,13 @@ impl PendingWrites {
         refused
     }
 
-    /// Marks the last `batch` writes as unsent, because the log has rejected them.
-    fn on_batch_rejected(&mut self, batch: usize) {
-        let mut remaining = batch;
-        while remaining > 0 {
-            self.next_unsent = self.next_unsent.checked_sub(1).expect("the batch is in the window");
-            if let Some(pending) = &mut self.window[self.next_unsent] {
-                pending.sent = None;
-                pending.attempts = pending.attempts.checked_sub(1).expect("the write was sent");
-                remaining -= 1;
-            }
+    /// Marks the writes of the last batch as unsent, because the log has rejected them.
+    fn on_batch_rejected(&mut self) {
+        for position in self.last_batch.drain(..) {
+            let pending = self.window[position].as_mut().expect("the write is still pending");
+            pending.sent = None;
+            pending.attempts = pending.attempts.checked_sub(1).expect("the write was sent");
+            self.next_unsent = self.next_unsent.min(position);
         }
     }
 
@@ -526,7 +528,6 @@ impl Replica {
             std::mem::take(&mut self.writes.forwarded);
         let starts_lease_ttl = starts_lease_ttl
             || own.iter().any(|payload| Command::encoded_starts_lease_ttl(payload));
-        let own_count = own.len();
         batch.extend(own);
         let leases = self.machine.leases();
         let advance = self.leases.clock.advance_for_batch(self.cx.now, leases, starts_lease_ttl);
@@ -538,7 +539,7 @@ impl Replica {
         }
         if self.consensus.propose(batch).is_err() {
             // Forwarded writes are dropped here. Their senders send them again.
-            self.writes.on_batch_rejected(own_count);
+            self.writes.on_batch_rejected();
             self.leases.clock.on_rejected(self.cx.now.after(self.cx.settings.tick));
             return false;
         }

@@ -120,7 +120,6 @@ mod clock;
 mod cluster;
 mod control;
 mod coverage;
-mod disk;
 mod failure;
 mod faults;
 #[doc(hidden)]
@@ -137,16 +136,6 @@ mod local_clock;
 mod network;
 mod node;
 mod node_api;
-#[doc(hidden)]
-#[allow(
-    missing_docs,
-    missing_debug_implementations,
-    clippy::len_without_is_empty,
-    clippy::return_self_not_must_use,
-    rustdoc::private_intra_doc_links,
-    reason = "for the tests of this repository"
-)]
-pub mod rng;
 #[cfg(test)]
 mod scenarios;
 #[cfg(test)]
@@ -158,11 +147,16 @@ mod tasks;
 mod trace;
 mod world;
 
+use quorate::internals::disk;
+#[doc(hidden)]
+pub use quorate::internals::rng;
+
 pub use clock::{Clock, Sleep};
 pub use cluster::Cluster;
 pub use cluster::builder::Builder;
 #[doc(hidden)]
 pub use control::ControlledCluster;
+#[doc(inline)]
 pub use disk::MemoryDisk;
 #[doc(hidden)]
 pub use disk::Plan;
@@ -170,4 +164,20 @@ pub use failure::Failure;
 pub use faults::{Fault, Faults, Profile};
 #[doc(hidden)]
 pub use network::HeldEnvelope;
+/// ```
+/// use quorate_sim::{Cluster, Seed};
+/// use std::time::Duration;
+///
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let run = |seed| -> Result<u64, Box<dyn std::error::Error>> {
+///     let cluster = Cluster::new(Seed::new(seed))?;
+///     cluster.run_for(Duration::from_secs(5))?;
+///     Ok(cluster.trace_hash())
+/// };
+/// assert_eq!(run(7)?, run(7)?);
+/// assert_ne!(run(7)?, run(8)?);
+/// # Ok(())
+/// # }
+/// ```
+#[doc(inline)]
 pub use rng::Seed;

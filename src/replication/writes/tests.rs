@@ -44,8 +44,8 @@ fn sends_each_write_once_to_each_leader() {
 fn a_rejected_batch_is_sent_again_and_counts_as_unsent() {
     let (mut writes, mut cx) = pending_writes(3);
     assert_eq!(writes.next_batch(&mut cx, 1).len(), 1);
-    let batch = writes.next_batch(&mut cx, usize::MAX);
-    writes.on_batch_rejected(batch.len());
+    writes.next_batch(&mut cx, usize::MAX);
+    writes.on_batch_rejected();
     cx.now = at(1000);
     let expired = writes.expire(&mut cx);
     let is_unknown = |(_, response): &(WriteOwner, Response)| match response {
@@ -54,6 +54,23 @@ fn a_rejected_batch_is_sent_again_and_counts_as_unsent() {
     };
     let unknown: Vec<bool> = expired.iter().map(is_unknown).collect();
     assert_eq!(unknown, [true, false, false], "INV-6: only the first write was sent to a log");
+}
+
+/// INV-6. A write that is sent again can be in one batch with new ones.
+#[test]
+fn a_rejected_batch_does_not_affect_the_sent_writes_between_its_own() {
+    for resent in 0..3 {
+        let (mut writes, mut cx) = pending_writes(3);
+        writes.next_batch(&mut cx, usize::MAX);
+        writes.on_applied(&cx, &cx.identity.origin(resent + 1, 0), CommandResponse::Postponed);
+        writes.resume_postponed(false);
+        writes.push(&mut cx, WriteOwner::Caller(RequestId(3)), payload(), at(100)).unwrap();
+        assert_eq!(next_sequences(&mut writes, &mut cx), [resent + 1, 4]);
+        writes.on_batch_rejected();
+        let attempts = writes.window.iter().flatten().map(|pending| pending.attempts);
+        assert_eq!(Vec::from_iter(attempts), [1, 1, 1, 0]);
+        assert_eq!(next_sequences(&mut writes, &mut cx), [resent + 1, 4]);
+    }
 }
 
 #[test]

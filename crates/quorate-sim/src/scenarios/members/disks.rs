@@ -113,13 +113,13 @@ fn a_removed_member_halts_although_all_members_that_it_knows_have_rejoined() {
     it.remove("a", "d");
     for name in ["a", "b", "c"] {
         it.restore_disk(name, &MemoryDisk::new()).unwrap();
-        it.boot_up(name);
+        it.start_and_wait(name);
         it.await_voter(name);
-        it.pass(ELECTION);
+        it.advance(ELECTION);
     }
     it.start("d").unwrap();
     it.await_halt("d", &MemberState::Removed);
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 }
 
 /// Otherwise it would ask to rejoin again, and compete with the member that the operator chose.
@@ -130,13 +130,13 @@ fn a_rejoining_member_is_removed_if_another_replacement_supersedes_it() {
             MemberScenario::with(3, |config| config.rejoin(true).promotion_delay(ELECTION * 9));
         let (old, copy) = (it.id_of("c"), copy_between_writes(&it, true));
         start_with(&it, &if is_copy { copy } else { MemoryDisk::new() });
-        it.until(|| it.is("c", |replica| replica.address().node != old));
-        it.sever("a", "c");
+        it.wait_until(|| it.satisfies("c", |replica| replica.address().node != old));
+        it.cut_and_drop("a", "c");
         let invitation = it.finish(it.at("a").replace(old, "d", "d")).unwrap();
         it.heal();
         it.await_halt("c", &MemberState::Removed);
         it.join(invitation).unwrap();
         it.await_voter("d");
-        it.end_with("a b d");
+        it.settle_with_voters("a b d");
     }
 }

@@ -35,16 +35,16 @@ fn a_large_delete_ends_if_the_quorum_depends_on_a_member_that_needs_a_new_snapsh
     let it = with_small_steps(|config| config.snapshot_log_bytes(1 << 20));
     it.crash("c").unwrap();
     fill(&it);
-    it.pass(ELECTION * 40);
+    it.advance(ELECTION * 40);
     let store = it.store("a").unwrap();
     let delete = store.delete(KeyRange::prefix("k/"));
     it.spawn(async move { drop(delete.await) });
-    it.until(|| it.is("a", is_unfinished));
+    it.wait_until(|| it.satisfies("a", is_unfinished));
     it.crash("b").unwrap();
-    it.boot_up("c");
-    it.until(|| !it.is("a", is_unfinished));
+    it.start_and_wait("c");
+    it.wait_until(|| !it.satisfies("a", is_unfinished));
     assert_eq!(it.block_on(store.range(KeyRange::prefix("k/"))).unwrap().unwrap().count, 0);
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 }
 
 /// SEL-14. The member has skipped the first steps, in which the transaction has read.
@@ -52,8 +52,8 @@ fn a_large_delete_ends_if_the_quorum_depends_on_a_member_that_needs_a_new_snapsh
 fn a_caller_gets_no_partial_response_if_its_member_installs_a_snapshot_during_its_command() {
     let it = with_small_steps(with_snapshots);
     fill(&it);
-    it.pass(ELECTION);
-    it.sever("a", "c");
+    it.advance(ELECTION);
+    it.cut_and_drop("a", "c");
     let ops = (Op::get("k/0"), Op::delete(KeyRange::prefix("k/")));
     let (txn, result) = (it.store("c").unwrap().txn().then(ops), Arc::new(Mutex::new(None)));
     let slot = Arc::clone(&result);
@@ -61,21 +61,21 @@ fn a_caller_gets_no_partial_response_if_its_member_installs_a_snapshot_during_it
         let response = txn.timeout(ELECTION * 60).await;
         *slot.lock() = Some(response);
     });
-    it.until(|| it.is("a", is_unfinished));
-    let first_step = it.look("a", |replica| replica.machine().applied().0);
+    it.wait_until(|| it.satisfies("a", is_unfinished));
+    let first_step = it.inspect("a", |replica| replica.machine().applied().0);
     // The put is postponed, but its entry makes a snapshot due.
     let put = it.store("a").unwrap().put("large", vec![0; 500 << 10]);
     it.spawn(async move { drop(put.await) });
-    it.until(|| {
-        it.is("a", |replica| replica.inspector().retained_log().snapshot_index > first_step)
+    it.wait_until(|| {
+        it.satisfies("a", |replica| replica.inspector().retained_log().snapshot_index > first_step)
     });
     it.crash("b").unwrap();
     it.heal();
-    it.until(|| it.is("c", is_unfinished));
-    it.until(|| result.lock().is_some());
+    it.wait_until(|| it.satisfies("c", is_unfinished));
+    it.wait_until(|| result.lock().is_some());
     let error = result.lock().take().unwrap().unwrap_err();
     assert!(error.to_string().contains("installed a snapshot"), "{error}");
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 }
 
 #[test]
@@ -84,10 +84,10 @@ fn the_transfer_to_a_member_ends_when_the_member_is_removed() {
     it.put("a", 20);
     it.invite("a", "d");
     let transfers =
-        || it.look("a", |replica| replica.inspector().retained_log().outgoing_transfers);
-    it.until(|| transfers() == 1);
-    it.sever("a", "d");
+        || it.inspect("a", |replica| replica.inspector().retained_log().outgoing_transfers);
+    it.wait_until(|| transfers() == 1);
+    it.cut_and_drop("a", "d");
     it.remove("a", "d");
     assert_eq!(transfers(), 0);
-    it.end_with("a b c");
+    it.settle_with_voters("a b c");
 }

@@ -1,0 +1,138 @@
+//! Open files and file locks.
+
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+
+use super::faults::{FaultEffect, count_down};
+use super::names::FileId;
+use super::{MemoryDisk, MemoryDiskState, to_usize};
+use crate::VfsFile;
+
+/// The maximum size of a file. A write beyond it is rejected, because its offset must be wrong.
+const MAX_FILE_BYTES: u64 = 1 << 32;
+
+/// An open file.
+pub(super) struct OpenFile {
+    pub(super) disk: MemoryDisk,
+    pub(super) slot: FileId,
+    /// The `MemoryDiskState::life` in which the file was opened. In any other, all calls fail.
+    pub(super) generation: u64,
+    pub(super) writes: bool,
+}
+
+impl OpenFile {
+    fn with<T>(&self, act: impl FnOnce(&mut MemoryDiskState) -> io::Result<T>) -> io::Result<T> {
+        let mut state = self.disk.state.lock();
+        if state.generation != self.generation {
+            return Err(io::Error::other(
+                "the file was opened before the last kill or power failure",
+            ));
+        }
+        act(&mut state)
+    }
+
+    /// Returns the current path of the file for the operation log.
+    fn name(&self, state: &MemoryDiskState) -> String {
+        let name = state.names.name_of(self.slot);
+        name.map_or_else(|| "removed".into(), |path| path.display().to_string())
+    }
+}
+
+impl VfsFile for OpenFile {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+        self.with(|state| {
+            if count_down(&mut state.faults.reads_until_failure) {
+                FaultEffect::Fails.result()?;
+            }
+            let bytes = state.files.get(self.slot).map_or(&[][..], |file| file.contents.bytes());
+            let from = bytes.get(to_usize(offset)..).unwrap_or_default();
+            let len = from.len().min(buf.len());
+            if let (Some(from), Some(to)) = (from.get(..len), buf.get_mut(..len)) {
+                to.copy_from_slice(from);
+            }
+            Ok(len)
+        })
+    }
+
+    /// Writes `bytes`. If the power fails during the write, the file contains all bytes, but none
+    /// of them is durable. The power failure then loses a part of them, as in an interrupted write.
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let text = |state: &MemoryDiskState| {
+            format!("write {} {offset}+{}", self.name(state), bytes.len())
+        };
+        self.with(|state| {
+            if !self.writes {
+                return Err(io::Error::new(ErrorKind::PermissionDenied, "opened for reading only"));
+            }
+            if offset.saturating_add(bytes.len() as u64) > MAX_FILE_BYTES {
+                return Err(ErrorKind::FileTooLarge.into());
+            }
+            state.operate(text, |state, effect| {
+                if matches!(effect, FaultEffect::Fails | FaultEffect::Off) {
+                    return effect.result();
+                }
+                let (offset, free_bytes) = (to_usize(offset), to_usize(state.free_bytes()));
+                let contents = &mut state.file(self.slot)?.contents;
+                let fitting = contents.bytes_that_fit(offset, bytes.len(), free_bytes);
+                contents.write(offset, bytes.get(..fitting).unwrap_or(bytes));
+                effect.result()?;
+                if fitting < bytes.len() { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
+            })
+        })
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.with(|state| {
+            let text = |state: &MemoryDiskState| format!("sync {}", self.name(state));
+            state.operate(text, |state, effect| {
+                let is_planned = effect == FaultEffect::Passes
+                    && count_down(&mut state.faults.syncs_until_failure);
+                let effect = if is_planned { FaultEffect::Fails } else { effect };
+                let contents = &mut state.file(self.slot)?.contents;
+                match effect {
+                    FaultEffect::Passes => contents.sync(),
+                    FaultEffect::Fails => contents.sync_failed(),
+                    FaultEffect::Stops | FaultEffect::Off => {}
+                }
+                effect.result()
+            })
+        })
+    }
+
+    fn size(&self) -> io::Result<u64> {
+        self.with(|state| Ok(state.file(self.slot)?.contents.len() as u64))
+    }
+}
+
+impl Drop for OpenFile {
+    fn drop(&mut self) {
+        let mut state = self.disk.state.lock();
+        if state.generation != self.generation {
+            return;
+        }
+        if let Ok(file) = state.file(self.slot) {
+            file.handles = file.handles.saturating_sub(1);
+            if file.handles == 0 {
+                state.sweep_one(self.slot);
+            }
+        }
+    }
+}
+
+/// A file lock, which is released when this value is dropped.
+pub(super) struct FileLock {
+    pub(super) disk: MemoryDisk,
+    pub(super) path: PathBuf,
+    /// The `MemoryDiskState::life` in which the lock was acquired. In any other, the lock has no
+    /// effect.
+    pub(super) generation: u64,
+}
+
+impl Drop for FileLock {
+    fn drop(&mut self) {
+        let mut state = self.disk.state.lock();
+        if state.generation == self.generation {
+            state.locks.remove(&self.path);
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Tests of the public API with real nodes, directories, threads and clocks.
+//!
+//! The tests contain no sleeps. They wait for a call to complete, or for a simulated disk fault.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test may panic, and uses threads, files and clocks"
+)]
+
+mod attributes;
+mod backups;
+mod basics;
+mod closing;
+mod cluster;
+mod contenders;
+mod directories;
+mod dropped_calls;
+mod envelopes;
+mod executors;
+mod failover;
+mod faults;
+mod first_programs;
+mod full_disks;
+mod halting;
+mod hanging;
+mod history;
+mod invalid_requests;
+mod large_requests;
+mod leased_locks;
+mod leases;
+mod lifecycle;
+mod locks;
+mod log_events;
+mod lost_data;
+mod members;
+mod message_sizes;
+mod operations;
+mod readiness;
+mod refused_changes;
+mod routed;
+mod startup;
+mod supervision;
+mod transactions;
+#[cfg(feature = "serde")]
+mod typed_values;
+mod unnamed_members;
+mod watch;

@@ -1,0 +1,34 @@
+//! Verifies that the tests of this repository detect each bug in `bugs/`.
+//!
+//! The library, the simulator and a fuzz target are compiled here as a single crate. So the
+//! compiler generates code only for the functions that the tests use.
+#![allow(warnings, clippy::all, reason = "other packages check the copied source")]
+
+// The simulator and the fuzz target refer to the library and to the simulator by these names.
+extern crate self as quorate;
+extern crate self as quorate_sim;
+
+include!(concat!(env!("OUT_DIR"), "/bugs/src/lib.rs"));
+
+pub use simulator::{check, history};
+
+mod simulator {
+    include!(concat!(env!("OUT_DIR"), "/bugs/crates/quorate-sim/src/lib.rs"));
+}
+
+#[path = "../../../fuzzing/src"]
+mod fuzzing {
+    mod input;
+    mod members;
+    pub mod store;
+}
+
+mod detect;
+
+/// One test for each bug.
+mod bugs {
+    use super::detect::Bug;
+    use super::simulator::{Fault, Profile::*, scenarios};
+
+    include!(concat!(env!("OUT_DIR"), "/bugs/tests.rs"));
+}

@@ -1,0 +1,28 @@
+//! Tests the library with locks, atomics and threads that a test schedules.
+//!
+//! ```text
+//!   src/**              a copy that `build.rs` makes, except for two modules:
+//!   src/sync/           replaced by sync/: the same names, implemented with shuttle
+//!   src/node/clock.rs   replaced by clock.rs, a simulated clock
+//! ```
+//!
+//! The library therefore needs no feature and no `cfg` for these tests, and they run the released
+//! code. Each function in [`scenario`] is a short test with one or two nodes, in which threads
+//! interact at one point. It runs with thousands of schedules from a fixed seed.
+//!
+//! `docs/testing.md` describes what the tests cover, and how to replay a failure.
+#![allow(
+    dead_code,
+    unfulfilled_lint_expectations,
+    unused_attributes,
+    unused_imports,
+    clippy::all,
+    reason = "the main package checks the copied source"
+)]
+
+mod clock;
+mod scenario;
+mod schedules;
+mod sync;
+
+include!(concat!(env!("OUT_DIR"), "/threads/src/lib.rs"));

@@ -1,0 +1,179 @@
+//! The command line.
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::builder::RangedU64ValueParser;
+use clap::{Parser, ValueEnum};
+
+const WORKLOADS: &str = "\
+Workloads:
+  put get-lin get-ser get-under-writes range count txn-cas delete load disk
+  watch-same watch-distinct watch-same-paced watch-distinct-paced watch-idle
+  lease lease-expiry idle-sessions mutex failover
+  join member-changes (with --members 3) resize (with --members 1)
+  rest (not together with others)";
+
+/// Measures clusters under load, and prints a line of JSON for each measurement.
+#[derive(Clone, Debug, Parser)]
+#[command(name = "load", after_help = WORKLOADS, args_override_self = true)]
+pub(crate) struct LoadOptions {
+    /// The workloads, separated by commas like all lists
+    #[arg(required = true, value_delimiter = ',')]
+    pub(crate) workloads: Vec<String>,
+    /// The number of members: 1, 3 or 5
+    #[arg(long, default_value_t = 1)]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
+    pub(crate) members: usize,
+    /// The connections of the members. The workloads run with each kind in turn
+    #[arg(long = "network", value_delimiter = ',', default_value = "local")]
+    pub(crate) networks: Vec<NetworkKind>,
+    /// The one of these that is used now.
+    #[arg(skip = NetworkKind::Local)]
+    pub(crate) network: NetworkKind,
+    /// The numbers of concurrent callers [default: depends on the workload]
+    #[arg(long, value_delimiter = ',')]
+    concurrency: Option<Vec<usize>>,
+    /// The numbers of watchers [default: 1,100,1000, and 10000 for watch-idle]
+    #[arg(long, value_delimiter = ',')]
+    watchers: Option<Vec<usize>>,
+    /// The numbers of watch sets, each read by one task. With 0, each watcher has its own task
+    #[arg(long, value_delimiter = ',', default_value = "0")]
+    pub(crate) streams: Vec<usize>,
+    /// How the writers of the watch workloads run
+    #[arg(long, default_value = "callers")]
+    pub(crate) writers: WriterKind,
+    /// The puts per second in the paced watch workloads
+    #[arg(long, default_value_t = 100.0)]
+    pub(crate) rate: f64,
+    /// The size of a value
+    #[arg(long, default_value_t = 256)]
+    pub(crate) value_bytes: usize,
+    /// The number of keys that exist before a measurement starts
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) keys: u64,
+    /// The length of a measurement
+    #[arg(long = "seconds", value_name = "SECONDS", default_value = "10", value_parser = seconds)]
+    pub(crate) span: Duration,
+    /// The length of the warm-up
+    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = seconds)]
+    pub(crate) warm: Duration,
+    /// The repetitions of each measurement
+    #[arg(long, default_value_t = 1)]
+    pub(crate) repeat: usize,
+    /// The number of keys that the workload load writes, overwrites, compacts and counts
+    #[arg(long, default_value_t = 1_000_000)]
+    pub(crate) load: u64,
+    /// The number of leases that expire together (lease-expiry), or of sessions (idle-sessions)
+    #[arg(long, default_value_t = 10_000)]
+    pub(crate) leases: u64,
+    /// The number of failures of a leader
+    #[arg(long, default_value_t = 10)]
+    pub(crate) failovers: u64,
+    /// The heartbeat interval
+    #[arg(long = "heartbeat-ms", value_name = "MS", default_value = "100", value_parser = millis)]
+    pub(crate) heartbeat: Duration,
+    /// The election timeout
+    #[arg(long = "election-ms", value_name = "MS", default_value = "1000", value_parser = millis)]
+    pub(crate) election: Duration,
+    /// The data is in DIR/quorate-load, which is deleted before and after the run
+    #[arg(long, default_value_os_t = std::env::temp_dir())]
+    pub(crate) dir: PathBuf,
+    /// How the callers run
+    #[arg(long, default_value = "tasks")]
+    pub(crate) callers: CallerKind,
+    /// The pause of a caller before each operation. Requires --callers threads
+    #[arg(long = "rest-ms", value_name = "MS", default_value = "0", value_parser = millis)]
+    pub(crate) rest: Duration,
+    /// The members that the callers use
+    #[arg(long, default_value = "leader")]
+    pub(crate) via: MemberChoice,
+    /// The number of log entries between two snapshots [default: that of the library]
+    #[arg(long)]
+    pub(crate) snapshot_count: Option<u64>,
+    /// When the workload put compacts the store
+    #[arg(long, default_value = "never")]
+    pub(crate) compact: Compaction,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum CallerKind {
+    /// Futures on two threads, each with a runtime of its own
+    Tasks,
+    /// Futures on two threads of one runtime, which steal work from each other
+    Tokio,
+    /// One blocking thread for each caller
+    Threads,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum WriterKind {
+    /// Always as threads
+    Threads,
+    /// Like the callers
+    Callers,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum MemberChoice {
+    Leader,
+    Follower,
+    All,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum NetworkKind {
+    /// Calls in this process
+    Local,
+    /// Sockets with TLS. Requires the feature tcp
+    Tcp,
+    /// Like tcp, but each follower has its own process
+    Processes,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Compaction {
+    /// Before each repetition, not measured
+    Before,
+    Never,
+}
+
+impl LoadOptions {
+    /// Checks what the parser cannot check for a single option.
+    pub(crate) fn validate(&self) -> Result<(), &'static str> {
+        if self.rate.is_nan() || self.rate <= 0.0 {
+            return Err("--rate must be greater than 0");
+        }
+        let needs_followers = |name: &String| {
+            matches!(name.as_str(), "failover" | "member-changes" | "resize" | "load")
+        };
+        if self.networks.contains(&NetworkKind::Processes)
+            && (self.via != MemberChoice::Leader || self.workloads.iter().any(needs_followers))
+        {
+            return Err("--network processes supports only workloads that use the leader");
+        }
+        if !self.rest.is_zero() && self.callers != CallerKind::Threads {
+            return Err("--rest-ms requires --callers threads");
+        }
+        Ok(())
+    }
+
+    /// Returns how many callers run concurrently, for each measurement.
+    pub(crate) fn concurrency(&self, default: &[usize]) -> Vec<usize> {
+        self.concurrency.clone().unwrap_or_else(|| default.to_vec())
+    }
+
+    /// Returns how many watchers run concurrently, for each measurement.
+    pub(crate) fn watchers(&self, default: &[usize]) -> Vec<usize> {
+        self.watchers.clone().unwrap_or_else(|| default.to_vec())
+    }
+}
+
+fn seconds(text: &str) -> Result<Duration, Box<dyn Error + Send + Sync>> {
+    Ok(Duration::try_from_secs_f64(text.parse()?)?)
+}
+
+fn millis(text: &str) -> Result<Duration, Box<dyn Error + Send + Sync>> {
+    Ok(seconds(text)? / 1000)
+}

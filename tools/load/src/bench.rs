@@ -1,0 +1,522 @@
+//! Prepares and runs the measurements, each with several numbers of callers.
+
+use std::iter::repeat_n;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use quorate::{KeyRange, Revision, Store};
+
+use crate::BoxResult;
+use crate::args::{Compaction, LoadOptions};
+use crate::callers::{CallerResults, Callers, FILLERS, LoadCaller, LoadWorkload, Window};
+use crate::callers::{create_callers, fill, merge_results};
+use crate::cluster::LoadCluster;
+use crate::exchange::{ContendedKey, ContendedTransact, OwnKeys};
+use crate::hist::Hist;
+use crate::pacer::Pacer;
+use crate::report::{Figures, Meter, ResultRecord};
+use crate::stalls::{PeriodUnion, StallDetector};
+use crate::watching::WatchPlan;
+use crate::workloads::{CountWorkload, Deletes, Gets, Puts, RANGE, Ranges, deletable_key, key};
+
+/// The number of callers that write to a full store.
+const WRITERS: usize = 16;
+/// The number of callers that write the same key.
+const CONTENDING_CALLERS: usize = 16;
+/// The time from the end of the warm-up to the start of the compaction.
+const COMPACTION_DELAY: Duration = Duration::from_millis(100);
+/// The time limit for a compaction.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(600);
+/// The number of callers that read while puts are sent at a fixed rate.
+const READERS: usize = 16;
+/// The rates of these puts, in puts per second.
+const RATES: [u32; 3] = [100, 1000, 5000];
+
+const PUT_CALLERS: [usize; 5] = [1, 16, 64, 256, 1024];
+const READ_CALLERS: [usize; 4] = [1, 16, 64, 256];
+const CAS_CALLERS: [usize; 3] = [1, 16, 64];
+const WATCHERS: [usize; 3] = [1, 100, 1000];
+/// The numbers of writers during a measurement of watchers.
+const WATCH_WRITERS: [usize; 2] = [1, 64];
+/// The number of idle watchers.
+const IDLE_WATCHERS: usize = 10_000;
+/// The minimum number of comparisons of the put rate with and without idle watchers.
+const MIN_COMPARISONS: usize = 3;
+
+/// A cluster with its callers.
+pub(crate) struct Bench {
+    pub(crate) options: LoadOptions,
+    pub(crate) cluster: LoadCluster,
+    pub(crate) callers: Callers,
+    filled: bool,
+}
+
+impl Bench {
+    pub(crate) fn open(options: &LoadOptions) -> BoxResult<Self> {
+        let callers = Callers::start(options.callers)?;
+        let cluster = LoadCluster::open(options)?;
+        Ok(Self { options: options.clone(), cluster, callers, filled: false })
+    }
+
+    pub(crate) fn close(self) -> BoxResult<()> {
+        self.cluster.remove()
+    }
+
+    pub(crate) fn run(&mut self, workload: &str) -> BoxResult<()> {
+        match workload {
+            "put" => self.puts(),
+            "get-ser" => self.gets(true),
+            "get-lin" => self.gets(false),
+            "get-under-writes" => self.gets_under_writes(),
+            "range" => self.ranges(),
+            "count" => self.counts(),
+            "txn-cas" => self.compare_and_sets(),
+            "delete" => self.deletes(),
+            "load" => self.load(),
+            "watch-same" => self.watches("watch-same", true, None),
+            "watch-distinct" => self.watches("watch-distinct", false, None),
+            "watch-same-paced" => self.watches("watch-same-paced", true, Some(self.options.rate)),
+            "watch-distinct-paced" => {
+                self.watches("watch-distinct-paced", false, Some(self.options.rate))
+            }
+            "watch-idle" => self.puts_with_idle_watchers(),
+            "lease" => self.leases(),
+            "lease-expiry" => self.expiry(),
+            "idle-sessions" => self.idle_sessions(),
+            "mutex" => self.mutexes(),
+            "failover" => self.failovers(),
+            "join" => self.joins(),
+            "member-changes" => self.member_changes(),
+            "resize" => self.resizes(),
+            _ => Err(format!("unknown workload {workload}").into()),
+        }
+    }
+
+    fn puts(&mut self) -> BoxResult<()> {
+        self.fill_once()?;
+        let workload = Arc::new(Puts { keys: self.options.keys });
+        for concurrency in self.options.concurrency(&PUT_CALLERS) {
+            for _ in 0..self.options.repeat {
+                if self.options.compact == Compaction::Before {
+                    self.compact()?;
+                }
+                self.measure("put", concurrency, &workload, || Ok(ResultRecord::new()))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn gets(&mut self, serializable: bool) -> BoxResult<()> {
+        self.fill_once()?;
+        let name = if serializable { "get-ser" } else { "get-lin" };
+        for concurrency in self.options.concurrency(&READ_CALLERS) {
+            self.repeat(name, concurrency, &self.reads(serializable))?;
+        }
+        Ok(())
+    }
+
+    fn reads(&self, serializable: bool) -> Arc<Gets> {
+        let LoadOptions { keys, value_bytes, .. } = self.options;
+        Arc::new(Gets { keys, serializable, value_bytes })
+    }
+
+    fn gets_under_writes(&mut self) -> BoxResult<()> {
+        self.fill_once()?;
+        let stores = self.cluster.stores()?;
+        let store = stores.first().ok_or("there is no member to write to")?;
+        for (serializable, name) in
+            [(true, "get-ser-under-writes"), (false, "get-lin-under-writes")]
+        {
+            let rates = RATES.iter().flat_map(|rate| repeat_n(*rate, self.options.repeat));
+            for rate in rates {
+                let pace = Arc::new(Pacer::default());
+                let LoadOptions { keys, value_bytes, .. } = self.options;
+                thread::scope(|scope| {
+                    scope.spawn(|| pace.run(rate, &self.callers, store, keys, value_bytes));
+                    let begun = Instant::now();
+                    let reads = self.reads(serializable);
+                    let result = self.measure(name, READERS, &reads, || {
+                        let mut more = ResultRecord::new();
+                        let span = begun.elapsed().as_secs_f64();
+                        more.set("offered_puts_per_s", rate);
+                        more.set("puts_per_s", pace.done() as f64 / span);
+                        more.set("failed_puts", pace.failed());
+                        Ok(more)
+                    });
+                    pace.stop();
+                    result
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn ranges(&mut self) -> BoxResult<()> {
+        let keys = self.options.keys;
+        if keys < 2 * RANGE {
+            return Err("the workload range requires --keys 2000 or more".into());
+        }
+        self.fill_once()?;
+        for concurrency in [1, 16] {
+            for (serializable, name) in [(true, "range1000-ser"), (false, "range1000-lin")] {
+                let workload = Arc::new(Ranges { keys, serializable, open_end: false });
+                self.repeat(name, concurrency, &workload)?;
+            }
+        }
+        let workload = Arc::new(Ranges { keys, serializable: true, open_end: true });
+        self.repeat("range1000-limit-openend-ser", 1, &workload)
+    }
+
+    fn counts(&mut self) -> BoxResult<()> {
+        let keys = self.options.keys;
+        if keys < 2 * RANGE {
+            return Err("the workload count requires --keys 2000 or more".into());
+        }
+        self.fill_once()?;
+        let all = format!("count-prefix-{keys}");
+        for (name, some) in [(all.as_str(), false), ("count-range-1000", true)] {
+            let workload = Arc::new(CountWorkload { keys, some });
+            self.repeat(name, 1, &workload)?;
+        }
+        Ok(())
+    }
+
+    fn compare_and_sets(&mut self) -> BoxResult<()> {
+        self.fill_once()?;
+        for concurrency in self.options.concurrency(&CAS_CALLERS) {
+            self.repeat("txn-cas", concurrency, &Arc::new(OwnKeys))?;
+        }
+        for _ in 0..self.options.repeat {
+            let hot = Arc::new(ContendedKey::default());
+            self.measure("txn-cas-contended", CONTENDING_CALLERS, &hot, || {
+                Ok(attempts_record(&hot))
+            })?;
+        }
+        for _ in 0..self.options.repeat {
+            let hot = Arc::new(ContendedTransact::default());
+            self.measure("transact-contended", CONTENDING_CALLERS, &hot, || {
+                Ok(attempts_record(&hot.0))
+            })?;
+        }
+        Ok(())
+    }
+
+    fn deletes(&mut self) -> BoxResult<()> {
+        let seconds = (self.options.span + self.options.warm).as_secs() + 1;
+        for concurrency in self.options.concurrency(&READ_CALLERS) {
+            for _ in 0..self.options.repeat {
+                // Create more keys than can be deleted during the measurement.
+                let count = seconds * if concurrency < 16 { 12_000 } else { 200_000 };
+                self.fill(count, deletable_key)?;
+                let workload = Arc::new(Deletes { count, next: AtomicU64::new(0) });
+                self.measure("delete", concurrency, &workload, || Ok(ResultRecord::new()))?;
+                if let Some(store) = self.cluster.stores()?.first() {
+                    store.delete(KeyRange::prefix("del/")).wait()?;
+                }
+                self.compact()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes many keys and measures memory, disk, puts, compactions, a count and a restart.
+    fn load(&mut self) -> BoxResult<()> {
+        let count = self.options.load;
+        let meter = Meter::start(&self.cluster);
+        let (results, elapsed) = self.fill(count, key)?;
+        let mut more = ResultRecord::new();
+        more.set("puts_per_txn", 1);
+        more.seconds("load_s", elapsed);
+        let latencies = Some(&results.hist);
+        let mut figures =
+            Figures { workload: "load", concurrency: FILLERS, ops: count, elapsed, latencies };
+        meter.emit(&self.cluster, &self.options, &figures, more);
+
+        thread::sleep(Duration::from_secs(2));
+        let meter = Meter::start(&self.cluster);
+        figures = Figures { workload: "after-load", concurrency: 0, ops: 0, ..figures };
+        figures.latencies = None;
+        meter.emit(&self.cluster, &self.options, &figures, self.cluster.disk());
+
+        (self.options.keys, self.filled) = (count, true);
+        let puts = Arc::new(Puts { keys: count });
+        for _ in 0..self.options.repeat {
+            self.measure_puts_without_disk("put-at-load", &puts, || Ok(ResultRecord::new()))?;
+        }
+        for _ in 0..self.options.repeat {
+            self.put_during_compaction("put-during-compaction", &puts)?;
+        }
+        // Repeat the measurement with as many old versions as there are keys.
+        let full = format!("put-during-compaction-{count}");
+        for _ in 0..self.options.repeat {
+            self.fill(count, key)?;
+            self.put_during_compaction(&full, &puts)?;
+        }
+        let all = Arc::new(CountWorkload { keys: count, some: false });
+        self.repeat("count-prefix-load", 1, &all)?;
+        self.reopen()
+    }
+
+    /// Measures puts during a compaction of all old versions, which starts after the warm-up.
+    fn put_during_compaction(&self, name: &str, puts: &Arc<Puts>) -> BoxResult<()> {
+        let stores = self.cluster.stores()?;
+        let store = stores.first().ok_or("there is no member to compact")?;
+        let old = self.cluster.old_versions();
+        thread::scope(|scope| {
+            let compaction = scope.spawn(|| -> quorate::Result<(Revision, Duration)> {
+                thread::sleep(self.options.warm + COMPACTION_DELAY);
+                let begun = Instant::now();
+                Ok((compact(store)?, begun.elapsed()))
+            });
+            let rate = self.measure_puts_without_disk(name, puts, || {
+                let ended = compaction.join().map_err(|_| "the compaction panicked")?;
+                let (revision, elapsed) = ended?;
+                let mut more = ResultRecord::new();
+                more.set("old_versions", old);
+                more.set("compacted_to", revision.get());
+                more.seconds("compaction_s", elapsed);
+                let pause = self.cluster.longest_gc_step();
+                more.set("removal_pause_us", pause.as_secs_f64() * 1e6);
+                Ok(more)
+            });
+            rate.map(drop)
+        })
+    }
+
+    fn reopen(&mut self) -> BoxResult<()> {
+        for _ in 0..self.options.repeat {
+            let begun = Instant::now();
+            self.cluster.stop()?;
+            let mut more = ResultRecord::new();
+            more.seconds("stop_s", begun.elapsed());
+            let begun = Instant::now();
+            more.seconds("start_returned_s", self.cluster.start()?);
+            more.seconds("ready_s", begun.elapsed());
+            let stores = self.cluster.stores()?;
+            let store = stores.first().ok_or("there is no member to read from")?;
+            let kv = store.get(key(1)).serializable().wait()?.kv;
+            more.seconds("first_serializable_s", begun.elapsed());
+            if kv.is_none() {
+                return Err("a key is missing after the restart".into());
+            }
+            store.get(key(1)).wait()?;
+            more.seconds("first_linearizable_s", begun.elapsed());
+            let elapsed = begun.elapsed();
+            store.put(key(1), "x").wait()?;
+            more.seconds("first_put_s", begun.elapsed());
+            let figures =
+                Figures { workload: "reopen", concurrency: 1, ops: 1, elapsed, latencies: None };
+            Meter::start(&self.cluster).emit(&self.cluster, &self.options, &figures, more);
+        }
+        Ok(())
+    }
+
+    fn watches(
+        &self,
+        workload: &'static str,
+        is_same_key: bool,
+        rate: Option<f64>,
+    ) -> BoxResult<()> {
+        let writing = match rate {
+            Some(_) => vec![1],
+            None => self.options.concurrency(&WATCH_WRITERS),
+        };
+        for watchers in self.options.watchers(&WATCHERS) {
+            for writers in writing.iter().copied() {
+                for _ in 0..self.options.repeat {
+                    for streams in self.options.streams.iter().copied() {
+                        self.watch(WatchPlan {
+                            workload,
+                            is_same_key,
+                            watchers,
+                            streams,
+                            writers,
+                            rate,
+                        })?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares the rates of puts with and without many idle watchers.
+    ///
+    /// The two measurements alternate, so that other load on the machine affects both.
+    fn puts_with_idle_watchers(&mut self) -> BoxResult<()> {
+        self.fill_once()?;
+        let puts = Arc::new(Puts { keys: self.options.keys });
+        for watchers in self.options.watchers(&[IDLE_WATCHERS]) {
+            for concurrency in self.options.concurrency(&WATCH_WRITERS) {
+                let mut ratios = Vec::new();
+                for pair in 0..self.options.repeat.max(MIN_COMPARISONS) {
+                    let mut rates = [0.0; 2];
+                    // The order changes with each pair.
+                    for turn in 0..2 {
+                        let busy = (turn + pair) % 2;
+                        let idle = self.start_idle_watchers(watchers * busy)?;
+                        let mut more = ResultRecord::new();
+                        more.set("watchers", watchers * busy);
+                        let rate = self.measure("watch-idle", concurrency, &puts, || Ok(more))?;
+                        idle.end()?;
+                        if let Some(position) = rates.get_mut(busy) {
+                            *position = rate;
+                        }
+                    }
+                    let [without, with] = rates;
+                    ratios.push(with / without);
+                }
+                ratios.sort_unstable_by(f64::total_cmp);
+                let mut record = ResultRecord::new();
+                record.set("peer", "quorate");
+                record.set("members", self.cluster.members());
+                record.set("workload", "watch-idle-ratio");
+                record.set("concurrency", concurrency);
+                record.set("watchers", watchers);
+                record.set("ratio_min", ratios.first().copied());
+                record.set("ratio", ratios.get(ratios.len() / 2).copied());
+                record.set("ratio_max", ratios.last().copied());
+                record.print();
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the keys that the workloads read and overwrite, unless they exist already.
+    pub(crate) fn fill_once(&mut self) -> BoxResult<()> {
+        if !self.filled {
+            self.fill(self.options.keys, key)?;
+            self.filled = true;
+        }
+        Ok(())
+    }
+
+    fn fill(&self, count: u64, name: fn(u64) -> Vec<u8>) -> BoxResult<(CallerResults, Duration)> {
+        fill(&self.callers, self.create_callers(FILLERS)?, count, name)
+    }
+
+    /// Compacts the store at the current revision.
+    pub(crate) fn compact(&self) -> BoxResult<()> {
+        if let Some(store) = self.cluster.stores()?.first() {
+            compact(store)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn create_callers(&self, concurrency: usize) -> BoxResult<Vec<LoadCaller>> {
+        Ok(create_callers(&self.cluster.stores()?, concurrency, self.options.value_bytes))
+    }
+
+    /// Runs a measurement as often as `--repeat` says.
+    pub(crate) fn repeat<W: LoadWorkload>(
+        &self,
+        name: &str,
+        concurrency: usize,
+        workload: &Arc<W>,
+    ) -> BoxResult<()> {
+        for _ in 0..self.options.repeat {
+            self.measure(name, concurrency, workload, || Ok(ResultRecord::new()))?;
+        }
+        Ok(())
+    }
+
+    /// Runs one measurement: callers in a closed loop, after a warm-up.
+    ///
+    /// Prints its JSON line, and returns the number of operations per second.
+    pub(crate) fn measure<W: LoadWorkload>(
+        &self,
+        name: &str,
+        concurrency: usize,
+        workload: &Arc<W>,
+        more: impl FnOnce() -> BoxResult<ResultRecord>,
+    ) -> BoxResult<f64> {
+        self.measure_in(self.window(), name, self.create_callers(concurrency)?, workload, |_| {
+            more()
+        })
+    }
+
+    fn window(&self) -> Window {
+        let LoadOptions { warm, span, rest, .. } = self.options;
+        Window::new(Instant::now() + warm, span).with_pause(rest)
+    }
+
+    /// Measures puts like `measure`, and adds latencies that exclude external causes.
+    ///
+    /// - The `apart_` fields exclude the time that the logs of the members spend in disk calls.
+    /// - `log_max_us` is the longest disk call of a log.
+    /// - `away_s` is the time in which the hypervisor had taken a processor away.
+    /// - `own_max_us` is the longest put without disk calls and without the time in `away_s`.
+    fn measure_puts_without_disk(
+        &self,
+        name: &str,
+        puts: &Arc<Puts>,
+        more: impl FnOnce() -> BoxResult<ResultRecord>,
+    ) -> BoxResult<f64> {
+        let log = self.cluster.log();
+        log.begin();
+        let stall_detector = StallDetector::start();
+        let window = self.window().with_periods();
+        let start = window.start;
+        let writers = self.options.concurrency(&[WRITERS]).first().copied().unwrap_or(WRITERS);
+        self.measure_in(window, name, self.create_callers(writers)?, puts, |results| {
+            let (away, calls) = (stall_detector.end(), log.end());
+            let counted = calls.iter().filter(|(begun, _)| *begun >= start);
+            let slowest = counted.map(|(begun, ended)| *ended - *begun).max().unwrap_or_default();
+            let both = PeriodUnion::new([away.as_slice(), &calls].concat());
+            let (away, calls) = (PeriodUnion::new(away), PeriodUnion::new(calls));
+            let mut apart = Hist::new();
+            results.periods.iter().for_each(|span| apart.add(calls.uncovered(*span)));
+            let own =
+                results.periods.iter().map(|span| both.uncovered(*span)).max().unwrap_or_default();
+            let mut more = more()?;
+            more.set("apart_p50_us", apart.quantile_us(0.5));
+            more.set("apart_p99_us", apart.quantile_us(0.99));
+            more.set("apart_p999_us", apart.quantile_us(0.999));
+            more.set("apart_max_us", apart.max_us());
+            more.set("own_max_us", own.as_secs_f64() * 1e6);
+            more.seconds("away_s", away.total());
+            more.set("log_max_us", slowest.as_secs_f64() * 1e6);
+            Ok(more)
+        })
+    }
+
+    fn measure_in<W: LoadWorkload>(
+        &self,
+        window: Window,
+        name: &str,
+        load_callers: Vec<LoadCaller>,
+        workload: &Arc<W>,
+        more: impl FnOnce(&CallerResults) -> BoxResult<ResultRecord>,
+    ) -> BoxResult<f64> {
+        let (start, concurrency, window) = (window.start, load_callers.len(), Arc::new(window));
+        let receiver = self.callers.run(load_callers, &window, workload);
+        thread::sleep(start.saturating_duration_since(Instant::now()));
+        let meter = Meter::start(&self.cluster);
+        let results = merge_results(receiver.iter());
+        let mut more = more(&results)?;
+        if results.errors > 0 {
+            more.set("errors", results.errors);
+            more.set("first_error", results.first_error.clone());
+        }
+        let elapsed = results.last.map_or(self.options.span, |last| last - start);
+        let (ops, latencies) = (results.hist.total(), Some(&results.hist));
+        let figures = Figures { workload: name, concurrency, ops, elapsed, latencies };
+        meter.emit(&self.cluster, &self.options, &figures, more);
+        Ok(ops as f64 / elapsed.as_secs_f64())
+    }
+}
+
+/// Compacts the store at the current revision, and waits until garbage collection is complete.
+fn compact(store: &Store) -> quorate::Result<Revision> {
+    let revision = store.get(key(0)).wait()?.header.revision;
+    store.compact(revision).physical().wait_timeout(COMPACTION_TIMEOUT)?;
+    Ok(revision)
+}
+
+fn attempts_record(hot: &ContendedKey) -> ResultRecord {
+    let mut more = ResultRecord::new();
+    more.set("tries_per_success", hot.tries_per_success());
+    more
+}

@@ -1,0 +1,155 @@
+//! Measures how long the cluster needs to replace a leader that fails.
+
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use quorate::election::Leadership;
+use quorate::{KeyRange, Op, Session, Store};
+
+use crate::BoxResult;
+use crate::bench::Bench;
+use crate::hist::Hist;
+use crate::report::{Figures, Meter, ResultRecord};
+
+/// The pause between two probes of the same member.
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+/// The time limit for a failover.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The name of the election, and the key that its leader writes.
+const ELECTION: &str = "office";
+const LEADER_KEY: &str = "work";
+/// The pause before and after each failover.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Opens a session with the minimum TTL, and waits until the session has won the election.
+fn campaign(store: &Store) -> quorate::Result<(Session, Leadership)> {
+    let session = store.session(Duration::ZERO).wait()?;
+    let leadership = store.election(ELECTION).campaign(&session, "").wait()?;
+    Ok((session, leadership))
+}
+
+/// Waits for the leadership, writes a key as the leader, and returns the time after the write.
+fn lead_and_write(store: &Store) -> quorate::Result<Instant> {
+    store.election(ELECTION).lead_blocking(Duration::ZERO, "", |leadership| {
+        leadership.txn().then(Op::put(LEADER_KEY, "x")).wait()?;
+        Ok(Instant::now())
+    })
+}
+
+/// Starts a candidate for each store while another member leads.
+///
+/// Returns when all candidates wait. The channel receives the result of the first one that leads
+/// and writes.
+fn start_candidates(stores: Vec<Store>) -> BoxResult<Receiver<quorate::Result<Instant>>> {
+    let (done, written) = channel();
+    let waiting = stores.len();
+    let any_store = stores.first().cloned().ok_or("there is no other member")?;
+    for store in stores {
+        let done = done.clone();
+        thread::spawn(move || {
+            // The receiver takes only the first result, so later sends may fail.
+            done.send(lead_and_write(&store)).ok();
+        });
+    }
+    let candidates =
+        || any_store.range(KeyRange::prefix(format!("{ELECTION}/"))).count_only().wait();
+    let end = Instant::now() + FAILOVER_TIMEOUT;
+    while usize::try_from(candidates()?.count)? != waiting + 1 {
+        if Instant::now() > end {
+            return Err(
+                format!("not all candidates were waiting after {FAILOVER_TIMEOUT:?}").into()
+            );
+        }
+        thread::sleep(PROBE_INTERVAL);
+    }
+    Ok(written)
+}
+
+impl Bench {
+    /// Measures how long writes and elections are unavailable after the leader fails.
+    ///
+    /// The leader is isolated at once, which looks to the others like a killed process or a lost
+    /// machine. `failover-kill` is the time until another member acknowledges a put. For this, the
+    /// benchmark sends a new put to each other member every few milliseconds. `failover-election`
+    /// is the time until the next leader of an [`Election`](quorate::election::Election) has
+    /// written a key.
+    pub(crate) fn failovers(&mut self) -> BoxResult<()> {
+        self.fail_over("failover-kill", |bench, leader| {
+            let survivors = bench.cluster.stores_except(leader);
+            let begun = bench.cluster.isolate(leader)?;
+            bench.first_put(&survivors).map(|at| at - begun)
+        })?;
+        self.fail_over("failover-election", |bench, leader| {
+            let survivors = bench.cluster.stores_except(leader);
+            let (_session, leadership) = campaign(&bench.cluster.store(leader)?)?;
+            let written = start_candidates(survivors)?;
+            leadership.txn().then(Op::put(LEADER_KEY, "x")).wait()?;
+            let begun = bench.cluster.isolate(leader)?;
+            Ok(written.recv_timeout(FAILOVER_TIMEOUT)?? - begun)
+        })
+    }
+
+    /// Repeats a failover, and prints the times.
+    pub(crate) fn fail_over(
+        &mut self,
+        name: &str,
+        once: impl Fn(&Self, usize) -> BoxResult<Duration>,
+    ) -> BoxResult<()> {
+        if self.cluster.members() < 3 {
+            return Err(format!("{name} requires --members 3 or more").into());
+        }
+        let mut random = fastrand::Rng::with_seed(u64::from(std::process::id()));
+        let (mut latencies, mut times) = (Hist::new(), Vec::new());
+        let meter = Meter::start(&self.cluster);
+        let begun = Instant::now();
+        for _ in 0..self.options.failovers {
+            let leader = self.cluster.leader()?;
+            thread::sleep(PAUSE + Duration::from_millis(random.u64(..1000)));
+            let took = once(self, leader)?;
+            latencies.add(took);
+            times.push((took.as_secs_f64() * 1e4).round() / 10.0);
+            self.cluster.restart(leader)?;
+            thread::sleep(PAUSE);
+        }
+        times.sort_by(f64::total_cmp);
+        let mut more = ResultRecord::new();
+        more.set("median_ms", times.get(times.len() / 2).copied());
+        more.set("min_ms", times.first().copied());
+        more.set("max_ms", times.last().copied());
+        more.set("failover_ms", times);
+        more.seconds("heartbeat_s", self.options.heartbeat);
+        more.seconds("election_s", self.options.election);
+        let figures = Figures {
+            workload: name,
+            concurrency: 1,
+            ops: self.options.failovers,
+            elapsed: begun.elapsed(),
+            latencies: Some(&latencies),
+        };
+        meter.emit(&self.cluster, &self.options, &figures, more);
+        Ok(())
+    }
+
+    /// Returns the time at which the first put was acknowledged.
+    fn first_put(&self, survivors: &[Store]) -> BoxResult<Instant> {
+        let (done, answered) = channel();
+        let end = Instant::now() + FAILOVER_TIMEOUT;
+        while Instant::now() < end {
+            for store in survivors {
+                let (put, done) =
+                    (store.put("probe", "x").timeout(FAILOVER_TIMEOUT), Sender::clone(&done));
+                self.callers.spawn(async move {
+                    if put.await.is_ok() {
+                        // The receiver takes only the first result, so later sends may fail.
+                        done.send(Instant::now()).ok();
+                    }
+                });
+            }
+            if let Ok(at) = answered.recv_timeout(PROBE_INTERVAL) {
+                return Ok(at);
+            }
+        }
+        Err(format!("no put was acknowledged within {FAILOVER_TIMEOUT:?}").into())
+    }
+}

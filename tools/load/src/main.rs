@@ -1,0 +1,129 @@
+//! A load benchmark of clusters in this process, comparable with etcd embedded in a Go program.
+//!
+//! ```text
+//! cargo run --release -p quorate-load -- put,get-lin --members 3 --concurrency 1,64 --seconds 5
+//! ```
+//!
+//! Each measurement prints a line of JSON. The workloads, keys (32 bytes), values, warm-up, checks
+//! and field names are the same as in the Go program in `etcd/`. `compare.sh` runs both programs in
+//! turn, and `compare.py` prints a table of their results.
+//!
+//! `concurrency` callers run in a closed loop, in the same process as all members. The results
+//! include the cost of the load generator. With `--callers tasks`, a caller is a task on one of two
+//! threads, like a goroutine. With `tokio`, these threads steal tasks from each other, and with
+//! `threads`, a caller is a blocking thread. With 64 or more callers, the latency consists mostly
+//! of waiting for other callers.
+//!
+//! Every response is checked. Examples are that an existing key was found, that a range is
+//! complete, and that a delete removed one key. A wrong response counts as an error, and the JSON
+//! line contains the number of errors.
+//!
+//! `watch-same` and `watch-distinct` measure watchers while writers put the watched keys. All
+//! watchers watch the same key in `watch-same`, and each watches its own key in `watch-distinct`.
+//! In the `-paced` variants, one writer sends puts at a fixed rate. Each received event counts as
+//! an operation, and its latency is the time from the start of the put to the event. The `ack_`
+//! fields contain the time from the response to the put until the event, or 0 if the event arrived
+//! first. Each watcher has its own task or thread. With `--streams`, the watchers are distributed
+//! over several watch sets, each with its own task or thread. `watch-idle` compares the rate of
+//! puts with and without many idle watchers.
+//!
+//! The Go program has no `watch-distinct`, `watch-idle` or `transact-contended`, which is
+//! `txn-cas-contended` with `Store::transact`. `put-during-compaction-N` first overwrites all N
+//! keys, so that there are as many old versions to collect as keys.
+//!
+//! The workloads that change the members do not exist there either. `join` measures the time until
+//! a new member votes. `member-changes` and `resize` measure puts during each change, and the same
+//! load without a change in the fields that begin with `without_`. A new member is promoted as soon
+//! as it has caught up: `promotion_delay` is zero.
+//!
+//! With `--network processes`, this process contains the leader and the callers, and each follower
+//! has its own process. The CPU time includes the followers; the memory and the syncs do not.
+
+#![expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::print_stdout,
+    clippy::print_stderr,
+    clippy::cast_precision_loss,
+    reason = "a program, which uses threads, clocks and the terminal"
+)]
+
+mod args;
+mod bench;
+mod callers;
+mod cluster;
+mod disk;
+mod exchange;
+mod failover;
+mod hist;
+mod leases;
+mod locks;
+mod log_time;
+mod machine;
+mod members;
+mod pacer;
+mod processes;
+mod report;
+mod rest;
+mod stalls;
+#[cfg(feature = "tcp")]
+mod tcp;
+mod watching;
+mod workloads;
+
+use std::process::ExitCode;
+
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser};
+
+use args::LoadOptions;
+use bench::Bench;
+
+/// An error that ends the benchmark.
+pub(crate) type BoxError = Box<dyn std::error::Error>;
+pub(crate) type BoxResult<T> = Result<T, BoxError>;
+
+fn main() -> ExitCode {
+    let options = LoadOptions::parse();
+    if let Err(message) = options.validate() {
+        LoadOptions::command().error(ErrorKind::ValueValidation, message).exit();
+    }
+    match run(options) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("load: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(mut options: LoadOptions) -> BoxResult<()> {
+    for network in options.networks.clone() {
+        options.network = network;
+        run_with(&options)?;
+    }
+    Ok(())
+}
+
+/// Runs all workloads with the same cluster.
+fn run_with(options: &LoadOptions) -> BoxResult<()> {
+    let mut bench = None;
+    for workload in &options.workloads {
+        match workload.as_str() {
+            "disk" => disk::measure(options)?,
+            #[cfg(feature = "tcp")]
+            processes::WORKLOAD => processes::run(options)?,
+            "rest" => rest::measure(options)?,
+            step if step.starts_with("rest-") => rest::run_step(step, options)?,
+            _ => {
+                if bench.is_none() {
+                    bench = Some(Bench::open(options)?);
+                }
+                if let Some(bench) = &mut bench {
+                    bench.run(workload)?;
+                }
+            }
+        }
+    }
+    bench.map_or(Ok(()), Bench::close)
+}

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""ratio_plot.py: plots the ratios to etcd in docs/performance.md, for the README.
+"""ratio_plot.py: draws the plots of docs/performance.md and the README from its tables.
 
 Run it in the root of the repository after the tables have changed. Requires matplotlib.
 """
@@ -12,6 +12,7 @@ matplotlib.use("svg")
 from matplotlib import pyplot
 
 PAGE, IMAGE = "docs/performance.md", "docs/images/ratios-to-etcd.svg"
+PUTS_IMAGE = "docs/images/puts-by-callers.svg"
 SECTIONS = {"One member": "#9ecae1", "Three members": "#2171b5"}
 # The label of each pair of bars, and the first two cells of its row.
 ROWS = {
@@ -23,12 +24,38 @@ ROWS = {
 }
 
 
-def ratios(page, section):
-    """Returns the ratio of each row to the newest etcd, which is the last one in the row."""
+def table(page, section):
+    """Returns the cells of each row with figures."""
     text = page.split(f"## {section}\n")[1].split("\n## ")[0]
-    table = [re.split(r" *\| *", line)[1:-1] for line in text.splitlines() if "×" in line]
-    last = {tuple(cells[:2]): cells[-1].split(", ")[-1] for cells in table if cells}
+    return [re.split(r" *\| *", line)[1:-1] for line in text.splitlines() if "×" in line]
+
+
+def ratios(page, section):
+    """Returns the ratio of each row to etcd, which is its last cell."""
+    last = {tuple(cells[:2]): cells[-1] for cells in table(page, section)}
     return [float(last[row].rstrip("×")) for row in ROWS.values()]
+
+
+def thousands(cell):
+    """Returns the first number of a cell, such as "5,624" or "42.8k", in thousands."""
+    return float(cell.split()[0].replace(",", "").replace("k", "e3")) / 1000
+
+
+def plot_puts(page):
+    figure, axes = pyplot.subplots(1, 2, figsize=(7.5, 2.6), layout="constrained", sharey=True)
+    for axis, section in zip(axes, SECTIONS):
+        rows = [cells for cells in table(page, section) if cells[0] == "put" and "task" in cells[1]]
+        callers = [int(cells[1].split()[0]) for cells in rows]
+        for label, column, color in ("quorate", 2, "#2171b5"), ("etcd 3.5.16", -2, "#888888"):
+            rates = [thousands(cells[column]) for cells in rows]
+            axis.plot(callers, rates, "o-", color=color, label=label)
+        axis.set(xscale="log", xlabel="callers (tasks)", title=section.lower())
+        axis.set_xticks(callers, callers)
+        axis.minorticks_off()
+        axis.spines[["top", "right"]].set_visible(False)
+    axes[0].set(ylim=(0, None), ylabel="thousand puts per second")
+    axes[0].legend(frameon=False)
+    figure.savefig(PUTS_IMAGE, metadata={"Date": None, "Creator": None})
 
 
 def main():
@@ -51,6 +78,7 @@ def main():
     axis.spines[["top", "right"]].set_visible(False)
     axis.legend(frameon=False)
     figure.savefig(IMAGE, metadata={"Date": None, "Creator": None})
+    plot_puts(page)
 
 
 if __name__ == "__main__":

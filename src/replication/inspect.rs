@@ -138,7 +138,7 @@ impl<'a> ReplicaInspector<'a> {
     }
 
     pub fn retained_log(&self) -> RetainedLog {
-        let Replica { cx, consensus, machine, snapshots, .. } = self.replica;
+        let Replica { cx, consensus, snapshots, .. } = self.replica;
         RetainedLog {
             base: consensus.inspect_log().base.0,
             snapshot_index: snapshots.index(),

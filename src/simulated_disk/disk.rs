@@ -50,12 +50,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::rng::{Seed, SimRng};
+use crate::{OpenMode, Vfs, VfsFile, VfsLock};
 use contents::SectorFile;
 pub use faults::{DiskCounters, Plan};
 use faults::{FaultEffect, PlannedFaults};
 use handle::{FileLock, OpenFile};
 use names::{FileId, Namespace};
-use crate::{OpenMode, Vfs, VfsFile, VfsLock};
 
 /// A file system in memory for tests, which simulates power failures.
 ///

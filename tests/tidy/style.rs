@@ -39,7 +39,10 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ),
     ("crates/quorate-sim/src/selftest/workload/watch.rs", "clients sleep in simulated time"),
     ("crates/quorate-sim/src/selftest/workload/watch/client.rs", "clients sleep in simulated time"),
-    ("tools/instrumented/tests/threads/sync/mod.rs", "with shuttle, a sleep only lets another thread run"),
+    (
+        "tools/instrumented/tests/threads/sync/mod.rs",
+        "with shuttle, a sleep only lets another thread run",
+    ),
 ];
 
 fn check_lengths(tree: &SourceTree) -> Vec<String> {

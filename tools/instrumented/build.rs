@@ -59,7 +59,7 @@ struct BugPatch<'a> {
 }
 
 /// The changes of each file.
-type Changes<'a> = BTreeMap<&'a str, Vec<Change<'a>>>;
+type Changes<'a> = BTreeMap<&'a str, Vec<BugPatch<'a>>>;
 
 fn main() -> Result<()> {
     println!("cargo::rerun-if-changed=bugs");

@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 use quorate::internals::{Envelope, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, Verdict};
 use quorate::{Config, Inbox, Incarnation, Lane, Node, NodeId, Peer, Transport};
 
-use super::certificates::TestAuthority;
 use super::{MAX_MESSAGE_BYTES, TIMEOUT, TestMember, endpoint, tls};
 use crate::TcpTransport;
 use crate::endpoint::Endpoint;
+use crate::test_authority::TestAuthority;
 
 const STRANGER: NodeId = NodeId::new(9);
 

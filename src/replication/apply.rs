@@ -80,10 +80,13 @@ impl ApplyQueue {
 }
 
 /// What an applied entry leaves for the replica to do.
+#[derive(Default)]
 pub struct ApplyOutcome {
     pub has_changed_members: bool,
     /// The write of this node that the entry has completed.
     pub completed: Option<(WriteOwner, Response)>,
+    /// Whether the entry has ended a command from a snapshot. Only its recorded response is valid.
+    pub has_ended_restored_command: bool,
 }
 
 /// Changes the state machine, and updates the components that depend on its state.
@@ -107,7 +110,7 @@ impl ApplyHandler<'_> {
         let versions = self.machine.mvcc().stats().versions;
         let outcome = if let Some(conf) = conf {
             self.machine.apply_conf(&entry, conf)?;
-            ApplyOutcome { has_changed_members: true, completed: None }
+            ApplyOutcome { has_changed_members: true, ..ApplyOutcome::default() }
         } else {
             self.apply_command(&entry)?
         };
@@ -125,16 +128,12 @@ impl ApplyHandler<'_> {
         let has_changed_members = applied.response == CommandResponse::Announced
             || self.machine.members().version() != version;
         self.on_response(entry.term, previous, &applied.response);
-        let ends_restored_command =
+        let has_ended_restored_command =
             self.apply_queue.is_command_restored && self.machine.unfinished_since().is_none();
-        let completed = if ends_restored_command {
-            // All other recorded writes were completed when the snapshot was installed.
-            self.take_recorded_writes().pop()
-        } else {
-            let origin = applied.origin;
-            origin.and_then(|origin| self.writes.on_applied(self.cx, &origin, applied.response))
-        };
-        Ok(ApplyOutcome { has_changed_members, completed })
+        let origin = applied.origin.filter(|_| !has_ended_restored_command);
+        let completed =
+            origin.and_then(|origin| self.writes.on_applied(self.cx, &origin, applied.response));
+        Ok(ApplyOutcome { has_changed_members, completed, has_ended_restored_command })
     }
 
     /// Updates the components that depend on the state after an entry of `term` was applied.

@@ -531,6 +531,9 @@ impl Replica {
             if let Some((owner, response)) = outcome.completed {
                 self.complete_write(owner, response);
             }
+            if outcome.has_ended_restored_command {
+                self.complete_recorded_writes();
+            }
         }
         Ok(())
     }
@@ -540,11 +543,15 @@ impl Replica {
         let machine = self.snapshots.install(&mut self.cx, &mut self.consensus, metadata)?;
         self.apply_handler().replace_state(machine);
         self.on_members_changed();
+        self.complete_recorded_writes();
+        self.leases.on_state_replaced(&mut self.cx, self.machine.leases());
+        Ok(())
+    }
+
+    fn complete_recorded_writes(&mut self) {
         for (owner, response) in self.apply_handler().take_recorded_writes() {
             self.complete_write(owner, response);
         }
-        self.leases.on_state_replaced(&mut self.cx, self.machine.leases());
-        Ok(())
     }
 
     fn on_role_changed(&mut self, role: RoleInfo) {

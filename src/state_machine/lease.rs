@@ -301,8 +301,16 @@ impl LeaseTable {
 
     /// Checks that a put can attach the key to the lease. Id 0 stands for no lease.
     pub(super) fn check_attachable(&self, key: &[u8], id: LeaseId) -> Result<(), Rejection> {
-        let can_attach = |lease: &Lease| lease.covers(key) && self.is_alive(lease);
-        if id == LeaseId::new(0) || self.get(id).is_some_and(can_attach) {
+        self.check(id, |lease| lease.covers(key) && self.is_alive(lease))
+    }
+
+    /// Like [`check_attachable`](Self::check_attachable), but accepts an expired lease.
+    pub(super) fn check_scope(&self, key: &[u8], id: LeaseId) -> Result<(), Rejection> {
+        self.check(id, |lease| lease.covers(key))
+    }
+
+    fn check(&self, id: LeaseId, accepts: impl FnOnce(&Lease) -> bool) -> Result<(), Rejection> {
+        if id == LeaseId::new(0) || self.get(id).is_some_and(accepts) {
             return Ok(());
         }
         Err(Rejection::LeaseNotFound(id))

@@ -31,7 +31,7 @@
 use bytes::Bytes;
 
 use super::command::{Command, Origin, decode_command};
-use super::command_response::CommandResponse;
+use super::command_response::{CommandResponse, Rejection};
 use super::lease::LeaseTable;
 use super::queue::UnclaimCommand;
 use super::txn::{DeleteCommand, DeleteProgress, OpCommandResponse, TxnRun};
@@ -112,8 +112,8 @@ pub(super) struct ChangeStep<'a> {
     /// The number of keys that the entry may still examine for the caller on this member. It
     /// differs between members, so it must not affect the state.
     reads_left: usize,
-    /// Whether a restore repeats the step. Its checks have passed, but a lease can have expired.
-    pub(super) is_repeated: bool,
+    /// Whether a restore repeats the step.
+    is_repeated: bool,
 }
 
 impl StateMachine {
@@ -231,6 +231,15 @@ impl<'a> ChangeStep<'a> {
 
     pub(super) fn leases(&self) -> &LeaseTable {
         self.leases
+    }
+
+    /// Checks that a put can attach the key to the lease.
+    pub(super) fn check_lease(&self, key: &[u8], id: LeaseId) -> Result<(), Rejection> {
+        if self.is_repeated {
+            // The lease can have expired since the step first ran, but it is not deleted yet.
+            return self.leases.check_scope(key, id);
+        }
+        self.leases.check_attachable(key, id)
     }
 
     /// Runs a read of a transaction, or defers it if the entry cannot examine that many keys.

@@ -184,7 +184,7 @@ impl Replica {
         let is_reply = reply.is_some();
         let own = (self.cx.identity.node, self.cx.identity.boot);
         let reply = reply.filter(|reply| (envelope.to, reply.boot) == own);
-        let is_verified = self.verify_sender(from, &hello);
+        let is_verified = self.verify_sender(from, &hello, reply.is_some());
         let reply = reply.filter(|_| is_verified);
         if incarnation == Incarnation::default() {
             let rejection = reply.filter(|reply| reply.verdict.is_rejection());

@@ -28,7 +28,8 @@ impl Replica {
     /// Returns whether the sender of a hello is a member, or has the name and address of one.
     ///
     /// If a stranger claims the latter, this asks the transport to verify its later hellos.
-    pub(super) fn verify_sender(&mut self, from: NodeId, hello: &Hello) -> bool {
+    /// `knows_boot` is true for a reply to this boot, whose id goes only to addresses of members.
+    pub(super) fn verify_sender(&mut self, from: NodeId, hello: &Hello, knows_boot: bool) -> bool {
         let peers = &self.cx.peers;
         if peers.is_member(from) {
             return true;
@@ -36,7 +37,9 @@ impl Replica {
         if !peers.has_member_at(&hello.name, &hello.address) {
             return false;
         }
-        self.list_stranger(from, hello);
+        if knows_boot || self.may_list(from) {
+            self.list_stranger(from, hello);
+        }
         let peers = &self.cx.peers;
         let listed = peers.by_id.get(&from);
         listed.is_some_and(|it| it.is_at(&hello.name, &hello.address)) && peers.is_verified(from)
@@ -55,10 +58,7 @@ impl Replica {
 
     /// Tells a stranger why it is rejected, and nothing about the cluster or this node.
     pub(super) fn reject_stranger(&mut self, to: NodeId, hello: &Hello, reply: HelloReply) {
-        // The id may belong to a member that has joined while this one was down. The transport
-        // would reject that member as long as the id is listed with the name of the stranger.
-        let members = self.machine.members();
-        if !members.is_founded() || members.is_removed(to) || self.has_contact() {
+        if self.may_list(to) {
             self.list_stranger(to, hello);
         }
         let rejection = Hello {
@@ -68,6 +68,14 @@ impl Replica {
             ..Hello::default()
         };
         self.cx.send_anonymously(to, &EnvelopeBody::Hello(Box::new(rejection)));
+    }
+
+    /// Returns false if the id may belong to a member that has joined while this one was down.
+    ///
+    /// The transport would reject that member while the id is listed with the name of a stranger.
+    fn may_list(&self, id: NodeId) -> bool {
+        let members = self.machine.members();
+        !members.is_founded() || members.is_removed(id) || self.has_contact()
     }
 
     fn list_stranger(&mut self, id: NodeId, hello: &Hello) {

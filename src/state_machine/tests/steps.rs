@@ -267,3 +267,26 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_snapshot_with_a_command_that_no_member_could_have_started_is_rejected() {
+    let leased = PutCommand { lease: LeaseId::new(7), ..PutCommand::new("a".into(), "1".into()) };
+    let cases = [
+        (txn(vec![OpCommand::Put(leased), put_op(0, 0)]), 1, 1),
+        (put(0, Vec::new()).command, 1, 1),
+        (delete_all(), u64::MAX, 1),
+        (delete_all(), 1, 0),
+        (delete_all(), 1, u64::MAX),
+    ];
+    for (command, steps, max_changes) in cases {
+        let mut machine = filled(1);
+        apply(&mut machine, &Proposal { origin: origin(2, 1, 1, 1), command: delete_all() });
+        let data = entry(&machine, &Proposal { origin: origin(2, 1, 1, 1), command }).data;
+        let progress = &mut machine.unfinished.as_mut().unwrap().progress;
+        (progress.source, progress.steps, progress.max_changes) =
+            (CommandSource::Entry(data), steps, max_changes);
+        let snapshot = machine.snapshot();
+        let error = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata());
+        assert!(error.unwrap_err().to_string().contains("invalid unfinished command"));
+    }
+}

@@ -5,23 +5,26 @@ use super::{
     DeleteCommand, OpCommand, OpCommandResponse, PutCommand, TxnCommand, TxnCommandResponse,
 };
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Revision;
+use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyValue, Mvcc, MvccView, Query, ReadError};
 use crate::state_machine::lease::LeaseTable;
 use crate::state_machine::unfinished::{ChangeStep, LOOKUP_COST};
 use crate::state_machine::{AttributeTable, CommandResponse, Rejection};
 
+/// Checks that a put can attach a key to a lease.
+type LeaseCheck<'a> = &'a dyn Fn(&[u8], LeaseId) -> Result<(), Rejection>;
+
 impl PutCommand {
     /// Checks everything that can fail, on the state before the transaction.
-    fn validate(&self, view: &MvccView<'_>, leases: &LeaseTable) -> Result<(), Rejection> {
-        leases.check_attachable(&self.key, self.lease)?;
+    fn validate(&self, view: &MvccView<'_>, check_lease: LeaseCheck<'_>) -> Result<(), Rejection> {
+        check_lease(&self.key, self.lease)?;
         if !(self.ignore_value || self.ignore_lease) {
             return Ok(());
         }
         // A deleted key counts as missing.
         let Some(kept) = view.get(&self.key) else { return Err(Rejection::KeyNotFound) };
         // The key's lease can have expired without being deleted yet. No put may keep such a lease.
-        if self.ignore_lease { leases.check_attachable(&self.key, kept.lease()) } else { Ok(()) }
+        if self.ignore_lease { check_lease(&self.key, kept.lease()) } else { Ok(()) }
     }
 
     /// Writes the new version. Returns the previous key-value pair if it is requested.
@@ -39,7 +42,8 @@ impl PutCommand {
         mvcc: &mut Mvcc,
         leases: &mut LeaseTable,
     ) -> CommandResponse {
-        if let Err(rejection) = self.validate(&mvcc.view(), leases) {
+        let check_lease = |key: &[u8], id| leases.check_attachable(key, id);
+        if let Err(rejection) = self.validate(&mvcc.view(), &check_lease) {
             return CommandResponse::Rejected(rejection);
         }
         let mut detached = Vec::new();
@@ -87,13 +91,13 @@ impl TxnCommand {
         &self,
         path: &mut impl Iterator<Item = bool>,
         view: &MvccView<'_>,
-        leases: &LeaseTable,
+        check_lease: LeaseCheck<'_>,
     ) -> Result<(), PlanError> {
         self.branch(path.next() == Some(true)).iter().try_for_each(|op| match op {
             OpCommand::Range(query) => validate_read(query, view),
-            OpCommand::Put(put) => Ok(put.validate(view, leases)?),
+            OpCommand::Put(put) => Ok(put.validate(view, check_lease)?),
             OpCommand::Delete(_) | OpCommand::Enqueue(_) => Ok(()),
-            OpCommand::Txn(txn) => txn.validate(path, view, leases),
+            OpCommand::Txn(txn) => txn.validate(path, view, check_lease),
         })
     }
 }
@@ -241,8 +245,9 @@ fn plan(
     let is_decided =
         decision.step(txn, &mut DecisionStep { view, attributes, budget: &mut budget })?;
     step.count_examined(step.keys_left() - budget);
-    if is_decided && !step.is_repeated {
-        txn.validate(&mut decision.path.iter().copied(), &step.view(), step.leases())?;
+    if is_decided {
+        let check_lease = |key: &[u8], id| step.check_lease(key, id);
+        txn.validate(&mut decision.path.iter().copied(), &step.view(), &check_lease)?;
     }
     Ok(is_decided)
 }

@@ -3,7 +3,8 @@
 use super::{ELECTION, MemberScenario, with_snapshots};
 use crate::rng::{Seed, SimRng};
 use crate::world::stranger::Stranger;
-use quorate::internals::Replica;
+use quorate::NodeId;
+use quorate::internals::{EnvelopeAddress, EnvelopeBody, Hello, Replica};
 use quorate::members::MemberState;
 
 fn attack(it: &MemberScenario) {
@@ -113,4 +114,24 @@ fn a_member_reconnects_despite_forged_views_of_a_former_member() {
     it.wait_for_leader().unwrap();
     it.put("c", 1);
     it.settle_with_voters("c e f");
+}
+
+/// MEM-34. The transport would reject a new member while its id is listed with another name.
+#[test]
+fn a_stranger_cannot_block_an_unknown_id_at_a_member_without_a_leader() {
+    let it = MemberScenario::new(3);
+    ["a", "b"].into_iter().for_each(|name| it.crash(name).unwrap());
+    it.restart("c");
+    let (victim, node) = (it.inspect("c", |replica| *replica.address()), NodeId::new(9));
+    let position = it.position("c").unwrap();
+    let (name, address) = ("a".to_owned(), "a".to_owned());
+    let hello = EnvelopeBody::Hello(Box::new(Hello { name, address, ..Hello::default() }));
+    let hello = hello.seal(&EnvelopeAddress { node, ..victim }, victim.node, victim.incarnation);
+    for _ in 0..2 {
+        it.advance(ELECTION);
+        let is_accepted =
+            it.shared.world.lock().deliver_from_stranger(node, position, hello.clone());
+        assert!(is_accepted, "the id is listed with the name of `a`");
+    }
+    it.settle_with_voters("a b c");
 }

@@ -2,9 +2,10 @@
 //!
 //! # Overview
 //!
-//! The disk loses as much as [`Vfs`] permits, and no more. For each file, it keeps the current
-//! bytes and the contents of the changed sectors since the last sync. For each directory, it keeps
-//! the current names and the durable names. Each fault is a method call:
+//! A power failure can lose any data that [`Vfs`] does not guarantee to be durable. For each file,
+//! the disk keeps the current bytes and the contents of the changed sectors since the last sync.
+//! For each directory, it keeps the current names and the durable names. Each fault is a method
+//! call:
 //!
 //! | fault | effect |
 //! |---|---|
@@ -14,9 +15,9 @@
 //! | a failed sync | the data is readable but may be lost later, even if a later sync succeeds |
 //! | `rot` | one bit of the durable data changes |
 //!
-//! The first three also invalidate all open files and locks, because their process has ended. The
-//! state of the disk depends only on the calls and on the random number generators that are passed
-//! to them.
+//! `kill`, `crash` and `lose` also invalidate all open files and locks, because their process has
+//! ended. The state of the disk depends only on the calls and on the random number generators that
+//! are passed to them.
 //!
 //! # Invariants
 //!
@@ -31,8 +32,8 @@
 //!
 //! # Not in this module
 //!
-//! There is no time: the simulator delays the results of a slow disk. There are no links,
-//! permissions or sparse files, because quorate does not use them.
+//! Operations take no time: to model a slow disk, the simulator delays their results. There are no
+//! links, permissions or sparse files, because quorate does not use them.
 
 mod contents;
 mod faults;
@@ -116,7 +117,7 @@ struct FileSlot {
     contents: SectorFile,
     /// The number of valid open handles.
     handles: usize,
-    taken: bool,
+    is_used: bool,
 }
 
 impl MemoryDisk {
@@ -171,7 +172,7 @@ impl MemoryDisk {
 #[doc(hidden)]
 #[allow(clippy::missing_errors_doc, clippy::must_use_candidate, reason = "for this repository")]
 impl MemoryDisk {
-    /// Sets which of the following operations fail. Their numbers start at 0.
+    /// Sets which future operations fail. The next operation has the number 0.
     pub fn plan(&self, plan: Plan) {
         self.state.lock().faults.plan(plan);
     }
@@ -190,7 +191,7 @@ impl MemoryDisk {
     pub fn kill(&self) {
         let mut state = self.state.lock();
         state.invalidate_handles();
-        state.sweep();
+        state.free_unreachable_files();
     }
 
     /// Simulates a power failure that loses a random part of the data that is not durable.
@@ -202,7 +203,7 @@ impl MemoryDisk {
             file.contents.lose_some(rng);
         }
         state.names.lose_some(rng);
-        state.sweep();
+        state.free_unreachable_files();
     }
 
     /// Flips a random bit of the durable data, and returns the file and the offset of the byte.
@@ -225,9 +226,8 @@ impl MemoryDisk {
     /// Makes one sync of a file fail, after `after` successful syncs.
     ///
     /// The data since the last sync of that file stays readable, but a power failure may lose it.
-    /// As on Linux, later syncs succeed but do not change this: they only cover data that is
-    /// *written* again. A caller that retries the sync therefore assumes wrongly that the data is
-    /// durable.
+    /// As on Linux, later syncs succeed, but only cover data that is *written* again. A caller that
+    /// retries the sync therefore assumes wrongly that the data is durable.
     pub fn fail_sync(&self, after: u64) {
         self.state.lock().faults.syncs_until_failure = Some(after);
     }
@@ -239,7 +239,7 @@ impl MemoryDisk {
         state.invalidate_handles();
         state.files.iter_mut().for_each(|file| file.contents.lose_all());
         state.names.lose_all();
-        state.sweep();
+        state.free_unreachable_files();
     }
 
     /// Returns an independent copy of the disk, without open files, locks and planned faults.
@@ -252,7 +252,7 @@ impl MemoryDisk {
             ..MemoryDiskState::default()
         };
         copy.invalidate_handles();
-        copy.sweep();
+        copy.free_unreachable_files();
         Self { state: Arc::new(Mutex::new(copy)) }
     }
 
@@ -308,7 +308,7 @@ impl MemoryDisk {
     pub fn delete(&self, path: &Path) {
         let mut state = self.state.lock();
         state.names.delete(path);
-        state.sweep();
+        state.free_unreachable_files();
     }
 }
 
@@ -322,7 +322,7 @@ impl fmt::Debug for MemoryDisk {
 
 impl MemoryDiskState {
     /// Runs an operation that changes the disk: counts it, applies planned faults and records it.
-    fn operate<T>(
+    fn run_operation<T>(
         &mut self,
         text: impl FnOnce(&Self) -> String,
         act: impl FnOnce(&mut Self, FaultEffect) -> io::Result<T>,
@@ -364,9 +364,9 @@ impl MemoryDiskState {
     }
 
     fn create(&mut self, path: &Path) -> FileId {
-        let free = self.files.iter().position(|file| !file.taken);
+        let free = self.files.iter().position(|file| !file.is_used);
         let slot = free.unwrap_or(self.files.len());
-        let file = FileSlot { taken: true, ..FileSlot::default() };
+        let file = FileSlot { is_used: true, ..FileSlot::default() };
         match self.files.get_mut(slot) {
             Some(target) => *target = file,
             None => self.files.push(file),
@@ -384,15 +384,15 @@ impl MemoryDiskState {
     }
 
     /// Frees the files that are no longer reachable, so that a long run does not fill the memory.
-    fn sweep(&mut self) {
+    fn free_unreachable_files(&mut self) {
         for slot in 0..self.files.len() {
-            self.sweep_one(slot);
+            self.free_if_unreachable(slot);
         }
     }
 
-    fn sweep_one(&mut self, slot: FileId) {
+    fn free_if_unreachable(&mut self, slot: FileId) {
         let Some(file) = self.files.get_mut(slot) else { return };
-        if file.taken && file.handles == 0 && !self.names.may_refer_to(slot) {
+        if file.is_used && file.handles == 0 && !self.names.may_refer_to(slot) {
             *file = FileSlot::default();
         }
     }
@@ -406,7 +406,7 @@ impl Vfs for MemoryDisk {
         }
         state.names.check_no_file(dir)?;
         let text = |_: &_| format!("create_dir {}", dir.display());
-        state.operate(text, |state, effect| {
+        state.run_operation(text, |state, effect| {
             effect.result()?;
             state.check_space_for_name()?;
             state.names.create_dir(dir);
@@ -427,7 +427,7 @@ impl Vfs for MemoryDisk {
         let slot = if mode == OpenMode::Create {
             state.names.check_free(path)?;
             let text = |_: &_| format!("create {}", path.display());
-            state.operate(text, |state, effect| {
+            state.run_operation(text, |state, effect| {
                 effect.result()?;
                 state.check_space_for_name()?;
                 Ok(state.create(path))
@@ -437,7 +437,7 @@ impl Vfs for MemoryDisk {
         };
         state.file(slot)?.handles += 1;
         let (disk, generation) = (self.clone(), state.generation);
-        Ok(Box::new(OpenFile { disk, slot, generation, writes: mode != OpenMode::Read }))
+        Ok(Box::new(OpenFile { disk, slot, generation, is_writable: mode != OpenMode::Read }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -445,7 +445,7 @@ impl Vfs for MemoryDisk {
         let slot = state.names.check_rename(from, to)?;
         let name = to.file_name().unwrap_or_default().display();
         let text = |_: &_| format!("rename {} to {name}", from.display());
-        state.operate(text, |state, effect| {
+        state.run_operation(text, |state, effect| {
             effect.result()?;
             state.names.rename(from, to, slot);
             Ok(())
@@ -456,7 +456,7 @@ impl Vfs for MemoryDisk {
         let mut state = self.state.lock();
         state.names.find(path)?;
         let text = |_: &_| format!("remove {}", path.display());
-        state.operate(text, |state, effect| {
+        state.run_operation(text, |state, effect| {
             effect.result()?;
             state.names.remove(path);
             Ok(())
@@ -469,10 +469,10 @@ impl Vfs for MemoryDisk {
             return Err(names::not_found(dir));
         }
         let text = |_: &_| format!("sync_dir {}", dir.display());
-        state.operate(text, |state, effect| {
+        state.run_operation(text, |state, effect| {
             effect.result()?;
             state.names.sync(dir);
-            state.sweep();
+            state.free_unreachable_files();
             Ok(())
         })
     }

@@ -1,7 +1,7 @@
-//! A disk in memory with faults, and the random numbers that it draws.
+//! An in-memory disk with fault injection, and its random number generator.
 //!
-//! The unit tests of the storage use it, and `quorate-sim` exports it. It belongs to this crate
-//! because a unit test can only use a [`Vfs`](crate::Vfs) of its own build of the crate.
+//! The storage unit tests use the disk, and `quorate-sim` exports it. The disk lives in this crate
+//! because unit tests need a [`Vfs`](crate::Vfs) implementation from their own build of the crate.
 
 pub mod disk;
 pub mod rng;

@@ -37,8 +37,8 @@ impl fmt::Display for Seed {
 
 /// A random number generator.
 ///
-/// Each part of a simulation that needs random numbers has its own generator. An additional number
-/// in one part therefore does not change the numbers of the other parts.
+/// Each part of a simulation that needs random numbers has its own generator. Drawing an additional
+/// number in one part therefore does not change the numbers of the other parts.
 #[derive(Clone, Debug)]
 pub struct SimRng(fastrand::Rng);
 
@@ -57,12 +57,12 @@ impl SimRng {
         Self(fastrand::Rng::with_seed(seed.0.wrapping_add(name)))
     }
 
-    /// Creates another generator, whose seed is drawn from this one.
+    /// Creates an independent generator, seeded from `self`.
     pub fn fork(&mut self) -> Self {
         Self(self.0.fork())
     }
 
-    /// Returns any 64-bit number.
+    /// Returns a random 64-bit number.
     pub fn number(&mut self) -> u64 {
         self.0.u64(..)
     }
@@ -82,7 +82,7 @@ impl SimRng {
         per_million > 0 && self.0.u32(..1_000_000) < per_million
     }
 
-    /// Returns a duration of at least `from` and less than `to`, or `from` if `to` is not longer.
+    /// Returns a duration of at least `from` and less than `to`, or `from` if `to <= from`.
     pub fn duration(&mut self, from: Duration, to: Duration) -> Duration {
         from.saturating_add(Duration::from_nanos(self.below(nanos(to.saturating_sub(from)))))
     }

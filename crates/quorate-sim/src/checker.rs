@@ -10,8 +10,8 @@ pub(crate) type CheckOutcome = Result<(), String>;
 
 /// An event of a member. The checkers receive the events in the order in which they happened.
 ///
-/// `node` identifies the machine: it is the id of the first member that ran there. The replica has
-/// the id of the current one.
+/// `node` identifies the machine: its value is the id of the first member that ran there. The
+/// replica has the id of the member that runs there now.
 pub(crate) enum MemberEvent<'a> {
     /// The member opened. Its replica has the state that was on the disk.
     Opened { node: NodeId, replica: &'a Replica },
@@ -47,9 +47,9 @@ impl Clocks<'_> {
     }
 }
 
-/// A checker that observes members. It must know a guarantee, not how the library implements it.
+/// A checker that observes members. It checks a guarantee, not how the library implements it.
 pub(crate) trait Checker: Send {
-    /// Returns what it checks, in a word or two. The text of a failure contains this name.
+    /// Returns the short name of the checker, which appears in failure messages.
     fn name(&self) -> &'static str;
 
     /// Checks an event. The error contains the guarantee and what happened instead.
@@ -61,13 +61,12 @@ pub(crate) trait Checker: Send {
     /// Notes that the disk of this member was deliberately replaced by an empty one or an old copy.
     fn on_disk_replaced(&mut self, _node: NodeId) {}
 
-    /// Checks that this member has a reason to halt as removed or with lost data.
+    /// Checks that a member that halts as removed, or with lost data, really is in that state.
     fn on_retired(&mut self, _node: NodeId, _error: &Error) -> CheckOutcome {
         Ok(())
     }
 
-    /// Checks the state of a member outside of its replica. This happens after some iterations
-    /// only.
+    /// Checks the driver and the mailbox of a member. Only some iterations call this method.
     fn check_driver(
         &mut self,
         _node: NodeId,
@@ -90,7 +89,8 @@ pub(super) fn is_active(replica: &Replica) -> bool {
     replica.status().state == MemberState::Active
 }
 
-/// Returns whether the members that `counts` selects are a quorum, also of a joint configuration.
+/// Returns whether the members that `counts` selects are a quorum. A joint configuration requires a
+/// majority of both the old and the new voters.
 pub(super) fn is_quorum(conf: &ConfState, counts: impl Fn(NodeId) -> bool) -> bool {
     let is_majority =
         |voters: &[NodeId]| voters.iter().filter(|id| counts(**id)).count() > voters.len() / 2;

@@ -1,12 +1,12 @@
 //! Coverage of the simulation: how often each fault occurred and each rare path was reached.
 //!
-//! Successful runs prove nothing about the paths that they did not reach, whatever the workload was
-//! meant to do. The rare paths are therefore a closed list, [`RarePath`], and the program
-//! `examples/simulate/` reports those that no run has reached.
+//! A successful run tests only the code paths that it reached. [`RarePath`] therefore lists the
+//! rare paths, and the program `examples/simulate/` reports each path that no run has reached.
 //!
 //! Most paths are detected from outside: from the state of members as the checkers see it, from the
-//! envelopes between members, and from the results that clients receive. If only the member knows,
-//! it counts them itself ([`ReplicaCounters`](quorate::internals::ReplicaCounters)).
+//! envelopes between members, and from the results that clients receive. The member itself counts
+//! the paths that are not visible from outside
+//! ([`ReplicaCounters`](quorate::internals::ReplicaCounters)).
 
 mod members;
 
@@ -29,8 +29,8 @@ macro_rules! coverage {
         /// use quorate_sim::selftest::RarePath;
         ///
         /// assert_eq!(RarePath::TornTail.to_string(), "an incomplete batch is truncated");
-        /// assert!(RarePath::TornTail.is_taken_by(true));
-        /// assert!(!RarePath::ClaimedAgain.is_taken_by(false));
+        /// assert!(RarePath::TornTail.is_reachable(true));
+        /// assert!(!RarePath::ClaimedAgain.is_reachable(false));
         /// ```
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
@@ -44,9 +44,9 @@ macro_rules! coverage {
 
             /// Returns whether runs of one kind can reach this path.
             ///
-            /// With `holders`, these are the runs whose clients hold leases
-            /// ([`Run::holders`](crate::selftest::run::Run)), otherwise the runs whose clients read
-            /// and write.
+            /// `holders` selects the runs whose clients hold leases
+            /// ([`Run::holders`](crate::selftest::run::Run)). `false` selects the runs whose
+            /// clients read and write.
             pub const fn is_reachable(self, holders: bool) -> bool {
                 let clients = match self {
                     $($(Self::$path)|+ => ClientKind::$group,)+
@@ -188,7 +188,7 @@ impl CoverageCounts {
         *self.paths.entry(path).or_default() += 1;
     }
 
-    /// Adds the increase of a counter, if there is one.
+    /// Counts `path` once for each increment of a counter from `before` to `now`.
     fn add(&mut self, path: RarePath, before: u64, now: u64) {
         if now > before {
             *self.paths.entry(path).or_default() += now - before;
@@ -214,17 +214,17 @@ fn count_results(
         history.calls().iter().filter_map(CompactionCall::of).collect();
     for call in history.calls() {
         if let Operation::Txn { txn, .. } = &call.op {
-            transaction(txn, call, counts);
+            count_transaction_paths(txn, call, counts);
         }
         if !call.op.is_read() && !matches!(call.op, Operation::Compact { .. }) {
-            write(call, counts);
+            count_write_paths(call, counts);
         } else if call.op.is_read() {
-            read(call, stale_leader_periods, &compactions, counts);
+            count_read_paths(call, stale_leader_periods, &compactions, counts);
         }
     }
 }
 
-fn transaction(txn: &TxnCommand, call: &RecordedCall, counts: &mut CoverageCounts) {
+fn count_transaction_paths(txn: &TxnCommand, call: &RecordedCall, counts: &mut CoverageCounts) {
     let guarded = |compare: &CompareCondition| {
         matches!(compare.target, CompareTarget::ModRevision(_))
             && compare.operator == CompareOperator::Equal
@@ -249,7 +249,7 @@ fn transaction(txn: &TxnCommand, call: &RecordedCall, counts: &mut CoverageCount
     }
 }
 
-fn write(call: &RecordedCall, counts: &mut CoverageCounts) {
+fn count_write_paths(call: &RecordedCall, counts: &mut CoverageCounts) {
     match call.response() {
         None | Some(CallResponse::Failed { outcome: WriteOutcome::Unknown, .. }) => {
             counts.hit(RarePath::WriteUnknown);
@@ -261,7 +261,7 @@ fn write(call: &RecordedCall, counts: &mut CoverageCounts) {
     }
 }
 
-fn read(
+fn count_read_paths(
     call: &RecordedCall,
     stale_leader_periods: &[StaleLeaderPeriod],
     compactions: &[CompactionCall],

@@ -1,8 +1,8 @@
 //! Records the calls of clients and their responses.
 //!
 //! A history contains only what clients can observe: each call, the member that received it, when
-//! it began, when it ended, and its response. It has no limit, so clients must limit the number of
-//! their calls. `check/replay.rs` checks the responses, and `edn.rs` exports
+//! it began, when it ended, and its response. A history grows without limit, so clients must limit
+//! the number of their calls. `check/replay.rs` checks the responses, and `edn.rs` exports
 //! histories for other checkers.
 
 mod edn;
@@ -22,7 +22,7 @@ use quorate::txn::{Branch, OpResponse, TxnResponse};
 use quorate::{Error, Index, KeyValue, LeaseId, NodeId, Result, Revision, WriteOutcome};
 
 /// The maximum length of a call in the text of a failure.
-const MAX_TEXT: usize = 1_000;
+const MAX_CALL_CHARS: usize = 1_000;
 
 /// The calls of all clients, in the order in which they began.
 #[derive(Clone, Debug, Default)]
@@ -44,7 +44,7 @@ pub struct RecordedCall {
     pub op: Operation,
     /// The state of the cluster when the call began.
     pub start: CallStart,
-    /// The position of the beginning in the order of all events.
+    /// The sequence number of the call's start among all events of the history.
     pub invoked: u64,
     pub invoked_at: Instant,
     /// The end of the call, or `None` if there was no response.
@@ -81,7 +81,7 @@ pub struct CallStart {
 /// The end of a call, with its response.
 #[derive(Clone, Debug)]
 pub struct CallEnd {
-    /// The position in the order of all events, which is always after the beginning.
+    /// The sequence number of the call's end among all events of the history.
     pub returned: u64,
     pub returned_at: Instant,
     pub response: CallResponse,
@@ -221,7 +221,7 @@ impl RecordedCall {
         self.end.as_ref().map(|end| &end.response)
     }
 
-    /// Returns whether it is unknown if this write has taken effect.
+    /// Returns whether the call is a write with an unknown outcome.
     pub fn is_unknown_write(&self) -> bool {
         let is_known = |response: &CallResponse| {
             !matches!(response, CallResponse::Failed { outcome: WriteOutcome::Unknown, .. })
@@ -237,7 +237,7 @@ impl fmt::Display for RecordedCall {
             None => format!("{} -> no response", self.op),
         };
         let Self { client, member, .. } = self;
-        write!(f, "client {client} at member {member}: {text:.MAX_TEXT$}")
+        write!(f, "client {client} at member {member}: {text:.MAX_CALL_CHARS$}")
     }
 }
 
@@ -247,7 +247,7 @@ pub fn requested(at: Option<Revision>) -> Option<Revision> {
 }
 
 impl Operation {
-    /// Returns whether the call is not replicated.
+    /// Returns whether the call only reads, and so creates no log entry.
     pub fn is_read(&self) -> bool {
         match self {
             Self::Get { .. } | Self::Range { .. } => true,
@@ -288,7 +288,7 @@ impl Operation {
         }
     }
 
-    /// Returns the call that leads to a command in the log, if clients can make such a call.
+    /// Converts a log command to the client call that proposes it. Other commands give `None`.
     pub fn of_command(command: Command) -> Option<Self> {
         match command {
             Command::Put(put) => Some(Self::Put(put)),
@@ -314,15 +314,15 @@ impl CallResponse {
         }
     }
 
-    /// Returns the response that a client receives for the response of the state machine, if the
-    /// command was one that clients send.
+    /// Converts a response of the state machine to the response that a client receives. Returns
+    /// `None` for commands that histories do not record.
     pub fn of_command(response: &CommandResponse) -> Option<Self> {
         Some(match response {
             CommandResponse::Put { revision, prev } => {
                 Self::Put { revision: *revision, prev: prev.as_ref().map(Kv::from) }
             }
             CommandResponse::Deleted { revision, count, prev } => {
-                Self::Deleted { revision: *revision, deleted: *count, prev: all(prev) }
+                Self::Deleted { revision: *revision, deleted: *count, prev: to_kvs(prev) }
             }
             CommandResponse::Txn(txn) => Self::of_txn(txn, txn.revision),
             CommandResponse::Compacted { revision } => Self::Compacted { revision: *revision },
@@ -331,7 +331,7 @@ impl CallResponse {
         })
     }
 
-    /// Converts the response to a transaction. `revision` is 0 for a nested one.
+    /// Converts the response to a transaction. `revision` is 0 for a nested transaction.
     pub fn of_txn(txn: &TxnCommandResponse, revision: Revision) -> Self {
         let responses = txn.responses.iter().map(|response| match response {
             OpCommandResponse::Range { revision, page } => Self::of_page(page, *revision),
@@ -349,7 +349,7 @@ impl CallResponse {
                 Self::Put { revision: *revision, prev: prev.as_ref().map(Kv::from) }
             }
             OpCommandResponse::Deleted { revision, count, prev } => {
-                Self::Deleted { revision: *revision, deleted: *count, prev: all(prev) }
+                Self::Deleted { revision: *revision, deleted: *count, prev: to_kvs(prev) }
             }
             OpCommandResponse::Txn(nested) => Self::of_txn(nested, Revision::default()),
         });
@@ -357,7 +357,7 @@ impl CallResponse {
     }
 
     pub fn of_page(page: &RangePage, revision: Revision) -> Self {
-        Self::Range { revision, kvs: all(&page.kvs), more: page.more, count: page.count }
+        Self::Range { revision, kvs: to_kvs(&page.kvs), more: page.more, count: page.count }
     }
 
     fn of_branch(revision: Revision, branch: &Branch<Vec<OpResponse>, Vec<OpResponse>>) -> Self {
@@ -376,7 +376,7 @@ impl CallResponse {
     }
 }
 
-fn all(kvs: &[KeyValue]) -> Vec<Kv> {
+fn to_kvs(kvs: &[KeyValue]) -> Vec<Kv> {
     kvs.iter().map(Kv::from).collect()
 }
 
@@ -410,7 +410,7 @@ impl From<&Error> for CallResponse {
     }
 }
 
-/// Implements the conversion of the responses of the API.
+/// Implements `From` for each response type of the API, and for its `Result`.
 macro_rules! impl_from_responses {
     ($($from:ty => |$response:ident| $into:expr;)+) => {$(
         impl From<&$from> for CallResponse {
@@ -438,7 +438,7 @@ impl_from_responses! {
     DeleteResponse => |response| Self::Deleted {
         revision: response.header.revision,
         deleted: response.deleted,
-        prev: all(&response.prev_kvs),
+        prev: to_kvs(&response.prev_kvs),
     };
     GetResponse => |response| Self::Get {
         revision: response.header.revision,
@@ -446,7 +446,7 @@ impl_from_responses! {
     };
     RangeResponse => |response| Self::Range {
         revision: response.header.revision,
-        kvs: all(&response.kvs),
+        kvs: to_kvs(&response.kvs),
         more: response.more,
         count: response.count,
     };

@@ -1,8 +1,8 @@
 //! The bytes of one file, and the effect of a power failure on them.
 //!
-//! `bytes` is the current content. Before a write changes a sector, an image of the sector is
-//! saved. A successful sync discards the images. After a power failure, a sector can therefore have
-//! any of its contents since the last sync: one of the saved images, or the current content.
+//! `bytes` is the current content. Before a write changes a sector, a copy of the sector (an image)
+//! is saved. A successful sync discards the images. After a power failure, a sector can therefore
+//! have any of its contents since the last sync: one of the saved images, or the current content.
 //!
 //! ```text
 //!   synced   write A   write B            saved      in the file
@@ -19,8 +19,8 @@ use super::super::rng::SimRng;
 /// The number of bytes that a disk writes either completely or not at all.
 pub(super) const SECTOR: usize = 512;
 
-/// The maximum number of images for which memory is kept after a sync.
-const KEPT_IMAGES: usize = 2_000;
+/// The capacity to which a sync shrinks the list of images.
+const IMAGE_CAPACITY_AFTER_SYNC: usize = 2_000;
 
 /// The content of a file, with the images that a power failure may restore.
 #[derive(Clone, Debug, Default)]
@@ -31,9 +31,9 @@ pub(super) struct SectorFile {
     synced_len: usize,
     /// The largest offset at which a write since the last sync ended.
     written_end: usize,
-    /// The sectors before each write, in the order of the writes.
+    /// The number and the old content of each overwritten sector, in the order of the writes.
     images: Vec<(usize, [u8; SECTOR])>,
-    /// The number of images that are older than a failed sync.
+    /// The number of images at the start of `images` that were saved before a sync failed.
     failed_sync_images: usize,
 }
 
@@ -99,11 +99,11 @@ impl SectorFile {
         };
         self.images.truncate(self.failed_sync_images);
         self.images.retain(|(sector, _)| !rewritten.contains(sector));
-        self.images.shrink_to(KEPT_IMAGES);
+        self.images.shrink_to(IMAGE_CAPACITY_AFTER_SYNC);
         self.failed_sync_images = self.images.len();
     }
 
-    /// Marks the data that was written since the last sync as doubtful, because a sync has failed.
+    /// Records a failed sync: a power failure may lose the data written since the last sync.
     ///
     /// No later sync makes this data durable, unless it is written again first.
     pub(super) fn sync_failed(&mut self) {
@@ -151,7 +151,7 @@ impl SectorFile {
         result
     }
 
-    /// Flips a random durable bit, and returns the offset of its byte if there is one.
+    /// Flips a random durable bit, and returns its byte offset, or `None` without durable data.
     pub(super) fn rot(&mut self, rng: &mut SimRng) -> Option<usize> {
         let dirty: BTreeSet<_> = self.images.iter().map(|(sector, _)| *sector).collect();
         let sectors = 0..self.synced_len.div_ceil(SECTOR);
@@ -165,7 +165,7 @@ impl SectorFile {
 
     /// Returns the size of the saved images in bytes.
     #[cfg(test)]
-    pub(super) fn saved(&self) -> usize {
+    pub(super) fn saved_image_bytes(&self) -> usize {
         self.images.len() * SECTOR
     }
 

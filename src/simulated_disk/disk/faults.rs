@@ -5,7 +5,7 @@ use std::io;
 /// Determines which operations fail.
 ///
 /// Only operations that change the disk count, such as create, write, sync, rename and remove. The
-/// first one after the plan was set has the number 0.
+/// first operation after the plan was set has the number 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Plan {
     /// No operation fails.
@@ -29,7 +29,7 @@ pub struct DiskCounters {
 /// The effect of the planned faults on one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FaultEffect {
-    /// No fault concerns the operation.
+    /// No fault affects the operation.
     Passes,
     /// The operation fails. Later operations are not affected.
     Fails,
@@ -77,7 +77,7 @@ impl PlannedFaults {
         *self = Self { operations: self.operations, ..Self::default() };
     }
 
-    /// Restores the power. If the plan had cut it, the plan is removed.
+    /// Restores the power, and removes the plan if the plan had cut the power.
     pub(super) fn power_on(&mut self) {
         if self.off {
             self.plan(Plan::Nothing);
@@ -102,7 +102,7 @@ impl PlannedFaults {
     }
 }
 
-/// Counts down to a single failure, and returns whether it is due now.
+/// Decrements the countdown to a single failure. Returns whether this operation must fail.
 pub(super) fn count_down(left: &mut Option<u64>) -> bool {
     let is_due = *left == Some(0);
     *left = left.and_then(|count| count.checked_sub(1));

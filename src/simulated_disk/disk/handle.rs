@@ -8,20 +8,23 @@ use super::names::FileId;
 use super::{MemoryDisk, MemoryDiskState, to_usize};
 use crate::VfsFile;
 
-/// The maximum size of a file. A write beyond it is rejected, because its offset must be wrong.
+/// The maximum size of a file. A write beyond this size fails, because it indicates a bug.
 const MAX_FILE_BYTES: u64 = 1 << 32;
 
 /// An open file.
 pub(super) struct OpenFile {
     pub(super) disk: MemoryDisk,
     pub(super) slot: FileId,
-    /// The `MemoryDiskState::life` in which the file was opened. In any other, all calls fail.
+    /// The disk's `generation` when the file was opened. All calls fail after it changes.
     pub(super) generation: u64,
-    pub(super) writes: bool,
+    pub(super) is_writable: bool,
 }
 
 impl OpenFile {
-    fn with<T>(&self, act: impl FnOnce(&mut MemoryDiskState) -> io::Result<T>) -> io::Result<T> {
+    fn with_disk<T>(
+        &self,
+        act: impl FnOnce(&mut MemoryDiskState) -> io::Result<T>,
+    ) -> io::Result<T> {
         let mut state = self.disk.state.lock();
         if state.generation != self.generation {
             return Err(io::Error::other(
@@ -40,7 +43,7 @@ impl OpenFile {
 
 impl VfsFile for OpenFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
-        self.with(|state| {
+        self.with_disk(|state| {
             if count_down(&mut state.faults.reads_until_failure) {
                 FaultEffect::Fails.result()?;
             }
@@ -60,14 +63,14 @@ impl VfsFile for OpenFile {
         let text = |state: &MemoryDiskState| {
             format!("write {} {offset}+{}", self.name(state), bytes.len())
         };
-        self.with(|state| {
-            if !self.writes {
+        self.with_disk(|state| {
+            if !self.is_writable {
                 return Err(io::Error::new(ErrorKind::PermissionDenied, "opened for reading only"));
             }
             if offset.saturating_add(bytes.len() as u64) > MAX_FILE_BYTES {
                 return Err(ErrorKind::FileTooLarge.into());
             }
-            state.operate(text, |state, effect| {
+            state.run_operation(text, |state, effect| {
                 if matches!(effect, FaultEffect::Fails | FaultEffect::Off) {
                     return effect.result();
                 }
@@ -82,9 +85,9 @@ impl VfsFile for OpenFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.with(|state| {
+        self.with_disk(|state| {
             let text = |state: &MemoryDiskState| format!("sync {}", self.name(state));
-            state.operate(text, |state, effect| {
+            state.run_operation(text, |state, effect| {
                 let is_planned = effect == FaultEffect::Passes
                     && count_down(&mut state.faults.syncs_until_failure);
                 let effect = if is_planned { FaultEffect::Fails } else { effect };
@@ -100,7 +103,7 @@ impl VfsFile for OpenFile {
     }
 
     fn size(&self) -> io::Result<u64> {
-        self.with(|state| Ok(state.file(self.slot)?.contents.len() as u64))
+        self.with_disk(|state| Ok(state.file(self.slot)?.contents.len() as u64))
     }
 }
 
@@ -113,7 +116,7 @@ impl Drop for OpenFile {
         if let Ok(file) = state.file(self.slot) {
             file.handles = file.handles.saturating_sub(1);
             if file.handles == 0 {
-                state.sweep_one(self.slot);
+                state.free_if_unreachable(self.slot);
             }
         }
     }
@@ -123,8 +126,7 @@ impl Drop for OpenFile {
 pub(super) struct FileLock {
     pub(super) disk: MemoryDisk,
     pub(super) path: PathBuf,
-    /// The `MemoryDiskState::life` in which the lock was acquired. In any other, the lock has no
-    /// effect.
+    /// The disk's `generation` when the lock was acquired. The lock is void after it changes.
     pub(super) generation: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The names of files: the current ones, and those that remain after a power failure.
+//! The current file names, and the durable file names that survive a power failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -36,9 +36,9 @@ impl NameChange {
         }
     }
 
-    fn mentions(&self, slot: FileId) -> bool {
+    fn refers_to(&self, slot: FileId) -> bool {
         match self {
-            Self::Add(_, of) | Self::Rename(_, _, of) => *of == slot,
+            Self::Add(_, file) | Self::Rename(_, _, file) => *file == slot,
             Self::Remove(_) => false,
         }
     }
@@ -76,14 +76,14 @@ impl Namespace {
 
     /// Returns a current name of the file, if it has one.
     pub(super) fn name_of(&self, slot: FileId) -> Option<&Path> {
-        self.current().find(|(_, of)| *of == slot).map(|(path, _)| path)
+        self.current().find(|(_, file)| *file == slot).map(|(path, _)| path)
     }
 
     /// Returns whether a name refers to the file, or may do so after a power failure.
     pub(super) fn may_refer_to(&self, slot: FileId) -> bool {
         self.name_of(slot).is_some()
-            || self.durable().any(|(_, of)| of == slot)
-            || self.unsynced.iter().any(|change| change.mentions(slot))
+            || self.durable().any(|(_, file)| file == slot)
+            || self.unsynced.iter().any(|change| change.refers_to(slot))
     }
 
     /// Returns whether a directory exists. The root and the working directory always exist.

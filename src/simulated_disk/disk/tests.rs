@@ -1,5 +1,4 @@
-//! Tests of the faults. `src/storage/vfs/suite.rs` compares the disk without faults with a real
-//! one.
+//! Tests the faults. `src/storage/vfs/tests.rs` compares the fault-free disk with a real disk.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +13,8 @@ fn bytes(disk: &MemoryDisk, name: &str) -> Vec<u8> {
     disk.look(Path::new(name), <[u8]>::to_vec).unwrap()
 }
 
-/// A disk with one durable file of three sectors.
-fn with_a_file() -> (MemoryDisk, Box<dyn VfsFile>) {
+/// Returns a disk with one durable file of three sectors, and the open file.
+fn disk_with_file() -> (MemoryDisk, Box<dyn VfsFile>) {
     let disk = MemoryDisk::new();
     let file = create(&disk, "a");
     file.write_at(0, &[1; 3 * SECTOR]).unwrap();
@@ -26,7 +25,7 @@ fn with_a_file() -> (MemoryDisk, Box<dyn VfsFile>) {
 
 #[test]
 fn a_kill_loses_nothing_and_makes_nothing_durable() {
-    let (disk, file) = with_a_file();
+    let (disk, file) = disk_with_file();
     file.write_at(0, &[2]).unwrap();
     disk.kill();
     assert_eq!(bytes(&disk, "a")[0], 2);
@@ -39,15 +38,15 @@ fn open_files_and_locks_end_with_their_process() {
     let end: [fn(&MemoryDisk); 3] =
         [MemoryDisk::kill, MemoryDisk::lose, |disk| disk.power_failure(Seed::new(1))];
     for end in end {
-        let (disk, file) = with_a_file();
+        let (disk, file) = disk_with_file();
         let lock = disk.lock(Path::new("lock")).unwrap();
         end(&disk);
         assert!(file.write_at(0, &[1]).is_err());
         assert!(file.read_at(0, &mut [0]).is_err());
         assert!(file.sync().is_err() && file.size().is_err());
         let again = disk.lock(Path::new("lock")).unwrap();
-        // The lock and the handle of the old process are dropped late. This must not affect the new
-        // ones.
+        // The lock and the handle of the old process are dropped late. The drop must not affect the
+        // new lock and handle.
         let opened = disk.open(Path::new("a"), OpenMode::Read).unwrap();
         disk.remove(Path::new("a")).unwrap();
         drop((lock, file));
@@ -60,7 +59,7 @@ fn open_files_and_locks_end_with_their_process() {
 
 #[test]
 fn a_plan_fails_one_operation_and_nothing_else() {
-    let (disk, file) = with_a_file();
+    let (disk, file) = disk_with_file();
     disk.plan(Plan::FailAt(1));
     file.write_at(0, &[2]).unwrap();
     assert!(file.write_at(0, &[3]).is_err());
@@ -72,7 +71,7 @@ fn a_plan_fails_one_operation_and_nothing_else() {
 
 #[test]
 fn a_planned_power_failure_fails_all_later_operations() {
-    let (disk, file) = with_a_file();
+    let (disk, file) = disk_with_file();
     disk.plan(Plan::StopAt(1));
     file.write_at(0, &[2]).unwrap();
     assert!(file.write_at(1, &[3]).is_err());
@@ -89,7 +88,7 @@ fn a_planned_power_failure_fails_all_later_operations() {
 /// `DUR-21`: After a failed sync, another sync succeeds but does not make the data durable.
 #[test]
 fn a_retried_sync_does_not_make_data_durable() {
-    let (disk, file) = with_a_file();
+    let (disk, file) = disk_with_file();
     disk.fail_sync(1);
     file.sync().unwrap();
     for sector in 0..4 {
@@ -128,7 +127,7 @@ fn a_retried_sync_does_not_make_data_durable() {
 
 #[test]
 fn a_full_disk_writes_only_what_fits() {
-    let (disk, file) = with_a_file();
+    let (disk, file) = disk_with_file();
     let is_full = |result: io::Result<()>| {
         assert_eq!(result.unwrap_err().kind(), ErrorKind::StorageFull);
     };
@@ -157,7 +156,7 @@ fn a_full_disk_writes_only_what_fits() {
 
 #[test]
 fn one_read_fails() {
-    let (disk, file) = with_a_file();
+    let (disk, file) = disk_with_file();
     disk.fail_read(1);
     let reads = [(); 3].map(|()| file.read_at(0, &mut [0; 5]).is_ok());
     assert_eq!(reads, [true, false, true]);
@@ -165,7 +164,7 @@ fn one_read_fails() {
 
 #[test]
 fn bit_rot_affects_only_synced_data() {
-    let (disk, file) = with_a_file();
+    let (disk, file) = disk_with_file();
     create(&disk, "unnamed").write_at(0, &[7; SECTOR]).unwrap();
     file.write_at(SECTOR as u64, &[2; 10]).unwrap();
     // This write leaves a gap before it, which is not durable either.
@@ -206,22 +205,22 @@ fn unreachable_files_are_freed() {
         }
     }
     disk.sync_dir(Path::new("")).unwrap();
-    let taken = disk.state.lock().files.iter().filter(|file| file.taken).count();
+    let taken = disk.state.lock().files.iter().filter(|file| file.is_used).count();
     assert_eq!(taken, disk.paths().len());
     assert!(disk.state.lock().files.len() < 10, "{}", disk.state.lock().files.len());
 }
 
 #[test]
 fn a_sync_frees_the_saved_sectors() {
-    let (disk, file) = with_a_file();
+    let (disk, file) = disk_with_file();
     for _ in 0..10_000 {
         file.write_at(100, &[2; 300]).unwrap();
         file.sync().unwrap();
     }
-    assert!(disk.state.lock().files[0].contents.saved() <= SECTOR);
+    assert!(disk.state.lock().files[0].contents.saved_image_bytes() <= SECTOR);
 }
 
-fn everything(disk: &MemoryDisk) -> BTreeMap<PathBuf, Vec<u8>> {
+fn read_all_files(disk: &MemoryDisk) -> BTreeMap<PathBuf, Vec<u8>> {
     let read = |path: PathBuf| {
         let file = disk.open(&path, OpenMode::Read).unwrap();
         let mut bytes = vec![9; 20_000];
@@ -261,7 +260,7 @@ fn power_failures_reach_exactly_the_permitted_states() {
     let outcome = |seed| {
         let disk = disk.fork();
         disk.power_failure(Seed::new(seed));
-        let left = everything(&disk);
+        let left = read_all_files(&disk);
         let name = ["a", "b"].into_iter().find(|name| left.contains_key(Path::new(name))).unwrap();
         let bytes = &left[Path::new(name)];
         let sectors: Vec<_> = bytes.chunks(SECTOR).map(|sector| sector[0]).collect();

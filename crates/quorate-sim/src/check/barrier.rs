@@ -65,19 +65,21 @@ impl BarrierRounds {
             .filter(|(created, deleted_at)| is_present(created, *deleted_at))
             .count();
         if present < count {
-            return Err(format!("REC-38: {name:?} opened at {round} with {present} of {count}"));
+            return Err(format!(
+                "REC-38: {name:?} opened at {round} with {present} of {count} participants"
+            ));
         }
         let id = BarrierRound { name: name.clone(), opened_at: round };
         let entered = self.entered.entry(id.clone()).or_default();
         entered.insert(since);
         if entered.len() > count {
-            return Err(format!("REC-38: more than {count} entered in {id:?}: {entered:?}"));
+            return Err(format!("REC-38: more than {count} clients entered {id:?}: {entered:?}"));
         }
         Ok(id)
     }
 }
 
-/// Returns a participant of this round that has not left, as the revision at which it entered.
+/// Finds a participant of `round` that has not left, and returns the revision at which it entered.
 pub fn remaining_participant(model: &Model, round: &BarrierRound) -> Option<Revision> {
     let mut all =
         participants(model, &round.name).filter(|(created, _)| created.at.0 < round.opened_at);

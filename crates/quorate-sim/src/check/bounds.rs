@@ -1,4 +1,4 @@
-//! The checker of bounds: no data structure of a member grows without limit.
+//! Checks that no data structure of a member grows without limit.
 //!
 //! All pending, running and remembered items of a member are limited by a setting or a constant.
 //! Members report the current size and the limit of each collection ([`Replica::inspector`],
@@ -13,11 +13,11 @@
 //!    └───────────────────────┴────────────────────────────────┴────────┘
 //! ```
 //!
-//! - At most `max_catchup_entries` entries before a new snapshot stay. More may stay if another
-//!   member was receiving an older snapshot, because it needs the entries after that one.
-//! - The entries after the snapshot make the next one due when they reach `snapshot_log_bytes`.
-//!   While a snapshot is being written or received, the log grows further, because writes are not
-//!   delayed.
+//! - The log keeps at most `max_catchup_entries` entries before a new snapshot. It may keep more if
+//!   another member was receiving an older snapshot and needs the entries that follow.
+//! - The next snapshot must start when the entries after the last snapshot reach
+//!   `snapshot_log_bytes`. While a snapshot is being written or received, the log grows further,
+//!   because writes are not delayed.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
 use quorate::internals::{BoundedSize, Driver, Mailbox, Replica, RetainedLog};
 use quorate::{Index, NodeId};
 
-/// A member is checked after one of this many event-loop iterations.
+/// The number of event-loop iterations between two checks of a member.
 const CHECK_INTERVAL: u32 = 16;
 
 /// Compares the sizes of all collections with their limits. See the module documentation.
@@ -44,8 +44,8 @@ struct BoundsState {
     snapshot_index_seen: Index,
     /// Whether the member has been sending a snapshot to another member since the last check.
     was_sending: bool,
-    /// Whether another snapshot was being sent when the newest one was created. More entries may
-    /// then remain before the newest one.
+    /// Whether the member was sending an older snapshot when it created the newest snapshot. The
+    /// log may then keep more than `max_catchup_entries` entries.
     may_keep_more: bool,
 }
 

@@ -7,10 +7,10 @@
 //!   an observer                  ^ starts, and returns for example: b "-", b "y"
 //!
 //! An observer reports when it has skipped changes. Between two such reports it returns consecutive
-//! states of the election, without omissions or inventions. The first state is the one at its start
-//! or a later one, and an observer never returns to an older state (`REC-23`). Whether it reaches
-//! the final state is checked after the end of the faults (`selftest/run/holders/`), because its
-//! member may lag before.
+//! states of the election, and only real ones. The first state is not older than the observer's
+//! start, and an observer never returns to an older state (`REC-23`). `selftest/run/holders/`
+//! checks that the observer reaches the final state. It does so after the faults end, because the
+//! observer's member may lag until then.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,8 @@ pub struct ObserverHistory {
     /// The newest revision at the start of the observer. The first state is from this revision or
     /// a later one.
     since: Revision,
-    /// In the order of their return. `None` stands for a report of skipped changes.
+    /// The states in the order in which the observer returned them. `None` stands for a report of
+    /// skipped changes.
     all: Vec<Option<ObservedLeader>>,
 }
 
@@ -44,14 +45,14 @@ impl ObserverHistory {
         self.all.push(state);
     }
 
-    /// Returns whether it observes this election, but has not returned this state last.
+    /// Returns whether the observer watches `directory`, but its latest state is not `leader`.
     pub fn missing(&self, directory: &[u8], leader: &ObservedLeader) -> bool {
         self.directory == directory && self.all.last() != Some(&Some(leader.clone()))
     }
 
     /// Checks that the returned states are those of the event log.
     pub fn check(&self, model: &Model) -> CheckOutcome {
-        let all = changes(model, &self.directory);
+        let all = leader_changes(model, &self.directory);
         let mut from = all.partition_point(|(at, _)| *at <= self.since).saturating_sub(1);
         for segment in self.all.split(Option::is_none) {
             let seen: Vec<&ObservedLeader> = segment.iter().flatten().collect();
@@ -59,12 +60,13 @@ impl ObserverHistory {
             let matches = |part: &[(Revision, ObservedLeader)]| {
                 part.iter().map(|(_, leader)| leader).eq(seen.iter().copied())
             };
-            // The first match is as good as any other, because later states only have to follow it.
+            // Take the earliest match, which leaves the most states for the later segments.
             let found = later.windows(seen.len().max(1)).position(matches);
             let Some(position) = found else {
                 let since = self.since;
                 return Err(format!(
-                    "REC-23: an observer since {since} returned {seen:?}, not a part of {later:?}"
+                    "REC-23: an observer that started at revision {since} returned {seen:?}, \
+                     which is not a consecutive part of {later:?}"
                 ));
             };
             // After skipped changes, the observer may return the same state again.
@@ -75,7 +77,7 @@ impl ObserverHistory {
 }
 
 /// Returns the states of an election with their revisions. At first, there is no leader.
-fn changes(model: &Model, directory: &[u8]) -> Vec<(Revision, ObservedLeader)> {
+fn leader_changes(model: &Model, directory: &[u8]) -> Vec<(Revision, ObservedLeader)> {
     let mut all: Vec<(Revision, ObservedLeader)> = vec![(Revision::new(0), None)];
     let mut candidates: BTreeMap<(Revision, &Bytes), &Bytes> = BTreeMap::new();
     let mut at = Revision::new(0);

@@ -10,13 +10,12 @@
 //!   17                                             written with token 8: violation, not held
 //! ```
 //!
-//! Locks, reader-writer locks and semaphores differ only in which entries may hold at the same time
-//! ([`HoldMode`]). This determines which older entries block an entry, which tokens must rise, and
-//! which holders may rely on the lock at the same time.
+//! Locks, reader-writer locks and semaphores differ only in which entries may hold the lock
+//! together ([`HoldMode`]). The mode determines which older entries block an entry, which tokens
+//! must rise, and which holders may rely on the lock at the same time.
 //!
-//! These checks do not depend on the clocks. That two holders never rely on the same lock
-//! at the same time depends on the clocks. It is checked when the clients of the workload use their
-//! locks (`selftest/workload/`).
+//! These checks do not depend on the clocks. Mutual exclusion in time does depend on them, so the
+//! workload checks it when its clients use their locks (`selftest/workload/`).
 
 use std::collections::BTreeMap;
 
@@ -31,7 +30,7 @@ use quorate::Revision;
 pub struct QueueName(pub Bytes);
 
 impl QueueName {
-    /// Returns a name for an object within another one, which no real wait queue has.
+    /// Derives a name from `outer` and a revision. No real wait queue has such a name.
     pub fn of(outer: &[u8], separator: char, revision: Revision) -> Self {
         Self([outer, format!("{separator}{revision}").as_bytes()].concat().into())
     }
@@ -46,19 +45,19 @@ impl QueueName {
     }
 }
 
-/// Which entries of a wait queue may hold at the same time.
+/// Which entries of a wait queue may hold the lock at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HoldMode {
-    /// Only this one, as with a lock.
+    /// A single entry, as with a lock.
     Exclusive,
     /// All readers, as with the read side of a reader-writer lock.
     Shared,
-    /// This number of entries, as with the permits of a semaphore.
+    /// Up to the given number of entries, as with the permits of a semaphore.
     Permit(usize),
 }
 
 impl HoldMode {
-    /// Returns whether all of these may hold at the same time.
+    /// Returns whether entries with these modes may all hold the lock at the same time.
     pub fn may_all_hold(modes: &[Self]) -> bool {
         let Some(first) = modes.first() else { return true };
         let limit = match first {
@@ -69,7 +68,7 @@ impl HoldMode {
         modes.len() <= limit && modes.iter().all(|mode| mode == first)
     }
 
-    /// Returns how many older conflicting entries may exist while this entry holds.
+    /// Returns how many older conflicting entries may exist while this entry holds the lock.
     fn tolerated_conflicts(self) -> usize {
         match self {
             Self::Exclusive | Self::Shared => 0,
@@ -77,7 +76,7 @@ impl HoldMode {
         }
     }
 
-    /// Returns whether the older entry `key` conflicts with this one.
+    /// Returns whether the older entry `key` conflicts with an entry of this mode.
     fn conflicts_with(self, name: &QueueName, key: &[u8]) -> bool {
         let reads = key.get(name.directory().len()..).is_some_and(|it| it.starts_with(b"read/"));
         self != Self::Shared || !reads
@@ -87,7 +86,7 @@ impl HoldMode {
 /// The responses that the holders of all wait queues received.
 #[derive(Debug, Default)]
 pub struct WaitQueues {
-    /// The token of each acquisition, and which others may hold at the same time.
+    /// For each wait queue, the fencing token and the mode of each acquisition.
     acquired: BTreeMap<QueueName, BTreeMap<Revision, HoldMode>>,
     /// The guarded writes by value. Each value is unique.
     writes: BTreeMap<Bytes, GuardedWrite>,
@@ -174,13 +173,15 @@ impl WaitQueues {
             };
             if let Some((before, _)) = before.iter().find(is_wrong) {
                 return Err(format!(
-                    "REC-14: at {at} {name:?} was written with token {token}, after {before}"
+                    "REC-14: the write to {name:?} at revision {at} has token {token}, but an \
+                     earlier write had token {before}"
                 ));
             }
             before.push((*token, *mode));
             if !is_held(model, name, *token, at) {
                 return Err(format!(
-                    "REC-14: at {at} {name:?} was written with token {token}, which did not hold it"
+                    "REC-14: the write to {name:?} at revision {at} has token {token}, which did \
+                     not hold the lock"
                 ));
             }
         }
@@ -188,7 +189,7 @@ impl WaitQueues {
             let exists = seen.contains_key(&value[..]);
             if write.written.is_some_and(|written| written != exists) {
                 return Err(format!(
-                    "REC-14: {value:?} was reported as written or lost, but is not: {write:?}"
+                    "REC-14: the reported outcome of writing {value:?} is wrong: {write:?}"
                 ));
             }
         }
@@ -204,8 +205,8 @@ fn entries<'a>(
     model.generations(name.directory())
 }
 
-/// Checks that the key was able to hold at some moment: it existed, and there were few enough older
-/// entries that conflict with it.
+/// Checks that the entry `key` could hold the lock at some revision: the entry existed, and no more
+/// older conflicting entries existed than its mode tolerates.
 fn check_could_hold(
     model: &Model,
     name: &QueueName,

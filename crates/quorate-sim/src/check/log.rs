@@ -4,8 +4,8 @@
 //! - Each term has one leader. A leader has every entry that was committed in earlier terms.
 //! - A committed entry never changes. The commit index and the applied index of a member never
 //!   decrease while it runs (`LIN-10`).
-//! - A term never decreases, and the vote in a term never changes: in memory while a member runs,
-//!   and on its disk forever.
+//! - A term never decreases, and the vote in a term never changes: this holds in memory while a
+//!   member runs, and on its disk also across restarts.
 //!
 //! A crash never undoes anything that the cluster relies on (`DUR-9`):
 //!
@@ -30,12 +30,12 @@
 //! *A damaged disk counts toward a quorum.* The member cannot know of the damage. It syncs and
 //! acknowledges the entry, and the leader counts the acknowledgement. That is correct as long as no
 //! more disks are damaged than voters may fail: each quorum that stores an entry then has at least
-//! one intact disk, and a candidate that the members with intact disks elect needs the vote of this
-//! one.
+//! one intact disk, and the members with intact disks cannot elect a leader without the vote of
+//! that disk's member.
 //!
-//! *A member that opens has everything.* A damaged log is rejected, and never opened as a shorter
-//! log (`DUR-12`). A damaged snapshot is skipped only if the log reaches back to an older one
-//! (`DUR-18`). A member that fails to open is not checked.
+//! *A member that opens has all its synced data.* A damaged log is rejected, and never opened as a
+//! shorter log (`DUR-12`). A damaged snapshot is skipped only if the log reaches back to an older
+//! snapshot (`DUR-18`). A member that fails to open is not checked.
 
 mod quorum;
 
@@ -58,9 +58,9 @@ pub struct LogChecker {
     replaced: BTreeMap<NodeId, SyncedDisk>,
     /// The leader of each term.
     leaders: BTreeMap<Term, NodeId>,
-    /// Whether a member has made any decision. Until then, the members that open show the initial
-    /// state of the simulation.
-    begun: bool,
+    /// Whether any member has run an event-loop iteration. Until then, the members that open show
+    /// the initial state of the simulation.
+    has_iterated: bool,
 }
 
 /// Every entry that a member reported as committed.
@@ -95,7 +95,7 @@ impl CommittedLog {
         }
     }
 
-    /// The last entry that was committed before `term`.
+    /// Returns the last entry that was committed before `term`.
     fn before(&self, term: Term) -> Option<(Index, Term)> {
         let index = *self.highest.range(..term).map(|(_, index)| index).max()?;
         Some((index, self.terms.term(index)?))
@@ -107,7 +107,7 @@ impl CommittedLog {
 struct MemberLog {
     id: NodeId,
     incarnation: Incarnation,
-    /// The term on its disk when it opened.
+    /// The term on the member's disk when the member opened.
     opened: Term,
     role: RaftRole,
     vote_state: TermAndVote,
@@ -140,7 +140,7 @@ impl LogChecker {
     fn on_opened(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
         let (id, mut view) = (replica.address().node, replica.inspect());
         if replica.is_founding() {
-            // The only founder commits its first entry while it opens, and appends it next.
+            // A sole founder commits its first entry while it opens, before it appends the entry.
             view.log.commit = view.log.commit.min(view.last().0);
         }
         let view = &view;
@@ -187,7 +187,7 @@ impl LogChecker {
             // A founder that loses its disk before the cluster is founded loses nothing.
             self.replaced.remove(&id);
         }
-        if !self.begun && base.0 > self.committed.terms.last().0 {
+        if !self.has_iterated && base.0 > self.committed.terms.last().0 {
             // This snapshot is the initial state of all members.
             self.committed = CommittedLog { terms: TermLog::new(base), ..CommittedLog::default() };
         }
@@ -199,7 +199,7 @@ impl LogChecker {
         self.committed.terms.base().0.next()
     }
 
-    /// Checks an iteration with the configuration that consensus uses, which may be unapplied.
+    /// Checks an iteration against Raft's active configuration, which may not be applied yet.
     fn check_iteration(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
         let (id, view) = (replica.address().node, replica.inspect());
         if let Some(member) = self.members.get_mut(&node).filter(|member| member.id != id) {
@@ -227,8 +227,8 @@ impl LogChecker {
             return Err(format!("{violation}, but its disk contained {}", disk.stored_vote));
         }
         let (base, begin) = (view.log.base, disk.log.base());
-        // An opened or received snapshot is durable. Only damage excuses an older one, and only if
-        // the log reaches back to it (DUR-18).
+        // An opened or received snapshot is durable. The member may open an older snapshot only if
+        // its disk is damaged and the log reaches back to that snapshot (DUR-18).
         if base.0 < disk.installed || (base.0 < begin.0 && !disk.damaged) {
             let (now, was) = (base.0, disk.installed.max(begin.0));
             return Err(format!("its snapshot is at {now}, but there was a snapshot at {was}"));
@@ -248,9 +248,9 @@ impl LogChecker {
     }
 
     fn on_iteration(&mut self, node: NodeId, view: &ReplicaView<'_>) -> CheckOutcome {
-        self.begun = true;
+        self.has_iterated = true;
         let Some(member) = self.members.get_mut(&node) else {
-            return Err(format!("member {node} made a decision, but has never opened"));
+            return Err(format!("member {node} ran an iteration, but has never opened"));
         };
         let vote_state = TermAndVote::of(view);
         if let Some(violation) = vote_state.violation_of(member.vote_state) {
@@ -258,7 +258,7 @@ impl LogChecker {
         }
         let (commit, applied) = (view.log.commit, view.applied.0);
         member.check_indexes(node, view)?;
-        let new = new_entries(node, member, view)?;
+        let new = first_new_index(node, member, view)?;
         if new <= member.log.last().0
             && let Some(term) = view.term(new)
         {
@@ -268,7 +268,7 @@ impl LogChecker {
         let role = std::mem::replace(&mut member.role, view.log.role);
         let elected = view.log.role == RaftRole::Leader
             && (role != RaftRole::Leader || vote_state.term != member.vote_state.term);
-        let moved = std::mem::replace(&mut member.applied, applied) != applied;
+        let has_applied_more = std::mem::replace(&mut member.applied, applied) != applied;
         member.vote_state = vote_state;
         self.record_entries(node, view, new)?;
         if commit > self.committed.terms.last().0 {
@@ -277,7 +277,7 @@ impl LogChecker {
         if commit > since {
             self.record_commits(node, view, since.next())?;
         }
-        if moved {
+        if has_applied_more {
             // All entries up to `commit` are recorded by now.
             self.committed.record(node, vote_state.term, view.applied)?;
         }
@@ -291,7 +291,7 @@ impl LogChecker {
         Ok(())
     }
 
-    /// Records the entries from `new` on.
+    /// Records the member's log entries from index `new` on.
     fn record_entries(&mut self, node: NodeId, view: &ReplicaView<'_>, new: Index) -> CheckOutcome {
         let Some(member) = self.members.get_mut(&node) else { return Ok(()) };
         if member.log.base() != view.log.base {
@@ -299,8 +299,8 @@ impl LogChecker {
         }
         for entry in view.log.entries.iter_from(new.get()) {
             let before = member.log.term(Index::new(entry.index.get().saturating_sub(1)));
-            // A member that is the only voter leads before the new term is on its disk. It sends
-            // the entries of this time to no other member (R4), and they may differ after a crash.
+            // A member that is the only voter leads before the new term is on its disk. Until then
+            // it sends its entries to no other member (R4), so a crash may replace them.
             if entry.term <= member.disk.stored_vote.term {
                 self.known.record_entries(node, before, entry)?;
             }
@@ -380,7 +380,7 @@ impl LogChecker {
             let last_common =
                 replaces.then(|| terms.last_common_index(&disk.log, Index::new(u64::MAX)));
             if let Some(first) = first {
-                disk.synced((first.index, first.term));
+                disk.mark_synced((first.index, first.term));
             }
             for entry in &write.entries {
                 let before = disk.log.term(Index::new(entry.index.get().saturating_sub(1)));
@@ -412,8 +412,8 @@ impl LogChecker {
 }
 
 impl MemberLog {
-    /// Checks that the member applies only what is committed and on its own disk, and that neither
-    /// index decreases.
+    /// Checks that the member applies only what is committed and on its own disk, and that its
+    /// commit index and applied index do not decrease.
     fn check_indexes(&self, node: NodeId, view: &ReplicaView<'_>) -> CheckOutcome {
         let (commit, (applied, term)) = (view.log.commit, view.applied);
         if commit < self.commit || applied < self.applied {
@@ -441,7 +441,7 @@ impl MemberLog {
 
 impl SyncedDisk {
     /// Records that the write with this first entry is synced, and so are all earlier writes.
-    fn synced(&mut self, first: (Index, Term)) {
+    fn mark_synced(&mut self, first: (Index, Term)) {
         if let Some(at) = self.replacing.iter().position(|new| *new == first) {
             self.replacing.drain(..=at);
         }
@@ -449,7 +449,11 @@ impl SyncedDisk {
 }
 
 /// Returns the index of the first new entry. Fails if the log changed in a way that is not allowed.
-fn new_entries(node: NodeId, member: &MemberLog, view: &ReplicaView<'_>) -> Result<Index, String> {
+fn first_new_index(
+    node: NodeId,
+    member: &MemberLog,
+    view: &ReplicaView<'_>,
+) -> Result<Index, String> {
     let (base, last) = (view.log.base.0, view.last().0);
     let new = member.log.first_new(view);
     let end = member.log.last().0;
@@ -505,15 +509,15 @@ impl Checker for LogChecker {
         }
     }
 
-    /// Records the damage. See the module documentation.
+    /// Marks the member's disk as damaged. See "Damage" in the module documentation.
     fn on_disk_damaged(&mut self, node: NodeId) {
         if let Some(member) = self.members.get_mut(&node) {
             member.disk.damaged = true;
         }
     }
 
-    /// Permits the member to open with a new directory. What it reported before still counts, as
-    /// with a damaged disk.
+    /// Permits the member to open with a new directory. The old disk still counts toward quorums,
+    /// like a damaged disk.
     fn on_disk_replaced(&mut self, node: NodeId) {
         if let Some(member) = self.members.get_mut(&node) {
             self.replaced.entry(member.id).or_insert_with(|| member.disk.clone());

@@ -3,21 +3,23 @@
 //! A violation names one of these invariants:
 //!
 //! 1. The leader proposes one change at a time, after it has committed an entry of its own term.
-//! 2. A new member is a learner. It votes only once it has caught up.
+//! 2. A new member is a learner. It becomes a voter only after it has caught up.
 //! 3. A replacement is one joint change, so the quorum never grows because of an absent member.
 //!    Only a joint change affects several voters, and no change stays unfinished.
 //! 4. The voters that have acknowledged the request are a quorum of the new voters too.
 //! 5. No id is used twice: every state after a removal contains the removed id.
-//! 6. The version of the list is the index of its last entry, never that of a snapshot.
+//! 6. The version of the member list is the log index of its last change, also after a snapshot is
+//!    installed.
 //! 7. A member halts as removed only after its removal is complete.
-//! 8. The leader hands over before it is removed or demoted. If the leadership returns to it after
-//!    the proposal, it steps down when it applies the change.
-//! 9. A new address counts once the same data directory runs there. No two members share an
-//!    address, unless one replaces the other.
-//! 10. A cluster is founded once, by all founders. Until then, each one lists the missing ones.
-//! 11. A member that has lost its data never takes part with its old id again. No other member
-//!     believes that it has lost its data.
-//! 12. A node that is not a member receives only a bare rejection (`world/stranger.rs`).
+//! 8. The leader transfers its leadership before it is removed or demoted. If that member is
+//!    elected again after the proposal, it steps down when it applies the change.
+//! 9. A member's address changes only after the member has run there with its data directory. No
+//!    two members share an address, unless one replaces the other.
+//! 10. A cluster is founded once, by all founders. Until then, each founder reports which founders
+//!     are missing.
+//! 11. A member that has lost its data never takes part with its old id again. A member with intact
+//!     data never reports its data as lost.
+//! 12. A node that is not a member receives only a rejection without details (`world/stranger.rs`).
 
 mod changes;
 
@@ -34,21 +36,22 @@ use quorate::{Error, Incarnation, Index, NodeId, Term};
 /// Checks the lists of members and their changes. See the module documentation.
 #[derive(Debug, Default)]
 pub struct MembersChecker {
-    /// The highest index that any member has applied, with the list and the configuration there.
+    /// The highest index that any member has applied. `members` and `conf` are as of this index.
     applied: Index,
     members: Membership,
     conf: ConfState,
-    /// The last committed entry, and all up to it that concern the members.
+    /// The highest committed index.
     committed: Index,
-    entries: BTreeSet<Index>,
-    /// Every list, by its version.
+    /// The indexes of the committed entries that concern the member list.
+    membership_entries: BTreeSet<Index>,
+    /// Every member list that was seen, by its version.
     views: BTreeMap<Index, ClusterView>,
-    /// The removed members, and an index at which each one was missing from the list.
+    /// The removed members, each with an index at which the member was no longer listed.
     removed: BTreeMap<NodeId, Index>,
     machines: BTreeMap<NodeId, ObservedNode>,
     /// The highest index that each member has ever had on its disk.
     synced: BTreeMap<NodeId, Index>,
-    /// The member of each data directory that has run, and all addresses at which it has run.
+    /// For each data directory that was in use: its member, and all addresses the member ran at.
     directories: BTreeMap<Incarnation, (NodeId, Vec<String>)>,
     /// The members whose data the simulation has destroyed.
     lost: BTreeSet<NodeId>,
@@ -58,16 +61,16 @@ pub struct MembersChecker {
 #[derive(Debug, Default)]
 struct ObservedNode {
     id: NodeId,
-    /// The version of its list and the number of its installed snapshots.
+    /// The version of the member list and the number of installed snapshots at the last check.
     checked: Option<(Index, u64)>,
     last: (Index, Term),
-    /// Whether its disk was replaced, and it has not taken part in the cluster since.
+    /// Whether the disk was replaced, and the node has not taken part in the cluster since.
     has_new_disk: bool,
 }
 
 impl MembersChecker {
     fn observe(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
-        self.advance(replica)?;
+        self.record_new_entries(replica)?;
         let (id, members) = (replica.address().node, replica.machine().members());
         let observed = self.machines.entry(node).or_default();
         observed.id = id;
@@ -84,18 +87,18 @@ impl MembersChecker {
         let is_new = std::mem::replace(&mut observed.checked, current) != current;
         let last = std::mem::replace(&mut observed.last, replica.inspect().last());
         if is_new && members.is_founded() {
-            self.check_list(replica)?;
+            self.check_member_list(replica)?;
         }
         self.check_leader(replica, last)
     }
 
-    /// Follows the entries that a member is the first to commit or to apply.
-    fn advance(&mut self, replica: &Replica) -> CheckOutcome {
+    /// Records and checks the entries that this member commits or applies before any other.
+    fn record_new_entries(&mut self, replica: &Replica) -> CheckOutcome {
         let (view, members) = (replica.inspect(), replica.machine().members());
         let new = view.log.entries.iter_from(self.committed.next().get());
         for entry in new.take_while(|entry| entry.index <= view.log.commit) {
             self.committed = entry.index;
-            self.entries.extend(concerns_members(entry).then_some(entry.index));
+            self.membership_entries.extend(concerns_members(entry).then_some(entry.index));
         }
         if view.applied.0 <= self.applied {
             return Ok(());
@@ -117,8 +120,8 @@ impl MembersChecker {
         Ok(())
     }
 
-    /// Checks the list of a member that has opened, installed a snapshot or applied a change.
-    fn check_list(&mut self, replica: &Replica) -> CheckOutcome {
+    /// Checks the member list of a node that has opened, installed a snapshot or applied a change.
+    fn check_member_list(&mut self, replica: &Replica) -> CheckOutcome {
         let machine = replica.machine();
         let (members, conf, applied) = (machine.members(), machine.conf(), machine.applied().0);
         for (&id, _) in self.removed.iter().filter(|(_, at)| **at <= applied) {
@@ -130,11 +133,16 @@ impl MembersChecker {
             }
         }
         if let Some(member) = members.iter().find(|it| it.learner == conf.is_voter(it.id)) {
-            return Err(format!("invariant 3: the list has {member:?}, but consensus {conf:?}"));
+            return Err(format!(
+                "invariant 3: the member list has {member:?}, but Raft's configuration is {conf:?}"
+            ));
         }
         let (version, view) = (members.version(), members.view());
         let newest = self.views.range(..=applied).next_back().map(|(version, _)| *version);
-        if version > applied || !self.entries.contains(&version) || newest > Some(version) {
+        if version > applied
+            || !self.membership_entries.contains(&version)
+            || newest > Some(version)
+        {
             return Err(format!(
                 "invariant 6: the list at {applied} has version {version}, which is not the index \
                  of its last change"
@@ -143,7 +151,9 @@ impl MembersChecker {
         let first = self.views.entry(version).or_insert_with(|| view.clone());
         if *first != view {
             let rule = if first.founders == view.founders { 6 } else { 10 };
-            return Err(format!("invariant {rule}: one version is both {first:?} and {view:?}"));
+            return Err(format!(
+                "invariant {rule}: two member lists have the same version: {first:?} and {view:?}"
+            ));
         }
         Ok(())
     }
@@ -186,7 +196,7 @@ impl MembersChecker {
         Ok(())
     }
 
-    /// Checks that a founder names all founders that have never run.
+    /// Checks that a founder reports that it waits for every founder that has never run.
     fn check_waiting(&self, replica: &Replica) -> CheckOutcome {
         let MemberState::Founding { waiting_for } = replica.status().state else { return Ok(()) };
         let has_run = |id| self.directories.values().any(|(owner, _)| *owner == id);

@@ -1,4 +1,4 @@
-//! Checkers. Each one verifies some guarantees, independently of the code that provides them.
+//! Checkers. Each checker verifies some guarantees, independently of the code that provides them.
 //!
 //! Some checkers inspect a member after each event ([`Checker`]), and compare it with the other
 //! members, with its own past and with its disk:
@@ -14,8 +14,8 @@
 //! so [`replay`] executes them on the [reference model](model), and compares all responses with it.
 //! Watchers ([`watch`]), locks and everything else with a wait queue ([`lock`]), observers of
 //! elections ([`election`]), queues ([`queue`]) and barriers ([`barrier`]) are compared with the
-//! same model. Leases are checked in true time: their deadlines are compared with what the clocks
-//! of their holders showed when the first member ended the lease ([`lease`]).
+//! same model. The deadline of a lease is compared with the time on its holder's clock when the
+//! first member ended the lease ([`lease`]).
 //!
 //! # Example
 //!
@@ -34,8 +34,8 @@
 //! # Invariants
 //!
 //! - The checkers see every cause before its effect. They inspect a member when it opens, before
-//!   the first iteration of its event loop, and then after each iteration, before any result of it
-//!   leaves the member. They inspect its disk after each sync, before the member is notified.
+//!   the first iteration of its event loop, and then after each iteration, before any output leaves
+//!   the member. They inspect the member's disk after each sync, before the member is notified.
 //! - The checkers run after every iteration of every member in every simulation. So the cost of a
 //!   check depends on what has changed, not on the size of the state.
 //! - A reported violation is never a false alarm.
@@ -43,9 +43,9 @@
 //!
 //! # Not in this module
 //!
-//! Messages are not checked. If a member sends a message too early, before its disk has what the
-//! message promises, then the effects reveal it: a commit or a vote that is not on the disks of a
-//! quorum. The run itself checks that the cluster makes progress.
+//! Messages are not checked. A member may wrongly send a message before the data that the message
+//! promises is synced. The checkers detect the effect: a commit or a vote that is not on the disks
+//! of a quorum. The run itself checks that the cluster makes progress.
 
 pub mod barrier;
 mod bounds;

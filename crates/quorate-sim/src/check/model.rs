@@ -26,7 +26,7 @@ pub struct Model {
     changes: Vec<Change>,
     /// For each key, the indexes of its changes.
     keys: BTreeMap<Bytes, Vec<usize>>,
-    /// The existing leases, each with the prefix of its keys.
+    /// The existing leases, each with its scope: the prefix that its keys must have.
     leases: BTreeMap<LeaseId, Bytes>,
 }
 
@@ -81,12 +81,14 @@ impl Model {
     /// Executes a call, and returns the expected response.
     pub fn apply(&mut self, op: &Operation) -> CallResponse {
         let result = match op {
-            Operation::Put(put) => self.can_put(put).map(|()| self.put(put, self.revision.next())),
+            Operation::Put(put) => {
+                self.check_put(put).map(|()| self.put(put, self.revision.next()))
+            }
             Operation::Delete(delete) => Ok(self.delete(delete, self.revision.next())),
             Operation::Txn { txn, .. } => self.transact(txn),
             Operation::Compact { revision } => self.compact(*revision),
             Operation::Get { at, .. } | Operation::Range { query: Query { at, .. }, .. } => {
-                self.can_read(*at).map(|()| self.read(op, self.revision))
+                self.check_readable(*at).map(|()| self.read(op, self.revision))
             }
         };
         let outcome = WriteOutcome::NotApplied;
@@ -95,9 +97,9 @@ impl Model {
 
     /// Checks the lease of a put, which must exist and allow the key (`KV-31`, `HLP-1`). If the put
     /// keeps the value or lease of its key, the key must exist (`KV-34`, `KV-35`, `KV-38`).
-    fn can_put(&self, put: &PutCommand) -> Result<(), CallError> {
-        let may_have = |scope: &Bytes| put.key.starts_with(scope) && put.key != *scope;
-        if put.lease.get() > 0 && !self.leases.get(&put.lease).is_some_and(may_have) {
+    fn check_put(&self, put: &PutCommand) -> Result<(), CallError> {
+        let is_in_scope = |scope: &Bytes| put.key.starts_with(scope) && put.key != *scope;
+        if put.lease.get() > 0 && !self.leases.get(&put.lease).is_some_and(is_in_scope) {
             return Err(CallError::Other);
         }
         let keeps = put.ignore_value || put.ignore_lease;
@@ -105,8 +107,8 @@ impl Model {
         if is_missing { Err(CallError::KeyNotFound) } else { Ok(()) }
     }
 
-    /// Puts a key. This is always a change (`KV-30`). It continues the generation of the key, or
-    /// starts a new one (`DM-7`).
+    /// Puts a key. A put always counts as a change (`KV-30`). It continues the generation of an
+    /// existing key, or starts a new generation (`DM-7`).
     fn put(&mut self, put: &PutCommand, at: Revision) -> CallResponse {
         let prev = self.get(&put.key, self.revision).cloned();
         let kept = prev.as_ref();
@@ -118,16 +120,16 @@ impl Model {
             version: kept.map_or(1, |kept| kept.version.saturating_add(1)),
             lease: kept.filter(|_| put.ignore_lease).map_or(put.lease, |kept| kept.lease),
         };
-        self.change(at, put.key.clone(), Some(kv));
+        self.record_change(at, put.key.clone(), Some(kv));
         CallResponse::Put { revision: self.revision, prev: prev.filter(|_| put.prev) }
     }
 
-    /// Deletes all keys of a range at one revision (`KV-51`). Without keys, nothing changes
+    /// Deletes all keys of a range at one revision (`KV-51`). An empty range changes nothing
     /// (`KV-52`).
     fn delete(&mut self, delete: &DeleteCommand, at: Revision) -> CallResponse {
         let mut prev: Vec<Kv> = self.live(&delete.range, self.revision).cloned().collect();
         for kv in &prev {
-            self.change(at, kv.key.clone(), None);
+            self.record_change(at, kv.key.clone(), None);
         }
         let deleted = prev.len() as u64;
         if !delete.prev {
@@ -150,7 +152,7 @@ impl Model {
     }
 
     /// Checks that the requested revision exists and is not compacted (`KV-2`).
-    fn can_read(&self, at: Option<Revision>) -> Result<(), CallError> {
+    fn check_readable(&self, at: Option<Revision>) -> Result<(), CallError> {
         let at = requested(at).unwrap_or(self.revision);
         match self.compacted.filter(|compacted| at < *compacted) {
             Some(compacted) => Err(CallError::Compacted(compacted)),
@@ -159,7 +161,7 @@ impl Model {
         }
     }
 
-    /// Returns the response to a read when `now` was the newest revision, even if it is compacted.
+    /// Returns the response that a read had at revision `now`, even if `now` is compacted.
     ///
     /// The header contains `now`, also if the read requests an older revision (`SEL-7`).
     pub fn read(&self, op: &Operation, now: Revision) -> CallResponse {
@@ -168,7 +170,7 @@ impl Model {
                 let kv = self.get(key, requested(*at).unwrap_or(now)).cloned();
                 CallResponse::Get { revision: now, kv }
             }
-            Operation::Range { query, .. } => self.page(query, now),
+            Operation::Range { query, .. } => self.read_range(query, now),
             Operation::Txn { txn, .. } => self.read_txn(txn, now),
             Operation::Put(_) | Operation::Delete(_) | Operation::Compact { .. } => {
                 CallResponse::Failed { outcome: WriteOutcome::NotApplied, error: CallError::Other }
@@ -176,12 +178,12 @@ impl Model {
         }
     }
 
-    /// Selects the keys at a revision, filters, sorts and limits them, then omits values, in this
-    /// order (`KV-9`).
+    /// Executes a range read. It selects, filters, sorts and limits the keys, and then omits values
+    /// (`KV-9`).
     ///
     /// The count includes all keys of the range, regardless of filters and limit (`KV-5`). A read
     /// that only counts returns no keys (`KV-6`).
-    fn page(&self, query: &Query, now: Revision) -> CallResponse {
+    fn read_range(&self, query: &Query, now: Revision) -> CallResponse {
         let at = requested(query.at).unwrap_or(now);
         let mut kvs: Vec<Kv> = self.live(&query.range, at).cloned().collect();
         let count = kvs.len() as u64;
@@ -189,7 +191,8 @@ impl Model {
             return CallResponse::Range { revision: now, kvs: Vec::new(), more: false, count };
         }
         kvs.retain(|kv| {
-            within(kv.modified, query.mod_revision) && within(kv.create, query.create_revision)
+            is_within(kv.modified, query.mod_revision)
+                && is_within(kv.create, query.create_revision)
         });
         // The sort is stable, so keys with equal sort values stay in ascending order (`KV-13`).
         kvs.sort_by(|a, b| {
@@ -214,7 +217,8 @@ impl Model {
 
     // ---- leases, which exist from their grant until they are revoked
 
-    /// Grants a lease for keys that extend `scope` (`HLP-1`), unless the id is in use (`LSE-2`).
+    /// Grants a lease for the keys below the prefix `scope` (`HLP-1`), unless the id is in use
+    /// (`LSE-2`).
     pub fn grant(&mut self, lease: LeaseId, scope: &Bytes) {
         self.leases.entry(lease).or_insert_with(|| scope.clone());
     }
@@ -224,7 +228,7 @@ impl Model {
     pub fn revoke(&mut self, lease: LeaseId, scope: &Bytes) {
         if self.leases.get(&lease).is_some_and(|own| own.starts_with(scope)) {
             let at = self.revision.next();
-            self.attached(lease).into_iter().for_each(|key| self.change(at, key, None));
+            self.attached_keys(lease).into_iter().for_each(|key| self.record_change(at, key, None));
             self.leases.remove(&lease);
         }
     }
@@ -232,11 +236,11 @@ impl Model {
     /// Returns all leases in the order of their ids, with their scopes and their keys.
     pub fn leases(&self) -> Vec<(LeaseId, Bytes, Vec<Bytes>)> {
         let all = self.leases.iter();
-        all.map(|(lease, scope)| (*lease, scope.clone(), self.attached(*lease))).collect()
+        all.map(|(lease, scope)| (*lease, scope.clone(), self.attached_keys(*lease))).collect()
     }
 
-    /// Returns the keys whose newest version names the lease, in order (`LSE-7`).
-    fn attached(&self, lease: LeaseId) -> Vec<Bytes> {
+    /// Returns the keys that are attached to the lease, in order (`LSE-7`).
+    fn attached_keys(&self, lease: LeaseId) -> Vec<Bytes> {
         let all = KeyRange::all();
         let attached = self.live(&all, self.revision).filter(|kv| kv.lease == lease);
         attached.map(|kv| kv.key.clone()).collect()
@@ -244,13 +248,13 @@ impl Model {
 
     // ---- changes
 
-    fn change(&mut self, revision: Revision, key: Bytes, kv: Option<Kv>) {
+    fn record_change(&mut self, revision: Revision, key: Bytes, kv: Option<Kv>) {
         let last = self.changes.last().filter(|last| last.at.0 == revision);
         let number = last.map_or(0, |last| last.at.1.saturating_add(1));
         self.add(Change { at: (revision, number), key, kv });
     }
 
-    /// Adds a change that follows all others.
+    /// Appends a change, which must be newer than all recorded changes.
     pub fn add(&mut self, change: Change) {
         self.revision = change.at.0;
         self.keys.entry(change.key.clone()).or_default().push(self.changes.len());
@@ -266,10 +270,10 @@ impl Model {
 
     /// Returns the last change of a key at or before a revision.
     pub fn last(&self, key: &[u8], revision: Revision) -> Option<&Change> {
-        self.last_of(self.keys.get(key)?, revision)
+        self.last_change_among(self.keys.get(key)?, revision)
     }
 
-    fn last_of(&self, indexes: &[usize], revision: Revision) -> Option<&Change> {
+    fn last_change_among(&self, indexes: &[usize], revision: Revision) -> Option<&Change> {
         let mut changes = indexes.iter().rev().filter_map(|index| self.changes.get(*index));
         changes.find(|change| change.at.0 <= revision)
     }
@@ -279,7 +283,7 @@ impl Model {
         self.last(key, revision).filter(|change| change.at.0 == revision)
     }
 
-    /// Returns a key as it was at a revision, even if that is compacted (`DM-10`).
+    /// Returns a key as it was at revision `at`, even if `at` is compacted (`DM-10`).
     pub fn get(&self, key: &[u8], at: Revision) -> Option<&Kv> {
         self.last(key, at)?.kv.as_ref()
     }
@@ -288,7 +292,7 @@ impl Model {
     pub fn live(&self, range: &KeyRange, at: Revision) -> impl Iterator<Item = &Kv> {
         let from = (Bound::Included(range.start()), Bound::Unbounded);
         let keys = self.keys.range::<[u8], _>(from).take_while(|(key, _)| range.contains(key));
-        keys.filter_map(move |(_, indexes)| self.last_of(indexes, at)?.kv.as_ref())
+        keys.filter_map(move |(_, indexes)| self.last_change_among(indexes, at)?.kv.as_ref())
     }
 
     /// Returns all changes of a key, in order.
@@ -317,8 +321,8 @@ impl Model {
 
     /// Returns the changes that the store contains after garbage collection, in order.
     ///
-    /// These are all changes after the compacted revision, and for each key the last one at or
-    /// before it, unless that is a deletion at an earlier revision (`CMP-4`, `CMP-5`).
+    /// These are all changes after the compacted revision, and each key's last change up to that
+    /// revision. A deletion before the compacted revision is not kept (`CMP-4`, `CMP-5`).
     pub fn retained_changes(&self) -> Vec<Change> {
         let is_kept = |change: &&Change| {
             let Some(compacted) = self.compacted.filter(|at| change.at.0 <= *at) else {
@@ -333,7 +337,7 @@ impl Model {
 }
 
 /// Returns whether a revision is within inclusive bounds. A bound of 0 has no effect (`KV-8`).
-fn within(revision: Revision, bounds: RevisionBounds) -> bool {
+fn is_within(revision: Revision, bounds: RevisionBounds) -> bool {
     let (min, max) = (bounds.min.get(), bounds.max.get());
     (min == 0 || revision.get() >= min) && (max == 0 || revision.get() <= max)
 }

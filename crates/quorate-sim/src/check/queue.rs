@@ -10,10 +10,10 @@
 //! ```
 //!
 //! When a claim ends without an acknowledgement, the item is available again at its old position. A
-//! consumer that read the queue before that may skip the item. It is unknown when a consumer read
-//! the queue. But it read at least the revision that its member had at the time of the request, and
-//! it saw the item that it received. So if an earlier item was available from then on, the consumer
-//! should have received that one:
+//! consumer that read the queue before that may skip the item. The checker does not know when a
+//! consumer read the queue, but has two lower bounds: the revision of the consumer's member at the
+//! time of the request, and the revision of the received item. If an earlier item was available
+//! ever since both, the consumer should have received the earlier item:
 //!
 //! ```text
 //!   2 a enqueued   3 a claimed   5 b enqueued   6 claim of a ended   9 b taken
@@ -23,7 +23,7 @@
 //! ```
 //!
 //! In a priority queue, a consumer that met several conflicts takes the item that it saw, even if a
-//! more urgent one was just enqueued (`REC-41`). The checker accepts this if the queue changed
+//! more urgent item was just enqueued (`REC-41`). The checker accepts this if the queue changed
 //! often enough in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,8 +34,8 @@ use super::model::{Change, Model};
 use crate::checker::CheckOutcome;
 use quorate::Revision;
 
-/// If a queue changes more often than this during a request, the consumer may have met so many
-/// conflicts that it took the item that it saw.
+/// The maximum number of changes to a queue during a request for which priorities are checked.
+/// After more changes, repeated conflicts may make the consumer take a less urgent item.
 const MAX_CHANGES_BEFORE_OVERTAKING: usize = 8;
 
 /// The name of a queue. The keys of its items begin with the name and "/".
@@ -147,7 +147,8 @@ impl WorkQueues {
         if let Some(ack) = self.ack_at(model, at) {
             return Err(format!("REC-40: {item:?} was taken, but also acknowledged: {ack:?}"));
         }
-        // The consumer may have adopted an earlier request of its member.
+        // The consumer may have taken over an earlier dequeue of its member, so the item may have
+        // been deleted before `since`.
         let since = since.min(Revision::new(at.get() - 1));
         check_was_first(model, &generation, item, at, since)
     }
@@ -218,7 +219,9 @@ impl WorkQueues {
                 let is_taken = self.taken.contains(&(queue.clone(), created));
                 let Some(deleted_at) = generation.deleted_at else {
                     if is_taken {
-                        return Err(format!("REC-48: {kv:?} was delivered, and has returned"));
+                        return Err(format!(
+                            "REC-48: {kv:?} was delivered, but is in the queue again"
+                        ));
                     }
                     if is_emptied {
                         return Err(format!("REC-40: {:?} of {queue:?} was not delivered", kv));
@@ -250,9 +253,8 @@ impl WorkQueues {
 }
 
 impl AckRequest {
-    /// Checks that the acknowledgement was applied while its claim existed, together with its
-    /// write, or not at all. An item that is `leased` may already be deleted then, and the
-    /// acknowledgement succeeds nevertheless.
+    /// Checks that an applied acknowledgement ended its claim, deleted the item and wrote `done` at
+    /// one revision. It also succeeds if a `leased` item was already deleted with its lease.
     fn check_end(&self, model: &Model, done: &Bytes, leased: bool) -> CheckOutcome {
         let (Self { item, token, outcome }, key) = (self, done_key(&self.item.queue));
         let is_own = |change: &&Change| change.kv.as_ref().is_some_and(|kv| kv.value == done);
@@ -321,7 +323,7 @@ fn item_generations<'a>(
     })
 }
 
-/// Finds the last generation before `at` of an item that a consumer received.
+/// Returns the last generation of a received item that was created before revision `at`.
 fn find_generation<'a>(
     model: &'a Model,
     item: &ReceivedItem,
@@ -369,8 +371,14 @@ fn check_was_first(
             return Ok(());
         }
         let rank = first.rank();
-        return Err(format!("REC-41: at {at} {item:?} was delivered, but {rank:?} is more urgent"));
+        return Err(format!(
+            "REC-41: {item:?} was delivered at revision {at}, but the item with priority and \
+             revision {rank:?} is more urgent"
+        ));
     }
     let created = first.enqueued;
-    Err(format!("REC-40: at {at} {item:?} was delivered, but {created} was before it"))
+    Err(format!(
+        "REC-40: {item:?} was delivered at revision {at}, but the older item of revision \
+         {created} was available"
+    ))
 }

@@ -12,10 +12,10 @@
 //!                                                          response has already shown revision 6
 //! ```
 //!
-//! A state machine of its own applies each entry too. It only decides *whether* an entry takes
-//! effect, and which leases have expired. *What* an entry does is compared with the model. The
-//! other checkers compare what clients observe of watchers, locks, queues and so on with the same
-//! model.
+//! The replay also applies each entry to a private state machine, which only decides *whether* an
+//! entry takes effect, and which leases have expired. *What* an entry does is compared with the
+//! model. The other checkers compare what clients observe of watchers, locks, queues and so on with
+//! the same model.
 
 mod calls;
 
@@ -53,8 +53,8 @@ pub struct Replay {
     unfinished: Option<Command>,
     /// The proposals that have taken effect.
     applied: BTreeSet<(Proposer, u64)>,
-    /// For each member, its newest boot and the lowest proposal that it still waited for.
-    newest: BTreeMap<(NodeId, Incarnation), (u32, u64)>,
+    /// For each member, its newest boot and the lowest sequence number that was still pending.
+    watermarks: BTreeMap<(NodeId, Incarnation), (u32, u64)>,
     /// The state of the member on each machine.
     members: BTreeMap<NodeId, ReplayedMember>,
     /// The machine of each member.
@@ -98,7 +98,7 @@ impl Replay {
         let view = replica.inspect();
         self.machines.insert(replica.address().node, node);
         if self.machine.is_none() {
-            self.begin(replica)?;
+            self.initialize(replica)?;
         }
         while let Some(last) = self.last_index().filter(|last| *last < view.applied.0) {
             let index = last.next();
@@ -136,8 +136,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Begins with the state of the first member. It is empty, except in a restored cluster.
-    fn begin(&mut self, replica: &Replica) -> CheckOutcome {
+    /// Copies the initial state from the first member. Only a restored cluster starts with data.
+    fn initialize(&mut self, replica: &Replica) -> CheckOutcome {
         let snapshot = replica.machine().snapshot();
         let restored = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata());
         let mut machine = restored.map_err(|error| error.to_string())?;
@@ -190,11 +190,11 @@ impl Replay {
         Ok(())
     }
 
-    /// Returns whether a proposal may take effect. It may do so once, and only as long as its
-    /// member waits for it. Proposals of leaders for themselves have no number and no such limits.
+    /// Returns whether a proposal may take effect: at most once, and only while its member waits
+    /// for the result. A leader's internal proposals have sequence number 0, and are exempt.
     fn may_apply(&mut self, origin: &Origin) -> bool {
         let Origin { node, incarnation, boot, sequence, watermark } = *origin;
-        let newest = self.newest.entry((node, incarnation)).or_default();
+        let newest = self.watermarks.entry((node, incarnation)).or_default();
         let is_late = (boot.count, sequence) < *newest;
         *newest = (*newest).max((boot.count, watermark));
         let is_repeated = self.applied.contains(&((node, incarnation, boot), sequence));
@@ -228,7 +228,7 @@ impl Replay {
         let op = command.filter(|command| !enqueues(command)).and_then(Operation::of_command);
         let Some((op, response)) = op.zip(CallResponse::of_command(response)) else {
             self.copy_changes(revision);
-            self.record(origin);
+            self.record_applied(origin);
             return Ok(());
         };
         if let CallResponse::Failed { error: CallError::Other, .. } = response {
@@ -241,21 +241,21 @@ impl Replay {
         if response != expected {
             return Err(format!("INV-1: {op} -> {response}, expected {expected}"));
         }
-        self.record(origin);
+        self.record_applied(origin);
         let member = self.machines.get(&origin.node).copied().unwrap_or(origin.node);
         let is_change = self.model.revision() != before;
         self.unconfirmed.push(AppliedWrite { index, member, op, response, is_change });
         Ok(())
     }
 
-    fn record(&mut self, origin: &Origin) {
+    fn record_applied(&mut self, origin: &Origin) {
         let Origin { node, incarnation, boot, sequence, .. } = *origin;
         if sequence > 0 {
             self.applied.insert(((node, incarnation, boot), sequence));
         }
     }
 
-    /// Copies the changes of a command that the model does not know, up to a revision.
+    /// Copies changes up to `revision` from the state machine, for a command that the model lacks.
     fn copy_changes(&mut self, revision: Revision) {
         let next = self.model.revision().next();
         let Some(machine) = self.machine.as_ref().filter(|_| next <= revision) else { return };
@@ -282,7 +282,8 @@ impl Replay {
     }
 }
 
-/// Returns whether a transaction adds an item to a queue. `queue.rs` checks queues, not the model.
+/// Returns whether a transaction adds an item to a queue. The model has no queues: `queue.rs`
+/// checks them.
 fn enqueues(command: &Command) -> bool {
     let is_enqueue = |op: &OpCommand| matches!(op, OpCommand::Enqueue(_));
     matches!(command, Command::Txn(txn) if txn.success.iter().any(is_enqueue))

@@ -3,9 +3,9 @@
 //! After each iteration of a member's event loop, the checker compares what is cheap to compare:
 //! the term of the last applied entry, the revision of the store and its compacted revision. At
 //! some indexes it compares the whole state: keys with their history, dedup windows, members and
-//! configuration. This requires a hash, which reads all of the state. A function of the index alone
-//! selects these indexes, so all members that stop at one of them are hashed there. A member that
-//! restarts applies some entries again, and must have the same state as before.
+//! configuration. This requires a hash, which reads all of the state. The selection depends only on
+//! the index, so all members are hashed at the same indexes. A member that restarts applies some
+//! entries again, and must have the same state as before.
 //!
 //! At the end, when all members have applied the same entries, all members are hashed.
 
@@ -15,19 +15,19 @@ use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
 use quorate::internals::{Replica, StateMachine};
 use quorate::{Index, NodeId, Revision, Term};
 
-/// The whole state is compared at one in this many indexes.
+/// The average distance between two indexes at which the whole state is compared.
 const HASH_INTERVAL: u64 = 32;
 
 /// The checker of the replicated state. See the module documentation.
 #[derive(Debug, Default)]
 pub struct StateChecker {
-    /// The state of the first member that stopped at each index.
+    /// For each applied index, the state of the first member that ended an iteration there.
     samples: BTreeMap<Index, StateSample>,
-    /// The index at which each member stopped last.
+    /// The applied index of each member after its last iteration.
     last: BTreeMap<NodeId, Index>,
 }
 
-/// A member between two iterations of its event loop.
+/// The state of a member between two iterations of its event loop.
 #[derive(Clone, Copy, Debug)]
 struct StateSample {
     node: NodeId,
@@ -58,7 +58,7 @@ fn is_hashed(index: Index) -> bool {
 }
 
 impl StateChecker {
-    /// Compares a member with the first one that stopped at the same index.
+    /// Compares a member with the first member that was sampled at the same applied index.
     ///
     /// `hash` computes the hash of the whole state. It is called only at the selected indexes.
     fn compare(

@@ -1,4 +1,4 @@
-//! What the checkers know about logs.
+//! The checkers' copies of logs: the term of each entry, and a fingerprint of its content.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -43,7 +43,7 @@ impl TermLog {
         self.terms.get(usize::try_from(at).ok()?).copied()
     }
 
-    /// Returns whether the log contains an entry, itself or in the snapshot before it.
+    /// Returns whether an entry is in the log, or is covered by the snapshot before the log.
     pub(super) fn contains(&self, (index, term): (Index, Term)) -> bool {
         index < self.base.0 || self.term(index) == Some(term)
     }
@@ -69,14 +69,13 @@ impl TermLog {
         if self.term(base.0) != Some(base.1) {
             self.terms.clear();
         }
-        let passed = base.0.get().saturating_sub(self.base.0.get());
-        let passed = usize::try_from(passed).unwrap_or(usize::MAX).min(self.terms.len());
-        self.terms.drain(..passed);
+        let covered = base.0.get().saturating_sub(self.base.0.get());
+        let covered = usize::try_from(covered).unwrap_or(usize::MAX).min(self.terms.len());
+        self.terms.drain(..covered);
         self.base = base;
     }
 
-    /// Returns the first index at which a member's log in memory differs from this older state of
-    /// it.
+    /// Returns the first index at which the log in `view` differs from `self`, an older copy.
     ///
     /// A log changes only at its end, so the search goes backward and stops at the first equal
     /// entry.
@@ -141,8 +140,8 @@ impl fmt::Display for EntryDigest {
 }
 
 impl EntryRegistry {
-    /// Records an entry that follows an entry of the term `before`, and compares it with the known
-    /// one.
+    /// Records an entry, and compares it with any known entry of the same index and term. `before`
+    /// is the term of the preceding entry.
     pub(super) fn record_entries(
         &mut self,
         owner: NodeId,

@@ -32,7 +32,7 @@ pub(crate) struct Coverage {
     candidates_by_term: BTreeMap<Term, u64>,
     /// The member that was elected last.
     leader: Option<usize>,
-    /// The member to which the leadership was last transferred. It may not be elected yet.
+    /// The target of the last leadership transfer, which may not be elected yet.
     handover: Option<usize>,
     /// Whether all members were down at the same time and no leader was elected since.
     is_after_blackout: bool,
@@ -51,7 +51,7 @@ struct ObservedMember {
     last: (Index, Term),
     durable: (Index, Term),
     /// The number of pending writes.
-    open_writes: usize,
+    pending_writes: usize,
     counters: ReplicaCounters,
     log: WalStats,
     /// Whether the current sync takes too long.
@@ -60,10 +60,10 @@ struct ObservedMember {
     transfer: u64,
     /// Whether the disk is full.
     is_disk_full: bool,
-    /// Whether the disk was full and the member has not applied an entry since it has space again.
+    /// Whether the disk was full, and the member has applied no entry since space was freed.
     awaits_recovery: bool,
     applied: Index,
-    /// Since when the member leads although another member leads in a higher term.
+    /// The time at which the member became a stale leader: another member leads a higher term.
     stale_since: Option<u64>,
 }
 
@@ -77,7 +77,7 @@ impl ObservedMember {
             term: Term::default(),
             last: Default::default(),
             durable: Default::default(),
-            open_writes: 0,
+            pending_writes: 0,
             counters: ReplicaCounters::default(),
             log: WalStats::default(),
             overdue: false,
@@ -99,7 +99,7 @@ impl ObservedMember {
 }
 
 impl Coverage {
-    /// Adds the next machine.
+    /// Starts to observe a new member, at the next position.
     pub(crate) fn add_member(&mut self, id: NodeId) {
         self.members.push(ObservedMember::new(id));
     }
@@ -112,12 +112,12 @@ impl Coverage {
         self.counts.hit(path);
     }
 
-    /// Counts the rare results in a complete history.
+    /// Counts the rare paths that the responses in a complete history reveal.
     pub(crate) fn count_history(&mut self, history: &History) {
         count_results(history, &self.stale_leader_periods, &mut self.counts);
     }
 
-    /// Processes an event of a member that the checkers also see.
+    /// Counts the rare paths that an event of a member reveals.
     pub(crate) fn on_event(&mut self, now: u64, event: &MemberEvent<'_>) {
         match *event {
             MemberEvent::Opened { node, replica } => self.on_opened(node, replica),
@@ -154,7 +154,7 @@ impl Coverage {
         for write in batch {
             if let Some(metadata) = &write.install_snapshot {
                 self.counts.hit(RarePath::SnapshotInstalled);
-                if member.open_writes > 0 {
+                if member.pending_writes > 0 {
                     self.counts.hit(RarePath::SnapshotUnderWrites);
                 }
                 member.durable = (metadata.index, metadata.term);
@@ -174,8 +174,8 @@ impl Coverage {
         let Some(member) = self.members.get_mut(position) else { return };
         let view = replica.inspect();
         member.last = view.last();
-        member.open_writes = replica.inspector().pending_writes();
-        member.count(replica.inspector().counters(), &mut self.counts);
+        member.pending_writes = replica.inspector().pending_writes();
+        member.count_counter_changes(replica.inspector().counters(), &mut self.counts);
         let applied = std::mem::replace(&mut member.applied, view.applied.0);
         if member.awaits_recovery && !member.is_disk_full && view.applied.0 > applied {
             member.awaits_recovery = false;
@@ -232,7 +232,7 @@ impl Coverage {
         if others.any(|(_, other)| other.up && other.last.0 > inherited) {
             self.counts.hit(RarePath::LongerLog);
         }
-        self.count_elections(term);
+        self.count_failed_elections(term);
         self.replace_leader(now, position, term);
         if std::mem::take(&mut self.is_after_blackout) {
             self.counts.hit(RarePath::BlackoutRecovered);
@@ -243,7 +243,7 @@ impl Coverage {
     }
 
     /// Counts the earlier terms in which no candidate won.
-    fn count_elections(&mut self, term: Term) {
+    fn count_failed_elections(&mut self, term: Term) {
         let later = self.candidates_by_term.split_off(&term);
         for candidates in std::mem::replace(&mut self.candidates_by_term, later).into_values() {
             self.counts.hit(RarePath::ElectionWithoutWinner);
@@ -267,17 +267,17 @@ impl Coverage {
             }
         }
         let rivals = self.members.iter_mut().enumerate();
-        let mut superior = None;
+        let mut stale_since = None;
         for (_, rival) in rivals.filter(|(other, rival)| *other != position && rival.leads()) {
             self.counts.hit(RarePath::TwoLeaders);
             if rival.term < term {
                 rival.stale_since.get_or_insert(now);
             } else {
-                superior = Some(now);
+                stale_since = Some(now);
             }
         }
         if let Some(member) = self.members.get_mut(position) {
-            member.stale_since = superior;
+            member.stale_since = stale_since;
         }
     }
 
@@ -290,7 +290,7 @@ impl Coverage {
 
     // ---- other observations
 
-    /// Processes a message of a rare kind.
+    /// Counts the rare paths that a message between two members reveals.
     pub(crate) fn on_message(&mut self, from: usize, to: usize, body: &EnvelopeBody) {
         match body {
             EnvelopeBody::Raft(message) if message.is_pre_vote_rejection() => {
@@ -311,7 +311,7 @@ impl Coverage {
         }
     }
 
-    /// Processes the statistics of a member's log after a write.
+    /// Counts the log segments that a member has rotated or reused since the last call.
     pub(crate) fn log(&mut self, position: usize, stats: WalStats) {
         let Some(member) = self.members.get_mut(position) else { return };
         let before = std::mem::replace(&mut member.log, stats);
@@ -330,17 +330,17 @@ impl Coverage {
     }
 
     /// Records whether the disk of this member is full.
-    pub(crate) fn set_disk_full(&mut self, position: usize, awaits_recovery: bool) {
+    pub(crate) fn set_disk_full(&mut self, position: usize, is_full: bool) {
         if let Some(member) = self.members.get_mut(position) {
-            member.is_disk_full = awaits_recovery;
-            member.awaits_recovery |= awaits_recovery;
+            member.is_disk_full = is_full;
+            member.awaits_recovery |= is_full;
         }
     }
 }
 
 impl ObservedMember {
     /// Adds the changes of the member's own counters since its last event loop iteration.
-    fn count(&mut self, now: ReplicaCounters, counts: &mut CoverageCounts) {
+    fn count_counter_changes(&mut self, now: ReplicaCounters, counts: &mut CoverageCounts) {
         let before = std::mem::replace(&mut self.counters, now);
         if before == now {
             return;

@@ -1,4 +1,4 @@
-//! The export of a history in EDN, which other checkers read.
+//! Exports a history in EDN, the format that Jepsen's checkers read.
 //!
 //! `docs/testing.md` describes every field. No field is ever left out.
 
@@ -43,7 +43,7 @@ impl History {
         for (index, (_, call, end)) in events.into_iter().enumerate() {
             let (time, kind) = match end {
                 None => (call.invoked_at, "invoke"),
-                Some(end) => (end.returned_at, kind_of_end(&call.op, &end.response)),
+                Some(end) => (end.returned_at, completion_type(&call.op, &end.response)),
             };
             let process = match kind {
                 "invoke" => processes.begin(call),
@@ -51,7 +51,7 @@ impl History {
             };
             write!(out, "{{:index {index}, :time {}, :process {process}", time.nanos())?;
             write!(out, ", :type :{kind}, ")?;
-            write_steps(out, &call.op, end.map(|end| &end.response))?;
+            write_reads_and_writes(out, &call.op, end.map(|end| &end.response))?;
             match end {
                 None => write_call(out, call)?,
                 Some(end) => write!(out, ", :result {}", AsEdn(&end.response))?,
@@ -74,7 +74,7 @@ impl fmt::Display for CallResponse {
     }
 }
 
-/// Assigns processes to clients, in order of appearance.
+/// Assigns Jepsen process numbers to clients, in order of appearance.
 ///
 /// A process that has a call without a known outcome makes no further calls, so its client
 /// continues as another process.
@@ -107,7 +107,7 @@ impl Processes {
     }
 }
 
-fn kind_of_end(op: &Operation, response: &CallResponse) -> &'static str {
+fn completion_type(op: &Operation, response: &CallResponse) -> &'static str {
     match response {
         CallResponse::Failed { outcome: WriteOutcome::Unknown, .. } if !op.is_read() => "info",
         CallResponse::Failed { .. } => "fail",
@@ -127,7 +127,11 @@ fn write_call(out: &mut String, call: &RecordedCall) -> fmt::Result {
 }
 
 /// Writes the reads and writes of a call as Jepsen's checkers for transactions expect them.
-fn write_steps(out: &mut String, op: &Operation, response: Option<&CallResponse>) -> fmt::Result {
+fn write_reads_and_writes(
+    out: &mut String,
+    op: &Operation,
+    response: Option<&CallResponse>,
+) -> fmt::Result {
     if !is_register_access(op) {
         return write!(out, ":f :other, :value nil");
     }
@@ -213,7 +217,7 @@ where
     }
 }
 
-/// The first key and the first key after the range, for a single key too.
+/// A range becomes `[start end]` with an exclusive end, also if it is a single key.
 impl fmt::Display for AsEdn<'_, KeyRange> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let start = Bytes::copy_from_slice(self.0.start());
@@ -360,7 +364,7 @@ impl fmt::Display for AsEdn<'_, CallResponse> {
     }
 }
 
-/// The name of an error, and the revision that it reports.
+/// An error becomes its name, followed by the revision that it reports, if any.
 impl fmt::Display for AsEdn<'_, CallError> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {

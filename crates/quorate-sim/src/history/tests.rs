@@ -135,8 +135,8 @@ const EDN: &str = include_str!("tests/every_kind.edn");
 #[test]
 fn a_history_has_the_format_of_jepsen() {
     let text = every_kind().edn();
-    for (builder, expected) in text.lines().zip(EDN.lines()) {
-        assert_eq!(builder, expected);
+    for (line, expected) in text.lines().zip(EDN.lines()) {
+        assert_eq!(line, expected);
     }
     assert_eq!(text, EDN);
 }

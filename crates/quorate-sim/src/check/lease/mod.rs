@@ -1,8 +1,9 @@
-//! Checks leases in true time: no lease may end while its holder still relies on it.
+//! Checks that no lease ends while its holder still relies on it.
 //!
-//! Members are checked after each of their event-loop iterations. The first member that no longer
-//! has a lease has ended it. The readings of all clocks at that moment are stored. All deadlines
-//! are compared with them, also those that a holder receives later:
+//! Members are checked after each of their event-loop iterations. A lease ends when the first
+//! member no longer has it. The checker stores the readings of all clocks at that moment, and
+//! compares every deadline with them, including deadlines that a holder receives later. "True time"
+//! is the simulation's clock:
 //!
 //! ```text
 //!   true time          ─────────────────────────┼─────────────►  the first member ends lease 7
@@ -10,8 +11,9 @@
 //!   clock of holder 2  ─────────────────────────┤ 9.118 ─ 9.200  violation: a later deadline
 //! ```
 //!
-//! This requires that the clocks run at the specified rates. [`Leases::set_unreliable_clocks`]
-//! disables it if they do not. `selftest/workload/` checks what a holder observes of its session.
+//! The check requires that the clocks run at the specified rates. If they do not,
+//! [`Leases::set_unreliable_clocks`] disables the check. `selftest/workload/` checks what a holder
+//! observes of its session.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -26,7 +28,7 @@ use quorate::{Index, LeaseId, NodeId, Term};
 /// The leases of all clients, and the deadlines that their holders rely on.
 #[derive(Debug, Default)]
 pub struct Leases {
-    /// Whether clocks may deviate further than deadlines allow for.
+    /// Whether clocks may drift more than the safety margin of a deadline covers.
     unreliable_clocks: bool,
     leases: BTreeMap<LeaseId, LeaseRecord>,
     claims: Vec<LeaseClaim>,
@@ -40,9 +42,9 @@ pub struct Leases {
 #[derive(Debug)]
 struct LeaseRecord {
     ttl: Duration,
-    /// Every member that has applied this index has had the lease.
+    /// A log index at or after the grant of the lease.
     from: Index,
-    /// The term at this index.
+    /// The term of the entry at `from`.
     term: Term,
     /// Whether a client has revoked the lease, or may have done so.
     revoked: bool,
@@ -53,7 +55,7 @@ struct LeaseRecord {
 #[derive(Clone, Debug)]
 struct LeaseEnd {
     by: NodeId,
-    /// The true time.
+    /// The time on the simulation's clock.
     true_time: Instant,
     /// The readings of the clocks of all members.
     clocks: BTreeMap<NodeId, Instant>,
@@ -64,7 +66,7 @@ struct LeaseEnd {
 struct LeaseClaim {
     node: NodeId,
     lease: LeaseId,
-    /// Set as long as the holder may receive a later deadline.
+    /// The lease that is being renewed. `None` once the holder can receive no later deadline.
     managed: Option<Weak<ManagedLease>>,
     /// The latest deadline that the holder received, by the clock of its member.
     latest: Instant,
@@ -73,7 +75,7 @@ struct LeaseClaim {
 /// How long a holder relies on a lease, by the clock of its member.
 #[derive(Debug)]
 pub enum Reliance {
-    /// As long as this lease is renewed.
+    /// The holder relies on the lease as long as it is renewed.
     Renewed(Weak<ManagedLease>),
     Until(Instant),
 }
@@ -85,13 +87,14 @@ impl LeaseClaim {
             Reliance::Until(latest) => (None, latest),
         };
         let mut claim = Self { node, lease, managed, latest };
-        claim.observe();
+        claim.record_deadline();
         claim
     }
 
-    /// Updates the latest deadline. If a lease ends early, its deadline changes to a time in the
-    /// past. The later deadline that the holder received before still counts.
-    fn observe(&mut self) {
+    /// Records the maximum deadline that the holder has seen. If a lease ends early, its deadline
+    /// changes to a time in the past. The later deadline that the holder received before still
+    /// counts.
+    fn record_deadline(&mut self) {
         let Some(managed) = &self.managed else { return };
         match managed.upgrade() {
             Some(managed) => self.latest = self.latest.max(managed.deadline()),
@@ -101,8 +104,8 @@ impl LeaseClaim {
 }
 
 impl Leases {
-    /// Sets whether clocks may deviate further than deadlines allow for. When they no longer may,
-    /// the deadlines up to now are not checked.
+    /// Sets whether clocks may drift more than the safety margin of a deadline covers. Passing
+    /// `false` discards all deadlines recorded so far.
     pub fn set_unreliable_clocks(&mut self, unreliable_clocks: bool) {
         self.unreliable_clocks = unreliable_clocks;
         if !unreliable_clocks {
@@ -114,8 +117,8 @@ impl Leases {
         self.unreliable_clocks
     }
 
-    /// Records the grant of a lease, which every member that has applied `from` has had. If an
-    /// ended lease had the same id, the new one replaces it.
+    /// Records a lease that was granted at or before the log index `from`. The lease replaces an
+    /// ended lease with the same id.
     pub fn begin(&mut self, lease: LeaseId, ttl: Duration, from: Index, term: Term) {
         if self.leases.get(&lease).is_none_or(|it| it.ended.is_some()) {
             self.claims.retain(|claim| claim.lease != lease);
@@ -124,7 +127,7 @@ impl Leases {
         }
     }
 
-    /// Records that a client is about to revoke the lease, or may be.
+    /// Records that a client may revoke the lease from now on.
     pub fn record_revoke(&mut self, lease: LeaseId) {
         if let Some(record) = self.leases.get_mut(&lease).filter(|it| it.ended.is_none()) {
             record.revoked = true;
@@ -141,12 +144,12 @@ impl Leases {
         self.claims.push(LeaseClaim::new(node, lease, until));
     }
 
-    /// Returns whether any member has ended the lease. This includes unknown leases.
+    /// Returns whether any member has ended the lease. An unknown lease counts as ended.
     pub fn has_ended(&self, lease: LeaseId) -> bool {
         self.leases.get(&lease).is_none_or(|record| record.ended.is_some())
     }
 
-    /// Returns whether a member had ended the lease before this true time.
+    /// Returns whether a member ended the lease before `at`, measured on the simulation's clock.
     pub fn had_ended_before(&self, lease: LeaseId, at: Instant) -> bool {
         let ended = self.leases.get(&lease).and_then(|record| record.ended.as_ref());
         ended.is_some_and(|ended| ended.true_time < at)
@@ -157,8 +160,8 @@ impl Leases {
         self.expired_in_later_term
     }
 
-    /// Checks a member that has applied the log up to `applied`. `exists` returns whether it has
-    /// a lease.
+    /// Checks a member that has applied the log up to `applied`. `exists` returns whether the
+    /// member has the given lease.
     fn observe(
         &mut self,
         node: NodeId,
@@ -183,7 +186,7 @@ impl Leases {
 
     /// Compares all deadlines with the ends of their leases.
     fn check_deadlines(&mut self) -> CheckOutcome {
-        self.claims.iter_mut().for_each(LeaseClaim::observe);
+        self.claims.iter_mut().for_each(LeaseClaim::record_deadline);
         for claim in &self.claims {
             let Some(record) = self.leases.get(&claim.lease) else { continue };
             let Some(ended) = &record.ended else { continue };

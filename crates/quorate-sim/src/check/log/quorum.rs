@@ -1,4 +1,4 @@
-//! Checks that commits and elections rest on the disks of a quorum, also of a joint configuration.
+//! Checks that committed entries and the votes for a leader are synced on the disks of a quorum.
 
 use super::{CheckOutcome, LogChecker, SyncedDisk};
 use crate::check::vote::TermAndVote;
@@ -19,7 +19,7 @@ impl LogChecker {
         {
             return Ok(());
         }
-        let disks = self.describe(view.conf, |disk| {
+        let disks = self.describe_disks(view.conf, |disk| {
             let (last, last_term) = disk.log.last();
             format!("{last} of term {last_term}")
         });
@@ -43,12 +43,12 @@ impl LogChecker {
         if self.has_quorum(node, view, &granted) {
             return Ok(());
         }
-        let disks = self.describe(view.conf, |disk| disk.stored_vote.to_string());
+        let disks = self.describe_disks(view.conf, |disk| disk.stored_vote.to_string());
         Err(format!("member {node} leads term {term} without the votes of a quorum: {disks}"))
     }
 
     /// Returns whether `predicate` holds for the disks of a quorum. If the configuration changed
-    /// during this iteration, the previous one may count too.
+    /// during this iteration, a quorum of the previous configuration is enough too.
     fn has_quorum(
         &self,
         node: NodeId,
@@ -60,7 +60,11 @@ impl LogChecker {
         std::iter::once(view.conf).chain(before).any(|conf| is_quorum(conf, counts))
     }
 
-    fn describe(&self, conf: &ConfState, describe_disk: impl Fn(&SyncedDisk) -> String) -> String {
+    fn describe_disks(
+        &self,
+        conf: &ConfState,
+        describe_disk: impl Fn(&SyncedDisk) -> String,
+    ) -> String {
         let voters = conf.voters.iter().chain(&conf.voters_outgoing);
         let each = voters.map(|id| {
             let message = self.disk_of(*id).map_or_else(|| "nothing".into(), &describe_disk);
@@ -69,7 +73,8 @@ impl LogChecker {
         each.collect::<Vec<_>>().join(", ")
     }
 
-    /// Returns the disk of a member. A disk that was replaced counts as it was at that time.
+    /// Returns the disk of a member. For a replaced disk, returns its contents before the
+    /// replacement.
     fn disk_of(&self, id: NodeId) -> Option<&SyncedDisk> {
         let current = self.members.values().find(|member| member.id == id);
         self.replaced.get(&id).or(current.map(|member| &member.disk))

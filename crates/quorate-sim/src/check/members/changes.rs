@@ -23,10 +23,10 @@ impl MembersChecker {
         let (id, view, index) = (replica.address().node, replica.inspect(), entry.index);
         let mut open = view.log.entries.iter_from(view.log.commit.next().get());
         if open.any(|other| other.kind == EntryKind::ConfChange && other.index < index) {
-            return Err(format!("invariant 1: change {index} follows one that is not committed"));
+            return Err(format!("invariant 1: change {index} follows an uncommitted change"));
         }
         if entry.data.is_empty() {
-            // The end of a joint configuration, which is the same for every leader.
+            // An empty change leaves the joint configuration. Any leader may propose it.
             return Ok(());
         }
         if view.term(view.log.commit) != Some(view.log.term) {
@@ -51,7 +51,7 @@ impl MembersChecker {
         Ok(())
     }
 
-    /// Checks the next configuration against the current one.
+    /// Checks that the current configuration may change to `new`.
     pub(super) fn check_transition(&self, new: &ConfState) -> CheckOutcome {
         let old = &self.conf;
         if old.voters.is_empty() {
@@ -67,7 +67,9 @@ impl MembersChecker {
             (false, false) => false,
         };
         if !is_valid {
-            return fail("invariant 3: the quorums of two configurations need not overlap");
+            return fail(
+                "invariant 3: the old and the new configuration may have disjoint quorums",
+            );
         }
         for id in added {
             if !old.learners.contains(id) {

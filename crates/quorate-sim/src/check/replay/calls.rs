@@ -67,13 +67,13 @@ impl Replay {
         Ok(())
     }
 
-    /// Finds the entry that led to the response, which no other call may use.
+    /// Finds the applied write that explains the response, and removes it from `unconfirmed`.
     fn confirm_write(&mut self, call: &RecordedCall, response: &CallResponse) -> CheckOutcome {
-        // Equal writes are interchangeable. The first one is the best choice, since calls that
-        // began later need a later entry.
-        let is_this =
+        // Equal writes are interchangeable. Take the earliest write, because calls that began later
+        // need a later entry.
+        let explains_response =
             |write: &AppliedWrite| write.matches_call(call) && write.response == *response;
-        if let Some(at) = self.unconfirmed.iter().position(is_this) {
+        if let Some(at) = self.unconfirmed.iter().position(explains_response) {
             self.unconfirmed.remove(at);
             return Ok(());
         }
@@ -97,7 +97,7 @@ impl Replay {
         let is_serializable = call.op.is_serializable();
         let acknowledged =
             if is_serializable { StateVersion::default() } else { start.acknowledged };
-        let least = start.member.max(acknowledged);
+        let minimum = start.member.max(acknowledged);
         let requested = call.op.requested(Some(response));
         let is_old = match response {
             CallResponse::Failed { error: CallError::Compacted(at), .. } => {
@@ -105,23 +105,23 @@ impl Replay {
                 if is_wrong || Some(*at) > self.model.compacted() {
                     return Err("CMP-3: the requested revision is not compacted".to_owned());
                 }
-                *at < least.compacted
+                *at < minimum.compacted
             }
             CallResponse::Failed { error: CallError::FutureRevision(at), .. } => {
                 if requested.iter().all(|requested| requested <= at) {
                     return Err("KV-2: the requested revision exists".to_owned());
                 }
-                *at < least.revision
+                *at < minimum.revision
             }
             _ => {
-                shown.revision < least.revision
-                    || requested.iter().any(|requested| *requested < least.compacted)
+                shown.revision < minimum.revision
+                    || requested.iter().any(|requested| *requested < minimum.compacted)
             }
         };
         if is_old {
             let rule = if shown.revision < start.member.revision { "LIN-4" } else { "INV-1" };
             return Err(format!(
-                "{rule}: a read returns an old state, expected at least {least:?}"
+                "{rule}: a read returns an old state, expected at least {minimum:?}"
             ));
         }
         if shown.revision > self.model.revision() {
@@ -139,7 +139,7 @@ impl Replay {
         Err(format!("{rule}: wrong response, expected {:.1000}", expected.to_string()))
     }
 
-    /// Checks that a call without a known outcome explains every change that no response confirmed.
+    /// Checks that every unconfirmed change comes from a call whose outcome is unknown.
     ///
     /// All changes must come from recorded calls, and all of these calls must have ended.
     pub fn check_unconfirmed(&self, history: &History) -> CheckOutcome {

@@ -11,8 +11,8 @@
 //!                                  └ atomic: a revision is never split
 //! ```
 //!
-//! Each property of `INV-7` has its own error messages, which start with its name.
-//! `docs/testing.md` lists them.
+//! Each error message starts with the name of the violated property of `INV-7`. `docs/testing.md`
+//! lists the properties.
 
 use std::fmt;
 
@@ -52,12 +52,12 @@ impl WatcherSpec {
         key.strip_prefix(self.scope.as_ref()).is_some_and(|inner| self.range.contains(inner))
     }
 
-    fn admits(&self, key: &[u8], is_put: bool) -> bool {
+    fn selects_event(&self, key: &[u8], is_put: bool) -> bool {
         self.covers(key) && !if is_put { self.no_puts } else { self.no_deletes }
     }
 
-    fn wants(&self, change: &Change) -> bool {
-        self.admits(&change.key, change.kv.is_some())
+    fn selects_change(&self, change: &Change) -> bool {
+        self.selects_event(&change.key, change.kv.is_some())
     }
 }
 
@@ -126,9 +126,9 @@ pub struct WatcherCheck {
     created: Revision,
     /// The number of snapshots that the member had installed when the watcher started.
     installs: u64,
-    /// Nothing that the watcher needs was compacted when it started.
+    /// Whether the watcher's first revision was not compacted yet when the watcher started.
     start_was_readable: bool,
-    /// Garbage collection waits for the watcher while it is at most this many revisions behind.
+    /// The maximum lag of the watcher, in revisions, up to which garbage collection waits for it.
     max_pinned: u64,
     /// The first revision that the watcher may deliver.
     first: Revision,
@@ -155,7 +155,9 @@ impl WatcherCheck {
         let member = replay.member(node);
         if member.revision != created {
             let revision = member.revision;
-            return Err(format!("WAT-1: starts at {created}, but its member is at {revision}"));
+            return Err(format!(
+                "WAT-1: the watcher starts at revision {created}, but its member is at {revision}"
+            ));
         }
         let first = options.from.unwrap_or(created.next());
         Ok(Self {
@@ -202,7 +204,7 @@ impl WatcherCheck {
         self.check_batch(replay, &[], upto, false)
     }
 
-    /// Checks a batch that the watcher delivers. Its bookmark is `upto`.
+    /// Checks a batch that claims to complete the watcher's events up to revision `upto`.
     pub fn check_batch(
         &mut self,
         replay: &Replay,
@@ -217,7 +219,7 @@ impl WatcherCheck {
         for event in delivered {
             last = Some(self.check_event(replay, event, last)?);
         }
-        self.check_shape(replay, delivered, upto, is_fragment)?;
+        self.check_bookmark_and_size(replay, delivered, upto, is_fragment)?;
         let due = self.expected_events(replay, upto, is_fragment);
         self.check_complete(delivered, &due, upto, is_fragment)?;
         if delivered.is_empty() {
@@ -241,15 +243,17 @@ impl WatcherCheck {
     ) -> Result<Position, String> {
         let (key, revision) = (event.key(), event.revision);
         let name = format!("\"{}\" at {revision}", key.escape_ascii());
-        if !self.options.admits(key, event.is_put) {
-            return Err(format!("filtered (WAT-20, WAT-22): delivers {name}, which it excludes"));
+        if !self.options.selects_event(key, event.is_put) {
+            return Err(format!(
+                "filtered (WAT-20, WAT-22): delivers {name}, which the watcher's options exclude"
+            ));
         }
         let Some(change) = replay.model.find(key, revision) else {
             return Err(format!("true (INV-7): delivers {name}, which never happened"));
         };
         let is_same = match &change.kv {
             Some(kv) => event.is_put && *kv == event.kv,
-            None => !event.is_put && is_bare(&event.kv) && event.kv.modified == revision,
+            None => !event.is_put && is_tombstone(&event.kv) && event.kv.modified == revision,
         };
         if !is_same {
             let kv = &event.kv;
@@ -294,27 +298,36 @@ impl WatcherCheck {
     }
 
     /// Checks the bookmark and the size of a batch, and whether it may be empty or a fragment.
-    fn check_shape(
+    fn check_bookmark_and_size(
         &self,
         replay: &Replay,
         delivered: &[DeliveredEvent],
         upto: Revision,
         is_fragment: bool,
     ) -> CheckOutcome {
-        let (next, has) = (self.next, replay.member(self.node).revision);
+        let (next, member_revision) = (self.next, replay.member(self.node).revision);
         if delivered.is_empty() {
             if !self.options.progress && !self.requested {
                 return Err(format!("filtered (WAT-20): unrequested empty batch up to {upto}"));
             }
             if self.options.from.is_some_and(|from| upto < from) {
-                return Err(format!("bookmarkable (WAT-26): is up to {upto}, before its start"));
+                return Err(format!(
+                    "bookmarkable (WAT-26): the batch ends at revision {upto}, before the start \
+                     revision of the watcher"
+                ));
             }
         }
         if upto.next() < next {
-            return Err(format!("bookmarkable (WAT-23): goes back to {upto}, next was {next}"));
+            return Err(format!(
+                "bookmarkable (WAT-23): the bookmark goes back to revision {upto}, but the \
+                 watcher's next revision was {next}"
+            ));
         }
-        if upto > has {
-            return Err(format!("bookmarkable (WAT-23): is up to {upto}, but its member to {has}"));
+        if upto > member_revision {
+            return Err(format!(
+                "bookmarkable (WAT-23): the batch ends at revision {upto}, but the member is only \
+                 at revision {member_revision}"
+            ));
         }
         if is_fragment && (self.options.fragment.is_none() || delivered.is_empty()) {
             return Err(format!("atomic (WAT-21): empty or unrequested fragment after {upto}"));
@@ -330,8 +343,8 @@ impl WatcherCheck {
         Ok(())
     }
 
-    /// Returns the events that a batch must contain. For a fragment, this includes all events of
-    /// the next revision, of which it contains only the first ones.
+    /// Returns the events that a batch must contain. For a fragment, the result also has all events
+    /// of the revision after `upto`, although the fragment contains only the first of them.
     fn expected_events<'a>(
         &self,
         replay: &'a Replay,
@@ -341,7 +354,7 @@ impl WatcherCheck {
         let end = if fragment { upto.next() } else { upto };
         let changes = replay.model.between(self.next.max(self.first)..=end);
         let mut skip = self.fragment_events;
-        let due = changes.iter().filter(|change| self.options.wants(change));
+        let due = changes.iter().filter(|change| self.options.selects_change(change));
         due.filter(|change| {
             let is_delivered = change.at.0 == self.next && skip > 0;
             skip = skip.saturating_sub(usize::from(is_delivered));
@@ -362,7 +375,8 @@ impl WatcherCheck {
         if let Some(event) = delivered.iter().find(|event| event.revision > end) {
             let revision = event.revision;
             return Err(format!(
-                "atomic (WAT-16): contains an event of {revision}, but is only up to {upto}"
+                "atomic (WAT-16): the batch ends at revision {upto}, but contains an event of \
+                 revision {revision}"
             ));
         }
         let fits = |(event, change): &(&DeliveredEvent, &&Change)| {
@@ -371,7 +385,10 @@ impl WatcherCheck {
         let matched = delivered.iter().zip(due).take_while(fits).count();
         let Some(missing) = due.get(matched) else {
             if is_fragment {
-                return Err(format!("atomic (WAT-21): the last part after {upto} is a fragment"));
+                return Err(format!(
+                    "atomic (WAT-21): the batch completes the revision after {upto}, but is marked \
+                     as a fragment"
+                ));
             }
             return Ok(());
         };
@@ -383,9 +400,14 @@ impl WatcherCheck {
         } else if is_fragment && revision > upto {
             Ok(())
         } else if begun == Some(revision) {
-            Err(format!("atomic (WAT-16): delivers {revision} without its event of \"{key}\""))
+            Err(format!(
+                "atomic (WAT-16): delivers revision {revision} without its event of \"{key}\""
+            ))
         } else {
-            Err(format!("bookmarkable (WAT-23): is up to {upto}, without \"{key}\" at {revision}"))
+            Err(format!(
+                "bookmarkable (WAT-23): the batch ends at revision {upto}, but lacks the event of \
+                 \"{key}\" at revision {revision}"
+            ))
         }
     }
 
@@ -423,8 +445,8 @@ impl WatcherCheck {
         Err(format!("justified (WAT-8, WAT-11, WAT-30, WAT-33): ends with {ended:?}, but {why}"))
     }
 
-    /// Returns what the watcher has not delivered at the end of a run: an event, or the end of its
-    /// node.
+    /// Describes what the watcher still has to deliver at the end of a run: an event, or the error
+    /// that its node has stopped.
     pub fn missing(&self, replay: &Replay) -> Option<String> {
         let member = replay.member(self.node);
         if self.ended.is_some() {
@@ -439,7 +461,8 @@ impl WatcherCheck {
         Some(format!("complete (INV-8, WAT-34): never delivered \"{key}\" at {revision}"))
     }
 
-    /// Returns the rare paths that a batch shows. Must be called before [`Self::check_batch`].
+    /// Returns the rare paths that a batch has reached. Must be called before
+    /// [`Self::check_batch`].
     pub fn rare_paths(
         &self,
         replay: &Replay,
@@ -449,10 +472,10 @@ impl WatcherCheck {
         let has_begun = self.next > self.first;
         let waited = self.options.from.is_some_and(|from| from > self.created.next());
         let installed = replay.member(self.node).installs != self.installs;
-        let some = !delivered.is_empty();
+        let has_events = !delivered.is_empty();
         let paths = [
-            (some && installed, RarePath::SnapshotUnderWatcher),
-            (some && waited && !has_begun, RarePath::FutureRevisionDelivered),
+            (has_events && installed, RarePath::SnapshotUnderWatcher),
+            (has_events && waited && !has_begun, RarePath::FutureRevisionDelivered),
             (is_fragment, RarePath::RevisionFragmented),
         ];
         paths.into_iter().filter_map(|(is, path)| is.then_some(path)).collect()
@@ -475,7 +498,7 @@ impl WatcherCheck {
 }
 
 /// Returns whether a record has only a key and a mod revision, as for a deletion.
-fn is_bare(kv: &Kv) -> bool {
+fn is_tombstone(kv: &Kv) -> bool {
     kv.value.is_empty() && kv.create.get() == 0 && kv.version == 0
 }
 

@@ -70,10 +70,10 @@ const BASE: &[&str] = &[
 
 /// Exceptions from the table above: the file, the path that it may use, and the reason.
 const EXCEPTIONS: &[(&str, &str, &str)] = &[
-    ("src/api/txn/mod.rs", QUEUE_ENTRY, "a transaction of a guard checks that it is still held"),
-    ("src/api/transact.rs", QUEUE_ENTRY, "a transaction of a guard checks that it is still held"),
-    ("src/api/transact/transaction.rs", "coordination::Enqueue", "it can add items to queues"),
-    ("src/api/txn/call.rs", QUEUE_ENTRY, "a transaction of a guard checks that it is still held"),
+    ("src/api/txn/mod.rs", QUEUE_ENTRY, "a transaction of a guard checks that the guard is held"),
+    ("src/api/transact.rs", QUEUE_ENTRY, "a transaction of a guard checks that the guard is held"),
+    ("src/api/transact/transaction.rs", "coordination::Enqueue", "a transaction can enqueue items"),
+    ("src/api/txn/call.rs", QUEUE_ENTRY, "a transaction of a guard checks that the guard is held"),
 ];
 
 const QUEUE_ENTRY: &str = "coordination::wait_queue::WaitQueueEntry";
@@ -218,10 +218,12 @@ fn check_dependencies(tree: &SourceTree, exceptions: &[(&str, &str, &str)]) -> V
             }
             continue;
         };
-        let may = MODULES.iter().find(|(name, _)| *name == group).map_or(&[][..], |(_, may)| may);
+        let allowed =
+            MODULES.iter().find(|(name, _)| *name == group).map_or(&[][..], |(_, allowed)| allowed);
         for named in used_paths(&file.path, &file.shipped) {
             let other = module_group(&named.path).or_else(|| exported_module(tree, &named.path));
-            let Some(other) = other.filter(|other| *other != group && !may.contains(other)) else {
+            let Some(other) = other.filter(|other| *other != group && !allowed.contains(other))
+            else {
                 continue;
             };
             let path = named.path.join("::");

@@ -10,7 +10,7 @@ const PAGE: &str = "docs/metrics.md";
 
 const LEVELS: [&str; 3] = ["info", "warn", "error"];
 
-/// Returns the level, the message and the place of each event in shipped code.
+/// Returns the expected start of the table row, and the `path:line`, for each log event in a file.
 fn logged_events(file: &SourceFile) -> Vec<(String, String)> {
     let mut events = Vec::new();
     for level in LEVELS {
@@ -27,7 +27,7 @@ fn logged_events(file: &SourceFile) -> Vec<(String, String)> {
     events
 }
 
-/// Returns the position of the closing parenthesis for the opening one directly before `from`.
+/// Returns the position of the closing parenthesis that matches the `(` directly before `from`.
 fn closing_parenthesis(code: &str, from: usize) -> usize {
     let mut depth = 1;
     for (at, byte) in code.bytes().enumerate().skip(from) {

@@ -3,9 +3,10 @@
 //! They limit the lengths of lines and files, and the modules that each module may use.
 //! They also find forbidden items, dead links, outdated quotes and rules without a test.
 //!
-//! Every check is a function from a [`source::Tree`] to a list of errors. One test applies it to
-//! this repository, and another one to an invalid example, which proves that the check works. Every
-//! exception in a table has a reason, and an exception that is no longer needed is an error.
+//! Every check is a function from a [`source::SourceTree`] to a list of errors. One test runs the
+//! check on this repository. A second test runs it on an invalid example, to prove that the check
+//! works. Every exception in a table has a reason, and an exception that is no longer needed is an
+//! error.
 #![allow(clippy::disallowed_methods, reason = "reads the files of the repository")]
 #![allow(
     clippy::indexing_slicing,

@@ -12,7 +12,7 @@ const RULES: &str = "docs/semantics.md";
 /// The page whose table rows begin with the ids of rules that differ from etcd on purpose.
 const DIFFERENCES: &str = "docs/differences-from-etcd.md";
 
-/// Rules without a test, with the reason. `WAT-*` stands for all untested rules of a family.
+/// Rules without a test, with the reason. A pattern such as `WAT-*` covers a whole family.
 const UNTESTED_RULES: &[(&str, &str)] = &[
     ("CFG-32", "there is no such setting"),
     ("HSH-5", "it describes an implementation that keeps no hash"),
@@ -202,11 +202,11 @@ fn check_rules(tree: &SourceTree, untested: &[(&str, &str)]) -> Vec<String> {
     errors
 }
 
-/// Finds rules that the page omits without a reason, and reasons that are no longer needed.
+/// Finds rules that are missing from `page` without a reason, and outdated entries in `omitted`.
 ///
-/// The reason is in `omitted`, or in a row of the page `differences`.
+/// A missing rule needs an entry in `omitted`, or a table row in the page `differences`.
 fn check_omitted_rules(page: &str, differences: &str, omitted: &[(&str, &str)]) -> Vec<String> {
-    let there = defined_rules(page);
+    let defined = defined_rules(page);
     let first_cells =
         differences.lines().filter_map(|row| row.strip_prefix('|')?.split('|').next());
     let different: BTreeSet<String> = first_cells.flat_map(rule_ids).map(|(_, id)| id).collect();
@@ -218,7 +218,7 @@ fn check_omitted_rules(page: &str, differences: &str, omitted: &[(&str, &str)]) 
     let excused: BTreeSet<&str> = omitted.iter().map(|(id, _)| *id).collect();
     let mut errors = Vec::new();
     for id in &all {
-        match (there.contains(id), excused.contains(id.as_str())) {
+        match (defined.contains(id), excused.contains(id.as_str())) {
             (false, false) if !different.contains(id) => {
                 errors.push(format!("{RULES}: {id} is missing"));
             }
@@ -226,8 +226,8 @@ fn check_omitted_rules(page: &str, differences: &str, omitted: &[(&str, &str)]) 
             _ => {}
         }
     }
-    let strange = omitted.iter().filter(|(id, _)| !all.contains(*id));
-    errors.extend(strange.map(|(id, _)| format!("{id}: OMITTED_RULES contains an unknown id")));
+    let unknown = omitted.iter().filter(|(id, _)| !all.contains(*id));
+    errors.extend(unknown.map(|(id, _)| format!("{id}: OMITTED_RULES contains an unknown id")));
     errors
 }
 
@@ -302,10 +302,10 @@ fn a_machine_path_is_detected() {
 #[test]
 fn a_rule_without_a_test_is_detected() {
     let page = (RULES, "- **DM-1** x\n- **DM-2** y; see DM-1\n");
-    let with = |test, not_yet: &[(&str, &str)]| {
+    let with = |test, untested: &[(&str, &str)]| {
         check_rules(
             &SourceTree::of(&[page, ("tests/a.rs", test), ("src/a.rs", "// DM-2\nfn f() {}")]),
-            not_yet,
+            untested,
         )
     };
     assert_error(&with("// DM-1", &[]), "DM-2: no test");

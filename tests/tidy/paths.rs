@@ -14,7 +14,7 @@ pub(crate) fn used_paths(file: &str, code: &str) -> Vec<UsedPath> {
     let mut found = Vec::new();
     for at in occurrences(code, "crate::") {
         if !code[..at].ends_with("in ") {
-            expand(code, at + "crate::".len(), at, &[], &mut found);
+            expand_use_tree(code, at + "crate::".len(), at, &[], &mut found);
         }
     }
     for at in occurrences(code, "super::").filter(|at| !code[..*at].ends_with("super::")) {
@@ -23,7 +23,7 @@ pub(crate) fn used_paths(file: &str, code: &str) -> Vec<UsedPath> {
             base.pop();
             from += "super::".len();
         }
-        expand(code, from, at, &base, &mut found);
+        expand_use_tree(code, from, at, &base, &mut found);
     }
     found
 }
@@ -34,8 +34,10 @@ pub(crate) fn module_of(file: &str) -> Vec<String> {
     path.split('/').skip(1).map(Into::into).collect()
 }
 
-/// Adds all paths of a tree such as `a::{b, c::d}` that starts at `from`, and returns its end.
-fn expand(
+/// Adds the paths of the use tree at `from`, such as `a::{b, c::d}`, to `found`.
+///
+/// Returns the position after the use tree.
+fn expand_use_tree(
     code: &str,
     from: usize,
     position: usize,
@@ -50,7 +52,7 @@ fn expand(
         if bytes.get(from) == Some(&b'{') {
             from += 1;
             while !matches!(bytes.get(from), None | Some(b'}')) {
-                let end = expand(code, from, position, &path, found);
+                let end = expand_use_tree(code, from, position, &path, found);
                 let rest = bytes[end..].iter().position(|byte| matches!(byte, b',' | b'}'));
                 from = end + rest.unwrap_or(bytes.len() - end);
                 from += usize::from(bytes.get(from) == Some(&b','));

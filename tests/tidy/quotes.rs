@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::source::SourceTree;
 use super::{assert_error, assert_no_errors};
 
-/// The starts of the info string of a code block that quotes a file. The rest is the path.
+/// A code block quotes a file if its info string is one of these prefixes, followed by a path.
 const QUOTE_PREFIXES: [&str; 2] = ["script ", "rust "];
 
 /// Pages that may name items that are not in this repository, such as those of other crates.
@@ -21,7 +21,7 @@ struct CodeBlock<'a> {
     closed: bool,
 }
 
-fn blocks(page: &str) -> Vec<CodeBlock<'_>> {
+fn code_blocks(page: &str) -> Vec<CodeBlock<'_>> {
     let mut found: Vec<CodeBlock<'_>> = Vec::new();
     for (number, line) in page.lines().enumerate() {
         let open = found.last_mut().filter(|block| !block.closed);
@@ -41,11 +41,11 @@ fn blocks(page: &str) -> Vec<CodeBlock<'_>> {
     found
 }
 
-/// Checks that every block that names a file contains successive lines of that file.
+/// Checks that each code block that quotes a file matches consecutive lines of that file.
 fn check_quotes(tree: &SourceTree) -> Vec<String> {
     let mut errors = Vec::new();
     for page in tree.0.iter().filter(|file| file.path.ends_with(".md")) {
-        for block in blocks(&page.text) {
+        for block in code_blocks(&page.text) {
             let place = format!("{}:{}", page.path, block.line);
             if !block.closed {
                 errors.push(format!("{place}: the code block is not closed"));
@@ -66,8 +66,9 @@ fn check_quotes(tree: &SourceTree) -> Vec<String> {
     errors
 }
 
-/// Checks that every `some_name` and `Some::path` in a page occurs in a file that is not a page.
-/// The name of a test script is valid too.
+/// Checks that every `some_name` and `Some::path` in a page occurs in the code.
+///
+/// All files except Markdown pages count as code, and so do the file names of test scripts.
 fn check_names(tree: &SourceTree) -> Vec<String> {
     let is_page = |path: &str| path.ends_with(".md");
     let word = |c: char| c.is_alphanumeric() || c == '_';

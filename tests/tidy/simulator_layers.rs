@@ -1,4 +1,4 @@
-//! Checks that the modules of the simulator are layers, so that no imports form a circle.
+//! Checks that the modules of the simulator are layers, so that there are no import cycles.
 
 use super::paths::{module_of, used_paths};
 use super::source::{SourceTree, line_of};
@@ -6,7 +6,7 @@ use super::{assert_error, assert_no_errors};
 
 const PACKAGE: &str = "crates/quorate-sim/";
 
-/// The modules from the bottom to the top. Each may use only those before it, except in unit tests.
+/// The modules, lowest layer first. Except in unit tests, a module may use only lower layers.
 ///
 /// A module that is not listed belongs to the folder that contains it. The public API ends with
 /// `cluster`, so it cannot depend on the workloads and scenarios of this repository.
@@ -58,7 +58,7 @@ fn check_layers(tree: &SourceTree) -> Vec<String> {
             errors.push(format!("{}: add its module to tests/tidy/simulator_layers.rs", file.path));
             continue;
         };
-        // An export of `lib.rs` has no layer. It is rejected, because it would hide its module.
+        // Imports of re-exports from `lib.rs` are rejected, because they hide the item's layer.
         let used = used_paths(path, &file.shipped).into_iter();
         for used in used.filter(|used| layer_of(&used.path).is_none_or(|other| other > own)) {
             let (line, item) = (line_of(&file.shipped, used.position), used.path.join("::"));

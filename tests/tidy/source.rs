@@ -1,4 +1,4 @@
-//! The files of the repository in the forms that the checks need.
+//! Loads the files of the repository, and blanks out comments, literals and test code.
 
 use std::ops::Range;
 use std::path::Path;
@@ -14,7 +14,7 @@ const IGNORED_FOLDERS: &[&str] = &[
 ];
 
 /// Attributes of items that are compiled only for tests.
-/// They are compared with `code`, in which the name of the feature `internals` is blank.
+/// The spaces replace the literal `"internals"`, which is blanked out in `SourceFile::code`.
 const TEST_ATTRIBUTES: &[&str] =
     &["#[cfg(test)]", concat!("#[cfg(any(test, feature = ", "           ", "))]")];
 
@@ -27,7 +27,7 @@ pub(crate) struct SourceFile {
     pub(crate) code: String,
     /// The code without test items, as users compile it.
     pub(crate) shipped: String,
-    /// The positions of the test items.
+    /// The byte ranges of the items that are compiled only for tests.
     tests: Vec<Range<usize>>,
 }
 
@@ -69,12 +69,19 @@ impl SourceTree {
         let mut files: Vec<SourceFile> = found
             .into_iter()
             .map(|(path, text)| {
-                let code = if path.ends_with(".rs") { code_of(&text) } else { String::new() };
+                let code = if path.ends_with(".rs") {
+                    blank_comments_and_literals(&text)
+                } else {
+                    String::new()
+                };
                 let is_library = path.starts_with("src/")
                     || (path.starts_with("crates/") && path.contains("/src/"));
                 let all = !is_library;
-                let tests =
-                    if all { std::iter::once(0..text.len()).collect() } else { tests_in(&code) };
+                let tests = if all {
+                    std::iter::once(0..text.len()).collect()
+                } else {
+                    test_item_ranges(&code)
+                };
                 SourceFile { path, text, code, shipped: String::new(), tests }
             })
             .collect();
@@ -142,16 +149,17 @@ pub(crate) fn children_of(path: &str) -> String {
 fn test_modules(file: &SourceFile) -> Vec<String> {
     let folder = children_of(&file.path);
     let mut modules = Vec::new();
-    let mut wanted = false;
+    let mut follows_test_attribute = false;
     for line in file.code.lines().map(str::trim) {
         let public = line.strip_prefix("pub ").or_else(|| line.strip_prefix("pub(crate) "));
         let module = public.unwrap_or(line).strip_prefix("mod ");
         let module = module.and_then(|rest| rest.strip_suffix(';'));
         match module {
-            Some(name) if wanted => modules.push(format!("{folder}/{name}")),
+            Some(name) if follows_test_attribute => modules.push(format!("{folder}/{name}")),
             _ => {}
         }
-        wanted = TEST_ATTRIBUTES.contains(&line) || (wanted && line.starts_with("#["));
+        follows_test_attribute =
+            TEST_ATTRIBUTES.contains(&line) || (follows_test_attribute && line.starts_with("#["));
     }
     modules
 }
@@ -162,7 +170,7 @@ fn blank_byte(byte: u8) -> u8 {
 }
 
 /// Replaces comments and literals by spaces. The length stays the same.
-fn code_of(text: &str) -> String {
+fn blank_comments_and_literals(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut code = Vec::with_capacity(bytes.len());
     while let Some(&byte) = bytes.get(code.len()) {
@@ -250,7 +258,7 @@ pub(crate) fn is_word(byte: u8) -> bool {
 }
 
 /// Returns the positions of all items with one of the attributes in [`TEST_ATTRIBUTES`].
-fn tests_in(code: &str) -> Vec<Range<usize>> {
+fn test_item_ranges(code: &str) -> Vec<Range<usize>> {
     let mut tests = Vec::new();
     for mark in TEST_ATTRIBUTES {
         let mut from = 0;
@@ -291,15 +299,15 @@ pub(crate) fn occurrences<'a>(code: &'a str, word: &'a str) -> impl Iterator<Ite
     code.match_indices(word).map(|(at, _)| at).filter(move |at| {
         let before = at.checked_sub(1).map(|before| code.as_bytes()[before]);
         let after = code.as_bytes().get(at + word.len());
-        let goes_on = ends_in_word && after.is_some_and(|byte| is_word(*byte));
-        !goes_on && !before.is_some_and(is_word)
+        let is_prefix_of_word = ends_in_word && after.is_some_and(|byte| is_word(*byte));
+        !is_prefix_of_word && !before.is_some_and(is_word)
     })
 }
 
 #[test]
 fn comments_and_literals_are_blanked_out() {
     let text = "a /* \" /* b */ */ c // d\n\"e\\\"f\" g r#\"h\"i\"# j 'k' '\\'' l<'m> b'\"' n\n";
-    let code = code_of(text);
+    let code = blank_comments_and_literals(text);
     assert_eq!(code.len(), text.len());
     assert_eq!(code.split_whitespace().collect::<String>(), "acgjl<'m>bn");
     assert_eq!(code.lines().count(), text.lines().count());

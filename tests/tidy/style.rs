@@ -6,7 +6,7 @@ use super::{assert_error, assert_no_errors};
 const MAX_LINE_COLUMNS: usize = 100;
 const MAX_FILE_LINES: usize = 600;
 
-/// Markers of unfinished work. They are split, so that the check does not find them in this file.
+/// Markers of unfinished work. `concat!` hides them from the check of this file.
 const LEFTOVER_MARKERS: &[&str] =
     &[concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("HA", "CK")];
 
@@ -101,16 +101,16 @@ fn check_sleeps(tree: &SourceTree, may_sleep: &[(&str, &str)]) -> Vec<String> {
 }
 
 fn check_module_docs(tree: &SourceTree) -> Vec<String> {
-    let opens = |file: &SourceFile| file.text.starts_with("//!");
-    let should = |file: &SourceFile| {
+    let has_docs = |file: &SourceFile| file.text.starts_with("//!");
+    let needs_docs = |file: &SourceFile| {
         let inside = file.path.starts_with("src/") || file.path.contains("/src/");
         file.path.ends_with("/mod.rs") || file.path.ends_with("/lib.rs") || !inside
     };
-    let silent = tree.rust().filter(|file| should(file) && !opens(file));
-    silent.map(|file| format!("{}: missing module documentation (//!)", file.path)).collect()
+    let undocumented = tree.rust().filter(|file| needs_docs(file) && !has_docs(file));
+    undocumented.map(|file| format!("{}: missing module documentation (//!)", file.path)).collect()
 }
 
-/// The modules whose items no user can name, although they are `pub`.
+/// The internal modules. Their `pub` items are not part of the public API.
 const INTERNAL: &[&str] = &[
     "src/application_code.rs",
     "src/codec.rs",
@@ -128,7 +128,7 @@ const INTERNAL: &[&str] = &[
     "src/watch_hub/",
 ];
 
-/// Files and folders in these modules that define public types.
+/// The exceptions from [`INTERNAL`]: files and folders that define public types.
 const EXPORTED: &[&str] = &["src/mvcc/key_value.rs", "src/mvcc/keys.rs", "src/storage/vfs/"];
 
 /// Finds files that define public functions and contain no example.

@@ -16,7 +16,7 @@ const WITHOUT_INTERNALS: (&str, &str) =
     ("#[cfg(any(test, feature = \"internals\"))]", "#[cfg(any())]");
 
 /// The source that `tests/bugs/main.rs` compiles as one crate.
-const BUGS: &[Folder] = &[
+const BUG_TEST_SOURCES: &[Folder] = &[
     ("src", &[WITHOUT_UNIT_TESTS]),
     // The unit tests become functions, which the tests of the bugs can call.
     (
@@ -30,8 +30,8 @@ const BUGS: &[Folder] = &[
     ),
 ];
 
-/// The source that `tests/threads/main.rs` compiles. It declares `sync` and `clock` itself.
-const THREADS: &[Folder] = &[
+/// The source that `tests/threads/main.rs` compiles. That file declares `sync` and `clock` itself.
+const THREAD_TEST_SOURCES: &[Folder] = &[
     ("src", &[WITHOUT_UNIT_TESTS, WITHOUT_INTERNALS, ("\nmod sync;", "\n")]),
     // Replaces the first copy of this folder. The scenarios use the private parts of a node.
     (
@@ -48,8 +48,8 @@ const THREADS: &[Folder] = &[
     ),
 ];
 
-/// `include!` does not allow documentation and attributes of the whole file.
-const INNER: [(&str, &str); 2] = [("//!", "//"), ("\n#![", "\n#[")];
+/// Replacements for inner doc comments and inner attributes, which `include!` does not allow.
+const WITHOUT_INNER_ATTRIBUTES: [(&str, &str); 2] = [("//!", "//"), ("\n#![", "\n#[")];
 
 /// A part of a bug: a change in one function.
 struct BugPatch<'a> {
@@ -65,7 +65,7 @@ fn main() -> Result<()> {
     println!("cargo::rerun-if-changed=bugs");
     let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("Cargo sets this variable"));
     if cfg!(feature = "threads") {
-        copy(THREADS, &out.join("threads"), BTreeMap::new())?;
+        copy(THREAD_TEST_SOURCES, &out.join("threads"), BTreeMap::new())?;
     }
     if cfg!(feature = "bugs") {
         let mut descriptions = String::new();
@@ -73,7 +73,7 @@ fn main() -> Result<()> {
             descriptions += &fs::read_to_string(entry?.path())?;
         }
         let (changes, tests) = parse(&descriptions);
-        copy(BUGS, &out.join("bugs"), changes)?;
+        copy(BUG_TEST_SOURCES, &out.join("bugs"), changes)?;
         fs::write(out.join("bugs/tests.rs"), tests)?;
     }
     Ok(())
@@ -82,7 +82,7 @@ fn main() -> Result<()> {
 /// Copies folders of the repository to `out`, and adds the changes of each file.
 fn copy(folders: &[Folder], out: &Path, mut changes: Changes<'_>) -> Result<()> {
     let root = Path::new("../..");
-    // Files that no longer exist in the repository must not stay there.
+    // Files that no longer exist in the repository must not stay in `out`.
     if out.exists() {
         fs::remove_dir_all(out)?;
     }
@@ -95,7 +95,7 @@ fn copy(folders: &[Folder], out: &Path, mut changes: Changes<'_>) -> Result<()> 
             if let Some(changes) = changes.remove(path.as_str()) {
                 text = add_bugs(&path, &text, &changes);
             }
-            for (old, new) in INNER.iter().chain(*replacements) {
+            for (old, new) in WITHOUT_INNER_ATTRIBUTES.iter().chain(*replacements) {
                 text = text.replace(old, new);
             }
             fs::create_dir_all(out.join(&path).with_file_name(""))?;
@@ -143,7 +143,7 @@ fn parse(descriptions: &str) -> (Changes<'_>, String) {
     (files, tests)
 }
 
-/// Adds a version of each changed function for each bug that changes it.
+/// Turns the body of each patched function into a `match` with one arm for each of its bugs.
 fn add_bugs(path: &str, text: &str, changes: &[BugPatch<'_>]) -> String {
     let lines: Vec<_> = text.lines().collect();
     let mut functions = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
@@ -177,7 +177,7 @@ fn add_bugs(path: &str, text: &str, changes: &[BugPatch<'_>]) -> String {
     result + &lines[copied..].join("\n")
 }
 
-/// Returns the lines of the body of the function that contains `old`, which must exist only once.
+/// Returns the line range of the function body that contains `old`. `old` must occur exactly once.
 fn find_function(lines: &[&str], old: &[&str]) -> std::result::Result<(usize, usize), String> {
     let fits = |at: &usize| !old.is_empty() && lines[*at..].starts_with(old);
     let found: Vec<_> = (0..lines.len()).filter(fits).collect();

@@ -1,6 +1,6 @@
-//! Runs every fuzz target in `cargo test`: each case of its corpus, and some mutations of each.
+//! Runs every fuzz target in `cargo test`: the cases of its corpus, and mutations of those cases.
 //!
-//! The mutations are the same in every run, so a test that has passed passes again. A case that
+//! The mutations are the same in every run, so the tests are deterministic. A case that
 //! fails is written to a file, which can be passed to the fuzzer or added to the corpus.
 #![expect(clippy::disallowed_methods, reason = "reads the repository's own files")]
 
@@ -47,8 +47,8 @@ impl Drop for RunningCase<'_> {
     }
 }
 
-/// Runs the corpus of a target, and `changes` mutations of each case.
-fn run(target: &str, function: fn(&[u8]), changes: u64) {
+/// Runs the corpus of a target, and `mutations` mutations of each case.
+fn run(target: &str, function: fn(&[u8]), mutations: u64) {
     let cases = corpus(target);
     assert!(cases.len() >= 5, "{} cases in {}", cases.len(), folder(target).display());
     let run = |what: String, bytes: &[u8]| {
@@ -58,7 +58,7 @@ fn run(target: &str, function: fn(&[u8]), changes: u64) {
     };
     for (at, (name, bytes)) in cases.iter().enumerate() {
         run(name.clone(), bytes);
-        for change in 0..changes {
+        for change in 0..mutations {
             let mut rng = SimRng::new(Seed::new((at as u64) << 32 | change));
             let mut bytes = bytes.clone();
             for _ in 0..=rng.below(3) {
@@ -70,7 +70,7 @@ fn run(target: &str, function: fn(&[u8]), changes: u64) {
 }
 
 /// Numbers at which calculations may overflow.
-const EDGES: [u64; 8] = [0, 1, 0x7f, 0xff, 0xffff, 1 << 31, 1 << 62, u64::MAX];
+const BOUNDARY_VALUES: [u64; 8] = [0, 1, 0x7f, 0xff, 0xffff, 1 << 31, 1 << 62, u64::MAX];
 
 fn mutate(bytes: &mut Vec<u8>, others: &[(String, Vec<u8>)], rng: &mut SimRng) {
     let (at, until) = (rng.position(bytes.len() + 1), rng.position(bytes.len() + 1));
@@ -89,7 +89,7 @@ fn mutate(bytes: &mut Vec<u8>, others: &[(String, Vec<u8>)], rng: &mut SimRng) {
             bytes.splice(at..at, other[from..from + len].iter().copied());
         }
         4 | 5 => {
-            let edge = rng.pick(&EDGES).copied().unwrap_or_default().to_le_bytes();
+            let edge = rng.pick(&BOUNDARY_VALUES).copied().unwrap_or_default().to_le_bytes();
             let width = 1 << rng.below(4);
             bytes.iter_mut().skip(at).zip(edge).take(width).for_each(|(byte, edge)| *byte = edge);
         }

@@ -4,8 +4,8 @@
 //! - A payload is rejected with a reason, or is exactly the encoding of its command.
 //! - A state machine applies every valid command, and rejects every other one as corrupt. The
 //!   target `deliver` relies on this. A state machine never panics.
-//! - A state machine that is sometimes restored from a snapshot and one that never is have the same
-//!   state and the same hash in the end (`INV-11`).
+//! - Restoring a state machine from snapshots does not change its final state or its hash
+//!   (`INV-11`).
 
 use bytes::Bytes;
 
@@ -20,17 +20,17 @@ use quorate::internals::{
 };
 use quorate::{Incarnation, Index, NodeId, Revision};
 
-/// The maximum number of entries in a case. Each can add a window, and snapshots contain them all.
-const ENTRIES: usize = 100;
+/// The maximum number of entries in a case. Each entry can add a dedup window to the snapshots.
+const MAX_ENTRIES: usize = 100;
 /// The maximum number of snapshots in a case.
 const MAX_SNAPSHOTS: usize = 6;
 
-/// The kinds of steps: these two, a damaged command, no command, and one kind for each command.
+/// The kinds of steps. Kind 2 is an empty entry, 3 a damaged command, and 4 to 15 are commands.
 const CONFIGURE: u8 = 0;
 const RESTORE: u8 = 1;
 const KINDS: u8 = 16;
 
-/// The revisions near which commands choose theirs.
+/// Generated commands use revisions close to the two in this window.
 const REVISION_WINDOW: RevisionWindow =
     RevisionWindow { compacted: None, newest: Revision::new(4) };
 
@@ -40,9 +40,9 @@ pub fn command_decode(data: &[u8]) {
     let mut pair = MachinePair {
         machine: StateMachine::new(genesis()),
         never_restored: StateMachine::new(genesis()),
-        snapshots: MAX_SNAPSHOTS,
+        snapshots_left: MAX_SNAPSHOTS,
     };
-    for _ in 0..ENTRIES {
+    for _ in 0..MAX_ENTRIES {
         if input.is_empty() || !pair.step(&mut input) {
             break;
         }
@@ -51,7 +51,7 @@ pub fn command_decode(data: &[u8]) {
 }
 
 /// Decodes a payload, and encodes the command again. Returns whether the payload is valid.
-fn check(payload: &Bytes) -> bool {
+fn check_round_trip(payload: &Bytes) -> bool {
     let (origin, command) = match decode_command(payload.clone()) {
         Ok(decoded) => decoded,
         Err(malformed) => {
@@ -65,13 +65,13 @@ fn check(payload: &Bytes) -> bool {
     true
 }
 
-/// Applies the commands of a case, up to the first corrupt one, and appends their entries.
+/// Applies the commands of a case and adds them to `entries`. Stops at the first corrupt command.
 pub(super) fn apply(
     machine: &mut StateMachine,
     input: &mut CaseReader<'_>,
     entries: &mut Vec<Entry>,
 ) {
-    for _ in 0..ENTRIES {
+    for _ in 0..MAX_ENTRIES {
         if input.is_empty() {
             break;
         }
@@ -99,7 +99,7 @@ struct MachinePair {
     machine: StateMachine,
     never_restored: StateMachine,
     /// The number of snapshots that may still be taken.
-    snapshots: usize,
+    snapshots_left: usize,
 }
 
 impl MachinePair {
@@ -111,8 +111,8 @@ impl MachinePair {
                 true
             }
             RESTORE => {
-                if let Some(left) = self.snapshots.checked_sub(1) {
-                    self.snapshots = left;
+                if let Some(left) = self.snapshots_left.checked_sub(1) {
+                    self.snapshots_left = left;
                     self.restore();
                 }
                 true
@@ -127,21 +127,21 @@ impl MachinePair {
     }
 
     fn apply(&mut self, data: Bytes) -> bool {
-        let readable = data.is_empty() || check(&data);
+        let is_valid = data.is_empty() || check_round_trip(&data);
         let entry = self.next(data, EntryKind::Normal);
         for machine in [&mut self.machine, &mut self.never_restored] {
             match machine.apply(&entry) {
-                Ok(_) => assert!(readable),
+                Ok(_) => assert!(is_valid),
                 Err(error) => {
-                    assert!(!readable && error.is_corrupt(), "{error:?}");
+                    assert!(!is_valid && error.is_corrupt(), "{error:?}");
                     assert!(error.to_string().contains(&entry.index.to_string()), "{error}");
                 }
             }
         }
-        readable
+        is_valid
     }
 
-    /// Applies a valid configuration: it has a voter, and no voter is a learner.
+    /// Applies a valid configuration, which has at least one voter. The arguments are bit sets.
     fn configure(&mut self, voters: u8, learners: u8, outgoing: u8) {
         let ids =
             |set: u8| (0..8).filter(move |id| set & 1 << id != 0).map(|id| NodeId::new(id + 1));
@@ -187,7 +187,7 @@ fn payload(input: &mut CaseReader<'_>, kind: u8) -> Bytes {
             let mut payload = command.encode();
             set_origin(&mut payload, &origin);
             let payload = payload.freeze();
-            assert!(check(&payload), "{command:?}");
+            assert!(check_round_trip(&payload), "{command:?}");
             payload
         }
     }
@@ -249,7 +249,7 @@ fn command(input: &mut CaseReader<'_>, kind: u8) -> Command {
     }
 }
 
-/// Returns a command that concerns the members or the attributes, with few names and addresses.
+/// Returns a member or attribute command. Names and addresses come from a small set.
 fn member_command(input: &mut CaseReader<'_>) -> Command {
     let id = NodeId::new(1 + u64::from(input.byte() % 5));
     let (name, address) = (format!("n{}", input.byte() % 6), format!("host:{}", input.byte() % 6));

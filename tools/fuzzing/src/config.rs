@@ -2,10 +2,10 @@
 //!
 //! This is checked:
 //! - A file is rejected with an error message, or becomes a `Config` (feature `serde`).
-//! - `validate` rejects a `Config` that violates a rule, with an error message. The settings that
-//!   follow from any other `Config` are within the limits on which the core relies, and a node can
-//!   open with it twice, first with an empty disk (`CFG-39`).
-//! - The ids are computed or rejected, even if the `Config` violates other rules.
+//! - `validate` rejects a `Config` that violates a rule, with an error message. A valid `Config`
+//!   results in settings within the limits that the core relies on. A node can open with that
+//!   `Config` on an empty disk, and can then reopen (`CFG-39`).
+//! - `node_id` and `cluster_id` return an id or an error, even for an invalid `Config`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use quorate::internals::{
 use quorate::{Config, Incarnation, InitialState, NodeId};
 use quorate_sim::MemoryDisk;
 
-/// The first byte of a case that is a file.
+/// A case that starts with this byte is parsed as a JSON file.
 pub(super) const FILE: u8 = b'{';
 
 /// Runs a case: a JSON file, or values for any of the settings.
@@ -47,12 +47,12 @@ fn from_values(input: &mut CaseReader<'_>) -> Config {
             break;
         }
         let setting = input.byte();
-        config = set(config, setting % 24, input);
+        config = change_setting(config, setting % 24, input);
     }
     config
 }
 
-fn set(config: Config, setting: u8, input: &mut CaseReader<'_>) -> Config {
+fn change_setting(config: Config, setting: u8, input: &mut CaseReader<'_>) -> Config {
     match setting {
         0 => with_name(config, text(input)),
         1 => with_data_dir(config, PathBuf::from(text(input))),
@@ -64,9 +64,9 @@ fn set(config: Config, setting: u8, input: &mut CaseReader<'_>) -> Config {
         }
         4 if input.flag() => config.initial_state(InitialState::Existing),
         5 => config.cluster_token(text(input)),
-        6 => config.heartbeat_interval(span(input)),
-        7 => config.election_timeout(span(input)),
-        8 => config.request_timeout(span(input)),
+        6 => config.heartbeat_interval(read_duration(input)),
+        7 => config.election_timeout(read_duration(input)),
+        8 => config.request_timeout(read_duration(input)),
         9 => config.snapshot_count(input.number()),
         10 => config.snapshot_log_bytes(input.number()),
         11 => config.snapshot_catchup_entries(input.number()),
@@ -78,7 +78,7 @@ fn set(config: Config, setting: u8, input: &mut CaseReader<'_>) -> Config {
         17 => config.max_pending_bytes(count(input)),
         18 => config.max_inflight_appends(count(input)),
         19 => config.retain_revisions(input.number()),
-        20 => config.retain_time(span(input)),
+        20 => config.retain_time(read_duration(input)),
         21 => config.retain_bytes(input.number()),
         22 => config.max_pinned_revisions(input.number()),
         _ => config.quota_bytes(input.number()),
@@ -89,7 +89,7 @@ fn count(input: &mut CaseReader<'_>) -> usize {
     usize::try_from(input.number()).unwrap_or(usize::MAX)
 }
 
-/// Reads a text. Most texts are short, so that some are equal. A few are too long.
+/// Reads a string. One-letter strings cause duplicates, and long strings exceed the limits.
 fn text(input: &mut CaseReader<'_>) -> String {
     match input.byte() {
         short @ 0..64 => char::from(b'a' + short % 4).to_string(),
@@ -99,7 +99,7 @@ fn text(input: &mut CaseReader<'_>) -> String {
     }
 }
 
-fn span(input: &mut CaseReader<'_>) -> Duration {
+fn read_duration(input: &mut CaseReader<'_>) -> Duration {
     match input.byte() % 3 {
         0 => Duration::from_millis(input.number()),
         1 => Duration::from_nanos(input.number()),

@@ -36,7 +36,7 @@ pub(super) fn bootstrap() -> Bootstrap<'static> {
     }
 }
 
-/// Returns the content of a file, or nothing if the file does not exist.
+/// Returns the content of a file, or an empty vector if the file does not exist.
 pub(super) fn read(disk: &MemoryDisk, path: &Path) -> Vec<u8> {
     disk.look(path, <[u8]>::to_vec).unwrap_or_default()
 }

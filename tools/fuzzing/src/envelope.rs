@@ -1,13 +1,13 @@
 //! The target `envelope`: an envelope from the network, and its effect on a follower.
 //!
 //! It tests rule R13 of `src/replication/consensus/mod.rs`. Guarantees:
-//! - An envelope with an invalid header is rejected with one of four kinds of errors and a text.
+//! - An envelope with an invalid header is rejected with an error that mentions the envelope.
 //!   Otherwise its body is decoded, or rejected with the name of the invalid part.
 //! - A decoded body encodes to the same bytes again, so every content has only one encoding.
 //! - A new follower that receives the envelope twice does not panic. It remains a follower, its
-//!   term does not decrease and increases by a limited amount, and it continues through an
-//!   election. The exception is an envelope that proves that acknowledged entries are lost or that
-//!   the logs have diverged. The follower then halts with an error that says so.
+//!   term never decreases and grows only by a limited amount, and it survives an election timeout.
+//!   The exception is an envelope that proves that acknowledged entries are lost or that the logs
+//!   have diverged. The follower then halts with an error that says so.
 
 use bytes::Bytes;
 
@@ -20,7 +20,7 @@ use quorate::internals::{
 use quorate::{Error, Incarnation, NodeId, Term};
 
 /// The offset of the sender in a frame.
-const SENDER: usize = 16;
+const SENDER_OFFSET: usize = 16;
 /// The maximum amount by which one message can increase the term of a member.
 const MAX_TERM_INCREASE: u64 = 1 << 32;
 /// More ticks than a follower waits before it asks for votes.
@@ -31,14 +31,14 @@ pub fn envelope(data: &[u8]) {
     let me = address(VOTERS[0]);
     let from = VOTERS[1];
     match Envelope::open(&me, from, Bytes::copy_from_slice(data)) {
-        Ok(envelope) => opened(&envelope, data[1], &data[HEADER_BYTES..]),
+        Ok(envelope) => check_body(&envelope, data[1], &data[HEADER_BYTES..]),
         Err(error) => check_rejection(&error),
     }
     // Decode the body again with a valid header, because random headers are almost never valid.
     let Some(body) = data.get(HEADER_BYTES..) else { return };
     let with_valid_header = frame(data[1], &address(from), me.node, me.incarnation, body);
-    opened(&Envelope::open(&me, from, with_valid_header).unwrap(), data[1], body);
-    check_follower(data[1], CaseReader::new(&data[SENDER..]).byte(), body);
+    check_body(&Envelope::open(&me, from, with_valid_header).unwrap(), data[1], body);
+    check_follower(data[1], CaseReader::new(&data[SENDER_OFFSET..]).byte(), body);
 }
 
 fn check_rejection(error: &Error) {
@@ -48,7 +48,7 @@ fn check_rejection(error: &Error) {
     assert!(error.to_string().contains("envelope"), "{error}");
 }
 
-fn opened(envelope: &Envelope, kind: u8, bytes: &[u8]) {
+fn check_body(envelope: &Envelope, kind: u8, bytes: &[u8]) {
     match envelope.clone().take_body() {
         Ok(body) => check_round_trip(&body, kind, bytes),
         Err(malformed) => assert!(!malformed.what.is_empty()),
@@ -85,8 +85,12 @@ fn check_follower(kind: u8, sender: u8, body: &[u8]) {
         }
         let status = members.inspect(0, Replica::status).unwrap();
         assert_eq!(status.role, RaftRole::Follower, "one envelope changed the role");
-        let near = term..=Term::new(term.get() + MAX_TERM_INCREASE);
-        assert!(near.contains(&status.term), "the term changed from {term} to {}", status.term);
+        let allowed_terms = term..=Term::new(term.get() + MAX_TERM_INCREASE);
+        assert!(
+            allowed_terms.contains(&status.term),
+            "the term changed from {term} to {}",
+            status.term
+        );
         assert!(status.commit <= status.last_index, "{status:?}");
         term = status.term;
     }
@@ -107,7 +111,7 @@ mod tests {
 
     /// The corpus contains one envelope of each kind that the cases of `deliver` cause.
     ///
-    /// After a change of the format, `UPDATE_GOLDENFILES=1` writes them again.
+    /// After a change of the format, `UPDATE_GOLDENFILES=1` regenerates the corpus files.
     #[test]
     #[expect(clippy::disallowed_methods, reason = "writes the repository's own files")]
     fn corpus_has_the_current_format() {

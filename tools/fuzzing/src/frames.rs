@@ -2,7 +2,7 @@
 //!
 //! Guarantees:
 //! - The frames do not depend on how the network divides the data.
-//! - They contain exactly the received data, up to an incomplete or invalid frame.
+//! - The frames contain exactly the received data, up to an incomplete or invalid frame.
 //! - No frame is larger than the limit.
 //! - A decoded hello encodes to the same bytes again.
 
@@ -16,7 +16,7 @@ mod codec;
 
 use codec::{DecodedFrame, Hello, decode_frame, encode_length};
 
-/// Runs a case: the size of the pieces, the limit, and the data of a connection.
+/// Runs a case: the size of each read, the frame size limit, and the received data.
 pub fn frames(data: &[u8]) {
     let mut input = CaseReader::new(data);
     let (piece_bytes, max_bytes) = (1 + input.below(64), usize::from(input.short()));

@@ -2,7 +2,7 @@
 
 /// The bytes of a case that are not read yet. After their end, all values are zero.
 ///
-/// Values are encoded one after the other, and the length of some data comes before the data. If
+/// Values are encoded one after the other, and each byte string has a length prefix. If
 /// the fuzzer copies a part of one case into another, the part therefore keeps its meaning.
 #[derive(Clone, Debug)]
 pub(super) struct CaseReader<'a>(&'a [u8]);
@@ -40,10 +40,10 @@ impl<'a> CaseReader<'a> {
         u16::from_le_bytes([self.byte(), self.byte()])
     }
 
-    /// Returns any number.
+    /// Returns a number from the whole range of `u64`.
     ///
-    /// A small number takes one byte. Numbers at which an overflow is likely take two: powers of
-    /// two, the numbers just below them, and the largest numbers.
+    /// A small number takes one byte. Numbers that are likely to cause an overflow take two bytes:
+    /// powers of two, the numbers just below them, and the largest numbers.
     pub(super) fn number(&mut self) -> u64 {
         match self.byte() {
             small @ 0..0xf8 => u64::from(small),
@@ -62,7 +62,7 @@ impl<'a> CaseReader<'a> {
         taken
     }
 
-    /// Returns a byte string, which is encoded after its length.
+    /// Returns a byte string, which is encoded with a length prefix.
     pub(super) fn bytes(&mut self) -> &'a [u8] {
         let len = self.short();
         self.take(usize::from(len))

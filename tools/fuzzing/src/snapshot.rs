@@ -1,13 +1,13 @@
 //! The target `snapshot_read`: received snapshots, damaged snapshots, and state machines from them.
 //!
 //! Guarantees:
-//! - Received bytes are rejected if they are not an intact snapshot file. Otherwise a state machine
-//!   can be restored from them, and its own state snapshot restores the same state again.
+//! - Received bytes are rejected if they are not an intact snapshot file. Otherwise the bytes
+//!   restore a state machine, and a snapshot of that machine restores the same state again.
 //! - A snapshot file that has changed on the disk is never used. The node starts from an older
 //!   snapshot or from the initial state (genesis), with all later entries. If the log does not
 //!   reach back that far, the directory is rejected (`DUR-18`).
-//! - Changed sections are rejected, or contain the bytes that the restored state machine would
-//!   write. This state machine applies further entries, or rejects them with an error.
+//! - A snapshot with changed sections is rejected, or restores a state machine that writes the same
+//!   bytes again. That machine applies further entries, or rejects them with an error.
 
 use super::damage::{add, damage};
 use super::input::CaseReader;
@@ -24,9 +24,9 @@ use quorate_sim::MemoryDisk;
 pub fn snapshot_read(data: &[u8]) {
     let mut input = CaseReader::new(data);
     match input.byte() % 3 {
-        0 => received(&mut input),
-        1 => on_disk(&mut input),
-        _ => sections(&mut input),
+        0 => check_received_file(&mut input),
+        1 => check_damage_on_disk(&mut input),
+        _ => check_changed_sections(&mut input),
     }
 }
 
@@ -55,13 +55,13 @@ fn check_rejection(error: &Error) {
 // ---- received
 
 /// Returns the number at offset `at` of a file, or 0 if the file is too short.
-fn number(file: &[u8], at: usize) -> u64 {
+fn read_u64(file: &[u8], at: usize) -> u64 {
     let bytes = file.get(at..).and_then(|rest| rest.first_chunk::<8>());
     bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// Receives a snapshot file with any damage as if it were the announced file.
-fn received(input: &mut CaseReader<'_>) {
+/// Receives a damaged snapshot file whose announced size and hash match the damaged bytes.
+fn check_received_file(input: &mut CaseReader<'_>) {
     let sender = MemoryDisk::new();
     let machine = command::machine(&mut CaseReader::new(input.bytes()));
     if machine.applied().0 == genesis().metadata.index {
@@ -74,8 +74,8 @@ fn received(input: &mut CaseReader<'_>) {
     }
     let disk = MemoryDisk::new();
     let node = opened(&disk).unwrap();
-    let (index, term) = (Index::new(number(&file, 32)), Term::new(number(&file, 40)));
-    let hash = number(&file, file.len().saturating_sub(8));
+    let (index, term) = (Index::new(read_u64(&file, 32)), Term::new(read_u64(&file, 40)));
+    let hash = read_u64(&file, file.len().saturating_sub(8));
     let key = SnapshotFileId { index, term, file_bytes: file.len() as u64, hash };
     let mut stage = node.snapshots.receive(key).unwrap();
     for piece in file.chunks(700) {
@@ -87,7 +87,7 @@ fn received(input: &mut CaseReader<'_>) {
         Ok((head, sections)) => match StateMachine::restore(sections, &head.metadata) {
             Err(error) => check_rejection(&error),
             Ok(machine) => {
-                again(&machine);
+                check_round_trip(&machine);
                 let info = node.snapshots.adopt(&mut stage).unwrap();
                 assert_eq!((info.hash, info.metadata), (hash, head.metadata));
                 let (_, sections) = node.snapshots.open(index).unwrap();
@@ -103,7 +103,7 @@ fn received(input: &mut CaseReader<'_>) {
 }
 
 /// Checks that the state snapshot of a state machine restores the same state.
-fn again(machine: &StateMachine) {
+fn check_round_trip(machine: &StateMachine) {
     let snapshot = machine.snapshot();
     let restored = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata()).unwrap();
     assert_eq!(restored.snapshot().hash(), snapshot.hash());
@@ -112,7 +112,7 @@ fn again(machine: &StateMachine) {
 // ---- on disk
 
 /// Writes two snapshots, damages one or both of them, and opens the directory again.
-fn on_disk(input: &mut CaseReader<'_>) {
+fn check_damage_on_disk(input: &mut CaseReader<'_>) {
     let disk = MemoryDisk::new();
     let mut node = opened(&disk).unwrap();
     let (mut machine, mut snapshots) = (StateMachine::new(genesis()), Vec::new());
@@ -135,40 +135,41 @@ fn on_disk(input: &mut CaseReader<'_>) {
     drop(node);
     let files = disk::list(&disk, "data/snapshots");
     for (path, changes) in files.iter().rev().zip([true, input.flag()]) {
-        let (whole, mut bytes) = (disk::read(&disk, path), disk::read(&disk, path));
+        let (intact, mut bytes) = (disk::read(&disk, path), disk::read(&disk, path));
         for _ in 0..1 + input.below(2) {
             damage(input, &mut bytes);
         }
-        if changes && bytes != whole {
+        if changes && bytes != intact {
             disk.put(path, &bytes);
-            snapshots
-                .retain(|snapshot| !path.to_string_lossy().contains(&name(snapshot.metadata())));
+            snapshots.retain(|snapshot| {
+                !path.to_string_lossy().contains(&file_stem(snapshot.metadata()))
+            });
         }
     }
-    found(&disk, &snapshots, machine.applied().0, released);
+    check_reopen(&disk, &snapshots, machine.applied().0, released);
 }
 
-fn name(metadata: &SnapshotMetadata) -> String {
+fn file_stem(metadata: &SnapshotMetadata) -> String {
     format!("{:016x}-{:016x}", metadata.index.get(), metadata.term.get())
 }
 
-/// Opens the directory again. `whole` contains the state snapshots whose files are undamaged.
-fn found(disk: &MemoryDisk, whole: &[StateSnapshot], last: Index, released: bool) {
+/// Checks that the directory reopens from the newest of the `intact` snapshots.
+fn check_reopen(disk: &MemoryDisk, intact: &[StateSnapshot], last: Index, released: bool) {
     let node = match opened(disk) {
         Ok(node) => node,
         Err(error) => {
             check_rejection(&error);
             // The damage may also have changed the version or the cluster id, with a valid
             // checksum. The error then has another kind.
-            let needed = released && whole.is_empty();
+            let needed = released && intact.is_empty();
             assert!(
                 needed || !error.is_corrupt(),
-                "rejected although the log reaches back: {error}"
+                "the directory was rejected, although its log is sufficient for recovery: {error}"
             );
             return;
         }
     };
-    let newest = whole.iter().map(StateSnapshot::metadata).max_by_key(|metadata| metadata.index);
+    let newest = intact.iter().map(StateSnapshot::metadata).max_by_key(|metadata| metadata.index);
     let start = newest.cloned().unwrap_or(genesis().metadata);
     assert_eq!(node.metadata, start, "DUR-18");
     let indexes: Vec<u64> = node.entries.iter().map(|entry| entry.index.get()).collect();
@@ -176,7 +177,8 @@ fn found(disk: &MemoryDisk, whole: &[StateSnapshot], last: Index, released: bool
     if let Some(info) = &node.snapshot {
         let (head, sections) = node.snapshots.open(info.metadata.index).unwrap();
         let machine = StateMachine::restore(sections, &head.metadata).unwrap();
-        let snapshot = whole.iter().find(|snapshot| *snapshot.metadata() == info.metadata).unwrap();
+        let snapshot =
+            intact.iter().find(|snapshot| *snapshot.metadata() == info.metadata).unwrap();
         assert_eq!(machine.snapshot().hash(), snapshot.hash());
     }
 }
@@ -184,7 +186,7 @@ fn found(disk: &MemoryDisk, whole: &[StateSnapshot], last: Index, released: bool
 // ---- sections
 
 /// Changes the sections of a state snapshot.
-fn sections(input: &mut CaseReader<'_>) {
+fn check_changed_sections(input: &mut CaseReader<'_>) {
     let snapshot = command::machine(&mut CaseReader::new(input.bytes())).snapshot();
     let mut sections: Vec<(u8, Vec<u8>)> =
         snapshot.sections().map(|section| (section.kind, section.bytes.to_vec())).collect();
@@ -215,7 +217,7 @@ fn sections(input: &mut CaseReader<'_>) {
                 sections.into_iter().flat_map(|section| section.bytes).collect()
             };
             assert_eq!(bytes(written), bytes(sections), "the restored state writes other bytes");
-            again(&machine);
+            check_round_trip(&machine);
             let mut case = CaseReader::new(input.bytes());
             command::apply(&mut machine, &mut case, &mut Vec::new());
         }

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! The lines after the explanation call the functions in `tests/bugs/detect.rs`, each of which must
-//! detect the bug. After `---` follows a change inside one function, as in a diff: the old lines,
+//! detect the bug. Each `---` line starts a diff of one function: the old lines,
 //! which begin with ` ` or `-`, must occur exactly once in the file.
 //!
 //! `build.rs` copies the source, and adds a second version of each changed function. The copy runs

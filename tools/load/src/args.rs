@@ -19,17 +19,17 @@ Workloads:
 #[derive(Clone, Debug, Parser)]
 #[command(name = "load", after_help = WORKLOADS, args_override_self = true)]
 pub(crate) struct LoadOptions {
-    /// The workloads, separated by commas like all lists
+    /// The workloads to run. All lists are separated by commas
     #[arg(required = true, value_delimiter = ',')]
     pub(crate) workloads: Vec<String>,
     /// The number of members: 1, 3 or 5
     #[arg(long, default_value_t = 1)]
     #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub(crate) members: usize,
-    /// The connections of the members. The workloads run with each kind in turn
+    /// How the members are connected. The workloads run with each kind of network in turn
     #[arg(long = "network", value_delimiter = ',', default_value = "local")]
     pub(crate) networks: Vec<NetworkKind>,
-    /// The one of these that is used now.
+    /// The element of `networks` that the current run uses.
     #[arg(skip = NetworkKind::Local)]
     pub(crate) network: NetworkKind,
     /// The numbers of concurrent callers [default: depends on the workload]
@@ -47,7 +47,7 @@ pub(crate) struct LoadOptions {
     /// The puts per second in the paced watch workloads
     #[arg(long, default_value_t = 100.0)]
     pub(crate) rate: f64,
-    /// The size of a value
+    /// The size of each value in bytes
     #[arg(long, default_value_t = 256)]
     pub(crate) value_bytes: usize,
     /// The number of keys that exist before a measurement starts
@@ -62,13 +62,13 @@ pub(crate) struct LoadOptions {
     /// The repetitions of each measurement
     #[arg(long, default_value_t = 1)]
     pub(crate) repeat: usize,
-    /// The number of keys that the workload load writes, overwrites, compacts and counts
+    /// The number of keys that the workload `load` writes, overwrites, compacts and counts
     #[arg(long, default_value_t = 1_000_000)]
     pub(crate) load: u64,
     /// The number of leases that expire together (lease-expiry), or of sessions (idle-sessions)
     #[arg(long, default_value_t = 10_000)]
     pub(crate) leases: u64,
-    /// The number of failures of a leader
+    /// The number of leader failures in the workload `failover`
     #[arg(long, default_value_t = 10)]
     pub(crate) failovers: u64,
     /// The heartbeat interval
@@ -77,7 +77,7 @@ pub(crate) struct LoadOptions {
     /// The election timeout
     #[arg(long = "election-ms", value_name = "MS", default_value = "1000", value_parser = millis)]
     pub(crate) election: Duration,
-    /// The data is in DIR/quorate-load, which is deleted before and after the run
+    /// The parent of the data directory. DIR/quorate-load is deleted before and after the run
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     pub(crate) dir: PathBuf,
     /// How the callers run
@@ -89,10 +89,10 @@ pub(crate) struct LoadOptions {
     /// The members that the callers use
     #[arg(long, default_value = "leader")]
     pub(crate) via: MemberChoice,
-    /// The number of log entries between two snapshots [default: that of the library]
+    /// The number of log entries between two snapshots [default: the library's default]
     #[arg(long)]
     pub(crate) snapshot_count: Option<u64>,
-    /// When the workload put compacts the store
+    /// When the workload `put` compacts the store
     #[arg(long, default_value = "never")]
     pub(crate) compact: Compaction,
 }
@@ -140,7 +140,7 @@ pub(crate) enum Compaction {
 }
 
 impl LoadOptions {
-    /// Checks what the parser cannot check for a single option.
+    /// Checks the constraints that the parser does not check, such as those between options.
     pub(crate) fn validate(&self) -> Result<(), &'static str> {
         if self.rate.is_nan() || self.rate <= 0.0 {
             return Err("--rate must be greater than 0");

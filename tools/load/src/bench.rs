@@ -13,15 +13,15 @@ use crate::args::{Compaction, LoadOptions};
 use crate::callers::{CallerResults, Callers, FILLERS, LoadCaller, LoadWorkload, Window};
 use crate::callers::{create_callers, fill, merge_results};
 use crate::cluster::LoadCluster;
-use crate::exchange::{ContendedKey, ContendedTransact, OwnKeys};
-use crate::hist::Hist;
+use crate::compare_and_set::{ContendedKey, ContendedTransact, OwnKeys};
+use crate::histogram::LatencyHistogram;
 use crate::pacer::Pacer;
-use crate::report::{Figures, Meter, ResultRecord};
+use crate::report::{MeasurementSummary, Meter, ResultRecord};
 use crate::stalls::{PeriodUnion, StallDetector};
 use crate::watching::WatchPlan;
 use crate::workloads::{CountWorkload, Deletes, Gets, Puts, RANGE, Ranges, deletable_key, key};
 
-/// The number of callers that write to a full store.
+/// The number of callers that overwrite keys in the workload `load`.
 const WRITERS: usize = 16;
 /// The number of callers that write the same key.
 const CONTENDING_CALLERS: usize = 16;
@@ -31,8 +31,8 @@ const COMPACTION_DELAY: Duration = Duration::from_millis(100);
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(600);
 /// The number of callers that read while puts are sent at a fixed rate.
 const READERS: usize = 16;
-/// The rates of these puts, in puts per second.
-const RATES: [u32; 3] = [100, 1000, 5000];
+/// The rates of the background puts in `get-under-writes`, in puts per second.
+const PUT_RATES: [u32; 3] = [100, 1000, 5000];
 
 const PUT_CALLERS: [usize; 5] = [1, 16, 64, 256, 1024];
 const READ_CALLERS: [usize; 4] = [1, 16, 64, 256];
@@ -129,7 +129,7 @@ impl Bench {
         for (serializable, name) in
             [(true, "get-ser-under-writes"), (false, "get-lin-under-writes")]
         {
-            let rates = RATES.iter().flat_map(|rate| repeat_n(*rate, self.options.repeat));
+            let rates = PUT_RATES.iter().flat_map(|rate| repeat_n(*rate, self.options.repeat));
             for rate in rates {
                 let pace = Arc::new(Pacer::default());
                 let LoadOptions { keys, value_bytes, .. } = self.options;
@@ -138,12 +138,12 @@ impl Bench {
                     let begun = Instant::now();
                     let reads = self.reads(serializable);
                     let result = self.measure(name, READERS, &reads, || {
-                        let mut more = ResultRecord::new();
+                        let mut extra_fields = ResultRecord::new();
                         let span = begun.elapsed().as_secs_f64();
-                        more.set("offered_puts_per_s", rate);
-                        more.set("puts_per_s", pace.done() as f64 / span);
-                        more.set("failed_puts", pace.failed());
-                        Ok(more)
+                        extra_fields.set("offered_puts_per_s", rate);
+                        extra_fields.set("puts_per_s", pace.done() as f64 / span);
+                        extra_fields.set("failed_puts", pace.failed());
+                        Ok(extra_fields)
                     });
                     pace.stop();
                     result
@@ -176,8 +176,8 @@ impl Bench {
         }
         self.fill_once()?;
         let all = format!("count-prefix-{keys}");
-        for (name, some) in [(all.as_str(), false), ("count-range-1000", true)] {
-            let workload = Arc::new(CountWorkload { keys, some });
+        for (name, counts_subrange) in [(all.as_str(), false), ("count-range-1000", true)] {
+            let workload = Arc::new(CountWorkload { keys, counts_subrange });
             self.repeat(name, 1, &workload)?;
         }
         Ok(())
@@ -189,15 +189,15 @@ impl Bench {
             self.repeat("txn-cas", concurrency, &Arc::new(OwnKeys))?;
         }
         for _ in 0..self.options.repeat {
-            let hot = Arc::new(ContendedKey::default());
-            self.measure("txn-cas-contended", CONTENDING_CALLERS, &hot, || {
-                Ok(attempts_record(&hot))
+            let workload = Arc::new(ContendedKey::default());
+            self.measure("txn-cas-contended", CONTENDING_CALLERS, &workload, || {
+                Ok(attempts_record(&workload))
             })?;
         }
         for _ in 0..self.options.repeat {
-            let hot = Arc::new(ContendedTransact::default());
-            self.measure("transact-contended", CONTENDING_CALLERS, &hot, || {
-                Ok(attempts_record(&hot.0))
+            let workload = Arc::new(ContendedTransact::default());
+            self.measure("transact-contended", CONTENDING_CALLERS, &workload, || {
+                Ok(attempts_record(&workload.0))
             })?;
         }
         Ok(())
@@ -226,19 +226,24 @@ impl Bench {
         let count = self.options.load;
         let meter = Meter::start(&self.cluster);
         let (results, elapsed) = self.fill(count, key)?;
-        let mut more = ResultRecord::new();
-        more.set("puts_per_txn", 1);
-        more.seconds("load_s", elapsed);
-        let latencies = Some(&results.hist);
-        let mut figures =
-            Figures { workload: "load", concurrency: FILLERS, ops: count, elapsed, latencies };
-        meter.emit(&self.cluster, &self.options, &figures, more);
+        let mut extra_fields = ResultRecord::new();
+        extra_fields.set("puts_per_txn", 1);
+        extra_fields.seconds("load_s", elapsed);
+        let latencies = Some(&results.latencies);
+        let mut summary = MeasurementSummary {
+            workload: "load",
+            concurrency: FILLERS,
+            ops: count,
+            elapsed,
+            latencies,
+        };
+        meter.emit(&self.cluster, &self.options, &summary, extra_fields);
 
         thread::sleep(Duration::from_secs(2));
         let meter = Meter::start(&self.cluster);
-        figures = Figures { workload: "after-load", concurrency: 0, ops: 0, ..figures };
-        figures.latencies = None;
-        meter.emit(&self.cluster, &self.options, &figures, self.cluster.disk());
+        summary = MeasurementSummary { workload: "after-load", concurrency: 0, ops: 0, ..summary };
+        summary.latencies = None;
+        meter.emit(&self.cluster, &self.options, &summary, self.cluster.disk());
 
         (self.options.keys, self.filled) = (count, true);
         let puts = Arc::new(Puts { keys: count });
@@ -254,7 +259,7 @@ impl Bench {
             self.fill(count, key)?;
             self.put_during_compaction(&full, &puts)?;
         }
-        let all = Arc::new(CountWorkload { keys: count, some: false });
+        let all = Arc::new(CountWorkload { keys: count, counts_subrange: false });
         self.repeat("count-prefix-load", 1, &all)?;
         self.reopen()
     }
@@ -273,13 +278,13 @@ impl Bench {
             let rate = self.measure_puts_without_disk(name, puts, || {
                 let ended = compaction.join().map_err(|_| "the compaction panicked")?;
                 let (revision, elapsed) = ended?;
-                let mut more = ResultRecord::new();
-                more.set("old_versions", old);
-                more.set("compacted_to", revision.get());
-                more.seconds("compaction_s", elapsed);
+                let mut extra_fields = ResultRecord::new();
+                extra_fields.set("old_versions", old);
+                extra_fields.set("compacted_to", revision.get());
+                extra_fields.seconds("compaction_s", elapsed);
                 let pause = self.cluster.longest_gc_step();
-                more.set("removal_pause_us", pause.as_secs_f64() * 1e6);
-                Ok(more)
+                extra_fields.set("removal_pause_us", pause.as_secs_f64() * 1e6);
+                Ok(extra_fields)
             });
             rate.map(drop)
         })
@@ -289,26 +294,31 @@ impl Bench {
         for _ in 0..self.options.repeat {
             let begun = Instant::now();
             self.cluster.stop()?;
-            let mut more = ResultRecord::new();
-            more.seconds("stop_s", begun.elapsed());
+            let mut extra_fields = ResultRecord::new();
+            extra_fields.seconds("stop_s", begun.elapsed());
             let begun = Instant::now();
-            more.seconds("start_returned_s", self.cluster.start()?);
-            more.seconds("ready_s", begun.elapsed());
+            extra_fields.seconds("start_returned_s", self.cluster.start()?);
+            extra_fields.seconds("ready_s", begun.elapsed());
             let stores = self.cluster.stores()?;
             let store = stores.first().ok_or("there is no member to read from")?;
             let kv = store.get(key(1)).serializable().wait()?.kv;
-            more.seconds("first_serializable_s", begun.elapsed());
+            extra_fields.seconds("first_serializable_s", begun.elapsed());
             if kv.is_none() {
                 return Err("a key is missing after the restart".into());
             }
             store.get(key(1)).wait()?;
-            more.seconds("first_linearizable_s", begun.elapsed());
+            extra_fields.seconds("first_linearizable_s", begun.elapsed());
             let elapsed = begun.elapsed();
             store.put(key(1), "x").wait()?;
-            more.seconds("first_put_s", begun.elapsed());
-            let figures =
-                Figures { workload: "reopen", concurrency: 1, ops: 1, elapsed, latencies: None };
-            Meter::start(&self.cluster).emit(&self.cluster, &self.options, &figures, more);
+            extra_fields.seconds("first_put_s", begun.elapsed());
+            let summary = MeasurementSummary {
+                workload: "reopen",
+                concurrency: 1,
+                ops: 1,
+                elapsed,
+                latencies: None,
+            };
+            Meter::start(&self.cluster).emit(&self.cluster, &self.options, &summary, extra_fields);
         }
         Ok(())
     }
@@ -355,13 +365,14 @@ impl Bench {
                     let mut rates = [0.0; 2];
                     // The order changes with each pair.
                     for turn in 0..2 {
-                        let busy = (turn + pair) % 2;
-                        let idle = self.start_idle_watchers(watchers * busy)?;
-                        let mut more = ResultRecord::new();
-                        more.set("watchers", watchers * busy);
-                        let rate = self.measure("watch-idle", concurrency, &puts, || Ok(more))?;
+                        let with_watchers = (turn + pair) % 2;
+                        let idle = self.start_idle_watchers(watchers * with_watchers)?;
+                        let mut extra_fields = ResultRecord::new();
+                        extra_fields.set("watchers", watchers * with_watchers);
+                        let rate =
+                            self.measure("watch-idle", concurrency, &puts, || Ok(extra_fields))?;
                         idle.end()?;
-                        if let Some(position) = rates.get_mut(busy) {
+                        if let Some(position) = rates.get_mut(with_watchers) {
                             *position = rate;
                         }
                     }
@@ -409,7 +420,7 @@ impl Bench {
         Ok(create_callers(&self.cluster.stores()?, concurrency, self.options.value_bytes))
     }
 
-    /// Runs a measurement as often as `--repeat` says.
+    /// Runs a measurement `--repeat` times.
     pub(crate) fn repeat<W: LoadWorkload>(
         &self,
         name: &str,
@@ -430,10 +441,10 @@ impl Bench {
         name: &str,
         concurrency: usize,
         workload: &Arc<W>,
-        more: impl FnOnce() -> BoxResult<ResultRecord>,
+        extra_fields: impl FnOnce() -> BoxResult<ResultRecord>,
     ) -> BoxResult<f64> {
         self.measure_in(self.window(), name, self.create_callers(concurrency)?, workload, |_| {
-            more()
+            extra_fields()
         })
     }
 
@@ -442,7 +453,7 @@ impl Bench {
         Window::new(Instant::now() + warm, span).with_pause(rest)
     }
 
-    /// Measures puts like `measure`, and adds latencies that exclude external causes.
+    /// Measures puts like `measure`, and also reports latencies without disk and hypervisor time.
     ///
     /// - The `apart_` fields exclude the time that the logs of the members spend in disk calls.
     /// - `log_max_us` is the longest disk call of a log.
@@ -452,7 +463,7 @@ impl Bench {
         &self,
         name: &str,
         puts: &Arc<Puts>,
-        more: impl FnOnce() -> BoxResult<ResultRecord>,
+        extra_fields: impl FnOnce() -> BoxResult<ResultRecord>,
     ) -> BoxResult<f64> {
         let log = self.cluster.log();
         log.begin();
@@ -461,24 +472,28 @@ impl Bench {
         let start = window.start;
         let writers = self.options.concurrency(&[WRITERS]).first().copied().unwrap_or(WRITERS);
         self.measure_in(window, name, self.create_callers(writers)?, puts, |results| {
-            let (away, calls) = (stall_detector.end(), log.end());
+            let (stalls, calls) = (stall_detector.end(), log.end());
             let counted = calls.iter().filter(|(begun, _)| *begun >= start);
             let slowest = counted.map(|(begun, ended)| *ended - *begun).max().unwrap_or_default();
-            let both = PeriodUnion::new([away.as_slice(), &calls].concat());
-            let (away, calls) = (PeriodUnion::new(away), PeriodUnion::new(calls));
-            let mut apart = Hist::new();
-            results.periods.iter().for_each(|span| apart.add(calls.uncovered(*span)));
-            let own =
-                results.periods.iter().map(|span| both.uncovered(*span)).max().unwrap_or_default();
-            let mut more = more()?;
-            more.set("apart_p50_us", apart.quantile_us(0.5));
-            more.set("apart_p99_us", apart.quantile_us(0.99));
-            more.set("apart_p999_us", apart.quantile_us(0.999));
-            more.set("apart_max_us", apart.max_us());
-            more.set("own_max_us", own.as_secs_f64() * 1e6);
-            more.seconds("away_s", away.total());
-            more.set("log_max_us", slowest.as_secs_f64() * 1e6);
-            Ok(more)
+            let stalls_and_calls = PeriodUnion::new([stalls.as_slice(), &calls].concat());
+            let (stalls, calls) = (PeriodUnion::new(stalls), PeriodUnion::new(calls));
+            let mut without_disk = LatencyHistogram::new();
+            results.periods.iter().for_each(|span| without_disk.add(calls.uncovered(*span)));
+            let own = results
+                .periods
+                .iter()
+                .map(|span| stalls_and_calls.uncovered(*span))
+                .max()
+                .unwrap_or_default();
+            let mut extra_fields = extra_fields()?;
+            extra_fields.set("apart_p50_us", without_disk.quantile_us(0.5));
+            extra_fields.set("apart_p99_us", without_disk.quantile_us(0.99));
+            extra_fields.set("apart_p999_us", without_disk.quantile_us(0.999));
+            extra_fields.set("apart_max_us", without_disk.max_us());
+            extra_fields.set("own_max_us", own.as_secs_f64() * 1e6);
+            extra_fields.seconds("away_s", stalls.total());
+            extra_fields.set("log_max_us", slowest.as_secs_f64() * 1e6);
+            Ok(extra_fields)
         })
     }
 
@@ -488,22 +503,22 @@ impl Bench {
         name: &str,
         load_callers: Vec<LoadCaller>,
         workload: &Arc<W>,
-        more: impl FnOnce(&CallerResults) -> BoxResult<ResultRecord>,
+        extra_fields: impl FnOnce(&CallerResults) -> BoxResult<ResultRecord>,
     ) -> BoxResult<f64> {
         let (start, concurrency, window) = (window.start, load_callers.len(), Arc::new(window));
         let receiver = self.callers.run(load_callers, &window, workload);
         thread::sleep(start.saturating_duration_since(Instant::now()));
         let meter = Meter::start(&self.cluster);
         let results = merge_results(receiver.iter());
-        let mut more = more(&results)?;
+        let mut extra_fields = extra_fields(&results)?;
         if results.errors > 0 {
-            more.set("errors", results.errors);
-            more.set("first_error", results.first_error.clone());
+            extra_fields.set("errors", results.errors);
+            extra_fields.set("first_error", results.first_error.clone());
         }
         let elapsed = results.last.map_or(self.options.span, |last| last - start);
-        let (ops, latencies) = (results.hist.total(), Some(&results.hist));
-        let figures = Figures { workload: name, concurrency, ops, elapsed, latencies };
-        meter.emit(&self.cluster, &self.options, &figures, more);
+        let (ops, latencies) = (results.latencies.total(), Some(&results.latencies));
+        let summary = MeasurementSummary { workload: name, concurrency, ops, elapsed, latencies };
+        meter.emit(&self.cluster, &self.options, &summary, extra_fields);
         Ok(ops as f64 / elapsed.as_secs_f64())
     }
 }
@@ -515,8 +530,8 @@ fn compact(store: &Store) -> quorate::Result<Revision> {
     Ok(revision)
 }
 
-fn attempts_record(hot: &ContendedKey) -> ResultRecord {
-    let mut more = ResultRecord::new();
-    more.set("tries_per_success", hot.tries_per_success());
-    more
+fn attempts_record(workload: &ContendedKey) -> ResultRecord {
+    let mut extra_fields = ResultRecord::new();
+    extra_fields.set("tries_per_success", workload.tries_per_success());
+    extra_fields
 }

@@ -17,13 +17,13 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::BoxResult;
 use crate::args::CallerKind;
-use crate::hist::Hist;
+use crate::histogram::LatencyHistogram;
 use crate::stalls::Period;
 use crate::workloads::Fill;
 
 /// The number of callers that fill a store.
 pub(crate) const FILLERS: usize = 256;
-/// Longer than any measurement takes.
+/// A time limit that no measurement reaches.
 pub(crate) const NO_LIMIT: Duration = Duration::from_secs(86_400);
 
 /// The number of operations after which a task yields to the other tasks of its thread.
@@ -101,13 +101,13 @@ pub(crate) struct Window {
     pause: Duration,
     /// Whether to record the period of each operation.
     records_periods: bool,
-    exhausted: AtomicBool,
+    is_stopped: AtomicBool,
 }
 
 /// The results of one caller, or of several.
 #[derive(Debug)]
 pub(crate) struct CallerResults {
-    pub(crate) hist: Hist,
+    pub(crate) latencies: LatencyHistogram,
     /// The period of each operation, if the window records them.
     pub(crate) periods: Vec<Period>,
     pub(crate) last: Option<Instant>,
@@ -118,7 +118,7 @@ pub(crate) struct CallerResults {
 /// The threads that run the callers.
 pub(crate) struct Callers {
     kind: CallerKind,
-    /// New tasks go to these in turn.
+    /// The runtimes, to which new tasks are assigned round-robin.
     runtimes: Vec<Runtime>,
     next: AtomicUsize,
 }
@@ -173,8 +173,8 @@ impl Callers {
 
 impl Window {
     pub(crate) fn new(start: Instant, length: Duration) -> Self {
-        let (pause, records_periods, exhausted) = (Duration::ZERO, false, AtomicBool::new(false));
-        Self { start, end: start + length, pause, records_periods, exhausted }
+        let (pause, records_periods, is_stopped) = (Duration::ZERO, false, AtomicBool::new(false));
+        Self { start, end: start + length, pause, records_periods, is_stopped }
     }
 
     /// Adds a pause before each operation. Only callers that are threads support it.
@@ -188,21 +188,27 @@ impl Window {
 
     /// Ends the period now. The callers complete their current operations.
     pub(crate) fn stop(&self) {
-        self.exhausted.store(true, Ordering::Relaxed);
+        self.is_stopped.store(true, Ordering::Relaxed);
     }
 
     fn is_over(&self, now: Instant) -> bool {
-        now > self.end || self.exhausted.load(Ordering::Relaxed)
+        now > self.end || self.is_stopped.load(Ordering::Relaxed)
     }
 }
 
 impl CallerResults {
     pub(crate) fn new() -> Self {
-        Self { hist: Hist::new(), periods: Vec::new(), last: None, errors: 0, first_error: None }
+        Self {
+            latencies: LatencyHistogram::new(),
+            periods: Vec::new(),
+            last: None,
+            errors: 0,
+            first_error: None,
+        }
     }
 
     pub(crate) fn merge(&mut self, other: Self) {
-        self.hist.merge(&other.hist);
+        self.latencies.merge(&other.latencies);
         self.periods.extend(other.periods);
         self.last = self.last.max(other.last);
         self.errors += other.errors;
@@ -219,10 +225,10 @@ impl CallerResults {
         is_correct: impl FnOnce() -> quorate::Result<bool>,
     ) {
         let ended = Instant::now();
-        let wrong = match is_correct() {
+        let error_message = match is_correct() {
             Ok(true) => {
                 if begun >= window.start {
-                    self.hist.add(ended - begun);
+                    self.latencies.add(ended - begun);
                     if window.records_periods {
                         self.periods.push((begun, ended));
                     }
@@ -234,7 +240,7 @@ impl CallerResults {
             Err(error) => error.to_string(),
         };
         self.errors += 1;
-        self.first_error.get_or_insert(wrong);
+        self.first_error.get_or_insert(error_message);
     }
 }
 
@@ -292,7 +298,7 @@ fn loop_blocking<W: LoadWorkload>(
             return results;
         }
         let Some(call) = workload.begin(&mut caller) else {
-            window.exhausted.store(true, Ordering::Relaxed);
+            window.is_stopped.store(true, Ordering::Relaxed);
             return results;
         };
         let result = call.block();
@@ -312,7 +318,7 @@ async fn loop_awaiting<W: LoadWorkload>(
             break;
         }
         let Some(call) = workload.begin(&mut caller) else {
-            window.exhausted.store(true, Ordering::Relaxed);
+            window.is_stopped.store(true, Ordering::Relaxed);
             break;
         };
         let result = call.await;

@@ -1,4 +1,4 @@
-//! The members under load, which have a directory each, and usually all run in this process.
+//! The cluster under load. Each member has its own directory, and usually runs in this process.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -54,9 +54,9 @@ pub(crate) struct LoadCluster {
     /// The members in this process, and their nodes in the same order.
     members: Vec<LoadMember>,
     nodes: Vec<Node>,
-    /// The other members.
+    /// The members that run in separate processes.
     processes: Vec<MemberProcess>,
-    /// The number of members so far, including those that have left.
+    /// The number of members created so far, including those that have left.
     created_count: usize,
     log: LogCallRecorder,
     dir: PathBuf,
@@ -118,7 +118,7 @@ impl LoadCluster {
         member_config(&self.options, name).vfs(Arc::new(RecordingDisk(self.log.clone())))
     }
 
-    /// Invites a member, possibly to replace another one, and opens it. It does not vote yet.
+    /// Invites and opens a new member, which does not vote yet. It may replace an existing member.
     pub(crate) fn add_member(&mut self, replaces: Option<NodeId>) -> BoxResult<(NodeId, Store)> {
         let name = format!("m{}", self.created_count);
         self.created_count += 1;
@@ -145,7 +145,7 @@ impl LoadCluster {
 
     /// Closes a member that has left the cluster.
     ///
-    /// Its files stay until the end, because deleting them would delay the syncs of the others.
+    /// Its files stay until the run ends, because deleting them would delay other members' syncs.
     pub(crate) fn close_member(&mut self, id: NodeId) -> BoxResult<()> {
         let index = self.index_of(id)?;
         self.members.remove(index);
@@ -155,7 +155,7 @@ impl LoadCluster {
         }
     }
 
-    /// Opens all members and waits for a leader. Returns the time until they were open.
+    /// Opens all members and waits for a leader. Returns how long the opening took.
     pub(crate) fn start(&mut self) -> BoxResult<Duration> {
         let begun = Instant::now();
         for member in &self.members {
@@ -202,7 +202,7 @@ impl LoadCluster {
         Ok(other.ok_or("there is no other member")?.members())
     }
 
-    /// Returns the stores of all members except one.
+    /// Returns the stores of all members except the member at `index`.
     pub(crate) fn stores_except(&self, index: usize) -> Vec<Store> {
         let nodes = self.nodes.iter().enumerate();
         nodes.filter(|(at, _)| *at != index).map(|(_, node)| node.store()).collect()
@@ -223,7 +223,7 @@ impl LoadCluster {
         Ok(fs::remove_dir_all(&self.dir)?)
     }
 
-    /// Returns the index of the leader when all members agree on it.
+    /// Waits until all members in this process know the same leader, and returns its index.
     ///
     /// If a member in another process leads, this transfers the leadership to this process.
     pub(crate) fn leader(&self) -> BoxResult<usize> {
@@ -266,7 +266,7 @@ impl LoadCluster {
         self.nodes.len() + self.processes.len()
     }
 
-    /// Returns the ids of the other processes with members.
+    /// Returns the ids of the child processes that run members.
     pub(crate) fn process_ids(&self) -> Vec<u32> {
         self.processes.iter().map(MemberProcess::id).collect()
     }

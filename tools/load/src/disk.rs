@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use crate::BoxResult;
 use crate::args::LoadOptions;
-use crate::hist::Hist;
+use crate::histogram::LatencyHistogram;
 use crate::machine;
 use crate::report::ResultRecord;
 
@@ -34,7 +34,7 @@ pub(crate) fn measure(options: &LoadOptions) -> BoxResult<()> {
 fn measure_once(options: &LoadOptions, workload: &str, file: &mut File) -> BoxResult<()> {
     let (load1, bytes) = (machine::load1(), [7; RECORD_BYTES]);
     let start = Instant::now() + options.warm;
-    let mut hist = Hist::new();
+    let mut latencies = LatencyHistogram::new();
     let mut written = 0;
     loop {
         let begun = Instant::now();
@@ -44,7 +44,7 @@ fn measure_once(options: &LoadOptions, workload: &str, file: &mut File) -> BoxRe
         file.write_all(&bytes)?;
         file.sync_data()?;
         if begun >= start {
-            hist.add(begun.elapsed());
+            latencies.add(begun.elapsed());
         }
         written += RECORD_BYTES;
         if written + RECORD_BYTES > PREPARED_BYTES {
@@ -56,12 +56,12 @@ fn measure_once(options: &LoadOptions, workload: &str, file: &mut File) -> BoxRe
     record.set("peer", "disk");
     record.set("workload", workload);
     record.set("concurrency", 1);
-    record.set("ops", hist.total());
-    record.set("ops_per_s", hist.total() as f64 / options.span.as_secs_f64());
-    record.set("p50_us", hist.quantile_us(0.5));
-    record.set("p99_us", hist.quantile_us(0.99));
-    record.set("p999_us", hist.quantile_us(0.999));
-    record.set("max_us", hist.max_us());
+    record.set("ops", latencies.total());
+    record.set("ops_per_s", latencies.total() as f64 / options.span.as_secs_f64());
+    record.set("p50_us", latencies.quantile_us(0.5));
+    record.set("p99_us", latencies.quantile_us(0.99));
+    record.set("p999_us", latencies.quantile_us(0.999));
+    record.set("max_us", latencies.max_us());
     record.set("load1", load1);
     record.set("disk", machine::file_system(&options.dir));
     record.print();

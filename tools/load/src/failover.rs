@@ -9,8 +9,8 @@ use quorate::{KeyRange, Op, Session, Store};
 
 use crate::BoxResult;
 use crate::bench::Bench;
-use crate::hist::Hist;
-use crate::report::{Figures, Meter, ResultRecord};
+use crate::histogram::LatencyHistogram;
+use crate::report::{MeasurementSummary, Meter, ResultRecord};
 
 /// The pause between two probes of the same member.
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
@@ -39,8 +39,8 @@ fn lead_and_write(store: &Store) -> quorate::Result<Instant> {
 
 /// Starts a candidate for each store while another member leads.
 ///
-/// Returns when all candidates wait. The channel receives the result of the first one that leads
-/// and writes.
+/// Returns when all candidates are waiting. Each candidate that wins writes a key, and sends the
+/// time of that write to the returned channel.
 fn start_candidates(stores: Vec<Store>) -> BoxResult<Receiver<quorate::Result<Instant>>> {
     let (done, written) = channel();
     let waiting = stores.len();
@@ -90,48 +90,48 @@ impl Bench {
         })
     }
 
-    /// Repeats a failover, and prints the times.
+    /// Runs the failover `run_once` `--failovers` times, and prints the durations.
     pub(crate) fn fail_over(
         &mut self,
         name: &str,
-        once: impl Fn(&Self, usize) -> BoxResult<Duration>,
+        run_once: impl Fn(&Self, usize) -> BoxResult<Duration>,
     ) -> BoxResult<()> {
         if self.cluster.members() < 3 {
             return Err(format!("{name} requires --members 3 or more").into());
         }
         let mut random = fastrand::Rng::with_seed(u64::from(std::process::id()));
-        let (mut latencies, mut times) = (Hist::new(), Vec::new());
+        let (mut latencies, mut times) = (LatencyHistogram::new(), Vec::new());
         let meter = Meter::start(&self.cluster);
         let begun = Instant::now();
         for _ in 0..self.options.failovers {
             let leader = self.cluster.leader()?;
             thread::sleep(PAUSE + Duration::from_millis(random.u64(..1000)));
-            let took = once(self, leader)?;
+            let took = run_once(self, leader)?;
             latencies.add(took);
             times.push((took.as_secs_f64() * 1e4).round() / 10.0);
             self.cluster.restart(leader)?;
             thread::sleep(PAUSE);
         }
         times.sort_by(f64::total_cmp);
-        let mut more = ResultRecord::new();
-        more.set("median_ms", times.get(times.len() / 2).copied());
-        more.set("min_ms", times.first().copied());
-        more.set("max_ms", times.last().copied());
-        more.set("failover_ms", times);
-        more.seconds("heartbeat_s", self.options.heartbeat);
-        more.seconds("election_s", self.options.election);
-        let figures = Figures {
+        let mut extra_fields = ResultRecord::new();
+        extra_fields.set("median_ms", times.get(times.len() / 2).copied());
+        extra_fields.set("min_ms", times.first().copied());
+        extra_fields.set("max_ms", times.last().copied());
+        extra_fields.set("failover_ms", times);
+        extra_fields.seconds("heartbeat_s", self.options.heartbeat);
+        extra_fields.seconds("election_s", self.options.election);
+        let summary = MeasurementSummary {
             workload: name,
             concurrency: 1,
             ops: self.options.failovers,
             elapsed: begun.elapsed(),
             latencies: Some(&latencies),
         };
-        meter.emit(&self.cluster, &self.options, &figures, more);
+        meter.emit(&self.cluster, &self.options, &summary, extra_fields);
         Ok(())
     }
 
-    /// Returns the time at which the first put was acknowledged.
+    /// Sends puts to the `survivors` repeatedly, and returns the time of the first acknowledgement.
     fn first_put(&self, survivors: &[Store]) -> BoxResult<Instant> {
         let (done, answered) = channel();
         let end = Instant::now() + FAILOVER_TIMEOUT;

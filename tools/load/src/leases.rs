@@ -13,8 +13,8 @@ use quorate::{Call, KeyRange, LeaseId, Session, Store};
 use crate::BoxResult;
 use crate::bench::Bench;
 use crate::callers::{LoadCaller, LoadWorkload, Window, merge_results};
-use crate::hist::Hist;
-use crate::report::{Figures, Meter, ResultRecord};
+use crate::histogram::LatencyHistogram;
+use crate::report::{MeasurementSummary, Meter, ResultRecord};
 
 const CALLERS: [usize; 2] = [1, 64];
 /// A TTL that does not expire during a measurement.
@@ -82,9 +82,9 @@ impl LoadWorkload for Revokes {
     }
 }
 
-/// The expirations so far.
+/// Statistics of the lease expirations that the watcher has seen.
 struct Expirations {
-    lateness: Hist,
+    lateness: LatencyHistogram,
     early: u64,
     first: Instant,
     last: Instant,
@@ -109,18 +109,18 @@ impl Bench {
         for concurrency in self.options.concurrency(&CALLERS) {
             for _ in 0..self.options.repeat {
                 let name = "lease-keepalive-once";
-                let more = || {
-                    let mut more = ResultRecord::new();
-                    more.set("leases", left.len());
-                    Ok(more)
+                let extra_fields = || {
+                    let mut extra_fields = ResultRecord::new();
+                    extra_fields.set("leases", left.len());
+                    Ok(extra_fields)
                 };
-                self.measure(name, concurrency, &keep_alives, more)?;
+                self.measure(name, concurrency, &keep_alives, extra_fields)?;
             }
         }
         self.revoke_all_except(&BTreeSet::new())
     }
 
-    /// Revokes all leases except some.
+    /// Revokes all leases except those in `kept`.
     fn revoke_all_except(&self, kept: &BTreeSet<LeaseId>) -> BoxResult<()> {
         let store = self.store()?;
         let mut ids = store.leases().wait()?.leases;
@@ -139,7 +139,7 @@ impl Bench {
         stores.into_iter().next().ok_or_else(|| "there is no member".into())
     }
 
-    /// Measures how late many leases expire that are due at almost the same time.
+    /// Measures the delay of expirations when many leases are due at almost the same time.
     pub(crate) fn expiry(&self) -> BoxResult<()> {
         let count = self.options.leases;
         let store = self.store()?;
@@ -149,7 +149,8 @@ impl Bench {
         let granted = begun.elapsed();
         let meter = Meter::start(&self.cluster);
         let now = Instant::now();
-        let mut seen = Expirations { lateness: Hist::new(), early: 0, first: now, last: now };
+        let mut seen =
+            Expirations { lateness: LatencyHistogram::new(), early: 0, first: now, last: now };
         let (mut ended, end) = (0, now + SHORT_TTL + EXPIRY_TIMEOUT);
         while ended < count && Instant::now() < end {
             let batch = deletions.next_timeout(Duration::from_secs(1));
@@ -169,21 +170,26 @@ impl Bench {
         if ended < count {
             return Err(format!("only {ended} of {count} leases expired in time").into());
         }
-        let mut more = ResultRecord::new();
-        more.set("leases", count);
-        more.set("early", seen.early);
-        more.seconds("ttl_s", SHORT_TTL);
-        more.seconds("grant_and_put_s", granted);
+        let mut extra_fields = ResultRecord::new();
+        extra_fields.set("leases", count);
+        extra_fields.set("early", seen.early);
+        extra_fields.seconds("ttl_s", SHORT_TTL);
+        extra_fields.seconds("grant_and_put_s", granted);
         let elapsed = seen.last - seen.first;
-        more.seconds("drain_s", elapsed);
+        extra_fields.seconds("drain_s", elapsed);
         let latencies = Some(&seen.lateness);
-        let figures =
-            Figures { workload: "lease-expiry", concurrency: 64, ops: count, elapsed, latencies };
-        meter.emit(&self.cluster, &self.options, &figures, more);
+        let summary = MeasurementSummary {
+            workload: "lease-expiry",
+            concurrency: 64,
+            ops: count,
+            elapsed,
+            latencies,
+        };
+        meter.emit(&self.cluster, &self.options, &summary, extra_fields);
         Ok(())
     }
 
-    /// Grants leases with a key each.
+    /// Grants `count` leases, and attaches one key to each lease.
     ///
     /// Returns the time at which each lease is due, which is one TTL after its request.
     fn grant_with_keys(&self, store: &Store, count: u64) -> BoxResult<Vec<Instant>> {
@@ -200,9 +206,9 @@ impl Bench {
                         if at >= count {
                             return Ok(());
                         }
-                        let asked = Instant::now();
+                        let requested_at = Instant::now();
                         let lease = store.grant(SHORT_TTL).await?.id;
-                        due.lock().push((at, asked + SHORT_TTL));
+                        due.lock().push((at, requested_at + SHORT_TTL));
                         store.put(format!("lease/{at:08}"), "x").lease(lease).await?;
                     }
                 };
@@ -238,19 +244,19 @@ impl Bench {
             let span = (ttl / 3).max(self.options.span);
             let meter = Meter::start(&self.cluster);
             thread::sleep(span);
-            let mut more = ResultRecord::new();
-            more.set("sessions", count);
-            more.seconds("ttl_s", ttl);
-            more.seconds("open_s", opened);
-            more.set("lost", sessions.iter().filter(|session| session.is_lost()).count());
-            let figures = Figures {
+            let mut extra_fields = ResultRecord::new();
+            extra_fields.set("sessions", count);
+            extra_fields.seconds("ttl_s", ttl);
+            extra_fields.seconds("open_s", opened);
+            extra_fields.set("lost", sessions.iter().filter(|session| session.is_lost()).count());
+            let summary = MeasurementSummary {
                 workload: "idle-sessions",
                 concurrency: 0,
                 ops: count * 3,
                 elapsed: ttl,
                 latencies: None,
             };
-            meter.emit(&self.cluster, &self.options, &figures, more);
+            meter.emit(&self.cluster, &self.options, &summary, extra_fields);
             drop(sessions);
             thread::sleep(Duration::from_secs(1));
             self.revoke_all_except(&BTreeSet::new())?;

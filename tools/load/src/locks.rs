@@ -77,7 +77,7 @@ impl LoadWorkload for LockWorkload {
 
 impl Bench {
     pub(crate) fn mutexes(&self) -> BoxResult<()> {
-        for (name, concurrency, same) in
+        for (name, concurrency, is_contended) in
             [("mutex-uncontended", 1, false), ("mutex-uncontended", 16, false)]
                 .into_iter()
                 .chain([("mutex-contended", 16, true)])
@@ -85,18 +85,19 @@ impl Bench {
             let stores = self.cluster.stores()?;
             let mut locks = Vec::new();
             for (at, store) in stores.iter().cycle().take(concurrency).enumerate() {
-                let name = if same { "mutex/one".to_owned() } else { format!("mutex/{at}") };
+                let name =
+                    if is_contended { "mutex/one".to_owned() } else { format!("mutex/{at}") };
                 locks.push((Arc::new(store.session(TTL).wait()?), store.lock(name)));
             }
-            let greatest_token = same.then(AtomicU64::default);
-            let pairs = Arc::new(LockWorkload { locks, greatest_token });
+            let greatest_token = is_contended.then(AtomicU64::default);
+            let workload = Arc::new(LockWorkload { locks, greatest_token });
             for _ in 0..self.options.repeat {
-                self.measure(name, concurrency, &pairs, || {
-                    let mut more = ResultRecord::new();
-                    if let Some(newest) = &pairs.greatest_token {
-                        more.set("last_token", newest.load(Ordering::Relaxed));
+                self.measure(name, concurrency, &workload, || {
+                    let mut extra_fields = ResultRecord::new();
+                    if let Some(newest) = &workload.greatest_token {
+                        extra_fields.set("last_token", newest.load(Ordering::Relaxed));
                     }
-                    Ok(more)
+                    Ok(extra_fields)
                 })?;
             }
         }

@@ -16,7 +16,7 @@ const MIB: f64 = 1_048_576.0;
 /// The CPU time in seconds since the process and the machine started.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CpuTimes {
-    /// The time of this process, and of the other processes with members.
+    /// The CPU time of this process and of its child processes that run members.
     pub(crate) process: f64,
     /// The time in which the cores were not idle, for all processes, including stolen time.
     pub(crate) busy: f64,
@@ -25,7 +25,7 @@ pub(crate) struct CpuTimes {
 }
 
 impl CpuTimes {
-    /// Reads the times, and counts the processes with these ids as part of this one.
+    /// Reads the CPU times. The `process` time includes the processes with the ids in `others`.
     pub(crate) fn read(others: &[u32]) -> Self {
         let time_of = |id: &u32| {
             let stat = read(&format!("/proc/{id}/stat"));
@@ -55,7 +55,7 @@ pub(crate) fn rss_mb() -> (f64, f64) {
     (status_mb("VmRSS:"), status_mb("RssAnon:"))
 }
 
-/// Returns the most memory in MiB that was resident since the process started.
+/// Returns the peak resident memory of this process in MiB.
 pub(crate) fn peak_rss_mb() -> f64 {
     status_mb("VmHWM:")
 }

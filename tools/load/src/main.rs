@@ -31,10 +31,10 @@
 //! `txn-cas-contended` with `Store::transact`. `put-during-compaction-N` first overwrites all N
 //! keys, so that there are as many old versions to collect as keys.
 //!
-//! The workloads that change the members do not exist there either. `join` measures the time until
-//! a new member votes. `member-changes` and `resize` measure puts during each change, and the same
-//! load without a change in the fields that begin with `without_`. A new member is promoted as soon
-//! as it has caught up: `promotion_delay` is zero.
+//! The Go program also has no workloads that change the members. `join` measures the time until
+//! a new member votes. `member-changes` and `resize` measure puts during each change, and report
+//! the same load without a change in the `without_` fields. A new member is promoted as soon as it
+//! has caught up: `promotion_delay` is zero.
 //!
 //! With `--network processes`, this process contains the leader and the callers, and each follower
 //! has its own process. The CPU time includes the followers; the memory and the syncs do not.
@@ -52,10 +52,10 @@ mod args;
 mod bench;
 mod callers;
 mod cluster;
+mod compare_and_set;
 mod disk;
-mod exchange;
 mod failover;
-mod hist;
+mod histogram;
 mod leases;
 mod locks;
 mod log_time;

@@ -11,7 +11,7 @@ use crate::BoxResult;
 use crate::bench::Bench;
 use crate::callers::{CallerResults, NO_LIMIT, Window, create_callers, merge_results};
 use crate::cluster::LoadCluster;
-use crate::report::{Figures, Meter, ResultRecord};
+use crate::report::{MeasurementSummary, Meter, ResultRecord};
 use crate::workloads::{Puts, key};
 
 /// The default number of callers during a change.
@@ -19,7 +19,7 @@ const CHANGE_CALLERS: usize = 64;
 /// The time limit for a member to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A step of a measurement. It receives the id of the member that it concerns.
+/// An action on the cluster. The second argument is the id of the member to change.
 type ClusterAction = fn(&mut LoadCluster, NodeId) -> BoxResult<()>;
 
 /// A change of the members during puts.
@@ -39,14 +39,14 @@ impl MeasuredChange {
     }
 }
 
-const KEEP: ClusterAction = |_, _| Ok(());
+const DO_NOTHING: ClusterAction = |_, _| Ok(());
 const REMOVE: ClusterAction = LoadCluster::remove_member;
 const ADD_ONE: ClusterAction = |cluster, _| add_voters(cluster, 1);
 const ADD_TWO: ClusterAction = |cluster, _| add_voters(cluster, 2);
 const REMOVE_ONE: ClusterAction = |cluster, _| remove_followers(cluster, 1);
 const REMOVE_TWO: ClusterAction = |cluster, _| remove_followers(cluster, 2);
 
-/// After each of these, the cluster has as many voters as before.
+/// The changes of `member-changes`. Each `afterwards` action restores the number of voters.
 const CHANGES: [MeasuredChange; 6] = [
     MeasuredChange::new("put-during-join", ADD_ONE, REMOVE_ONE),
     MeasuredChange::new("put-during-replace", replace, LoadCluster::close_member),
@@ -60,14 +60,14 @@ const CHANGES: [MeasuredChange; 6] = [
         |cluster, id| Ok(cluster.members_handle(id)?.demote(id).wait()?),
         |cluster, id| Ok(cluster.members_handle(id)?.promote(id).wait()?),
     ),
-    MeasuredChange::new("put-during-set-address", set_address, KEEP),
+    MeasuredChange::new("put-during-set-address", set_address, DO_NOTHING),
 ];
 
 const RESIZES: [MeasuredChange; 4] = [
-    MeasuredChange::new("put-during-1-to-3", ADD_TWO, KEEP),
-    MeasuredChange::new("put-during-3-to-5", ADD_TWO, KEEP),
-    MeasuredChange::new("put-during-5-to-3", REMOVE_TWO, KEEP),
-    MeasuredChange::new("put-during-3-to-1", REMOVE_TWO, KEEP),
+    MeasuredChange::new("put-during-1-to-3", ADD_TWO, DO_NOTHING),
+    MeasuredChange::new("put-during-3-to-5", ADD_TWO, DO_NOTHING),
+    MeasuredChange::new("put-during-5-to-3", REMOVE_TWO, DO_NOTHING),
+    MeasuredChange::new("put-during-3-to-1", REMOVE_TWO, DO_NOTHING),
 ];
 
 impl Bench {
@@ -78,17 +78,22 @@ impl Bench {
         self.fill_once()?;
         for _ in 0..self.options.repeat {
             let (meter, begun) = (Meter::start(&self.cluster), Instant::now());
-            let mut more = ResultRecord::new();
+            let mut extra_fields = ResultRecord::new();
             let (id, store) = self.cluster.add_member(None)?;
             let last = store.get(key(self.options.keys - 1)).wait_timeout(JOIN_TIMEOUT)?;
             last.kv.ok_or("the new member lacks a key")?;
-            more.seconds("first_read_s", begun.elapsed());
+            extra_fields.seconds("first_read_s", begun.elapsed());
             wait_for_voter(&self.cluster, id)?;
             let elapsed = begun.elapsed();
-            more.seconds("voter_s", elapsed);
-            let figures =
-                Figures { workload: "join", concurrency: 1, ops: 1, elapsed, latencies: None };
-            meter.emit(&self.cluster, &self.options, &figures, more);
+            extra_fields.seconds("voter_s", elapsed);
+            let summary = MeasurementSummary {
+                workload: "join",
+                concurrency: 1,
+                ops: 1,
+                elapsed,
+                latencies: None,
+            };
+            meter.emit(&self.cluster, &self.options, &summary, extra_fields);
             self.cluster.remove_member(id)?;
         }
         Ok(())
@@ -122,33 +127,38 @@ impl Bench {
 
     /// Measures puts from the start of a change until its end, but at least for `--seconds`.
     ///
-    /// The fields that begin with `without_` are from the same load for the same time, afterwards.
+    /// Then runs the same load for the same time without a change, for the `without_` fields.
     fn measure_change(&mut self, measured: &MeasuredChange, concurrency: usize) -> BoxResult<()> {
-        let mut more = ResultRecord::new();
+        let mut extra_fields = ResultRecord::new();
         let (subject, store) = self.choose_members(measured)?;
         let meter = Meter::start(&self.cluster);
         let (during, elapsed) = self.put_during(store, concurrency, self.options.span, |it| {
             let begun = Instant::now();
             (measured.change)(it, subject)?;
-            more.seconds("change_s", begun.elapsed());
+            extra_fields.seconds("change_s", begun.elapsed());
             Ok(())
         })?;
         (measured.afterwards)(&mut self.cluster, subject)?;
         let (_, store) = self.choose_members(measured)?;
-        let (without, other) = self.put_during(store, concurrency, elapsed, |_| Ok(()))?;
-        more.set("without_ops_per_s", without.hist.total() as f64 / other.as_secs_f64());
-        more.set("without_p50_us", without.hist.quantile_us(0.5));
-        more.set("without_p99_us", without.hist.quantile_us(0.99));
-        more.set("without_max_us", without.hist.max_us());
-        more.set("errors", during.errors + without.errors);
+        let (without, elapsed_without) =
+            self.put_during(store, concurrency, elapsed, |_| Ok(()))?;
+        extra_fields.set(
+            "without_ops_per_s",
+            without.latencies.total() as f64 / elapsed_without.as_secs_f64(),
+        );
+        extra_fields.set("without_p50_us", without.latencies.quantile_us(0.5));
+        extra_fields.set("without_p99_us", without.latencies.quantile_us(0.99));
+        extra_fields.set("without_max_us", without.latencies.max_us());
+        extra_fields.set("errors", during.errors + without.errors);
         if let Some(error) = during.first_error.or(without.first_error) {
-            more.set("first_error", error);
+            extra_fields.set("first_error", error);
         }
-        // The meter has run during both measurements.
-        more.set("cpu_us_per_op", None::<f64>);
-        let (ops, latencies) = (during.hist.total(), Some(&during.hist));
-        let figures = Figures { workload: measured.name, concurrency, ops, elapsed, latencies };
-        meter.emit(&self.cluster, &self.options, &figures, more);
+        // Omit the CPU time per operation, because the meter has run during both measurements.
+        extra_fields.set("cpu_us_per_op", None::<f64>);
+        let (ops, latencies) = (during.latencies.total(), Some(&during.latencies));
+        let summary =
+            MeasurementSummary { workload: measured.name, concurrency, ops, elapsed, latencies };
+        meter.emit(&self.cluster, &self.options, &summary, extra_fields);
         Ok(())
     }
 
@@ -169,7 +179,7 @@ impl Bench {
         span: Duration,
         action: impl FnOnce(&mut LoadCluster) -> BoxResult<()>,
     ) -> BoxResult<(CallerResults, Duration)> {
-        // Otherwise, each snapshot would be larger than the one before.
+        // Compact first, so that the snapshots do not grow from one measurement to the next.
         self.compact()?;
         let window = Arc::new(Window::new(Instant::now() + self.options.warm, NO_LIMIT));
         let callers = create_callers(&[store], concurrency, self.options.value_bytes);
@@ -198,7 +208,7 @@ fn remove_followers(cluster: &mut LoadCluster, count: usize) -> BoxResult<()> {
     Ok(())
 }
 
-/// Replaces a member that keeps running until it is removed.
+/// Replaces the member `old`, which keeps running during the replacement.
 fn replace(cluster: &mut LoadCluster, old: NodeId) -> BoxResult<()> {
     let (new, _) = cluster.add_member(Some(old))?;
     wait_for_voter(cluster, new)

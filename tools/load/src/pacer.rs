@@ -14,7 +14,7 @@ use crate::workloads::key;
 /// The limit of pending puts. Further puts are delayed.
 const MAX_PENDING: usize = 256;
 
-/// The counters of the puts so far.
+/// Sends puts at a fixed rate, and counts their results.
 #[derive(Default)]
 pub(crate) struct Pacer {
     done: AtomicU64,

@@ -1,4 +1,4 @@
-//! Runs a member in a process of its own, which is another process of this program.
+//! Runs a member in a child process, which executes this same program.
 #![cfg_attr(not(feature = "tcp"), expect(dead_code, reason = "processes need sockets"))]
 
 use std::io::{BufRead, BufReader, Write};
@@ -10,7 +10,7 @@ use quorate::NodeId;
 use crate::BoxResult;
 use crate::args::LoadOptions;
 
-/// The workload that such a process runs.
+/// The workload name that makes this program run as the child process of a member.
 pub(crate) const WORKLOAD: &str = "member-process";
 
 /// The input of a process: the name of its member, the founders, and the directory of certificates.
@@ -45,7 +45,7 @@ impl MemberProcess {
         Ok(process)
     }
 
-    /// Asks the member to transfer the leadership to `to`, if it leads. Does not wait for this.
+    /// Asks the member to transfer the leadership to `to`, if it leads. Returns at once.
     pub(crate) fn request_transfer(&self, to: NodeId) -> BoxResult<()> {
         Ok(writeln!(self.0.stdin.as_ref().ok_or("no input")?, "{to}")?)
     }
@@ -57,7 +57,7 @@ impl MemberProcess {
 
 impl Drop for MemberProcess {
     fn drop(&mut self) {
-        // Both fail only if the process has ended already.
+        // Both calls fail only if the process has ended already.
         drop(self.0.kill());
         drop(self.0.wait());
     }
@@ -77,7 +77,8 @@ pub(crate) fn run(options: &LoadOptions) -> BoxResult<()> {
     let node = crate::tcp::open(config, &name, address, &tls_dir)?;
     println!("open");
     for line in lines {
-        // This fails on a follower. The other process repeats the line until its member leads.
+        // The transfer fails on a follower. The parent process repeats the line until its member
+        // leads.
         drop(node.transfer_leader(line?.parse::<NodeId>()?).wait());
     }
     Ok(())

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use crate::args::{CallerKind, LoadOptions, MemberChoice, NetworkKind};
 use crate::cluster::LoadCluster;
-use crate::hist::Hist;
+use crate::histogram::LatencyHistogram;
 use crate::machine::{self, CpuTimes};
 
 /// The fields of a line. Floating-point numbers are rounded to three decimals.
@@ -46,12 +46,12 @@ pub(crate) struct Meter {
 }
 
 /// The main results of a measurement.
-pub(crate) struct Figures<'a> {
+pub(crate) struct MeasurementSummary<'a> {
     pub(crate) workload: &'a str,
     pub(crate) concurrency: usize,
     pub(crate) ops: u64,
     pub(crate) elapsed: Duration,
-    pub(crate) latencies: Option<&'a Hist>,
+    pub(crate) latencies: Option<&'a LatencyHistogram>,
 }
 
 impl Meter {
@@ -61,29 +61,29 @@ impl Meter {
         Self { begun: Instant::now(), cpu, load1, syncs }
     }
 
-    /// Prints the JSON line. The fields in `more` are added, and replace fields with the same name.
+    /// Prints the JSON line. The `extra_fields` are added, and replace fields with the same name.
     pub(crate) fn emit(
         self,
         cluster: &LoadCluster,
         options: &LoadOptions,
-        figures: &Figures<'_>,
-        more: ResultRecord,
+        summary: &MeasurementSummary<'_>,
+        extra_fields: ResultRecord,
     ) {
         let all = self.begun.elapsed().as_secs_f64();
         let cpu = CpuTimes::read(&cluster.process_ids());
         let own = cpu.process - self.cpu.process;
-        let elapsed = figures.elapsed.as_secs_f64();
+        let elapsed = summary.elapsed.as_secs_f64();
         let (rss, anon) = machine::rss_mb();
         let mut record = ResultRecord::new();
         record.set("peer", "quorate");
         record.set("members", cluster.members());
-        record.set("workload", figures.workload);
-        record.set("concurrency", figures.concurrency);
+        record.set("workload", summary.workload);
+        record.set("concurrency", summary.concurrency);
         record.set("value_bytes", options.value_bytes);
         record.set("keys", options.keys);
         record.set("secs", elapsed);
-        record.set("ops", figures.ops);
-        record.set("ops_per_s", figures.ops as f64 / elapsed);
+        record.set("ops", summary.ops);
+        record.set("ops_per_s", summary.ops as f64 / elapsed);
         record.set("rss_mb", rss);
         record.set("rss_anon_mb", anon);
         record.set("load1", self.load1);
@@ -91,10 +91,10 @@ impl Meter {
         record.set("others_cpu", (cpu.busy - self.cpu.busy - own) / all);
         record.set("steal_cpu", (cpu.steal - self.cpu.steal) / all);
         record.set("disk", cluster.file_system());
-        if figures.ops > 0 {
-            record.set("cpu_us_per_op", own / all * elapsed / figures.ops as f64 * 1e6);
+        if summary.ops > 0 {
+            record.set("cpu_us_per_op", own / all * elapsed / summary.ops as f64 * 1e6);
         }
-        if let Some(latencies) = figures.latencies {
+        if let Some(latencies) = summary.latencies {
             record.set("p50_us", latencies.quantile_us(0.5));
             record.set("p99_us", latencies.quantile_us(0.99));
             record.set("p999_us", latencies.quantile_us(0.999));
@@ -125,7 +125,7 @@ impl Meter {
             MemberChoice::Follower => record.set("via", "follower"),
             MemberChoice::All => record.set("via", "all"),
         }
-        record.0.extend(more.0);
+        record.0.extend(extra_fields.0);
         record.print();
     }
 }

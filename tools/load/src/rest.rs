@@ -1,4 +1,4 @@
-//! Measures a member at rest: its memory, its directory, and how it starts.
+//! Measures the memory, the disk usage and the start time of an idle member.
 //!
 //! The workload `rest` prints one line of JSON. Each of its steps runs in its own process, because
 //! the memory of a process depends on everything that it did before:
@@ -13,9 +13,9 @@
 //! | `rest-overwrite` | overwrites large values | `overwritten_disk_mib` |
 //! | `rest-start-overwritten` | starts with that data | `overwritten_start_mib` |
 //!
-//! `start_peak_ratio` is the most memory of the two starts, divided by `loaded_rss_mib`. A start
-//! lasts from the creation of the process to the first linearizable read. Backups run back to back,
-//! and a backup writes the same file as a snapshot.
+//! `start_peak_ratio` is the higher peak memory of the two starts, divided by `loaded_rss_mib`. A
+//! start lasts from the creation of the process to the first linearizable read. Backups run back to
+//! back, and a backup writes the same file as a snapshot.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -38,8 +38,8 @@ use crate::{BoxError, BoxResult};
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The memory and the directory must not change for this long before they are measured.
-const REST: Duration = Duration::from_secs(2);
-/// The number of callers that write during backups, or large values.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// The number of callers in the steps `rest-snapshots` and `rest-overwrite`.
 const WRITERS: usize = 16;
 /// The number of comparisons of the writes with and without backups.
 const COMPARISONS: usize = 3;
@@ -156,7 +156,7 @@ fn write_all(
     let mut last = measure();
     loop {
         // The member may still write a snapshot, or collect garbage.
-        thread::sleep(REST);
+        thread::sleep(SETTLE_TIME);
         let now = measure();
         if now == last {
             break;
@@ -175,7 +175,7 @@ fn write_during_backups(options: &LoadOptions, node: &Node) -> BoxResult<ResultR
     let path = options.dir.join("quorate-load").join("backup");
     let (mut put_ratios, mut latency_ratios) = (Vec::new(), Vec::new());
     for _ in 0..COMPARISONS {
-        let (alone, alone_us) = write(options, node, &callers)?;
+        let (alone, alone_us) = measure_puts(options, node, &callers)?;
         let ended = AtomicBool::new(false);
         let (during, during_us) = thread::scope(|scope| {
             let backups = scope.spawn(|| -> quorate::Result<()> {
@@ -184,7 +184,7 @@ fn write_during_backups(options: &LoadOptions, node: &Node) -> BoxResult<ResultR
                 }
                 Ok(())
             });
-            let written = write(options, node, &callers);
+            let written = measure_puts(options, node, &callers);
             ended.store(true, Ordering::Relaxed);
             backups.join().map_err(|_| "a backup panicked")??;
             written
@@ -199,7 +199,7 @@ fn write_during_backups(options: &LoadOptions, node: &Node) -> BoxResult<ResultR
 }
 
 /// Overwrites random keys. Returns the puts per second, and the 99.9th percentile of the latency.
-fn write(options: &LoadOptions, node: &Node, callers: &Callers) -> BoxResult<(f64, f64)> {
+fn measure_puts(options: &LoadOptions, node: &Node, callers: &Callers) -> BoxResult<(f64, f64)> {
     let window = Arc::new(Window::new(Instant::now() + options.warm, options.span));
     let puts = Arc::new(Puts { keys: options.keys });
     let load_callers = create_callers(&[node.store()], WRITERS, options.value_bytes);
@@ -207,8 +207,8 @@ fn write(options: &LoadOptions, node: &Node, callers: &Callers) -> BoxResult<(f6
     match results.first_error {
         Some(error) => Err(format!("a put failed: {error}").into()),
         None => {
-            let puts_per_s = results.hist.total() as f64 / options.span.as_secs_f64();
-            Ok((puts_per_s, results.hist.quantile_us(0.999)))
+            let puts_per_s = results.latencies.total() as f64 / options.span.as_secs_f64();
+            Ok((puts_per_s, results.latencies.quantile_us(0.999)))
         }
     }
 }
@@ -218,7 +218,7 @@ fn median(mut ratios: Vec<f64>) -> Option<f64> {
     ratios.get(ratios.len() / 2).copied()
 }
 
-/// A process that has completed a step. It keeps the member open until it is told to end.
+/// A child process that has completed a step. Its member stays open until `finish` or `kill`.
 struct StepProcess {
     process: Child,
     results: Map<String, Value>,

@@ -48,7 +48,7 @@ impl PeriodUnion {
         Self { parts }
     }
 
-    /// Returns how much of a period is not covered.
+    /// Returns the length of the part of `period` that is outside the union.
     pub(crate) fn uncovered(&self, period: Period) -> Duration {
         let (begin, end) = period;
         (end - begin)
@@ -61,8 +61,8 @@ impl PeriodUnion {
     }
 
     fn covered_before(&self, at: Instant) -> Duration {
-        let behind = self.parts.partition_point(|((begin, _), _)| *begin <= at);
-        let part = behind.checked_sub(1).and_then(|last| self.parts.get(last));
+        let started_parts = self.parts.partition_point(|((begin, _), _)| *begin <= at);
+        let part = started_parts.checked_sub(1).and_then(|last| self.parts.get(last));
         part.map_or(Duration::ZERO, |((begin, end), before)| *before + (at.min(*end) - *begin))
     }
 }
@@ -105,9 +105,9 @@ fn detect_stalls(stop: &AtomicBool) -> Vec<Period> {
         let due = woken + SLEEP;
         thread::sleep(due.saturating_duration_since(Instant::now()));
         woken = Instant::now();
-        // Subtract the time in which this thread was ready to run but waited for other threads. It
-        // may also have waited between the previous reading of the clock and the reading of `last`,
-        // so count from `before`.
+        // Subtract the time in which this thread was ready to run but waited for other threads. The
+        // thread may also have waited just before `last` was read, so count from the older reading,
+        // `before`.
         let [before, last] = queued;
         let Some(now) = machine::run_queue_delay() else { return stalls };
         queued = [last, now];

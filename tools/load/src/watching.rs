@@ -17,17 +17,17 @@ use crate::BoxResult;
 use crate::args::WriterKind;
 use crate::bench::Bench;
 use crate::callers::Callers;
-use crate::hist::Hist;
-use crate::report::{Figures, Meter, ResultRecord};
+use crate::histogram::LatencyHistogram;
+use crate::report::{MeasurementSummary, Meter, ResultRecord};
 use crate::workloads::{numbered, watched_key};
 
 /// The time limit for the last events after the writers have stopped.
 const LAST_EVENTS_TIMEOUT: Duration = Duration::from_secs(20);
-/// The key of all watchers if they watch the same one.
+/// The key that all watchers watch in the `watch-same` workloads.
 const SHARED_KEY: &[u8] = b"watch/one";
 /// A put of this key ends the tasks that read watch sets.
-const STOP: &[u8] = b"watch/stop";
-/// The id of the watcher of [`STOP`] in each set.
+const STOP_KEY: &[u8] = b"watch/stop";
+/// The id of the watcher of [`STOP_KEY`] in each set.
 const STOP_ID: WatchId = WatchId::new(u64::MAX);
 /// The size of the start time in a value.
 const TIMESTAMP_BYTES: usize = 8;
@@ -46,10 +46,10 @@ pub(crate) struct WatchPlan {
     pub(crate) rate: Option<f64>,
 }
 
-/// The state that all tasks share. Times are in nanoseconds since `zero`.
+/// The state that all tasks share. Times are in nanoseconds since `epoch`.
 struct MeasurementState {
     plan: WatchPlan,
-    zero: Instant,
+    epoch: Instant,
     /// Puts that start before `from` are part of the warm-up, and none starts after `to`.
     from: u64,
     to: u64,
@@ -66,8 +66,8 @@ enum EventSource {
 
 /// The events that one task has received.
 struct ReceivedEvents {
-    latencies: Hist,
-    /// The revisions and times of the events, without the warm-up. Empty if all watch the same key.
+    latencies: LatencyHistogram,
+    /// The revisions and times of the events, without the warm-up. Empty in `watch-same`.
     times: Vec<(u64, u64)>,
     /// The last revision of each watcher.
     last: Vec<u64>,
@@ -76,7 +76,7 @@ struct ReceivedEvents {
 
 /// The puts of one writer.
 struct WriterResults {
-    latencies: Hist,
+    latencies: LatencyHistogram,
     /// The revisions and times of the responses, without the warm-up.
     times: Vec<(u64, u64)>,
     /// The number of puts, including the warm-up.
@@ -94,7 +94,7 @@ struct TimedWriter {
 
 impl MeasurementState {
     fn now(&self) -> u64 {
-        u64::try_from(self.zero.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.epoch.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 }
 
@@ -112,7 +112,8 @@ impl EventSource {
         }
     }
 
-    /// Returns the canceller of a single watcher. A watch set ends with a put of [`STOP`] instead.
+    /// Returns the canceller of a single watcher. A watch set ends with a put of [`STOP_KEY`]
+    /// instead.
     fn canceller(&self) -> Option<WatchCanceller> {
         match self {
             Self::One(watcher) => Some(watcher.canceller()),
@@ -135,7 +136,12 @@ fn single_update(received: Result<WatchBatch, WatchEnd>) -> Result<WatchUpdate, 
 
 impl ReceivedEvents {
     fn new() -> Self {
-        Self { latencies: Hist::new(), times: Vec::new(), last: Vec::new(), error: None }
+        Self {
+            latencies: LatencyHistogram::new(),
+            times: Vec::new(),
+            last: Vec::new(),
+            error: None,
+        }
     }
 
     /// Records a result of a watcher. Returns whether to continue.
@@ -295,14 +301,15 @@ fn start_writers(
 
 /// Returns the latencies from the response of each put to its event.
 ///
-/// The latency is 0 if the event arrived before the response. Also returns how often that happened.
+/// The latency is 0 if the event arrived before the response. The second result is the number of
+/// such events.
 fn latencies_after_response(
     mut acked: Vec<(u64, u64)>,
     mut received: Vec<(u64, u64)>,
-) -> (Hist, u64) {
+) -> (LatencyHistogram, u64) {
     acked.sort_unstable();
     received.sort_unstable();
-    let (mut latencies, mut before) = (Hist::new(), 0);
+    let (mut latencies, mut before) = (LatencyHistogram::new(), 0);
     let mut acked = acked.into_iter().peekable();
     for (revision, at) in received {
         while acked.next_if(|(other, _)| *other < revision).is_some() {}
@@ -325,7 +332,7 @@ fn start_watchers(plan: &WatchPlan, stores: &[Store]) -> BoxResult<Vec<EventSour
     }
     let many = |position| -> BoxResult<EventSource> {
         let mut set = store(position)?.watch_set();
-        set.add(store(position)?.watch(STOP).id(STOP_ID))?;
+        set.add(store(position)?.watch(STOP_KEY).id(STOP_ID))?;
         for at in (position..plan.watchers).step_by(plan.streams) {
             // All watchers of a set must belong to the same member.
             set.add(store(position)?.watch(plan.key(at as u64)))?;
@@ -340,13 +347,13 @@ impl Bench {
     pub(crate) fn watch(&self, plan: WatchPlan) -> BoxResult<()> {
         let stores = self.cluster.stores()?;
         let store = |position: usize| stores.get(position % stores.len().max(1)).ok_or("no member");
-        let zero = Instant::now();
-        // The watchers start within the first 200 ms. A thousand of them need far less.
-        let lead = Duration::from_millis(200) + self.options.warm;
+        let epoch = Instant::now();
+        // The watchers start within the first 200 ms. Even 1,000 watchers start much faster.
+        let lead_time = Duration::from_millis(200) + self.options.warm;
         let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
-        let (from, to) = (nanos(lead), nanos(lead + self.options.span));
+        let (from, to) = (nanos(lead_time), nanos(lead_time + self.options.span));
         let state =
-            Arc::new(MeasurementState { plan, zero, from, to, received: AtomicU64::new(0) });
+            Arc::new(MeasurementState { plan, epoch, from, to, received: AtomicU64::new(0) });
         let sources = start_watchers(&plan, &stores)?;
         let cancellers: Vec<_> = sources.iter().filter_map(EventSource::canceller).collect();
         let seen = start_consumers(&self.callers, sources, &state);
@@ -357,7 +364,7 @@ impl Bench {
         let threads = self.callers.are_threads() || self.options.writers == WriterKind::Threads;
         let written = start_writers(&self.callers, writers, threads);
 
-        thread::sleep((zero + lead).saturating_duration_since(Instant::now()));
+        thread::sleep((epoch + lead_time).saturating_duration_since(Instant::now()));
         let meter = Meter::start(&self.cluster);
         let before = state.received.load(Ordering::Relaxed);
         let written = written.iter().fold(WriterResults::none(), WriterResults::merge);
@@ -374,37 +381,38 @@ impl Bench {
         let drain = stopped.elapsed();
         cancellers.iter().for_each(WatchCanceller::cancel);
         if plan.streams > 0 {
-            store(0)?.put(STOP, "").wait()?;
+            store(0)?.put(STOP_KEY, "").wait()?;
         }
         let seen = seen.iter().fold(ReceivedEvents::new(), ReceivedEvents::merge);
         let missing = wanted.abs_diff(state.received.load(Ordering::Relaxed));
 
-        let mut more = ResultRecord::new();
-        more.set("watchers", plan.watchers);
-        more.set("streams", plan.streams);
-        more.set("writers", (self.options.writers == WriterKind::Threads).then_some("threads"));
-        more.set("puts_per_s", written.latencies.total() as f64 / elapsed.as_secs_f64());
-        more.set("put_p50_us", written.latencies.quantile_us(0.5));
-        more.set("put_p99_us", written.latencies.quantile_us(0.99));
-        more.set("events_missing", missing);
-        more.set("drain_ms", drain.as_secs_f64() * 1e3);
+        let mut extra_fields = ResultRecord::new();
+        extra_fields.set("watchers", plan.watchers);
+        extra_fields.set("streams", plan.streams);
+        extra_fields
+            .set("writers", (self.options.writers == WriterKind::Threads).then_some("threads"));
+        extra_fields.set("puts_per_s", written.latencies.total() as f64 / elapsed.as_secs_f64());
+        extra_fields.set("put_p50_us", written.latencies.quantile_us(0.5));
+        extra_fields.set("put_p99_us", written.latencies.quantile_us(0.99));
+        extra_fields.set("events_missing", missing);
+        extra_fields.set("drain_ms", drain.as_secs_f64() * 1e3);
         if !plan.is_same_key {
             let (late, early) = latencies_after_response(written.times, seen.times);
-            more.set("ack_p50_us", late.quantile_us(0.5));
-            more.set("ack_p99_us", late.quantile_us(0.99));
-            more.set("ack_max_us", late.max_us());
-            more.set("before_ack", early as f64 / late.total().max(1) as f64);
+            extra_fields.set("ack_p50_us", late.quantile_us(0.5));
+            extra_fields.set("ack_p99_us", late.quantile_us(0.99));
+            extra_fields.set("ack_max_us", late.max_us());
+            extra_fields.set("before_ack", early as f64 / late.total().max(1) as f64);
         }
         let first_error = written.error.or(seen.error);
         let first_error = first_error.or((missing > 0).then(|| "wrong number of events".into()));
         if let Some(first_error) = first_error {
-            more.set("errors", missing.max(1));
-            more.set("first_error", first_error);
+            extra_fields.set("errors", missing.max(1));
+            extra_fields.set("first_error", first_error);
         }
         let (workload, concurrency) = (plan.workload, plan.writers);
         let latencies = Some(&seen.latencies);
-        let figures = Figures { workload, concurrency, ops, elapsed, latencies };
-        meter.emit(&self.cluster, &self.options, &figures, more);
+        let summary = MeasurementSummary { workload, concurrency, ops, elapsed, latencies };
+        meter.emit(&self.cluster, &self.options, &summary, extra_fields);
         Ok(())
     }
 
@@ -412,26 +420,26 @@ impl Bench {
     pub(crate) fn start_idle_watchers(&self, count: usize) -> BoxResult<IdleWatchers> {
         let stores = self.cluster.stores()?;
         let store = stores.first().ok_or("there is no member to watch")?;
-        let (asleep, count) = (Arc::new(AtomicU64::new(0)), count as u64);
+        let (idle_count, count) = (Arc::new(AtomicU64::new(0)), count as u64);
         let mut cancellers = Vec::new();
         let (done, ended) = channel();
         for at in 0..count {
             let mut watcher = store.watch(numbered(b"idle/", at)).start()?;
             cancellers.push(watcher.canceller());
-            let (asleep, done) = (Arc::clone(&asleep), done.clone());
+            let (idle_count, done) = (Arc::clone(&idle_count), done.clone());
             self.callers.spawn(async move {
                 // The first poll registers the waker, and then the watcher is idle.
                 let mut next = watcher.next();
                 let first = std::future::poll_fn(|context| {
                     let polled = std::pin::Pin::new(&mut next).poll(context);
-                    asleep.fetch_add(1, Ordering::Relaxed);
+                    idle_count.fetch_add(1, Ordering::Relaxed);
                     polled
                 });
                 let woken = first.await;
                 let _ = done.send(matches!(woken, Some(Err(WatchEnd::Cancelled))));
             });
         }
-        while asleep.load(Ordering::Relaxed) < count {
+        while idle_count.load(Ordering::Relaxed) < count {
             thread::sleep(Duration::from_millis(1));
         }
         Ok(IdleWatchers { cancellers, ended })
@@ -466,7 +474,7 @@ impl ReceivedEvents {
 
 impl WriterResults {
     fn none() -> Self {
-        Self { latencies: Hist::new(), times: Vec::new(), puts: 0, error: None }
+        Self { latencies: LatencyHistogram::new(), times: Vec::new(), puts: 0, error: None }
     }
 
     fn merge(mut self, other: Self) -> Self {

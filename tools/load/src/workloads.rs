@@ -26,7 +26,9 @@ pub(crate) fn watched_key(at: u64) -> Vec<u8> {
     numbered(b"watch/", at)
 }
 
-/// Returns a key with this prefix and number. `format!` would take a fifth of the time of a read.
+/// Returns a key that consists of `prefix` and the number `at`, padded with zeros.
+///
+/// This function avoids `format!`, which would take a fifth of the time of a read.
 pub(crate) fn numbered(prefix: &[u8], mut at: u64) -> Vec<u8> {
     let mut key = Vec::with_capacity(KEY_BYTES);
     key.extend_from_slice(prefix);
@@ -140,14 +142,14 @@ impl LoadWorkload for Ranges {
 pub(crate) struct CountWorkload {
     pub(crate) keys: u64,
     /// Whether to count 1,000 successive keys instead of all keys.
-    pub(crate) some: bool,
+    pub(crate) counts_subrange: bool,
 }
 
 impl LoadWorkload for CountWorkload {
     type LoadCall = RangeRead;
 
     fn begin(&self, caller: &mut LoadCaller) -> Option<RangeRead> {
-        let range = if self.some {
+        let range = if self.counts_subrange {
             let first = caller.random.u64(..self.keys - RANGE);
             KeyRange::from(key(first)..key(first + RANGE))
         } else {
@@ -157,7 +159,7 @@ impl LoadWorkload for CountWorkload {
     }
 
     fn is_correct(&self, _caller: &mut LoadCaller, response: &RangeResponse) -> bool {
-        response.count == if self.some { RANGE } else { self.keys }
+        response.count == if self.counts_subrange { RANGE } else { self.keys }
     }
 }
 

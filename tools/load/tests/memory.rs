@@ -2,7 +2,8 @@
 //!
 //! Each case of `src/bin/memory.rs` runs in its own process, so that it does not measure the
 //! memory of another case. The resident memory is measured after the allocator has returned its
-//! free memory to the system. It cannot return small gaps between used records, so they count.
+//! free memory to the system. The allocator cannot return small gaps between used records, so the
+//! result includes those gaps.
 #![allow(
     clippy::print_stdout,
     clippy::unwrap_used,
@@ -16,11 +17,11 @@ use std::process::Command;
 /// The cases have up to a million keys of 32 bytes, with values of 256 bytes.
 fn resident(case: &str) -> u64 {
     let out = Command::new(env!("CARGO_BIN_EXE_memory")).arg(case).output().unwrap();
-    let (said, complaint) =
+    let (stdout, stderr) =
         (String::from_utf8(out.stdout).unwrap(), String::from_utf8(out.stderr).unwrap());
-    assert!(out.status.success(), "{case}: {complaint}");
-    print!("{said}");
-    let (_, after) = said.split_once("\"resident_bytes\":").unwrap();
+    assert!(out.status.success(), "{case}: {stderr}");
+    print!("{stdout}");
+    let (_, after) = stdout.split_once("\"resident_bytes\":").unwrap();
     after.split(',').next().unwrap().parse().unwrap()
 }
 

@@ -1,4 +1,4 @@
-//! Measures the memory of idle watchers: 100,000 watchers of as many keys, in one watch set.
+//! Measures the memory of idle watchers: 100,000 watchers in one watch set, each with its own key.
 //!
 //! The result includes everything that a watcher needs: its key, its entry in the index of watched
 //! ranges, its state in the node, and its state in the watch set. The test measures the resident
@@ -17,7 +17,7 @@ use quorate::{Config, KeyRange, LocalNetwork, Node};
 const WATCHERS: u64 = 100_000;
 
 /// The maximum number of bytes for each watcher. All of them together may use 50 MB.
-const MOST_BYTES: u64 = 500;
+const MAX_BYTES_PER_WATCHER: u64 = 500;
 
 fn key(number: u64) -> String {
     format!("tenant/{number:06}/config")
@@ -54,5 +54,8 @@ fn a_hundred_thousand_idle_watchers_take_less_than_50_mb() {
     store.put(last.clone(), "now").wait().unwrap();
     let Some(WatchUpdate::Batch(_, batch)) = set.try_next().unwrap() else { panic!("no event") };
     assert_eq!(batch.events().first().unwrap().key(), last.as_bytes());
-    assert!(bytes <= MOST_BYTES, "{bytes} bytes for each watcher (limit {MOST_BYTES})");
+    assert!(
+        bytes <= MAX_BYTES_PER_WATCHER,
+        "{bytes} bytes for each watcher (limit {MAX_BYTES_PER_WATCHER})"
+    );
 }

@@ -1,4 +1,4 @@
-//! Creates forged envelopes of every kind, with numbers near valid ones.
+//! Creates forged envelopes of every kind, with terms and indexes close to valid values.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -36,13 +36,13 @@ pub(super) struct Forger {
 }
 
 impl Forger {
-    /// Returns the id of a member for the numbers 1 to 3, and that of another node for others.
+    /// Maps the numbers 1 to 3 to the ids of the members. Other numbers become unknown ids.
     fn id(&self, number: u8) -> NodeId {
         let member = self.addresses.get(usize::from(number).wrapping_sub(1));
         member.map_or(NodeId::new(number.into()), |address| address.node)
     }
 
-    /// Creates an envelope with numbers near those in the state of the receiver.
+    /// Creates an envelope whose terms and indexes are close to those of the receiver.
     pub(super) fn forge(&self, input: &mut CaseReader<'_>, replica: &Replica) -> Option<Forged> {
         let (sender, shape) = (input.below(MEMBERS + 1), input.byte());
         if sender == self.to {
@@ -60,15 +60,15 @@ impl Forger {
         let mut body = BytesMut::new();
         match kind {
             _ if shape & 0x80 != 0 => body.put_slice(input.bytes()),
-            RAFT => message(self, input, replica, &mut body),
+            RAFT => write_raft_message(self, input, replica, &mut body),
             FORWARD => self.forward(input, &from, &mut body),
             HELLO => body.put_slice(&self.hello(input, replica, &from)),
-            OFFER => offer(self, input, replica, &mut body),
+            OFFER => write_snapshot_offer(self, input, replica, &mut body),
             // Reads, their responses, snapshot chunks and their acknowledgements start with
             // numbers.
             _ => {
                 for _ in 0..input.below(3) {
-                    body.put_u64_le(near(input, replica));
+                    body.put_u64_le(plausible_number(input, replica));
                 }
                 if input.flag() {
                     put_bytes(&mut body, input.bytes());
@@ -94,7 +94,7 @@ impl Forger {
         })
     }
 
-    /// Returns a hello with a view like that of the receiver, and maybe a reply to its boot.
+    /// Returns a hello with a variation of the receiver's member list, and sometimes a reply.
     ///
     /// The stranger lists itself as a member, and knows everything except the founders.
     fn hello(
@@ -104,7 +104,7 @@ impl Forger {
         from: &EnvelopeAddress,
     ) -> Bytes {
         let (_, mut view) = replica.member_list();
-        view.version = Index::new(near(input, replica));
+        view.version = Index::new(plausible_number(input, replica));
         view.members.truncate(input.below(8));
         view.founders.truncate(input.below(8));
         let own_name = ControlledCluster::STRANGER_NAME.to_owned();
@@ -115,7 +115,10 @@ impl Forger {
             let itself = ViewMember { id: STRANGER, name, address, incarnation, is_voter: true };
             view.members.insert(0, itself);
         }
-        let acknowledged = (Index::new(near(input, replica)), Term::new(near(input, replica)));
+        let acknowledged = (
+            Index::new(plausible_number(input, replica)),
+            Term::new(plausible_number(input, replica)),
+        );
         let verdict = match input.byte() % 10 {
             0 => Verdict::Founding(self.addresses.map(|it| it.incarnation).to_vec()),
             1 => Verdict::OtherDirectory,
@@ -146,7 +149,7 @@ impl Forger {
         parts(&body.seal(replica.address(), STRANGER, Incarnation::default())).1
     }
 
-    /// Writes commands that a follower forwards to the leader. Most have an origin of the sender.
+    /// Writes commands that a follower forwards to the leader. Most name the sender as origin.
     fn forward(&self, input: &mut CaseReader<'_>, from: &EnvelopeAddress, body: &mut BytesMut) {
         let count = input.below(6);
         body.put_u32_le(u32::try_from(count).unwrap());
@@ -161,8 +164,8 @@ impl Forger {
     }
 }
 
-/// Returns a number equal or close to one that has a meaning for the replica.
-fn near(input: &mut CaseReader<'_>, replica: &Replica) -> u64 {
+/// Returns a number close to the replica's term, one of its log indexes or its first request id.
+fn plausible_number(input: &mut CaseReader<'_>, replica: &Replica) -> u64 {
     let status = replica.status();
     let byte = input.byte();
     let base = match byte >> 5 {
@@ -181,19 +184,24 @@ fn near(input: &mut CaseReader<'_>, replica: &Replica) -> u64 {
 }
 
 /// Writes a Raft message in the format of `wire.rs`.
-fn message(forger: &Forger, input: &mut CaseReader<'_>, replica: &Replica, body: &mut BytesMut) {
+fn write_raft_message(
+    forger: &Forger,
+    input: &mut CaseReader<'_>,
+    replica: &Replica,
+    body: &mut BytesMut,
+) {
     let kind = input.byte() % 11;
     body.put_u8(kind);
-    body.put_u64_le(near(input, replica));
+    body.put_u64_le(plausible_number(input, replica));
     let mut numbers = |count: usize, body: &mut BytesMut| {
         for _ in 0..count {
-            body.put_u64_le(near(input, replica));
+            body.put_u64_le(plausible_number(input, replica));
         }
     };
     match kind {
         1 => {
             numbers(3, body);
-            entries(forger, input, replica, body);
+            write_entries(forger, input, replica, body);
         }
         2 => {
             numbers(4, body);
@@ -218,11 +226,16 @@ fn message(forger: &Forger, input: &mut CaseReader<'_>, replica: &Replica, body:
     }
 }
 
-fn entries(forger: &Forger, input: &mut CaseReader<'_>, replica: &Replica, body: &mut BytesMut) {
+fn write_entries(
+    forger: &Forger,
+    input: &mut CaseReader<'_>,
+    replica: &Replica,
+    body: &mut BytesMut,
+) {
     let count = input.below(5);
     body.put_u32_le(u32::try_from(count).unwrap());
     for _ in 0..count {
-        body.put_u64_le(near(input, replica));
+        body.put_u64_le(plausible_number(input, replica));
         let data = match input.byte() % 4 {
             0 => Bytes::new(),
             1 => command(input, &forger.addresses[1]),
@@ -256,7 +269,7 @@ fn conf_change(forger: &Forger, input: &mut CaseReader<'_>) -> Vec<u8> {
 }
 
 /// Writes a configuration: four lists of nodes, and a flag.
-fn configuration(forger: &Forger, input: &mut CaseReader<'_>, body: &mut BytesMut) {
+fn write_configuration(forger: &Forger, input: &mut CaseReader<'_>, body: &mut BytesMut) {
     for _ in 0..4 {
         let set = input.byte();
         body.put_u32_le(set.count_ones());
@@ -269,12 +282,17 @@ fn configuration(forger: &Forger, input: &mut CaseReader<'_>, body: &mut BytesMu
 }
 
 /// Writes the offer of a snapshot that does not exist.
-fn offer(forger: &Forger, input: &mut CaseReader<'_>, replica: &Replica, body: &mut BytesMut) {
+fn write_snapshot_offer(
+    forger: &Forger,
+    input: &mut CaseReader<'_>,
+    replica: &Replica,
+    body: &mut BytesMut,
+) {
     for _ in 0..4 {
-        body.put_u64_le(near(input, replica));
+        body.put_u64_le(plausible_number(input, replica));
     }
-    configuration(forger, input, body);
-    body.put_u64_le(near(input, replica));
+    write_configuration(forger, input, body);
+    body.put_u64_le(plausible_number(input, replica));
     body.put_u64_le(input.number());
 }
 

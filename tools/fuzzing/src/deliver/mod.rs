@@ -8,11 +8,10 @@
 //!
 //! This is checked:
 //! - No step makes a member panic or send more than a limited number of envelopes.
-//! - Without a *Byzantine* message, which is a forged or changed message about consensus or the
-//!   members, no member halts, whatever other envelopes it receives, and the checkers of the
-//!   simulator find no violation.
-//! - No message from a node outside the cluster counts as Byzantine. It changes neither the stage,
-//!   the view, the term nor the log of a member, and the response reveals nothing.
+//! - A *Byzantine* message is a forged or changed message about consensus or the members. Without
+//!   such a message, no member halts, and the checkers of the simulator find no violation.
+//! - No message from a node outside the cluster counts as Byzantine. Such a message does not change
+//!   the stage, the view, the term or the log of a member, and the response reveals nothing.
 //! - After a Byzantine message, a member may halt with an error that describes the contradiction,
 //!   but must not panic. Raft cannot protect the log from a Byzantine member (R13 in
 //!   `replication/consensus/mod.rs`).
@@ -34,12 +33,12 @@ pub(super) const MEMBERS: usize = 3;
 const NAMES: [&str; MEMBERS] = ["a", "b", "c"];
 
 /// The maximum number of steps, and of deliveries and syncs, in one case.
-const WORK: usize = 3_000;
-/// The maximum number of envelopes in the network. Above it, the oldest are lost.
-const IN_FLIGHT: usize = 300;
+const MAX_WORK: usize = 3_000;
+/// The maximum number of envelopes in the network. Older envelopes are dropped.
+const MAX_IN_FLIGHT: usize = 300;
 /// The maximum number and total size of the envelopes that one input may cause.
 ///
-/// This is more than enough to send everything to two followers that have nothing.
+/// The limits are high enough to send the whole state to two empty followers.
 const BURST_ENVELOPES: usize = 200;
 const BURST_BYTES: usize = 4 << 20;
 /// More ticks than a member waits before it campaigns.
@@ -47,7 +46,7 @@ const ELECTION_TICKS: usize = 24;
 
 /// An option in the first byte of a case: the first member is elected before the first step.
 const ELECT_FIRST: u8 = 1;
-/// An option in the first byte of a case: work on snapshots waits for a step.
+/// An option in the first byte of a case: snapshot jobs do not run after each delivery.
 const MANUAL_SNAPSHOT_JOBS: u8 = 2;
 
 /// The kinds of steps, by their byte.
@@ -79,10 +78,10 @@ pub fn deliver(data: &[u8]) {
 
 fn run(data: &[u8]) -> FuzzedCluster {
     let mut input = CaseReader::new(data);
-    let switches = input.byte();
-    let mut network = FuzzedCluster::new(switches & MANUAL_SNAPSHOT_JOBS != 0);
+    let options = input.byte();
+    let mut network = FuzzedCluster::new(options & MANUAL_SNAPSHOT_JOBS != 0);
     network.settle();
-    if switches & ELECT_FIRST != 0 {
+    if options & ELECT_FIRST != 0 {
         network.elect(0);
     }
     while !input.is_empty() && network.work_left > 0 {
@@ -108,9 +107,9 @@ pub(super) fn cluster() -> ControlledCluster {
 struct FuzzedCluster {
     members: ControlledCluster,
     /// See [`MANUAL_SNAPSHOT_JOBS`].
-    slow: bool,
+    has_manual_snapshot_jobs: bool,
     /// Which members are isolated.
-    cut: [bool; MEMBERS],
+    is_isolated: [bool; MEMBERS],
     /// The number of steps, deliveries and syncs that may still follow.
     work_left: usize,
     #[cfg(test)]
@@ -118,19 +117,19 @@ struct FuzzedCluster {
 }
 
 impl FuzzedCluster {
-    fn new(slow: bool) -> Self {
+    fn new(has_manual_snapshot_jobs: bool) -> Self {
         Self {
             members: cluster(),
-            slow,
-            cut: [false; MEMBERS],
-            work_left: WORK,
+            has_manual_snapshot_jobs,
+            is_isolated: [false; MEMBERS],
+            work_left: MAX_WORK,
             #[cfg(test)]
             delivered: Vec::new(),
         }
     }
 
     /// Passes one input to the cluster, and checks its effects.
-    fn act<T>(&mut self, input: impl FnOnce(&ControlledCluster) -> T) -> T {
+    fn run_and_check<T>(&mut self, input: impl FnOnce(&ControlledCluster) -> T) -> T {
         self.work_left = self.work_left.saturating_sub(1);
         let before = self.members.in_flight(|held| held.len());
         let result = input(&self.members);
@@ -139,7 +138,7 @@ impl FuzzedCluster {
             let bytes: usize = sent.iter().map(|it| it.envelope.len()).sum();
             let is_small = sent.len() <= BURST_ENVELOPES && bytes <= BURST_BYTES;
             assert!(is_small, "one input caused {} envelopes with {bytes} bytes", sent.len());
-            held.drain(..held.len().saturating_sub(IN_FLIGHT));
+            held.drain(..held.len().saturating_sub(MAX_IN_FLIGHT));
         });
         if let Some(failure) = self.members.cluster().failure() {
             panic!("{failure}");
@@ -148,13 +147,13 @@ impl FuzzedCluster {
     }
 
     fn arrive(&mut self, from: usize, to: usize, envelope: Bytes) {
-        if self.cut[from] || self.cut[to] {
+        if self.is_isolated[from] || self.is_isolated[to] {
             return;
         }
         #[cfg(test)]
         self.delivered.push(parts(&envelope));
         let sender = self.members.cluster().id(NAMES[from]).unwrap();
-        self.act(|members| members.deliver(sender, to, envelope));
+        self.run_and_check(|members| members.deliver(sender, to, envelope));
         self.finish_jobs();
     }
 
@@ -163,29 +162,31 @@ impl FuzzedCluster {
             let status = replica.status();
             (status.state, status.term, status.last_index, replica.inspector().known_view().clone())
         };
-        // An iteration can finish earlier work, so run one before.
-        self.act(|members| members.report(to, ReplicaInput::Time));
+        // Run the event loop first, so that pending work does not look like the stranger's effect.
+        self.run_and_check(|members| members.report(to, ReplicaInput::Time));
         let before = self.members.inspect(to, observe);
-        self.act(|members| members.deliver_from_stranger(forge::STRANGER, to, envelope));
+        self.run_and_check(|members| members.deliver_from_stranger(forge::STRANGER, to, envelope));
         assert_eq!(self.members.inspect(to, observe), before, "a stranger has changed a member");
     }
 
     fn finish_jobs(&mut self) {
         for member in 0..MEMBERS {
-            while !self.slow
+            while !self.has_manual_snapshot_jobs
                 && self.work_left > 0
-                && self.act(|members| members.run_snapshot_job(member))
+                && self.run_and_check(|members| members.run_snapshot_job(member))
             {}
         }
     }
 
-    /// Completes all work and delivers all envelopes until none is left, for up to 30 rounds.
+    /// Completes all work and delivers all envelopes until the cluster is idle, or for 30 rounds.
     fn settle(&mut self) {
         for _ in 0..30 {
             let mut is_busy = false;
             for member in 0..MEMBERS {
-                is_busy |= self.act(|members| members.sync(member));
-                while self.work_left > 0 && self.act(|members| members.run_snapshot_job(member)) {
+                is_busy |= self.run_and_check(|members| members.sync(member));
+                while self.work_left > 0
+                    && self.run_and_check(|members| members.run_snapshot_job(member))
+                {
                     is_busy = true;
                 }
             }
@@ -199,22 +200,23 @@ impl FuzzedCluster {
         }
     }
 
-    /// Lets time pass until a member is elected, unless it cannot be.
+    /// Advances the clocks until `member` is the leader. Gives up after [`ELECTION_TICKS`] ticks.
     fn elect(&mut self, member: usize) {
         for other in (0..MEMBERS).filter(|other| *other != member) {
-            // Until then, the other member rejects candidates, because it heard from a leader.
+            // A member that has recently heard from a leader rejects candidates, so advance its
+            // clock.
             let ticks = self
                 .members
                 .inspect(other, |replica| replica.inspector().ticks_until_vote())
                 .unwrap_or_default();
-            (0..ticks).for_each(|_| self.act(|members| members.tick(other)));
+            (0..ticks).for_each(|_| self.run_and_check(|members| members.tick(other)));
         }
         for _ in 0..ELECTION_TICKS {
             let role = self.members.inspect(member, |replica| replica.status().role);
             if role.is_none_or(|role| role == RaftRole::Leader) {
                 return;
             }
-            self.act(|members| members.tick(member));
+            self.run_and_check(|members| members.tick(member));
             self.settle();
         }
     }
@@ -222,14 +224,16 @@ impl FuzzedCluster {
     fn step(&mut self, input: &mut CaseReader<'_>) {
         let step = input.byte() % step::COUNT;
         match step {
-            step::TICK_ALL => (0..MEMBERS).for_each(|at| self.act(|members| members.tick(at))),
+            step::TICK_ALL => {
+                (0..MEMBERS).for_each(|at| self.run_and_check(|members| members.tick(at)));
+            }
             step::DELIVER | step::REPEAT | step::LOSE | step::CHANGE => {
                 self.step_in_flight(step, input);
             }
             step::SETTLE => self.settle(),
             _ => {
                 let member = input.below(MEMBERS);
-                self.at(member, step, input);
+                self.step_on_member(member, step, input);
             }
         }
     }
@@ -279,40 +283,44 @@ impl FuzzedCluster {
     }
 
     /// Runs a step that concerns one member.
-    fn at(&mut self, member: usize, step: u8, input: &mut CaseReader<'_>) {
+    fn step_on_member(&mut self, member: usize, step: u8, input: &mut CaseReader<'_>) {
         match step {
-            step::TICK => self.act(|members| members.tick(member)),
+            step::TICK => self.run_and_check(|members| members.tick(member)),
             step::FORGE => {
                 let addresses = [0, 1, 2].map(|at| self.members.address(at).unwrap());
                 let forger = Forger { addresses, to: member };
                 let forged = self.members.inspect(member, |replica| forger.forge(input, replica));
-                let Some(forged) = forged.flatten().filter(|_| !self.cut[member]) else { return };
+                let Some(forged) = forged.flatten().filter(|_| !self.is_isolated[member]) else {
+                    return;
+                };
                 if forged.from == forge::STRANGER {
                     return self.arrive_from_stranger(member, forged.envelope);
                 }
                 self.allow_byzantine_after(forged.kind);
-                self.act(|members| members.deliver(forged.from, member, forged.envelope));
+                self.run_and_check(|members| members.deliver(forged.from, member, forged.envelope));
                 self.finish_jobs();
             }
             step::PERSIST => {
                 for _ in 0..=input.below(4) {
-                    self.act(|members| members.sync(member));
+                    self.run_and_check(|members| members.sync(member));
                 }
             }
             step::WRITE | step::READ | step::TRANSFER => self.call(member, step, input),
             step::OVERDUE => {
                 let report = ReplicaInput::DiskOverdue(input.flag());
-                self.act(|members| members.report(member, report));
+                self.run_and_check(|members| members.report(member, report));
             }
             step::UNREACHABLE => {
                 let other = self.members.cluster().id(NAMES[input.below(MEMBERS)]).unwrap();
-                self.act(|members| members.report(member, ReplicaInput::Unreachable(other)));
+                self.run_and_check(|members| {
+                    members.report(member, ReplicaInput::Unreachable(other));
+                });
             }
             step::WORK => {
-                self.act(|members| members.run_snapshot_job(member));
+                self.run_and_check(|members| members.run_snapshot_job(member));
             }
             step::ELECT => self.elect(member),
-            _ => self.cut[member] = !self.cut[member],
+            _ => self.is_isolated[member] = !self.is_isolated[member],
         }
     }
 
@@ -339,7 +347,7 @@ impl FuzzedCluster {
                 cluster.spawn(async move { drop(store.put(key, value).await) });
             }
         }
-        self.act(|members| members.report(member, ReplicaInput::Time));
+        self.run_and_check(|members| members.report(member, ReplicaInput::Time));
     }
 }
 
@@ -354,7 +362,7 @@ mod tests {
     use super::*;
     use quorate_sim::rng::SimRng;
 
-    /// MEM-34: every kind of envelope, at leaders and at members without one.
+    /// MEM-34: a stranger sends every kind of envelope to members with and without a leader.
     #[test]
     fn a_stranger_changes_no_member() {
         for seed in 0..16 {
@@ -368,12 +376,16 @@ mod tests {
             for shape in (0..16).chain([8; 200]) {
                 let mut case = vec![u8::try_from(MEMBERS).unwrap(), shape];
                 case.extend((0..64).map(|_| rng.number().to_le_bytes()[0]));
-                network.at(rng.position(MEMBERS), step::FORGE, &mut CaseReader::new(&case));
+                network.step_on_member(
+                    rng.position(MEMBERS),
+                    step::FORGE,
+                    &mut CaseReader::new(&case),
+                );
             }
         }
     }
 
-    /// Cases that consist mostly of forged messages, at leaders, candidates and followers.
+    /// Runs cases that send mostly forged messages to leaders, candidates and followers.
     #[test]
     fn forged_messages_never_panic() {
         for seed in 0..300 {

@@ -3,9 +3,9 @@
 //! The steps are calls, transactions, leases, compactions, garbage collection (GC), long reads,
 //! restored snapshots and repeated proposals.
 //!
-//! The checkers of the simulation use the same model (`crates/quorate-sim/src/check/model.rs`). It
-//! has no index and no GC, and keeps everything. Three state machines apply the same entries, as
-//! members do. They differ only in ways that must not affect the result:
+//! The checkers of the simulation use the same model (`crates/quorate-sim/src/check/model.rs`). The
+//! model has no index and no GC, and keeps all versions. Three state machines apply the same
+//! entries, as members do. The machines differ only in ways that must not affect the result:
 //!
 //! ```text
 //!   FIRST   runs GC steps when the case says so; is replaced by restored snapshots; has long reads
@@ -17,7 +17,7 @@
 //! - Every result equals that of the model, at every revision and with all options (`KV-*`,
 //!   `TXN-*`, `CMP-1` to `CMP-3`), and all machines return the same response.
 //! - A repeated proposal changes nothing. It gets the same response as the original, but without
-//!   key-value records. If it is too late, the response says so.
+//!   key-value records. A proposal outside the dedup window gets the response `Superseded`.
 //! - The machines have exactly the leases that were granted and not revoked, with their scopes and
 //!   their attached keys (`LSE-6`, `LSE-7`, `LSE-24`, `HLP-1`). Leases do not expire in this test.
 //! - A state snapshot contains exactly the records that the rules retain (`DM-2`, `CMP-4` to
@@ -28,7 +28,7 @@
 //! - A long read returns all data at its revision, or fails. It fails only if it is too far behind,
 //!   or if its records are missing in a restored snapshot (`KV-18`, `KV-19`).
 //!
-//! There are few keys. `src/mvcc/tests.rs` compares the store with a model that has many.
+//! This target uses few keys. `src/mvcc/tests.rs` compares the store with a model on many keys.
 
 mod step;
 
@@ -49,23 +49,23 @@ use quorate_sim::check::model::{Change, Model};
 use quorate_sim::history::{CallResponse, Kv, Operation, requested};
 
 /// The maximum number of steps in a case. All data is compared after each step.
-const STEPS: usize = 48;
+const MAX_STEPS: usize = 48;
 
-/// The number of revisions that a long read can be behind before GC ignores it.
+/// The number of revisions by which a long read may lag before GC ignores its pin.
 ///
-/// It is small, so that some long reads exceed it.
+/// The limit is small, so that some long reads exceed it.
 const MAX_PINNED: u64 = 6;
 
-/// The distance from a proposal to the oldest one that its origin still waits for.
+/// The size of the dedup window: how far the watermark of a proposal is below its sequence number.
 ///
-/// A proposal that is repeated later than that is rejected.
-const WINDOW: u64 = 6;
+/// A repeated proposal below the latest watermark is rejected.
+const DEDUP_WINDOW: u64 = 6;
 
-/// The number of proposals that a step can repeat. For some of them, it is too late.
-const REMEMBERED: usize = 12;
+/// The number of proposals that a step can repeat. The oldest ones are outside the dedup window.
+const REPEATABLE_PROPOSALS: usize = 12;
 
-/// The maximum number of long reads. The complete result of each one is compared after every step.
-const LONG_READS: usize = 4;
+/// The maximum number of long reads. Their complete results are checked after every step.
+const MAX_LONG_READS: usize = 4;
 
 const FIRST: usize = 0;
 const EAGER: usize = 1;
@@ -75,7 +75,7 @@ const LAZY: usize = 2;
 pub fn store_model(data: &[u8]) {
     let mut input = CaseReader::new(data);
     let (mut reference, mut stores) = (Reference::default(), ModelledStores::new());
-    for _ in 0..STEPS {
+    for _ in 0..MAX_STEPS {
         if input.is_empty() {
             break;
         }
@@ -121,7 +121,8 @@ struct ModelledStores {
     machines: [StateMachine; 3],
     /// Reads the first machine.
     ///
-    /// It is created at the start, and remains valid when the machine is replaced (`DUR-20`).
+    /// The reader is created at the start, and remains valid when the machine is replaced
+    /// (`DUR-20`).
     reader: MvccReader,
     pins: VecDeque<RevisionPin>,
     boot: u64,
@@ -155,7 +156,8 @@ impl ModelledStores {
             ModelStep::Pin(at) => self.pin(*at, expected),
             ModelStep::Unpin(place) => drop(self.pins.remove(*place)),
             ModelStep::Restore(from) => self.restore(*from),
-            // `check` compares the effects of these two, so their responses are not needed.
+            // `check` compares the effects of grants and revocations, so their responses are not
+            // needed.
             ModelStep::Grant(lease, scope) => {
                 let (lease, scope) = (*lease, scope.clone());
                 self.propose(&Command::Grant { lease, ttl: 1, scope });
@@ -178,7 +180,7 @@ impl ModelledStores {
             Operation::Txn { txn, .. } if txn.is_read_only() => {
                 let mut read = LongRead::default();
                 loop {
-                    // Tiny steps, so that the few keys of a case need several.
+                    // Use a small budget, so that even the few keys of a case take several steps.
                     if let Some(result) = read.step(txn, &self.reader, 3).transpose() {
                         break result.map(|it| CallResponse::of_txn(&it, it.revision));
                     }
@@ -206,7 +208,7 @@ impl ModelledStores {
     fn propose(&mut self, command: &Command) -> CommandResponse {
         let (node, incarnation) = (VOTERS[0], Incarnation::new(7));
         let (boot, sequence) = (BootId::new(self.boot), self.sequence);
-        let watermark = sequence.saturating_sub(WINDOW);
+        let watermark = sequence.saturating_sub(DEDUP_WINDOW);
         self.sequence += 1;
         let origin = Origin { node, incarnation, boot, sequence, watermark };
         let mut payload = command.encode();
@@ -216,7 +218,7 @@ impl ModelledStores {
         assert_eq!(eager, outcome, "garbage collection affects the response to {command:?}");
         assert_eq!(recorded_part(&lazy), recorded_part(&outcome), "{command:?}");
         self.sent.push_back(SentProposal { payload, origin, outcome: outcome.clone() });
-        if self.sent.len() > REMEMBERED {
+        if self.sent.len() > REPEATABLE_PROPOSALS {
             self.sent.pop_front();
         }
         outcome
@@ -233,15 +235,16 @@ impl ModelledStores {
         })
     }
 
-    /// Adds a proposal to the log again, and checks that this has no effect.
+    /// Adds a proposal to the log again, and checks that the duplicate has no effect.
     fn repeat(&mut self, back: usize) {
         let Some(place) = self.sent.len().checked_sub(back + 1) else { return };
         let SentProposal { payload, origin, outcome } = &self.sent[place];
         let Origin { node, boot, sequence, .. } = *origin;
         // The latest proposal contains the newest boot and watermark that the machines know.
         let last = self.sent.back().map_or(*origin, |sent| sent.origin);
-        let late = (boot, sequence) < (last.boot, last.watermark);
-        let wanted = if late { CommandResponse::Superseded } else { recorded_part(outcome) };
+        let is_outside_window = (boot, sequence) < (last.boot, last.watermark);
+        let wanted =
+            if is_outside_window { CommandResponse::Superseded } else { recorded_part(outcome) };
         for machine in &self.machines {
             assert_eq!(machine.recorded_response(node, boot, sequence).as_ref(), Some(&wanted));
         }
@@ -261,7 +264,7 @@ impl ModelledStores {
                     "expected {expected:?}, but the revision was pinned"
                 );
                 self.pins.push_back(pin);
-                if self.pins.len() > LONG_READS {
+                if self.pins.len() > MAX_LONG_READS {
                     self.pins.pop_front();
                 }
             }
@@ -274,7 +277,7 @@ impl ModelledStores {
     fn restore(&mut self, from: usize) {
         let restored = restored(&self.machines[from]);
         drop(self.machines[FIRST].replace(restored));
-        // Only the old content has records from before the compacted revision, for long reads.
+        // A snapshot has no records before the compacted revision, so older long reads must fail.
         let compacted = self.machines[FIRST].mvcc().compacted().unwrap_or_default();
         self.pins.retain(|pin| {
             let stays = pin.revision() >= compacted;
@@ -304,7 +307,7 @@ impl ModelledStores {
         self.check_reads(model);
     }
 
-    /// Compares the hashes up to the oldest readable revision, the newest one, and one in between.
+    /// Compares the hashes at three revisions: the oldest readable, the middle and the newest.
     fn check_hashes(&self, model: &Model, restored: &StateMachine) {
         let (compacted, newest) = (model.compacted(), model.revision());
         let oldest = compacted.unwrap_or_default().get().max(1);
@@ -404,12 +407,12 @@ fn leases_of(machine: &StateMachine) -> Vec<(LeaseId, Bytes, Vec<Bytes>)> {
 
 /// Returns the complete result of a long read, which is read in chunks.
 fn scan(pin: &RevisionPin) -> Result<Vec<KeyValue>, Error> {
-    const PIECE: usize = 5;
+    const CHUNK_KEYS: usize = 5;
     let mut all: Vec<KeyValue> = Vec::new();
     loop {
         let after = all.last().map(|kv| kv.key().to_vec());
-        let piece = pin.chunk(&KeyRange::all(), after.as_deref(), PIECE)?;
-        let done = piece.len() < PIECE;
+        let piece = pin.chunk(&KeyRange::all(), after.as_deref(), CHUNK_KEYS)?;
+        let done = piece.len() < CHUNK_KEYS;
         all.extend(piece);
         if done {
             return Ok(all);

@@ -10,7 +10,7 @@ use quorate::internals::{
 use quorate::{KeyRange, LeaseId, Order, Revision, SortBy};
 use quorate_sim::history::Operation;
 
-/// The keys. They are few, so that many steps use the same key.
+/// The keys of all steps. The set is small, so that many steps use the same key.
 ///
 /// Some keys are prefixes of others, and the last one is at the end of the key space.
 const KEYS: [&[u8]; 8] = [b"a", b"b", b"c", b"a\0", b"ab", b"dir/a", b"dir/b", b"\xff\xff"];
@@ -27,22 +27,22 @@ pub(crate) const NESTED: usize = 2;
 #[derive(Clone, Debug)]
 pub(super) enum ModelStep {
     Call(Operation),
-    /// Puts this many keys in one transaction, so that history blocks fill up and leaves split.
+    /// Puts `keys` keys in one transaction, so that history blocks fill up and leaves split.
     Many {
         from: u8,
         keys: u8,
     },
-    /// Adds a proposal to the log again: the latest one, or the one this many proposals before it.
+    /// Adds an earlier proposal to the log again. 0 selects the latest proposal.
     Repeat(usize),
     /// Restarts the node that proposes.
     Boot,
-    /// Runs a garbage collection step that examines this many records, plus one.
+    /// Runs a garbage collection step. For the value `n`, the step examines up to `n + 1` records.
     CollectGarbage(usize),
     /// Begins a long read at this revision.
     Pin(Option<Revision>),
-    /// Ends a long read: the oldest one, or the one this many reads after it.
+    /// Ends the long read with this index. 0 selects the oldest read.
     Unpin(usize),
-    /// Replaces the first machine with one that is restored from a state snapshot of this machine.
+    /// Restores the first machine from a snapshot of the machine with this index.
     Restore(usize),
     /// Grants a lease in a scope.
     Grant(LeaseId, Bytes),
@@ -50,7 +50,7 @@ pub(super) enum ModelStep {
     Revoke(LeaseId, Bytes),
 }
 
-/// The revisions near which a step selects its own revisions.
+/// The compacted and the newest revision. Generated steps use revisions close to these two.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RevisionWindow {
     pub(crate) compacted: Option<Revision>,
@@ -73,7 +73,7 @@ impl ModelStep {
                     serializable: false,
                 })
             }
-            // A long read begins successfully only if any read at its revision succeeds.
+            // Pinning a revision must succeed exactly if a get at that revision succeeds.
             Self::Pin(at) => {
                 let key = Bytes::from_static(b"a");
                 Some(Operation::Get { key, at: *at, serializable: true })

@@ -1,4 +1,4 @@
-//! Generates log files with any records and valid checksums.
+//! Generates log files with arbitrary records and valid checksums.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -7,32 +7,32 @@ use super::history::sector_checksum;
 use super::{CLUSTER, VOTERS, incarnation};
 use quorate::internals::checksum;
 
-/// Some kinds of records in `docs/on-disk.md`.
+/// Record kinds, as defined in `docs/on-disk.md`.
 const HARD_STATE: u8 = 3;
-const MARK: u8 = 4;
+const LOG_START: u8 = 4;
 const SEAL: u8 = 5;
 
-const SEGMENTS: u64 = 4;
-const RECORDS: usize = 60;
-const CONTENT: usize = 496;
+const MAX_SEGMENTS: u64 = 4;
+const MAX_RECORDS: usize = 60;
+const SECTOR_CONTENT_BYTES: usize = 496;
 const RECORDS_AT: u64 = 4096;
 
-/// The state of a valid log that continues the records so far.
+/// The state that the generator needs to make the next record a valid continuation of the log.
 struct CraftedLog {
     /// The index and the term of the last entry.
     last: (u64, u64),
     /// The checksum of the last record of the previous segment, before its seal.
-    link: u32,
+    previous_checksum: u32,
     /// Whether all sectors contain the correct synced end.
     has_valid_synced_ends: bool,
 }
 
-/// Generates up to four segments, and passes each one to `put` with its sequence.
+/// Generates up to four segments, and passes each one to `put` with its sequence number.
 ///
 /// Returns whether all sectors contain the correct synced end.
 pub(super) fn files(input: &mut CaseReader<'_>, mut put: impl FnMut(u64, Vec<u8>)) -> bool {
-    let mut log = CraftedLog { last: (1, 1), link: 0, has_valid_synced_ends: true };
-    for sequence in 1..=SEGMENTS {
+    let mut log = CraftedLog { last: (1, 1), previous_checksum: 0, has_valid_synced_ends: true };
+    for sequence in 1..=MAX_SEGMENTS {
         put(sequence, segment(input, sequence, &mut log));
         if input.is_empty() {
             break;
@@ -47,18 +47,18 @@ fn segment(input: &mut CaseReader<'_>, sequence: u64, log: &mut CraftedLog) -> V
     if anomalies & 1 != 0 {
         before = (input.number(), input.number());
     }
-    let header = header(sequence, before.0, before.1, log.link);
+    let header = header(sequence, before.0, before.1, log.previous_checksum);
     let seed = u32::from_le_bytes(*header[72..].first_chunk().unwrap());
     let (mut records, mut chain) = (BytesMut::new(), seed);
     if anomalies & 2 == 0 {
         // Every segment begins with the log start and the hard state.
         let first = |kind| CraftedHeader { kind, index: 1, term: 1 };
-        chain = put_record(&mut records, chain, first(MARK), &mark(1, 1, true));
+        chain = put_record(&mut records, chain, first(LOG_START), &log_start_payload(1, 1, true));
         chain = put_record(&mut records, chain, first(HARD_STATE), &[0; 8]);
     }
-    log.link = chain;
+    log.previous_checksum = chain;
     let mut synced_end = end_of(&records);
-    for _ in 0..RECORDS {
+    for _ in 0..MAX_RECORDS {
         if input.is_empty() {
             break;
         }
@@ -70,7 +70,7 @@ fn segment(input: &mut CaseReader<'_>, sequence: u64, log: &mut CraftedLog) -> V
         let (head, payload) = any_record(input, kind, log);
         chain = put_record(&mut records, chain, head, &payload);
         if kind != SEAL {
-            log.link = chain;
+            log.previous_checksum = chain;
         }
     }
     if anomalies & 4 != 0 {
@@ -80,7 +80,9 @@ fn segment(input: &mut CaseReader<'_>, sequence: u64, log: &mut CraftedLog) -> V
     let mut file = Vec::new();
     put_sector(&mut file, &header, 0, 0);
     file.resize(4096, 0);
-    records.chunks(CONTENT).for_each(|content| put_sector(&mut file, content, synced_end, seed));
+    records
+        .chunks(SECTOR_CONTENT_BYTES)
+        .for_each(|content| put_sector(&mut file, content, synced_end, seed));
     put_sector(&mut file, &[], synced_end, seed);
     // Add a sector of zeros, as if a batch had never reached the disk.
     file.resize(file.len() + 512, 0);
@@ -89,7 +91,8 @@ fn segment(input: &mut CaseReader<'_>, sequence: u64, log: &mut CraftedLog) -> V
 
 /// Returns the offset in the file at which the records end.
 fn end_of(records: &[u8]) -> u64 {
-    RECORDS_AT + (records.len() / CONTENT * 512 + records.len() % CONTENT) as u64
+    RECORDS_AT
+        + (records.len() / SECTOR_CONTENT_BYTES * 512 + records.len() % SECTOR_CONTENT_BYTES) as u64
 }
 
 /// The fields of a record before its payload.
@@ -100,7 +103,7 @@ struct CraftedHeader {
     term: u64,
 }
 
-/// Returns a record that continues the log, or one with any index and term.
+/// Returns a record that continues the log, or a record with an arbitrary index and term.
 fn any_record(
     input: &mut CaseReader<'_>,
     kind: u8,
@@ -114,13 +117,13 @@ fn any_record(
     };
     let payload = match kind {
         HARD_STATE => Bytes::copy_from_slice(&input.number().to_le_bytes()),
-        MARK if how & 8 != 0 => mark(1, 1, true),
-        MARK => mark(index, term, how & 4 != 0),
+        LOG_START if how & 8 != 0 => log_start_payload(1, 1, true),
+        LOG_START => log_start_payload(index, term, how & 4 != 0),
         SEAL => Bytes::new(),
         _ => Bytes::from(vec![how; usize::from(input.byte()) * 5]),
     };
     let payload = if how & 0x80 == 0 { payload } else { Bytes::copy_from_slice(input.bytes()) };
-    if matches!(kind, 1 | 2 | MARK) {
+    if matches!(kind, 1 | 2 | LOG_START) {
         log.last = (index, term);
     }
     (CraftedHeader { kind, index, term }, payload)
@@ -144,7 +147,7 @@ fn header(sequence: u64, base_index: u64, base_term: u64, previous: u32) -> Byte
 }
 
 /// Returns the payload of a log start.
-fn mark(index: u64, term: u64, genesis: bool) -> Bytes {
+fn log_start_payload(index: u64, term: u64, genesis: bool) -> Bytes {
     let mut out = BytesMut::new();
     out.put_u8(u8::from(genesis));
     out.put_u64_le(index);
@@ -175,7 +178,7 @@ fn put_record(out: &mut BytesMut, chain: u32, head: CraftedHeader, payload: &[u8
 fn put_sector(file: &mut Vec<u8>, content: &[u8], synced_end: u64, tag: u32) {
     let at = file.len();
     file.extend_from_slice(content);
-    file.resize(at + CONTENT, 0);
+    file.resize(at + SECTOR_CONTENT_BYTES, 0);
     file.extend_from_slice(&synced_end.to_le_bytes());
     file.extend_from_slice(&tag.to_le_bytes());
     let sum = sector_checksum(file, at, &file[at..]);

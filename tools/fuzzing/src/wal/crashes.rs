@@ -1,7 +1,7 @@
-//! Stops random operations on a log at every file operation, and opens the log again.
+//! Runs random operations on a log, crashes at each file operation in turn, and reopens the log.
 //!
-//! Each stop loses unsynced data. The opened log must contain everything that was synced, and after
-//! that exactly a prefix of the other records (`DUR-9`, `DUR-11`, `DUR-21`, `INV-1`).
+//! Each crash can lose unsynced data. The opened log must contain all synced records, followed by a
+//! prefix of the unsynced records (`DUR-9`, `DUR-11`, `DUR-21`, `INV-1`).
 
 use std::sync::Arc;
 
@@ -63,7 +63,7 @@ fn file_operations(seed: u64) -> u64 {
     log.disk.counters().operations
 }
 
-/// Injects the first failure into a run, and then others, some of them while the log is opened.
+/// Checks recovery from the failure `first`, and from further failures, also during recovery.
 fn check_recovery(seed: u64, first: Plan, rng: &mut SimRng) {
     let mut log = LogHistory::new(seed);
     log.disk.plan(first);
@@ -94,8 +94,8 @@ fn check_recovery(seed: u64, first: Plan, rng: &mut SimRng) {
         crash(&mut log, rng);
     }
     log.disk.plan(Plan::Nothing);
-    // An open returns only data that survives all later failures, because other members rely on
-    // it. After a failed sync, the page cache contains data that a second sync does not write.
+    // All data in an opened log must survive later failures, because other members rely on that
+    // data. After a failed sync, the page cache contains data that a second sync does not write.
     for steps in [0, 5, 5] {
         run(&mut log, rng, steps).unwrap();
         crash(&mut log, rng);
@@ -122,8 +122,8 @@ fn a_failed_operation_stops_the_log_and_loses_nothing_that_was_synced() {
     }
 }
 
-/// `SNP-9`: a directory that is created with a snapshot opens with that snapshot, or is created
-/// again, wherever its creation was interrupted. It never opens without the snapshot.
+/// `SNP-9`: interrupts the creation of a directory with an initial snapshot at each file operation.
+/// The directory must then open with that snapshot, or be created again.
 #[test]
 fn an_interrupted_creation_never_loses_the_initial_snapshot() {
     let (index, term, cluster) = (Index::new(40), Term::new(3), ClusterId::new(0xc2));
@@ -142,13 +142,13 @@ fn an_interrupted_creation_never_loses_the_initial_snapshot() {
         let boot = Bootstrap { metadata, hard_state, initial_snapshot, ..disk::bootstrap() };
         open_storage(Arc::new(disk.clone()), options(), boot)
     };
-    let whole = MemoryDisk::new();
-    create(&whole).unwrap();
-    for stop in 0..=whole.counters().operations {
+    let complete_disk = MemoryDisk::new();
+    create(&complete_disk).unwrap();
+    for stop in 0..=complete_disk.counters().operations {
         for seed in 0..20 {
             let disk = MemoryDisk::new();
             disk.plan(Plan::StopAt(stop));
-            assert_eq!(create(&disk).is_ok(), stop == whole.counters().operations);
+            assert_eq!(create(&disk).is_ok(), stop == complete_disk.counters().operations);
             disk.crash(&mut SimRng::new(Seed::new(seed << 32 | stop)));
             disk.plan(Plan::Nothing);
             let has_data = has_data(&disk, &options()).unwrap();

@@ -25,7 +25,7 @@ impl<'a> LogDamage<'a> {
     }
 
     /// Damages one file.
-    pub(super) fn act(&mut self, input: &mut CaseReader<'_>) {
+    pub(super) fn damage_one_file(&mut self, input: &mut CaseReader<'_>) {
         let kind = input.byte() % 6;
         let mut paths: Vec<_> = disk::segments(&self.log.disk);
         paths.retain(|path| sequence(path).is_some());
@@ -46,12 +46,16 @@ impl<'a> LogDamage<'a> {
             // A sector has an earlier content.
             2 => {
                 let old = self.log.old.get(&path).and_then(|old| old.get(sector..sector + SECTOR));
-                copy(old.map(<[u8]>::to_vec), &mut bytes, sector);
+                overwrite_sector(old.map(<[u8]>::to_vec), &mut bytes, sector);
             }
-            // A sector has the content of another one.
+            // A sector has the content of another sector.
             3 => {
                 let from = input.below(bytes.len() / SECTOR) * SECTOR;
-                copy(bytes.get(from..from + SECTOR).map(<[u8]>::to_vec), &mut bytes, sector);
+                overwrite_sector(
+                    bytes.get(from..from + SECTOR).map(<[u8]>::to_vec),
+                    &mut bytes,
+                    sector,
+                );
             }
             // A changed sector has a valid checksum. A disk never does this.
             5 => {
@@ -61,7 +65,7 @@ impl<'a> LogDamage<'a> {
                 damage(input, &mut content);
                 content.resize(SECTOR - 4, 0);
                 content.extend_from_slice(&sector_checksum(&bytes, sector, &content));
-                copy(Some(content), &mut bytes, sector);
+                overwrite_sector(Some(content), &mut bytes, sector);
             }
             _ => damage(input, &mut bytes),
         }
@@ -69,26 +73,28 @@ impl<'a> LogDamage<'a> {
     }
 
     /// Returns whether any file has changed.
-    pub(super) fn any(&self) -> bool {
+    pub(super) fn has_changed_files(&self) -> bool {
         files(self.log) != self.before
     }
 
     /// Returns the oldest state that the log may have when it is opened again.
     ///
     /// Returns `None` if there is no such limit: a checksum was forged, or no segment is left.
-    pub(super) fn floor(&self) -> Option<StateIndex> {
+    pub(super) fn oldest_allowed_state(&self) -> Option<StateIndex> {
         if self.forged {
             return None;
         }
         let left = files(self.log);
-        let mut segments = left.iter().filter_map(|(path, now)| Some((sequence(path)?, path, now)));
-        let (last, path, now) = segments.next_back()?;
-        let floor = self.of_segment(last, path, now);
-        // If all records of a segment are lost, it looks like one that a crash left empty. In that
-        // case, the seal of the previous segment may be missing too.
-        let before = segments.next_back().filter(|_| floor == self.begin_of(last));
-        let before = before.map(|(sequence, path, now)| self.of_segment(sequence, path, now));
-        Some(before.map_or(floor, |before| before.min(floor)))
+        let mut segments =
+            left.iter().filter_map(|(path, damaged)| Some((sequence(path)?, path, damaged)));
+        let (last, path, damaged) = segments.next_back()?;
+        let oldest = self.oldest_state_in_segment(last, path, damaged);
+        // If all records of a segment are lost, the segment looks as if a crash had left it empty.
+        // In that case, the seal of the previous segment may be missing too.
+        let before = segments.next_back().filter(|_| oldest == self.first_state_in_segment(last));
+        let before = before
+            .map(|(sequence, path, damaged)| self.oldest_state_in_segment(sequence, path, damaged));
+        Some(before.map_or(oldest, |before| before.min(oldest)))
     }
 
     fn ends(&self) -> &BTreeMap<(u64, u64), StateIndex> {
@@ -96,30 +102,31 @@ impl<'a> LogDamage<'a> {
     }
 
     /// Returns the first state that was synced in this segment.
-    fn begin_of(&self, sequence: u64) -> StateIndex {
+    fn first_state_in_segment(&self, sequence: u64) -> StateIndex {
         *self.ends().range((sequence, 0)..).next().unwrap().1
     }
 
     /// Returns the oldest state that recovery may find in this segment.
-    fn of_segment(&self, sequence: u64, path: &Path, now: &[u8]) -> StateIndex {
-        let was = &self.before[path];
-        let end = end_of(was);
+    fn oldest_state_in_segment(&self, sequence: u64, path: &Path, damaged: &[u8]) -> StateIndex {
+        let original = &self.before[path];
+        let end = end_of(original);
         let lost = (RECORDS..usize::try_from(end).unwrap()).step_by(SECTOR).any(|at| {
-            let (was, left) = (was.get(at..at + SECTOR), now.get(at..at + SECTOR));
+            let (original, left) = (original.get(at..at + SECTOR), damaged.get(at..at + SECTOR));
             let blank = |left: &[u8]| left.iter().all(|byte| *byte == 0);
-            was != left && left.is_none_or(|left| has_valid_checksum(now, at) || blank(left))
+            original != left
+                && left.is_none_or(|left| has_valid_checksum(damaged, at) || blank(left))
         });
         let synced_end =
-            valid_sectors(now).map(|(_, synced_end)| synced_end).max().unwrap_or_default();
+            valid_sectors(damaged).map(|(_, synced_end)| synced_end).max().unwrap_or_default();
         let known = self.ends().get(&(sequence, if lost { synced_end } else { end }));
-        known.copied().unwrap_or_else(|| self.begin_of(sequence))
+        known.copied().unwrap_or_else(|| self.first_state_in_segment(sequence))
     }
 
     /// Returns whether a segment still has valid sectors after the end of its records.
     pub(super) fn has_sectors_after_end(&self) -> bool {
-        files(self.log).iter().filter(|(path, _)| sequence(path).is_some()).any(|(_, now)| {
-            let end = end_of(now).next_multiple_of(SECTOR as u64);
-            valid_sectors(now).any(|(at, _)| at as u64 > end)
+        files(self.log).iter().filter(|(path, _)| sequence(path).is_some()).any(|(_, damaged)| {
+            let end = end_of(damaged).next_multiple_of(SECTOR as u64);
+            valid_sectors(damaged).any(|(at, _)| at as u64 > end)
         })
     }
 }
@@ -136,7 +143,7 @@ fn files(log: &LogHistory) -> BTreeMap<PathBuf, Vec<u8>> {
     files.filter(|(_, bytes)| !bytes.is_empty()).collect()
 }
 
-fn copy(from: Option<Vec<u8>>, to: &mut [u8], at: usize) {
+fn overwrite_sector(from: Option<Vec<u8>>, to: &mut [u8], at: usize) {
     let place = to.get_mut(at..at + SECTOR);
     if let (Some(from), Some(place)) = (from, place) {
         place.copy_from_slice(&from);

@@ -23,7 +23,7 @@ pub(crate) mod operation {
     pub(crate) const SNAPSHOT: u8 = 3;
     pub(crate) const RELEASE: u8 = 4;
     pub(crate) const REOPEN: u8 = 5;
-    pub(crate) const REMEMBER: u8 = 6;
+    pub(crate) const SAVE_FILE_CONTENTS: u8 = 6;
     /// The number of operations in the cases of the fuzzer. Each of them syncs what it writes.
     pub(crate) const COUNT: u8 = 7;
     pub(crate) const SYNC: u8 = 7;
@@ -32,7 +32,7 @@ pub(crate) mod operation {
 }
 
 pub(super) const SECTOR: usize = 512;
-const CONTENT: usize = 496;
+const SECTOR_CONTENT_BYTES: usize = 496;
 /// The offset of the first record in a segment.
 pub(super) const RECORDS: usize = 4096;
 
@@ -53,8 +53,9 @@ impl LogState {
 
     /// Returns the hard state that recovery finds.
     ///
-    /// It differs from the written one if a crash truncated the batch between the first entries of
-    /// a new term and the record of that term. It then has the term of the last entry, and no vote.
+    /// A crash can truncate a batch after the first entries of a new term, but before the hard
+    /// state with that term. The recovered hard state then has the term of the last entry, and no
+    /// vote.
     fn recovered(&self) -> HardState {
         let (_, term) = self.last();
         if self.hard_state.term >= term {
@@ -70,7 +71,7 @@ impl LogState {
         Some(self.entries.iter().find(|entry| entry.index == index)?.term)
     }
 
-    /// Returns whether the opened log has this state. It may lack entries before a snapshot.
+    /// Returns whether the opened log has this state. Ignores entries in the snapshot.
     fn matches(&self, node: &OpenedStorage) -> bool {
         let rest = self.entries.iter().filter(|entry| entry.index > node.metadata.index);
         let commit = self.hard_state.commit.min(self.last().0).max(node.metadata.index);
@@ -92,18 +93,19 @@ pub(super) struct LogHistory {
     states: Vec<LogState>,
     /// The state that the last sync made durable.
     durable: StateIndex,
-    /// Entries up to this index are not replaced, and snapshots contain no later ones.
+    /// The commit index. Operations never replace committed entries, and snapshot only those.
     commit: Index,
     /// The index of the newest snapshot.
     snapshot: Index,
-    /// The state at each end of a segment, by its sequence and offset, if these are recorded.
+    /// The state after each sync, by segment number and end offset. Only `write_all` records it.
     pub(super) ends: Option<BTreeMap<(u64, u64), StateIndex>>,
     /// Earlier contents of the files.
     pub(super) old: BTreeMap<PathBuf, Vec<u8>>,
 }
 
 impl LogHistory {
-    /// Creates the history of a log that is not open yet. An odd seed keeps only one snapshot.
+    /// Creates the history of a log that is not open yet. The log keeps two snapshots if the seed
+    /// is even, and one if it is odd.
     pub(super) fn new(seed: u64) -> Self {
         let metadata = genesis().metadata;
         let start = (metadata.index, metadata.term);
@@ -153,7 +155,7 @@ impl LogHistory {
         self.states.last().unwrap().clone()
     }
 
-    /// Opens the log. It must have a state that is not older than the last sync.
+    /// Opens the log, and checks that it contains everything up to the last sync.
     pub(super) fn open(&mut self) -> Result<()> {
         self.close();
         let node = disk::open(&self.disk, SEGMENT_BYTES, self.max_snapshots)?;
@@ -177,7 +179,7 @@ impl LogHistory {
         Ok(())
     }
 
-    /// Runs an operation. Only the first ones sync what they write, in the cases of the fuzzer.
+    /// Runs an operation. Writes are synced at once only in a log from `write_all`.
     pub(super) fn run(&mut self, operation: u8, input: &mut CaseReader<'_>) -> Result<()> {
         match operation {
             operation::APPEND => {
@@ -186,8 +188,9 @@ impl LogHistory {
             }
             operation::REPLACE => {
                 let (last, term) = self.newest().last();
-                let open = last.get() - self.commit.get();
-                let first = Index::new(last.get() + 1 - u64::from(input.byte()) % (open + 1));
+                let uncommitted = last.get() - self.commit.get();
+                let first =
+                    Index::new(last.get() + 1 - u64::from(input.byte()) % (uncommitted + 1));
                 self.write_entries(first, Term::new(term.get() + 1), input)
             }
             operation::VOTE => {
@@ -205,7 +208,7 @@ impl LogHistory {
                 self.disk.kill();
                 self.open()
             }
-            operation::REMEMBER => {
+            operation::SAVE_FILE_CONTENTS => {
                 let copy = |path: PathBuf| (path.clone(), disk::read(&self.disk, &path));
                 self.old = disk::segments(&self.disk).into_iter().map(copy).collect();
                 Ok(())
@@ -213,8 +216,8 @@ impl LogHistory {
             operation::SYNC => {
                 let acknowledged = u64::from(input.byte());
                 self.sync()?;
-                let open = self.newest().last().0.get() - self.commit.get();
-                self.commit = Index::new(self.commit.get() + acknowledged % (open + 1));
+                let uncommitted = self.newest().last().0.get() - self.commit.get();
+                self.commit = Index::new(self.commit.get() + acknowledged % (uncommitted + 1));
                 Ok(())
             }
             operation::INSTALL => self.install(input),
@@ -331,14 +334,14 @@ impl LogHistory {
         }
     }
 
-    /// Returns whether this state equals the last one.
+    /// Returns whether the state at `state_index` equals the newest state.
     pub(super) fn is_last(&self, state_index: StateIndex) -> bool {
         self.states[state_index] == self.newest()
     }
 
     /// Returns the newest state that equals the opened log.
     ///
-    /// Panics if there is none, or if it is older than the state `floor`.
+    /// Panics if no state matches, or if the matching state is older than the state `floor`.
     pub(super) fn find_state(&self, node: &OpenedStorage, floor: StateIndex) -> StateIndex {
         let Some(found) = self.states.iter().rposition(|state| state.matches(node)) else {
             panic!("unknown log: {:?}, {:?}, {:?}", node.metadata, node.hard_state, node.entries);
@@ -367,7 +370,7 @@ pub(super) fn sections(index: Index) -> impl Iterator<Item = Section> {
     (1..3).map(section)
 }
 
-/// Returns the sequence in the file name of a segment.
+/// Returns the sequence number in the file name of a segment.
 pub(super) fn sequence(path: &std::path::Path) -> Option<u64> {
     let name = path.strip_prefix(wal_dir()).ok()?.to_str()?.strip_suffix(".wal")?;
     u64::from_str_radix(name, 16).ok()
@@ -378,7 +381,7 @@ pub(super) fn end_of(file: &[u8]) -> u64 {
     let content: Vec<u8> = valid_sectors(file)
         .zip((RECORDS..).step_by(SECTOR))
         .take_while(|((at, _), next)| at == next)
-        .flat_map(|((at, _), _)| &file[at..at + CONTENT])
+        .flat_map(|((at, _), _)| &file[at..at + SECTOR_CONTENT_BYTES])
         .copied()
         .collect();
     let mut end = 0;
@@ -386,18 +389,18 @@ pub(super) fn end_of(file: &[u8]) -> u64 {
         let payload = u32::from_le_bytes(*head.first_chunk().unwrap());
         end += (head.len() + usize::try_from(payload).unwrap()).next_multiple_of(8);
     }
-    (RECORDS + end / CONTENT * SECTOR + end % CONTENT) as u64
+    (RECORDS + end / SECTOR_CONTENT_BYTES * SECTOR + end % SECTOR_CONTENT_BYTES) as u64
 }
 
 /// Returns the valid sectors that were written for the current segment in this file.
 ///
-/// Each item is the offset of a sector, and the synced end in it.
+/// Each item is the offset of a sector, and the synced end that the sector stores.
 pub(super) fn valid_sectors(file: &[u8]) -> impl Iterator<Item = (usize, u64)> {
     let seed = file.get(72..76);
     let sectors = (RECORDS..file.len()).step_by(SECTOR);
     sectors.filter_map(move |at| {
         let sector = file.get(at..at + SECTOR).filter(|_| has_valid_checksum(file, at))?;
-        let synced_end = u64::from_le_bytes(*sector[CONTENT..].first_chunk()?);
+        let synced_end = u64::from_le_bytes(*sector[SECTOR_CONTENT_BYTES..].first_chunk()?);
         (sector.get(504..508) == seed).then_some((at, synced_end))
     })
 }
@@ -408,7 +411,7 @@ pub(super) fn has_valid_checksum(file: &[u8], at: usize) -> bool {
     covered.is_some_and(|(covered, stored)| sector_checksum(file, at, covered) == *stored)
 }
 
-/// Returns the valid checksum of the sector at `at`. It depends on the file and the offset.
+/// Computes the checksum for the sector at `at`, which includes the file's id and the offset.
 pub(super) fn sector_checksum(file: &[u8], at: usize, covered: &[u8]) -> [u8; 4] {
     let id = file.get(76..80).and_then(<[u8]>::first_chunk).filter(|_| at > 0);
     let id = id.map_or(0, |id| u32::from_le_bytes(*id));

@@ -6,11 +6,10 @@
 //!   decrease, and the commit index is within the log. The log accepts another entry, and still has
 //!   it after the next open. The exception is a log with a wrong synced end in a sector with a
 //!   valid checksum.
-//! - If a log was written, synced and closed, and then damaged only as a disk can damage it, no
-//!   content is invented: the opened log has its state after one of its records. How much may be
-//!   missing depends on the damage:
-//!   - A checksum reveals changed sectors, also those from another place. After such damage, and
-//!     after the removal or truncation of a file, nothing may be missing.
+//! - Realistic disk damage to a synced and closed log never creates content: the reopened log
+//!   consists of a prefix of the written records. How much may be missing depends on the damage:
+//!   - A checksum reveals changed sectors, including sectors that were copied from another offset.
+//!     After such damage, and after the removal or truncation of a file, nothing may be missing.
 //!   - A sector may have lost a whole write, so that it has zeros or an older content. Nothing may
 //!     be missing before the synced end of any remaining sector. If a sector after the loss
 //!     remains, the loss is reported.
@@ -18,8 +17,8 @@
 //!   only the first guarantee holds.
 //!
 //! `history.rs` writes a log and records its states. `damage.rs` damages its files and determines
-//! how much may be missing. `crafted.rs` generates files with any records. `crashes.rs` stops the
-//! same operations at every file operation.
+//! how much may be missing. `crafted.rs` generates files with arbitrary records. `crashes.rs`
+//! repeats the writes of `history.rs`, and crashes at each file operation in turn.
 
 mod crafted;
 #[cfg(test)]
@@ -45,10 +44,10 @@ use quorate_sim::MemoryDisk;
 /// Runs a case.
 pub fn wal_scan(data: &[u8]) {
     let mut input = CaseReader::new(data);
-    if input.flag() { damaged(&mut input) } else { crafted(&mut input) }
+    if input.flag() { check_damaged_log(&mut input) } else { check_crafted_log(&mut input) }
 }
 
-/// Each segment contains only a few batches.
+/// The size of a segment. It is small, so that a few batches fill a segment.
 const SEGMENT_BYTES: u64 = 6 << 10;
 
 fn wal_dir() -> PathBuf {
@@ -64,7 +63,7 @@ fn open(disk: &MemoryDisk) -> Result<OpenedStorage> {
 }
 
 /// Opens a log with generated segments, in the directory of a log that was closed.
-fn crafted(input: &mut CaseReader<'_>) {
+fn check_crafted_log(input: &mut CaseReader<'_>) {
     let disk = MemoryDisk::new();
     open(&disk).map(drop).unwrap();
     let has_valid_synced_ends = crafted::files(input, |sequence, file| {
@@ -113,7 +112,7 @@ fn check_log_invariants(node: &OpenedStorage) {
         applied: node.metadata.index,
         entries: node.entries.clone(),
     };
-    // Consensus may reject the log for other reasons, but it must return an error.
+    // Consensus may reject the log for other reasons, but must not panic.
     if let Err(error) = Consensus::new(start) {
         assert!(error.is_corrupt() || error.is_config(), "{error:?}");
     }
@@ -142,24 +141,25 @@ fn check_accepts_appends(disk: &MemoryDisk, mut node: OpenedStorage) {
 }
 
 /// Writes a log, damages its files, opens it again and checks the result.
-fn damaged(input: &mut CaseReader<'_>) {
+fn check_damaged_log(input: &mut CaseReader<'_>) {
     let history = LogHistory::write_all(input.bytes());
     let mut damage = LogDamage::new(&history);
     for _ in 0..1 + input.below(4) {
-        damage.act(input);
+        damage.damage_one_file(input);
     }
-    let (floor, any, left) = (damage.floor(), damage.any(), damage.has_sectors_after_end());
+    let (floor, has_changed, has_later_sectors) =
+        (damage.oldest_allowed_state(), damage.has_changed_files(), damage.has_sectors_after_end());
     match open(&history.disk) {
         Err(error) => {
             check_rejection(&error);
-            assert!(any, "an unchanged log was rejected: {error}");
+            assert!(has_changed, "an unchanged log was rejected: {error}");
         }
         Ok(node) => {
             check_log_invariants(&node);
             if let Some(floor) = floor {
                 let found = history.find_state(&node, floor);
-                let whole = history.is_last(found);
-                let is_reported = whole || !left || node.truncated.is_some();
+                let is_complete = history.is_last(found);
+                let is_reported = is_complete || !has_later_sectors || node.truncated.is_some();
                 assert!(is_reported, "DUR-11: the loss is not reported");
                 check_accepts_appends(&history.disk, node);
             }

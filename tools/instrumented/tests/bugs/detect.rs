@@ -16,21 +16,21 @@ use super::simulator::{Fault, Faults, Profile, Seed};
 pub struct Bug(pub &'static str);
 
 impl Bug {
-    /// Requires that one of the first `seeds` runs with this number of calls detects the bug.
+    /// Asserts that one of the first `seeds` simulations, each with `calls` calls, detects the bug.
     ///
     /// The failure must contain one of `texts`, which identify the expected checkers.
     pub fn runs<const N: usize>(&self, seeds: u64, profile: Profile, calls: u64, texts: [&str; N]) {
-        self.is_detected(seeds, &texts, |run| run.profile(profile).calls(calls));
+        self.assert_detected(seeds, &texts, |run| run.profile(profile).calls(calls));
     }
 
     /// Like [`runs`](Self::runs), with clients that hold leases and locks.
     pub fn holder_runs<const N: usize>(&self, seeds: u64, profile: Profile, texts: [&str; N]) {
-        self.is_detected(seeds, &texts, |run| run.profile(profile).calls(0).holders());
+        self.assert_detected(seeds, &texts, |run| run.profile(profile).calls(0).holders());
     }
 
     /// Like [`runs`](Self::runs), with envelopes that arrive twice or a second too late.
     ///
-    /// The fault `fault` occurs often, and takes this number of milliseconds.
+    /// The simulation injects `fault` often. `ms` is the range of its duration in milliseconds.
     pub fn late_runs<const N: usize>(
         &self,
         seeds: u64,
@@ -41,12 +41,12 @@ impl Bug {
         let late = Faults::none().duplicates(300_000).stragglers(300_000, Duration::from_secs(1));
         let [start, end] = [ms.start, ms.end].map(Duration::from_millis);
         let faults = late.with(fault, Duration::from_millis(400), start..end);
-        self.is_detected(seeds, &texts, |run| run.faults(faults.clone()).members(3).calls(300));
+        self.assert_detected(seeds, &texts, |run| run.faults(faults.clone()).members(3).calls(300));
     }
 
-    fn is_detected(&self, seeds: u64, texts: &[&str], configure: impl Fn(Run) -> Run) {
+    fn assert_detected(&self, seeds: u64, texts: &[&str], configure: impl Fn(Run) -> Run) {
         let run = |seed| configure(Run::new(seed)).run();
-        // Other checkers may detect the bug first, but an expected one must detect it too.
+        // Other checkers may detect the bug first, but an expected checker must detect it too.
         let mut first = None;
         let mut failures = (0..seeds)
             .filter_map(|seed| with_bug(self.0, || run(Seed::new(seed))).expect("a panic").err());
@@ -55,13 +55,15 @@ impl Bug {
             texts.iter().any(|text| failure.message.contains(text))
         });
         let Some(failure) = failure else {
-            panic!("none of {texts:?} in {seeds} runs: {first:?}");
+            panic!(
+                "no failure in {seeds} runs contains one of {texts:?}; first failure: {first:?}"
+            );
         };
         let healthy = run(failure.seed);
         assert!(healthy.is_ok(), "seed {} also fails without the bug: {healthy:?}", failure.seed);
     }
 
-    /// Requires that the output of a script in `tests/scripts/cluster/` changes.
+    /// Asserts that the bug changes the output of a script in `tests/scripts/cluster/`.
     pub fn script(&self, name: &str) {
         let script = std::fs::read_to_string(Path::new(SCRIPTS).join(name)).unwrap();
         let run = || goldenscript::generate(&mut ClusterScript::default(), &script).ok();
@@ -69,18 +71,18 @@ impl Bug {
         assert_ne!(with_bug(self.0, run).ok().flatten(), Some(script), "{name} is not affected");
     }
 
-    /// Requires that a case in the corpus of the fuzz target `store_model` fails.
+    /// Asserts that the bug makes a case in the corpus of the fuzz target `store_model` fail.
     pub fn store_model(&self) {
         let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus/store_model");
         let mut cases = std::fs::read_dir(corpus)
             .unwrap()
             .map(|case| std::fs::read(case.unwrap().path()).unwrap());
         let case = cases.find(|case| with_bug(self.0, || store_model(case)).is_err());
-        store_model(&case.expect("no case fails"));
+        store_model(&case.expect("no case in the corpus detects the bug"));
     }
 
-    /// Requires that a unit test of the simulator fails.
+    /// Asserts that the bug makes a unit test of the simulator fail.
     pub fn unit_test(&self, test: fn()) {
-        assert!(with_bug(self.0, test).is_err(), "the test passes");
+        assert!(with_bug(self.0, test).is_err(), "the test passes despite the bug");
     }
 }

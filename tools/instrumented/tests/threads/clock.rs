@@ -17,7 +17,7 @@ impl NodeClock {
         time::read()
     }
 
-    /// Converts a time of this clock to one of the system's clock. Only differences have a meaning.
+    /// Converts a simulated time to a system time. Only differences between results are meaningful.
     #[expect(clippy::unused_self, reason = "has the same signature as the original")]
     pub(crate) fn system_time(&self, at: Instant) -> std::time::Instant {
         static ZERO: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();

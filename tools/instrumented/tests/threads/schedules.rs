@@ -11,10 +11,10 @@ use shuttle::{Config, FailurePersistence, MaxSteps, Runner};
 
 const SEED: u64 = 7;
 
-/// The number of times that a PCT schedule runs another thread than the one that it prefers.
-const DEPTH: usize = 3;
+/// The bug depth for PCT (probabilistic concurrency testing). It limits the forced thread switches.
+const PCT_DEPTH: usize = 3;
 
-/// Runs a scenario with this many schedules of each kind, or replays a schedule from a file.
+/// Runs a scenario with `schedules` random and `schedules` PCT schedules, or replays a saved one.
 fn run(scenario: fn(), schedules: usize) {
     if let Ok(file) = var("SHUTTLE_REPLAY") {
         // Tests run in the directory of their package, but the path is relative to the repository.
@@ -30,7 +30,7 @@ fn run(scenario: fn(), schedules: usize) {
     // At each step, run any thread that is not blocked.
     run_with(RandomScheduler::new_from_seed(SEED, schedules), scenario);
     // Run one thread until it blocks, except for a few steps (PCT).
-    run_with(PctScheduler::new_from_seed(SEED, DEPTH, schedules), scenario);
+    run_with(PctScheduler::new_from_seed(SEED, PCT_DEPTH, schedules), scenario);
 }
 
 fn run_with(scheduler: impl Scheduler + 'static, scenario: fn()) {
@@ -50,7 +50,7 @@ fn config() -> Config {
 
 /// Defines a test for each scenario of a module.
 ///
-/// The number is that of the schedules of each kind. Modules with short scenarios have more.
+/// `$schedules` is the number of schedules for each scheduler. Short scenarios use more schedules.
 macro_rules! scenario_tests {
     ($module:ident, $schedules:literal: $($scenario:ident),+ $(,)?) => {
         mod $module {

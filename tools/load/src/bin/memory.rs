@@ -10,12 +10,12 @@
 //! - `full` writes all keys once.
 //! - `tenth` writes only a tenth of the keys.
 //! - `deleted` writes all keys, deletes nine tenths of them, and compacts the store. It should need
-//!   little more memory than `tenth`. A test in `tests/memory.rs` allows a quarter more.
+//!   little more memory than `tenth`. A test in `tests/memory.rs` allows 25 % more.
 //!
 //! `resident_bytes` is the resident memory, measured after the allocator has returned its free
 //! memory to the system. `used_bytes` is the memory that the allocator has handed out.
-//! `beyond_bytes` is the used memory for each live key, without its key and value. The program
-//! requires Linux with glibc.
+//! `beyond_bytes` is the used memory per live key, minus the size of the key and its value. The
+//! program requires Linux with glibc.
 
 #![allow(
     clippy::disallowed_methods,
@@ -84,10 +84,10 @@ fn run(case: &str) -> Result<(), Box<dyn Error>> {
     }
     let keys = if case == "full" { KEYS } else { KEYS / 10 };
     let (resident, used) = (memory()?.0 - resident, memory()?.1 - used);
-    let beyond = used / keys - KEY_BYTES - VALUE.len() as u64;
+    let overhead = used / keys - KEY_BYTES - VALUE.len() as u64;
     println!(
         "{{\"case\":\"{case}\",\"keys\":{keys},\"resident_bytes\":{resident},\
-         \"used_bytes\":{used},\"beyond_bytes\":{beyond}}}"
+         \"used_bytes\":{used},\"beyond_bytes\":{overhead}}}"
     );
     drop(store);
     Ok(())
@@ -98,13 +98,13 @@ fn run(case: &str) -> Result<(), Box<dyn Error>> {
 #[expect(unsafe_code, reason = "only the C library knows the state of its allocator")]
 fn memory() -> Result<(u64, u64), Box<dyn Error>> {
     // SAFETY: these functions take no pointers and can be called at any time.
-    let lent = unsafe {
+    let allocator_stats = unsafe {
         libc::malloc_trim(0);
         libc::mallinfo2()
     };
     let status = std::fs::read_to_string("/proc/self/statm")?;
     let pages = status.split_whitespace().nth(1).ok_or("statm has no second field")?;
-    Ok((pages.parse::<u64>()? * 4096, (lent.uordblks + lent.hblkhd) as u64))
+    Ok((pages.parse::<u64>()? * 4096, (allocator_stats.uordblks + allocator_stats.hblkhd) as u64))
 }
 
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]

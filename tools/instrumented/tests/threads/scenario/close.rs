@@ -10,8 +10,8 @@ use super::{LONG_TIMEOUT, assert_responded, join, spawn, while_time_passes};
 use crate::node::node_api::SubmitMode;
 use crate::{NodeId, Result, WriteOutcome};
 
-/// A timeout that expires before any other.
-const DEADLINE: Duration = Duration::from_millis(10);
+/// The timeout of `close`, which is shorter than all other timeouts.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// Returns whether a call succeeded. If not, checks that it failed because the node is closed.
 fn has_succeeded<T>(response: Result<T>) -> bool {
@@ -35,7 +35,7 @@ pub fn closing_responds_to_all_callers() {
         let store = store.clone();
         move || has_succeeded(block_on(store.get("a")))
     });
-    let delivers = spawn(move || {
+    let transport_thread = spawn(move || {
         let error =
             inbox.deliver(NodeId::new(7), b"x".to_vec()).expect_err("the envelope is invalid");
         assert!(error.is_closed() || error.is_corrupt() || error.is_invalid(), "{error:?}");
@@ -45,13 +45,13 @@ pub fn closing_responds_to_all_callers() {
     assert!(disk.is_free(), "the directory is still locked");
     let acknowledged = [("a", join(blocking)), ("b", join(awaited))];
     join(reads);
-    join(delivers);
+    join(transport_thread);
     let error = store.put("c", "v").wait().expect_err("the node is closed");
     assert!(error.is_closed() && error.outcome() == WriteOutcome::NotApplied, "{error:?}");
     disk.check();
-    let again = ManualNode::reopen_leader(&disk);
+    let reopened = ManualNode::reopen_leader(&disk);
     for (key, acknowledged) in acknowledged {
-        let read = again.store().get(key).serializable().wait().expect("the node is open");
+        let read = reopened.store().get(key).serializable().wait().expect("the node is open");
         assert!(read.kv.is_some() || !acknowledged, "{key} was acknowledged, but is missing");
     }
 }
@@ -72,8 +72,8 @@ pub fn the_directory_is_unlocked_after_a_blocked_write() {
         })
     });
     disk.wait_for_blocked_sync();
-    let error =
-        while_time_passes(move || node.close(DEADLINE).wait()).expect_err("the disk is blocked");
+    let error = while_time_passes(move || node.close(CLOSE_TIMEOUT).wait())
+        .expect_err("the disk is blocked");
     assert!(error.is_timeout(), "{error:?}");
     assert!(!disk.is_free(), "a thread still uses the disk");
     disk.unblock();
@@ -85,7 +85,9 @@ pub fn the_directory_is_unlocked_after_a_blocked_write() {
     drop(store);
 }
 
-/// Closes a node while the disk blocks the preparation of the next segment, with the same result.
+/// Closes a node while the disk blocks the preparation of the next segment.
+///
+/// The directory must be unlocked when the disk continues.
 pub fn the_directory_is_unlocked_after_blocked_housekeeping() {
     let manual = ManualNode::leader();
     let (disk, store) = (manual.disk.clone(), manual.store());
@@ -95,8 +97,8 @@ pub fn the_directory_is_unlocked_after_blocked_housekeeping() {
     // work.
     block_on(store.put("a", vec![0; 70 << 10])).expect("the node leads");
     disk.wait_for_blocked_sync();
-    let error =
-        while_time_passes(move || node.close(DEADLINE).wait()).expect_err("the disk is blocked");
+    let error = while_time_passes(move || node.close(CLOSE_TIMEOUT).wait())
+        .expect_err("the disk is blocked");
     assert!(error.is_timeout(), "{error:?}");
     disk.unblock();
     disk.wait_until_free();
@@ -143,7 +145,7 @@ pub fn a_node_halts_while_it_closes() {
             }
         })
     });
-    let fails = spawn({
+    let failure_injector = spawn({
         let disk = disk.clone();
         move || disk.fail()
     });
@@ -152,6 +154,6 @@ pub fn a_node_halts_while_it_closes() {
     }
     assert!(disk.is_free(), "the directory is still locked");
     callers.into_iter().for_each(join);
-    join(fails);
+    join(failure_injector);
     disk.check();
 }

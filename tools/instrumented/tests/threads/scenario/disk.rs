@@ -21,10 +21,10 @@ struct DiskContents {
     names: BTreeMap<PathBuf, usize>,
     dirs: BTreeSet<PathBuf>,
     locks: BTreeSet<PathBuf>,
-    hold: BlockedSyncs,
+    blocked_syncs: BlockedSyncs,
     /// The number of threads that are blocked in a sync.
-    held: usize,
-    failing: bool,
+    blocked_threads: usize,
+    should_fail_syncs: bool,
     /// Whether a sync of the log has failed.
     failed: bool,
     /// The number of threads that write or sync a segment of the log.
@@ -33,7 +33,7 @@ struct DiskContents {
     violations: Vec<String>,
 }
 
-/// The syncs that block.
+/// Selects which syncs block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum BlockedSyncs {
     #[default]
@@ -47,7 +47,7 @@ enum BlockedSyncs {
 struct File {
     disk: BlockingDisk,
     file: usize,
-    /// Whether this is a segment of the log, or will become one.
+    /// Whether the file is a log segment, or is being prepared as a segment.
     segment: bool,
 }
 
@@ -59,32 +59,32 @@ struct DirectoryLock {
 impl BlockingDisk {
     /// Makes all writes to the log block in their sync.
     pub(super) fn block_writes(&self) {
-        self.0.change(|state| state.hold = BlockedSyncs::Segments);
+        self.0.change(|state| state.blocked_syncs = BlockedSyncs::Segments);
     }
 
     /// Makes the preparation of the next segment block.
     pub(super) fn block_housekeeping(&self) {
-        self.0.change(|state| state.hold = BlockedSyncs::Directories);
+        self.0.change(|state| state.blocked_syncs = BlockedSyncs::Directories);
     }
 
     /// Waits until a thread is blocked in a sync.
     pub(super) fn wait_for_blocked_sync(&self) {
-        self.0.wait(|state| (state.held > 0).then_some(()));
+        self.0.wait(|state| (state.blocked_threads > 0).then_some(()));
     }
 
     /// Unblocks all syncs.
     pub(super) fn unblock(&self) {
-        self.0.change(|state| state.hold = BlockedSyncs::Nothing);
+        self.0.change(|state| state.blocked_syncs = BlockedSyncs::Nothing);
     }
 
     /// Makes all syncs fail.
     pub(super) fn fail(&self) {
-        self.0.change(|state| state.failing = true);
+        self.0.change(|state| state.should_fail_syncs = true);
     }
 
     /// Waits until a segment was released and its file is kept for reuse.
     pub(super) fn wait_for_a_spare(&self) {
-        self.0.wait(|state| state.spares().then_some(()));
+        self.0.wait(|state| state.has_spare_segment().then_some(()));
     }
 
     /// Waits until no node has the directory open.
@@ -102,24 +102,25 @@ impl BlockingDisk {
         assert!(violations.is_empty(), "{violations:?}");
     }
 
-    /// Blocks while syncs of this kind are blocked. Returns an error if syncs fail.
-    fn sync(&self, hold: BlockedSyncs) -> io::Result<()> {
-        let holds = |state: &DiskContents| hold != BlockedSyncs::Nothing && state.hold == hold;
-        if self.0.read(holds) {
-            self.0.change(|state| state.held += 1);
-            self.0.wait(|state| (!holds(state)).then_some(()));
-            self.0.change(|state| state.held -= 1);
+    /// Simulates a sync, which blocks or fails if the scenario has requested that.
+    fn sync(&self, kind: BlockedSyncs) -> io::Result<()> {
+        let is_blocked =
+            |state: &DiskContents| kind != BlockedSyncs::Nothing && state.blocked_syncs == kind;
+        if self.0.read(is_blocked) {
+            self.0.change(|state| state.blocked_threads += 1);
+            self.0.wait(|state| (!is_blocked(state)).then_some(()));
+            self.0.change(|state| state.blocked_threads -= 1);
         }
         let failed = self.0.change(|state| {
-            state.failed |= state.failing && hold == BlockedSyncs::Segments;
-            state.failing
+            state.failed |= state.should_fail_syncs && kind == BlockedSyncs::Segments;
+            state.should_fail_syncs
         });
         if failed { Err(io::Error::other("injected")) } else { Ok(()) }
     }
 }
 
 impl DiskContents {
-    fn spares(&self) -> bool {
+    fn has_spare_segment(&self) -> bool {
         self.names.keys().any(|path| path.extension().is_some_and(|found| found == "spare"))
     }
 
@@ -134,7 +135,7 @@ fn is_log(dir: &Path) -> bool {
 
 impl File {
     /// Accesses the file, and records a violation if it is used concurrently or after a failure.
-    fn exclusively<T>(&self, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    fn check_exclusive_access<T>(&self, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         if !self.segment {
             return act();
         }
@@ -174,15 +175,15 @@ impl VfsFile for File {
             }
             file[from..end].copy_from_slice(bytes);
         };
-        self.exclusively(|| {
+        self.check_exclusive_access(|| {
             self.disk.0.change(write);
             Ok(())
         })
     }
 
     fn sync(&self) -> io::Result<()> {
-        let hold = if self.segment { BlockedSyncs::Segments } else { BlockedSyncs::Nothing };
-        self.exclusively(|| self.disk.sync(hold))
+        let kind = if self.segment { BlockedSyncs::Segments } else { BlockedSyncs::Nothing };
+        self.check_exclusive_access(|| self.disk.sync(kind))
     }
 
     fn size(&self) -> io::Result<u64> {

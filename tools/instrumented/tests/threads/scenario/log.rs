@@ -1,6 +1,6 @@
 //! The log queue: any thread that finds the log idle writes all queued writes.
 //!
-//! Only one thread at a time uses the log, and no write waits for a thread that was not woken.
+//! Only one thread at a time uses the log, and no write is stuck because of a lost wake-up.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::ids::Index;
 use crate::node::node_api::SubmitMode;
 
 /// The size of a value that takes more than a third of a segment, in bytes.
-const LARGE: usize = 30 << 10;
+const LARGE_VALUE_BYTES: usize = 30 << 10;
 
 /// Writes with the callers' threads and the log thread at the same time.
 ///
@@ -30,7 +30,8 @@ pub fn acknowledged_writes_are_durable() {
             }
         })
     });
-    // The next two callers do not write the log. The log thread or another caller does it for them.
+    // The next two callers do not write the log. The log thread or another caller writes their
+    // entries.
     let queued =
         spawn(move || write(&shared, SubmitMode::Async, LONG_TIMEOUT).expect("the node is open"));
     let awaited = spawn({
@@ -50,8 +51,8 @@ pub fn acknowledged_writes_are_durable() {
 
 /// Opens the directory, and returns how often the key was written.
 fn versions(disk: &BlockingDisk, key: &'static str) -> u64 {
-    let again = ManualNode::reopen_leader(disk);
-    let read = again.store().get(key).serializable().wait().expect("the node is open");
+    let reopened = ManualNode::reopen_leader(disk);
+    let read = reopened.store().get(key).serializable().wait().expect("the node is open");
     read.kv.map_or(0, |kv| kv.version())
 }
 
@@ -62,7 +63,7 @@ pub fn segments_are_released_while_the_log_is_busy() {
     for _ in 0..3 {
         let put = spawn({
             let store = store.clone();
-            move || store.put("large", vec![0; LARGE]).wait()
+            move || store.put("large", vec![0; LARGE_VALUE_BYTES]).wait()
         });
         join(put).expect("the node leads");
     }
@@ -92,11 +93,11 @@ pub fn nothing_is_written_after_a_failed_sync() {
         let store = store.clone();
         move || block_on(store.put("c", "v"))
     });
-    let fails = spawn({
+    let failure_injector = spawn({
         let disk = disk.clone();
         move || disk.fail()
     });
-    join(fails);
+    join(failure_injector);
     let responses =
         blocking.into_iter().chain([awaited]).map(|caller| assert_responded(join(caller)));
     for error in responses.filter_map(crate::Result::err) {

@@ -15,11 +15,11 @@ use crate::{Error, NodeId, Result};
 pub fn every_request_is_processed() {
     let manual = ManualNode::leader();
     let shared = &manual.shared;
-    let submitters = [SubmitMode::Async, SubmitMode::Batched, SubmitMode::Blocking].map(|then| {
+    let submitters = [SubmitMode::Async, SubmitMode::Batched, SubmitMode::Blocking].map(|mode| {
         let shared = Arc::clone(shared);
         spawn(move || {
-            let response = submit_read(&shared, then).expect("the node is open");
-            match then {
+            let response = submit_read(&shared, mode).expect("the node is open");
+            match mode {
                 SubmitMode::Async => {}
                 SubmitMode::Batched => NodeApi::process_submitted(&*shared),
                 SubmitMode::Blocking => shared.run_log_io(&mut || response.has_message()),
@@ -68,36 +68,38 @@ pub fn every_write_reaches_the_log() {
 
 /// Halts the node while other threads submit requests and run the event loop.
 ///
-/// Every accepted request must get a response from one of these threads, because no other thread
-/// would send it later.
+/// Every accepted request must get a response from one of these threads, because the node has no
+/// threads of its own.
 pub fn a_concurrent_halt_responds_to_all_requests() {
     let manual = ManualNode::leader();
     let shared = &manual.shared;
-    let submitters = [SubmitMode::Async, SubmitMode::Batched, SubmitMode::Async].map(|then| {
+    let submitters = [SubmitMode::Async, SubmitMode::Batched, SubmitMode::Async].map(|mode| {
         let shared = Arc::clone(shared);
-        spawn(move || submit_read(&shared, then))
+        spawn(move || submit_read(&shared, mode))
     });
-    let ends = spawn({
+    let halting_thread = spawn({
         let shared = Arc::clone(shared);
         move || shared.halt(Error::corrupt("injected by the scenario"))
     });
     let responses = submitters.map(join);
-    join(ends);
+    join(halting_thread);
     assert_all_responded(responses.into_iter().collect());
 }
 
 /// Lets an iteration of the event loop fail.
 ///
-/// Its thread must respond to all pending requests, including those that were submitted meanwhile.
+/// The thread that runs the iteration must respond to all pending requests, including those that
+/// were submitted meanwhile.
 pub fn a_failed_iteration_responds_to_all_requests() {
     let manual = ManualNode::leader_with(|config| config.snapshot_count(4));
     let shared = &manual.shared;
-    // No snapshot thread takes jobs from the queue. It is full now, so the next job halts the node.
+    // No snapshot thread takes jobs from the queue. Fill the queue, so that the next job halts the
+    // node.
     while shared.queue_snapshot_job(Output::Unstage { hash: 0 }).is_ok() {}
     let written =
         [0; 4].map(|_| write(shared, SubmitMode::Async, LONG_TIMEOUT).expect("the node is open"));
     assert!(shared.log.write_batch(shared).expect("the disk works"));
-    let drives = spawn({
+    let event_loop_thread = spawn({
         let shared = Arc::clone(shared);
         move || NodeShared::run_event_loop(&shared)
     });
@@ -105,7 +107,7 @@ pub fn a_failed_iteration_responds_to_all_requests() {
         let shared = Arc::clone(shared);
         spawn(move || submit_read(&shared, SubmitMode::Async))
     });
-    join(drives);
+    join(event_loop_thread);
     let responses = submitters.map(join);
     for response in written {
         assert!(response.has_message(), "a caller waits forever");

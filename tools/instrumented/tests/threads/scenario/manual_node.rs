@@ -40,7 +40,7 @@ pub(super) fn config(name: &str, members: &[&str], disk: &BlockingDisk) -> Confi
 }
 
 impl ManualNode {
-    /// Starts a run with the only member of a cluster. It leads, and has no pending work.
+    /// Starts a run with a single-member cluster. The member is the leader and has no pending work.
     pub(super) fn leader() -> Self {
         Self::leader_with(|config| config)
     }
@@ -52,8 +52,7 @@ impl ManualNode {
         Self::leader_on(&disk, set(config("a", &["a"], &disk)))
     }
 
-    /// Like [`leader`](Self::leader), but within a run, and on a disk that may contain files
-    /// already.
+    /// Like [`leader`](Self::leader), but continues the current run, and uses an existing disk.
     pub(super) fn reopen_leader(disk: &BlockingDisk) -> Self {
         Self::leader_on(disk, config("a", &["a"], disk))
     }
@@ -66,7 +65,7 @@ impl ManualNode {
         manual
     }
 
-    /// Starts a run with one of two members. The other one is not running, so there is no leader.
+    /// Starts a run with one of two members. Its peer is not running, so there is no leader.
     pub(super) fn without_quorum() -> Self {
         sync::begin();
         let disk = BlockingDisk::default();
@@ -97,21 +96,21 @@ impl ManualNode {
 }
 
 /// Submits a read, which does not need the disk.
-pub(super) fn submit_read(shared: &NodeShared, then: SubmitMode) -> Result<Receiver<Result<()>>> {
+pub(super) fn submit_read(shared: &NodeShared, mode: SubmitMode) -> Result<Receiver<Result<()>>> {
     let (reply, response) = oneshot::channel();
-    shared.submit(Request::Read { timeout: LONG_TIMEOUT, response: reply }, then)?;
+    shared.submit(Request::Read { timeout: LONG_TIMEOUT, response: reply }, mode)?;
     Ok(response)
 }
 
 /// Submits a write.
 pub(super) fn write(
     shared: &NodeShared,
-    then: SubmitMode,
+    mode: SubmitMode,
     timeout: Duration,
 ) -> Result<Receiver<Result<CommandResponse>>> {
     let (key, value) = (b"k"[..].into(), b"v"[..].into());
     let payload = Command::Put(PutCommand::new(key, value)).encode();
     let (reply, response) = oneshot::channel();
-    shared.submit(Request::Write { payload, timeout, response: reply }, then)?;
+    shared.submit(Request::Write { payload, timeout, response: reply }, mode)?;
     Ok(response)
 }

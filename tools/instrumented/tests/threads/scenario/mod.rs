@@ -1,24 +1,24 @@
 //! Short tests with one or two nodes, each for one point at which threads interact.
 //!
 //! A scenario is a function. It creates a node with files in memory, starts threads that use the
-//! node, joins them and checks the result. It runs with thousands of schedules. In none of them may
-//! a response be missing, two threads write the log at once, or a wake-up be lost. Such a bug ends
-//! the run: an assertion fails, or all threads wait, which shuttle reports as a deadlock.
+//! node, joins them and checks the result. Each scenario runs with thousands of schedules, to find
+//! missing responses, concurrent writes to the log and lost wake-ups. Such a bug ends the run: an
+//! assertion fails, or all threads wait, which shuttle reports as a deadlock.
 //!
 //! ```text
 //!   mailbox.rs   threads that submit requests and run the event loop, also while the node halts
 //!   reply.rs     responses, dropped calls and timeouts
 //!   log.rs       the log queue: callers' threads, the log thread, released segments, a failure
 //!   park.rs      the node thread, which sleeps until its next deadline
-//!   close.rs     closing a node during everything else, also while its disk blocks
+//!   close.rs     closing a node during other calls, also while its disk blocks
 //!   pair.rs      two nodes that deliver envelopes to each other on the same thread
 //!   watch.rs     watchers that become idle while other threads write and notify them
 //! ```
 //!
-//! There are two kinds of nodes. A [`manual::ManualNode`] has only the threads of the scenario, and
-//! is already the leader when they start. A run then has few steps, so few schedules cover much of
-//! it. If the node's own threads matter, the scenario uses a [`Node`](crate::Node) and its public
-//! methods.
+//! There are two kinds of nodes. A [`manual_node::ManualNode`] has only the threads of the
+//! scenario, and is already the leader when they start. A run then has few steps, so a few
+//! schedules cover most interleavings. If the node's own threads matter, the scenario uses a
+//! [`Node`](crate::Node) and its public methods.
 //!
 //! No scenario panics on purpose: the destructors of a panicking thread would call the scheduler,
 //! and nodes catch panics.
@@ -59,7 +59,7 @@ fn join<T>(handle: thread::JoinHandle<T>) -> T {
     handle.join().expect("a panic ends the run earlier")
 }
 
-/// Runs a function that needs time to pass.
+/// Runs a function on another thread, and advances the simulated time until the function returns.
 ///
 /// Time advances tick by tick, so that no timeout expires before the other threads have run.
 fn while_time_passes<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> T {
@@ -90,7 +90,7 @@ fn assert_response_counts(refused: usize) {
     assert_eq!(count.responded, count.requests - refused, "{count:?}");
 }
 
-/// Waits until every request has a response. If one never gets it, the run exceeds its step limit.
+/// Waits until every request has a response. A lost response makes the run exceed its step limit.
 fn wait_for_all_responses() {
     loop {
         let count = oneshot::count();

@@ -36,12 +36,12 @@ impl Transport for DirectTransport {
     fn members_changed(&self, _peers: &[Peer]) {}
 
     fn send(&self, to: NodeId, _lane: Lane, envelope: Bytes) {
-        let here = self.inbox.get().expect("the node has started its transport");
+        let sender = self.inbox.get().expect("the node has started its transport");
         let inboxes = self.inboxes.lock().unwrap_or_else(PoisonError::into_inner);
-        let there = inboxes.get(&to).cloned();
+        let receiver = inboxes.get(&to).cloned();
         drop(inboxes);
-        if there.is_none_or(|there| there.deliver(here.id(), envelope).is_err()) {
-            here.report_unreachable(to);
+        if receiver.is_none_or(|receiver| receiver.deliver(sender.id(), envelope).is_err()) {
+            sender.report_unreachable(to);
         }
     }
 }
@@ -90,12 +90,12 @@ pub fn both_nodes_serve_concurrent_calls() {
 
 /// The timeout for closing a node.
 ///
-/// A leader that closes waits for the other member for up to a quarter of it. That is long enough
-/// even if other threads run first.
-const DEADLINE: Duration = Duration::from_secs(20);
+/// A closing leader waits for the other member for up to a quarter of this timeout. That is long
+/// enough even if other threads run first.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Writes through a node while this node or the other one closes.
-fn calls(store: &Store) {
+fn put_during_close(store: &Store) {
     if let Err(error) = assert_responded(store.put("a", "v").wait_timeout(Duration::from_secs(1))) {
         let is_expected = error.is_timeout() || error.is_unavailable() || error.is_closed();
         assert!(is_expected, "{error:?}");
@@ -104,8 +104,8 @@ fn calls(store: &Store) {
 
 /// Closes the leader while callers use both nodes.
 pub fn the_leader_closes() {
-    closes(|[leader, other]| {
-        leader.close(DEADLINE).wait().expect("the node can be closed");
+    close_during_calls(|[leader, other]| {
+        leader.close(CLOSE_TIMEOUT).wait().expect("the node can be closed");
         Some(other)
     });
 }
@@ -114,9 +114,11 @@ pub fn the_leader_closes() {
 ///
 /// Their last envelopes then arrive at nodes that are already closing.
 pub fn both_nodes_close_at_once() {
-    closes(|nodes| {
-        let is_closing = nodes.map(|node| spawn(move || node.close(DEADLINE).wait()));
-        is_closing.into_iter().for_each(|closes| join(closes).expect("the node can be closed"));
+    close_during_calls(|nodes| {
+        let closing_threads = nodes.map(|node| spawn(move || node.close(CLOSE_TIMEOUT).wait()));
+        closing_threads
+            .into_iter()
+            .for_each(|thread| join(thread).expect("the node can be closed"));
         None
     });
 }
@@ -124,7 +126,7 @@ pub fn both_nodes_close_at_once() {
 /// Calls `close` with the leader and the other node while callers use both of them.
 ///
 /// `close` can return a node that stays open until all calls have ended.
-fn closes(close: impl FnOnce([Node; 2]) -> Option<Node> + Send + 'static) {
+fn close_during_calls(close: impl FnOnce([Node; 2]) -> Option<Node> + Send + 'static) {
     let mut pair = pair();
     if pair[1].shared.with_replica(Replica::successor).is_some() {
         pair.swap(0, 1);
@@ -133,7 +135,7 @@ fn closes(close: impl FnOnce([Node; 2]) -> Option<Node> + Send + 'static) {
     let stores = pair.each_ref().map(ManualNode::store);
     let nodes = pair.map(ManualNode::run);
     while_time_passes(move || {
-        let callers = stores.map(|store| spawn(move || calls(&store)));
+        let callers = stores.map(|store| spawn(move || put_during_close(&store)));
         let left = close(nodes);
         callers.into_iter().for_each(join);
         drop(left);

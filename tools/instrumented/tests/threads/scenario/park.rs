@@ -17,7 +17,7 @@ use crate::sync::time;
 
 /// A timeout that expires well before the next tick.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(10);
-const SOONER: Duration = Duration::from_millis(5);
+const SHORTER_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// Submits requests that expire before the node thread would wake.
 ///
@@ -27,7 +27,7 @@ pub fn an_earlier_deadline_wakes_the_node_thread() {
     manual.settle();
     let shared = Arc::clone(&manual.shared);
     let node = manual.run();
-    let writes = [SHORT_TIMEOUT, SOONER].map(|timeout| {
+    let writes = [SHORT_TIMEOUT, SHORTER_TIMEOUT].map(|timeout| {
         let shared = Arc::clone(&shared);
         spawn(move || write(&shared, SubmitMode::Async, timeout).expect("the node is open"))
     });
@@ -48,19 +48,20 @@ struct RequestChain {
     shared: Arc<NodeShared>,
     /// The number of submitted requests.
     requests: Monitor<usize>,
-    /// Receivers that are kept, so that the node can respond.
-    kept: Monitor<Vec<AsyncReceiver<Result<()>>>>,
+    /// The receivers of pending requests, which must stay alive until the node responds.
+    receivers: Monitor<Vec<AsyncReceiver<Result<()>>>>,
 }
 
 /// The length of the chain: more than the maximum number of iterations on a caller's thread.
-const LINKS: usize = 20;
+const CHAIN_LENGTH: usize = 20;
 
 impl RequestChain {
     /// Submits requests until one of them has no immediate response, or the chain is complete.
     fn submit_next(self: &Arc<Self>) {
         let waker = Waker::from(Arc::clone(self));
         loop {
-            if self.requests.change(|requests| std::mem::replace(requests, *requests + 1)) == LINKS
+            if self.requests.change(|requests| std::mem::replace(requests, *requests + 1))
+                == CHAIN_LENGTH
             {
                 return;
             }
@@ -69,7 +70,7 @@ impl RequestChain {
             let mut response = response.into_future();
             if Pin::new(&mut response).poll(&mut Context::from_waker(&waker)).is_pending() {
                 // Without the receiver, the node could not respond.
-                return self.kept.change(|kept| kept.push(response));
+                return self.receivers.change(|receivers| receivers.push(response));
             }
         }
     }
@@ -86,17 +87,17 @@ pub fn the_node_thread_takes_over_from_a_busy_caller() {
     let manual = ManualNode::leader();
     let shared = Arc::clone(&manual.shared);
     let node = manual.run();
-    let (requests, kept) = (Monitor::new(0), Monitor::new(Vec::new()));
-    let chain = Arc::new(RequestChain { shared: Arc::clone(&shared), requests, kept });
-    let asks = spawn({
+    let (requests, receivers) = (Monitor::new(0), Monitor::new(Vec::new()));
+    let chain = Arc::new(RequestChain { shared: Arc::clone(&shared), requests, receivers });
+    let caller = spawn({
         let (chain, shared) = (Arc::clone(&chain), Arc::clone(&shared));
         move || {
             chain.submit_next();
             NodeShared::run_event_loop(&shared);
         }
     });
-    join(asks);
-    chain.requests.wait(|requests| (*requests > LINKS).then_some(()));
-    drop(chain.kept.change(std::mem::take));
+    join(caller);
+    chain.requests.wait(|requests| (*requests > CHAIN_LENGTH).then_some(()));
+    drop(chain.receivers.change(std::mem::take));
     node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
 }

@@ -1,4 +1,4 @@
-//! Responses reach their callers, however they wait. Callers that no longer wait do no harm.
+//! Responses reach both blocking and async callers. A dropped call does not affect other calls.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -36,7 +36,7 @@ pub fn responses_reach_blocking_and_async_callers() {
         |store| {
             let mut put = store.put("c", "v");
             poll_once(&mut put);
-            // The response may arrive after this.
+            // The response may arrive after the call is dropped.
             drop(put);
         },
         |store| drop(block_on(store.get("a")).expect("the node leads")),
@@ -46,14 +46,14 @@ pub fn responses_reach_blocking_and_async_callers() {
         spawn(move || call(&store))
     });
     callers.into_iter().for_each(join);
-    // The node accepted the dropped call before this one, so both have a response after this.
+    // The node accepted the dropped call earlier, so that call is complete when this put returns.
     store.put("d", "v").wait().expect("the node leads");
     node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
     assert_response_counts(0);
     disk.check();
 }
 
-/// Drops a future that waits for other requests of its batch, before it is polled again.
+/// Polls a put once and drops it while its request still waits to be batched with others.
 ///
 /// Its request must be processed, although no other thread runs the event loop.
 pub fn a_dropped_batched_call_is_still_processed() {
@@ -109,13 +109,13 @@ pub fn a_write_completes_or_times_out() {
         let store = store.clone();
         move || store.put("a", "v").wait_timeout(Duration::from_millis(10))
     });
-    let unblocks = spawn({
+    let unblocking_thread = spawn({
         let disk = disk.clone();
         move || disk.unblock()
     });
-    let passes = spawn(|| time::pass(Duration::from_millis(20)));
-    join(unblocks);
-    join(passes);
+    let clock_thread = spawn(|| time::pass(Duration::from_millis(20)));
+    join(unblocking_thread);
+    join(clock_thread);
     let response = join(caller);
     assert!(response.as_ref().map_or_else(Error::is_timeout, |_| true), "{response:?}");
     store.put("b", "v").wait().expect("the node leads");
@@ -124,11 +124,11 @@ pub fn a_write_completes_or_times_out() {
     disk.check();
 }
 
-/// Submits the maximum number of pending requests twice. The first ones no longer count then.
+/// Reaches the limit of pending requests twice. Completed requests must not count towards it.
 pub fn completed_requests_no_longer_count_as_pending() {
-    const ROOM: usize = 3;
-    let manual = ManualNode::leader_with(|config| config.max_pending_requests(ROOM));
-    let callers = [0; ROOM].map(|_| {
+    const MAX_PENDING: usize = 3;
+    let manual = ManualNode::leader_with(|config| config.max_pending_requests(MAX_PENDING));
+    let callers = [0; MAX_PENDING].map(|_| {
         let shared = Arc::clone(&manual.shared);
         spawn(move || {
             let response = write(&shared, SubmitMode::Blocking, LONG_TIMEOUT)
@@ -141,8 +141,9 @@ pub fn completed_requests_no_longer_count_as_pending() {
     let responses = callers.map(join);
     manual.settle();
     assert!(responses.iter().all(|response| response.has_message()), "a request got no response");
-    let again = [0; ROOM]
-        .map(|_| write(&manual.shared, SubmitMode::Batched, LONG_TIMEOUT).expect("room left"));
+    let again = [0; MAX_PENDING].map(|_| {
+        write(&manual.shared, SubmitMode::Batched, LONG_TIMEOUT).expect("the limit is not exceeded")
+    });
     let more = submit_read(&manual.shared, SubmitMode::Batched);
     assert!(more.is_err_and(|error| error.is_overloaded()), "the limit was ignored");
     manual.settle();

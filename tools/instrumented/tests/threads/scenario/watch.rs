@@ -1,4 +1,4 @@
-//! Watchers that become idle while other threads write and notify them. None misses a change.
+//! No watcher misses a change, even if it becomes idle while other threads write and notify it.
 
 use std::time::Duration;
 
@@ -61,14 +61,14 @@ pub fn no_change_is_missed() {
     assert_response_counts(0);
 }
 
-/// Starts the first watcher of a node and another one during writes.
+/// Starts the first two watchers of a node during writes.
 ///
-/// Each must receive all changes after the revision at which it was created.
+/// Each watcher must receive all changes after the revision at which it was created.
 pub fn a_watcher_started_during_writes_misses_nothing() {
     let manual = ManualNode::leader();
     let store = manual.store();
     let node = manual.run();
-    let arrivals = [0, 1].map(|_| {
+    let watcher_threads = [0, 1].map(|_| {
         let store = store.clone();
         spawn(move || {
             let mut watcher = store.watch("k").start().expect("the node is open");
@@ -84,12 +84,12 @@ pub fn a_watcher_started_during_writes_misses_nothing() {
         move || [put(&store, "k"), put(&store, "k")]
     });
     join(writer);
-    arrivals.into_iter().for_each(join);
+    watcher_threads.into_iter().for_each(join);
     node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
     assert_response_counts(0);
 }
 
-/// Cancels a watcher from another thread during a write. It must end, whether it is idle or not.
+/// Cancels a watcher from another thread during a write. The watcher must end, even if it is idle.
 pub fn an_idle_watcher_can_be_cancelled() {
     let manual = ManualNode::leader();
     let store = manual.store();
@@ -117,13 +117,13 @@ pub fn closing_ends_idle_and_starting_watchers() {
     let store = manual.store();
     let node = manual.run();
     let watcher = store.watch("k").start().expect("the node is open");
-    let ends = |watcher: Watcher| {
+    let assert_ends_as_closed = |watcher: Watcher| {
         let last = watcher.into_iter().find_map(Result::err);
         assert!(matches!(last, Some(WatchEnd::Closed)), "{last:?}");
     };
-    let sleeper = spawn(move || ends(watcher));
+    let sleeper = spawn(move || assert_ends_as_closed(watcher));
     let starter = spawn(move || match store.watch("k").start() {
-        Ok(watcher) => ends(watcher),
+        Ok(watcher) => assert_ends_as_closed(watcher),
         Err(error) => assert!(error.is_closed(), "{error:?}"),
     });
     node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
@@ -165,9 +165,9 @@ pub fn a_change_after_a_timeout_is_not_lost() {
         };
         assert_eq!(batch.events().len(), 1);
     });
-    let passes = spawn(|| time::pass(Duration::from_millis(20)));
+    let clock_thread = spawn(|| time::pass(Duration::from_millis(20)));
     let writer = spawn(move || put(&store, "k"));
-    join(passes);
+    join(clock_thread);
     join(waits);
     join(writer);
     node.close(LONG_TIMEOUT).wait().expect("the node can be closed");

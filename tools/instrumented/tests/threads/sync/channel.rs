@@ -8,7 +8,7 @@ use super::monitor::Monitor;
 use super::time;
 
 struct ChannelState<T> {
-    waiting: VecDeque<T>,
+    values: VecDeque<T>,
     bound: usize,
     senders: usize,
     /// Whether the receiver was dropped.
@@ -39,7 +39,7 @@ const MAX_CAPACITY: usize = 4;
 pub(crate) fn bounded<T>(bound: usize) -> (Sender<T>, Receiver<T>) {
     let bound = bound.min(MAX_CAPACITY);
     let queue =
-        ChannelState { waiting: VecDeque::new(), bound, senders: 1, is_receiver_dropped: false };
+        ChannelState { values: VecDeque::new(), bound, senders: 1, is_receiver_dropped: false };
     let queue = Arc::new(Monitor::new(queue));
     (Sender(Arc::clone(&queue)), Receiver(queue))
 }
@@ -49,7 +49,7 @@ impl<T> Sender<T> {
     pub(crate) fn send(&self, mut value: T) -> Result<(), TrySendError<T>> {
         loop {
             self.0.wait(|queue| {
-                let may_continue = queue.is_receiver_dropped || queue.waiting.len() < queue.bound;
+                let may_continue = queue.is_receiver_dropped || queue.values.len() < queue.bound;
                 may_continue.then_some(())
             });
             match self.try_send(value) {
@@ -64,10 +64,10 @@ impl<T> Sender<T> {
             if queue.is_receiver_dropped {
                 return Err(TrySendError::Disconnected(value));
             }
-            if queue.waiting.len() >= queue.bound {
+            if queue.values.len() >= queue.bound {
                 return Err(TrySendError::Full(value));
             }
-            queue.waiting.push_back(value);
+            queue.values.push_back(value);
             Ok(())
         })
     }
@@ -87,9 +87,9 @@ impl<T> Drop for Sender<T> {
 }
 
 impl<T> ChannelState<T> {
-    /// Returns the next value, or `Some(None)` if there will be none. `None` means to wait.
+    /// Returns the next value, `Some(None)` if the channel is closed, or `None` if it is empty.
     fn next(&mut self) -> Option<Option<T>> {
-        match self.waiting.pop_front() {
+        match self.values.pop_front() {
             None if self.senders > 0 => None,
             next => Some(next),
         }
@@ -98,10 +98,10 @@ impl<T> ChannelState<T> {
 
 impl<T: Send + 'static> Receiver<T> {
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.change(|queue| queue.waiting.is_empty())
+        self.0.change(|queue| queue.values.is_empty())
     }
 
-    /// Waits for the next value. Fails if there will be none.
+    /// Waits for the next value. Fails if the queue is empty and all senders were dropped.
     pub(crate) fn recv(&self) -> Result<T, RecvError> {
         self.0.wait(ChannelState::next).ok_or(RecvError)
     }
@@ -119,7 +119,7 @@ impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         let left = self.0.change(|queue| {
             queue.is_receiver_dropped = true;
-            std::mem::take(&mut queue.waiting)
+            std::mem::take(&mut queue.values)
         });
         drop(left);
     }

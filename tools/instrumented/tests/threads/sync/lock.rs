@@ -5,20 +5,20 @@ use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, PoisonError, TryLockError};
 use std::time::Duration;
 
-use shuttle::sync as under;
+use shuttle::sync as shuttle_sync;
 
 use super::thread;
 use super::time::{self, Sleeper};
 
 #[derive(Default)]
-pub(crate) struct Mutex<T>(under::Mutex<T>);
+pub(crate) struct Mutex<T>(shuttle_sync::Mutex<T>);
 
-/// The guard of a [`Mutex`]. It is `None` only while it waits for a [`Condvar`].
-pub(crate) struct MutexGuard<'a, T>(Option<under::MutexGuard<'a, T>>);
+/// The guard of a [`Mutex`]. The inner guard is `None` only during [`Condvar::wait`].
+pub(crate) struct MutexGuard<'a, T>(Option<shuttle_sync::MutexGuard<'a, T>>);
 
 impl<T> Mutex<T> {
-    pub(crate) fn new(inside: T) -> Self {
-        Self(under::Mutex::new(inside))
+    pub(crate) fn new(value: T) -> Self {
+        Self(shuttle_sync::Mutex::new(value))
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
@@ -35,10 +35,10 @@ impl<T> Mutex<T> {
 
     /// Tries to lock the mutex until a timeout.
     ///
-    /// It polls, because the waits of shuttle have no timeouts.
+    /// The function polls, because shuttle has no waits with a timeout.
     pub(crate) fn try_lock_for(&self, span: Duration) -> Option<MutexGuard<'_, T>> {
         let until = time::after(span);
-        let sleeper: Arc<dyn Sleeper> = Arc::new(PollingSleeper);
+        let sleeper: Arc<dyn Sleeper> = Arc::new(NoopSleeper);
         time::enter(until, &sleeper);
         let guard = loop {
             let guard = self.try_lock();
@@ -52,10 +52,10 @@ impl<T> Mutex<T> {
     }
 }
 
-/// Registers the deadline of a thread that polls, and therefore does not need to be woken.
-struct PollingSleeper;
+/// A sleeper for a thread that polls its own deadline, and therefore does not need to be woken.
+struct NoopSleeper;
 
-impl Sleeper for PollingSleeper {
+impl Sleeper for NoopSleeper {
     fn wake(&self) {}
 }
 
@@ -69,26 +69,26 @@ impl<T> Deref for MutexGuard<'_, T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.0.as_deref().expect("the guard does not wait")
+        self.0.as_deref().expect("the guard is empty only during Condvar::wait")
     }
 }
 
 impl<T> DerefMut for MutexGuard<'_, T> {
     fn deref_mut(&mut self) -> &mut T {
-        self.0.as_deref_mut().expect("the guard does not wait")
+        self.0.as_deref_mut().expect("the guard is empty only during Condvar::wait")
     }
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Condvar(under::Condvar);
+pub(crate) struct Condvar(shuttle_sync::Condvar);
 
 impl Condvar {
     pub(crate) fn new() -> Self {
-        Self(under::Condvar::new())
+        Self(shuttle_sync::Condvar::new())
     }
 
     pub(crate) fn wait<T>(&self, guard: &mut MutexGuard<'_, T>) {
-        let held = guard.0.take().expect("the guard does not wait");
+        let held = guard.0.take().expect("the guard is empty only during Condvar::wait");
         guard.0 = Some(self.0.wait(held).unwrap_or_else(PoisonError::into_inner));
     }
 

@@ -17,7 +17,7 @@
 //! wake-up: all threads wait, and shuttle reports a deadlock.
 //!
 //! Weak memory is not covered. The fences of the main package have no effect here, so the tests do
-//! not detect a missing one.
+//! not detect a missing fence.
 
 pub(crate) mod channel;
 mod lock;
@@ -50,6 +50,6 @@ pub(crate) fn spawn_scoped<'scope>(
 
 /// Lets the scheduler switch to another thread.
 pub(crate) fn step() {
-    // Shuttle has no time, so this only lets it switch.
+    // Shuttle ignores the duration, and treats the call as a point at which threads can switch.
     thread::sleep(std::time::Duration::ZERO);
 }

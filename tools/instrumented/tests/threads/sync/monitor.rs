@@ -10,17 +10,17 @@ use crate::time::Instant;
 /// A value with a mutex, and a condition variable that is notified of every change.
 #[derive(Debug, Default)]
 pub(crate) struct Monitor<T> {
-    inside: Mutex<T>,
+    value: Mutex<T>,
     changed: Condvar,
 }
 
 impl<T> Monitor<T> {
-    pub(crate) fn new(inside: T) -> Self {
-        Self { inside: Mutex::new(inside), changed: Condvar::new() }
+    pub(crate) fn new(value: T) -> Self {
+        Self { value: Mutex::new(value), changed: Condvar::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, T> {
-        self.inside.lock().unwrap_or_else(PoisonError::into_inner)
+        self.value.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads the value.
@@ -30,20 +30,20 @@ impl<T> Monitor<T> {
 
     /// Changes the value. All threads that wait for a change then check it again.
     pub(crate) fn change<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
-        let mut inside = self.lock();
-        let result = change(&mut inside);
+        let mut value = self.lock();
+        let result = change(&mut value);
         self.changed.notify_all();
         result
     }
 
-    /// Waits until `take` returns a result.
+    /// Calls `take` now and after every change of the value, until `take` returns `Some`.
     pub(crate) fn wait<R>(&self, mut take: impl FnMut(&mut T) -> Option<R>) -> R {
-        let mut inside = self.lock();
+        let mut value = self.lock();
         loop {
-            if let Some(taken) = take(&mut inside) {
+            if let Some(taken) = take(&mut value) {
                 return taken;
             }
-            inside = self.changed.wait(inside).unwrap_or_else(PoisonError::into_inner);
+            value = self.changed.wait(value).unwrap_or_else(PoisonError::into_inner);
         }
     }
 }
@@ -56,14 +56,14 @@ impl<T: Send + 'static> Monitor<T> {
         mut take: impl FnMut(&mut T) -> Option<R>,
     ) -> Option<R> {
         let sleeper: Arc<dyn Sleeper> = Arc::clone(self) as Arc<dyn Sleeper>;
-        let mut inside = self.lock();
+        let mut value = self.lock();
         time::enter(until, &sleeper);
         let taken = loop {
-            let taken = take(&mut inside);
+            let taken = take(&mut value);
             if taken.is_some() || time::now() >= until {
                 break taken;
             }
-            inside = self.changed.wait(inside).unwrap_or_else(PoisonError::into_inner);
+            value = self.changed.wait(value).unwrap_or_else(PoisonError::into_inner);
         };
         time::leave(&sleeper);
         taken

@@ -1,6 +1,6 @@
 //! A value that can be set once.
 
-/// The type of the standard library, except that threads can switch before each access.
+/// Like `std::sync::OnceLock`, except that threads can switch before each access.
 #[derive(Debug)]
 pub(crate) struct OnceLock<T>(std::sync::OnceLock<T>);
 

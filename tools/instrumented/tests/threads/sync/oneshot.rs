@@ -44,7 +44,7 @@ struct Slot<T> {
     waker: Option<Waker>,
 }
 
-/// The sender of a response. It is `None` after the response was sent.
+/// The sender of a response. The slot is `None` after the response was sent.
 #[derive(Debug)]
 pub(crate) struct Sender<T>(Option<Arc<Monitor<Slot<T>>>>);
 
@@ -115,7 +115,7 @@ impl<T> Drop for Sender<T> {
 }
 
 impl<T> Slot<T> {
-    /// Returns the message, or an error if there will be none. `None` means to wait.
+    /// Returns the message, an error if the channel is closed, or `None` if the caller must wait.
     fn take(&mut self) -> Option<Result<T, RecvError>> {
         match self.message.take() {
             Some(message) => {

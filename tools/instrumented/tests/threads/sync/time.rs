@@ -1,6 +1,6 @@
 //! The simulated time. It advances when a scenario says so, and a little whenever a node reads it.
 //!
-//! Because of the small steps, a thread that polls for some microseconds comes to an end. The steps
+//! The small steps let a polling loop with a limit of some microseconds terminate. The steps
 //! are far too short to end a wait with a timeout: only [`pass`] does that.
 
 use std::cell::RefCell;
@@ -12,7 +12,7 @@ use crate::time::Instant;
 
 /// The time that one reading of the clock takes.
 ///
-/// After three readings, the 60 µs are over for which a caller's thread polls for its response.
+/// A caller's thread polls for its response for 60 µs, which equals three readings.
 const READ_COST: Duration = Duration::from_micros(20);
 
 /// A thread that waits for a deadline.
@@ -42,31 +42,34 @@ thread_local! {
 }
 
 pub(super) fn begin() {
-    // Do not drop what a failed run has left: the objects of shuttle behind it no longer exist.
+    // Leak the sleepers of a failed run, because they refer to shuttle objects that no longer
+    // exist.
     std::mem::forget(TIME.replace(SimulatedTime::begin()));
 }
 
 /// Advances the time a little and returns it. Nodes read their clock with this function.
 pub(crate) fn read() -> Instant {
-    let me = me();
+    let thread_id = current_thread_id();
     TIME.with_borrow_mut(|time| {
         time.now = time.now.after(READ_COST);
-        time.last_reads.insert(me, time.now);
+        time.last_reads.insert(thread_id, time.now);
         time.now
     })
 }
 
 /// Returns the deadline of a wait that the calling thread begins now.
 ///
-/// The duration counts from the last time at which this thread read the clock, because it computed
-/// the duration from that time. In reality, a thread can be delayed between the two, and then wakes
-/// later. This is harmless, and scenarios need not allow for it.
+/// The duration counts from the last time at which this thread read the clock, because the thread
+/// computed the duration from that time. A real thread can be delayed between reading the clock and
+/// waiting, and then wakes later. That delay is harmless, so it is not simulated.
 pub(super) fn after(span: Duration) -> Instant {
-    let me = me();
-    TIME.with_borrow(|time| time.last_reads.get(&me).copied().unwrap_or(time.now).after(span))
+    let thread_id = current_thread_id();
+    TIME.with_borrow(|time| {
+        time.last_reads.get(&thread_id).copied().unwrap_or(time.now).after(span)
+    })
 }
 
-fn me() -> usize {
+fn current_thread_id() -> usize {
     super::thread::current().id().into()
 }
 

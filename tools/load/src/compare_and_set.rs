@@ -126,7 +126,7 @@ impl LoadWorkload for OwnKeys {
     type LoadCall = CompareAndSet;
 
     fn begin(&self, caller: &mut LoadCaller) -> Option<CompareAndSet> {
-        // Take the revision out, so that the key is read again after an error.
+        // Clear the cached revision, so that the key is read again after an error.
         let seen = caller.last_revision.take();
         Some(CompareAndSet::new(caller, key(caller.number), seen))
     }

@@ -4,22 +4,23 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-/// A histogram of nanoseconds, which grows with the longest duration.
+/// A histogram of nanoseconds, whose range grows as needed.
 #[derive(Debug)]
-pub(crate) struct Hist(Histogram<u32>);
+pub(crate) struct LatencyHistogram(Histogram<u32>);
 
-impl Hist {
+impl LatencyHistogram {
     pub(crate) fn new() -> Self {
         Self(Histogram::new(2).expect("two significant digits are valid"))
     }
 
     pub(crate) fn add(&mut self, span: Duration) {
-        let nanos = u64::try_from(span.as_nanos()).expect("a measurement takes no centuries");
-        self.0.record(nanos).expect("the histogram grows");
+        let nanos =
+            u64::try_from(span.as_nanos()).expect("a latency fits in 64 bits of nanoseconds");
+        self.0.record(nanos).expect("the histogram resizes automatically");
     }
 
     pub(crate) fn merge(&mut self, other: &Self) {
-        self.0.add(&other.0).expect("the histogram grows");
+        self.0.add(&other.0).expect("the histogram resizes automatically");
     }
 
     pub(crate) fn total(&self) -> u64 {

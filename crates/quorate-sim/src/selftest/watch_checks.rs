@@ -294,6 +294,6 @@ fn ended(end: &WatchEnd) -> EndReason {
         WatchEnd::Cancelled => EndReason::Cancelled,
         WatchEnd::Compacted(compacted) => EndReason::Compacted(compacted.revision()),
         WatchEnd::NoLeader => EndReason::NoLeader,
-        _ => EndReason::SimNode,
+        _ => EndReason::NodeStopped,
     }
 }

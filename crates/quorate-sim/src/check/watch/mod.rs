@@ -108,7 +108,7 @@ pub enum EndReason {
     Compacted(Revision),
     NoLeader,
     /// The node was closed or has halted.
-    SimNode,
+    NodeStopped,
 }
 
 /// Identifies a set of watchers.
@@ -421,8 +421,8 @@ impl WatcherCheck {
             EndReason::Cancelled => "it was not cancelled".to_owned(),
             EndReason::NoLeader if self.options.leader => return Ok(()),
             EndReason::NoLeader => "it does not require a leader".to_owned(),
-            EndReason::SimNode if !member.is_up || member.boot != self.boot => return Ok(()),
-            EndReason::SimNode => "its node is running".to_owned(),
+            EndReason::NodeStopped if !member.is_up || member.boot != self.boot => return Ok(()),
+            EndReason::NodeStopped => "its node is running".to_owned(),
             EndReason::Compacted(at) if at > replay.model.compacted().unwrap_or_default() => {
                 format!("there was no compaction at {at}")
             }

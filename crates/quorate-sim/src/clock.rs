@@ -1,4 +1,4 @@
-//! The clock for the tasks of a simulation, which shows the true time.
+//! The clock for the tasks of a simulation, which shows the simulation's global time.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::simulation::Simulation;
 use quorate::internals::nanos;
 
-/// The clock of a simulation, for the tasks that run in it. It shows the true time, which the
-/// members do not know.
+/// The clock of a simulation, for the tasks that run in it. The clock shows the simulation's global
+/// time. Each member has its own clock, which may deviate from that time.
 ///
 /// ```
 /// use quorate_sim::{Cluster, Seed};

@@ -25,7 +25,7 @@ use quorate::internals::{
 };
 use quorate::{Call, Error, NodeId, Result, Store};
 
-/// A simulated cluster. Clones are cheap, so that a task can have one and cause faults.
+/// A simulated cluster. Clones are cheap, so a task can own a clone and inject faults.
 ///
 /// Tasks run and time passes only during calls that run the cluster: [`run_for`](Self::run_for),
 /// [`run_until`](Self::run_until), [`block_on`](Self::block_on), or a blocking call (`wait`) on a
@@ -92,7 +92,7 @@ impl Cluster {
 
     /// Returns the names of the members, in order.
     ///
-    /// A member is missing once it has halted because it was removed or has lost its data.
+    /// The list omits members that have halted because they were removed or have lost their data.
     pub fn names(&self) -> Vec<String> {
         let world = self.shared.world.lock();
         world.nodes.iter().filter(|node| !node.is_retired()).map(|node| node.name.clone()).collect()
@@ -105,7 +105,8 @@ impl Cluster {
 
     /// Returns a handle to the store through a running member.
     ///
-    /// The handle is closed when the member stops. After the member has restarted, get a new one.
+    /// The handle is closed when the member stops. After the member has restarted, get a new
+    /// handle.
     ///
     /// # Errors
     ///
@@ -117,12 +118,13 @@ impl Cluster {
 
     /// Transfers leadership from `member` to another member.
     ///
-    /// Only the leader can do this, as with
+    /// `member` must be the leader, as with
     /// [`Node::transfer_leader`](quorate::Node::transfer_leader).
     ///
     /// # Errors
     ///
-    /// As for [`store`](Self::store); also [`is_invalid`](Error::is_invalid) if `to` is no member.
+    /// As for [`store`](Self::store); also [`is_invalid`](Error::is_invalid) if `to` is not a
+    /// member.
     pub fn transfer_leader(&self, member: &str, to: &str) -> Result<Call<()>> {
         let to = self.id(to)?;
         Ok(transfer_leader(&self.node_api(member)?, to))
@@ -168,7 +170,7 @@ impl Cluster {
         self.with_machine(member, |node| node.member)
     }
 
-    /// Returns the id by which the checkers know the machine of a member. It never changes.
+    /// Returns the permanent id of a member's machine, which the checkers use.
     pub(super) fn machine_id(&self, member: &str) -> Result<NodeId> {
         self.with_machine(member, |node| node.id)
     }
@@ -194,7 +196,7 @@ impl Cluster {
         self.shared.tasks.live()
     }
 
-    /// Runs the cluster for this much simulated time.
+    /// Runs the cluster for `duration` of simulated time.
     ///
     /// # Errors
     ///
@@ -205,7 +207,8 @@ impl Cluster {
         self.failure().map_or(Ok(()), Err)
     }
 
-    /// Runs the cluster until `holds` returns true, for at most `longest`. Returns whether it did.
+    /// Runs the cluster until `holds` returns true, for at most `longest`. Returns the last result
+    /// of `holds`.
     ///
     /// # Errors
     ///
@@ -246,17 +249,17 @@ impl Cluster {
         F: Future + Send + 'static,
         F::Output: Send,
     {
-        const LONGEST: Duration = Duration::from_secs(100_000);
+        const TIMEOUT: Duration = Duration::from_secs(100_000);
         let slot = Arc::new(Mutex::new(None));
         let filled = Arc::clone(&slot);
         self.spawn(async move {
             let output = future.await;
             *filled.lock() = Some(output);
         });
-        self.run_until(LONGEST, |_| slot.lock().is_some())?;
+        self.run_until(TIMEOUT, |_| slot.lock().is_some())?;
         let output = slot.lock().take();
         output.ok_or_else(|| {
-            self.fail(format!("a future was not ready after {LONGEST:?}"));
+            self.fail(format!("a future was not ready after {TIMEOUT:?}"));
             self.failure().unwrap_or_else(|| Failure::unknown(self.seed()))
         })
     }
@@ -267,10 +270,10 @@ impl Cluster {
     ///
     /// A checker found a violation, a task panicked, or no member leads after a minute.
     pub fn wait_for_leader(&self) -> Result<String, Failure> {
-        const LONGEST: Duration = Duration::from_secs(60);
-        self.run_until(LONGEST, |cluster| cluster.leader().is_some())?;
+        const TIMEOUT: Duration = Duration::from_secs(60);
+        self.run_until(TIMEOUT, |cluster| cluster.leader().is_some())?;
         self.leader().ok_or_else(|| {
-            self.fail(format!("no member leads after {LONGEST:?}"));
+            self.fail(format!("no member leads after {TIMEOUT:?}"));
             self.failure().unwrap_or_else(|| Failure::unknown(self.seed()))
         })
     }
@@ -284,13 +287,13 @@ impl Cluster {
     ///
     /// A checker found a violation, or the members still differ after 600 s of simulated time.
     pub fn settle(&self) -> Result<(), Failure> {
-        const LONGEST: Duration = Duration::from_secs(600);
+        const TIMEOUT: Duration = Duration::from_secs(600);
         self.shared.tasks.clear();
         self.end_faults();
         let settled =
-            self.run_until(LONGEST, |cluster| cluster.shared.world.lock().is_settled())?;
+            self.run_until(TIMEOUT, |cluster| cluster.shared.world.lock().is_settled())?;
         if !settled {
-            self.fail(format!("members differ {LONGEST:?} after the end of all faults"));
+            self.fail(format!("members differ {TIMEOUT:?} after the end of all faults"));
         }
         let mut world = self.shared.world.lock();
         if world.has_quorum() {
@@ -327,9 +330,9 @@ impl Cluster {
         Instant::from_nanos(self.shared.world.lock().now())
     }
 
-    /// Polls a task, or processes an event that needs no passage of time.
+    /// Polls a task, or processes an event that is due at the current time.
     ///
-    /// Returns false if there is none, and after a failure.
+    /// Returns false if no task or event is ready, and after a failure.
     pub(super) fn step_now(&self) -> bool {
         let world = self.shared.world.lock();
         let is_due = world.next_at().is_some_and(|at| at <= world.now);

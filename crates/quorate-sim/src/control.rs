@@ -1,8 +1,8 @@
 //! Control of a cluster in single steps, for golden scripts and fuzz targets.
 //!
-//! In a controlled cluster, nothing takes time by itself. Envelopes on held links wait, and so do
-//! the operations of stalled disks, until the test requests them. All other consequences of a call
-//! happen at once.
+//! In a controlled cluster, time passes only when the test advances a clock. Envelopes on held
+//! links wait until the test delivers them, and operations of stalled disks wait until the test
+//! completes them. All other consequences of a call happen at once.
 
 use std::time::Duration;
 
@@ -74,38 +74,38 @@ impl ControlledCluster {
         let tick = world.nodes.first().map(|node| Settings::new(&node.config).tick);
         drop(world);
         let controlled = Self { cluster, tick: tick.unwrap_or_default() };
-        controlled.run();
+        controlled.run_until_idle();
         Ok(controlled)
     }
 
-    /// Returns the cluster, for its handles.
+    /// Returns the underlying cluster, which provides the store handles.
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }
 
-    /// Processes everything that happens without the passage of time.
-    fn run(&self) {
+    /// Processes all tasks and events that are due at the current time.
+    fn run_until_idle(&self) {
         while self.cluster.step_now() {}
     }
 
-    /// Lets half a heartbeat interval pass for one member.
+    /// Advances the clock of one member by half a heartbeat interval.
     pub fn tick(&self, member: usize) {
         self.cluster.shared.world.lock().advance(member, self.tick);
-        self.run();
+        self.run_until_idle();
     }
 
-    /// Completes the current write of a disk. Returns whether there was one.
+    /// Completes the current write of a member's disk. Returns false if no write was pending.
     pub fn sync(&self, member: usize) -> bool {
         let mut world = self.cluster.shared.world.lock();
         let running = world.nodes.get(member).and_then(SimNode::running);
         let is_writing = running.is_some_and(|running| running.writing.is_some());
         world.write(member);
         drop(world);
-        self.run();
+        self.run_until_idle();
         is_writing
     }
 
-    /// Completes the oldest snapshot job of a member. Returns whether there was one.
+    /// Completes the oldest snapshot job of a member. Returns false if no job was pending.
     pub fn run_snapshot_job(&self, member: usize) -> bool {
         let mut world = self.cluster.shared.world.lock();
         let running = world.nodes.get(member).and_then(SimNode::running);
@@ -114,7 +114,7 @@ impl ControlledCluster {
             world.run_snapshot_job(member);
         }
         drop(world);
-        self.run();
+        self.run_until_idle();
         is_working
     }
 
@@ -126,7 +126,7 @@ impl ControlledCluster {
             world.schedule_iteration(member);
         }
         drop(world);
-        self.run();
+        self.run_until_idle();
     }
 
     /// Calls `inspect` with the replica of a member, unless the member is down.
@@ -139,7 +139,7 @@ impl ControlledCluster {
         self.cluster.shared.world.lock().trace.address(member)
     }
 
-    /// Calls `change` with the envelopes that wait, oldest first.
+    /// Calls `change` with the envelopes that wait on held links, oldest first.
     pub fn in_flight<T>(&self, change: impl FnOnce(&mut Vec<HeldEnvelope>) -> T) -> T {
         change(&mut self.cluster.shared.world.lock().held)
     }
@@ -147,13 +147,13 @@ impl ControlledCluster {
     /// Delivers an envelope with any sender and content.
     pub fn deliver(&self, from: NodeId, to: usize, envelope: Bytes) {
         self.cluster.shared.world.lock().deliver(from, to, envelope);
-        self.run();
+        self.run_until_idle();
     }
 
     /// Delivers an envelope of a node that is not a member, if a transport would accept its id.
     pub fn deliver_from_stranger(&self, from: NodeId, to: usize, envelope: Bytes) {
         self.cluster.shared.world.lock().deliver_from_stranger(from, to, envelope);
-        self.run();
+        self.run_until_idle();
     }
 
     /// Allows members to halt, and ends all checks, because a member received a forged message.

@@ -7,7 +7,7 @@ use crate::rng::Seed;
 use quorate::Error;
 
 /// The maximum number of events that are printed.
-const PRINTED: usize = 60;
+const MAX_PRINTED_EVENTS: usize = 60;
 
 /// The failure of a simulation, for example because a guarantee was violated.
 ///
@@ -52,7 +52,7 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let skip = self.events.len().saturating_sub(PRINTED);
+        let skip = self.events.len().saturating_sub(MAX_PRINTED_EVENTS);
         for event in self.events.iter().skip(skip) {
             writeln!(f, "{event}")?;
         }

@@ -10,8 +10,8 @@ use crate::rng::{Seed, SimRng};
 
 /// A fault of the network, a process, a machine, a disk or a clock.
 ///
-/// If two faults of the same kind overlap on a link, disk or clock, both end with the first one.
-/// Overlapping partitions, pauses and stalls last until the last one ends.
+/// If two faults of the same kind overlap on a link, disk or clock, the end of either fault ends
+/// both. Partitions, pauses and stalls are exceptions: each lasts for its full duration.
 ///
 /// ```
 /// use quorate_sim::Fault;
@@ -33,7 +33,7 @@ pub enum Fault {
     PowerLoss,
     /// All machines lose power at the same time.
     Blackout,
-    /// A process is paused, and does not notice it.
+    /// A process is paused, and does not notice the pause.
     Pause,
     /// Every sync of a disk takes longer.
     SlowDisk,
@@ -49,7 +49,7 @@ pub enum Fault {
     /// keeps every record.
     BitRot,
     /// A bit changes in synced data, on any number of disks. Members may then refuse to open, but
-    /// must do nothing else that is wrong.
+    /// must keep all other guarantees.
     BitRotAnywhere,
     /// A member's clock jumps ahead by the duration of the fault, or almost stops for that long.
     ClockJump,
@@ -204,7 +204,7 @@ impl Faults {
         self
     }
 
-    /// Sets by how many millionths each member's clock may be faster or slower, at most 900,000.
+    /// Sets the maximum drift of each member's clock in parts per million, up to 900,000.
     pub fn clock_rate(mut self, per_million: u32) -> Self {
         self.clock_rate = per_million.min(900_000);
         self
@@ -255,8 +255,8 @@ impl Faults {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Profile {
-    /// A random selection of faults with random rates, both determined by the seed. The runs reach
-    /// more different states than if each of them had all faults at the same rates.
+    /// A random selection of faults with random rates, both determined by the seed. Varying the
+    /// faults between runs reaches more states than enabling all faults in every run.
     #[default]
     Swarm,
     /// No faults.
@@ -270,7 +270,7 @@ pub enum Profile {
     /// Clocks that run at different rates, jump or stand still, and paused processes.
     Clock,
     /// Changed bits on any number of disks, crashes and power failures. Members may refuse to open,
-    /// but must do nothing else that is wrong.
+    /// but must keep all other guarantees.
     BitRot,
     /// Members join, leave, move and lose their data, with a random selection of the faults of
     /// `Network` and `Crash`. Half of the runs of `Swarm` change their members too.
@@ -314,13 +314,14 @@ impl Profile {
         let mut rng = SimRng::for_component(seed, "faults");
         let mut faults = Faults::none();
         let selects_at_random = matches!(self, Self::Swarm | Self::Members);
-        let mut wanted = |profile: Self| match self {
+        let mut is_enabled = |profile: Self| match self {
             Self::Swarm => rng.chance(500_000),
             Self::Members => matches!(profile, Self::Network | Self::Crash) && rng.chance(700_000),
             _ => self == profile,
         };
-        let network = wanted(Self::Network);
-        let (crash, disk, clock) = (wanted(Self::Crash), wanted(Self::Disk), wanted(Self::Clock));
+        let network = is_enabled(Self::Network);
+        let (crash, disk, clock) =
+            (is_enabled(Self::Crash), is_enabled(Self::Disk), is_enabled(Self::Clock));
         if network {
             faults = with_envelope_faults(faults, &mut rng);
         }

@@ -72,7 +72,7 @@
 //!
 //! # Layers
 //!
-//! Each module uses only the modules below it.
+//! Each module uses only the modules listed below it.
 //!
 //! ```text
 //!   the tests of quorate

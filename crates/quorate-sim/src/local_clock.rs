@@ -1,4 +1,4 @@
-//! The clock of a member, which deviates from the true time of the simulation.
+//! The clock of a member, which deviates from the simulation's global time (the "true time").
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -10,25 +10,25 @@ use quorate::internals::Instant;
 pub(super) struct LocalClock {
     /// The true time of the last jump or change of rate, in nanoseconds.
     true_time: u64,
-    /// What the clock showed at that time, in nanoseconds.
+    /// The reading of this clock at `true_time`, in nanoseconds.
     local: u64,
-    /// By how many millionths the clock is fast; negative if it is slow.
+    /// The drift in parts per million: positive for a fast clock, negative for a slow clock.
     rate: i64,
 }
 
 const MILLION: i128 = 1_000_000;
 
 impl LocalClock {
-    /// Returns what the clock shows at a true time.
+    /// Converts a time on the simulation's clock to the reading of this clock.
     pub(super) fn at(&self, true_time: u64) -> Instant {
         let passed = i128::from(true_time.saturating_sub(self.true_time));
         let local = passed * (MILLION + i128::from(self.rate)) / MILLION;
         Instant::from_nanos(self.local.saturating_add(u64::try_from(local).unwrap_or(u64::MAX)))
     }
 
-    /// Returns the first true time at which the clock shows `local` or more.
+    /// Returns the earliest simulation time at which this clock reaches `local`.
     ///
-    /// Times before the last jump or change of rate are not considered.
+    /// The result is never earlier than the last jump or change of rate.
     pub(super) fn when(&self, local: Instant) -> u64 {
         let ahead = i128::from(local.nanos().saturating_sub(self.local));
         let rate = MILLION + i128::from(self.rate);
@@ -36,7 +36,7 @@ impl LocalClock {
         self.true_time.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX))
     }
 
-    /// Makes the clock fast by `rate` millionths from a true time on.
+    /// Sets the drift to `rate` parts per million, starting at `true_time`.
     pub(super) fn set_rate(&mut self, true_time: u64, rate: i64) {
         self.local = self.at(true_time).nanos();
         self.true_time = true_time;
@@ -52,8 +52,8 @@ impl LocalClock {
 
 /// Returns a time of a simulated clock as an `Instant` of the standard library.
 ///
-/// Only the difference of two results has a meaning. A simulation must not make a decision that
-/// depends on a single one.
+/// Only the difference between two results is meaningful. The absolute value differs between
+/// processes, so a simulation must not depend on it.
 #[expect(
     clippy::disallowed_methods,
     reason = "reads the clock once, as an arbitrary origin of the simulated time"

@@ -15,9 +15,9 @@ const ID_OFFSETS: [usize; 2] = [16, 24];
 /// The link from one member to another.
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
-    /// The number of active cuts. While there is one, all envelopes are lost.
+    /// The number of active cuts. The link loses all envelopes while the number is above 0.
     cuts: u32,
-    /// Added to every delay.
+    /// The additional delay of every envelope on this link.
     slow: Duration,
     /// Whether envelopes wait until a test delivers them.
     held: bool,
@@ -62,7 +62,7 @@ impl Network {
         network
     }
 
-    /// Sets the rates and delays for single envelopes.
+    /// Sets the delays of envelopes, and the rates of loss and duplication.
     pub(super) fn set_faults(&mut self, faults: &Faults) {
         self.delay = faults.delay.clone();
         self.loss = faults.loss;
@@ -79,14 +79,14 @@ impl Network {
         if link.held {
             return Delivery::Held;
         }
-        let first = self.draw(link);
+        let first = self.draw_delay(link);
         if self.rng.chance(self.duplicates) {
-            return Delivery::Twice(first, self.draw(link));
+            return Delivery::Twice(first, self.draw_delay(link));
         }
         Delivery::Once(first)
     }
 
-    fn draw(&mut self, link: Link) -> Duration {
+    fn draw_delay(&mut self, link: Link) -> Duration {
         let mut delay = self.rng.duration(self.delay.start, self.delay.end) + link.slow;
         if self.rng.chance(self.stragglers) {
             delay += self.rng.duration(Duration::ZERO, self.max_straggler_delay);
@@ -98,8 +98,8 @@ impl Network {
         self.links.get_mut(from * self.members + to)
     }
 
-    /// Cuts the link from one member to another, until [`restore`](Self::restore) is called as
-    /// often.
+    /// Cuts the link from one member to another. Each cut needs its own call of
+    /// [`restore`](Self::restore).
     pub(super) fn cut(&mut self, from: usize, to: usize) {
         if let Some(link) = self.link(from, to) {
             link.cuts += 1;
@@ -144,9 +144,9 @@ pub struct HeldEnvelope {
     pub envelope: Bytes,
 }
 
-/// Returns the sender and the receiver that an envelope names.
+/// Returns the ids of the sender and the receiver from the header of an envelope.
 ///
-/// Their machines may run other members when the envelope arrives.
+/// By the time the envelope arrives, the two machines may run members with other ids.
 pub(super) fn named_ends(envelope: &[u8]) -> [NodeId; 2] {
     ID_OFFSETS.map(|offset| {
         let bytes = envelope.get(offset..).and_then(<[u8]>::first_chunk);

@@ -19,7 +19,7 @@ use quorate::{Config, Index, NodeId, Result};
 pub(super) struct SimNode {
     /// The id of the first member on this machine. The checkers identify the machine by it.
     pub(super) id: NodeId,
-    /// The id with which the node runs, or ran last.
+    /// The id of the member that runs on this machine, or that ran on it last.
     pub(super) member: NodeId,
     pub(super) name: String,
     /// The addresses at which the machine receives envelopes.
@@ -35,12 +35,12 @@ pub(super) struct SimNode {
     pub(super) iteration_at: Option<u64>,
     /// The time at which the member must run again even if it receives no input.
     pub(super) wake_at: u64,
-    /// The time of the planned alarm, which wakes the member. If the alarm is too early, it is set
-    /// again. An alarm for each iteration would fill the queue with obsolete alarms.
+    /// The time of the scheduled alarm, which wakes the member. An alarm that fires before
+    /// `wake_at` is rescheduled. Scheduling a new alarm in each iteration would fill the queue.
     pub(super) alarm: Option<u64>,
-    /// The process does nothing before this time.
+    /// The time at which the pause of the process ends.
     pub(super) paused_until: u64,
-    /// The disk completes nothing before this time.
+    /// The time at which the stall of the disk ends.
     pub(super) stalled_until: u64,
     /// The additional time that each log write and snapshot job takes.
     pub(super) slow: Duration,
@@ -57,7 +57,7 @@ pub(super) enum ProcessState {
     Up(Box<RunningProcess>),
     /// The member refuses to open because its disk is damaged. An operator would have to act.
     Refused,
-    /// The member has halted permanently, in this state. Only an explicit start runs it again.
+    /// The member has halted permanently, for the given reason. Only the test can restart it.
     Retired(MemberState),
 }
 
@@ -72,7 +72,7 @@ pub(super) struct RunningProcess {
     pub(super) queues: OutputQueues,
     /// The batch that the disk is writing.
     pub(super) writing: Option<Vec<LogWrite>>,
-    /// The time at which the disk received this batch.
+    /// The time at which the disk received the batch in `writing`.
     pub(super) since: u64,
     /// Whether the replica was informed that the disk takes too long.
     pub(super) overdue: bool,
@@ -131,7 +131,7 @@ impl SimNode {
         matches!(self.state, ProcessState::Down | ProcessState::Up(_))
     }
 
-    /// Cancels everything that was planned for the member.
+    /// Starts a new generation, which invalidates all scheduled events of the member.
     pub(super) fn next_generation(&mut self) {
         self.generation += 1;
         self.iteration_at = None;
@@ -157,7 +157,7 @@ impl SimNode {
         self.paused_until.max(self.stalled_until)
     }
 
-    /// Returns the time at which the current log write is too slow.
+    /// Returns the time at which the current log write exceeds `slow_disk_timeout`.
     pub(super) fn overdue_at(&self) -> Option<u64> {
         let running = self.running().filter(|running| running.writing.is_some())?;
         Some(self.clock.when(self.clock.at(running.since).after(running.slow_disk_timeout)))

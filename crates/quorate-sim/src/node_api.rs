@@ -14,7 +14,8 @@ use quorate::internals::{
 };
 use quorate::{ClusterId, Error, Index, NodeId, Result, Term};
 
-/// The simulation as the API of a member uses it. The simulation is in a higher layer.
+/// The operations of the simulation that [`SimNodeApi`] needs. The trait avoids a dependency on
+/// that higher layer.
 pub(super) trait Runtime: Send + Sync {
     /// Returns the time of a member's own clock, or `None` while the world is locked.
     fn try_local_now(&self, position: usize) -> Option<Instant>;
@@ -22,11 +23,11 @@ pub(super) trait Runtime: Send + Sync {
     /// Schedules an event loop iteration. Returns false while the world is locked.
     fn try_wake(&self, position: usize) -> bool;
 
-    /// Returns whether the simulation is running, and the caller is therefore one of its tasks.
+    /// Returns whether the simulation is running, which means that the caller is a simulated task.
     fn is_running(&self) -> bool;
 
-    /// Polls a task, or processes the next event. Returns false if there is none, after a failure,
-    /// and if the caller is a task.
+    /// Polls a task, or processes the next event. Returns false if nothing is left to run, the
+    /// simulation has failed, or the caller is a task.
     fn step(&self) -> bool;
 
     /// Runs a job later, as a task.
@@ -36,9 +37,9 @@ pub(super) trait Runtime: Send + Sync {
     fn fail(&self, message: String);
 }
 
-/// The API of a member, from one start of its process to the end of this process.
+/// The API of one process of a member. Each restart creates a new instance.
 ///
-/// Afterwards, handles get the error that the node is closed, even if the member runs again.
+/// After the process has ended, calls on its handles fail, even if the member has restarted.
 pub(super) struct SimNodeApi {
     runtime: Weak<dyn Runtime>,
     pub(super) position: usize,
@@ -60,7 +61,7 @@ pub(super) struct SimNodeApi {
     member: AtomicU64,
     /// The time of the member's own clock at its last event loop iteration, in nanoseconds.
     iterated_at: AtomicU64,
-    /// The version of the members, and their names.
+    /// The version of the member list, and the name of each member.
     names: Mutex<(Index, BTreeMap<NodeId, String>)>,
     wakeups: Arc<Wakeups>,
 }
@@ -183,7 +184,7 @@ impl NodeApi for SimNodeApi {
     }
 
     fn defer(&self, job: Box<dyn FnOnce() + Send>) {
-        // Responses are sent while the world is locked, and the job may need to lock it.
+        // Responses are sent while the world is locked, and the job may need to lock the world.
         let Some(runtime) = self.runtime.upgrade() else { return };
         runtime.defer(job);
     }

@@ -1,7 +1,7 @@
 //! Scenarios with sessions that hold locks and leaderships.
 //!
 //! The scripts in `tests/scripts/cluster` contain the scenarios that concern only the members,
-//! and `scenarios/members.rs` those in which the members change.
+//! and `scenarios/members.rs` contains the scenarios in which the members change.
 
 mod failover;
 mod members;
@@ -65,7 +65,7 @@ impl Scenario {
         self.wait(self.store(name).lock("l").acquire(session)).unwrap()
     }
 
-    /// Makes a call in the background. The result is stored when the call ends.
+    /// Makes a call in the background. Returns a slot that receives the result of the call.
     fn start<F>(&self, call: F) -> Arc<Mutex<Option<F::Output>>>
     where
         F: IntoFuture<IntoFuture: Send + 'static, Output: Send + 'static> + Send + 'static,
@@ -80,7 +80,7 @@ impl Scenario {
         slot
     }
 
-    /// Requests the lock while it is held.
+    /// Requests the lock while another session holds it. Returns a slot for the result.
     fn waiter(&self, name: &str, session: &Session) -> Arc<Mutex<Option<Result<LockGuard>>>> {
         let slot = self.start(self.store(name).lock("l").acquire(session));
         assert!(slot.lock().is_none(), "the request did not wait for the lock");
@@ -88,16 +88,16 @@ impl Scenario {
     }
 }
 
-/// The release of the lock is compacted and collected before the waiter reads it.
+/// Compaction and garbage collection remove the lock's release event before the waiter reads it.
 #[test]
 fn rec_8_a_waiter_acquires_a_lock_whose_release_was_compacted() {
     let without_pins = |config: Config| config.max_pinned_revisions(0);
     let scenario = Scenario::of(Builder::new(Seed::new(7)).config(without_pins));
     let [one, other] = &scenario.others;
-    let (mine, theirs) = (scenario.session(one), scenario.session(other));
-    let guard = scenario.lock(one, &mine);
+    let (own_session, other_session) = (scenario.session(one), scenario.session(other));
+    let guard = scenario.lock(one, &own_session);
     let store = scenario.store(other);
-    let mut acquire = store.lock("l").acquire(&theirs);
+    let mut acquire = store.lock("l").acquire(&other_session);
     // The request makes progress only when it is polled here.
     let mut poll_once = || {
         let polled = Pin::new(&mut acquire).poll(&mut Context::from_waker(Waker::noop()));
@@ -122,9 +122,11 @@ fn rec_8_a_waiter_acquires_a_lock_whose_release_was_compacted() {
 fn rec_21_a_failed_resignation_can_be_retried() {
     let scenario = Scenario::new();
     let [one, other] = &scenario.others;
-    let (mine, theirs) = (scenario.session(one), scenario.session(other));
-    let lead = scenario.wait(scenario.store(one).election("e").campaign(&mine, "one")).unwrap();
-    let elected = scenario.start(scenario.store(other).election("e").campaign(&theirs, "other"));
+    let (own_session, other_session) = (scenario.session(one), scenario.session(other));
+    let lead =
+        scenario.wait(scenario.store(one).election("e").campaign(&own_session, "one")).unwrap();
+    let elected =
+        scenario.start(scenario.store(other).election("e").campaign(&other_session, "other"));
     scenario.cluster.isolate(one).unwrap();
     let failed = scenario.wait(lead.resign().timeout(Duration::from_millis(500)));
     assert!(failed.is_err() && elected.lock().is_none());
@@ -155,7 +157,7 @@ fn rec_8_a_thousand_waiters_acquire_in_order() {
     assert!(order.lock().is_sorted_by(|one, next| one < next) && order.lock().len() == 1_000);
 }
 
-/// A member renews a new lease of another member before it knows the lease.
+/// A follower renews a new lease before it has applied the leader's grant.
 #[test]
 fn lse_15_a_member_renews_a_lease_that_another_just_granted() {
     let cluster = Builder::new(Seed::new(7)).members(2).build().unwrap();
@@ -214,13 +216,13 @@ fn lse_12_sessions_outlive_a_long_deletion() {
 
 const LONG_TTL: Duration = Duration::from_secs(60);
 
-/// Acquires a lock and waits for almost a third of its TTL, after which it would be renewed.
+/// Acquires a lock and waits until just before its lease is renewed, at a third of the TTL.
 fn hold_until_renewal_is_due(scenario: &Scenario) -> (Session, LockGuard) {
     let [one, _] = &scenario.others;
-    let mine = scenario.wait(scenario.store(one).session(LONG_TTL)).unwrap();
-    let guard = scenario.lock(one, &mine);
+    let own_session = scenario.wait(scenario.store(one).session(LONG_TTL)).unwrap();
+    let guard = scenario.lock(one, &own_session);
     scenario.run(LONG_TTL / 3 - Duration::from_secs(1));
-    (mine, guard)
+    (own_session, guard)
 }
 
 /// Returns whether another session acquires the lock on time after its lease has expired.
@@ -241,11 +243,11 @@ fn passes_to_next_holder(scenario: &Scenario, guard: &LockGuard) -> bool {
 #[test]
 fn lse_18_a_lock_survives_a_full_restart_until_its_lease_expires() {
     let scenario = Scenario::new();
-    let (mine, guard) = hold_until_renewal_is_due(&scenario);
+    let (own_session, guard) = hold_until_renewal_is_due(&scenario);
     for name in scenario.cluster.names() {
         scenario.cluster.cut_power(&name).unwrap();
     }
-    assert!(guard.is_lost() && mine.is_lost(), "the process of the holder has ended");
+    assert!(guard.is_lost() && own_session.is_lost(), "the process of the holder has ended");
     for name in scenario.cluster.names() {
         scenario.cluster.start(&name).unwrap();
     }
@@ -257,7 +259,7 @@ fn lse_18_a_lock_survives_a_full_restart_until_its_lease_expires() {
 #[test]
 fn snp_14_a_lock_survives_a_restore_until_its_lease_expires() {
     let old = Scenario::new();
-    let (_mine, guard) = hold_until_renewal_is_due(&old);
+    let (_own_session, guard) = hold_until_renewal_is_due(&old);
     let backup = old.cluster.backup(&old.leader).unwrap();
     let new = Scenario::of(Builder::new(Seed::new(8)).backup(backup));
     assert!(passes_to_next_holder(&new, &guard));

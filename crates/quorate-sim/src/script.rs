@@ -1,14 +1,14 @@
 //! Golden scripts for clusters: real members on simulated machines, controlled by a script.
 //!
 //! Envelopes arrive at once, syncs complete at once, and everything that follows from a command
-//! happens before the next command. Time passes only during the commands for time. To execute
-//! something step by step, a script can hold it back:
+//! happens before the next command. Time passes only during the commands for time. A script can
+//! hold back envelopes, disk writes and processes, to run them step by step:
 //!
 //! - On a *held* link, envelopes wait until the script delivers, drops or duplicates them.
 //! - On a *stalled* disk, batches wait until the script syncs them one by one.
 //! - A *paused* process does nothing until it is resumed.
 //!
-//! Hellos and progress reports pass a held link, but not a cut one.
+//! Hellos and progress reports pass a held link without waiting, but are lost on a cut link.
 //!
 //! Held envelopes are printed when they are sent and when they arrive. Otherwise, a script prints
 //! only what a user would notice: results, leaders, starts and ends, snapshots. During `run` and
@@ -44,7 +44,7 @@ const TICK: Duration = Duration::from_millis(50);
 /// More ticks than any member waits before it campaigns.
 const CAMPAIGN_TICKS: u64 = 60;
 
-/// The maximum number of steps of a command. Commands that end need fewer.
+/// The maximum number of simulation steps for one command. The limit detects endless loops.
 const MAX_STEPS: usize = 100_000;
 
 /// The time within which the members must agree after all faults have ended.
@@ -56,7 +56,7 @@ type ScriptResult<T = ()> = Result<T, Box<dyn Error>>;
 struct ScriptArgs<'a>(ArgumentConsumer<'a>);
 
 impl ScriptArgs<'_> {
-    /// Returns the next argument without a name.
+    /// Returns the next positional argument.
     fn next<T: FromStr<Err: Error + 'static>>(&mut self) -> ScriptResult<T> {
         Ok(self.0.next_pos().ok_or("missing argument")?.parse()?)
     }
@@ -66,7 +66,7 @@ impl ScriptArgs<'_> {
         Ok(self.0.take_key(name).map(str::parse).transpose()?)
     }
 
-    /// Returns all remaining arguments without a name.
+    /// Returns all remaining positional arguments.
     fn rest(&mut self) -> Vec<String> {
         std::iter::from_fn(|| self.0.next_pos()).map(str::to_owned).collect()
     }
@@ -84,7 +84,7 @@ pub(crate) struct ClusterScript {
     /// The results of calls and watchers that are not printed yet.
     results: Arc<Mutex<Vec<String>>>,
     /// The number of trace events that were already processed.
-    seen: u64,
+    processed_events: u64,
     /// The last printed state of each member.
     printed: Vec<output::PrintedState>,
     /// Whether lines begin with the time, because time passes during the current command.
@@ -173,17 +173,17 @@ impl ClusterScript {
         (0..members).for_each(|member| world.schedule_iteration(member));
         drop(world);
         self.printed = vec![output::PrintedState::default(); cluster.names().len()];
-        self.seen = 0;
+        self.processed_events = 0;
         self.sessions = Arc::default();
         self.watchers = watch::ScriptWatchers::new(&cluster, pinned);
         self.cluster = Some(cluster);
-        self.finish()
+        self.run_until_idle()
     }
 
     // ---- time
 
-    /// Processes everything that happens without the passage of time.
-    fn finish(&mut self) -> ScriptResult {
+    /// Processes and prints all events that are due at the current time.
+    fn run_until_idle(&mut self) -> ScriptResult {
         for _ in 0..MAX_STEPS {
             let was_busy = self.cluster()?.step_now();
             self.print_events()?;
@@ -201,7 +201,7 @@ impl ClusterScript {
     fn advance(&mut self, duration: Duration) -> ScriptResult {
         let end = self.cluster()?.clock().now() + duration;
         for _ in 0..MAX_STEPS {
-            self.finish()?;
+            self.run_until_idle()?;
             let mut world = self.world()?.lock();
             let next = world.next_at().filter(|at| Duration::from_nanos(*at) <= end);
             world.advance_to(next.unwrap_or(u64::try_from(end.as_nanos())?));
@@ -256,10 +256,10 @@ impl ClusterScript {
         }
     }
 
-    /// Lets a tick pass for one member.
+    /// Advances the clock of one member by a tick.
     fn tick(&mut self, member: usize) -> ScriptResult {
         self.world()?.lock().advance(member, TICK);
-        self.finish()
+        self.run_until_idle()
     }
 
     fn role(&self, member: usize) -> ScriptResult<Option<RaftRole>> {
@@ -325,7 +325,7 @@ impl ClusterScript {
         while self.deliver(&machines::EnvelopeFilter::default(), false)? > 0 {}
         let begin = self.cluster()?.clock().now();
         loop {
-            self.finish()?;
+            self.run_until_idle()?;
             if self.world()?.lock().is_settled() {
                 break;
             }

@@ -14,12 +14,12 @@ use quorate::internals::Instant;
 /// The simulation and its tasks.
 ///
 /// Invariant: while the world is locked, no task is polled and no value of a user is dropped,
-/// because a task calls its handles, and they lock the world. Only callbacks of responses may run
-/// while it is locked. [`SimNodeApi`](crate::node_api::SimNodeApi) expects that.
+/// because both may call a handle, which locks the world. Only callbacks of responses may run while
+/// the world is locked. [`SimNodeApi`](crate::node_api::SimNodeApi) relies on this invariant.
 pub(super) struct Simulation {
     pub(super) world: Mutex<World>,
     pub(super) tasks: Tasks,
-    /// Whether the simulation is running, and the caller is therefore one of its tasks.
+    /// Whether the simulation is running, which means that the caller is a simulated task.
     running: AtomicBool,
 }
 
@@ -30,9 +30,9 @@ impl Simulation {
 
     /// Polls a task, or processes the next event.
     ///
-    /// Returns false if there is none, after a failure, and if the caller is a task.
+    /// Returns false if nothing is left to run, the simulation has failed, or the caller is a task.
     pub(super) fn step(&self) -> bool {
-        self.guarded(|| {
+        self.run_unless_nested(|| {
             if self.world.lock().has_failed() {
                 return false;
             }
@@ -40,10 +40,10 @@ impl Simulation {
         })
     }
 
-    /// Runs the simulation until a time. Returns false after a failure, and if the caller is a
-    /// task.
+    /// Runs the simulation until the time `end`. Returns false if the simulation has failed or the
+    /// caller is a task.
     pub(super) fn run_until(&self, end: u64) -> bool {
-        self.guarded(|| {
+        self.run_unless_nested(|| {
             loop {
                 while self.tasks.poll_one() {}
                 let mut world = self.world.lock();
@@ -65,13 +65,13 @@ impl Simulation {
     }
 
     /// Calls `run`, unless the caller is a task. A panic becomes a failure.
-    fn guarded(&self, run: impl FnOnce() -> bool) -> bool {
+    fn run_unless_nested(&self, run: impl FnOnce() -> bool) -> bool {
         if self.running.swap(true, Ordering::Relaxed) {
             return false;
         }
-        let ran = catch_unwind(AssertUnwindSafe(run));
+        let result = catch_unwind(AssertUnwindSafe(run));
         self.running.store(false, Ordering::Relaxed);
-        ran.unwrap_or_else(|panic| {
+        result.unwrap_or_else(|panic| {
             self.world.lock().fail(format!("panic: {}", panic_text(&*panic)));
             false
         })

@@ -89,7 +89,7 @@ impl Tasks {
     /// Polls the first task in the queue. Returns false if the queue is empty.
     pub(super) fn poll_one(&self) -> bool {
         let Some(position) = self.woken.pop() else { return false };
-        // Do not hold the lock while polling: the task may spawn another one.
+        // Do not hold the lock while polling: the task may spawn another task.
         let taken = self.slots.lock().tasks.get_mut(position).and_then(Option::take);
         let Some((mut task, waker)) = taken else { return true };
         let ended = task.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();

@@ -10,8 +10,8 @@ use crate::network::named_ends;
 use crate::rng::FNV_BASIS;
 use quorate::internals::{Envelope, EnvelopeAddress};
 
-/// The number of events that are kept.
-const KEPT: usize = 256;
+/// The number of recent events that are kept for the report of a failure.
+const MAX_RECENT_EVENTS: usize = 256;
 
 /// An event. Members are identified by their index.
 #[derive(Clone, Debug)]
@@ -90,7 +90,7 @@ pub(super) struct Trace {
 
 impl Trace {
     pub(super) fn new() -> Self {
-        let last = VecDeque::with_capacity(KEPT);
+        let last = VecDeque::with_capacity(MAX_RECENT_EVENTS);
         Self { names: Vec::new(), last, hash: FNV_BASIS, count: 0, lines: None }
     }
 
@@ -109,7 +109,8 @@ impl Trace {
         self.lines.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Sets the address of a member when it has opened. Its envelopes are unreadable without it.
+    /// Sets the address of a member when it has opened. The trace needs the address to decode the
+    /// member's envelopes.
     pub(super) fn set_address(&mut self, node: usize, address: EnvelopeAddress) {
         if let Some((_, known)) = self.names.get_mut(node) {
             *known = address;
@@ -138,13 +139,13 @@ impl Trace {
 
     pub(super) fn add(&mut self, at: u64, event: TraceEvent) {
         self.count += 1;
-        self.fold(at);
-        self.digest(&event);
+        self.add_to_hash(at);
+        self.hash_event(&event);
         if let Some(lines) = &mut self.lines {
             lines
                 .push(TraceLine { names: MemberNames(&self.names), at, event: &event }.to_string());
         }
-        if self.last.len() == KEPT {
+        if self.last.len() == MAX_RECENT_EVENTS {
             self.last.pop_front();
         }
         self.last.push_back((at, event));
@@ -166,7 +167,7 @@ impl Trace {
             .collect()
     }
 
-    /// Returns the events after the first `count`, as far as they are kept.
+    /// Returns the events after the first `count`, except those that were already discarded.
     #[cfg(test)]
     pub(super) fn after(&self, count: u64) -> impl Iterator<Item = &TraceEvent> {
         let new = usize::try_from(self.count - count).unwrap_or(usize::MAX);
@@ -186,27 +187,39 @@ impl Trace {
         MemberNames(&self.names).envelope(to, envelope)
     }
 
-    fn fold(&mut self, value: u64) {
+    fn add_to_hash(&mut self, value: u64) {
         self.hash = (self.hash ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
     }
 
-    fn digest(&mut self, event: &TraceEvent) {
+    fn hash_event(&mut self, event: &TraceEvent) {
         let bytes = |bytes: &[u8]| u64::from(crc32fast::hash(bytes));
         let values = match event {
             TraceEvent::Sent { from, to, envelope, arrives } => {
-                [1, pair(*from, *to), bytes(envelope), arrives.unwrap_or(u64::MAX)]
+                [1, pack_positions(*from, *to), bytes(envelope), arrives.unwrap_or(u64::MAX)]
             }
             TraceEvent::Arrived { from, to, envelope } => {
-                [2, pair(*from, *to), envelope.len() as u64, 0]
+                [2, pack_positions(*from, *to), envelope.len() as u64, 0]
             }
-            TraceEvent::Held { from, to, envelope } => [13, pair(*from, *to), bytes(envelope), 0],
-            TraceEvent::Iterated { node, term, applied } => [3, pair(*node, 0), *term, *applied],
-            TraceEvent::Synced { node, last } => [4, pair(*node, 0), *last, 0],
-            TraceEvent::Snapshot { node, index } => [5, pair(*node, 0), *index, 0],
-            TraceEvent::Opened { node, applied, last } => [6, pair(*node, 0), *applied, *last],
-            TraceEvent::Refused { node, why } => [7, pair(*node, 0), bytes(why.as_bytes()), 0],
-            TraceEvent::Halted { node, why } => [8, pair(*node, 0), bytes(why.as_bytes()), 0],
-            TraceEvent::Crashed { node, power } => [9, pair(*node, 0), u64::from(*power), 0],
+            TraceEvent::Held { from, to, envelope } => {
+                [13, pack_positions(*from, *to), bytes(envelope), 0]
+            }
+            TraceEvent::Iterated { node, term, applied } => {
+                [3, pack_positions(*node, 0), *term, *applied]
+            }
+            TraceEvent::Synced { node, last } => [4, pack_positions(*node, 0), *last, 0],
+            TraceEvent::Snapshot { node, index } => [5, pack_positions(*node, 0), *index, 0],
+            TraceEvent::Opened { node, applied, last } => {
+                [6, pack_positions(*node, 0), *applied, *last]
+            }
+            TraceEvent::Refused { node, why } => {
+                [7, pack_positions(*node, 0), bytes(why.as_bytes()), 0]
+            }
+            TraceEvent::Halted { node, why } => {
+                [8, pack_positions(*node, 0), bytes(why.as_bytes()), 0]
+            }
+            TraceEvent::Crashed { node, power } => {
+                [9, pack_positions(*node, 0), u64::from(*power), 0]
+            }
             TraceEvent::FaultBegan { fault, message } => {
                 [10, *fault as u64, bytes(message.as_bytes()), 0]
             }
@@ -216,12 +229,12 @@ impl Trace {
             TraceEvent::Note { text } => [12, bytes(text.as_bytes()), 0, 0],
         };
         for value in values {
-            self.fold(value);
+            self.add_to_hash(value);
         }
     }
 }
 
-fn pair(from: usize, to: usize) -> u64 {
+fn pack_positions(from: usize, to: usize) -> u64 {
     (from as u64) << 16 | to as u64
 }
 

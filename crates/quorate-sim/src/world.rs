@@ -30,7 +30,7 @@ use crate::trace::{Trace, TraceEvent};
 use quorate::internals::{Instant, LogWrite, MAX_CHANGES, ReadStep, nanos};
 use quorate::{Error, Incarnation, NodeId};
 
-/// The checkers inspect a driver and its mailbox once in this many event loop iterations.
+/// The number of event loop iterations between two checks of a driver and its mailbox.
 const DRIVER_CHECK_INTERVAL: u32 = 16;
 
 /// A future event.
@@ -50,7 +50,8 @@ pub(super) enum SimEvent {
     EndFault(ActiveFault),
 }
 
-/// An event in the queue. Events are ordered by time, and then by the order of their planning.
+/// An event in the queue. Events are ordered by time, and then by the order in which they were
+/// scheduled.
 struct QueuedEvent {
     at: u64,
     number: u64,
@@ -77,12 +78,12 @@ impl Ord for QueuedEvent {
     }
 }
 
-/// How much work members do for watchers at a time.
+/// The limits on the work that a member does for its watchers in one step.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WatchLimits {
     /// The limits of one read of a watcher, or `None` for the limits of production.
     pub(super) step: Option<ReadStep>,
-    /// The maximum number of records, and of watchers, to examine in an iteration to notify them.
+    /// The maximum number of records, and of watchers, to examine in one round of notifications.
     pub(super) notify_budget: usize,
 }
 
@@ -95,7 +96,7 @@ impl Default for WatchLimits {
 /// The state of a simulation. See the module documentation.
 pub(super) struct World {
     pub(super) seed: Seed,
-    /// True time, in nanoseconds.
+    /// The simulation's global time, in nanoseconds.
     pub(super) now: u64,
     scheduled: u64,
     iterations: u32,
@@ -105,7 +106,7 @@ pub(super) struct World {
     pub(super) configure: Configure,
     /// The members whose data the test has destroyed.
     pub(super) lost: BTreeSet<NodeId>,
-    /// The time at which the last envelope arrives that was sent during the faults.
+    /// The latest arrival time of any envelope that was sent while faults were enabled.
     pub(super) delayed_until: u64,
     /// Whether the random faults that end a process are suspended.
     pub(super) suspends_crashes: bool,
@@ -116,15 +117,16 @@ pub(super) struct World {
     pub(super) faults: Faults,
     /// Whether random faults occur.
     pub(super) faults_enabled: bool,
-    /// Increases when the random faults are replaced. Faults that were planned before do not occur.
+    /// Increases when the random faults are replaced. Scheduled faults of earlier generations are
+    /// ignored.
     pub(super) fault_generation: u64,
-    /// How often all faults were healed.
+    /// The number of calls of `heal`. The end of a cut restores no links if this count has changed.
     pub(super) heal_count: u64,
-    /// Whether a script controls the time. Operations then take no time by themselves.
+    /// Whether a script controls the time. Operations then have no latency.
     pub(super) is_manual: bool,
-    /// How much work members do for watchers at a time.
+    /// The limits on the work that a member does for its watchers in one step.
     pub(super) watch_limits: WatchLimits,
-    /// The number of changes that one log entry makes to the store.
+    /// The maximum number of changes that one log entry makes to the store.
     pub(super) max_changes: usize,
     /// Envelopes on links that are held, oldest first.
     pub(super) held: Vec<HeldEnvelope>,
@@ -138,7 +140,8 @@ pub(super) struct World {
     failure: Option<Failure>,
     /// The command that repeats the run, for the report of a failure.
     pub(super) replay: Option<String>,
-    /// The owner of this value, through which handles run the simulation. The builder sets it.
+    /// The simulation that owns this world. Handles use it to run the simulation. The builder sets
+    /// this field.
     pub(super) runtime: Option<Weak<dyn Runtime>>,
     /// Members that received a request while an event was processed.
     pub(super) wakeups: Arc<Wakeups>,
@@ -205,7 +208,7 @@ impl World {
             checker.on_event(&MemberEvent::Opened { node, replica }, clocks)
         });
         let violation = results.find_map(Result::err);
-        self.report(0, violation);
+        self.fail_on_violation(0, violation);
     }
 
     pub(super) fn now(&self) -> u64 {
@@ -226,7 +229,7 @@ impl World {
         self.failure.as_ref()
     }
 
-    /// Records a violation, which stops the simulation. Only the first one is kept.
+    /// Records a violation, which stops the simulation. Only the first violation is kept.
     pub(super) fn fail(&mut self, message: String) {
         if self.failure.is_none() {
             let at = Duration::from_nanos(self.now);
@@ -247,12 +250,12 @@ impl World {
         self.coverage.on_event(self.now, &event);
         let clocks = Clocks { true_time: self.now, nodes: &self.nodes };
         let violation = first_violation(&mut self.checkers, |it| it.on_event(&event, clocks));
-        self.report(position, violation);
+        self.fail_on_violation(position, violation);
     }
 
     /// Passes the driver and mailbox of a member to the checkers from time to time.
     ///
-    /// This is sufficient, because a leak makes them grow slowly.
+    /// Occasional checks are sufficient, because a leak makes the queues grow only slowly.
     pub(super) fn notify_driver(&mut self, position: usize) {
         self.iterations = self.iterations.wrapping_add(1);
         let Some(node) = self
@@ -267,7 +270,7 @@ impl World {
         let check_driver =
             |checker: &mut Box<dyn Checker>| checker.check_driver(node.id, driver, mailbox).err();
         let violation = self.checkers.iter_mut().find_map(check_driver);
-        self.report(position, violation);
+        self.fail_on_violation(position, violation);
     }
 
     pub(super) fn notify_durable(&mut self, position: usize, batch: &[LogWrite]) {
@@ -276,10 +279,10 @@ impl World {
         self.coverage.on_event(self.now, &event);
         let clocks = Clocks { true_time: self.now, nodes: &self.nodes };
         let violation = first_violation(&mut self.checkers, |it| it.on_event(&event, clocks));
-        self.report(position, violation);
+        self.fail_on_violation(position, violation);
     }
 
-    fn report(&mut self, position: usize, violation: Option<String>) {
+    fn fail_on_violation(&mut self, position: usize, violation: Option<String>) {
         if let Some(message) = violation {
             self.fail(format!("{}: {message}", self.name(position)));
         }
@@ -315,7 +318,7 @@ impl World {
     pub(super) fn notify_retired(&mut self, position: usize, error: &Error) {
         let Some(node) = self.nodes.get(position).map(|node| node.id) else { return };
         let violation = first_violation(&mut self.checkers, |it| it.on_retired(node, error));
-        self.report(position, violation);
+        self.fail_on_violation(position, violation);
     }
 
     /// Ends all checks, and allows members to halt.
@@ -368,7 +371,7 @@ impl World {
                 self.arrive(from, to, envelope);
             }
             SimEvent::Iteration { node, generation } => self.on_iteration_due(node, generation),
-            SimEvent::Alarm { node, generation } => self.alarm(node, generation),
+            SimEvent::Alarm { node, generation } => self.on_alarm(node, generation),
             SimEvent::WriteDone { node, generation } => self.on_write_done(node, generation),
             SimEvent::WriteOverdue { node, generation } => self.on_write_overdue(node, generation),
             SimEvent::JobDone { node, generation } => self.on_job_done(node, generation),
@@ -417,7 +420,8 @@ impl World {
 
     // ---- event loops
 
-    /// Plans an iteration of the event loop after a short delay, in which more inputs may arrive.
+    /// Schedules an iteration of the event loop after a short delay, in which more inputs may
+    /// arrive.
     pub(super) fn schedule_iteration(&mut self, position: usize) {
         let gap = self.draw_latency(Duration::ZERO, Duration::from_micros(10));
         let at = self.now + nanos(gap);
@@ -433,7 +437,7 @@ impl World {
         }
     }
 
-    /// Plans an iteration of the event loop, unless an earlier one requests another time.
+    /// Schedules an event loop iteration for the time `at`. A later call replaces this time.
     pub(super) fn set_alarm(&mut self, position: usize, at: u64) {
         let Some(node) = self.nodes.get_mut(position) else { return };
         node.wake_at = at;
@@ -444,7 +448,7 @@ impl World {
         }
     }
 
-    fn alarm(&mut self, position: usize, generation: u64) {
+    fn on_alarm(&mut self, position: usize, generation: u64) {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(position) else { return };
         if node.generation != generation || node.alarm != Some(now) {

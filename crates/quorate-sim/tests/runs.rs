@@ -71,7 +71,7 @@ fn leases_and_locks_with_every_profile() {
 }
 
 /// Describes a few runs, one in each line, by hashes of their events and of the client results.
-fn traces() -> String {
+fn describe_runs() -> String {
     let mut text = String::new();
     for seed in 0..5 {
         let report = Run::new(Seed::new(seed)).calls(300).history().run().unwrap();
@@ -87,7 +87,7 @@ fn traces() -> String {
 
 #[test]
 fn a_run_is_the_same_each_time() {
-    assert_eq!(traces(), traces());
+    assert_eq!(describe_runs(), describe_runs());
     let hash = |seed| Run::new(Seed::new(seed)).calls(300).run().unwrap().trace_hash;
     assert_ne!(hash(0), hash(1));
 }
@@ -101,19 +101,19 @@ fn a_run_is_the_same_in_another_process() {
     let output = other.output().unwrap();
     let output = String::from_utf8(output.stdout).unwrap();
     let seen = output.lines().filter_map(|line| line.find("trace ").and_then(|at| line.get(at..)));
-    assert_eq!(seen.collect::<Vec<_>>(), traces().lines().collect::<Vec<_>>());
+    assert_eq!(seen.collect::<Vec<_>>(), describe_runs().lines().collect::<Vec<_>>());
 }
 
 /// Prints the traces if `a_run_is_the_same_in_another_process` has started this process.
 #[test]
 fn print_traces() {
     if std::env::var_os("ELSEWHERE").is_some() {
-        print!("\n{}", traces());
+        print!("\n{}", describe_runs());
     }
 }
 
-/// Other checkers require this of every history: a process has one pending call at a time, and does
-/// not continue after an unknown outcome.
+/// External checkers require that each process in a history has one pending call at a time, and
+/// does not continue after an unknown outcome.
 #[test]
 fn a_process_has_one_pending_call() {
     for seed in 0..5 {
@@ -129,12 +129,12 @@ fn a_process_has_one_pending_call() {
             assert!(last <= time, "seed {seed}: {line}");
             last = time;
             let (process, kind) = (field(":process "), field(":type :"));
-            let before = match kind.as_str() {
+            let is_allowed = match kind.as_str() {
                 "invoke" => pending.insert(process, ()).is_none(),
                 "info" => pending.contains_key(&process),
                 _ => pending.remove(&process).is_some(),
             };
-            assert!(before, "seed {seed}: {line}");
+            assert!(is_allowed, "seed {seed}: {line}");
         }
     }
 }

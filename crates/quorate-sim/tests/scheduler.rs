@@ -53,13 +53,13 @@ enum ClaimStrategy {
 }
 
 impl Scheduler {
-    /// Runs jobs until none is left. After an error, it tries again.
+    /// Runs jobs until none is left. Retries after an error.
     ///
     /// After an error, a copy may write its claim again. This does not change the create revision,
     /// which decides which copy runs the job.
     async fn work(self) {
         loop {
-            match self.round().await {
+            match self.run_available_jobs().await {
                 Ok(0) => return,
                 Ok(_) => self.clock.sleep(Duration::from_millis(20)).await,
                 Err(_) => self.clock.sleep(Duration::from_millis(100)).await,
@@ -68,15 +68,15 @@ impl Scheduler {
     }
 
     /// Tries to claim and run every job. Returns how many jobs there were.
-    async fn round(&self) -> Result<usize> {
+    async fn run_available_jobs(&self) -> Result<usize> {
         let jobs = self.store.range(KeyRange::prefix("jobs/")).await?.kvs;
         for job in &jobs {
             let job = String::from_utf8_lossy(job.key()).into_owned();
-            let held = match self.claim {
+            let is_claimed = match self.claim {
                 ClaimStrategy::InOrder => self.claim_in_order(&job).await?,
                 ClaimStrategy::ReadThenWrite => self.read_then_write(&job).await?,
             };
-            if held {
+            if is_claimed {
                 self.ran_by
                     .lock()
                     .unwrap()

@@ -11,7 +11,8 @@ use quorate_sim::Profile;
 const EXIT_STATUS: &str =
     "The exit status is 0 if all runs passed, 1 if one failed, and 2 if an option is invalid.";
 
-/// The value of one option. Under its own name, clap would expect an option for each element.
+/// The value of `--profile`. The alias hides the `Vec` from clap, which would otherwise expect one
+/// `--profile` for each element.
 type Profiles = Vec<Profile>;
 
 /// Simulates clusters.
@@ -23,10 +24,10 @@ type Profiles = Vec<Profile>;
 #[command(name = "simulate", after_help = EXIT_STATUS, args_override_self = true)]
 pub(crate) struct Options {
     /// Run the seeds from A to B - 1
-    #[arg(long, value_name = "A..B", default_value = "0..100", value_parser = seeds)]
+    #[arg(long, value_name = "A..B", default_value = "0..100", value_parser = parse_seeds)]
     pub(crate) seeds: Range<u64>,
-    #[arg(long = "profile", value_name = "NAME", default_value = "swarm", value_parser = profiles)]
-    #[arg(help = profile_help())]
+    #[arg(long = "profile", value_name = "NAME", default_value = "swarm")]
+    #[arg(value_parser = parse_profiles, help = profile_help())]
     pub(crate) profiles: Profiles,
     /// The number of concurrent runs, each on its own thread
     #[arg(long, default_value_t = thread::available_parallelism().map_or(1, usize::from))]
@@ -72,13 +73,13 @@ pub(crate) fn parse(arguments: impl Iterator<Item = String>) -> Result<Options, 
     Ok(options)
 }
 
-fn seeds(text: &str) -> Result<Range<u64>, &'static str> {
+fn parse_seeds(text: &str) -> Result<Range<u64>, &'static str> {
     let range = |(from, to): (&str, &str)| Some(from.parse().ok()?..to.parse().ok()?);
     let seeds: Option<Range<u64>> = text.split_once("..").and_then(range);
     seeds.filter(|seeds| !seeds.is_empty()).ok_or("expected A..B with numbers A < B")
 }
 
-fn profiles(name: &str) -> Result<Profiles, String> {
+fn parse_profiles(name: &str) -> Result<Profiles, String> {
     Ok(if name == "all" { Profile::ALL.to_vec() } else { vec![name.parse()?] })
 }
 

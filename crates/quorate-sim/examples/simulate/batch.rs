@@ -29,11 +29,11 @@ struct BatchState<'a> {
     is_stopped: AtomicBool,
 }
 
-/// Runs a batch. Passes each result to `on_result`, in order, until that returns false.
+/// Runs a batch. Passes each result to `on_result`, in order, until `on_result` returns false.
 pub(crate) fn run(options: &Options, mut on_result: impl FnMut(SeedRun, RunResult) -> bool) {
     let work = BatchState { options, next: AtomicU64::new(0), is_stopped: AtomicBool::new(false) };
     let (sender, receiver) = sync_channel(options.jobs);
-    let bar = new_progress_bar(work.count());
+    let bar = new_progress_bar(work.total_runs());
     thread::scope(|scope| {
         for _ in 0..options.jobs {
             let (work, sender) = (&work, sender.clone());
@@ -41,19 +41,19 @@ pub(crate) fn run(options: &Options, mut on_result: impl FnMut(SeedRun, RunResul
         }
         drop(sender);
         let (mut finished, mut next_number) = (BTreeMap::new(), 0);
-        for (number, ended) in receiver {
-            finished.insert(number, ended);
+        for (number, result) in receiver {
+            finished.insert(number, result);
             bar.inc(1);
-            while let Some(ended) = finished.remove(&next_number) {
-                let enough = work.is_stopped.load(Ordering::Relaxed);
-                let job = work.job(next_number).filter(|_| !enough);
+            while let Some(result) = finished.remove(&next_number) {
+                let is_stopped = work.is_stopped.load(Ordering::Relaxed);
+                let job = work.job(next_number).filter(|_| !is_stopped);
                 next_number += 1;
                 let Some(job) = job else { continue };
-                if !bar.suspend(|| on_result(job, ended)) {
+                if !bar.suspend(|| on_result(job, result)) {
                     work.is_stopped.store(true, Ordering::Relaxed);
                 }
             }
-            // If a run never ends, this shows which one.
+            // Show the seed of the oldest unfinished run, to identify a run that hangs.
             if let Some(SeedRun { seed, profile }) = work.job(next_number) {
                 bar.set_message(format!("waiting for seed {seed} ({profile})"));
             }
@@ -63,7 +63,7 @@ pub(crate) fn run(options: &Options, mut on_result: impl FnMut(SeedRun, RunResul
 }
 
 impl BatchState<'_> {
-    fn count(&self) -> u64 {
+    fn total_runs(&self) -> u64 {
         let seeds = self.options.seeds.end.saturating_sub(self.options.seeds.start);
         seeds.saturating_mul(self.options.profiles.len() as u64)
     }
@@ -81,8 +81,8 @@ impl BatchState<'_> {
         while !self.is_stopped.load(Ordering::Relaxed) {
             let number = self.next.fetch_add(1, Ordering::Relaxed);
             let Some(job) = self.job(number) else { return };
-            let ended = new_run(job, self.options).run();
-            if results.send((number, ended)).is_err() {
+            let result = new_run(job, self.options).run();
+            if results.send((number, result)).is_err() {
                 return;
             }
         }

@@ -9,7 +9,7 @@
 //! The seed of a run determines its members, faults and clients, so a run can be repeated exactly.
 //! If a guarantee is violated, the program ends and prints the last events and the command that
 //! repeats the run. Otherwise it prints a summary: what was simulated, the number of faults of each
-//! kind, and the rare code paths that no run reached. These seeds do not test those paths.
+//! kind, and the rare code paths that no run reached. The batch has not tested those paths.
 //!
 //! Apart from the speed, the output depends only on the arguments, and not on the number of
 //! threads. `docs/testing.md` explains how to read a failure.
@@ -54,7 +54,7 @@ fn main() -> ExitCode {
 /// Runs a batch of seeds.
 fn run_batch(options: &Options) -> ExitCode {
     let mut summary = Summary::new(options);
-    batch::run(options, |job, ended| match ended {
+    batch::run(options, |job, result| match result {
         Ok(report) => {
             summary.add_passed(job, &report);
             true
@@ -78,8 +78,8 @@ fn run_batch(options: &Options) -> ExitCode {
 /// Repeats the run of one seed.
 fn replay(seed: u64, options: &Options) -> ExitCode {
     let profile = options.profiles.first().copied().unwrap_or_default();
-    let ended = batch::new_run(SeedRun { seed, profile }, options).run();
-    let (history, events) = match &ended {
+    let result = batch::new_run(SeedRun { seed, profile }, options).run();
+    let (history, events) = match &result {
         Ok(report) => (&report.history, &report.trace),
         Err(failure) => (&failure.history, &failure.events),
     };
@@ -92,7 +92,7 @@ fn replay(seed: u64, options: &Options) -> ExitCode {
     if options.trace {
         events.iter().for_each(|event| print(&format!("{event}\n")));
     }
-    match ended {
+    match result {
         Ok(report) => {
             print(&describe(&report, profile));
             ExitCode::SUCCESS

@@ -12,7 +12,7 @@ use crate::args::Options;
 use crate::batch::SeedRun;
 
 /// The number of runs after which a rare path that was never reached causes a warning.
-const ENOUGH_RUNS: u64 = 1_000;
+const MIN_RUNS_FOR_COVERAGE: u64 = 1_000;
 
 /// The sums over all runs so far.
 pub(crate) struct Summary {
@@ -95,11 +95,11 @@ impl Summary {
 
     /// Returns whether there were enough runs to reach every rare path, but some were not reached.
     pub(crate) fn misses_paths(&self) -> bool {
-        self.runs >= ENOUGH_RUNS && self.unreached_paths() > 0
+        self.runs >= MIN_RUNS_FOR_COVERAGE && self.unreached_paths() > 0
     }
 
     pub(crate) fn text(&self) -> String {
-        let mut text = self.counts();
+        let mut text = self.format_counts();
         text += &self.table_of_faults();
         text += &self.table_of_paths();
         for (SeedRun { seed, profile }, message) in &self.failed {
@@ -110,11 +110,11 @@ impl Summary {
             let _ =
                 writeln!(text, "WARNING: {missed} rare path(s) were not reached in {runs} runs");
         }
-        text.push_str(&self.speed());
+        text.push_str(&self.format_speed());
         text
     }
 
-    fn counts(&self) -> String {
+    fn format_counts(&self) -> String {
         let RunTotals { calls, succeeded, unknown, ticks, events, duration } = self.sums;
         let rows: [(&str, &dyn Display); 7] = [
             ("runs", &self.runs),
@@ -129,7 +129,7 @@ impl Summary {
         for (name, count) in rows {
             let _ = writeln!(text, "{count:>12}  {name}");
         }
-        let _ = writeln!(text, "{:>12}  of simulated time", hours(duration));
+        let _ = writeln!(text, "{:>12}  of simulated time", format_duration(duration));
         if let Some((ticks, SeedRun { seed, profile })) = self.slowest_recovery {
             let message = "ticks until the slowest recovery from faults";
             let _ = writeln!(text, "{ticks:>12}  {message} (seed {seed}, {profile})");
@@ -142,9 +142,12 @@ impl Summary {
         for (fault, count) in &self.faults {
             let _ = writeln!(text, "{count:>12}  {fault}");
         }
-        let came = |fault: &&Fault| self.faults.contains_key(*fault);
-        let never: Vec<String> =
-            Fault::ALL.iter().filter(|fault| !came(fault)).map(ToString::to_string).collect();
+        let has_occurred = |fault: &&Fault| self.faults.contains_key(*fault);
+        let never: Vec<String> = Fault::ALL
+            .iter()
+            .filter(|fault| !has_occurred(fault))
+            .map(ToString::to_string)
+            .collect();
         if !never.is_empty() {
             let _ = writeln!(text, "{:>12}  {}", "never", never.join(", "));
         }
@@ -164,8 +167,8 @@ impl Summary {
     }
 
     /// Describes the speed, which depends on the machine.
-    fn speed(&self) -> String {
-        let Speed { seconds, threads, seeds, calls, ticks, events } = self.measured();
+    fn format_speed(&self) -> String {
+        let Speed { seconds, threads, seeds, calls, ticks, events } = self.measure_speed();
         let cores = threads as f64;
         format!(
             "{seconds:.1} s on {threads} thread(s): {seeds:.1} seeds/s, {calls:.0} calls/s, \
@@ -178,7 +181,7 @@ impl Summary {
         )
     }
 
-    fn measured(&self) -> Speed {
+    fn measure_speed(&self) -> Speed {
         let seconds = self.started.elapsed().as_secs_f64().max(f64::EPSILON);
         let per_second = |count: u64| count as f64 / seconds;
         Speed {
@@ -205,7 +208,7 @@ impl Summary {
         let failed = self.failed.iter().map(|(SeedRun { seed, profile }, message)| {
             json!({ "seed": seed, "profile": named(profile), "what": message })
         });
-        let speed = self.measured();
+        let speed = self.measure_speed();
         let object = json!({
             "seeds": { "from": self.options.seeds.start, "to": self.options.seeds.end },
             "profiles": self.options.profiles.iter().map(|it| named(it)).collect::<Vec<_>>(),
@@ -241,7 +244,7 @@ struct Speed {
     events: f64,
 }
 
-fn hours(duration: Duration) -> String {
+fn format_duration(duration: Duration) -> String {
     let minutes = duration.as_secs() / 60;
     if minutes < 600 { format!("{minutes} min") } else { format!("{} h", minutes / 60) }
 }

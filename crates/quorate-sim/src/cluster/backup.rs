@@ -70,7 +70,7 @@ fn read(disk: &MemoryDisk, path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Writes a backup to the path at which the member with this disk expects it.
+/// Writes a backup to [`PATH`] on a simulated disk, for the first start of its member.
 pub(crate) fn write_backup(disk: &MemoryDisk, backup: &[u8]) -> io::Result<()> {
     let file = disk.open(Path::new(PATH), OpenMode::Create)?;
     file.write_at(0, backup)?;

@@ -14,7 +14,7 @@ use quorate::internals::{ErrorInternals, MAX_CHANGES};
 use quorate::{Config, Error, Result};
 
 /// The default number of members.
-const MEMBERS: usize = 3;
+const DEFAULT_MEMBERS: usize = 3;
 
 /// The maximum number of members.
 const MAX_MEMBERS: usize = 16;
@@ -51,7 +51,7 @@ impl Builder {
     pub fn new(seed: Seed) -> Self {
         Self {
             seed,
-            members: MEMBERS,
+            members: DEFAULT_MEMBERS,
             faults: Faults::none(),
             replay: None,
             config: Box::new(|config| config),
@@ -79,7 +79,7 @@ impl Builder {
         self
     }
 
-    /// Changes the configuration of each member, also of those that join later.
+    /// Changes the configuration of each member, including members that join later.
     ///
     /// The files remain on simulated disks.
     pub fn config(mut self, change: impl Fn(Config) -> Config + Send + 'static) -> Self {
@@ -94,7 +94,7 @@ impl Builder {
         self
     }
 
-    /// Lowers the maximum number of changes in one log entry for three of four seeds.
+    /// Lowers the maximum number of changes in one log entry for 75% of the seeds.
     pub(crate) fn draw_max_changes(self) -> Self {
         let drawn = SimRng::for_component(self.seed, "max changes").position(4);
         self.max_changes([2, 3, 10].get(drawn).copied().unwrap_or(MAX_CHANGES))
@@ -115,11 +115,15 @@ impl Builder {
         let mut world = World::new(seed, faults.clone(), config);
         for name in &names {
             let listed = names.iter().map(|name| (name.clone(), name.clone()));
-            let own = Config::new(name, format!("/{name}")).initial_cluster(listed);
-            let own = (world.configure)(own);
-            own.validate()?;
-            let own = if backup.is_some() { own.initial_backup(backup::PATH) } else { own };
-            world.add_machine(own, name.clone())?;
+            let member_config = Config::new(name, format!("/{name}")).initial_cluster(listed);
+            let member_config = (world.configure)(member_config);
+            member_config.validate()?;
+            let member_config = if backup.is_some() {
+                member_config.initial_backup(backup::PATH)
+            } else {
+                member_config
+            };
+            world.add_machine(member_config, name.clone())?;
         }
         world.replay = replay;
         world.max_changes = max_changes;

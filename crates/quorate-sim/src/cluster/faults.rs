@@ -8,7 +8,7 @@ use crate::node::ProcessState;
 use quorate::Result;
 
 /// Faults. The methods that name a member fail with [`is_invalid`](quorate::Error::is_invalid) if
-/// there is none with this name, and with no other error.
+/// no member has that name, and with no other error.
 #[allow(clippy::missing_errors_doc, reason = "the errors are described once, above")]
 impl Cluster {
     /// Replaces the random faults that the simulation injects.
@@ -60,7 +60,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a member that is down. It is up after the simulation has run for a moment.
+    /// Starts a member that is down. The member opens when the simulation runs next.
     pub fn start(&self, member: &str) -> Result<()> {
         let position = self.position(member)?;
         let mut world = self.shared.world.lock();
@@ -71,14 +71,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// Pauses the process of a member for the duration `duration`. The process does not notice it.
+    /// Pauses the process of a member for `duration`. The process does not notice the pause.
     pub fn pause(&self, member: &str, duration: Duration) -> Result<()> {
         let position = self.position(member)?;
         self.shared.world.lock().pause(position, duration);
         Ok(())
     }
 
-    /// Stalls the disk of a member: it does not respond for the duration `duration`.
+    /// Stalls the disk of a member: the disk completes no operation for `duration`.
     pub fn stall_disk(&self, member: &str, duration: Duration) -> Result<()> {
         let position = self.position(member)?;
         self.shared.world.lock().stall(position, duration);

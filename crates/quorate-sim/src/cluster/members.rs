@@ -13,7 +13,8 @@ use quorate::{Config, Error, Result};
 /// [`is_invalid`](Error::is_invalid) if no machine has this name.
 ///
 /// A member that was removed or has lost its data halts, and stays down until the test
-/// [starts](Self::start) it. It is a failure if a member halts in this way without a reason.
+/// [starts](Self::start) it. The simulation fails if a member reports a removal or a data loss that
+/// has not happened.
 ///
 /// ```
 /// use quorate::members::MemberState;
@@ -59,8 +60,9 @@ impl Cluster {
 
     /// Starts an invited member with an empty disk, at the address in its invitation.
     ///
-    /// If a machine has its name, the member takes over that machine, and the old data is lost.
-    /// Otherwise it gets a new machine. Fails if there are 32 machines already.
+    /// If a machine already has the member's name, the member takes over that machine, and the old
+    /// data is lost. Otherwise the member gets a new machine. Fails if there are 32 machines
+    /// already.
     pub fn join(&self, invitation: Invitation) -> Result<()> {
         self.shared.world.lock().join(invitation)
     }
@@ -97,8 +99,8 @@ impl Cluster {
 
     /// Kills a member, and resets its disk to a copy. [Start](Self::start) it afterwards.
     ///
-    /// It is a failure if the member takes part with its old id again. So use only a copy that the
-    /// other members can recognize as old.
+    /// The simulation fails if the member takes part with its old id again, so use only a copy that
+    /// the other members can recognize as outdated.
     pub fn restore_disk(&self, member: &str, copy: &MemoryDisk) -> Result<()> {
         let position = self.position(member)?;
         self.shared.world.lock().replace_disk(position, copy.fork());

@@ -11,7 +11,7 @@ use quorate::election::Leadership;
 use quorate::{Config, Op, Revision, Session};
 
 /// The number of sessions at each member. Their renewals are spread over time.
-const SESSIONS: u32 = 14;
+const SESSIONS_PER_MEMBER: u32 = 14;
 
 /// Why the cluster elects another leader.
 #[derive(Clone, Copy, Debug)]
@@ -24,7 +24,7 @@ enum LeaderLoss {
     SlowDisk,
 }
 
-const LOSSES: [LeaderLoss; 5] = [
+const LEADER_LOSSES: [LeaderLoss; 5] = [
     LeaderLoss::Crash,
     LeaderLoss::Transfer,
     LeaderLoss::Isolation,
@@ -40,22 +40,22 @@ struct OpenSessions {
 }
 
 impl OpenSessions {
-    /// Opens sessions with the shortest TTL at the members that have none.
-    fn fill(&mut self) {
+    /// Opens sessions with the shortest TTL at each member that has no session.
+    fn open_missing_sessions(&mut self) {
         let has_none = |name: &String| self.sessions.iter().all(|(member, _)| member != name);
         let missing: Vec<String> = self.cluster.names().into_iter().filter(has_none).collect();
-        for _ in 0..SESSIONS {
+        for _ in 0..SESSIONS_PER_MEMBER {
             for name in &missing {
                 let open = self.cluster.store(name).unwrap().session(Duration::ZERO);
                 let session = self.cluster.block_on(open).unwrap().unwrap();
                 self.ttl = session.ttl();
                 self.sessions.push((name.clone(), session));
             }
-            self.cluster.run_for(self.ttl / 3 / SESSIONS).unwrap();
+            self.cluster.run_for(self.ttl / 3 / SESSIONS_PER_MEMBER).unwrap();
         }
     }
 
-    /// Replaces the leader, and waits until its loss would have ended every session.
+    /// Replaces the leader, and checks that the sessions of the other members survive.
     fn replace_leader(&mut self, loss: LeaderLoss) {
         let Self { cluster, sessions, ttl } = self;
         let leader = cluster.wait_for_leader().unwrap();
@@ -71,7 +71,7 @@ impl OpenSessions {
             LeaderLoss::SlowDisk => cluster.stall_disk(&leader, *ttl).unwrap(),
         }
         if !matches!(loss, LeaderLoss::Transfer) {
-            // The sessions of this member end with it, or cannot be renewed.
+            // The old leader's own sessions end with its process, or cannot be renewed.
             sessions.retain(|(member, _)| *member != leader);
         }
         cluster.run_for(*ttl * 5 / 4).unwrap();
@@ -98,10 +98,10 @@ fn keep_sessions_through_elections(members: usize, heartbeat_ms: u64, election_m
         cluster.wait_for_leader().unwrap();
         let mut open = OpenSessions { cluster, sessions: Vec::new(), ttl: Duration::ZERO };
         for round in 0..15 {
-            open.fill();
-            // Each election begins at another time after the last renewals.
+            open.open_missing_sessions();
+            // Each election begins at a different offset from the last renewals.
             open.cluster.run_for(open.ttl * round / 45).unwrap();
-            open.replace_leader(LOSSES[round as usize % LOSSES.len()]);
+            open.replace_leader(LEADER_LOSSES[round as usize % LEADER_LOSSES.len()]);
         }
     }
 }
@@ -131,7 +131,7 @@ fn isolate_all(cluster: &Cluster) {
     });
 }
 
-/// With the longer TTL, requests of the work time out before the leadership is lost.
+/// With the longer TTL, the leader's transactions time out before the leadership is lost.
 const TTLS: [Duration; 2] = [Duration::from_secs(4), Duration::from_secs(20)];
 
 #[test]
@@ -187,7 +187,7 @@ fn rec_44_a_blocking_candidate_leads_again_after_30_s_without_a_majority() {
     }
 }
 
-/// A node that is closed or killed ends its candidates.
+/// A candidate's `lead` call fails when its node is closed or killed.
 #[test]
 fn rec_44_a_candidate_ends_with_its_node() {
     let cluster = Cluster::new(Seed::new(7)).unwrap();

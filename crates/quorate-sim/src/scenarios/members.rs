@@ -78,7 +78,7 @@ impl MemberScenario {
         assert!(self.run_until(ELECTION * 60, |_| holds()).unwrap(), "the condition never holds");
     }
 
-    /// Returns the handle of a member for changes.
+    /// Returns the `Members` handle of a member, which lists and changes the members.
     fn at(&self, name: &str) -> Members {
         self.members(name).unwrap()
     }
@@ -104,7 +104,7 @@ impl MemberScenario {
         self.await_voter(name);
     }
 
-    /// Replaces a member, and starts the new one.
+    /// Replaces a member, and starts the replacement.
     fn replace(&self, through: &str, old: &str, new: &str) {
         let invitation = self.finish(self.at(through).replace(self.id_of(old), new, new));
         self.join(invitation.unwrap()).unwrap();
@@ -147,7 +147,7 @@ impl MemberScenario {
         self.start_and_wait(name);
     }
 
-    /// Cuts a link, and drops the envelopes that are on it.
+    /// Cuts a link, and drops the envelopes in flight on that link.
     fn cut_and_drop(&self, from: &str, to: &str) {
         self.cut(from, to).unwrap();
         let (from, to) = (self.position(from).unwrap(), self.position(to).unwrap());
@@ -200,7 +200,8 @@ impl MemberScenario {
         self.inspect(name, |replica| replica.member_list().0)
     }
 
-    /// Returns the names of the voters that a member lists. Consensus must have the same ones.
+    /// Returns the names of the voters that a member lists. Asserts that the member's Raft
+    /// configuration has the same voters.
     #[track_caller]
     fn voters(&self, name: &str) -> String {
         let (list, conf) =
@@ -213,7 +214,7 @@ impl MemberScenario {
         names.join(" ")
     }
 
-    /// Ends all faults, and checks that all voters have the same members and accept a write.
+    /// Ends all faults, and checks that all voters have the same member list and accept a write.
     #[track_caller]
     fn settle_with_voters(&self, voters: &str) {
         self.settle().unwrap();
@@ -223,7 +224,7 @@ impl MemberScenario {
     }
 }
 
-/// Takes a snapshot after every few entries, and keeps no entries before it.
+/// Takes a snapshot after every few entries, and discards all entries that the snapshot covers.
 fn with_snapshots(config: Config) -> Config {
     config.snapshot_count(5).snapshot_catchup_entries(0)
 }

@@ -10,14 +10,14 @@ use quorate::internals::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES};
 const MIB: usize = 1 << 20;
 
 /// Builds three members, after `change` has modified the settings of the member `a`.
-fn cluster(change: fn(Config) -> Config) -> Cluster {
+fn build_cluster(change: fn(Config) -> Config) -> Cluster {
     let change = move |config: Config| {
         if Settings::new(&config).name == "a" { change(config) } else { config }
     };
     Builder::new(Seed::new(7)).config(change).build().unwrap()
 }
 
-fn lead(cluster: &Cluster, member: &str) {
+fn make_leader(cluster: &Cluster, member: &str) {
     let leader = cluster.wait_for_leader().unwrap();
     cluster.run_for(Duration::from_secs(1)).unwrap();
     if leader != member {
@@ -25,7 +25,7 @@ fn lead(cluster: &Cluster, member: &str) {
     }
 }
 
-/// Puts `count` values of `bytes` bytes through `member` at the same time. None may time out.
+/// Puts `count` values of `bytes` bytes through `member` at the same time. Every put must succeed.
 fn put(cluster: &Cluster, member: &str, count: u64, bytes: usize) {
     for number in 0..count {
         let call = cluster.store(member).unwrap().put(format!("{member}{number}"), vec![7; bytes]);
@@ -43,8 +43,8 @@ fn put(cluster: &Cluster, member: &str, count: u64, bytes: usize) {
 #[test]
 fn a_write_that_only_the_leader_allows_reaches_all_members() {
     let raise = |config: Config| config.max_message_bytes(4 * MIB).max_request_bytes(3 * MIB);
-    let cluster = cluster(raise);
-    lead(&cluster, "a");
+    let cluster = build_cluster(raise);
+    make_leader(&cluster, "a");
     put(&cluster, "a", 1, 2 * MIB);
     for member in cluster.names() {
         put(&cluster, &member, 8, 1_000);
@@ -54,8 +54,8 @@ fn a_write_that_only_the_leader_allows_reaches_all_members() {
 
 #[test]
 fn many_large_writes_through_a_leader_with_larger_envelopes() {
-    let cluster = cluster(|config| config.max_message_bytes(64 * MIB));
-    lead(&cluster, "a");
+    let cluster = build_cluster(|config| config.max_message_bytes(64 * MIB));
+    make_leader(&cluster, "a");
     put(&cluster, "a", 32, 100 << 10);
     cluster.settle().unwrap();
 }
@@ -67,8 +67,8 @@ fn a_leader_with_low_limits_accepts_large_writes_of_the_others() {
         let config = config.max_message_bytes(MIN_MESSAGE_BYTES).max_request_bytes(1 << 10);
         config.max_pending_bytes(1 << 10)
     };
-    let cluster = cluster(lower);
-    lead(&cluster, "a");
+    let cluster = build_cluster(lower);
+    make_leader(&cluster, "a");
     put(&cluster, "b", 32, 900 << 10);
     cluster.settle().unwrap();
 }
@@ -86,7 +86,7 @@ fn a_member_with_smaller_envelopes_receives_a_snapshot() {
         })
     };
     let cluster = Builder::new(Seed::new(7)).config(change).build().unwrap();
-    lead(&cluster, "b");
+    make_leader(&cluster, "b");
     cluster.crash("a").unwrap();
     put(&cluster, "b", 32, 500 << 10);
     put(&cluster, "b", 32, 1 << 10);
@@ -101,7 +101,7 @@ fn a_large_write_passes_a_link_that_loses_envelopes() {
     };
     let faults = Faults::none().loss(100_000).duplicates(50_000);
     let cluster = Builder::new(Seed::new(7)).faults(faults).config(change).build().unwrap();
-    lead(&cluster, "a");
+    make_leader(&cluster, "a");
     for member in cluster.names() {
         put(&cluster, &member, 1, 4 * MIB);
     }

@@ -85,7 +85,7 @@ impl ClusterScript {
             let to: String = args.next()?;
             let call = self.cluster()?.transfer_leader(&member, &to)?;
             self.spawn(format!("transfer to {to}"), async move { call.await.map(|()| "done") })?;
-            return self.finish();
+            return self.run_until_idle();
         }
         let store = self.store(&member)?;
         match name {
@@ -125,7 +125,7 @@ impl ClusterScript {
                 });
             }
         }
-        self.finish()
+        self.run_until_idle()
     }
 
     fn put(&mut self, store: &Store, args: &mut ScriptArgs<'_>) -> ScriptResult {
@@ -138,7 +138,7 @@ impl ClusterScript {
         self.spawn(text, async move { Ok(format!("at revision {}", call.await?.header.revision)) })
     }
 
-    /// Compares the last modification of a key, and sets the key or reads it.
+    /// Sets a key if its mod revision equals the argument `seen=`. Otherwise reads the key.
     fn swap(&mut self, store: &Store, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let (key, value): (String, String) = (args.next()?, args.next()?);
         let seen = Revision::new(args.key("seen")?.unwrap_or(0));
@@ -200,7 +200,7 @@ impl ClusterScript {
                 }
             }
         }
-        self.finish()
+        self.run_until_idle()
     }
 
     fn call_lease(
@@ -271,7 +271,7 @@ impl ClusterScript {
         Ok(())
     }
 
-    /// Leaves the deletion of an existing key to the node of a session, as a lock does.
+    /// Queues the deletion of a key at the node of a session, as a dropped lock guard does.
     fn delete_later(&self, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let opened_by: u64 = args.next()?;
         let (store, key) = (self.store(&args.next::<String>()?)?, args.next::<String>()?);

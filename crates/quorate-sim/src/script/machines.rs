@@ -11,8 +11,8 @@ use crate::rng::{Seed, SimRng};
 use crate::world::process::{InterruptedIo, PowerFailure};
 use crate::world::{SimEvent, World};
 
-/// The kinds of envelopes in scripts, and the beginning of their text.
-const KINDS: [(&str, &str); 16] = [
+/// The values of the argument `kind=`, each with the prefix of the matching envelopes' text.
+const ENVELOPE_KINDS: [(&str, &str); 16] = [
     ("append", "append after"),
     ("refusal", "append rejected"),
     ("durable", "durable up to"),
@@ -40,7 +40,7 @@ pub(super) const VOTE_KINDS: [&str; 4] =
 pub(super) struct EnvelopeFilter {
     from: Option<usize>,
     to: Option<usize>,
-    /// The beginning of the text.
+    /// The prefix of the envelope's text.
     kind: Option<&'static str>,
     term: Option<u64>,
     /// The maximum number of envelopes, oldest first.
@@ -78,7 +78,7 @@ impl ClusterScript {
         let (from, to) = (end("from")?, end("to")?);
         let kind = match args.key::<String>("kind")? {
             Some(word) => {
-                let found = KINDS.iter().find(|(kind, _)| *kind == word);
+                let found = ENVELOPE_KINDS.iter().find(|(kind, _)| *kind == word);
                 Some(found.ok_or_else(|| format!("unknown kind: {word}"))?.1)
             }
             None => None,
@@ -124,7 +124,7 @@ impl ClusterScript {
             "isolate" => self.cluster()?.isolate(&args.next::<String>()?)?,
             _ => self.cluster()?.heal(),
         }
-        self.finish()
+        self.run_until_idle()
     }
 
     /// Sets whether new envelopes between these members are held.
@@ -156,7 +156,7 @@ impl ClusterScript {
             if prints {
                 self.print(format!("{receiver} ← {sender} {text}{suffix}"));
             }
-            self.finish()?;
+            self.run_until_idle()?;
         }
         Ok(count)
     }
@@ -173,7 +173,7 @@ impl ClusterScript {
             let mut world = self.world()?.lock();
             members.into_iter().for_each(|member| world.start_if_down(member));
             drop(world);
-            return self.finish();
+            return self.run_until_idle();
         }
         let member_name: String = args.next()?;
         let member = self.member(&member_name)?;
@@ -183,9 +183,10 @@ impl ClusterScript {
             "resume" => self.world()?.lock().resume(member),
             "sync" | "job" => {
                 for _ in 0..args.key("count")?.unwrap_or(1_u64) {
-                    let text = if name == "sync" { self.sync(member)? } else { self.job(member)? };
+                    let text =
+                        if name == "sync" { self.sync(member)? } else { self.run_job(member)? };
                     self.print(format!("{member_name} {text}"));
-                    self.finish()?;
+                    self.run_until_idle()?;
                 }
             }
             "crash" | "power" => {
@@ -205,7 +206,7 @@ impl ClusterScript {
                 self.cluster()?.start(&member_name)?;
             }
             "rot" => {
-                let path = self.rot(member, &args.next::<String>()?, args.key("at")?)?;
+                let path = self.flip_bit(member, &args.next::<String>()?, args.key("at")?)?;
                 self.print(format!("{member_name} has a flipped bit in {path}"));
             }
             "full" => {
@@ -222,7 +223,7 @@ impl ClusterScript {
             }
             _ => return Err(format!("unknown command: {name}").into()),
         }
-        self.finish()
+        self.run_until_idle()
     }
 
     /// Completes the current batch of a stalled disk, and describes it.
@@ -236,7 +237,7 @@ impl ClusterScript {
     }
 
     /// Completes the oldest snapshot job of a stalled disk, and describes it.
-    fn job(&self, member: usize) -> ScriptResult<String> {
+    fn run_job(&self, member: usize) -> ScriptResult<String> {
         let mut world = self.world()?.lock();
         let running = world.nodes.get(member).and_then(SimNode::running);
         let job = running.filter(|running| running.working).and_then(|it| it.queues.jobs.front());
@@ -253,7 +254,7 @@ impl ClusterScript {
     }
 
     /// Flips a bit in the newest file of this kind, and returns its path.
-    fn rot(&self, member: usize, kind: &str, at: Option<i64>) -> ScriptResult<String> {
+    fn flip_bit(&self, member: usize, kind: &str, at: Option<i64>) -> ScriptResult<String> {
         let disk = self.disk(member)?;
         let suffix = if kind == "wal" { ".wal" } else { ".snap" };
         let paths = disk.paths();

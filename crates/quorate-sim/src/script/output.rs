@@ -25,7 +25,7 @@ pub(super) struct PrintedState {
 }
 
 impl PrintedState {
-    /// Adds a line for each change.
+    /// Updates the printed state of a member, and adds a line to `lines` for each change.
     fn update(&mut self, world: &World, node: &SimNode, lines: &mut Vec<String>) {
         let Some(replica) = node.replica() else {
             *self = Self::default();
@@ -56,7 +56,7 @@ impl PrintedState {
 
 /// Returns whether an event is printed without `trace on`.
 ///
-/// Of the held envelopes, this excludes heartbeats that confirm no read, and votes while `elect`
+/// Held envelopes are printed, except heartbeats that confirm no read, and votes while `elect`
 /// runs.
 fn is_notable(world: &World, event: &TraceEvent, is_electing: bool) -> bool {
     match event {
@@ -97,7 +97,7 @@ impl ClusterScript {
     pub(super) fn print_events(&mut self) -> ScriptResult {
         let (mut lines, mut printed) = (Vec::new(), std::mem::take(&mut self.printed));
         let world = self.world()?.lock();
-        for event in world.trace.after(self.seen) {
+        for event in world.trace.after(self.processed_events) {
             if self.prints_all || is_notable(&world, event, self.is_electing) {
                 let text = world.trace.text(event);
                 lines.push(text.strip_suffix(" (held)").unwrap_or(&text).to_owned());
@@ -108,7 +108,7 @@ impl ClusterScript {
         }
         let seen = world.trace.count();
         drop(world);
-        (self.seen, self.printed) = (seen, printed);
+        (self.processed_events, self.printed) = (seen, printed);
         lines.append(&mut self.results.lock());
         lines.into_iter().for_each(|line| self.print(line));
         Ok(())
@@ -123,12 +123,12 @@ impl ClusterScript {
             let node = world.nodes.get(member).ok_or("no such member")?;
             let text = match node.replica() {
                 Some(replica) => match name {
-                    "status" => status(&world, replica),
+                    "status" => format_status(&world, replica),
                     "log" => log_terms(replica),
-                    "history" => history(replica),
-                    "removed" => removed(replica),
-                    "leases" => leases(replica),
-                    _ => sizes(replica, &size_name.clone().unwrap_or_default()),
+                    "history" => format_history(replica),
+                    "removed" => format_gc_progress(replica),
+                    "leases" => format_leases(replica),
+                    _ => format_sizes(replica, &size_name.clone().unwrap_or_default()),
                 },
                 None if matches!(node.state, ProcessState::Refused) => " does not open".to_owned(),
                 None if node.is_retired() => " has halted permanently".to_owned(),
@@ -169,7 +169,7 @@ impl ClusterScript {
             }
         };
         lines.into_iter().for_each(|line| self.print(line));
-        if name == "sessions" { self.finish() } else { Ok(()) }
+        if name == "sessions" { self.run_until_idle() } else { Ok(()) }
     }
 }
 
@@ -180,7 +180,7 @@ fn member_name(world: &World, id: NodeId) -> String {
     found.map_or_else(|| "-".to_owned(), |node| node.name.clone())
 }
 
-fn status(world: &World, replica: &Replica) -> String {
+fn format_status(world: &World, replica: &Replica) -> String {
     let status = replica.status();
     let follows = |id| format!("follows {}", member_name(world, id));
     let role = match status.role {
@@ -206,7 +206,7 @@ fn status(world: &World, replica: &Replica) -> String {
 }
 
 /// Formats the progress of garbage collection.
-fn removed(replica: &Replica) -> String {
+fn format_gc_progress(replica: &Replica) -> String {
     let mvcc = replica.machine().mvcc();
     let show = |at: Option<Revision>| at.map_or_else(|| "none".to_owned(), |at| at.to_string());
     let (removed, compacted) = (show(mvcc.collected()), show(mvcc.compacted()));
@@ -215,7 +215,7 @@ fn removed(replica: &Replica) -> String {
 }
 
 /// Formats all versions that are kept, including tombstones.
-fn history(replica: &Replica) -> String {
+fn format_history(replica: &Replica) -> String {
     let snapshot = replica.machine().snapshot();
     let from = snapshot.compacted().map_or_else(String::new, |at| format!(" from {at}"));
     let record = |record: &Record| {
@@ -230,8 +230,8 @@ fn history(replica: &Replica) -> String {
     format!("{from}, at revision {}: {records}", snapshot.revision())
 }
 
-/// Formats the log as the terms of its entries. Entries after the bar are not known to be
-/// committed, and entries in parentheses are not durable.
+/// Formats the log as the terms of its entries. Entries after `|` are not known to be committed,
+/// and entries in parentheses are not durable.
 fn log_terms(replica: &Replica) -> String {
     let log = replica.inspect().log;
     let persisted = replica.inspector().persisted_index().get();
@@ -248,7 +248,7 @@ fn log_terms(replica: &Replica) -> String {
 }
 
 /// Formats the lease clock, and the remaining time of each lease in milliseconds.
-fn leases(replica: &Replica) -> String {
+fn format_leases(replica: &Replica) -> String {
     let leases = replica.machine().leases();
     let mut text = format!(" lease clock {}", leases.clock());
     for id in leases.ids_by_expiry() {
@@ -260,7 +260,7 @@ fn leases(replica: &Replica) -> String {
 }
 
 /// Formats the sizes of the collections whose name contains `name`.
-fn sizes(replica: &Replica, name: &str) -> String {
+fn format_sizes(replica: &Replica, name: &str) -> String {
     let mut sizes = Vec::new();
     replica.inspector().sizes(&mut sizes);
     sizes.retain(|size| size.name.contains(name));
@@ -293,12 +293,12 @@ pub(super) fn watch_batch(batch: &Result<WatchBatch, WatchEnd>) -> String {
     if batch.is_progress() {
         return format!("reports progress up to {}", batch.revision());
     }
-    let events: Vec<String> = batch.events().iter().map(change).collect();
+    let events: Vec<String> = batch.events().iter().map(format_event).collect();
     let rest = if batch.is_fragment() { ", fragment" } else { "" };
     format!("receives {}, up to {}{rest}", events.join(", "), batch.revision())
 }
 
-fn change(event: &Change) -> String {
+fn format_event(event: &Change) -> String {
     let text = match event.kind() {
         EventKind::Put => key_value(event.kv()),
         EventKind::Delete => format!("{} deleted@{}", short(event.key()), event.revision()),

@@ -1,6 +1,7 @@
 //! Commands for watchers.
 //!
-//! A followed watcher prints its events as soon as they arrive. Others print a batch on request.
+//! A followed watcher prints its events as soon as they arrive. Any other watcher prints one batch
+//! for each `next` command.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -51,7 +52,7 @@ impl SharedWatcher {
         }
     }
 
-    fn get(&mut self) -> ScriptResult<&mut Watcher> {
+    fn live_watcher(&mut self) -> ScriptResult<&mut Watcher> {
         self.watcher.as_mut().ok_or_else(|| "the watcher was dropped".into())
     }
 
@@ -78,7 +79,7 @@ impl ClusterScript {
     pub(super) fn watch_command(&mut self, name: &str, args: &mut ScriptArgs<'_>) -> ScriptResult {
         if name == "watch" {
             self.start_watcher(args)?;
-            return self.finish();
+            return self.run_until_idle();
         }
         let number: usize = args.next()?;
         let found = number.checked_sub(1).and_then(|position| self.watchers.all.get(position));
@@ -86,7 +87,7 @@ impl ClusterScript {
         let watch_checks = self.watchers.watch_checks.clone().ok_or("no cluster yet")?;
         match name {
             "next" => {
-                let next = shared.lock().get()?.try_next();
+                let next = shared.lock().live_watcher()?.try_next();
                 let text = match next.transpose() {
                     Some(batch) => {
                         watch_checks.check_update(self.cluster()?, id, &batch);
@@ -100,12 +101,12 @@ impl ClusterScript {
             "progress" => {
                 watch_checks.requested(self.cluster()?, id);
                 let mut shared = shared.lock();
-                shared.get()?.request_progress();
+                shared.live_watcher()?.request_progress();
                 shared.wake();
             }
             "cancel" => {
                 watch_checks.on_cancelled(self.cluster()?, id);
-                let canceller = shared.lock().get()?.canceller();
+                let canceller = shared.lock().live_watcher()?.canceller();
                 canceller.cancel();
             }
             _ => {
@@ -117,7 +118,7 @@ impl ClusterScript {
                 self.print(format!("watcher {number} is dropped, next revision {next}"));
             }
         }
-        self.finish()
+        self.run_until_idle()
     }
 
     fn start_watcher(&mut self, args: &mut ScriptArgs<'_>) -> ScriptResult {
@@ -170,11 +171,11 @@ impl ClusterScript {
         let found = number.checked_sub(1).and_then(|at| self.watchers.all.get_mut(at));
         let watcher = found.ok_or("no such watcher")?;
         watcher.is_followed = true;
-        let (id, shared, inside) = (watcher.id, Arc::clone(&watcher.shared), cluster.clone());
+        let (id, shared, task_cluster) = (watcher.id, Arc::clone(&watcher.shared), cluster.clone());
         cluster.spawn(async move {
             let next = || std::future::poll_fn(|context| shared.lock().poll(context));
             while let Some(batch) = next().await {
-                watch_checks.check_update(&inside, id, &batch);
+                watch_checks.check_update(&task_cluster, id, &batch);
                 let text = output::watch_batch(&batch);
                 results.lock().push(format!("watcher {number} {text}"));
             }

@@ -1,7 +1,8 @@
 //! Checks what clients with leases hold and observe: locks, elections, queues and so on.
 //!
-//! Most of it is compared with the replayed log. Whether two clients rely on the same lock at the
-//! same time depends on the clocks of their members, so that is checked here.
+//! Most observations are compared with the replayed log. Whether two clients rely on the same lock
+//! at the same time depends on the clocks of their members, so this module checks such conflicts
+//! directly.
 
 mod guard;
 
@@ -30,7 +31,7 @@ use quorate::internals::{Instant, MvccReader, RaftRole, Replica, StoreInternals}
 use quorate::{Index, KeyRange, LeaseId, NodeId, Revision, Store, Term};
 
 /// The prefixes of all entries in wait queues. No other keys have these prefixes.
-const WAIT_QUEUES: [&str; 4] = ["k/lines/", "k/seats/", "k/stocks/", "k/permits/"];
+const WAIT_QUEUE_PREFIXES: [&str; 4] = ["k/lines/", "k/seats/", "k/stocks/", "k/permits/"];
 
 /// The checks that all clients with leases share. Cheap to clone.
 #[derive(Clone)]
@@ -62,7 +63,7 @@ struct GuardRecord {
     guard: Weak<dyn Guard>,
 }
 
-/// The process of a member through which a client holds something, and the lease for it.
+/// The lease of a guard, and the member process through which the client holds the guard.
 #[derive(Clone, Copy)]
 pub(crate) struct LeaseHolder {
     pub(crate) process: ProcessId,
@@ -80,7 +81,7 @@ pub(crate) struct ProcessId {
 impl HolderChecks {
     /// Creates the records of a cluster whose clients have no leases yet.
     ///
-    /// `unreliable_clocks` means that the clocks are worse than deadlines allow for.
+    /// `unreliable_clocks` means that the clock errors exceed the margin of lease deadlines.
     pub(crate) fn new(cluster: &Cluster, replay: &SharedReplay, unreliable_clocks: bool) -> Self {
         let leases = Arc::<Mutex<Leases>>::default();
         leases.lock().set_unreliable_clocks(unreliable_clocks);
@@ -146,10 +147,10 @@ impl HolderChecks {
         holder: LeaseHolder,
         guard: &Arc<dyn Guard>,
     ) {
-        let is_excused = self.leases.lock().may_end_early(holder.lease);
+        let may_end_early = self.leases.lock().may_end_early(holder.lease);
         self.check(|records, model| {
             records.counts.1 += 1;
-            records.wait_queues.check_acquired(model, name, mode, key, guard.token(), is_excused)
+            records.wait_queues.check_acquired(model, name, mode, key, guard.token(), may_end_early)
         });
         self.add_guard(name, mode, holder, guard);
     }
@@ -176,11 +177,11 @@ impl HolderChecks {
         holder: LeaseHolder,
         claim: &Arc<dyn Guard>,
     ) {
-        let is_again = self.check(|_, model| {
+        let is_claimed_again = self.check(|_, model| {
             WorkQueues::check_claimed(model, item, claim.token(), since)?;
             Ok(WorkQueues::is_claimed_again(model, item, claim.token()))
         });
-        if is_again {
+        if is_claimed_again {
             self.cluster.record_rare_path(RarePath::ClaimedAgain);
         }
         let name = QueueName::of(&item.queue, '#', item.revision);
@@ -233,7 +234,8 @@ impl HolderChecks {
         self.check_conflicts();
     }
 
-    /// Checks that guards that clients rely on now do not conflict, each by its member's clock.
+    /// Checks that no two valid guards conflict. Each guard's validity is measured on its member's
+    /// clock.
     ///
     /// Guards are exempt if their lease may have been revoked, or if the clocks are unreliable.
     pub(crate) fn check_conflicts(&self) {
@@ -246,7 +248,8 @@ impl HolderChecks {
         }
     }
 
-    /// Checks that no other client relies on `name` now if this client does so until `until`.
+    /// Checks that no other client has a valid guard of `name` while `holder` owns it. Skips the
+    /// check if `until`, the deadline of `holder`, has passed.
     pub(crate) fn check_alone(
         &self,
         name: &QueueName,
@@ -287,7 +290,7 @@ impl HolderChecks {
 
     // ---- other observations
 
-    /// Checks that a barrier was not held at some revision from `since` on.
+    /// Checks that the key of a barrier was absent at one or more revisions from `since` on.
     pub(crate) fn was_absent(&self, name: &[u8], since: Revision) {
         self.check(|_, model| {
             let newest = model.revision();
@@ -315,14 +318,14 @@ impl HolderChecks {
     /// Returns a key that is in a wait queue at the newest revision.
     pub(crate) fn find_queue_entry(&self) -> Option<String> {
         let model = &self.replay.lock().model;
-        let mut waiting = WAIT_QUEUES.iter().filter_map(|queue| {
+        let mut waiting = WAIT_QUEUE_PREFIXES.iter().filter_map(|queue| {
             let first = model.live(&KeyRange::prefix(*queue), model.revision()).next();
             first.map(|kv| kv.key.escape_ascii().to_string())
         });
         waiting.next()
     }
 
-    /// Checks at the end of a run everything that could not be decided before.
+    /// Runs the checks of wait queues, work queues and observers that need the complete log.
     pub(crate) fn check_end(&self) -> Result<(), Failure> {
         // Without a quorum, the queues could not be emptied.
         let has_quorum = self.cluster.has_quorum();
@@ -378,7 +381,7 @@ impl Cluster {
     }
 
     /// Advances the clock of each member by a random time, because the clocks of real machines have
-    /// different start times too. Must be called before anything happens in the cluster.
+    /// different start times too. Call this before the cluster runs.
     pub(crate) fn randomize_clock_offsets(&self, rng: &mut SimRng) {
         let mut world = self.shared.world.lock();
         let now = world.now();
@@ -391,8 +394,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the leases that the leader knows, and their remaining TTLs as the leader counts
-    /// them.
+    /// Returns each lease with its remaining TTL, according to the leader.
     pub(crate) fn remaining_ttls(&self) -> Vec<(LeaseId, Duration)> {
         let world = self.shared.world.lock();
         let mut replicas = world.nodes.iter().filter_map(SimNode::replica);

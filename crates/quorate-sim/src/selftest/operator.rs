@@ -1,7 +1,8 @@
 //! The operator of a run: a task that changes the members at random, and destroys their data.
 //!
-//! It works while faults occur, so any call can be refused or have an unknown outcome. It therefore
-//! relies only on the list of the members: `repair.rs` finishes whatever is incomplete there.
+//! The operator works while faults occur, so any call can be refused or have an unknown outcome.
+//! The operator therefore relies only on the member list: `repair.rs` finishes each change that the
+//! list shows as incomplete.
 
 mod disks;
 mod repair;
@@ -19,11 +20,11 @@ use crate::world::World;
 use quorate::members::{Invitation, MemberInfo, MemberList, MemberRole, Members};
 use quorate::{Call, Error, NodeId, WriteOutcome};
 
-/// The number of members at which the operator invites no more.
+/// The operator invites a member only while the cluster has fewer members than this limit.
 const MAX_MEMBERS: usize = 6;
 
 /// The names of the machines that the operator uses.
-const NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
+const MACHINE_NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
 
 /// What the operator is doing. `None` when it has finished.
 pub(crate) type Activity = Arc<Mutex<Option<String>>>;
@@ -36,14 +37,13 @@ pub(crate) struct Operator {
     rng: SimRng,
     election: Duration,
     founders: usize,
-    /// The number of addresses that it has invented.
+    /// The number of addresses generated so far, which makes each new address unique.
     addresses: u64,
     activity: Activity,
 }
 
 impl Operator {
-    /// Starts a task that changes the members for the time `duration`, and then finishes all
-    /// changes.
+    /// Starts a task that changes the members for `duration`, and then finishes all changes.
     pub(crate) fn start(
         cluster: &Cluster,
         rng: SimRng,
@@ -104,7 +104,7 @@ impl Operator {
 
     // ---- changes
 
-    /// Requests a change without waiting for it, so that it competes with the next one.
+    /// Requests a change in the background, so that it races with the operator's next change.
     fn request_concurrent_change(&mut self, list: &MemberList) -> Option<()> {
         let (through, member) = (self.rng.pick(&list.members)?, self.rng.pick(&list.members)?);
         let members = self.cluster.members(&through.name).ok()?;
@@ -130,17 +130,18 @@ impl Operator {
                 members.invite(&name, &address)
             }
         };
-        let invitation = self.change(None, invite).await?;
+        let invitation = self.call_with_retries(None, invite).await?;
         self.start_invited(invitation)
     }
 
     async fn replace(&mut self, old: NodeId, name: &str, address: &str) -> Option<()> {
         self.set_activity(&format!("replaces {old} by {name}"));
-        let invitation = self.change(None, |members| members.replace(old, name, address)).await?;
+        let invitation =
+            self.call_with_retries(None, |members| members.replace(old, name, address)).await?;
         self.start_invited(invitation)
     }
 
-    /// Starts the invited member, or sometimes forgets to.
+    /// Starts the invited member. In 10% of the cases, leaves the invitation unused instead.
     fn start_invited(&mut self, invitation: Invitation) -> Option<()> {
         if self.rng.chance(100_000) {
             self.cluster.record_rare_path(RarePath::InvitationUnused);
@@ -153,7 +154,7 @@ impl Operator {
     async fn remove(&mut self, member: &MemberInfo, leader: Option<NodeId>) -> Option<()> {
         self.set_activity(&format!("removes {}", member.name));
         let through = Some(member.name.as_str()).filter(|_| self.rng.chance(300_000));
-        self.change(through, |members| members.remove(member.id)).await?;
+        self.call_with_retries(through, |members| members.remove(member.id)).await?;
         if leader == Some(member.id) {
             self.cluster.record_rare_path(RarePath::LeaderRemoved);
         }
@@ -162,7 +163,7 @@ impl Operator {
 
     async fn demote(&mut self, member: &MemberInfo) -> Option<()> {
         self.set_activity(&format!("demotes {}", member.name));
-        self.change(None, |members| members.demote(member.id)).await?;
+        self.call_with_retries(None, |members| members.demote(member.id)).await?;
         (member.role == MemberRole::Voter)
             .then(|| self.cluster.record_rare_path(RarePath::MemberDemoted))
     }
@@ -170,26 +171,26 @@ impl Operator {
     async fn promote(&mut self, list: &MemberList) -> Option<()> {
         let learner = list.members.iter().find(|member| member.role != MemberRole::Voter)?;
         self.set_activity(&format!("promotes {}", learner.name));
-        self.change(None, |members| members.promote(learner.id)).await?;
+        self.call_with_retries(None, |members| members.promote(learner.id)).await?;
         self.cluster.record_rare_path(RarePath::MemberPromoted);
         Some(())
     }
 
-    /// Sets an address at which the member is reachable, or sometimes one that leads nowhere.
+    /// Gives a member a new address. In 25% of the cases, the address is unreachable.
     async fn set_address(&mut self, member: &MemberInfo) -> Option<()> {
         let address = self.new_address(&member.name);
         self.set_activity(&format!("sets the address {address}"));
         if self.rng.chance(750_000) {
             self.cluster.add_address(&member.name, &address).ok()?;
         }
-        self.change(None, |members| members.set_address(member.id, &address)).await?;
+        self.call_with_retries(None, |members| members.set_address(member.id, &address)).await?;
         self.cluster.record_rare_path(RarePath::AddressSet);
         Some(())
     }
 
     async fn restart_if_allowed(&mut self, member: &MemberInfo) -> Option<()> {
         self.set_activity(&format!("asks whether {} may stop", member.name));
-        self.change(None, |members| members.may_stop(member.id)).await?.then_some(())?;
+        self.call_with_retries(None, |members| members.may_stop(member.id)).await?.then_some(())?;
         self.restart(&member.name)
     }
 
@@ -198,7 +199,8 @@ impl Operator {
         self.cluster.crash(name).and_then(|()| self.cluster.start(name)).ok()
     }
 
-    /// Restarts a member at another address. Its disk must know where the others are.
+    /// Restarts a member at another address. The member must have stored the newest member list, so
+    /// that it can find its peers.
     async fn move_machine(&mut self) -> Option<()> {
         let member = self.pick_when(disks::has_stored_members).await?;
         let address = self.new_address(&member.name);
@@ -227,7 +229,8 @@ impl Operator {
     fn unused_machine(&self, list: &MemberList) -> Option<(String, String)> {
         let world = self.world();
         let is_used = |name: &str| world.nodes.iter().any(|it| it.name == name && it.can_run());
-        let name = NAMES.into_iter().find(|name| list.named(name).is_none() && !is_used(name))?;
+        let name =
+            MACHINE_NAMES.into_iter().find(|name| list.named(name).is_none() && !is_used(name))?;
         Some((name.to_owned(), name.to_owned()))
     }
 
@@ -238,8 +241,9 @@ impl Operator {
 
     // ---- calls and waiting
 
-    /// Repeats a call until it succeeds or is refused. The first attempt goes through `first`.
-    async fn change<T: Send + 'static>(
+    /// Retries a call through random members until it succeeds or is refused. The first attempt
+    /// uses the member `first`, if given.
+    async fn call_with_retries<T: Send + 'static>(
         &mut self,
         mut first: Option<&str>,
         call: impl Fn(&Members) -> Call<T>,
@@ -264,7 +268,7 @@ impl Operator {
 
     async fn list(&mut self) -> Option<MemberList> {
         loop {
-            if let Some(list) = self.change(None, Members::list).await {
+            if let Some(list) = self.call_with_retries(None, Members::list).await {
                 return Some(list);
             }
             self.pause().await?;
@@ -290,7 +294,7 @@ impl Operator {
 }
 
 fn is_refusal(error: &Error) -> bool {
-    let is_wrong = error.is_member_not_found() || error.is_member_exists();
-    let is_early = error.is_no_quorum() || error.is_overloaded() || error.is_unavailable();
-    (is_wrong || is_early) && error.outcome() == WriteOutcome::NotApplied
+    let is_invalid_target = error.is_member_not_found() || error.is_member_exists();
+    let is_temporary = error.is_no_quorum() || error.is_overloaded() || error.is_unavailable();
+    (is_invalid_target || is_temporary) && error.outcome() == WriteOutcome::NotApplied
 }

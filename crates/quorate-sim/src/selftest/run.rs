@@ -27,7 +27,7 @@ use quorate::internals::{PutCommand, Settings};
 use quorate::{Config, Store};
 
 /// The default number of calls in a run.
-const CALLS: u64 = 2_000;
+const DEFAULT_CALLS: u64 = 2_000;
 
 /// The number of election timeouts within which a cluster must work again after all faults.
 const RECOVERY_ELECTIONS: u32 = 20;
@@ -56,7 +56,7 @@ const RECOVERY_KEY: &str = "peace";
 ///
 /// # fn main() -> Result<(), quorate_sim::Failure> {
 /// let report = Run::new(Seed::new(7)).profile(Profile::Network).calls(100).run()?;
-/// assert!(report.answered > 0);
+/// assert!(report.succeeded > 0);
 /// # Ok(())
 /// # }
 /// ```
@@ -65,7 +65,7 @@ const RECOVERY_KEY: &str = "peace";
 pub struct Run {
     seed: Seed,
     profile: Profile,
-    /// Replaces the faults of the profile.
+    /// Custom faults, which replace the faults of the profile.
     faults: Option<Faults>,
     members: Option<usize>,
     calls: u64,
@@ -96,7 +96,7 @@ pub struct Report {
     pub watch_events: u64,
     /// The number of leases that clients held, in a run with [`holders`](Run::holders).
     pub leases: u64,
-    /// The number of locks that clients acquired, in such a run.
+    /// The number of locks that clients acquired, in a run with [`holders`](Run::holders).
     pub locks: u64,
     /// The duration of the run in simulated time.
     pub duration: Duration,
@@ -126,7 +126,7 @@ impl Run {
             profile: Profile::default(),
             faults: None,
             members: None,
-            calls: CALLS,
+            calls: DEFAULT_CALLS,
             holders: false,
             ticks: None,
             trace: false,
@@ -199,7 +199,7 @@ impl Run {
         if self.faults.is_some() || self.members.is_some() {
             return format!("the same program, with Seed::new({seed})");
         }
-        let calls = if self.calls == CALLS { None } else { Some(self.calls) };
+        let calls = if self.calls == DEFAULT_CALLS { None } else { Some(self.calls) };
         let option =
             |name, value: Option<u64>| value.map_or(String::new(), |it| format!(" {name} {it}"));
         let (calls, ticks) = (option("--calls", calls), option("--ticks", self.ticks));
@@ -217,16 +217,16 @@ impl Run {
     /// Fails if a guarantee was violated, or if anything panicked.
     pub fn run(&self) -> Result<Report, Failure> {
         let history = Arc::<Mutex<History>>::default();
-        let ran = catch_unwind(AssertUnwindSafe(|| self.run_recorded(&history)));
-        let ran = ran.unwrap_or_else(|panic| {
+        let result = catch_unwind(AssertUnwindSafe(|| self.run_recorded(&history)));
+        let result = result.unwrap_or_else(|panic| {
             let message = format!("panic: {}", panic_text(&*panic));
             Err(Failure { message, replay: Some(self.command()), ..Failure::unknown(self.seed) })
         });
         if !self.history {
-            return ran;
+            return result;
         }
         let history = history.lock().edn();
-        match ran {
+        match result {
             Ok(report) => Ok(Report { history, ..report }),
             Err(failure) => Err(Failure { history, ..failure }),
         }
@@ -243,7 +243,7 @@ impl Run {
             None => rng.duration(Duration::from_secs(2), Duration::from_secs(20)),
         };
         let mut watchers = WatchWorkload::draw(self.seed, duration);
-        let (own, max_pinned) = (settings.clone(), watchers.max_pinned);
+        let (member_settings, max_pinned) = (settings.clone(), watchers.max_pinned);
         let faults = self.faults.clone().unwrap_or_else(|| self.profile.faults(self.seed));
         let (faults, unreliable_clocks) = if self.holders {
             holders::limit_clock_faults(faults, self.seed)
@@ -252,7 +252,7 @@ impl Run {
         };
         let cluster = Builder::new(self.seed)
             .members(settings.members)
-            .config(move |config| own.apply(config).max_pinned_revisions(max_pinned))
+            .config(move |config| member_settings.apply(config).max_pinned_revisions(max_pinned))
             .faults(faults)
             .replay(self.command())
             .draw_max_changes()
@@ -297,7 +297,7 @@ impl Run {
         Ok(Report { watchers, watch_events, leases, locks, ..report })
     }
 
-    /// Runs the first phase. If the members change, it ends when all changes are complete.
+    /// Runs the first phase. If the members change, the phase lasts until all changes are complete.
     fn run_faults(
         &self,
         cluster: &Cluster,
@@ -351,7 +351,7 @@ impl Run {
             leases: 0,
             locks: 0,
             duration,
-            ticks: ticks(duration, settings.heartbeat / 2) * settings.members as u64,
+            ticks: count_ticks(duration, settings.heartbeat / 2) * settings.members as u64,
             events,
             recovery_ticks,
             faults: counts.faults,
@@ -373,8 +373,8 @@ fn check_recovery(
 ) -> Result<u64, Failure> {
     cluster.end_faults();
     cluster.run_until(Duration::from_secs(60), |it| it.shared.world.lock().is_unblocked())?;
-    // Writes fail until the last reports of full disks have expired, to and from the leader. Such
-    // a report may still be on its way.
+    // Writes fail until all reports of a full disk have expired, both at the leader and at the
+    // followers. A delayed envelope may still carry such a report.
     cluster.run_until(Duration::from_secs(60), |it| !it.shared.world.lock().has_full_disk())?;
     let delayed_until = Duration::from_nanos(cluster.shared.world.lock().delayed_until);
     cluster.run_for(delayed_until.saturating_sub(cluster.clock().now()))?;
@@ -416,11 +416,11 @@ fn check_recovery(
     if !cluster.run_until(Duration::from_secs(3_600), all)? {
         cluster.fail("a client got no result within an hour");
     }
-    cluster.failure().map_or_else(|| Ok(ticks(took, settings.heartbeat / 2)), Err)
+    cluster.failure().map_or_else(|| Ok(count_ticks(took, settings.heartbeat / 2)), Err)
 }
 
 /// Checks that all watchers soon receive the remaining events, when there are no more writes.
-/// They must then report the newest revision on request.
+/// Each watcher must then report the newest revision on request.
 fn check_watchers_catch_up(
     cluster: &Cluster,
     settings: &RunSettings,
@@ -438,7 +438,7 @@ fn check_watchers_catch_up(
     cluster.failure().map_or(Ok(()), Err)
 }
 
-/// Waits until `find_problem` returns `None`. Returns its last result if that takes too long.
+/// Waits until `find_problem` returns `None`. Returns the remaining problem after the timeout.
 fn retry_until_none(
     cluster: &Cluster,
     settings: &RunSettings,
@@ -466,7 +466,7 @@ fn call_and_record(
     cluster.block_on(async move { recorder.call(u32::MAX, &name, &store, &op, limit).await })
 }
 
-fn ticks(duration: Duration, tick: Duration) -> u64 {
+fn count_ticks(duration: Duration, tick: Duration) -> u64 {
     u64::try_from(duration.as_nanos() / tick.as_nanos().max(1)).unwrap_or(u64::MAX)
 }
 
@@ -479,8 +479,8 @@ struct RunSettings {
     snapshot_count: u64,
     catchup: u64,
     snapshots: usize,
-    /// Members whose names sort before this one have the smallest limit on envelopes.
-    small_before: &'static str,
+    /// Members whose names sort before this string get the smallest limit on the size of envelopes.
+    small_envelopes_before: &'static str,
     inflight: usize,
 }
 
@@ -495,7 +495,10 @@ impl RunSettings {
             snapshot_count: [10, 50, 300, 100_000].get(rng.position(4)).copied().unwrap_or(50),
             catchup: [0, 5, 5_000].get(rng.position(3)).copied().unwrap_or(0),
             snapshots: 1 + rng.position(5),
-            small_before: ["", "", "b", "z"].get(rng.position(4)).copied().unwrap_or_default(),
+            small_envelopes_before: ["", "", "b", "z"]
+                .get(rng.position(4))
+                .copied()
+                .unwrap_or_default(),
             inflight: 1 + rng.position(64),
         }
     }
@@ -511,7 +514,7 @@ impl RunSettings {
             .promotion_delay(self.election / 2)
             .invitation_ttl(INVITATION_TTL)
             .segment_bytes(64 << 10);
-        if Settings::new(&config).name.as_str() >= self.small_before {
+        if Settings::new(&config).name.as_str() >= self.small_envelopes_before {
             return config;
         }
         // The smallest allowed limits: snapshots are sent in many chunks, and other members must

@@ -30,13 +30,13 @@ pub(crate) struct WatchChecks {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WatcherId(pub(crate) usize);
 
-/// The phase of a run. It limits what the consumers of watchers do.
+/// The phase of a run. The phase limits what the consumers of watchers do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum WatchPhase {
     /// Consumers act at random.
     #[default]
     Random,
-    /// Consumers only receive. They start a watcher only if the previous one has ended.
+    /// Consumers only receive. They start a watcher only if their previous watcher has ended.
     ReceiveOnly,
     /// Consumers request a progress notification.
     RequestProgress,
@@ -50,13 +50,13 @@ struct WatchRecords {
     waiting: Vec<Waker>,
     /// All watchers, in the order of their ids. The entry of a dropped watcher is `None`.
     watchers: Vec<Option<WatcherCheck>>,
-    began: u64,
+    started_watchers: u64,
     /// The number of watch sets that were created.
     sets: u64,
 }
 
 impl WatchRecords {
-    /// Returns the watch sets that contain a watcher of a future revision.
+    /// Returns the watch sets that contain a watcher whose start revision is in the future.
     fn waiting_sets(&self, replay: &Replay) -> BTreeSet<SetId> {
         let waiting =
             self.watchers.iter().flatten().filter(|watcher| watcher.waits_for_future(replay));
@@ -65,7 +65,7 @@ impl WatchRecords {
 }
 
 impl WatchChecks {
-    /// Creates the records of a new cluster. Nothing must have happened in it yet.
+    /// Creates the records of a new cluster. Call this before the cluster runs.
     pub(crate) fn new(cluster: &Cluster, max_pinned: u64) -> Self {
         let mut world = cluster.shared.world.lock();
         let replay = Arc::new(Mutex::new(Replay::new(world.max_changes)));
@@ -79,7 +79,8 @@ impl WatchChecks {
         self.state.lock().phase
     }
 
-    /// Returns whether the phase is no longer `phase`. If it still is, a change wakes `waker`.
+    /// Returns true if the phase differs from `phase`. Otherwise registers `waker` for the next
+    /// change of the phase.
     pub(crate) fn poll_phase_change(&self, phase: WatchPhase, waker: &Waker) -> bool {
         let mut state = self.state.lock();
         if state.phase == phase && !state.waiting.iter().any(|it| it.will_wake(waker)) {
@@ -98,7 +99,7 @@ impl WatchChecks {
 
     /// Returns the numbers of started watchers and of received events.
     pub(crate) fn counts(&self) -> (u64, u64) {
-        (self.state.lock().began, self.events.load(Ordering::Relaxed))
+        (self.state.lock().started_watchers, self.events.load(Ordering::Relaxed))
     }
 
     // ---- one watcher
@@ -115,7 +116,7 @@ impl WatchChecks {
         let replay = self.replay.lock();
         let begun = WatcherCheck::begin(&replay, node, created, options.clone(), self.max_pinned);
         drop(replay);
-        state.began += 1;
+        state.started_watchers += 1;
         match begun {
             Ok(watcher) => state.watchers.push(Some(watcher)),
             Err(message) => {
@@ -127,16 +128,17 @@ impl WatchChecks {
         id
     }
 
-    /// Calls `with` for a recorded watcher. An error is a violation and fails the run.
-    fn with<T: Default>(
+    /// Calls `check` with a recorded watcher and the replayed log. An error is a violation and
+    /// fails the run.
+    fn check_watcher<T: Default>(
         &self,
         cluster: &Cluster,
         id: WatcherId,
-        with: impl FnOnce(&mut WatcherCheck, &Replay) -> Result<T, String>,
+        check: impl FnOnce(&mut WatcherCheck, &Replay) -> Result<T, String>,
     ) -> T {
         let mut state = self.state.lock();
         let Some(Some(watcher)) = state.watchers.get_mut(id.0) else { return T::default() };
-        let checked = with(watcher, &self.replay.lock());
+        let checked = check(watcher, &self.replay.lock());
         let description = checked.is_err().then(|| watcher.to_string());
         drop(state);
         checked.unwrap_or_else(|message| {
@@ -155,8 +157,8 @@ impl WatchChecks {
         let batch = match update {
             Ok(batch) => batch,
             Err(end) => {
-                let ended = ended(end);
-                self.with(cluster, id, |watcher, replay| watcher.end(replay, ended));
+                let ended = end_reason(end);
+                self.check_watcher(cluster, id, |watcher, replay| watcher.end(replay, ended));
                 if matches!(ended, EndReason::Compacted(_)) {
                     cluster.record_rare_path(RarePath::WatcherCompacted);
                 }
@@ -165,7 +167,7 @@ impl WatchChecks {
         };
         let (upto, is_fragment) = (batch.revision(), batch.is_fragment());
         self.events.fetch_add(batch.events().len() as u64, Ordering::Relaxed);
-        let paths = self.with(cluster, id, |watcher, replay| {
+        let paths = self.check_watcher(cluster, id, |watcher, replay| {
             let scope = &watcher.options().scope;
             let delivered = batch.events().iter().map(|event| DeliveredEvent::within(scope, event));
             let delivered: Vec<DeliveredEvent> = delivered.collect();
@@ -177,14 +179,14 @@ impl WatchChecks {
     }
 
     pub(crate) fn requested(&self, cluster: &Cluster, id: WatcherId) {
-        self.with(cluster, id, |watcher, _| {
+        self.check_watcher(cluster, id, |watcher, _| {
             watcher.request();
             Ok(())
         });
     }
 
     pub(crate) fn on_cancelled(&self, cluster: &Cluster, id: WatcherId) {
-        self.with(cluster, id, |watcher, _| {
+        self.check_watcher(cluster, id, |watcher, _| {
             watcher.cancel();
             Ok(())
         });
@@ -197,7 +199,7 @@ impl WatchChecks {
         Some(watcher.next())
     }
 
-    /// Checks a list of the range of a watcher, which was read at a revision.
+    /// Checks that `kvs` equals the contents of a watcher's range at the revision `at`.
     pub(crate) fn check_list(
         &self,
         cluster: &Cluster,
@@ -236,7 +238,7 @@ impl WatchChecks {
     ) -> WatcherId {
         let created = self.replay.lock().member(node).revision;
         let id = self.begin(cluster, node, created, options);
-        self.with(cluster, id, |watcher, _| {
+        self.check_watcher(cluster, id, |watcher, _| {
             watcher.set = Some(set);
             Ok(())
         });
@@ -261,7 +263,7 @@ impl WatchChecks {
         upto: Revision,
     ) {
         for id in members {
-            self.with(cluster, id, |watcher, replay| watcher.progress(replay, upto));
+            self.check_watcher(cluster, id, |watcher, replay| watcher.progress(replay, upto));
         }
         cluster.record_rare_path(RarePath::SetProgress);
     }
@@ -289,7 +291,7 @@ impl WatchChecks {
     }
 }
 
-fn ended(end: &WatchEnd) -> EndReason {
+fn end_reason(end: &WatchEnd) -> EndReason {
     match end {
         WatchEnd::Cancelled => EndReason::Cancelled,
         WatchEnd::Compacted(compacted) => EndReason::Compacted(compacted.revision()),

@@ -37,7 +37,7 @@ pub(crate) struct KvWorkload {
     value_bytes: usize,
     /// The maximum pause of a client between two bursts.
     pause: Duration,
-    /// The number of calls in a burst, which has no pauses.
+    /// The number of calls that a client makes between two pauses.
     burst: u64,
     mix: CallMix,
     /// The timeout of a call.
@@ -55,9 +55,10 @@ struct CallMix {
     compactions: u32,
     /// Transactions: random ones, read-only ones and compare-and-set.
     txns: u32,
-    /// Rare options of reads and puts.
+    /// The probability of each rarely used option of a read. Puts use a quarter of this
+    /// probability.
     options: u32,
-    /// A transfer of the leadership before a call.
+    /// The probability that a client transfers the leadership before a call.
     leader_transfers: u32,
 }
 
@@ -128,7 +129,7 @@ struct KvClient {
     rng: SimRng,
     workload: KvWorkload,
     recorder: CheckedCaller,
-    /// The number of values that this client has created. It makes each value unique.
+    /// The number of values that this client has created. The count makes each value unique.
     writes: u64,
     /// The highest revision in the responses to this client.
     newest: Revision,
@@ -159,7 +160,7 @@ impl KvClient {
         }
     }
 
-    /// Uses a transaction in one of the ways in which programs do.
+    /// Runs a compare-and-set, a read-only transaction or a random transaction.
     async fn transact(&mut self, name: &str, store: &Store) {
         match self.rng.below(4) {
             0 | 1 => self.compare_and_set(name, store).await,
@@ -198,7 +199,7 @@ impl KvClient {
             };
             read = Operation::Txn {
                 txn: TxnCommand {
-                    compares: vec![unchanged(key.clone(), seen)],
+                    compares: vec![unchanged_condition(key.clone(), seen)],
                     success: vec![OpCommand::Put(put)],
                     failure: vec![OpCommand::Range(Query::new(KeyRange::key(key.clone())))],
                 },
@@ -226,7 +227,7 @@ impl KvClient {
 }
 
 /// Returns the condition that a key has not changed since it was read.
-fn unchanged(key: Bytes, seen: Option<Revision>) -> CompareCondition {
+fn unchanged_condition(key: Bytes, seen: Option<Revision>) -> CompareCondition {
     let target = CompareTarget::ModRevision(seen.unwrap_or_default());
     CompareCondition { range: KeyRange::key(key), operator: CompareOperator::Equal, target }
 }

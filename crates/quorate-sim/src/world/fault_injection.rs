@@ -12,7 +12,7 @@ use quorate::internals::nanos;
 /// A fault that lasts until its scheduled end.
 #[derive(Clone, Debug)]
 pub(crate) enum ActiveFault {
-    /// Its end restores the links, unless `heal` has increased `World::healed` since.
+    /// Links are cut. The end of the fault restores them, unless `World::heal_count` has changed.
     CutLinks(Fault, Vec<(usize, usize)>, u64),
     /// The link from one member to another has an additional delay.
     SlowLink(usize, usize),
@@ -24,14 +24,14 @@ pub(crate) enum ActiveFault {
     StoppedClock(usize),
 }
 
-/// An injected disk failure affects one of the next operations, up to this number.
+/// The maximum number of disk operations before an injected failure occurs.
 const MAX_OPS_BEFORE_FAILURE: u64 = 40;
 
 /// The maximum free space of a disk that becomes full, in bytes.
 const MAX_FREE_BYTES: u64 = 64 << 10;
 
 impl World {
-    /// Injects these faults from now on. Each fault plans its next occurrence.
+    /// Injects these faults from now on. Each fault schedules its next occurrence.
     pub(crate) fn inject_faults(&mut self, faults: Faults) {
         self.network.set_faults(&faults);
         self.faults_enabled = true;
@@ -89,15 +89,16 @@ impl World {
         self.schedule_next_fault(fault);
         let duration = self.faults.draw_duration(fault, &mut self.rng);
         let in_use = self.nodes.iter().enumerate().filter(|(_, node)| !node.is_retired());
-        let places: Vec<_> = in_use.map(|(position, _)| position).collect();
-        if let Some(&position) = self.rng.pick(&places)
+        let positions: Vec<_> = in_use.map(|(position, _)| position).collect();
+        if let Some(&position) = self.rng.pick(&positions)
             && !(self.suspends_crashes && fault.ends_processes())
         {
             self.inject(fault, position, duration);
         }
     }
 
-    /// Injects a fault now. `position` is the affected member, if the fault concerns a single one.
+    /// Injects a fault now. `position` is the affected member, if the fault affects only one
+    /// member.
     pub(crate) fn inject(&mut self, fault: Fault, position: usize, duration: Duration) {
         let message = match fault {
             Fault::Partition => self.partition(duration),
@@ -116,12 +117,12 @@ impl World {
                 Some("all members".to_owned())
             }
             Fault::Pause => self.pause(position, duration),
-            Fault::ClockJump => self.jump(position, duration),
+            Fault::ClockJump => self.inject_clock_fault(position, duration),
             Fault::SlowDisk | Fault::StalledDisk => self.slow_disk(fault, position, duration),
             Fault::FailedWrite | Fault::FailedRead | Fault::FullDisk => {
                 self.fail_disk(fault, position, duration)
             }
-            Fault::BitRot | Fault::BitRotAnywhere => self.rot(fault, position),
+            Fault::BitRot | Fault::BitRotAnywhere => self.flip_random_bit(fault, position),
         };
         if let Some(message) = message {
             self.coverage.fault(fault);
@@ -190,7 +191,7 @@ impl World {
     }
 
     fn cut_one_way(&mut self, from: usize, duration: Duration) -> Option<String> {
-        let to = self.draw_other(from)?;
+        let to = self.draw_other_position(from)?;
         self.cut(Fault::OneWay, vec![(from, to)], duration);
         Some(format!("{} → {}", self.name(from), self.name(to)))
     }
@@ -206,17 +207,17 @@ impl World {
     }
 
     fn slow_link(&mut self, from: usize, duration: Duration) -> Option<String> {
-        let to = self.draw_other(from)?;
+        let to = self.draw_other_position(from)?;
         let by = self.rng.duration(Duration::from_millis(5), Duration::from_millis(500));
         self.network.slow(from, to, by);
         self.schedule(duration, SimEvent::EndFault(ActiveFault::SlowLink(from, to)));
         Some(format!("{} → {} delayed by {by:?}", self.name(from), self.name(to)))
     }
 
-    fn draw_other(&mut self, than: usize) -> Option<usize> {
+    fn draw_other_position(&mut self, excluded: usize) -> Option<usize> {
         let count = self.nodes.len();
         let step = 1 + self.rng.position(count.checked_sub(1).filter(|others| *others > 0)?);
-        Some((than + step) % count)
+        Some((excluded + step) % count)
     }
 
     // ---- processes and clocks
@@ -228,7 +229,7 @@ impl World {
         Some(node.name.clone())
     }
 
-    fn jump(&mut self, position: usize, duration: Duration) -> Option<String> {
+    fn inject_clock_fault(&mut self, position: usize, duration: Duration) -> Option<String> {
         let (now, stops) = (self.now, self.rng.chance(500_000));
         let node = self.nodes.get_mut(position)?;
         if stops {
@@ -291,7 +292,7 @@ impl World {
         Some(self.name(position))
     }
 
-    fn rot(&mut self, fault: Fault, position: usize) -> Option<String> {
+    fn flip_random_bit(&mut self, fault: Fault, position: usize) -> Option<String> {
         let node = self.nodes.get(position)?;
         let is_intact = |other: &SimNode| !other.is_damaged && other.id != node.id;
         if fault == Fault::BitRot && !node.is_damaged && !self.has_quorum_of(is_intact) {
@@ -299,7 +300,7 @@ impl World {
         }
         let (path, offset) = node.disk.rot(&mut self.rng)?;
         self.notify_damaged(position);
-        // The member detects the damage when it reads the file, so restart it.
+        // The member detects the damage only when it reads the file, so restart the member.
         self.crash(position, false);
         self.open_after(position, Duration::from_millis(10));
         Some(format!("{} at byte {offset} of {}", self.name(position), path.display()))

@@ -37,7 +37,7 @@ impl World {
         Ok(position)
     }
 
-    /// Starts an invited member on an empty disk, on the machine with its name or on a new one.
+    /// Starts an invited member on an empty disk, on the machine with its name or on a new machine.
     pub(crate) fn join(&mut self, invitation: Invitation) -> Result<()> {
         let (name, address) = (invitation.name().to_owned(), invitation.address().to_owned());
         let id = invitation.id();
@@ -69,7 +69,7 @@ impl World {
         self.notify_replaced(position);
     }
 
-    /// Records the id with which a node runs. Returns whether the id has changed.
+    /// Records the id of the member that runs on a machine. Returns whether the id has changed.
     pub(crate) fn update_member_id(&mut self, position: usize) -> bool {
         let Some(node) = self.nodes.get_mut(position) else { return false };
         let id = node.replica().map_or(node.member, |replica| replica.address().node);
@@ -102,27 +102,28 @@ impl World {
         is_quorum(conf, |id| self.machine_of(id).is_some_and(&counts))
     }
 
-    /// Returns whether a process is down that will start again.
+    /// Returns whether any process is down and can be restarted.
     pub(crate) fn is_any_down(&self) -> bool {
         self.nodes.iter().any(|node| matches!(node.state, ProcessState::Down))
     }
 
     /// Returns whether the cluster is stable.
     ///
-    /// All members that can open are up, have applied the same entries, one of them leads, and no
-    /// change of the members is pending. This is not required if no quorum is possible.
+    /// In a stable cluster, all members that can open are up and have applied the same entries, one
+    /// member leads, and no change of the members is pending. If no quorum is possible, the members
+    /// only need to be up and not paused or stalled.
     pub(crate) fn is_settled(&self) -> bool {
         if self.is_any_down() || !self.is_unblocked() {
             return false;
         }
         let Some(newest) = self.newest().map(Replica::machine) else { return true };
         let up: Vec<_> = running_members(&self.nodes).map(|(_, it)| it.status()).collect();
-        let is_led = up.iter().any(|it| it.role == RaftRole::Leader);
+        let has_leader = up.iter().any(|it| it.role == RaftRole::Leader);
         let is_same = up.iter().all(|it| {
             let applied = newest.applied().0;
             (it.applied, it.last_index, &it.state) == (applied, applied, &MemberState::Active)
         });
-        is_led && is_same && newest.members().pending().is_none() || !self.has_quorum()
+        has_leader && is_same && newest.members().pending().is_none() || !self.has_quorum()
     }
 }
 

@@ -20,8 +20,8 @@ use quorate::members::MemberState;
 /// The range of the duration of a sync on a disk without faults.
 const SYNC_LATENCY: (Duration, Duration) = (Duration::from_micros(50), Duration::from_micros(300));
 
-/// The number of records that one GC step examines. It is small, so that GC usually takes several
-/// steps.
+/// The number of records that one GC step examines. The number is small, so that GC usually takes
+/// several steps.
 const GC_STEP_RECORDS: usize = 4;
 
 /// The range of the time between two GC steps.
@@ -34,13 +34,13 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The range of the time until a person or a supervisor restarts a process that ended by itself.
 const RESTART_DELAY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
-/// A crash during a write occurs within this number of disk operations.
+/// The maximum number of disk operations that a write completes before a crash.
 const MAX_OPS_BEFORE_CRASH: u64 = 12;
 
 /// How many processes in a million crash while they open, if the faults include crashes.
 const OPEN_CRASH_RATE: u32 = 150_000;
 
-/// A crash during the opening occurs within this number of disk operations.
+/// The maximum number of disk operations that an opening member completes before a crash.
 const MAX_OPS_BEFORE_OPEN_CRASH: u64 = 40;
 
 /// The disk I/O that the end of a process interrupts.
@@ -105,8 +105,8 @@ impl World {
         }
         let status = opened.driver.replica.status();
         let mut now_broken = broken_snapshots(&node.disk, &node.config).into_iter();
-        let older = now_broken.any(|it| !broken.contains(&it) && it > status.snapshot_index);
-        let torn = opened.was_truncated;
+        let fell_back = now_broken.any(|it| !broken.contains(&it) && it > status.snapshot_index);
+        let was_torn = opened.was_truncated;
         node.state = ProcessState::Up(Box::new(RunningProcess {
             api,
             driver: opened.driver,
@@ -122,7 +122,9 @@ impl World {
             working: false,
             _lock: opened.lock,
         }));
-        for (reached, path) in [(torn, RarePath::TornTail), (older, RarePath::OlderSnapshot)] {
+        for (reached, path) in
+            [(was_torn, RarePath::TornTail), (fell_back, RarePath::OlderSnapshot)]
+        {
             if reached {
                 self.coverage.hit(path);
             }
@@ -138,8 +140,8 @@ impl World {
     }
 
     /// Decides at random whether the process crashes while it opens: after how many disk
-    /// operations, and whether the machine loses power. This requires that the current faults
-    /// include crashes.
+    /// operations, and whether the machine loses power. Returns `None` if the current faults
+    /// include no crashes.
     fn draw_open_crash(&mut self) -> Option<(u64, PowerFailure)> {
         let has = |fault| self.faults_enabled && !self.suspends_crashes && self.faults.has(fault);
         let (killed, loses_power) = (has(Fault::Crash), has(Fault::PowerLoss));
@@ -159,7 +161,7 @@ impl World {
         let Some(node) = self.nodes.get_mut(position) else { return };
         node.disk.plan(Plan::Nothing);
         let loses_power = !matches!(power, PowerFailure::None);
-        end_machine(node, power);
+        crash_disk(node, power);
         self.coverage.hit(RarePath::CrashWhileOpening);
         self.add(TraceEvent::Crashed { node: position, power: loses_power });
         self.open_later(position);
@@ -235,7 +237,7 @@ impl World {
         };
         running.driver.assist_gc();
         let has_unapplied = running.driver.replica.has_unapplied();
-        let more = running.driver.collect_garbage(GC_STEP_RECORDS);
+        let has_more_garbage = running.driver.collect_garbage(GC_STEP_RECORDS);
         let wake_at = clock.when(running.driver.wake_at());
         for (address, envelope) in sends {
             self.send(position, &address, envelope);
@@ -251,7 +253,7 @@ impl World {
         self.start_writing(position);
         self.start_snapshot_job(position);
         self.notify_driver(position);
-        let wake_at = if more { wake_at.min(self.next_gc_step()) } else { wake_at };
+        let wake_at = if has_more_garbage { wake_at.min(self.next_gc_step()) } else { wake_at };
         self.set_alarm(position, wake_at.max(self.now + 1));
     }
 
@@ -289,10 +291,10 @@ impl World {
     /// Schedules the end of the current batch. If the batch takes too long, also schedules a report
     /// to the replica.
     fn schedule_write_done(&mut self, position: usize, generation: u64, done: u64) {
-        let late = self.nodes.get(position).and_then(SimNode::overdue_at).unwrap_or(done);
-        if late < done {
+        let overdue_at = self.nodes.get(position).and_then(SimNode::overdue_at).unwrap_or(done);
+        if overdue_at < done {
             self.schedule_at(
-                late.max(self.now),
+                overdue_at.max(self.now),
                 SimEvent::WriteOverdue { node: position, generation },
             );
         }
@@ -306,8 +308,8 @@ impl World {
         }
         let now = self.now;
         let Some(node) = self.nodes.get_mut(position) else { return };
-        // The batch that this event belongs to may be complete, and the disk may have another one.
-        let is_late = node.overdue_at().is_some_and(|late| late <= now);
+        // The batch of this event may be complete, and the disk may be writing a newer batch.
+        let is_late = node.overdue_at().is_some_and(|overdue_at| overdue_at <= now);
         let Some(running) = node.running_mut() else { return };
         if is_late && !running.overdue {
             running.overdue = true;
@@ -325,9 +327,9 @@ impl World {
         }
         let now = self.now;
         let Some(node) = self.nodes.get_mut(position) else { return };
-        let again = node.blocked_until();
-        if now < again {
-            return self.schedule_write_done(position, generation, again);
+        let retry_at = node.blocked_until();
+        if now < retry_at {
+            return self.schedule_write_done(position, generation, retry_at);
         }
         self.write(position);
     }
@@ -335,7 +337,7 @@ impl World {
     /// Writes the current batch to the disk, and reports the result to the replica.
     pub(crate) fn write(&mut self, position: usize) {
         let Some(node) = self.nodes.get_mut(position) else { return };
-        let (generation, again) =
+        let (generation, retry_at) =
             (node.generation, self.now.saturating_add(nanos(SPACE_CHECK_INTERVAL)));
         let Some(running) = node.running_mut() else { return };
         let Some(batch) = running.writing.take() else { return };
@@ -344,7 +346,7 @@ impl World {
             Ok(LogRoom::None) => {
                 running.writing = Some(batch);
                 self.update_disk_space(position, LogRoom::None);
-                return self.schedule_write_done(position, generation, again);
+                return self.schedule_write_done(position, generation, retry_at);
             }
             Ok(room) => self.update_disk_space(position, room),
         }
@@ -417,9 +419,9 @@ impl World {
         }
         let now = self.now;
         let Some(node) = self.nodes.get_mut(position) else { return };
-        let again = node.blocked_until();
-        if now < again {
-            return self.schedule_at(again, SimEvent::JobDone { node: position, generation });
+        let retry_at = node.blocked_until();
+        if now < retry_at {
+            return self.schedule_at(retry_at, SimEvent::JobDone { node: position, generation });
         }
         self.run_snapshot_job(position);
     }
@@ -449,7 +451,7 @@ impl World {
         self.start_snapshot_job(position);
     }
 
-    // ---- the end
+    // ---- halts and crashes
 
     /// Halts a member after an error, and schedules its restart.
     ///
@@ -531,12 +533,12 @@ impl World {
             }
             node.disk.plan(Plan::Nothing);
             running.api.end(None);
-            // Handles keep the mailbox alive. Without this, its pending requests would never end.
+            // Handles keep the mailbox alive. Drop its pending requests, or they would never end.
             let api = &running.api;
             running.driver.take_unanswered(&api.mailbox, || api.end_error()).drop_silently();
         }
         let loses_power = !matches!(power, PowerFailure::None);
-        end_machine(node, power);
+        crash_disk(node, power);
         if let Some(batch) = reached {
             self.on_durable(position, &batch);
         }
@@ -549,7 +551,7 @@ impl World {
     }
 }
 
-fn end_machine(node: &SimNode, power: PowerFailure) {
+fn crash_disk(node: &SimNode, power: PowerFailure) {
     match power {
         PowerFailure::None => node.disk.kill(),
         PowerFailure::LoseAll => node.disk.lose(),

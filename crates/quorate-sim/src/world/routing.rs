@@ -1,7 +1,7 @@
 //! Carries envelopes between machines, as a transport does.
 //!
-//! A sender knows only addresses. An envelope goes to the machine that has the address when it is
-//! sent, whichever member runs there.
+//! A sender knows only addresses. An envelope goes to the machine that has the address at the time
+//! of sending, regardless of which member runs on that machine.
 
 use bytes::Bytes;
 
@@ -58,7 +58,8 @@ impl World {
         }
     }
 
-    /// Returns the machine with this address. If there are several, a running one comes first.
+    /// Returns the machine with this address. If several machines have the address, prefers a
+    /// running machine.
     fn machine_at(&self, address: &str) -> Option<usize> {
         let has_address = |node: &SimNode| node.addresses.iter().any(|own| own == address);
         let machines = self.nodes.iter().enumerate().filter(|(_, node)| has_address(node));

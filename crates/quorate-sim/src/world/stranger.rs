@@ -2,8 +2,9 @@
 //!
 //! The stranger knows as much as a member that was just removed, and more: all ids, incarnations
 //! and boots, and all secrets except the newest one. It copies the envelopes of members under its
-//! own ids, and sends hellos with every verdict and with views that list itself. No member may
-//! believe it, and no envelope to its address may reveal anything.
+//! own ids, and sends hellos with every verdict and with views that list itself. Members must
+//! reject these envelopes, and must send no information about the cluster to the stranger's
+//! address.
 
 use std::collections::BTreeMap;
 
@@ -40,10 +41,11 @@ impl Stranger {
         Self { rng, rate, delivered: BTreeMap::new() }
     }
 
-    /// Returns a hello for `victim`, and its sender. `newest` has the current members.
-    fn hello(&mut self, victim: &Replica, newest: &Replica) -> Option<(NodeId, Bytes)> {
+    /// Forges a hello for `victim`, and returns the sender's id and the hello. `newest` provides
+    /// the current member list.
+    fn forge_hello(&mut self, victim: &Replica, newest: &Replica) -> Option<(NodeId, Bytes)> {
         let (own, known, rng) = (*victim.address(), victim.inspector().known_view(), &mut self.rng);
-        // A sole founder must believe strangers at first.
+        // A sole founder has no secret yet, so it cannot recognize a forged hello.
         if known.members.len() == 1 && known.secrets.is_empty() {
             return None;
         }
@@ -54,9 +56,9 @@ impl Stranger {
             number => (NodeId::new(number), Incarnation::new(number - 1)),
         };
         let (name, address) = (STRANGER_NAME.to_owned(), STRANGER_NAME.to_owned());
-        let itself =
+        let stranger_entry =
             ViewMember { id: node, name, address, incarnation: Some(incarnation), is_voter: true };
-        let claimed = if rng.chance(300_000) { imitated } else { &itself };
+        let claimed = if rng.chance(300_000) { imitated } else { &stranger_entry };
         let hello = Hello {
             name: claimed.name.clone(),
             address: claimed.address.clone(),
@@ -67,11 +69,11 @@ impl Stranger {
             has_lost_data: rng.chance(200_000),
             wants_rejoin: rng.chance(500_000),
             wants_reply: rng.chance(500_000),
-            view: forged_view(rng, known, itself.clone()),
+            view: forged_view(rng, known, stranger_entry.clone()),
             reply: Some(HelloReply {
                 boot: victim.inspector().boot(),
                 round: 0,
-                verdict: verdict(rng, known),
+                verdict: draw_verdict(rng, known),
             }),
         };
         let from = EnvelopeAddress { node, incarnation, ..own };
@@ -80,18 +82,18 @@ impl Stranger {
 }
 
 /// Returns a view that claims to be newer than `known`, without its newest secret.
-fn forged_view(rng: &mut SimRng, known: &ClusterView, itself: ViewMember) -> ClusterView {
+fn forged_view(rng: &mut SimRng, known: &ClusterView, stranger_entry: ViewMember) -> ClusterView {
     let mut view = ClusterView { version: Index::new(u64::MAX), ..known.clone() };
     if view.secrets.pop().is_none() || rng.chance(200_000) {
         view.founders = (0..rng.below(2)).map(Incarnation::new).collect();
     }
-    view.members.retain(|member| member.id != itself.id && rng.chance(700_000));
-    view.members.push(itself);
+    view.members.retain(|member| member.id != stranger_entry.id && rng.chance(700_000));
+    view.members.push(stranger_entry);
     view.members.sort_by_key(|member| member.id);
     view
 }
 
-fn verdict(rng: &mut SimRng, known: &ClusterView) -> Verdict {
+fn draw_verdict(rng: &mut SimRng, known: &ClusterView) -> Verdict {
     let welcome = |index| Verdict::Welcome {
         acknowledged: (Index::new(index), Term::default()),
         is_from_leader: true,
@@ -109,7 +111,7 @@ fn verdict(rng: &mut SimRng, known: &ClusterView) -> Verdict {
     }
 }
 
-/// Returns the envelope with another sender, and the checksum that then fits.
+/// Returns a copy of the envelope with another sender and a recomputed checksum.
 fn with_sender(envelope: &Bytes, sender: NodeId) -> Option<Bytes> {
     let mut copy = BytesMut::from(&envelope[..]);
     copy.get_mut(16..24)?.copy_from_slice(&sender.get().to_le_bytes());
@@ -119,18 +121,18 @@ fn with_sender(envelope: &Bytes, sender: NodeId) -> Option<Bytes> {
 }
 
 impl World {
-    /// Lets the stranger, if there is one, attack the two ends of an envelope.
+    /// Lets the stranger, if there is one, attack the sender and the receiver of an envelope.
     pub(crate) fn attack(&mut self, from: usize, to: usize, envelope: &Bytes) {
         let Some(mut stranger) = self.stranger.take() else { return };
         if stranger.rng.chance(stranger.rate) {
             // The stranger cannot read a hello, which contains the secrets.
             let is_hello = envelope.get(1) == Some(&EnvelopeBody::Hello(Box::default()).kind());
-            // Its hellos use the first id too, so the receiver may have listed it.
+            // The stranger's hellos also use id 1, so the receiver may already know that id.
             let ids = [1, 4].map(NodeId::new).into_iter().filter(|_| !is_hello);
             let copies = ids.map(|id| Some((to, (id, with_sender(envelope, id)?))));
             let hellos = [from, to].map(|position| {
                 let victim = self.nodes.get(position).and_then(SimNode::replica)?;
-                Some((position, stranger.hello(victim, self.newest()?)?))
+                Some((position, stranger.forge_hello(victim, self.newest()?)?))
             });
             for (position, (id, forged)) in hellos.into_iter().chain(copies).flatten() {
                 let kind = forged.get(1).copied().unwrap_or_default();
@@ -155,7 +157,7 @@ impl World {
         is_accepted
     }
 
-    /// Checks that an envelope to the address of the stranger is a bare rejection.
+    /// Checks that an envelope to the stranger is a hello without an incarnation, a boot or a view.
     pub(crate) fn check_disclosure(&mut self, from: usize, envelope: Bytes) {
         let Some(sender) = self.nodes.get(from).and_then(SimNode::replica).map(Replica::address)
         else {

@@ -8,35 +8,35 @@ use quorate::members::MemberState;
 
 #[test]
 fn a_member_that_was_down_while_all_others_were_replaced_catches_up() {
-    let it = MemberScenario::new(3);
-    it.crash("c").unwrap();
+    let scenario = MemberScenario::new(3);
+    scenario.crash("c").unwrap();
     for (through, old, new) in [("a", "b", "d"), ("d", "a", "e")] {
-        it.replace(through, old, new);
-        it.await_voter(new);
-        it.await_halt(old, &MemberState::Removed);
+        scenario.replace(through, old, new);
+        scenario.await_voter(new);
+        scenario.await_halt(old, &MemberState::Removed);
     }
-    it.start_and_wait("c");
-    assert_eq!(it.voters("c"), "a b c");
-    it.settle_with_voters("c d e");
+    scenario.start_and_wait("c");
+    assert_eq!(scenario.voters("c"), "a b c");
+    scenario.settle_with_voters("c d e");
 }
 
 #[test]
 fn two_members_move_at_once() {
-    let it = MemberScenario::new(3);
+    let scenario = MemberScenario::new(3);
     for name in ["a", "b"] {
-        it.move_to(name, &format!("new-{name}")).unwrap();
-        it.start(name).unwrap();
+        scenario.move_to(name, &format!("new-{name}")).unwrap();
+        scenario.start(name).unwrap();
     }
-    let address = |name| it.list("c").named(name).unwrap().address.clone();
-    it.wait_until(|| address("a") == "new-a" && address("b") == "new-b");
-    it.settle().unwrap();
-    it.crash("c").unwrap();
-    it.put("a", 1);
-    it.put("b", 1);
-    it.settle_with_voters("a b c");
+    let address = |name| scenario.list("c").named(name).unwrap().address.clone();
+    scenario.wait_until(|| address("a") == "new-a" && address("b") == "new-b");
+    scenario.settle().unwrap();
+    scenario.crash("c").unwrap();
+    scenario.put("a", 1);
+    scenario.put("b", 1);
+    scenario.settle_with_voters("a b c");
 }
 
-/// The remaining voter may need the vote of the other one until it has stored the removal.
+/// Until the remaining voter has stored the removal, it may need the vote of the leaving voter.
 #[test]
 fn a_power_loss_at_each_step_from_two_voters_to_one_leaves_a_leader() {
     for (leaving, stays) in [("a", "b"), ("b", "a")] {
@@ -53,92 +53,93 @@ fn a_power_loss_at_each_step_from_two_voters_to_one_leaves_a_leader() {
 
 /// Cuts the power after some steps of a removal, and returns whether the removal still happens.
 ///
-/// Returns `None` if the removed member has halted before.
+/// Returns `None` if the removed member has already halted after `steps` steps.
 fn interrupt_removal(leaving: &str, stays: &str, victims: &[&str], steps: u64) -> Option<bool> {
-    let it = MemberScenario::new(2);
-    it.begin(it.at("a").remove(it.id_of(leaving)));
-    (0..steps).for_each(|_| assert!(it.shared.step()));
-    it.is_up(leaving).unwrap().then_some(())?;
-    victims.iter().for_each(|name| it.cut_power(name).unwrap());
-    it.settle().unwrap();
-    let has_left = it.list(stays).named(leaving).is_none();
-    it.remove(stays, leaving);
-    it.await_halt(leaving, &MemberState::Removed);
-    it.restart(stays);
-    it.settle_with_voters(stays);
+    let scenario = MemberScenario::new(2);
+    scenario.begin(scenario.at("a").remove(scenario.id_of(leaving)));
+    (0..steps).for_each(|_| assert!(scenario.shared.step()));
+    scenario.is_up(leaving).unwrap().then_some(())?;
+    victims.iter().for_each(|name| scenario.cut_power(name).unwrap());
+    scenario.settle().unwrap();
+    let has_left = scenario.list(stays).named(leaving).is_none();
+    scenario.remove(stays, leaving);
+    scenario.await_halt(leaving, &MemberState::Removed);
+    scenario.restart(stays);
+    scenario.settle_with_voters(stays);
     Some(has_left)
 }
 
 #[test]
 fn writes_continue_from_one_to_three_to_five_to_three_to_one() {
-    let it = MemberScenario::new(1);
-    let longest = it.write_load("a");
+    let scenario = MemberScenario::new(1);
+    let longest = scenario.write_load("a");
     let longest_since = || {
-        it.advance(HEARTBEAT / 10);
+        scenario.advance(HEARTBEAT / 10);
         std::mem::take(&mut *longest.lock())
     };
-    ["b", "c", "d", "e"].into_iter().for_each(|name| it.add("a", name));
-    assert_eq!(it.voters("e"), "a b c d e");
-    ["e", "d", "c"].into_iter().for_each(|name| it.remove("a", name));
+    ["b", "c", "d", "e"].into_iter().for_each(|name| scenario.add("a", name));
+    assert_eq!(scenario.voters("e"), "a b c d e");
+    ["e", "d", "c"].into_iter().for_each(|name| scenario.remove("a", name));
     let without_handover = longest_since();
     assert!(Duration::ZERO < without_handover, "no write has completed");
     assert!(without_handover < HEARTBEAT / 10, "{without_handover:?}");
 
-    it.transfer_leader("a", "b").unwrap().wait().unwrap();
-    it.remove("a", "b");
+    scenario.transfer_leader("a", "b").unwrap().wait().unwrap();
+    scenario.remove("a", "b");
     let with_handover = longest_since();
     assert!(Duration::ZERO < with_handover && with_handover < HEARTBEAT, "{with_handover:?}");
-    it.settle_with_voters("a");
+    scenario.settle_with_voters("a");
 }
 
 #[test]
 fn changes_that_would_lose_the_quorum_are_refused() {
-    let it = MemberScenario::new(3);
-    assert!(it.finish(it.at("a").may_stop(it.id_of("b"))).unwrap());
-    it.crash("c").unwrap();
-    assert!(!it.finish(it.at("a").may_stop(it.id_of("b"))).unwrap());
-    assert!(it.finish(it.at("a").may_stop(it.id_of("c"))).unwrap());
-    let error = it.finish(it.at("a").remove(it.id_of("b"))).unwrap_err();
+    let scenario = MemberScenario::new(3);
+    assert!(scenario.finish(scenario.at("a").may_stop(scenario.id_of("b"))).unwrap());
+    scenario.crash("c").unwrap();
+    assert!(!scenario.finish(scenario.at("a").may_stop(scenario.id_of("b"))).unwrap());
+    assert!(scenario.finish(scenario.at("a").may_stop(scenario.id_of("c"))).unwrap());
+    let error = scenario.finish(scenario.at("a").remove(scenario.id_of("b"))).unwrap_err();
     assert!(error.is_no_quorum() && error.to_string().contains("lack c"), "{error}");
-    it.settle_with_voters("a b c");
+    scenario.settle_with_voters("a b c");
 }
 
 #[test]
 fn a_learner_that_lags_is_not_promoted() {
-    let it = MemberScenario::new(3);
-    it.join(it.finish(it.at("a").invite_learner("d", "d")).unwrap()).unwrap();
-    it.await_state("d", &MemberState::Active);
-    it.crash("d").unwrap();
-    let error = it.finish(it.at("a").promote(it.id_of("d"))).unwrap_err();
+    let scenario = MemberScenario::new(3);
+    scenario.join(scenario.finish(scenario.at("a").invite_learner("d", "d")).unwrap()).unwrap();
+    scenario.await_state("d", &MemberState::Active);
+    scenario.crash("d").unwrap();
+    let error = scenario.finish(scenario.at("a").promote(scenario.id_of("d"))).unwrap_err();
     assert!(error.is_unavailable() && error.to_string().contains("not caught up"), "{error}");
-    it.settle_with_voters("a b c");
+    scenario.settle_with_voters("a b c");
 }
 
 /// The new leader has the pending change, but not the configuration that its predecessor proposed.
 #[test]
 fn a_new_leader_continues_a_change() {
-    let it = MemberScenario::new(5);
-    it.begin(it.at("b").remove(it.id_of("e")));
-    it.wait_until(|| it.satisfies("a", has_uncommitted_change));
+    let scenario = MemberScenario::new(5);
+    scenario.begin(scenario.at("b").remove(scenario.id_of("e")));
+    scenario.wait_until(|| scenario.satisfies("a", has_uncommitted_change));
     let is_pending = |replica: &Replica| replica.machine().members().pending().is_some();
-    ["b", "c", "d", "e"].into_iter().for_each(|name| it.cut_and_drop("a", name));
-    it.crash("a").unwrap();
-    it.advance(ELECTION / 2);
-    assert!(!it.satisfies("b", has_uncommitted_change));
-    it.await_halt("e", &MemberState::Removed);
-    it.wait_until(|| !it.satisfies("b", is_pending));
-    it.settle_with_voters("a b c d");
+    ["b", "c", "d", "e"].into_iter().for_each(|name| scenario.cut_and_drop("a", name));
+    scenario.crash("a").unwrap();
+    scenario.advance(ELECTION / 2);
+    assert!(!scenario.satisfies("b", has_uncommitted_change));
+    scenario.await_halt("e", &MemberState::Removed);
+    scenario.wait_until(|| !scenario.satisfies("b", is_pending));
+    scenario.settle_with_voters("a b c d");
 }
 
 /// The leader sends a hello to the old member, whose address now belongs to its replacement.
 #[test]
 fn a_reply_at_the_old_address_does_not_confirm_a_new_one() {
-    let it = MemberScenario::with(3, |config| config.promotion_delay(ELECTION * 20));
-    it.replace("a", "c", "c");
-    it.await_state("c", &MemberState::Active);
-    it.advance(ELECTION * 3);
-    let error = it.finish(it.at("a").set_address(it.id_of("c"), "nowhere")).unwrap_err();
+    let scenario = MemberScenario::with(3, |config| config.promotion_delay(ELECTION * 20));
+    scenario.replace("a", "c", "c");
+    scenario.await_state("c", &MemberState::Active);
+    scenario.advance(ELECTION * 3);
+    let error =
+        scenario.finish(scenario.at("a").set_address(scenario.id_of("c"), "nowhere")).unwrap_err();
     assert!(error.to_string().contains("has not responded"), "{error}");
-    it.await_voter("c");
-    it.settle_with_voters("a b c");
+    scenario.await_voter("c");
+    scenario.settle_with_voters("a b c");
 }

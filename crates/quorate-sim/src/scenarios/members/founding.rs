@@ -10,50 +10,53 @@ fn waiting_for(names: &[&str]) -> MemberState {
 
 #[test]
 fn founding_waits_for_all_founders_and_lists_the_missing_ones() {
-    let it = MemberScenario::unfounded(3, |config| config);
-    it.crash("b").unwrap();
-    it.crash("c").unwrap();
-    it.advance(ELECTION * 5);
-    assert_eq!(it.state("a").unwrap(), waiting_for(&["b", "c"]));
-    it.start_and_wait("b");
-    let error = it.block_on(it.store("b").unwrap().put("key", "1")).unwrap().unwrap_err();
+    let scenario = MemberScenario::unfounded(3, |config| config);
+    scenario.crash("b").unwrap();
+    scenario.crash("c").unwrap();
+    scenario.advance(ELECTION * 5);
+    assert_eq!(scenario.state("a").unwrap(), waiting_for(&["b", "c"]));
+    scenario.start_and_wait("b");
+    let error =
+        scenario.block_on(scenario.store("b").unwrap().put("key", "1")).unwrap().unwrap_err();
     assert!(error.to_string().contains("waits for c"), "{error}");
-    assert_eq!((it.state("a").unwrap(), it.leader()), (waiting_for(&["c"]), None));
-    it.settle_with_voters("a b c");
+    assert_eq!((scenario.state("a").unwrap(), scenario.leader()), (waiting_for(&["c"]), None));
+    scenario.settle_with_voters("a b c");
 }
 
 #[test]
 fn a_wiped_majority_does_not_found_a_second_cluster() {
-    let it = MemberScenario::new(3);
-    it.put("a", 2);
-    it.crash("a").unwrap();
+    let scenario = MemberScenario::new(3);
+    scenario.put("a", 2);
+    scenario.crash("a").unwrap();
     for name in ["b", "c"] {
-        it.wipe(name).unwrap();
-        it.start_and_wait(name);
+        scenario.wipe(name).unwrap();
+        scenario.start_and_wait(name);
     }
-    it.advance(ELECTION * 10);
-    assert_eq!((it.state("b").unwrap(), it.leader()), (waiting_for(&["a"]), None));
-    it.start_and_wait("a");
-    it.await_halt("b", &MemberState::DataLost);
-    it.await_halt("c", &MemberState::DataLost);
-    let read = it.block_on(it.store("a").unwrap().get("key").serializable());
+    scenario.advance(ELECTION * 10);
+    assert_eq!((scenario.state("b").unwrap(), scenario.leader()), (waiting_for(&["a"]), None));
+    scenario.start_and_wait("a");
+    scenario.await_halt("b", &MemberState::DataLost);
+    scenario.await_halt("c", &MemberState::DataLost);
+    let read = scenario.block_on(scenario.store("a").unwrap().get("key").serializable());
     assert!(read.unwrap().unwrap().kv.is_some());
 }
 
-/// The cluster is founded with the new disk, or with the old one, which `c` has then lost.
+/// After an early wipe, `c` founds the cluster with its new disk. After a late wipe, `c` reports
+/// that it has lost its data.
 #[test]
 fn a_disk_is_wiped_at_each_step_of_the_founding() {
     let mut outcomes = Vec::new();
     for steps in 0.. {
-        let it = MemberScenario::unfounded(3, |config| config);
-        (0..steps).for_each(|_| assert!(it.shared.step()));
-        let was_founded = it.names().iter().all(|name| !it.satisfies(name, Replica::is_founding));
-        it.wipe("c").unwrap();
-        it.start_and_wait("c");
-        it.wait_for_leader().unwrap();
-        it.put("a", 1);
-        it.settle().unwrap();
-        outcomes.push(it.state("c").unwrap());
+        let scenario = MemberScenario::unfounded(3, |config| config);
+        (0..steps).for_each(|_| assert!(scenario.shared.step()));
+        let was_founded =
+            scenario.names().iter().all(|name| !scenario.satisfies(name, Replica::is_founding));
+        scenario.wipe("c").unwrap();
+        scenario.start_and_wait("c");
+        scenario.wait_for_leader().unwrap();
+        scenario.put("a", 1);
+        scenario.settle().unwrap();
+        outcomes.push(scenario.state("c").unwrap());
         if was_founded {
             break;
         }

@@ -1,4 +1,4 @@
-//! The operator empties disks and restores old copies of them, but never those of a quorum.
+//! The operator empties disks and restores old copies of them, but leaves a quorum intact.
 
 use super::Operator;
 use super::repair::knows_a_member;
@@ -12,13 +12,13 @@ use quorate::internals::{RaftRole, Replica};
 use quorate::members::MemberInfo;
 
 /// How often the operator checks the condition of a step before it gives up.
-const ATTEMPTS: usize = 20;
+const MAX_CONDITION_CHECKS: usize = 20;
 
 impl Operator {
     /// Starts a member with an empty disk, and waits until it has halted or rejoined.
     pub(super) async fn wipe(&mut self) -> Option<()> {
         let member = self.pick_when(may_lose_disk).await?;
-        // The only founder would found a second cluster.
+        // A sole founder with an empty disk would found a second cluster with `InitialState::New`.
         let is_existing = self.founders == 1 || self.rng.chance(250_000);
         let rejoin = is_existing || self.rng.chance(400_000);
         let state = if is_existing { InitialState::Existing } else { InitialState::New };
@@ -32,8 +32,8 @@ impl Operator {
 
     /// Starts a member with an old copy of its disk, and waits until it has halted or rejoined.
     ///
-    /// The other members recognize the copy by what they have in memory, so no process may end
-    /// until then.
+    /// The other members detect the old copy from state that is only in their memory, so crashes
+    /// are suspended until the copy is detected.
     pub(super) async fn restore(&mut self) -> Option<()> {
         let member =
             self.pick_when(|world, it| may_lose_disk(world, it) && has_stored_members(world, it));
@@ -48,7 +48,7 @@ impl Operator {
         if self.rng.chance(500_000) {
             self.restart(&member.name);
         }
-        self.change(None, |members| members.may_stop(member.id)).await;
+        self.call_with_retries(None, |members| members.may_stop(member.id)).await;
         let is_recognized = |world: &World, node: &SimNode| {
             let knows = |(machine, other): (_, &Replica)| {
                 (machine == node.id || other.inspector().acknowledged_by(member.id) > last)
@@ -81,7 +81,8 @@ impl Operator {
         self.cluster.start(name).ok()
     }
 
-    /// Waits until a member without its data has halted or rejoined, if it can find the cluster.
+    /// Waits until a member without its data has halted or rejoined. Returns early if the member
+    /// knows the address of no current member.
     async fn await_recovery(&mut self, member: &MemberInfo, rejoin: bool) -> Option<()> {
         let position = self.cluster.position(&member.name).ok()?;
         loop {
@@ -123,7 +124,7 @@ impl Operator {
         let holds = |world: &World| {
             is_idle(world) && world.machine_of(member.id).is_some_and(|it| condition(world, it))
         };
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_CONDITION_CHECKS {
             if holds(&self.world()) {
                 return Some(());
             }
@@ -146,12 +147,12 @@ fn is_idle(world: &World) -> bool {
     !world.is_any_down() && replicas().any(is_idle_leader)
 }
 
-/// Returns whether the other intact disks are a quorum.
+/// Returns whether the disk of `node` is intact, and the other intact disks form a quorum.
 fn may_lose_disk(world: &World, node: &SimNode) -> bool {
     !node.is_damaged && world.has_quorum_of(|other| other.id != node.id && !other.is_damaged)
 }
 
-/// Returns whether a member would open with the newest list, even after a power loss.
+/// Returns whether a member would open with the newest member list, even after a power loss.
 pub(super) fn has_stored_members(world: &World, node: &SimNode) -> bool {
     let (Some(running), Some(newest)) = (node.running(), world.newest()) else { return false };
     let stored = running.driver.replica.inspect().log.written_hard_state.commit;

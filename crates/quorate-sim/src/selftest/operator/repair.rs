@@ -6,13 +6,13 @@ use crate::world::World;
 use crate::world::process::{InterruptedIo, PowerFailure};
 use quorate::members::{MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay};
 
-/// What remains to be done.
+/// The next step that the operator takes to finish the changes of the members.
 enum Repair {
     /// The operator waits for this event, which needs no action.
     Await(String),
     /// This member has lost its data.
     Replace(MemberInfo),
-    /// The node on this machine is removed, and cannot learn it.
+    /// The node on this machine cannot learn that it was removed, so the operator stops it.
     SwitchOff(usize),
 }
 

@@ -14,8 +14,8 @@ use crate::faults::{Fault, Faults};
 use crate::rng::{Seed, SimRng};
 use crate::selftest::holder_checks::HolderChecks;
 
-/// The maximum error of a clock in millionths. The rates of two clocks then differ by less than one
-/// thousandth, for which lease deadlines have a margin.
+/// The maximum drift of a clock in parts per million. Two clocks then drift apart by less than
+/// 0.1%, which is the safety margin of lease deadlines.
 const MAX_CLOCK_RATE: u32 = 499;
 
 /// The number of TTLs for which a session is kept after the faults.
@@ -23,8 +23,8 @@ const KEPT_TTLS: u32 = 4;
 
 /// Limits the clock errors of these faults to those that lease deadlines tolerate.
 ///
-/// If the errors are larger, some of the runs keep them. Deadlines are then meaningless, and the
-/// function returns `true`.
+/// 30% of the runs with larger clock errors keep their faults unchanged. The returned flag is then
+/// `true`, which means that deadlines are unreliable.
 pub(super) fn limit_clock_faults(faults: Faults, seed: Seed) -> (Faults, bool) {
     let mut rng = SimRng::for_component(seed, "clocks");
     let tolerated = faults.clone().without(Fault::ClockJump);

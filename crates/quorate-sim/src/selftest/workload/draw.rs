@@ -21,14 +21,14 @@ impl KvClient {
         if self.rng.chance(mix.writes) {
             if !self.rng.chance(mix.deletes) {
                 let key = self.key();
-                return Operation::Put(self.put(key));
+                return Operation::Put(self.draw_put(key));
             }
-            return Operation::Delete(self.delete());
+            return Operation::Delete(self.draw_delete());
         }
         let serializable = self.rng.chance(mix.serializable);
-        let at = self.rng.chance(mix.past).then(|| self.past());
+        let at = self.rng.chance(mix.past).then(|| self.draw_revision());
         if self.rng.chance(mix.ranges) {
-            return Operation::Range { query: Query { at, ..self.query() }, serializable };
+            return Operation::Range { query: Query { at, ..self.draw_query() }, serializable };
         }
         Operation::Get { key: self.key(), at, serializable }
     }
@@ -38,12 +38,12 @@ impl KvClient {
         let serializable = self.rng.chance(self.workload.mix.serializable);
         let mut txn = TxnCommand::default();
         if self.rng.chance(500_000) {
-            txn.compares.push(self.compare());
-            txn.failure.push(OpCommand::Range(self.query()));
+            txn.compares.push(self.draw_condition());
+            txn.failure.push(OpCommand::Range(self.draw_query()));
         }
         for _ in 0..=self.rng.below(2) {
-            let at = self.rng.chance(self.workload.mix.past).then(|| self.past());
-            txn.success.push(OpCommand::Range(Query { at, ..self.query() }));
+            let at = self.rng.chance(self.workload.mix.past).then(|| self.draw_revision());
+            txn.success.push(OpCommand::Range(Query { at, ..self.draw_query() }));
         }
         Operation::Txn { txn, serializable }
     }
@@ -52,28 +52,28 @@ impl KvClient {
     pub(super) fn draw_txn(&mut self, nested: u32) -> TxnCommand {
         let mut txn = TxnCommand::default();
         for _ in 0..self.rng.below(3) {
-            txn.compares.push(self.compare());
+            txn.compares.push(self.draw_condition());
         }
-        txn.success = self.branch(nested);
+        txn.success = self.draw_branch(nested);
         if self.rng.chance(500_000) {
-            txn.failure = self.branch(nested);
+            txn.failure = self.draw_branch(nested);
         }
         txn
     }
 
     /// Draws the operations of a branch.
     ///
-    /// Each operation writes another key, and each nesting level has its own keys, so that no key
-    /// is written twice (`TXN-9`).
-    fn branch(&mut self, nested: u32) -> Vec<OpCommand> {
-        let (mut ops, first) = (Vec::new(), self.number());
+    /// Each operation writes a different key, and each nesting level has its own keys, so that no
+    /// key is written twice (`TXN-9`).
+    fn draw_branch(&mut self, nested: u32) -> Vec<OpCommand> {
+        let (mut ops, first) = (Vec::new(), self.draw_key_number());
         for step in 0..=self.rng.below(4) {
             let key = match MAX_NESTING - nested {
-                0 => name((first + step) % self.workload.keys.max(8)),
+                0 => key_name((first + step) % self.workload.keys.max(8)),
                 depth => Bytes::from(format!("n{depth}/{step}")),
             };
             ops.push(match self.rng.below(8) {
-                0 | 1 => OpCommand::Range(self.query()),
+                0 | 1 => OpCommand::Range(self.draw_query()),
                 2 => OpCommand::Delete(DeleteCommand {
                     range: KeyRange::key(key),
                     prev: step % 2 == 0,
@@ -83,17 +83,18 @@ impl KvClient {
                     return ops;
                 }
                 4 if step == 0 && nested == MAX_NESTING => {
-                    return vec![OpCommand::Delete(self.delete())];
+                    return vec![OpCommand::Delete(self.draw_delete())];
                 }
-                _ => OpCommand::Put(self.put(key)),
+                _ => OpCommand::Put(self.draw_put(key)),
             });
         }
         ops
     }
 
     /// Draws a condition that is true in about half of the cases.
-    fn compare(&mut self) -> CompareCondition {
-        let range = if self.rng.chance(800_000) { KeyRange::key(self.key()) } else { self.range() };
+    fn draw_condition(&mut self) -> CompareCondition {
+        let range =
+            if self.rng.chance(800_000) { KeyRange::key(self.key()) } else { self.draw_range() };
         let newest = self.newest.get();
         let near = Revision::new(newest.saturating_sub(self.rng.below(20)));
         let (target, usual) = match self.rng.below(5) {
@@ -117,7 +118,7 @@ impl KvClient {
         CompareCondition { range, operator, target }
     }
 
-    fn put(&mut self, key: Bytes) -> PutCommand {
+    fn draw_put(&mut self, key: Bytes) -> PutCommand {
         let prev = self.rng.chance(500_000);
         if self.rng.chance(self.workload.mix.options / 4) {
             return PutCommand { prev, ignore_value: true, ..PutCommand::new(key, Bytes::new()) };
@@ -126,7 +127,7 @@ impl KvClient {
     }
 
     /// Draws a deletion.
-    fn delete(&mut self) -> DeleteCommand {
+    fn draw_delete(&mut self) -> DeleteCommand {
         let prev = self.rng.chance(500_000);
         let range = match self.rng.below(10) {
             0..8 => KeyRange::key(self.key()),
@@ -137,8 +138,8 @@ impl KvClient {
     }
 
     /// Draws a query. Most queries return keys in the default order and have no rare options.
-    fn query(&mut self) -> Query {
-        let mut query = Query::new(self.range());
+    fn draw_query(&mut self) -> Query {
+        let mut query = Query::new(self.draw_range());
         query.limit = if self.rng.chance(500_000) { self.rng.position(20) } else { 0 };
         query.count_only = self.rng.chance(100_000);
         let rare = self.workload.mix.options;
@@ -151,7 +152,7 @@ impl KvClient {
         }
         query.keys_only = self.rng.chance(rare);
         if self.rng.chance(rare) {
-            let past = self.past();
+            let past = self.draw_revision();
             let bounds = if self.rng.chance(500_000) {
                 &mut query.mod_revision
             } else {
@@ -166,22 +167,22 @@ impl KvClient {
         query
     }
 
-    /// Draws a revision near the newest known one. It may be in the future.
-    fn past(&mut self) -> Revision {
+    /// Draws a revision near the newest that the client has seen. It may be a future revision.
+    fn draw_revision(&mut self) -> Revision {
         let back = self.rng.below(50);
         Revision::new((self.newest.get() + 3).saturating_sub(back).max(1))
     }
 
-    fn number(&mut self) -> u64 {
+    fn draw_key_number(&mut self) -> u64 {
         let hot = self.rng.chance(self.workload.hot);
         self.rng.below(if hot { HOT_KEYS } else { self.workload.keys })
     }
 
     pub(super) fn key(&mut self) -> Bytes {
-        name(self.number())
+        key_name(self.draw_key_number())
     }
 
-    fn range(&mut self) -> KeyRange {
+    fn draw_range(&mut self) -> KeyRange {
         match self.rng.below(4) {
             0 => KeyRange::all(),
             1 => KeyRange::starting_at(self.key()),
@@ -204,6 +205,6 @@ impl KvClient {
     }
 }
 
-pub(super) fn name(number: u64) -> Bytes {
+pub(super) fn key_name(number: u64) -> Bytes {
     Bytes::from(format!("k{number:04}"))
 }

@@ -43,7 +43,8 @@ use quorate::{LeaseId, Result, Session, Store};
 /// The number of the client that enqueues items.
 const PRODUCER: u64 = 1;
 
-/// The maximum delay, by the clock of the member, until a task that waits for a loss wakes.
+/// The maximum time from the loss of a session until a task that awaits the loss wakes, measured on
+/// the member's clock.
 const MAX_WAKE_DELAY: Duration = Duration::from_millis(50);
 
 /// The parameters of the clients that use leases in one run.
@@ -58,22 +59,22 @@ pub(crate) struct HolderWorkload {
     /// The longest TTL that clients request.
     max_ttl: Duration,
     /// The maximum time for which a client uses a session.
-    kept: Duration,
+    max_session_time: Duration,
     /// The timeout of a call.
     timeout: Duration,
-    /// The time after which clients start nothing new.
+    /// The time after which clients start no new operations.
     until: Duration,
 }
 
 impl HolderWorkload {
     pub(crate) fn draw(seed: Seed, min_ttl: Duration, duration: Duration) -> Self {
         let mut rng = SimRng::for_component(seed, "holders");
-        let times = u32::try_from(2 + rng.below(8)).unwrap_or(2);
+        let ttl_factor = u32::try_from(2 + rng.below(8)).unwrap_or(2);
         Self {
             count: 1 + rng.below(8),
             min_ttl,
-            max_ttl: min_ttl * times,
-            kept: rng.duration(duration / 20, duration / 2),
+            max_ttl: min_ttl * ttl_factor,
+            max_session_time: rng.duration(duration / 20, duration / 2),
             timeout: rng.duration(Duration::from_millis(300), Duration::from_secs(4)),
             until: duration,
             rng,
@@ -104,7 +105,7 @@ impl HolderWorkload {
             } else if number == PRODUCER {
                 cluster.spawn(holder.produce());
             } else {
-                shared.busy.fetch_add(1, Ordering::Relaxed);
+                shared.active_clients.fetch_add(1, Ordering::Relaxed);
                 cluster.spawn(holder.run());
             }
         }
@@ -116,13 +117,13 @@ impl HolderWorkload {
 #[derive(Default)]
 struct SharedByHolders {
     /// Orphaned leases that other clients can adopt.
-    left: Mutex<Vec<LeaseId>>,
+    orphaned_leases: Mutex<Vec<LeaseId>>,
     /// Leaderships that other clients can resume.
     abandoned: Mutex<Vec<AbandonedLeadership>>,
-    /// The guards of these leaderships. Dropping them would delete the keys.
-    kept: Mutex<Vec<Arc<dyn Guard>>>,
+    /// The guards of the abandoned leaderships. Dropping them would delete the keys.
+    abandoned_guards: Mutex<Vec<Arc<dyn Guard>>>,
     /// The number of clients that have not ended, without observers and the client that enqueues.
-    busy: AtomicUsize,
+    active_clients: AtomicUsize,
     /// The queues and barriers at which clients wait, once for each waiting client.
     waiting: Mutex<Vec<Bytes>>,
     /// Queue handles that several clients of the same process share.
@@ -142,7 +143,7 @@ struct Holder {
     leaked: Vec<Arc<dyn Guard>>,
 }
 
-/// A running member through which a client holds something.
+/// A running member through which a client makes its calls.
 #[derive(Clone)]
 struct MemberHandle {
     name: String,
@@ -150,13 +151,14 @@ struct MemberHandle {
     store: Store,
 }
 
-/// A session, and what its client knows of it.
+/// A session, and the state that its client tracks to check the session.
 struct HeldSession {
     session: Session,
     member: MemberHandle,
     view: SessionView,
-    /// The session has a key that is never released. Others wait for it until the session ends.
-    leaks: bool,
+    /// The session has a key that is never released. Other clients wait for that key until the
+    /// session ends.
+    has_leaked_key: bool,
     /// The session has waited in a queue, so its lease is not offered to other clients.
     ///
     /// A client that adopts the lease could otherwise wait for a key of the same lease that the
@@ -165,13 +167,21 @@ struct HeldSession {
     /// The client that adopts the lease can resume a leadership, so the lease must not be revoked.
     is_abandoned: bool,
     /// The session has resumed a leadership, which its previous client may still release.
-    resumes: bool,
+    has_resumed: bool,
 }
 
 impl HeldSession {
     fn new(session: Session, member: MemberHandle) -> Self {
-        let (view, leaks, has_waited) = (SessionView::default(), false, false);
-        Self { session, member, view, leaks, has_waited, is_abandoned: false, resumes: false }
+        let (view, has_leaked_key, has_waited) = (SessionView::default(), false, false);
+        Self {
+            session,
+            member,
+            view,
+            has_leaked_key,
+            has_waited,
+            is_abandoned: false,
+            has_resumed: false,
+        }
     }
 
     fn holder(&self) -> LeaseHolder {
@@ -187,25 +197,25 @@ impl Holder {
             let abandoned = self.shared.abandoned.lock().pop();
             if let Some(abandoned) = abandoned {
                 let session = member.store.session(Duration::ZERO).lease(abandoned.lease);
-                self.hold(member, session, Some(abandoned)).await;
+                self.run_session(member, session, Some(abandoned)).await;
                 continue;
             }
             match self.rng.below(10) {
                 0 => self.open_and_cancel(&member).await,
                 1 | 2 => self.grant(&member).await,
                 3 => {
-                    let left = self.shared.left.lock().pop();
+                    let left = self.shared.orphaned_leases.lock().pop();
                     let Some(lease) = left else { continue };
                     let session = member.store.session(Duration::ZERO).lease(lease);
-                    self.hold(member, session, None).await;
+                    self.run_session(member, session, None).await;
                 }
                 _ => {
                     let session = member.store.session(self.ttl());
-                    self.hold(member, session, None).await;
+                    self.run_session(member, session, None).await;
                 }
             }
         }
-        self.shared.busy.fetch_sub(1, Ordering::Relaxed);
+        self.shared.active_clients.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Returns a random member that is up.
@@ -217,7 +227,8 @@ impl Holder {
         Some(MemberHandle { name, process, store })
     }
 
-    /// Draws a TTL. Sometimes it is below the minimum, to which the cluster raises it (`LSE-4`).
+    /// Draws a TTL. Some TTLs are below the minimum, and the cluster raises them to the minimum
+    /// (`LSE-4`).
     fn ttl(&mut self) -> Duration {
         if self.rng.chance(200_000) {
             return Duration::ZERO;
@@ -245,7 +256,7 @@ impl Holder {
 
     // ---- leases without sessions
 
-    /// Opens a session and drops the call after up to 5 ms, which may leave an unknown lease.
+    /// Opens a session and drops the call after up to 5 ms, which may leak a lease.
     async fn open_and_cancel(&mut self, member: &MemberHandle) {
         let open = member.store.session(self.ttl()).timeout(self.workload.timeout);
         let max_wait = self.rng.duration(Duration::ZERO, Duration::from_millis(5));
@@ -319,7 +330,7 @@ impl Holder {
     // ---- sessions
 
     /// Opens a session, uses it for a while and ends it.
-    async fn hold(
+    async fn run_session(
         &mut self,
         member: MemberHandle,
         open: OpenSession,
@@ -332,19 +343,20 @@ impl Holder {
         self.note(|| format!("holds {lease} for {ttl:?} at {}", member.name));
         let mut held = HeldSession::new(session, member);
         if let Some(abandoned) = abandoned {
-            (held.resumes, held.has_waited) = (true, true);
+            (held.has_resumed, held.has_waited) = (true, true);
             self.resume(&mut held, abandoned).await;
-            return self.end(held).await;
+            return self.end_session(held).await;
         }
-        let end =
-            self.cluster.clock().now() + self.rng.duration(Duration::ZERO, self.workload.kept);
-        while !held.leaks && self.cluster.clock().now() < end && !self.cluster.has_failed() {
+        let end = self.cluster.clock().now()
+            + self.rng.duration(Duration::ZERO, self.workload.max_session_time);
+        while !held.has_leaked_key && self.cluster.clock().now() < end && !self.cluster.has_failed()
+        {
             if self.check_session(&mut held) {
                 break;
             }
             self.step(&mut held).await;
         }
-        self.end(held).await;
+        self.end_session(held).await;
     }
 
     /// Uses the session once, in a random way.
@@ -368,8 +380,8 @@ impl Holder {
             4 => self.check_time_to_live(held).await,
             5 => self.keep_alive(lease).await,
             8 => {
-                // Compact at the newest revision, so that waiting clients and observers may be
-                // affected.
+                // Compact at the newest revision, so that waiting clients and observers may miss
+                // events.
                 let revision = self.checks.newest();
                 drop(member.store.compact(revision).timeout(self.workload.timeout).await);
             }
@@ -443,7 +455,7 @@ impl Holder {
     }
 
     /// Ends the session in a random way.
-    async fn end(&mut self, mut held: HeldSession) {
+    async fn end_session(&mut self, mut held: HeldSession) {
         let lease = held.session.lease();
         match self.rng.below(6) {
             _ if held.is_abandoned => self.orphan(held),
@@ -453,9 +465,9 @@ impl Holder {
                 self.revoke(&member, lease).await;
                 let limit = held.session.ttl() * 2;
                 self.wait_for_loss(&mut held, limit).await;
-                self.drop(held);
+                self.drop_session(held);
             }
-            2 | 3 => self.drop(held),
+            2 | 3 => self.drop_session(held),
             _ => self.close(held).await,
         }
     }
@@ -467,11 +479,11 @@ impl Holder {
         let HeldSession { session, has_waited, .. } = held;
         session.orphan();
         if !has_waited && self.rng.chance(500_000) {
-            self.shared.left.lock().push(lease);
+            self.shared.orphaned_leases.lock().push(lease);
         }
     }
 
-    fn drop(&self, held: HeldSession) {
+    fn drop_session(&self, held: HeldSession) {
         self.note(|| format!("drops {}", held.session.lease()));
         self.checks.leases.lock().record_revoke(held.session.lease());
         drop(held);

@@ -49,7 +49,7 @@ impl CheckedCaller {
         response
     }
 
-    /// Checks at the end of a run that the calls explain all changes.
+    /// Checks at the end of a run that each change in the store comes from a recorded call.
     pub(crate) fn check_end(&self) -> Result<(), Failure> {
         let checked = self.replay.lock().check_unconfirmed(&self.history.lock());
         if let Err(message) = checked {
@@ -80,7 +80,8 @@ macro_rules! with_query_options {
     }};
 }
 
-/// Applies the options of a put. This is a macro for the same reason.
+/// Applies the options of a put. This is a macro because single puts and puts in transactions have
+/// different builders.
 macro_rules! with_put_options {
     ($call_builder:expr, $put:expr) => {{
         let (put, call_builder) = ($put, $call_builder);
@@ -128,7 +129,7 @@ pub(crate) async fn perform(store: &Store, op: &Operation, timeout: Duration) ->
             let call = store.txn().timeout(timeout);
             let call = if serializable { call.serializable() } else { call };
             let call = txn.compares.iter().map(condition).fold(call, Txn::when);
-            let (then, or_else) = (ops(&txn.success), ops(&txn.failure));
+            let (then, or_else) = (to_public_ops(&txn.success), to_public_ops(&txn.failure));
             CallResponse::from(&call.then(then).or_else(or_else).await)
         }
         Operation::Compact { revision } => {
@@ -137,11 +138,11 @@ pub(crate) async fn perform(store: &Store, op: &Operation, timeout: Duration) ->
     }
 }
 
-fn ops(ops: &[OpCommand]) -> Vec<quorate::Op> {
-    ops.iter().map(op).collect()
+fn to_public_ops(ops: &[OpCommand]) -> Vec<quorate::Op> {
+    ops.iter().map(to_public_op).collect()
 }
 
-fn op(op: &OpCommand) -> quorate::Op {
+fn to_public_op(op: &OpCommand) -> quorate::Op {
     match op {
         OpCommand::Put(put) => {
             with_put_options!(quorate::Op::put(put.key.clone(), put.value.clone()), put).into()
@@ -156,12 +157,12 @@ fn op(op: &OpCommand) -> quorate::Op {
         OpCommand::Txn(txn) => {
             let nested = txn.compares.iter().map(condition);
             let nested = nested.fold(quorate::Op::txn(), TxnOp::when);
-            nested.then(ops(&txn.success)).or_else(ops(&txn.failure)).into()
+            nested.then(to_public_ops(&txn.success)).or_else(to_public_ops(&txn.failure)).into()
         }
-        // No random call contains one: `holder/queue.rs` enqueues in transactions.
-        OpCommand::Enqueue(_) => {
-            quorate::Op::from(quorate::Op::txn().then(ops(&[])).or_else(ops(&[])))
-        }
+        // Random calls contain no enqueue operation: `holder/queue.rs` enqueues in transactions.
+        OpCommand::Enqueue(_) => quorate::Op::from(
+            quorate::Op::txn().then(to_public_ops(&[])).or_else(to_public_ops(&[])),
+        ),
     }
 }
 

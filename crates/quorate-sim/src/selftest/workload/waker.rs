@@ -30,7 +30,7 @@ impl Wake for WakeTracker {
 }
 
 impl WakeTracker {
-    /// Creates a waker that counts as called, so that the first poll takes place.
+    /// Creates a tracker in the woken state, so that the first poll is not skipped.
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self { is_woken: AtomicBool::new(true), task: Mutex::new(None) })
     }

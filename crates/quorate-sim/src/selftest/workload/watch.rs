@@ -1,9 +1,9 @@
 //! Random consumers of watchers.
 //!
 //! A consumer uses one [`WatchClient`] after the other: a single watcher, or a watch set that
-//! starts with up to four. It passes all updates to the checkers, requests progress, and cancels
-//! and adds watchers. Afterwards it continues at another member from the next revision, or from a
-//! new list after a compaction.
+//! starts with up to four watchers. The consumer passes all updates to the checkers, requests
+//! progress, and cancels and adds watchers. Afterwards the consumer resumes at a random member from
+//! the next revision. After a compaction, it first lists the range again.
 
 mod client;
 mod draw;
@@ -15,7 +15,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use self::client::{ActiveWatcher, StreamItem, WakeReason, WatchClient};
-use self::draw::handle;
+use self::draw::scoped_store;
 pub(crate) use self::draw::watch;
 use crate::check::watch::WatcherSpec;
 use crate::cluster::Cluster;
@@ -42,7 +42,7 @@ pub(crate) struct WatchWorkload {
     /// The maximum pause of a slow consumer between two batches.
     slow: Duration,
     /// The maximum pause of a consumer that stalls.
-    stalled: Duration,
+    max_stall: Duration,
     pub(crate) max_pinned: u64,
     pub(crate) watch_limits: WatchLimits,
 }
@@ -58,7 +58,7 @@ impl WatchWorkload {
             count: rng.below(9),
             max_use: rng.duration(duration / 20, duration),
             slow: rng.duration(Duration::ZERO, Duration::from_millis(400)),
-            stalled: duration / 3,
+            max_stall: duration / 3,
             max_pinned: max_pinned.unwrap_or(50),
             watch_limits: WatchLimits {
                 step: Some(ReadStep { max_records, max_bytes }),
@@ -83,7 +83,7 @@ impl WatchWorkload {
                 watchers: self.clone(),
                 keys,
                 newest: Revision::new(1),
-                last: None,
+                last_member: None,
             };
             cluster.spawn(consumer.run());
         }
@@ -101,7 +101,7 @@ struct Consumer {
     /// The highest revision that the consumer has received.
     newest: Revision,
     /// The member of the previous watcher.
-    last: Option<NodeId>,
+    last_member: Option<NodeId>,
 }
 
 /// How long a watcher is used, and how its consumer behaves.
@@ -110,7 +110,7 @@ struct ConsumerBehavior {
     until: Duration,
     /// The maximum pause between two batches.
     slow: Duration,
-    /// A long pause follows one of this many batches on average; 0 for no such pauses.
+    /// The average number of batches between two long pauses; 0 disables long pauses.
     stalls: u64,
     /// Whether the consumer requests progress from time to time.
     requests_progress: bool,
@@ -122,7 +122,7 @@ struct WatchedMember {
     store: Store,
 }
 
-/// How to continue a watcher that was dropped or has ended, and the reason if it has ended.
+/// The options that resume a dropped or ended watcher, and the reason why the watcher ended.
 struct ResumePoint {
     options: WatcherSpec,
     end: Option<WatchEnd>,
@@ -139,7 +139,8 @@ impl Consumer {
                 self.pause(Duration::from_millis(100)).await;
                 continue;
             };
-            let moved = self.last.replace(target.node).is_some_and(|last| last != target.node);
+            let moved =
+                self.last_member.replace(target.node).is_some_and(|last| last != target.node);
             if previous.is_some() && moved {
                 self.cluster.record_rare_path(RarePath::WatcherMoved);
             }
@@ -230,9 +231,10 @@ impl Consumer {
         Some(WatchClient::one(listing.watcher, id, options))
     }
 
-    /// Lists a range. Returns the watcher that continues directly after the revision of the list.
+    /// Lists a range. Returns the options of a watcher that starts directly after the revision of
+    /// the list.
     async fn list(&mut self, target: &WatchedMember, options: &WatcherSpec) -> Option<WatcherSpec> {
-        let read = handle(&target.store, options).range(options.range.clone()).serializable();
+        let read = scoped_store(&target.store, options).range(options.range.clone()).serializable();
         let listed = read.timeout(LIST_TIMEOUT).await.ok()?;
         let at = listed.header.revision;
         self.check_list_revision(options, at)?;
@@ -256,7 +258,7 @@ impl Consumer {
 
     /// Uses watchers at one member, and starts again from a list after a compaction.
     ///
-    /// Returns the watcher to continue with at another member, if any.
+    /// Returns the options of the consumer's next watcher, or `None` to draw new options.
     async fn watch(
         &mut self,
         target: &WatchedMember,
@@ -292,7 +294,7 @@ impl Consumer {
 
     /// Receives updates until a watcher ends or the consumer leaves.
     ///
-    /// Returns the watcher to continue with, if any.
+    /// Returns the point from which the consumer can resume, if any.
     async fn consume(
         &mut self,
         target: &WatchedMember,
@@ -322,14 +324,14 @@ impl Consumer {
                         behavior.until = self.draw_deadline();
                     }
                 }
-                WakeReason::Time => return self.leave(client, None),
+                WakeReason::Time => return self.pick_resume_point(client, None),
                 WakeReason::WatchPhase => {
                     phase = self.watch_checks.phase();
                     match phase {
                         WatchPhase::RequestProgress => {
                             client.request_progress(&self.cluster, &self.watch_checks);
                         }
-                        WatchPhase::Done => return self.leave(client, None),
+                        WatchPhase::Done => return self.pick_resume_point(client, None),
                         WatchPhase::Random | WatchPhase::ReceiveOnly => {}
                     }
                 }
@@ -342,7 +344,7 @@ impl Consumer {
 
     /// Passes an update to the checkers.
     ///
-    /// Breaks if a watcher has ended. The value is the watcher to continue with, if any.
+    /// Breaks if a watcher has ended. The value is the point from which to resume, if any.
     fn handle_update(
         &mut self,
         client: &mut WatchClient,
@@ -360,7 +362,7 @@ impl Consumer {
                 if let Some(active) = client.watcher(&self.cluster, name).cloned() {
                     self.watch_checks.check_update(&self.cluster, active.id, &Err(end.clone()));
                     client.remove(name);
-                    return ControlFlow::Break(self.ended(&active, Some(end)));
+                    return ControlFlow::Break(self.resume_point(&active, Some(end)));
                 }
             }
             Some(Ok(WatchUpdate::Progress(upto))) => {
@@ -370,7 +372,7 @@ impl Consumer {
                 for active in &client.watchers {
                     self.watch_checks.check_update(&self.cluster, active.id, &Err(end.clone()));
                 }
-                let resume = self.leave(client, Some(end));
+                let resume = self.pick_resume_point(client, Some(end));
                 client.forget(&self.watch_checks);
                 return ControlFlow::Break(resume);
             }
@@ -380,13 +382,17 @@ impl Consumer {
         ControlFlow::Continue(())
     }
 
-    /// Chooses a watcher to continue with when the consumer leaves, if there is any.
-    fn leave(&mut self, client: &mut WatchClient, end: Option<WatchEnd>) -> Option<ResumePoint> {
+    /// Picks a random watcher of the client, and returns the point from which to resume it.
+    fn pick_resume_point(
+        &mut self,
+        client: &mut WatchClient,
+        end: Option<WatchEnd>,
+    ) -> Option<ResumePoint> {
         let active = self.rng.pick(&client.watchers)?.clone();
-        self.ended(&active, end)
+        self.resume_point(&active, end)
     }
 
-    fn ended(&self, active: &ActiveWatcher, end: Option<WatchEnd>) -> Option<ResumePoint> {
+    fn resume_point(&self, active: &ActiveWatcher, end: Option<WatchEnd>) -> Option<ResumePoint> {
         let from = self.watch_checks.on_dropped(active.id)?;
         Some(ResumePoint {
             options: WatcherSpec { from: Some(from), ..active.options.clone() },
@@ -396,7 +402,7 @@ impl Consumer {
 
     /// Decides whether the consumer keeps a watch set after one of its watchers has ended.
     ///
-    /// If a compaction has ended the watcher, the consumer usually adds a new one for the same
+    /// If a compaction has ended the watcher, the consumer usually adds a new watcher for the same
     /// range.
     async fn keeps_set(
         &mut self,
@@ -419,8 +425,8 @@ impl Consumer {
         true
     }
 
-    /// May cancel or add a watcher when the time is over. Returns false if the consumer should
-    /// leave.
+    /// May cancel or add a watcher at the consumer's deadline. Returns false if the consumer should
+    /// drop the client instead.
     fn cancel_or_add(&mut self, client: &mut WatchClient, target: &WatchedMember) -> bool {
         let chance = self.rng.below(10);
         if chance < 3 {
@@ -443,7 +449,7 @@ impl Consumer {
             return;
         }
         if behavior.stalls > 0 && self.rng.below(behavior.stalls) == 0 {
-            let long = self.rng.duration(Duration::ZERO, self.watchers.stalled);
+            let long = self.rng.duration(Duration::ZERO, self.watchers.max_stall);
             self.pause(long).await;
         } else if behavior.slow > Duration::ZERO {
             let short = self.rng.duration(Duration::ZERO, behavior.slow);

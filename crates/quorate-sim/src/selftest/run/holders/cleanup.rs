@@ -1,6 +1,6 @@
 //! Checks of locks, semaphores and queues without faults.
 //!
-//! A released lock or permit must leave nothing behind, although its session still exists.
+//! A released lock or permit must leave no key in the store, even while its session still exists.
 
 use bytes::Bytes;
 
@@ -28,16 +28,17 @@ pub(super) fn check_cleanup(
     one: &Participant,
     other: &Participant,
 ) -> Result<(), Failure> {
-    let brief = settings.election * 2;
+    let wait_timeout = settings.election * 2;
     let Participant { store, session } = one;
     let lock = cluster.block_on(store.lock("k/lines/0").acquire(session))?;
-    let wait = other.store.lock("k/lines/0").acquire(&other.session).timeout(brief);
+    let wait = other.store.lock("k/lines/0").acquire(&other.session).timeout(wait_timeout);
     expect_timeout(cluster, "k/lines/0", &lock, cluster.block_on(wait)?);
     let write = cluster.block_on(store.rw_lock("k/stocks/0").write(session))?;
-    let wait = other.store.rw_lock("k/stocks/0").read(&other.session).timeout(brief);
+    let wait = other.store.rw_lock("k/stocks/0").read(&other.session).timeout(wait_timeout);
     expect_timeout(cluster, "k/stocks/0", &write, cluster.block_on(wait)?);
     let permit = cluster.block_on(store.semaphore("k/permits/0", 1).acquire(session))?;
-    let wait = other.store.semaphore("k/permits/0", 1).acquire(&other.session).timeout(brief);
+    let wait =
+        other.store.semaphore("k/permits/0", 1).acquire(&other.session).timeout(wait_timeout);
     expect_timeout(cluster, "k/permits/0", &permit, cluster.block_on(wait)?);
     // Two guards are dropped, and one is released explicitly.
     drop((lock, permit));
@@ -54,7 +55,7 @@ pub(super) fn check_cleanup(
     cluster.failure().map_or(Ok(()), Err)
 }
 
-/// Takes the remaining items from all queues, so that the checkers see where each item went.
+/// Takes the remaining items from all queues, so that the checkers can account for each item.
 pub(super) fn drain_queues(
     cluster: &Cluster,
     checks: &HolderChecks,
@@ -90,7 +91,7 @@ fn try_dequeue(
     cluster.block_on(store.queue(queue.clone()).try_dequeue())
 }
 
-/// Checks that the first caller holds `name` and that the second one timed out.
+/// Checks that the first caller holds `name` and that the second caller timed out.
 fn expect_timeout<T: std::fmt::Debug, U: std::fmt::Debug>(
     cluster: &Cluster,
     name: &str,

@@ -14,31 +14,32 @@ use crate::selftest::run::{RECOVERY_ELECTIONS, RunSettings};
 use quorate::internals::deadline;
 
 /// The maximum number of election timeouts between two ticks, which replicate the lease clock.
-const CHECKPOINT: u32 = 10;
+const CHECKPOINT_ELECTIONS: u32 = 10;
 
-/// The election timeouts that a lease runs before a restart of all members, and has left then.
+/// The age of a lease at a restart of all members, and its remaining TTL, in election timeouts.
 ///
-/// The first number exceeds the time that a restart may forget. Otherwise, a lease that wrongly got
-/// its full TTL again would still expire in time.
-const RESTART_TIMING: (u32, u32) = (2 * CHECKPOINT, CHECKPOINT);
+/// The age exceeds the lease time that a restart may lose. Otherwise, a lease that wrongly got its
+/// full TTL again would still expire in time.
+const RESTART_TIMING: (u32, u32) = (2 * CHECKPOINT_ELECTIONS, CHECKPOINT_ELECTIONS);
 
 /// The maximum number of entries to write until a member needs a snapshot.
 const MAX_ENTRIES: u64 = 400;
 
-/// An event while leases run.
+/// The way in which the leader changes before the leases expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaderChange {
-    /// A member becomes the leader that was up all the time.
+    /// The leadership moves to a member that was up all the time.
     Transfer,
     /// All members stop and start again.
     Restart,
-    /// A member becomes the leader that was down, and then received a snapshot or log entries.
+    /// The leadership moves to a member that was down, and has caught up from a snapshot or the
+    /// log.
     ReturningMember,
 }
 
 impl LeaderChange {
-    /// Returns the election timeouts before the event, and those that are left of a lease then.
-    fn when(self) -> (u32, u32) {
+    /// Returns the lease's age and remaining TTL at this change, in election timeouts.
+    fn lease_timing(self) -> (u32, u32) {
         if self == Self::Restart { RESTART_TIMING } else { (3, 9) }
     }
 }
@@ -46,9 +47,10 @@ impl LeaderChange {
 /// Checks that all leases expire on time although another member leads (`LSE-16`).
 ///
 /// A lease may expire late by one election timeout, plus the time between the last tick and the
-/// moment at which the new leader received it. That is at most the time until all members have
-/// settled here. It is never more than a checkpoint interval, because the next tick is due then.
-/// After a restart of all members (`LSE-18`), it may be a whole checkpoint interval.
+/// moment at which the new leader received it. This lag is at most the time that the members take
+/// to settle in this function. The lag never exceeds a checkpoint interval, because the next tick
+/// is due then. After a restart of all members (`LSE-18`), the lag may be a whole checkpoint
+/// interval.
 pub(super) fn check_expiry(
     cluster: &Cluster,
     settings: &RunSettings,
@@ -60,32 +62,34 @@ pub(super) fn check_expiry(
         1 => LeaderChange::ReturningMember,
         _ => LeaderChange::Transfer,
     };
-    let absent = (change == LeaderChange::ReturningMember).then(|| follower(cluster)).flatten();
+    let absent =
+        (change == LeaderChange::ReturningMember).then(|| find_follower(cluster)).flatten();
     let absent = absent.filter(|_| may_lag_behind_snapshot(cluster, settings));
     if let Some(absent) = &absent {
         drop(cluster.crash(absent));
     }
     let requested_at = cluster.clock().now();
-    let (elapsed, left) = change.when();
+    let (elapsed, left) = change.lease_timing();
     grant(cluster, settings.election * (elapsed + left), checks)?;
     if let Some(absent) = &absent {
         write_until_snapshot(cluster, settings)?;
         drop(cluster.start(absent));
     }
-    // A member that was down measures the time from now on at the latest, whether it received a
-    // snapshot or entries.
+    // Once the cluster has settled, the restarted member's lease clock runs too, whether the member
+    // caught up from a snapshot or from entries.
     cluster.run_until(settings.election * RECOVERY_ELECTIONS, Cluster::is_settled)?;
-    let checkpoint = settings.election * CHECKPOINT;
+    let checkpoint = settings.election * CHECKPOINT_ELECTIONS;
     let lag = cluster.clock().now().saturating_sub(requested_at).min(checkpoint);
     // The log does not contain the time that passes from here on. Only the clocks measure it.
     cluster.run_for(settings.election * elapsed)?;
     let left = cluster.remaining_ttls();
     if change == LeaderChange::Restart {
-        restart(cluster, settings, &mut rng)?;
+        restart_all(cluster, settings, &mut rng)?;
         cluster.record_rare_path(RarePath::LeasesSurviveRestart);
     }
     let begun = cluster.clock().now();
-    let late = settings.election + if change == LeaderChange::Restart { checkpoint } else { lag };
+    let allowed_delay =
+        settings.election + if change == LeaderChange::Restart { checkpoint } else { lag };
     if absent.as_ref().is_some_and(|absent| cluster.installed_snapshots(absent) > 0) {
         cluster.record_rare_path(RarePath::LeasesInSnapshot);
     }
@@ -93,12 +97,12 @@ pub(super) fn check_expiry(
         transfer_leadership(cluster, absent);
     }
     for (lease, left) in left {
-        let until = begun + left + late;
+        let until = begun + left + allowed_delay;
         cluster.run_for(until.saturating_sub(cluster.clock().now()))?;
         if let Some(name) = cluster.member_with_lease(lease) {
             cluster.fail(format!(
-                "LSE-16: lease {lease} had {left:?} left, but {name} still has it {late:?} after \
-                 its expiry ({change:?})"
+                "LSE-16: lease {lease} had {left:?} left, but {name} still has it \
+                 {allowed_delay:?} after its expiry ({change:?})"
             ));
         }
     }
@@ -107,7 +111,7 @@ pub(super) fn check_expiry(
 
 /// Grants a lease that is not renewed, and that must last as long as promised.
 ///
-/// The log contains a tick before it, which all members have once they have settled.
+/// A tick precedes the grant in the log, so all members have that tick once they have settled.
 fn grant(cluster: &Cluster, ttl: Duration, checks: &HolderChecks) -> Result<(), Failure> {
     let Some(leader) = cluster.leader() else { return Ok(()) };
     let (Some(process), Ok(store)) = (cluster.process_of(&leader), cluster.store(&leader)) else {
@@ -129,7 +133,7 @@ fn may_lag_behind_snapshot(cluster: &Cluster, settings: &RunSettings) -> bool {
     all_up && names.len() > 2 && entries < MAX_ENTRIES
 }
 
-/// Writes so many entries that a member that is down needs a snapshot.
+/// Writes enough entries that a member that is down needs a snapshot.
 fn write_until_snapshot(cluster: &Cluster, settings: &RunSettings) -> Result<(), Failure> {
     let Some(store) = cluster.leader().and_then(|leader| cluster.store(&leader).ok()) else {
         return Ok(());
@@ -142,7 +146,7 @@ fn write_until_snapshot(cluster: &Cluster, settings: &RunSettings) -> Result<(),
 }
 
 /// Kills all members or cuts their power, and starts them again.
-fn restart(cluster: &Cluster, settings: &RunSettings, rng: &mut SimRng) -> Result<(), Failure> {
+fn restart_all(cluster: &Cluster, settings: &RunSettings, rng: &mut SimRng) -> Result<(), Failure> {
     let refuses = |name: &String| cluster.refuses(name).unwrap_or_default();
     let names: Vec<String> = cluster.names().into_iter().filter(|name| !refuses(name)).collect();
     let is_power = rng.chance(500_000);
@@ -158,7 +162,7 @@ fn restart(cluster: &Cluster, settings: &RunSettings, rng: &mut SimRng) -> Resul
 }
 
 /// Returns a member that is up and does not lead.
-fn follower(cluster: &Cluster) -> Option<String> {
+fn find_follower(cluster: &Cluster) -> Option<String> {
     let leader = cluster.leader()?;
     let up = |name: &String| *name != leader && cluster.is_up(name).unwrap_or_default();
     cluster.names().into_iter().find(up)
@@ -166,7 +170,7 @@ fn follower(cluster: &Cluster) -> Option<String> {
 
 /// Requests a leadership transfer to `to`, or else to any follower. The transfer may fail.
 fn transfer_leadership(cluster: &Cluster, to: Option<String>) {
-    let (Some(leader), Some(to)) = (cluster.leader(), to.or_else(|| follower(cluster))) else {
+    let (Some(leader), Some(to)) = (cluster.leader(), to.or_else(|| find_follower(cluster))) else {
         return;
     };
     if let Ok(transfer) = cluster.transfer_leader(&leader, &to) {

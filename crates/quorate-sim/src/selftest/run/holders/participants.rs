@@ -69,7 +69,7 @@ pub(super) fn check_barrier(
 ) -> Result<(), Failure> {
     const NAME: &str = "k/gates/peace";
     let Some(Participant { store, .. }) = participants.first() else { return Ok(()) };
-    if !cluster.block_on(store.barrier(NAME).hold())?.is_ok_and(|mine| mine) {
+    if !cluster.block_on(store.barrier(NAME).hold())?.is_ok_and(|is_created| is_created) {
         cluster.fail("REC-37: a new barrier could not be held without a fault");
     }
     let passed = ConcurrentCalls::new(cluster);
@@ -104,9 +104,9 @@ pub(super) fn check_queue(
     Ok(())
 }
 
-/// Checks that a double barrier opens only when all participants have come (`REC-38`).
+/// Checks that a double barrier opens only when all participants have entered (`REC-38`).
 ///
-/// The same must apply when they leave.
+/// Likewise, `leave` must return only when all participants are leaving.
 pub(super) fn check_double_barrier(
     cluster: &Cluster,
     settings: &RunSettings,
@@ -146,7 +146,8 @@ pub(super) fn check_double_barrier(
     left.expect_returned(settings, count, "REC-38: leaving a double barrier with all participants")
 }
 
-/// Checks that a candidate with a higher priority is elected before an earlier one (`REC-17`).
+/// Checks that a candidate with a higher priority is elected before an earlier candidate
+/// (`REC-17`).
 pub(super) fn check_priority(
     cluster: &Cluster,
     settings: &RunSettings,
@@ -171,7 +172,7 @@ pub(super) fn check_priority(
         if leader.as_ref().is_none_or(|it| it.value != expected || it.token != leadership.token()) {
             cluster.fail(format!("REC-22: the leader is {leader:?} (expected {expected:?})"));
         }
-        outranked(cluster, settings, &leadership, expected == "first")?;
+        check_outranked(cluster, settings, &leadership, expected == "first")?;
         resign(cluster, leadership)?;
         let next = usize::from(expected != "usual");
         elected.expect_returned(
@@ -229,7 +230,7 @@ fn check_observed(
 }
 
 /// Checks that a leader is notified if a preferred candidate waits, and only then.
-fn outranked(
+fn check_outranked(
     cluster: &Cluster,
     settings: &RunSettings,
     leadership: &Leadership,

@@ -15,7 +15,7 @@ use crate::selftest::workload::waker::with_timeout;
 use quorate::barrier::{Barrier, BarrierGuard};
 
 /// The number of barriers of each kind.
-const NAMES: u64 = 2;
+const BARRIERS_PER_KIND: u64 = 2;
 
 /// The prefix of the names of all barriers that are not double barriers.
 const BARRIER_PREFIX: &[u8] = b"k/gates/";
@@ -29,9 +29,11 @@ impl Holder {
     pub(super) async fn use_barrier(&mut self, held: &mut HeldSession) {
         if self.rng.chance(500_000) {
             held.has_waited = true;
-            return self.enter(held).await;
+            return self.use_double_barrier(held).await;
         }
-        let name = [BARRIER_PREFIX, self.rng.below(NAMES).to_string().as_bytes()].concat().into();
+        let name = [BARRIER_PREFIX, self.rng.below(BARRIERS_PER_KIND).to_string().as_bytes()]
+            .concat()
+            .into();
         match self.rng.below(6) {
             0 | 1 => self.hold_barrier(held, &name).await,
             2 => self.release_barrier(&held.member, &name).await,
@@ -51,7 +53,8 @@ impl Holder {
         }
     }
 
-    /// Releases a barrier. After a success, it was not held at some moment during the call.
+    /// Releases a barrier. If the call succeeds, checks that the barrier's key was absent at some
+    /// moment during the call.
     pub(super) async fn release_barrier(&mut self, member: &MemberHandle, name: &Bytes) {
         let since = self.checks.newest();
         let released = barrier_handle(member, name).release().timeout(self.workload.timeout).await;
@@ -60,10 +63,10 @@ impl Holder {
         }
     }
 
-    /// Waits until a barrier is released. The client in `feed` releases it in the end.
+    /// Waits until a barrier is released. The producer (`produce`) eventually releases the barrier.
     async fn pass(&mut self, member: &MemberHandle, name: &Bytes) {
         let gives_up = self.rng.chance(250_000);
-        let limit = self.rng.duration(Duration::ZERO, self.workload.kept);
+        let limit = self.rng.duration(Duration::ZERO, self.workload.max_session_time);
         let limit = if gives_up { limit } else { MAX_WAIT };
         let since = self.checks.newest();
         let waiting = WaitingClient::new(&self.shared, name);
@@ -84,10 +87,10 @@ impl Holder {
 
     /// Enters a double barrier and leaves it.
     ///
-    /// Clients normally agree on the number of participants. A client with another number is
-    /// rejected, or is the first participant.
-    async fn enter(&mut self, held: &mut HeldSession) {
-        let number = self.rng.below(NAMES);
+    /// Clients normally agree on the number of participants. A client with a different number is
+    /// rejected, unless it is the first participant.
+    async fn use_double_barrier(&mut self, held: &mut HeldSession) {
+        let number = self.rng.below(BARRIERS_PER_KIND);
         let usual = usize::try_from(number).unwrap_or_default() + 2;
         let count = if self.rng.chance(50_000) { usual + 1 } else { usual };
         let name = Bytes::from(format!("k/parties/{number}"));
@@ -112,7 +115,7 @@ impl Holder {
         }
         self.checks.check_conflicts();
         if self.rng.chance(150_000) {
-            held.leaks = true;
+            held.has_leaked_key = true;
             return self.leaked.push(entered);
         }
         let Ok(entered) = Arc::try_unwrap(entered) else {
@@ -137,7 +140,8 @@ impl Holder {
         }
     }
 
-    /// Releases `name` if it is a barrier, so that waiting clients pass. Returns whether it is one.
+    /// Releases `name` if it is a barrier, so that waiting clients pass. Returns false if `name` is
+    /// a queue.
     pub(super) async fn release_if_barrier(&mut self, member: &MemberHandle, name: &Bytes) -> bool {
         let is_barrier = name.starts_with(BARRIER_PREFIX);
         if is_barrier {

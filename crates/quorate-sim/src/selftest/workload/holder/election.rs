@@ -1,4 +1,4 @@
-//! The work of leaders, which ends with the leadership, and leaderships that outlive their session.
+//! Random use of elections: clients work as leaders, resume leaderships and observe elections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,7 +32,7 @@ pub(super) struct AbandonedLeadership {
     is_released: bool,
 }
 
-/// The work of a leader. When the leadership is lost, it is dropped without a notification.
+/// The work of a leader. `Leadership::run` drops the work when the leadership is lost.
 struct LeaderWork {
     cluster: Cluster,
     checks: HolderChecks,
@@ -44,12 +44,12 @@ struct LeaderWork {
     /// The values to write, in this order.
     values: Vec<Bytes>,
     /// Set when the work is complete or dropped.
-    over: Arc<AtomicBool>,
+    is_finished: Arc<AtomicBool>,
 }
 
 impl Drop for LeaderWork {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.is_finished.store(true, Ordering::Relaxed);
     }
 }
 
@@ -107,9 +107,9 @@ impl Holder {
             process: held.member.process,
             lease: held.session.lease(),
             timeout: self.workload.timeout,
-            over: Arc::default(),
+            is_finished: Arc::default(),
         };
-        let over = Arc::clone(&work.over);
+        let is_finished = Arc::clone(&work.is_finished);
         let limit = self.rng.duration(Duration::ZERO, held.session.ttl() * 3);
         let run = leadership.run(async move |leadership: &Leadership| work.run(leadership).await);
         let (mut run, process) = (Box::pin(run), held.member.process);
@@ -127,10 +127,10 @@ impl Holder {
             }
             Some(Err(_)) => {}
             // After the end of the work, `run` may still delete the key, which takes time.
-            None if !over.load(Ordering::Relaxed) && self.is_wake_late(held) => {
-                let with_timeout = MAX_WAKE_DELAY;
+            None if !is_finished.load(Ordering::Relaxed) && self.is_wake_late(held) => {
+                let max_delay = MAX_WAKE_DELAY;
                 self.cluster.fail(format!(
-                    "REC-2: leader {token} still works {with_timeout:?} after its loss"
+                    "REC-2: leader {token} still works {max_delay:?} after its loss"
                 ));
             }
             None => {}
@@ -141,8 +141,8 @@ impl Holder {
 
     /// Leaves the leadership to a client that adopts the lease.
     ///
-    /// The guard is kept while other clients rely on the leadership. In some cases it is released
-    /// at once, and there may be nothing to resume.
+    /// The guard is kept while other clients rely on the leadership. In 20% of the cases the guard
+    /// is dropped at once, so resuming may fail.
     pub(super) fn abandon(
         &mut self,
         held: &mut HeldSession,
@@ -165,9 +165,9 @@ impl Holder {
         if is_released {
             drop(guard);
         } else {
-            self.shared.kept.lock().push(Arc::new(guard));
+            self.shared.abandoned_guards.lock().push(Arc::new(guard));
         }
-        held.leaks = true;
+        held.has_leaked_key = true;
         held.is_abandoned = true;
     }
 
@@ -177,7 +177,7 @@ impl Holder {
         let store = held.member.store.clone();
         let inner = name.0.slice(scope.len()..);
         let election = store.scoped(scope).election(inner);
-        let whole = Bytes::from([scope.as_bytes(), &key[..]].concat());
+        let full_key = Bytes::from([scope.as_bytes(), &key[..]].concat());
         let since = self.checks.newest();
         let resume = election.resume(&held.session, key, token).timeout(self.workload.timeout);
         let holder = held.holder();
@@ -187,7 +187,7 @@ impl Holder {
                 self.cluster.record_rare_path(RarePath::LeadershipResumed);
                 let guard = Arc::new(QueueGuard::Lead(leadership));
                 let shared_guard: Arc<dyn Guard> = Arc::<QueueGuard>::clone(&guard);
-                self.checks.check_resumed(&name, &whole, holder, since, &shared_guard);
+                self.checks.check_resumed(&name, &full_key, holder, since, &shared_guard);
                 drop(shared_guard);
                 self.use_guard(held, HeldGuard::new(name, scope, HoldMode::Exclusive, guard)).await;
             }
@@ -222,7 +222,7 @@ impl Holder {
     /// Receives events for a while, or until the member ends.
     async fn receive_leaders(&mut self, mut observer: Observer) {
         let clock = self.cluster.clock();
-        let until = clock.now() + self.rng.duration(Duration::ZERO, self.workload.kept);
+        let until = clock.now() + self.rng.duration(Duration::ZERO, self.workload.max_session_time);
         let until = if until < self.workload.until { until } else { Duration::MAX };
         loop {
             let left = until.saturating_sub(clock.now());

@@ -1,5 +1,4 @@
-//! What a client does with a lock, permit or leadership. `request.rs` contains the requests for
-//! them.
+//! What a client does with a lock, permit or leadership. `request.rs` acquires them.
 
 use quorate::internals::SessionInternals;
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use crate::selftest::holder_checks::{Guard, QueueGuard};
 use crate::selftest::workload::waker::with_timeout;
 use quorate::{Error, Op};
 
-/// A guard, and the last observation of it.
+/// A guard that a client holds, and whether the guard was lost at the last check.
 pub(super) struct HeldGuard {
     name: QueueName,
     scope: &'static str,
@@ -85,7 +84,7 @@ impl Holder {
         }
     }
 
-    // ---- while it is held
+    // ---- using a guard
 
     pub(super) async fn use_guard(&mut self, held: &mut HeldSession, mut guarded: HeldGuard) {
         let ttl = held.session.ttl();
@@ -115,8 +114,8 @@ impl Holder {
     ///
     /// A lost guard stays lost, and a guard is lost together with its session.
     fn check_guard(&self, held: &mut HeldSession, guarded: &mut HeldGuard) -> bool {
-        let (over, lost) = (self.check_session(held), guarded.guard.is_lost());
-        if (over || guarded.was_lost) && !lost {
+        let (is_session_lost, lost) = (self.check_session(held), guarded.guard.is_lost());
+        if (is_session_lost || guarded.was_lost) && !lost {
             self.cluster.fail(format!("REC-14: {:?} is valid after a loss", guarded.guard));
         }
         guarded.was_lost = lost;
@@ -175,13 +174,13 @@ impl Holder {
     /// Returns whether a task that waits for a loss should have been woken already.
     pub(super) fn is_wake_late(&self, held: &HeldSession) -> bool {
         let process = held.member.process;
-        let over = held.session.managed_lease().deadline().after(MAX_WAKE_DELAY);
-        let is_late = self.cluster.local_time(process) > over
+        let latest_wake = held.session.managed_lease().deadline().after(MAX_WAKE_DELAY);
+        let is_late = self.cluster.local_time(process) > latest_wake
             && !self.cluster.was_paused(process, MAX_WAKE_DELAY);
         is_late || !self.cluster.is_running(process)
     }
 
-    /// Releases the guard in a random way, or never.
+    /// Releases, drops, abandons or leaks the guard, at random.
     async fn release_guard(&mut self, held: &mut HeldSession, guarded: HeldGuard) {
         let HeldGuard { name, scope, guard, was_lost, .. } = guarded;
         self.note(|| format!("stops using {}", guard.token()));
@@ -194,15 +193,15 @@ impl Holder {
             }
             0 => {
                 // The key is deleted when the session ends, and not before.
-                held.leaks = true;
+                held.has_leaked_key = true;
                 self.leaked.push(Arc::new(guard));
             }
             1 | 2 => drop(guard),
             _ => {
                 let released = guard.release(self.workload.timeout).await;
-                let is_excused = self.checks.leases.lock().may_end_early(held.session.lease());
-                let is_own = !held.resumes;
-                let still_held = is_own && !is_excused && !self.check_session(held) && !was_lost;
+                let may_end_early = self.checks.leases.lock().may_end_early(held.session.lease());
+                let is_own = !held.has_resumed;
+                let still_held = is_own && !may_end_early && !self.check_session(held) && !was_lost;
                 if still_held && released.is_ok_and(|held| !held) {
                     self.cluster.fail("REC-12: the release of a held lock returned false");
                 }

@@ -18,7 +18,7 @@ use quorate::queue::{ClaimedItem, PriorityQueue, Queue, QueueItem};
 use quorate::{Error, Op, Result, Revision, Session};
 
 /// The number of queues of each kind.
-const NAMES: u64 = 2;
+const QUEUES_PER_KIND: u64 = 2;
 
 /// The number of priorities. It is small, so that items often have the same priority.
 const PRIORITIES: u64 = 4;
@@ -28,7 +28,8 @@ const PRIORITIES: u64 = 4;
 pub(super) struct SharedQueueHandle {
     process: ProcessId,
     queue: Bytes,
-    /// The revision of the member when the handle was created. Its users have read nothing older.
+    /// The revision of the member when the handle was created. No read through the handle returns
+    /// an older state.
     since: Revision,
     inner: EitherQueue,
 }
@@ -44,8 +45,8 @@ type BoxedCall<T> = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
 impl EitherQueue {
     fn dequeue(&self, waits: bool, timeout: Duration) -> BoxedCall<Option<QueueItem>> {
         match (self, waits) {
-            (Self::Fifo(queue), true) => some(queue.dequeue()),
-            (Self::Priority(queue), true) => some(queue.dequeue()),
+            (Self::Fifo(queue), true) => box_with_some(queue.dequeue()),
+            (Self::Priority(queue), true) => box_with_some(queue.dequeue()),
             (Self::Fifo(queue), false) => Box::pin(queue.try_dequeue().timeout(timeout)),
             (Self::Priority(queue), false) => Box::pin(queue.try_dequeue().timeout(timeout)),
         }
@@ -58,19 +59,21 @@ impl EitherQueue {
         timeout: Duration,
     ) -> BoxedCall<Option<ClaimedItem>> {
         match (self, waits) {
-            (Self::Fifo(queue), true) => some(queue.claim(session)),
-            (Self::Priority(queue), true) => some(queue.claim(session)),
+            (Self::Fifo(queue), true) => box_with_some(queue.claim(session)),
+            (Self::Priority(queue), true) => box_with_some(queue.claim(session)),
             (Self::Fifo(queue), false) => Box::pin(queue.try_claim(session).timeout(timeout)),
             (Self::Priority(queue), false) => Box::pin(queue.try_claim(session).timeout(timeout)),
         }
     }
 }
 
-fn some<T>(call: impl Future<Output = Result<T>> + Send + 'static) -> BoxedCall<Option<T>> {
+fn box_with_some<T>(
+    call: impl Future<Output = Result<T>> + Send + 'static,
+) -> BoxedCall<Option<T>> {
     Box::pin(async move { call.await.map(Some) })
 }
 
-/// Records that a client waits at a queue or barrier, until it is dropped.
+/// Marks a client as waiting at a queue or barrier. Dropping the value removes the mark.
 pub(super) struct WaitingClient(Arc<SharedByHolders>, Bytes);
 
 impl WaitingClient {
@@ -93,15 +96,15 @@ impl Holder {
 
     /// Enqueues an item from time to time.
     ///
-    /// After the other clients have stopped starting new operations, this client serves those that
-    /// still wait: it enqueues items for them and releases their barriers.
+    /// After the other clients have stopped starting new operations, this client unblocks the
+    /// clients that still wait: it enqueues items for them and releases their barriers.
     pub(super) async fn produce(mut self) {
         let clock = self.cluster.clock();
         while clock.now() < self.workload.until + MAX_WAIT && !self.cluster.has_failed() {
             let queue = if clock.now() < self.workload.until {
                 self.pause(Duration::from_secs(1)).await;
-                Some(self.queue())
-            } else if self.shared.busy.load(Ordering::Relaxed) == 0 {
+                Some(self.draw_queue())
+            } else if self.shared.active_clients.load(Ordering::Relaxed) == 0 {
                 return;
             } else {
                 self.pause(Duration::from_millis(200)).await;
@@ -142,13 +145,13 @@ impl Holder {
 
     // ---- taking items
 
-    fn queue(&mut self) -> Bytes {
+    fn draw_queue(&mut self) -> Bytes {
         self.rng.pick(&queue_names()).cloned().unwrap_or_default()
     }
 
-    /// Returns a queue handle of this process, usually one that other clients use too.
-    fn handle(&mut self, member: &MemberHandle) -> SharedQueueHandle {
-        let queue = self.queue();
+    /// Returns a queue handle of this process, usually shared with other clients.
+    fn draw_queue_handle(&mut self, member: &MemberHandle) -> SharedQueueHandle {
+        let queue = self.draw_queue();
         let mut handles = self.shared.handles.lock();
         handles.retain(|handle| self.cluster.is_running(handle.process));
         let same = |it: &&SharedQueueHandle| it.process == member.process && it.queue == queue;
@@ -161,11 +164,11 @@ impl Holder {
         handle
     }
 
-    /// Dequeues or claims an item, or enqueues one that is deleted when the session ends.
+    /// Dequeues or claims an item, or enqueues an item that is deleted when the session ends.
     pub(super) async fn consume(&mut self, held: &mut HeldSession) {
         held.has_waited = true;
         let member = held.member.clone();
-        let handle = self.handle(&member);
+        let handle = self.draw_queue_handle(&member);
         match self.rng.below(10) {
             0 => self.enqueue(&member, &handle.queue, Some(&held.session)).await,
             1..5 => self.dequeue(handle).await,
@@ -178,7 +181,8 @@ impl Holder {
         let waits = self.rng.chance(700_000);
         let call = inner.dequeue(waits, self.workload.timeout);
         if waits && since.get() % 4 == 0 {
-            // Gives up while the write is pending, so that the item returns or is adopted.
+            // Gives up while the write is pending, so that the member puts the item back or passes
+            // it to a later dequeue.
             let call = with_timeout(&self.cluster.clock(), Duration::from_micros(200), call).await;
             return self.check_dequeued(&queue, since, call);
         }
@@ -209,10 +213,10 @@ impl Holder {
         }
     }
 
-    /// Waits for an item. The client in `feed` enqueues one in the end.
+    /// Waits for an item. The producer (`produce`) eventually enqueues an item.
     async fn wait_for_item<T>(&mut self, queue: &Bytes, call: BoxedCall<T>) -> Option<Result<T>> {
         let gives_up = self.rng.chance(250_000);
-        let limit = self.rng.duration(Duration::ZERO, self.workload.kept);
+        let limit = self.rng.duration(Duration::ZERO, self.workload.max_session_time);
         let limit = if gives_up { limit } else { MAX_WAIT };
         let waiting = WaitingClient::new(&self.shared, queue);
         let result = with_timeout(&self.cluster.clock(), limit, call).await;
@@ -226,8 +230,8 @@ impl Holder {
 
     async fn claim(&mut self, held: &mut HeldSession, handle: SharedQueueHandle) {
         let SharedQueueHandle { queue, inner, .. } = handle;
-        // A claim always starts now. A dequeue may return an item that an earlier, dropped call at
-        // the same member has taken.
+        // A claim returns only an item that this call has taken. A dequeue may also return an item
+        // that an earlier, dropped call at the same member has taken.
         let since = applied_revision(&held.member.store);
         let waits = self.rng.chance(700_000);
         let call = inner.claim(&held.session, waits, self.workload.timeout);
@@ -253,8 +257,8 @@ impl Holder {
     ) {
         let (ttl, mut was_lost) = (held.session.ttl(), false);
         for _ in 0..=self.rng.below(3) {
-            let (over, lost) = (self.check_session(held), claimed.is_lost());
-            if (over || was_lost) && !lost {
+            let (is_session_lost, lost) = (self.check_session(held), claimed.is_lost());
+            if (is_session_lost || was_lost) && !lost {
                 self.cluster.fail(format!("REC-40: {claimed:?} is valid after a loss"));
             }
             was_lost = lost;
@@ -266,7 +270,7 @@ impl Holder {
             }
         }
         if self.rng.chance(150_000) {
-            held.leaks = true;
+            held.has_leaked_key = true;
             return self.leaked.push(claimed);
         }
         let Ok(claimed) = Arc::try_unwrap(claimed) else {
@@ -293,7 +297,8 @@ impl Holder {
 
 /// Returns the names of all queues.
 pub(crate) fn queue_names() -> Vec<Bytes> {
-    let of = |kind| (0..NAMES).map(move |number| Bytes::from(format!("k/{kind}/{number}")));
+    let of =
+        |kind| (0..QUEUES_PER_KIND).map(move |number| Bytes::from(format!("k/{kind}/{number}")));
     of("jobs").chain(of("urgent")).collect()
 }
 
@@ -310,7 +315,7 @@ fn open_queue(member: &MemberHandle, queue: &Bytes) -> EitherQueue {
     EitherQueue::Priority(member.store.scoped("k/").priority_queue(name))
 }
 
-/// Returns a key as the handle of its queue names it. Handles of priority queues have a scope.
+/// Returns `key` relative to the scope of the queue's handle. Only priority queues use a scope.
 fn within_scope(key: Bytes, queue: &Bytes) -> Bytes {
     if is_priority_queue(queue) { key.slice(2..) } else { key }
 }

@@ -13,9 +13,9 @@ use quorate::election::Election;
 use quorate::{Error, Result, Session, Store};
 
 /// The number of names of each kind. It is small, so that clients compete for them.
-const NAMES: u64 = 3;
+const NAMES_PER_KIND: u64 = 3;
 
-/// The time after which a client that still waits fails the run.
+/// The maximum time that a client may wait. A longer wait fails the run.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(600);
 
 /// A lock, permit or leadership that a client wants to acquire.
@@ -27,7 +27,7 @@ pub(super) struct GuardRequest {
     start: StartRequest,
 }
 
-/// Starts a request with a session and a value, which only leaders have.
+/// Starts a request for a guard. The string is the candidate's value, which only elections use.
 type StartRequest = Box<dyn Fn(&Session, String, WaitLimit) -> GuardCall + Send + Sync>;
 
 /// Returns a function that requests a guard through these methods of a lock.
@@ -36,12 +36,14 @@ macro_rules! start_request {
         let lock = $lock;
         Box::new(move |session: &Session, _: String, wait_limit: WaitLimit| match wait_limit {
             WaitLimit::Try(limit) => {
-                call(lock.$try(session).timeout(limit), |it| it.map(QueueGuard::Lock))
+                into_guard_call(lock.$try(session).timeout(limit), |it| it.map(QueueGuard::Lock))
             }
             WaitLimit::Timeout(limit) => {
-                call(lock.$wait(session).timeout(limit), |it| Some(QueueGuard::Lock(it)))
+                into_guard_call(lock.$wait(session).timeout(limit), |it| Some(QueueGuard::Lock(it)))
             }
-            WaitLimit::Wait => call(lock.$wait(session), |it| Some(QueueGuard::Lock(it))),
+            WaitLimit::Wait => {
+                into_guard_call(lock.$wait(session), |it| Some(QueueGuard::Lock(it)))
+            }
         })
     }};
 }
@@ -58,9 +60,9 @@ pub(super) enum Acquisition {
 /// How long a client waits.
 #[derive(Clone, Copy)]
 enum WaitLimit {
-    /// It does not wait. The duration is the timeout of the call.
+    /// The client does not wait. The duration is the timeout of the call.
     Try(Duration),
-    /// It waits for up to this duration.
+    /// The client waits for up to this duration.
     Timeout(Duration),
     Wait,
 }
@@ -76,10 +78,10 @@ pub(super) fn draw_election(
 
 /// Returns the names of all elections.
 pub(crate) fn election_names() -> impl Iterator<Item = String> {
-    (0..NAMES).map(|number| format!("k/seats/{number}"))
+    (0..NAMES_PER_KIND).map(|number| format!("k/seats/{number}"))
 }
 
-/// Draws a name of a kind, with or without a scope.
+/// Draws the name of a lock, semaphore or election, with or without a scope.
 ///
 /// Returns its number, the name within the scope, the scope and a handle with this scope.
 fn draw_name(
@@ -87,7 +89,7 @@ fn draw_name(
     member: &MemberHandle,
     kind: &str,
 ) -> (u64, String, &'static str, Store) {
-    let number = rng.below(NAMES);
+    let number = rng.below(NAMES_PER_KIND);
     if rng.chance(500_000) {
         return (number, format!("{kind}/{number}"), "k/", member.store.scoped("k/"));
     }
@@ -107,7 +109,9 @@ impl GuardRequest {
                 let priority = u32::try_from(rng.below(6).saturating_sub(3)).unwrap_or_default();
                 let election = election.priority(priority);
                 let start = move |session: &Session, value: String, _: WaitLimit| {
-                    call(election.campaign(session, value), |it| Some(QueueGuard::Lead(it)))
+                    into_guard_call(election.campaign(session, value), |it| {
+                        Some(QueueGuard::Lead(it))
+                    })
                 };
                 Self::new(&name, scope, HoldMode::Exclusive, Box::new(start))
             }
@@ -123,8 +127,8 @@ impl GuardRequest {
             }
             _ => {
                 let (number, name, scope, store) = draw_name(rng, member, "permits");
-                // Clients normally agree on the number of permits. A client with another number is
-                // rejected, or is the only one.
+                // Clients normally agree on the number of permits. A client with a different number
+                // is rejected, unless no other client uses the semaphore.
                 let usual = usize::try_from(number).unwrap_or_default() + 1;
                 let permits = if rng.chance(50_000) { usual + 1 } else { usual };
                 let semaphore = store.semaphore(name.clone(), permits);
@@ -141,7 +145,7 @@ impl GuardRequest {
 
 type GuardCall = Pin<Box<dyn Future<Output = Result<Option<QueueGuard>>> + Send>>;
 
-fn call<T: 'static>(
+fn into_guard_call<T: 'static>(
     call: impl Future<Output = Result<T>> + Send + 'static,
     into: fn(T) -> Option<QueueGuard>,
 ) -> GuardCall {

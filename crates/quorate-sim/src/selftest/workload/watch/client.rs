@@ -109,7 +109,7 @@ impl WatchClient {
         self.watchers.retain(|active| active.name != name);
     }
 
-    /// Removes all watchers, also from the records.
+    /// Removes all watchers from the client and from the records of the checkers.
     pub(super) fn forget(&mut self, watch_checks: &WatchChecks) {
         for active in self.watchers.drain(..) {
             watch_checks.on_dropped(active.id);

@@ -10,7 +10,8 @@ use crate::selftest::workload::draw;
 use quorate::watch::Watch;
 use quorate::{KeyRange, Revision, Store};
 
-/// The scopes of handles. They contain many keys, some of these keys, and those of transactions.
+/// The key prefixes of scoped handles: all numbered keys, the first 100 of them, and the keys of
+/// nested transactions.
 const SCOPES: [&str; 3] = ["k", "k00", "n1/"];
 
 impl Consumer {
@@ -30,7 +31,7 @@ impl Consumer {
     }
 
     pub(super) fn draw(&mut self) -> WatcherSpec {
-        let (scope, range) = self.range();
+        let (scope, range) = self.draw_range();
         let newest = self.newest.get();
         let (near, back) = (self.rng.below(50), self.rng.below(200));
         let from = match self.rng.below(8) {
@@ -53,8 +54,8 @@ impl Consumer {
     }
 
     /// Draws a scope, and a range within it.
-    fn range(&mut self) -> (Bytes, KeyRange) {
-        let key = draw::name(self.rng.below(self.keys));
+    fn draw_range(&mut self) -> (Bytes, KeyRange) {
+        let key = draw::key_name(self.rng.below(self.keys));
         if self.rng.chance(250_000) {
             let scope = self.rng.pick(&SCOPES).copied().unwrap_or_default();
             let inner = key.strip_prefix(scope.as_bytes()).unwrap_or(b"a");
@@ -99,12 +100,12 @@ macro_rules! with_options {
 }
 
 /// Returns the handle with the scope of a watcher.
-pub(super) fn handle(store: &Store, options: &WatcherSpec) -> Store {
+pub(super) fn scoped_store(store: &Store, options: &WatcherSpec) -> Store {
     if options.scope.is_empty() { store.clone() } else { store.scoped(options.scope.clone()) }
 }
 
 /// Returns the request for a watcher, without an interval of progress notifications.
 pub(crate) fn watch(store: &Store, options: &WatcherSpec) -> Watch {
-    let watch = handle(store, options).watch(options.range.clone());
+    let watch = scoped_store(store, options).watch(options.range.clone());
     with_options!(watch.from_revision(options.from.unwrap_or_default()), options)
 }

@@ -3,7 +3,8 @@
 //! ```text
 //!   | length | head | length | record | length | record | ..   | 0 |
 //!              │               every stored version, in order    end
-//!              └─ version, members, dedup windows, leases, attributes, revisions, unfinished command
+//!              └─ version, members, dedup windows, leases, attributes, revisions,
+//!                 and an unfinished command
 //! ```
 //!
 //! The stream is cut into sections of [`MAX_SECTION_BYTES`], at any place. `docs/on-disk.md`

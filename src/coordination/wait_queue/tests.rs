@@ -1,4 +1,4 @@
-//! Wait queues of a fake node. `crates/quorate-sim/src/selftest/workload/holder.rs` tests them in a cluster.
+//! Wait queues of a fake node. The holders of the simulator test them in a cluster.
 
 mod holders;
 mod loss;

@@ -15,10 +15,7 @@ use super::log::{self, LogView};
 use super::read_rounds::ReadRounds;
 use super::wire::{CONTEXT_BYTES, is_sent_between_members};
 use crate::entry::SnapshotMetadata;
-use crate::ids::{NodeId, Term};
-
-/// The exclusive upper bound of terms and indexes, so that adding to them cannot overflow.
-pub(super) const TERM_AND_INDEX_LIMIT: u64 = 1 << 62;
+use crate::ids::{COUNTER_LIMIT, NodeId, Term};
 
 /// The maximum difference between a message's term and the current one. Elections never reach it.
 const MAX_TERM_JUMP: u64 = 1 << 32;
@@ -88,7 +85,7 @@ impl MessageChecker<'_> {
         require(m.term >= 1, "term 0")?;
         // The `raft` crate adds to terms and indexes without overflow checks.
         let fields = [m.term, m.log_term, m.index, m.commit, m.commit_term, m.reject_hint];
-        require(fields.iter().all(|n| *n < TERM_AND_INDEX_LIMIT), "a term or index out of bounds")?;
+        require(fields.iter().all(|n| *n < COUNTER_LIMIT), "a term or index out of bounds")?;
         let max_term = self.raft.term + MAX_TERM_JUMP;
         require(m.term <= max_term, "a term far ahead of the current term")?;
         // A snapshot request stops replication to its sender. Correct members never send one.
@@ -126,7 +123,7 @@ impl MessageChecker<'_> {
         for entry in &m.entries {
             let next = previous.0 + 1;
             require(
-                entry.index == next && next < TERM_AND_INDEX_LIMIT,
+                entry.index == next && next < COUNTER_LIMIT,
                 "entries that are not contiguous",
             )?;
             require(entry.term >= previous.1, "entries with decreasing terms")?;
@@ -165,7 +162,7 @@ impl MessageChecker<'_> {
         let metadata = log::snapshot_from_raft(snapshot);
         let (index, term) = (metadata.index.get(), metadata.term.get());
         require(snapshot.data.is_empty(), "a snapshot message with inline data")?;
-        require((1..TERM_AND_INDEX_LIMIT).contains(&index), "a snapshot index out of bounds")?;
+        require((1..COUNTER_LIMIT).contains(&index), "a snapshot index out of bounds")?;
         require((1..=m.term).contains(&term), "a snapshot term of 0 or above that of the leader")?;
         // The `raft` crate panics on an inconsistent configuration.
         conf::validate(&metadata.conf).map_err(StepError::Invalid)?;
@@ -243,7 +240,7 @@ impl MessageChecker<'_> {
 /// The state is restored from the file before consensus checks the message that installs it.
 pub fn is_valid_offer(term: Term, metadata: &SnapshotMetadata) -> bool {
     let numbers = [term.get(), metadata.term.get(), metadata.index.get()];
-    numbers.iter().all(|n| *n < TERM_AND_INDEX_LIMIT) && conf::validate(&metadata.conf).is_ok()
+    numbers.iter().all(|n| *n < COUNTER_LIMIT) && conf::validate(&metadata.conf).is_ok()
 }
 
 fn is_response(kind: MessageType) -> bool {

@@ -2,11 +2,10 @@
 
 use raft::ReadOnlyOption;
 
-use super::check::TERM_AND_INDEX_LIMIT;
 use super::{ConsensusInit, conf};
 use crate::entry::{ConfState, EntryKind};
 use crate::error::Error;
-use crate::ids::Index;
+use crate::ids::{COUNTER_LIMIT, Index};
 
 /// The longest election timeout in ticks. Prevents overflow in tick arithmetic.
 const MAX_ELECTION_TICKS: usize = 1 << 20;
@@ -55,8 +54,7 @@ pub(super) fn check_start(start: &ConsensusInit) -> Result<(), Error> {
         }
         previous = (entry.index, entry.term);
     }
-    if hard_state.term < previous.1
-        || previous.0.get().max(hard_state.term.get()) >= TERM_AND_INDEX_LIMIT
+    if hard_state.term < previous.1 || previous.0.get().max(hard_state.term.get()) >= COUNTER_LIMIT
     {
         return Err(Error::corrupt(format!(
             "the log ends at index {} of term {}, but the recorded term is {}",

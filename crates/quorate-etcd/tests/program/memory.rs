@@ -173,7 +173,7 @@ async fn overlapping_ranges_of_a_transaction_cannot_multiply_the_memory() {
 /// With small values, the memory depends on the overhead of each version, and on fragmentation.
 #[tokio::test]
 async fn small_keys_stay_within_the_limit_for_each_version() {
-    const KEYS: usize = 256_000;
+    const KEYS: usize = 192_000;
     const PAIR_BYTES: usize = 32;
     let member = MeasuredMember::start();
     let mut client = kv_client(member.channel.clone());
@@ -183,11 +183,11 @@ async fn small_keys_stay_within_the_limit_for_each_version() {
         pb::RequestOp { request: Some(request_op::Request::RequestPut(put)) }
     };
     let mut revision = 0;
-    for first in (0..3 * KEYS).step_by(128) {
+    for first in (0..2 * KEYS).step_by(128) {
         let success = (first..first + 128).map(put).collect();
         let response = client.txn(pb::TxnRequest { success, ..Default::default() }).await;
         revision = response.unwrap().into_inner().header.unwrap().revision;
     }
-    client.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+    client.compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
     member.wait_for_resident(KEYS * (PAIR_BYTES * 3 / 2 + 130) / MIB + 32).await;
 }

@@ -281,11 +281,14 @@ impl Checker for MembersChecker {
     }
 
     fn on_retired(&mut self, node: NodeId, error: &Error) -> CheckOutcome {
-        let ObservedNode { id, has_new_disk, .. } = *self.machines.entry(node).or_default();
+        let ObservedNode { id, has_new_disk, last, .. } = *self.machines.entry(node).or_default();
         if error.is_removed() && !self.removed.contains_key(&id) {
             return Err(format!("invariant 7: member {id} is not removed, but halts: {error}"));
         }
-        if error.is_data_lost() && !has_new_disk {
+        // No member can tell a wiped directory from that of a member that was removed before it
+        // received anything, once a successor has its name.
+        let is_empty = has_new_disk || (self.removed.contains_key(&id) && last.0.get() == 0);
+        if error.is_data_lost() && !is_empty {
             return Err(format!("invariant 11: member {id} has its data, but halts: {error}"));
         }
         Ok(())

@@ -88,7 +88,7 @@ pub(super) struct CommandProgress {
 
 impl_encode!(struct CommandProgress { source, steps, max_changes, last_step });
 
-/// What has started a large command.
+/// The log entry or the expired lease that has started a large command.
 #[derive(Clone, Debug)]
 pub(super) enum CommandSource {
     /// The data of a log entry.

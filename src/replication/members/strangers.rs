@@ -28,7 +28,7 @@ impl Replica {
     /// Returns whether the sender of a hello is a member, or has the name and address of one.
     ///
     /// If a stranger claims the latter, this asks the transport to verify its later hellos.
-    /// `knows_boot` is true for a reply to this boot, whose id goes only to addresses of members.
+    /// `knows_boot` is true if the hello names this node's boot id, which it sends only to members.
     pub(super) fn verify_sender(&mut self, from: NodeId, hello: &Hello, knows_boot: bool) -> bool {
         let peers = &self.cx.peers;
         if peers.is_member(from) {

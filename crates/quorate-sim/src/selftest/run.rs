@@ -430,9 +430,9 @@ fn check_watchers_catch_up(
     cluster.run_until(SETTLE_TIMEOUT, Cluster::is_settled)?;
     let missing = retry_until_none(cluster, settings, || watch_checks.first_missing(|_| true))?;
     watch_checks.set_phase(WatchPhase::RequestProgress);
-    let behind = retry_until_none(cluster, settings, || watch_checks.first_without_progress())?;
+    let lagging = retry_until_none(cluster, settings, || watch_checks.first_without_progress())?;
     watch_checks.set_phase(WatchPhase::Done);
-    if let Some(message) = missing.or(behind) {
+    if let Some(message) = missing.or(lagging) {
         cluster.fail(message);
     }
     cluster.failure().map_or(Ok(()), Err)

@@ -286,8 +286,8 @@ impl WatchChecks {
         let waiting = state.waiting_sets(&replay);
         let must_report = |it: &&WatcherCheck| it.set.is_none_or(|set| !waiting.contains(&set));
         let mut options = state.watchers.iter().flatten().filter(must_report);
-        let behind = options.find(|watcher| watcher.is_behind(&replay))?;
-        Some(format!("{behind}: complete (WAT-25): the requested progress was not reported"))
+        let lagging = options.find(|watcher| watcher.is_behind(&replay))?;
+        Some(format!("{lagging}: complete (WAT-25): the requested progress was not reported"))
     }
 }
 

@@ -59,7 +59,7 @@ pub(super) fn check_after_faults(
     check_sessions(cluster, settings, checks)
 }
 
-/// Checks that no session is lost without a fault (`REC-1`), or leaves a lease behind (`REC-3`).
+/// Checks that no session is lost without a fault (`REC-1`), and no lease outlives it (`REC-3`).
 ///
 /// The sessions have the shortest TTL.
 fn check_sessions(

@@ -526,8 +526,11 @@ impl Bench {
 /// Compacts the store at the current revision, and waits until garbage collection is complete.
 fn compact(store: &Store) -> quorate::Result<Revision> {
     let revision = store.get(key(0)).wait()?.header.revision;
-    store.compact(revision).physical().wait_timeout(COMPACTION_TIMEOUT)?;
-    Ok(revision)
+    match store.compact(revision).physical().wait_timeout(COMPACTION_TIMEOUT) {
+        // After a large delete, the automatic compaction can be faster.
+        Err(error) if !error.is_compacted() => Err(error),
+        _ => Ok(revision),
+    }
 }
 
 fn attempts_record(workload: &ContendedKey) -> ResultRecord {

@@ -7,9 +7,7 @@ use std::time::{Duration, Instant};
 
 use criterion::{Bencher, BenchmarkId, Criterion};
 use quorate::KeyRange;
-use quorate::internals::{
-    self, CursorOutput, EventFilter, Mvcc, Notifier, NotifyBudget, WatchHub, WatchSpec,
-};
+use quorate::internals::{self, CursorOutput, Mvcc, Notifier, NotifyBudget, WatchHub, WatchSpec};
 
 use crate::{compact, key, put};
 
@@ -31,7 +29,8 @@ fn deliver(bench: &mut Bencher<'_>, watchers: u64, range: fn(Vec<u8>) -> KeyRang
     let mut store = Mvcc::new();
     let hub = Arc::new(WatchHub::new(store.reader()));
     let watch = |key: Vec<u8>| {
-        let mut cursor = hub.watch(&spec(range(key.clone())), Notifier::Own(Box::default()));
+        let spec = WatchSpec::new(range(key.clone()));
+        let mut cursor = hub.watch(&spec, Notifier::Own(Box::default()));
         // A watcher is idle after it has found nothing to read.
         cursor.poll(None);
         (key, cursor)
@@ -56,16 +55,4 @@ fn deliver(bench: &mut Bencher<'_>, watchers: u64, range: fn(Vec<u8>) -> KeyRang
         }
         spent
     });
-}
-
-fn spec(range: KeyRange) -> WatchSpec {
-    WatchSpec {
-        range,
-        from: None,
-        filter: EventFilter::default(),
-        include_prev: false,
-        progress_interval: None,
-        fragment_bytes: None,
-        needs_leader: false,
-    }
 }

@@ -31,6 +31,21 @@ pub struct WatchSpec {
     pub needs_leader: bool,
 }
 
+impl WatchSpec {
+    /// Returns the defaults for a range: all events after the current revision, and no options.
+    pub fn new(range: KeyRange) -> Self {
+        Self {
+            range,
+            from: None,
+            filter: EventFilter::default(),
+            include_prev: false,
+            progress_interval: None,
+            fragment_bytes: None,
+            needs_leader: false,
+        }
+    }
+}
+
 /// The result of polling a [`WatchCursor`].
 #[derive(Debug)]
 pub enum CursorOutput {

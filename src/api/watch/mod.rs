@@ -41,7 +41,7 @@ use super::operation::Operation;
 use crate::api::Store;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Revision, WatchId};
-use crate::mvcc::{EventFilter, KeyRange};
+use crate::mvcc::KeyRange;
 pub use crate::watch_hub::WatchCanceller;
 use crate::watch_hub::{Notifier, WatchCursor, WatchSpec};
 
@@ -86,16 +86,7 @@ pub struct Watch {
 impl Watch {
     pub(crate) fn new(store: &Store, range: KeyRange) -> Self {
         let range = store.scope().full_range(range.clone()).unwrap_or(range);
-        let spec = WatchSpec {
-            range,
-            from: None,
-            filter: EventFilter::default(),
-            include_prev: false,
-            progress_interval: None,
-            fragment_bytes: None,
-            needs_leader: false,
-        };
-        Self { store: store.clone(), spec, id: None }
+        Self { store: store.clone(), spec: WatchSpec::new(range), id: None }
     }
 
     /// Creates a watch with the range and the options of a watcher, from the current revision on.

@@ -11,7 +11,7 @@ use super::*;
 use crate::entry::{ConfState, HardState, SnapshotMetadata};
 use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Term};
 use crate::membership::ClusterView;
-use crate::mvcc::{EventFilter, KeyRange};
+use crate::mvcc::KeyRange;
 use crate::node::driver::mailbox::MailboxLimits;
 use crate::replication::consensus::{ConsensusInit, Ticket};
 use crate::replication::{NodeIdentity, ReplicaSettings, RestoredMember};
@@ -206,15 +206,7 @@ fn lse_11_an_iteration_is_not_earlier_than_its_input() {
 #[test]
 fn the_time_of_recovery_does_not_count_as_time_without_a_leader() {
     let mut member = SingleMember::open(vec![ME, NodeId::new(2)], Duration::from_secs(60), |_| ());
-    let spec = WatchSpec {
-        range: KeyRange::all(),
-        from: None,
-        filter: EventFilter::default(),
-        include_prev: false,
-        progress_interval: None,
-        fragment_bytes: None,
-        needs_leader: true,
-    };
+    let spec = WatchSpec { needs_leader: true, ..WatchSpec::new(KeyRange::all()) };
     let hub = Arc::clone(member.driver.replica.watch_hub());
     let mut watcher = hub.watch(&spec, Notifier::Own(Box::default()));
     assert!(matches!(watcher.poll(None), CursorOutput::Pending));

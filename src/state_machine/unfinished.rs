@@ -121,24 +121,35 @@ impl StateMachine {
     ///
     /// The response of this command will lack previous values and the results of reads.
     pub(super) fn resume(&mut self, progress: CommandProgress) -> Result<()> {
-        let invalid = || Error::corrupt("the state snapshot has an invalid unfinished command");
+        let invalid = |cause: &str| {
+            Error::corrupt(format!("the state snapshot has an invalid unfinished command: {cause}"))
+        };
         let max_changes = usize::try_from(progress.max_changes).ok();
         let max_changes = max_changes.filter(|it| (1..=MAX_CHANGES).contains(it));
-        let max_changes = max_changes.ok_or_else(invalid)?;
+        let max_changes = max_changes.ok_or_else(|| {
+            invalid(&format!(
+                "{} changes in a step (limit 1 to {MAX_CHANGES})",
+                progress.max_changes
+            ))
+        })?;
         let (origin, mut command) = match &progress.source {
             CommandSource::ExpiredLease(lease) => (None, LargeCommand::EndLease(*lease)),
             CommandSource::Entry(data) => {
-                let (origin, command) = decode_command(data.clone()).map_err(|_| invalid())?;
-                (Some(origin), LargeCommand::new(command, &self.mvcc, false).ok_or_else(invalid)?)
+                let (origin, command) = decode_command(data.clone())
+                    .map_err(|error| invalid(&format!("malformed {}", error.what)))?;
+                let command = LargeCommand::new(command, &self.mvcc, false)
+                    .ok_or_else(|| invalid("a command of this kind always takes one step"))?;
+                (Some(origin), command)
             }
         };
         let mut detached = Vec::new();
-        for _ in 0..progress.steps {
+        for repeated in 0..progress.steps {
             let leases = &mut self.state.leases;
             let mut step = ChangeStep::new(&mut self.mvcc, leases, &mut detached, max_changes);
             step.is_repeated = true;
             if command.run(&mut step, &self.state.attributes)?.is_some() {
-                return Err(invalid());
+                let cause = format!("unfinished after {} steps (limit {repeated})", progress.steps);
+                return Err(invalid(&cause));
             }
             step.suspend();
         }

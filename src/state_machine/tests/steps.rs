@@ -272,13 +272,13 @@ proptest! {
 fn a_snapshot_with_a_command_that_no_member_could_have_started_is_rejected() {
     let leased = PutCommand { lease: LeaseId::new(7), ..PutCommand::new("a".into(), "1".into()) };
     let cases = [
-        (txn(vec![OpCommand::Put(leased), put_op(0, 0)]), 1, 1),
-        (put(0, Vec::new()).command, 1, 1),
-        (delete_all(), u64::MAX, 1),
-        (delete_all(), 1, 0),
-        (delete_all(), 1, u64::MAX),
+        (txn(vec![OpCommand::Put(leased), put_op(0, 0)]), 1, 1, "after 1 steps (limit 0)"),
+        (put(0, Vec::new()).command, 1, 1, "always takes one step"),
+        (delete_all(), u64::MAX, 1, "after 18446744073709551615 steps (limit "),
+        (delete_all(), 1, 0, "0 changes in a step (limit 1 to 5000)"),
+        (delete_all(), 1, u64::MAX, "18446744073709551615 changes in a step"),
     ];
-    for (command, steps, max_changes) in cases {
+    for (command, steps, max_changes, cause) in cases {
         let mut machine = filled(1);
         apply(&mut machine, &Proposal { origin: origin(2, 1, 1, 1), command: delete_all() });
         let data = entry(&machine, &Proposal { origin: origin(2, 1, 1, 1), command }).data;
@@ -287,6 +287,7 @@ fn a_snapshot_with_a_command_that_no_member_could_have_started_is_rejected() {
             (CommandSource::Entry(data), steps, max_changes);
         let snapshot = machine.snapshot();
         let error = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata());
-        assert!(error.unwrap_err().to_string().contains("invalid unfinished command"));
+        let text = error.unwrap_err().to_string();
+        assert!(text.contains("invalid unfinished command") && text.contains(cause), "{text}");
     }
 }

@@ -1,9 +1,11 @@
-//! Scenarios with sessions that hold locks and leaderships.
+//! Scenarios with sessions, locks, leaderships, queues and large requests.
 //!
 //! The scripts in `tests/scripts/cluster` contain the scenarios that concern only the members,
 //! and `scenarios/members.rs` contains the scenarios in which the members change.
 
+mod dropped_calls;
 mod failover;
+mod large_requests;
 mod members;
 mod message_sizes;
 

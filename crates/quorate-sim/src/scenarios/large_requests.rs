@@ -1,0 +1,84 @@
+//! Requests that examine many keys. The tests count log entries and polls, not time.
+
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use super::Scenario;
+use crate::{Builder, Seed};
+use quorate::kv::RangeRead;
+use quorate::{Compare, KeyRange, Op, Result, Store};
+
+fn jobs() -> KeyRange {
+    KeyRange::prefix("jobs/")
+}
+
+/// Creates a cluster with `keys` keys. An entry examines 16 keys for each of `max_changes`.
+fn filled(max_changes: usize, keys: usize, value: &[u8]) -> (Scenario, Store) {
+    let scenario = Scenario::of(Builder::new(Seed::new(7)).max_changes(max_changes));
+    let store = scenario.store(&scenario.leader);
+    for key in 0..keys {
+        scenario.wait(store.put(format!("jobs/{key}"), value.to_vec())).unwrap();
+    }
+    (scenario, store)
+}
+
+/// Returns the number of log entries that a put with a true condition takes.
+fn count_entries(scenario: &Scenario, store: &Store, condition: Compare) -> u64 {
+    let applied = || {
+        let index = scenario
+            .cluster
+            .with_machine(&scenario.leader, |node| node.replica().unwrap().machine().applied().0);
+        index.unwrap().get()
+    };
+    let before = applied();
+    let txn = store.txn().when(condition).then(Op::put("k", ""));
+    assert!(scenario.wait(txn).unwrap().succeeded());
+    applied() - before
+}
+
+/// Returns the number of polls that a call needs after its node has responded.
+fn count_polls<T>(scenario: &Scenario, call: impl Future<Output = Result<T>>) -> usize {
+    let (mut call, mut context) = (pin!(call), Context::from_waker(Waker::noop()));
+    assert!(call.as_mut().poll(&mut context).is_pending());
+    scenario.run(Duration::from_secs(1));
+    for polls in 1..100 {
+        if let Poll::Ready(result) = call.as_mut().poll(&mut context) {
+            result.unwrap();
+            return polls;
+        }
+    }
+    panic!("the call is not complete after 100 polls");
+}
+
+/// Returns 100 reads of all keys. With 100 keys, they need three steps on the caller's thread.
+fn many_reads() -> Vec<RangeRead<()>> {
+    (0..100).map(|_| Op::range(jobs())).collect()
+}
+
+#[test]
+fn sel_15_a_condition_on_many_keys_takes_several_entries() {
+    let (scenario, store) = filled(1, 100, b"");
+    let entries = count_entries(&scenario, &store, Compare::version(jobs()).equals(1));
+    assert!(entries >= 100 / 16, "{entries} entries");
+}
+
+#[test]
+fn sel_15_a_condition_on_large_values_takes_several_entries() {
+    let value = vec![7_u8; 16 << 10];
+    let (scenario, store) = filled(1, 8, &value);
+    let entries = count_entries(&scenario, &store, Compare::value(jobs()).equals(value));
+    assert!(entries >= 8, "{entries} entries");
+}
+
+#[test]
+fn sel_16_large_reads_let_other_tasks_run() {
+    let (scenario, store) = filled(10, 100, b"");
+    assert!(count_polls(&scenario, store.txn().then(many_reads())) > 1);
+}
+
+#[test]
+fn txn_22_the_caller_runs_the_large_reads_of_a_write() {
+    let (scenario, store) = filled(10, 100, b"");
+    assert!(count_polls(&scenario, store.txn().then((Op::put("k", ""), many_reads()))) > 1);
+}

@@ -5,7 +5,7 @@
 pub use crate::codec::{ByteReader, checksum, put_bytes};
 pub use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, TICKS_PER_HEARTBEAT};
 pub use crate::entry::{
-    ConfState, ConfStep, Entry, EntryKind, HardState, Section, SnapshotMetadata,
+    ConfState, ConfStep, Entry, EntryKind, HardState, LogPosition, Section, SnapshotMetadata,
 };
 pub use crate::error::ErrorKind;
 pub use crate::ids::BootId;

@@ -9,7 +9,7 @@ use super::pending_deletions::MAX_PROPOSED;
 use super::reads::ReadWaiter;
 use super::retention::TIME_SAMPLES;
 use super::snapshots::{MAX_PENDING_CHUNKS, MAX_PENDING_READS};
-use crate::entry::ConfState;
+use crate::entry::{ConfState, Entry, LogPosition};
 use crate::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::managed_lease::MAX_PENDING_DELETIONS;
 use crate::membership::ClusterView;
@@ -21,31 +21,32 @@ pub struct ReplicaView<'a> {
     pub incarnation: Incarnation,
     pub log: LogInspection<'a>,
     /// The last entry that the state machine has applied.
-    pub applied: (Index, Term),
+    pub applied: LogPosition,
     /// The configuration as of `applied`.
     pub conf: &'a ConfState,
 }
 
 impl<'a> ReplicaView<'a> {
     pub(super) fn of(Replica { cx, consensus, machine, .. }: &'a Replica) -> Self {
+        let (index, term) = machine.applied();
         Self {
             incarnation: cx.identity.incarnation,
             log: consensus.inspect_log(),
-            applied: machine.applied(),
+            applied: LogPosition { index, term },
             conf: machine.conf(),
         }
     }
 
     /// Returns the position of the last log entry in memory, or `log.base` if there is none.
-    pub fn last(&self) -> (Index, Term) {
+    pub fn last(&self) -> LogPosition {
         let last = self.log.entries.last();
-        last.map_or(self.log.base, |entry| (entry.index, entry.term))
+        last.map_or(self.log.base, Entry::position)
     }
 
     /// Returns the term at an index, if the log in memory contains it.
     pub fn term(&self, index: Index) -> Option<Term> {
-        if index == self.log.base.0 {
-            return Some(self.log.base.1);
+        if index == self.log.base.index {
+            return Some(self.log.base.term);
         }
         self.log.entries.get(index.get()).map(|entry| entry.term)
     }
@@ -140,7 +141,7 @@ impl<'a> ReplicaInspector<'a> {
     pub fn retained_log(&self) -> RetainedLog {
         let Replica { cx, consensus, snapshots, .. } = self.replica;
         RetainedLog {
-            base: consensus.inspect_log().base.0,
+            base: consensus.inspect_log().base.index,
             snapshot_index: snapshots.index(),
             outgoing_transfers: snapshots.outgoing.len(),
             is_snapshot_in_progress: snapshots.is_busy(cx),

@@ -13,7 +13,7 @@
 //! | `crash` | a random part of the sectors, lengths and names that are not durable is lost |
 //! | `lose` | everything that is not durable is lost |
 //! | a failed sync | the data is readable but may be lost later, even if a later sync succeeds |
-//! | `rot` | one bit of the durable data changes |
+//! | `corrupt` | one bit of the durable data changes |
 //!
 //! `kill`, `crash` and `lose` also invalidate all open files and locks, because their process has
 //! ended. The state of the disk depends only on the calls and on the random number generators that
@@ -21,7 +21,7 @@
 //!
 //! # Invariants
 //!
-//! - Synced data that is not overwritten changes only by `rot` and `edit`.
+//! - Synced data that is not overwritten changes only by `corrupt` and `edit`.
 //! - After a power failure, a sector has one of the contents that it had since its last sync. A
 //!   file has its last synced length, its current length, or a length between them that is a
 //!   multiple of the sector size.
@@ -209,14 +209,14 @@ impl MemoryDisk {
     /// Flips a random bit of the durable data, and returns the file and the offset of the byte.
     ///
     /// Returns `None` if there is no durable data.
-    pub fn rot(&self, rng: &mut SimRng) -> Option<(PathBuf, u64)> {
+    pub fn corrupt(&self, rng: &mut SimRng) -> Option<(PathBuf, u64)> {
         let mut state = self.state.lock();
         let durable: BTreeSet<FileId> = state.names.durable().map(|(_, slot)| slot).collect();
         let current = state.names.current().filter(|(_, slot)| durable.contains(slot));
         let mut files: Vec<_> = current.map(|(path, slot)| (path.to_path_buf(), slot)).collect();
         while !files.is_empty() {
             let (path, slot) = files.swap_remove(rng.position(files.len()));
-            if let Some(offset) = state.files.get_mut(slot)?.contents.rot(rng) {
+            if let Some(offset) = state.files.get_mut(slot)?.contents.corrupt(rng) {
                 return Some((path, offset as u64));
             }
         }

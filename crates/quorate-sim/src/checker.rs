@@ -10,8 +10,8 @@ pub(crate) type CheckOutcome = Result<(), String>;
 
 /// An event of a member. The checkers receive the events in the order in which they happened.
 ///
-/// `node` identifies the machine: its value is the id of the first member that ran there. The
-/// replica has the id of the member that runs there now.
+/// `node` identifies a machine by the id of its first member. If another member has replaced that
+/// member, `replica` has a different id than `node`.
 pub(crate) enum MemberEvent<'a> {
     /// The member opened. Its replica has the state that was on the disk.
     Opened { node: NodeId, replica: &'a Replica },

@@ -109,7 +109,7 @@ impl ControlledCluster {
     pub fn run_snapshot_job(&self, member: usize) -> bool {
         let mut world = self.cluster.shared.world.lock();
         let running = world.nodes.get(member).and_then(SimNode::running);
-        let is_working = running.is_some_and(|running| running.working);
+        let is_working = running.is_some_and(|running| running.is_job_running);
         if is_working {
             world.run_snapshot_job(member);
         }

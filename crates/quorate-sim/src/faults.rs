@@ -105,8 +105,8 @@ impl Fault {
             Self::FailedWrite => "failed write",
             Self::FailedRead => "failed read",
             Self::FullDisk => "full disk",
-            Self::BitRot => "rot",
-            Self::BitRotAnywhere => "rot anywhere",
+            Self::BitRot => "bit rot",
+            Self::BitRotAnywhere => "bit rot anywhere",
             Self::ClockJump => "clock jump",
         }
     }
@@ -298,7 +298,7 @@ impl Profile {
             Self::Crash => "crash",
             Self::Disk => "disk",
             Self::Clock => "clock",
-            Self::BitRot => "rot",
+            Self::BitRot => "bit-rot",
             Self::Members => "members",
         }
     }

@@ -75,13 +75,13 @@ pub(super) struct RunningProcess {
     /// The time at which the disk received the batch in `writing`.
     pub(super) since: u64,
     /// Whether the replica was informed that the disk takes too long.
-    pub(super) overdue: bool,
+    pub(super) is_write_overdue: bool,
     /// Whether the replica was informed that the disk is full.
-    pub(super) full: bool,
+    pub(super) is_disk_full: bool,
     /// The time at which to check a full disk for free space again.
     pub(super) space_check_at: u64,
     /// Whether a snapshot job is running.
-    pub(super) working: bool,
+    pub(super) is_job_running: bool,
     pub(super) _lock: Arc<DirLock>,
 }
 

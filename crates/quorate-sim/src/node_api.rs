@@ -51,6 +51,7 @@ pub(super) struct SimNodeApi {
     lease_releases: Arc<LeaseReleases>,
     /// Set when the process has ended. Contains the error if the member halted.
     ended: OnceLock<Option<Arc<Error>>>,
+    /// Whether this node is the leader and the only voter.
     leads_alone: AtomicBool,
     /// The last number that `unique_number` returned.
     numbers: AtomicU64,

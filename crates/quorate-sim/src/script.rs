@@ -135,7 +135,7 @@ impl ClusterScript {
             "hold" | "flow" | "deliver" | "drop" | "duplicate" | "cut" | "isolate" | "heal" => {
                 self.network_command(name, args)
             }
-            "tick" | "run" | "stand" | "elect" | "settle" => self.time_command(name, args),
+            "tick" | "run" | "campaign" | "elect" | "settle" => self.time_command(name, args),
             "status" | "log" | "history" | "removed" | "leases" | "sizes" => {
                 self.print_members(name, args)
             }
@@ -234,7 +234,7 @@ impl ClusterScript {
                 self.prints_time = false;
                 passed
             }
-            "stand" => {
+            "campaign" => {
                 let name: String = args.next()?;
                 let member = self.member(&name)?;
                 for _ in 0..CAMPAIGN_TICKS {

@@ -368,7 +368,7 @@ impl World {
         self.now = self.now.max(scheduled.at);
         match scheduled.next {
             SimEvent::Arrive { from, to, envelope } => {
-                self.arrive(from, to, envelope);
+                self.deliver_from_member(from, to, envelope);
             }
             SimEvent::Iteration { node, generation } => self.on_iteration_due(node, generation),
             SimEvent::Alarm { node, generation } => self.on_alarm(node, generation),
@@ -398,7 +398,7 @@ impl World {
     }
 
     pub(super) fn has_full_disk(&self) -> bool {
-        self.nodes.iter().filter_map(SimNode::running).any(|running| running.full)
+        self.nodes.iter().filter_map(SimNode::running).any(|running| running.is_disk_full)
     }
 
     pub(super) fn is_current_generation(&self, position: usize, generation: u64) -> bool {

@@ -55,7 +55,7 @@ profile_tests! {
     crash: Crash;
     disk: Disk;
     clock: Clock;
-    rot: BitRot;
+    bit_rot: BitRot;
     members: Members;
 }
 
@@ -97,7 +97,7 @@ fn a_run_is_the_same_each_time() {
 fn a_run_is_the_same_in_another_process() {
     let tests = std::env::current_exe().unwrap();
     let mut other = Command::new(tests);
-    other.args(["--exact", "print_traces", "--nocapture"]).env("ELSEWHERE", "1");
+    other.args(["--exact", "print_traces", "--nocapture"]).env("QUORATE_SIM_PRINT_TRACES", "1");
     let output = other.output().unwrap();
     let output = String::from_utf8(output.stdout).unwrap();
     let seen = output.lines().filter_map(|line| line.find("trace ").and_then(|at| line.get(at..)));
@@ -107,7 +107,7 @@ fn a_run_is_the_same_in_another_process() {
 /// Prints the traces if `a_run_is_the_same_in_another_process` has started this process.
 #[test]
 fn print_traces() {
-    if std::env::var_os("ELSEWHERE").is_some() {
+    if std::env::var_os("QUORATE_SIM_PRINT_TRACES").is_some() {
         print!("\n{}", describe_runs());
     }
 }

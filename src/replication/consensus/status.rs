@@ -8,6 +8,8 @@ use super::log::EntryBlocks;
 #[cfg(any(test, feature = "internals"))]
 use super::ready::MAX_HELD_MESSAGES;
 use crate::entry::HardState;
+#[cfg(any(test, feature = "internals"))]
+use crate::entry::LogPosition;
 use crate::ids::{Index, NodeId, Term};
 #[cfg(any(test, feature = "internals"))]
 use crate::replication::inspect::BoundedSize;
@@ -142,7 +144,7 @@ pub struct LogInspection<'a> {
     pub written_hard_state: HardState,
     pub commit: Index,
     /// The position before the first entry.
-    pub base: (Index, Term),
+    pub base: LogPosition,
     /// The entries after `base`, durable or not.
     pub entries: &'a EntryBlocks,
 }
@@ -155,14 +157,14 @@ impl Consensus {
 
     pub fn inspect_log(&self) -> LogInspection<'_> {
         let raft = &self.raw_node.raft;
-        let (base, entries) = raft.raft_log.store.base_and_entries();
+        let ((index, term), entries) = raft.raft_log.store.base_and_entries();
         LogInspection {
             role: self.role().role,
             term: Term::new(raft.term),
             vote: NodeId::new(raft.vote),
             written_hard_state: self.written_hard_state,
             commit: Index::new(raft.raft_log.committed),
-            base,
+            base: LogPosition { index, term },
             entries,
         }
     }

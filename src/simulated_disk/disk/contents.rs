@@ -152,7 +152,7 @@ impl SectorFile {
     }
 
     /// Flips a random durable bit, and returns its byte offset, or `None` without durable data.
-    pub(super) fn rot(&mut self, rng: &mut SimRng) -> Option<usize> {
+    pub(super) fn corrupt(&mut self, rng: &mut SimRng) -> Option<usize> {
         let dirty: BTreeSet<_> = self.images.iter().map(|(sector, _)| *sector).collect();
         let sectors = 0..self.synced_len.div_ceil(SECTOR);
         let sectors: Vec<_> = sectors.filter(|sector| !dirty.contains(sector)).collect();

@@ -174,7 +174,7 @@ fn bit_rot_affects_only_synced_data() {
     for seed in 0..64 {
         let (disk, mut rng) = (disk.fork(), SimRng::new(Seed::new(seed)));
         let current = bytes(&disk, "unnamed");
-        let (path, offset) = disk.rot(&mut rng).unwrap();
+        let (path, offset) = disk.corrupt(&mut rng).unwrap();
         assert_eq!((path.as_path(), current), (Path::new("a"), bytes(&disk, "unnamed")));
         let after = bytes(&disk, "a");
         let differ: Vec<_> = (0..after.len()).filter(|at| before[*at] != after[*at]).collect();

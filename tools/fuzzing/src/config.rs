@@ -22,7 +22,7 @@ use quorate_sim::MemoryDisk;
 /// A case that starts with this byte is parsed as a JSON file.
 pub(super) const FILE: u8 = b'{';
 
-/// Runs a case: a JSON file, or values for any of the settings.
+/// Runs a case, which is a JSON file or a list of values for any of the settings.
 pub fn config(data: &[u8]) {
     if data.first() == Some(&FILE) {
         from_file(data);

@@ -16,7 +16,7 @@ mod codec;
 
 use codec::{DecodedFrame, Hello, decode_frame, encode_length};
 
-/// Runs a case: the size of each read, the frame size limit, and the received data.
+/// Runs a case, which consists of a read size, a frame size limit, and the received bytes.
 pub fn frames(data: &[u8]) {
     let mut input = CaseReader::new(data);
     let (piece_bytes, max_bytes) = (1 + input.below(64), usize::from(input.short()));

@@ -10,9 +10,11 @@
 //! ```
 //!
 //! A target that only detects panics finds few bugs. Each target therefore also checks the result:
-//! decoded data encodes to the same bytes again, invalid input is rejected with the right error, an
-//! opened log is the one that was written, and a store returns the same results as a reference
-//! model.
+//!
+//! - Decoded data encodes to the same bytes again.
+//! - Invalid input is rejected with the right error.
+//! - An opened log contains what was written.
+//! - A store returns the same results as a reference model.
 //!
 //! Random bytes almost never contain a valid checksum. If a checksum protects some data, the case
 //! therefore only describes the data, and the target adds the right checksum (`wal/crafted.rs`,

@@ -5,7 +5,7 @@
 //! ```text
 //! === extra_permit
 //! A semaphore grants one permit too many.
-//! holder_runs(50, Calm, ["REC-7"])
+//! fails_holder_runs(50, Calm, ["REC-7"])
 //! --- src/coordination/semaphore/mod.rs
 //! -    if older.len() < permits {
 //! +    if older.len() <= permits {

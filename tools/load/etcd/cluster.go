@@ -111,9 +111,9 @@ func (c *cluster) fill(count int, key func(int) string) {
 	})
 }
 
-// settle lets each member commit its backend without a key, which empties its read buffer.
+// flushBackends makes each member commit its backend and empty its read buffer. It writes no key.
 // Otherwise reads would pay for the writes before them.
-func (c *cluster) settle() {
+func (c *cluster) flushBackends() {
 	for range 4 {
 		lease := must(c.client.Grant(ctx, 3600))
 		time.Sleep(150 * time.Millisecond)

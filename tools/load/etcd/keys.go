@@ -36,7 +36,7 @@ func (c *cluster) puts() {
 
 func (c *cluster) gets(kind string) {
 	c.fill(*keys, key)
-	c.settle()
+	c.flushBackends()
 	for _, callers := range numbers(*callerCounts) {
 		measure("get-"+kind, callers, c.get(kind), nil)
 	}
@@ -47,7 +47,7 @@ func (c *cluster) getsUnderWrites() {
 	c.fill(*keys, key)
 	for _, kind := range []string{"ser", "lin"} {
 		for _, rate := range []int{100, 1000, 5000} {
-			c.settle()
+			c.flushBackends()
 			var stop atomic.Bool
 			var done atomic.Int64
 			begun, pending, value := time.Now(), make(chan struct{}, 256), newValue()
@@ -81,7 +81,7 @@ func (c *cluster) range1000(own *caller, options ...clientv3.OpOption) (*clientv
 
 func (c *cluster) ranges() {
 	c.fill(*keys, key)
-	c.settle()
+	c.flushBackends()
 	for _, callers := range []int{1, 16} {
 		for _, kind := range []string{"ser", "lin"} {
 			measure("range1000-"+kind, callers, func(own *caller) error {
@@ -94,7 +94,7 @@ func (c *cluster) ranges() {
 
 func (c *cluster) counts() {
 	c.fill(*keys, key)
-	c.settle()
+	c.flushBackends()
 	countOnly, serializable := clientv3.WithCountOnly(), clientv3.WithSerializable()
 	measure(fmt.Sprint("count-prefix-", *keys), 1, func(*caller) error {
 		response, err := c.client.Get(ctx, "bench/", clientv3.WithPrefix(), countOnly, serializable)

@@ -1,7 +1,7 @@
 //! Checks locks and everything else with a wait queue against the event log.
 //!
 //! ```text
-//!   revision   wait queue k/lines/0/               fenced key k/fenced/k/lines/0
+//!   revision   wait queue k/locks/0/               fenced key k/fenced/k/locks/0
 //!   8          entry 8 created: it is first
 //!   9                                              written with token 8
 //!   12         entry 12 created: it waits

@@ -28,9 +28,9 @@
 //! apply:
 //!
 //! *A damaged disk counts toward a quorum.* The member cannot know of the damage. It syncs and
-//! acknowledges the entry, and the leader counts the acknowledgement. That is correct as long as no
-//! more disks are damaged than voters may fail: each quorum that stores an entry then has at least
-//! one intact disk, and the members with intact disks cannot elect a leader without the vote of
+//! acknowledges the entry, and the leader counts the acknowledgement. That is correct as long as
+//! only a minority of the voters has damaged disks. Each quorum that stores an entry then has at
+//! least one intact disk. The members with intact disks cannot elect a leader without the vote of
 //! that disk's member.
 //!
 //! *A member that opens has all its synced data.* A damaged log is rejected, and never opened as a
@@ -44,7 +44,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::term_log::{EntryRegistry, TermLog};
 use super::vote::TermAndVote;
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
-use quorate::internals::{ConfState, LogWrite, RaftRole, Replica, ReplicaView};
+use quorate::internals::{ConfState, LogPosition, LogWrite, RaftRole, Replica, ReplicaView};
 use quorate::{Incarnation, Index, NodeId, Term};
 
 /// Checks logs, terms, votes and disks. See the module documentation.
@@ -74,15 +74,15 @@ struct CommittedLog {
 
 impl CommittedLog {
     /// Records that member `node`, which is in term `now`, reports `entry` as committed.
-    fn record(&mut self, node: NodeId, now: Term, entry: (Index, Term)) -> CheckOutcome {
-        let (index, term) = entry;
+    fn record(&mut self, node: NodeId, now: Term, entry: LogPosition) -> CheckOutcome {
+        let LogPosition { index, term } = entry;
         match self.terms.term(index) {
             Some(known) if known == term => Ok(()),
             Some(known) => Err(format!(
                 "entry {index} was committed with term {known}, but member {node} committed an \
                  entry of term {term} there"
             )),
-            None if index < self.terms.base().0 => Ok(()),
+            None if index < self.terms.base().index => Ok(()),
             None if self.terms.put(entry) => {
                 self.highest.insert(now, index);
                 Ok(())
@@ -90,15 +90,15 @@ impl CommittedLog {
             None => Err(format!(
                 "member {node} has a snapshot at entry {index}, but no entry after {} was ever \
                  committed",
-                self.terms.last().0
+                self.terms.last().index
             )),
         }
     }
 
     /// Returns the last entry that was committed before `term`.
-    fn before(&self, term: Term) -> Option<(Index, Term)> {
+    fn before(&self, term: Term) -> Option<LogPosition> {
         let index = *self.highest.range(..term).map(|(_, index)| index).max()?;
-        Some((index, self.terms.term(index)?))
+        Some(LogPosition { index, term: self.terms.term(index)? })
     }
 }
 
@@ -129,7 +129,7 @@ struct SyncedDisk {
     installed: Index,
     /// The first entry of each unfinished write that replaces entries on disk or in other
     /// unfinished writes. After a power failure, the disk may contain the old or the new entries.
-    replacing: VecDeque<(Index, Term)>,
+    replacing: VecDeque<LogPosition>,
     damaged: bool,
     /// Whether the contents are unknown: the simulation has replaced the disk, or the member has
     /// rejoined and its first snapshot has not replaced the old data yet.
@@ -141,21 +141,22 @@ impl LogChecker {
         let (id, mut view) = (replica.address().node, replica.inspect());
         if replica.is_founding() {
             // A sole founder commits its first entry while it opens, before it appends the entry.
-            view.log.commit = view.log.commit.min(view.last().0);
+            view.log.commit = view.log.commit.min(view.last().index);
         }
         let view = &view;
         let before = self.members.get(&node).filter(|member| !member.disk.removed);
         let damaged = before.is_some_and(|member| member.disk.damaged);
-        let (base, mut installed) = (view.log.base, view.log.base.0);
+        let (base, mut installed) = (view.log.base, view.log.base.index);
         if let Some(MemberLog { incarnation, disk, .. }) = before {
             self.check_recovered(*incarnation, disk, view).map_err(|message| {
                 let why = if damaged { " (with a disk that was damaged on purpose)" } else { "" };
                 format!("member {node}{why} opens without what was synced: {message}")
             })?;
-            let received = disk.log.term(base.0) != Some(base.1) && base.0 > disk.log.base().0;
-            installed = if received { base.0 } else { disk.installed };
+            let received =
+                disk.log.term(base.index) != Some(base.term) && base.index > disk.log.base().index;
+            installed = if received { base.index } else { disk.installed };
         }
-        let mut term = base.1;
+        let mut term = base.term;
         for entry in view.log.entries.iter() {
             self.known.record_entries(node, Some(term), entry)?;
             term = entry.term;
@@ -170,7 +171,7 @@ impl LogChecker {
             role: RaftRole::Follower,
             vote_state: stored_vote,
             commit: view.log.commit,
-            applied: view.applied.0,
+            applied: view.applied.index,
             conf: view.conf.clone(),
             disk: SyncedDisk {
                 log: log.clone(),
@@ -183,20 +184,20 @@ impl LogChecker {
             log,
         };
         self.members.insert(node, member);
-        if self.committed.terms.last().0 < self.founding_index() {
+        if self.committed.terms.last().index < self.founding_index() {
             // A founder that loses its disk before the cluster is founded loses nothing.
             self.replaced.remove(&id);
         }
-        if !self.has_iterated && base.0 > self.committed.terms.last().0 {
+        if !self.has_iterated && base.index > self.committed.terms.last().index {
             // This snapshot is the initial state of all members.
             self.committed = CommittedLog { terms: TermLog::new(base), ..CommittedLog::default() };
         }
-        self.record_commits(node, view, base.0)
+        self.record_commits(node, view, base.index)
     }
 
     /// Returns the index of the first entry of every log, which lists the founders.
     fn founding_index(&self) -> Index {
-        self.committed.terms.base().0.next()
+        self.committed.terms.base().index.next()
     }
 
     /// Checks an iteration against Raft's active configuration, which may not be applied yet.
@@ -229,11 +230,11 @@ impl LogChecker {
         let (base, begin) = (view.log.base, disk.log.base());
         // An opened or received snapshot is durable. The member may open an older snapshot only if
         // its disk is damaged and the log reaches back to that snapshot (DUR-18).
-        if base.0 < disk.installed || (base.0 < begin.0 && !disk.damaged) {
-            let (now, was) = (base.0, disk.installed.max(begin.0));
+        if base.index < disk.installed || (base.index < begin.index && !disk.damaged) {
+            let (now, was) = (base.index, disk.installed.max(begin.index));
             return Err(format!("its snapshot is at {now}, but there was a snapshot at {was}"));
         }
-        if base.0 > begin.0 && disk.log.term(base.0) != Some(base.1) {
+        if base.index > begin.index && disk.log.term(base.index) != Some(base.term) {
             // The log starts at a received snapshot whose installation was not synced yet. Before,
             // the log was shorter or had other entries from this position on.
             let known = self.committed.terms.contains(base);
@@ -241,10 +242,10 @@ impl LogChecker {
             return if known {
                 Ok(())
             } else {
-                Err(format!("{text}: {} of term {}", base.0, base.1))
+                Err(format!("{text}: {} of term {}", base.index, base.term))
             };
         }
-        check_synced_entries(disk, view, begin.0.max(base.0))
+        check_synced_entries(disk, view, begin.index.max(base.index))
     }
 
     fn on_iteration(&mut self, node: NodeId, view: &ReplicaView<'_>) -> CheckOutcome {
@@ -256,13 +257,13 @@ impl LogChecker {
         if let Some(violation) = vote_state.violation_of(member.vote_state) {
             return Err(format!("the state of member {node} went back: {violation}"));
         }
-        let (commit, applied) = (view.log.commit, view.applied.0);
+        let (commit, applied) = (view.log.commit, view.applied.index);
         member.check_indexes(node, view)?;
         let new = first_new_index(node, member, view)?;
-        if new <= member.log.last().0
+        if new <= member.log.last().index
             && let Some(term) = view.term(new)
         {
-            member.disk.replacing.push_back((new, term));
+            member.disk.replacing.push_back(LogPosition { index: new, term });
         }
         let since = std::mem::replace(&mut member.commit, commit);
         let role = std::mem::replace(&mut member.role, view.log.role);
@@ -271,7 +272,7 @@ impl LogChecker {
         let has_applied_more = std::mem::replace(&mut member.applied, applied) != applied;
         member.vote_state = vote_state;
         self.record_entries(node, view, new)?;
-        if commit > self.committed.terms.last().0 {
+        if commit > self.committed.terms.last().index {
             self.check_commit_quorum(node, view)?;
         }
         if commit > since {
@@ -304,7 +305,7 @@ impl LogChecker {
             if entry.term <= member.disk.stored_vote.term {
                 self.known.record_entries(node, before, entry)?;
             }
-            if !member.log.put((entry.index, entry.term)) {
+            if !member.log.put(entry.position()) {
                 return Err(format!("member {node} has a gap before entry {}", entry.index));
             }
         }
@@ -318,14 +319,14 @@ impl LogChecker {
         view: &ReplicaView<'_>,
         since: Index,
     ) -> CheckOutcome {
-        let mut index = since.max(view.log.base.0);
+        let mut index = since.max(view.log.base.index);
         while index <= view.log.commit {
             let Some(term) = view.term(index) else {
                 return Err(format!(
                     "member {node} reports entry {index} as committed, but does not have it"
                 ));
             };
-            self.committed.record(node, view.log.term, (index, term))?;
+            self.committed.record(node, view.log.term, LogPosition { index, term })?;
             index = index.next();
         }
         Ok(())
@@ -345,13 +346,15 @@ impl LogChecker {
             ));
         }
         self.check_vote_quorum(node, view)?;
-        let Some((index, entry_term)) = self.committed.before(term) else { return Ok(()) };
-        if index >= view.log.base.0 && view.term(index) != Some(entry_term) {
+        let Some(LogPosition { index, term: entry_term }) = self.committed.before(term) else {
+            return Ok(());
+        };
+        if index >= view.log.base.index && view.term(index) != Some(entry_term) {
             return Err(format!(
                 "member {node} leads term {term} without entry {index} of term {entry_term}, which \
                  was committed in an earlier term: its log ends at {} of term {}",
-                view.last().0,
-                view.last().1
+                view.last().index,
+                view.last().term
             ));
         }
         Ok(())
@@ -363,7 +366,7 @@ impl LogChecker {
         };
         for write in batch {
             if let Some(metadata) = &write.install_snapshot {
-                let base = (metadata.index, metadata.term);
+                let base = metadata.position();
                 if !self.committed.terms.contains(base) {
                     return Err(format!(
                         "member {node} installed a snapshot at entry {} of term {}, which was \
@@ -375,25 +378,25 @@ impl LogChecker {
                 (disk.installed, disk.removed) = (metadata.index, false);
             }
             let first = write.entries.first();
-            let replaces = first.is_some_and(|first| first.index <= disk.log.last().0);
+            let replaces = first.is_some_and(|first| first.index <= disk.log.last().index);
             let terms = &self.committed.terms;
             let last_common =
                 replaces.then(|| terms.last_common_index(&disk.log, Index::new(u64::MAX)));
             if let Some(first) = first {
-                disk.mark_synced((first.index, first.term));
+                disk.mark_synced(first.position());
             }
             for entry in &write.entries {
                 let before = disk.log.term(Index::new(entry.index.get().saturating_sub(1)));
                 self.known.record_entries(node, before, entry)?;
-                if !disk.log.put((entry.index, entry.term)) {
+                if !disk.log.put(entry.position()) {
                     return Err(format!("member {node} wrote entry {} after a gap", entry.index));
                 }
             }
             if let Some(last_common) = last_common.flatten()
                 && let Some(term) = terms.term(last_common)
-                && !disk.log.contains((last_common, term))
+                && !disk.log.contains(LogPosition { index: last_common, term })
             {
-                let (last, last_term) = disk.log.last();
+                let LogPosition { index: last, term: last_term } = disk.log.last();
                 return Err(format!(
                     "the disk of member {node} has lost the committed entry {last_common} of term \
                      {term}: its log now ends at {last} of term {last_term}"
@@ -415,7 +418,7 @@ impl MemberLog {
     /// Checks that the member applies only what is committed and on its own disk, and that its
     /// commit index and applied index do not decrease.
     fn check_indexes(&self, node: NodeId, view: &ReplicaView<'_>) -> CheckOutcome {
-        let (commit, (applied, term)) = (view.log.commit, view.applied);
+        let (commit, LogPosition { index: applied, term }) = (view.log.commit, view.applied);
         if commit < self.commit || applied < self.applied {
             return Err(format!(
                 "member {node} went back from commit {} and applied {} to commit {commit} and \
@@ -429,7 +432,7 @@ impl MemberLog {
             ));
         }
         if applied != self.applied && !self.disk.log.contains(view.applied) {
-            let (last, last_term) = self.disk.log.last();
+            let LogPosition { index: last, term: last_term } = self.disk.log.last();
             return Err(format!(
                 "member {node} has applied entry {applied} of term {term}, and its own disk ends \
                  at {last} of term {last_term}"
@@ -441,7 +444,7 @@ impl MemberLog {
 
 impl SyncedDisk {
     /// Records that the write with this first entry is synced, and so are all earlier writes.
-    fn mark_synced(&mut self, first: (Index, Term)) {
+    fn mark_synced(&mut self, first: LogPosition) {
         if let Some(at) = self.replacing.iter().position(|new| *new == first) {
             self.replacing.drain(..=at);
         }
@@ -454,12 +457,12 @@ fn first_new_index(
     member: &MemberLog,
     view: &ReplicaView<'_>,
 ) -> Result<Index, String> {
-    let (base, last) = (view.log.base.0, view.last().0);
+    let (base, last) = (view.log.base.index, view.last().index);
     let new = member.log.first_new(view);
-    let end = member.log.last().0;
+    let end = member.log.last().index;
     let replaced = new <= member.commit;
     // If the old log had diverged, the new snapshot may end before it.
-    let installed = base > member.log.base().0 && !member.log.contains(view.log.base);
+    let installed = base > member.log.base().index && !member.log.contains(view.log.base);
     if replaced || (last < end && new > last && !installed) {
         return Err(format!(
             "the log of member {node} changed from entry {} on, but everything up to {} is \
@@ -477,16 +480,16 @@ fn check_synced_entries(
     view: &ReplicaView<'_>,
     mut index: Index,
 ) -> CheckOutcome {
-    let end = disk.log.last().0;
+    let end = disk.log.last().index;
     while index <= end {
         let Some(is) = view.term(index) else {
-            let last = view.last().0;
+            let last = view.last().index;
             return Err(format!("its log ends at {last}, but was synced up to {end}"));
         };
         let was = disk.log.term(index).unwrap_or_default();
         if was != is {
             // An unfinished write may have replaced this entry, together with all later ones.
-            let was_being_written = disk.replacing.contains(&(index, is));
+            let was_being_written = disk.replacing.contains(&LogPosition { index, term: is });
             let text = format!("entry {index} has term {is}, but was synced with term {was}");
             return if was_being_written { Ok(()) } else { Err(text) };
         }

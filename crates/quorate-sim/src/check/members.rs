@@ -27,11 +27,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_active};
 use quorate::internals::{
-    ClusterView, Command, ConfState, Entry, EntryKind, LogWrite, Membership, Replica,
+    ClusterView, Command, ConfState, Entry, EntryKind, LogPosition, LogWrite, Membership, Replica,
     decode_command,
 };
 use quorate::members::MemberState;
-use quorate::{Error, Incarnation, Index, NodeId, Term};
+use quorate::{Error, Incarnation, Index, NodeId};
 
 /// Checks the lists of members and their changes. See the module documentation.
 #[derive(Debug, Default)]
@@ -63,7 +63,7 @@ struct ObservedNode {
     id: NodeId,
     /// The version of the member list and the number of installed snapshots at the last check.
     checked: Option<(Index, u64)>,
-    last: (Index, Term),
+    last: LogPosition,
     /// Whether the disk was replaced, and the node has not taken part in the cluster since.
     has_new_disk: bool,
 }
@@ -100,10 +100,10 @@ impl MembersChecker {
             self.committed = entry.index;
             self.membership_entries.extend(concerns_members(entry).then_some(entry.index));
         }
-        if view.applied.0 <= self.applied {
+        if view.applied.index <= self.applied {
             return Ok(());
         }
-        self.applied = view.applied.0;
+        self.applied = view.applied.index;
         if *view.conf != self.conf {
             self.check_transition(view.conf)?;
             self.conf.clone_from(view.conf);
@@ -253,7 +253,7 @@ impl Checker for MembersChecker {
         match *event {
             MemberEvent::Opened { node, replica } => {
                 self.machines.entry(node).or_default().checked = None;
-                self.record_synced(replica.address().node, replica.inspect().last().0);
+                self.record_synced(replica.address().node, replica.inspect().last().index);
                 self.observe(node, replica)
             }
             MemberEvent::Iterated { node, replica } => {
@@ -287,7 +287,7 @@ impl Checker for MembersChecker {
         }
         // No member can tell a wiped directory from that of a member that was removed before it
         // received anything, once a successor has its name.
-        let is_empty = has_new_disk || (self.removed.contains_key(&id) && last.0.get() == 0);
+        let is_empty = has_new_disk || (self.removed.contains_key(&id) && last.index.get() == 0);
         if error.is_data_lost() && !is_empty {
             return Err(format!("invariant 11: member {id} has its data, but halts: {error}"));
         }

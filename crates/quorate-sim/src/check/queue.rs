@@ -11,9 +11,9 @@
 //!
 //! When a claim ends without an acknowledgement, the item is available again at its old position. A
 //! consumer that read the queue before that may skip the item. The checker does not know when a
-//! consumer read the queue, but has two lower bounds: the revision of the consumer's member at the
-//! time of the request, and the revision of the received item. If an earlier item was available
-//! ever since both, the consumer should have received the earlier item:
+//! consumer read the queue, but it knows two lower bounds. One is the revision of the consumer's
+//! member at the time of the request. The other is the revision of the received item. If an earlier
+//! item was available from the higher bound on, the consumer should have received that item:
 //!
 //! ```text
 //!   2 a enqueued   3 a claimed   5 b enqueued   6 claim of a ended   9 b taken

@@ -12,10 +12,10 @@
 //!                                                          response has already shown revision 6
 //! ```
 //!
-//! The replay also applies each entry to a private state machine, which only decides *whether* an
-//! entry takes effect, and which leases have expired. *What* an entry does is compared with the
-//! model. The other checkers compare what clients observe of watchers, locks, queues and so on with
-//! the same model.
+//! The replay also applies each entry to a private state machine. This machine only decides
+//! whether an entry takes effect, and which leases have expired. The effect of an entry is compared
+//! with the model. The other checkers use the same model to check the observations of clients:
+//! watchers, locks, queues and so on.
 
 mod calls;
 
@@ -100,7 +100,7 @@ impl Replay {
         if self.machine.is_none() {
             self.initialize(replica)?;
         }
-        while let Some(last) = self.last_index().filter(|last| *last < view.applied.0) {
+        while let Some(last) = self.last_index().filter(|last| *last < view.applied.index) {
             let index = last.next();
             let kept = self.committed.remove(&index);
             let Some(entry) = view.log.entries.get(index.get()).or(kept.as_ref()) else {
@@ -124,10 +124,10 @@ impl Replay {
         };
         self.set_member(node, state);
         let expected = (self.model.revision(), self.model.compacted().unwrap_or_default());
-        if self.last_index() == Some(view.applied.0)
+        if self.last_index() == Some(view.applied.index)
             && (state.revision, state.compacted) != expected
         {
-            let (index, (revision, compacted)) = (view.applied.0, expected);
+            let (index, (revision, compacted)) = (view.applied.index, expected);
             return Err(format!(
                 "INV-11: after entry {index}, member {node} is {state:?}, expected revision \
                  {revision} and compacted revision {compacted}"

@@ -12,8 +12,8 @@
 use std::collections::BTreeMap;
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
-use quorate::internals::{Replica, StateMachine};
-use quorate::{Index, NodeId, Revision, Term};
+use quorate::internals::{LogPosition, Replica, StateMachine};
+use quorate::{Index, NodeId, Revision};
 
 /// The average distance between two indexes at which the whole state is compared.
 const HASH_INTERVAL: u64 = 32;
@@ -38,7 +38,7 @@ struct StateSample {
 /// The part of the state that is cheap to compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct StateSummary {
-    applied: (Index, Term),
+    applied: LogPosition,
     revision: Revision,
     compacted: Option<Revision>,
 }
@@ -47,7 +47,8 @@ impl StateSummary {
     fn of(machine: &StateMachine) -> Self {
         let mvcc = machine.mvcc();
         let (revision, compacted) = (mvcc.revision(), mvcc.compacted());
-        Self { applied: machine.applied(), revision, compacted }
+        let (index, term) = machine.applied();
+        Self { applied: LogPosition { index, term }, revision, compacted }
     }
 }
 
@@ -67,7 +68,7 @@ impl StateChecker {
         at: StateSummary,
         hash: impl FnOnce() -> u32,
     ) -> CheckOutcome {
-        let index = at.applied.0;
+        let index = at.applied.index;
         if self.last.insert(node, index) == Some(index) {
             return Ok(());
         }
@@ -92,9 +93,9 @@ impl StateChecker {
                 return Err(format!(
                     "members differ at the end of the run: member {one} has applied index {} and \
                      has {}, and member {other} has applied index {} and has {}",
-                    first.at.applied.0,
+                    first.at.applied.index,
                     describe(first.at, first.hash),
-                    sample.at.applied.0,
+                    sample.at.applied.index,
                     describe(sample.at, sample.hash)
                 ));
             }
@@ -106,7 +107,7 @@ impl StateChecker {
 fn describe(at: StateSummary, hash: Option<u32>) -> String {
     let compacted = at.compacted.map_or_else(String::new, |at| format!(" compacted at {at}"));
     let hash = hash.map_or_else(String::new, |hash| format!(" with hash {hash:08x}"));
-    format!("term {}, revision {}{compacted}{hash}", at.applied.1, at.revision)
+    format!("term {}, revision {}{compacted}{hash}", at.applied.term, at.revision)
 }
 
 impl Checker for StateChecker {

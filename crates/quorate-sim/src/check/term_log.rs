@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
 use crate::checker::CheckOutcome;
-use quorate::internals::{Entry, EntryKind, ReplicaView, checksum};
+use quorate::internals::{Entry, EntryKind, LogPosition, ReplicaView, checksum};
 use quorate::{Index, NodeId, Term};
 
 /// The terms of the entries of a log. Entries with the same index and term are the same entry,
 /// which [`EntryRegistry`] verifies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct TermLog {
-    /// The index and term of the entry before the first one.
-    base: (Index, Term),
+    /// The position of the entry before the first one.
+    base: LogPosition,
     terms: VecDeque<Term>,
 }
 
 impl TermLog {
-    pub(super) fn new(base: (Index, Term)) -> Self {
+    pub(super) fn new(base: LogPosition) -> Self {
         Self { base, terms: VecDeque::new() }
     }
 
@@ -27,33 +27,34 @@ impl TermLog {
         Self { base: view.log.base, terms }
     }
 
-    pub(super) fn base(&self) -> (Index, Term) {
+    pub(super) fn base(&self) -> LogPosition {
         self.base
     }
 
-    pub(super) fn last(&self) -> (Index, Term) {
-        let index = self.base.0.get().saturating_add(self.terms.len() as u64);
-        (Index::new(index), self.terms.back().copied().unwrap_or(self.base.1))
+    pub(super) fn last(&self) -> LogPosition {
+        let index = self.base.index.get().saturating_add(self.terms.len() as u64);
+        let term = self.terms.back().copied().unwrap_or(self.base.term);
+        LogPosition { index: Index::new(index), term }
     }
 
     pub(super) fn term(&self, index: Index) -> Option<Term> {
-        let Some(at) = index.get().checked_sub(self.base.0.next().get()) else {
-            return (index == self.base.0).then_some(self.base.1);
+        let Some(at) = index.get().checked_sub(self.base.index.next().get()) else {
+            return (index == self.base.index).then_some(self.base.term);
         };
         self.terms.get(usize::try_from(at).ok()?).copied()
     }
 
     /// Returns whether an entry is in the log, or is covered by the snapshot before the log.
-    pub(super) fn contains(&self, (index, term): (Index, Term)) -> bool {
-        index < self.base.0 || self.term(index) == Some(term)
+    pub(super) fn contains(&self, LogPosition { index, term }: LogPosition) -> bool {
+        index < self.base.index || self.term(index) == Some(term)
     }
 
     /// Writes an entry, which replaces the entry at its index and all later ones.
     ///
     /// Returns false and changes nothing if the entry would leave a gap, or if a snapshot covers
     /// it.
-    pub(super) fn put(&mut self, (index, term): (Index, Term)) -> bool {
-        let Some(at) = index.get().checked_sub(self.base.0.next().get()) else { return false };
+    pub(super) fn put(&mut self, LogPosition { index, term }: LogPosition) -> bool {
+        let Some(at) = index.get().checked_sub(self.base.index.next().get()) else { return false };
         let at = usize::try_from(at).unwrap_or(usize::MAX);
         if at > self.terms.len() {
             return false;
@@ -65,11 +66,11 @@ impl TermLog {
 
     /// Replaces everything up to `base` by a snapshot. Later entries remain only if the log
     /// contains the entry at `base`.
-    pub(super) fn start_after(&mut self, base: (Index, Term)) {
-        if self.term(base.0) != Some(base.1) {
+    pub(super) fn start_after(&mut self, base: LogPosition) {
+        if self.term(base.index) != Some(base.term) {
             self.terms.clear();
         }
-        let covered = base.0.get().saturating_sub(self.base.0.get());
+        let covered = base.index.get().saturating_sub(self.base.index.get());
         let covered = usize::try_from(covered).unwrap_or(usize::MAX).min(self.terms.len());
         self.terms.drain(..covered);
         self.base = base;
@@ -80,8 +81,8 @@ impl TermLog {
     /// A log changes only at its end, so the search goes backward and stops at the first equal
     /// entry.
     pub(super) fn first_new(&self, view: &ReplicaView<'_>) -> Index {
-        let mut new = view.last().0.next();
-        while new > view.log.base.0.next() {
+        let mut new = view.last().index.next();
+        while new > view.log.base.index.next() {
             let below = Index::new(new.get().saturating_sub(1));
             if self.term(below) == view.term(below) {
                 break;
@@ -93,8 +94,8 @@ impl TermLog {
 
     /// Returns the highest index up to `upto` at which both logs have the same entry.
     pub(super) fn last_common_index(&self, other: &Self, upto: Index) -> Option<Index> {
-        let mut at = upto.min(self.last().0).min(other.last().0);
-        while at >= self.base.0 && at >= other.base.0 {
+        let mut at = upto.min(self.last().index).min(other.last().index);
+        while at >= self.base.index && at >= other.base.index {
             if self.term(at) == other.term(at) {
                 return Some(at);
             }
@@ -106,7 +107,7 @@ impl TermLog {
 
 /// Every entry that was ever seen.
 #[derive(Debug, Default)]
-pub(super) struct EntryRegistry(BTreeMap<(Index, Term), EntryFingerprint>);
+pub(super) struct EntryRegistry(BTreeMap<LogPosition, EntryFingerprint>);
 
 /// The properties of an entry that are compared.
 #[derive(Clone, Copy, Debug)]
@@ -150,7 +151,7 @@ impl EntryRegistry {
     ) -> CheckOutcome {
         let content = EntryDigest::of(entry);
         let new = EntryFingerprint { before, content, owner };
-        let old = self.0.entry((entry.index, entry.term)).or_insert(new);
+        let old = self.0.entry(entry.position()).or_insert(new);
         let Entry { index, term, .. } = entry;
         if old.content != content {
             return Err(format!(
@@ -177,8 +178,8 @@ impl EntryRegistry {
 mod tests {
     use super::*;
 
-    fn at(index: u64, term: u64) -> (Index, Term) {
-        (Index::new(index), Term::new(term))
+    fn at(index: u64, term: u64) -> LogPosition {
+        LogPosition { index: Index::new(index), term: Term::new(term) }
     }
 
     fn term_log(index: u64, term: u64, terms: &[u64]) -> TermLog {

@@ -7,7 +7,8 @@ use crate::checker::MemberEvent;
 use crate::faults::Fault;
 use crate::history::History;
 use quorate::internals::{
-    EnvelopeBody, LogWrite, RaftRole, Replica, ReplicaCounters, TransferStage, WalStats,
+    EnvelopeBody, LogPosition, LogWrite, RaftRole, Replica, ReplicaCounters, TransferStage,
+    WalStats,
 };
 use quorate::{Index, NodeId, Term};
 
@@ -48,8 +49,8 @@ struct ObservedMember {
     role: RaftRole,
     term: Term,
     /// The position of the last log entry: in memory, and on the disk.
-    last: (Index, Term),
-    durable: (Index, Term),
+    last: LogPosition,
+    durable: LogPosition,
     /// The number of pending writes.
     pending_writes: usize,
     counters: ReplicaCounters,
@@ -75,8 +76,8 @@ impl ObservedMember {
             is_voter: false,
             role: RaftRole::Follower,
             term: Term::default(),
-            last: Default::default(),
-            durable: Default::default(),
+            last: LogPosition::default(),
+            durable: LogPosition::default(),
             pending_writes: 0,
             counters: ReplicaCounters::default(),
             log: WalStats::default(),
@@ -143,7 +144,7 @@ impl Coverage {
             term: view.log.term,
             last: view.last(),
             durable: view.last(),
-            applied: view.applied.0,
+            applied: view.applied.index,
             awaits_recovery: member.awaits_recovery,
             ..ObservedMember::new(id)
         };
@@ -157,15 +158,15 @@ impl Coverage {
                 if member.pending_writes > 0 {
                     self.counts.hit(RarePath::SnapshotUnderWrites);
                 }
-                member.durable = (metadata.index, metadata.term);
+                member.durable = metadata.position();
             }
             let (Some(first), Some(last)) = (write.entries.first(), write.entries.last()) else {
                 continue;
             };
-            if first.index <= member.durable.0 {
+            if first.index <= member.durable.index {
                 self.counts.hit(RarePath::EntriesReplaced);
             }
-            member.durable = (last.index, last.term);
+            member.durable = last.position();
         }
     }
 
@@ -176,8 +177,8 @@ impl Coverage {
         member.last = view.last();
         member.pending_writes = replica.inspector().pending_writes();
         member.count_counter_changes(replica.inspector().counters(), &mut self.counts);
-        let applied = std::mem::replace(&mut member.applied, view.applied.0);
-        if member.awaits_recovery && !member.is_disk_full && view.applied.0 > applied {
+        let applied = std::mem::replace(&mut member.applied, view.applied.index);
+        if member.awaits_recovery && !member.is_disk_full && view.applied.index > applied {
             member.awaits_recovery = false;
             self.counts.hit(RarePath::FullDiskRecovered);
         }
@@ -224,12 +225,12 @@ impl Coverage {
         let (term, commit) = (view.log.term, view.log.commit);
         // The last entry from before the election. The log already has an entry of the new term.
         let inherited = view.log.entries.iter().rev().find(|entry| entry.term < term);
-        let inherited = inherited.map_or(view.log.base.0, |entry| entry.index);
+        let inherited = inherited.map_or(view.log.base.index, |entry| entry.index);
         if inherited > commit {
             self.counts.hit(RarePath::EntriesInherited);
         }
         let mut others = self.members.iter().enumerate().filter(|(other, _)| *other != position);
-        if others.any(|(_, other)| other.up && other.last.0 > inherited) {
+        if others.any(|(_, other)| other.up && other.last.index > inherited) {
             self.counts.hit(RarePath::LongerLog);
         }
         self.count_failed_elections(term);

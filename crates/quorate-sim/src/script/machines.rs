@@ -151,7 +151,8 @@ impl ClusterScript {
             let mut world = self.world()?.lock();
             let text = world.trace.envelope_text(to, &envelope);
             let (sender, receiver) = (world.name(from), world.name(to));
-            let suffix = if world.arrive(from, to, envelope) { "" } else { ": it is down" };
+            let suffix =
+                if world.deliver_from_member(from, to, envelope) { "" } else { ": it is down" };
             drop(world);
             if prints {
                 self.print(format!("{receiver} ← {sender} {text}{suffix}"));
@@ -205,7 +206,7 @@ impl ClusterScript {
                 self.cluster()?.wipe(&member_name)?;
                 self.cluster()?.start(&member_name)?;
             }
-            "rot" => {
+            "corrupt" => {
                 let path = self.flip_bit(member, &args.next::<String>()?, args.key("at")?)?;
                 self.print(format!("{member_name} has a flipped bit in {path}"));
             }
@@ -213,7 +214,7 @@ impl ClusterScript {
                 let disk = self.disk(member)?;
                 disk.set_capacity(Some(disk.used() + args.key("left")?.unwrap_or(0)));
             }
-            "room" => self.disk(member)?.set_capacity(None),
+            "free" => self.disk(member)?.set_capacity(None),
             "fail" => {
                 let at = args.key("at")?.ok_or("missing at=")?;
                 let mut world = self.world()?.lock();
@@ -240,7 +241,8 @@ impl ClusterScript {
     fn run_job(&self, member: usize) -> ScriptResult<String> {
         let mut world = self.world()?.lock();
         let running = world.nodes.get(member).and_then(SimNode::running);
-        let job = running.filter(|running| running.working).and_then(|it| it.queues.jobs.front());
+        let job =
+            running.filter(|running| running.is_job_running).and_then(|it| it.queues.jobs.front());
         let text = job.map(output::snapshot_job);
         if text.is_some() {
             world.run_snapshot_job(member);
@@ -289,7 +291,7 @@ impl World {
         node.stalled_until = 0;
         let generation = node.generation;
         let Some(running) = node.running() else { return };
-        let (writing, working) = (running.writing.is_some(), running.working);
+        let (writing, working) = (running.writing.is_some(), running.is_job_running);
         if writing {
             self.schedule(Duration::ZERO, SimEvent::WriteDone { node: position, generation });
         }

@@ -235,7 +235,7 @@ fn format_history(replica: &Replica) -> String {
 fn log_terms(replica: &Replica) -> String {
     let log = replica.inspect().log;
     let persisted = replica.inspector().persisted_index().get();
-    let (base, term) = log.base;
+    let (base, term) = (log.base.index, log.base.term);
     let mut text = if base.get() == 1 { format!(": {term}") } else { format!(": ..{base}/{term}") };
     for entry in log.entries.iter() {
         let (index, term) = (entry.index.get(), entry.term);

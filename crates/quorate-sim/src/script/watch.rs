@@ -131,15 +131,15 @@ impl ClusterScript {
             scope: Bytes::new(),
             no_puts: is("puts", "no")?,
             no_deletes: is("deletes", "no")?,
-            prev: is("prev", "yes")?,
-            leader: is("leader", "yes")?,
-            progress: progress.is_some(),
+            wants_prev_values: is("prev", "yes")?,
+            requires_leader: is("leader", "yes")?,
+            reports_progress: progress.is_some(),
             range: match args.key::<String>("to")? {
                 Some(to) => (key..to).into(),
                 None => KeyRange::key(key),
             },
             from: args.key("from")?.map(Revision::new),
-            fragment: args.key("fragment")?,
+            fragment_bytes: args.key("fragment")?,
         };
         let is_followed = args.key::<String>("by")?.is_none();
         let watch = workload::watch(&self.store(&member)?, &options);

@@ -31,7 +31,7 @@ use quorate::internals::{Instant, MvccReader, RaftRole, Replica, StoreInternals}
 use quorate::{Index, KeyRange, LeaseId, NodeId, Revision, Store, Term};
 
 /// The prefixes of all entries in wait queues. No other keys have these prefixes.
-const WAIT_QUEUE_PREFIXES: [&str; 4] = ["k/lines/", "k/seats/", "k/stocks/", "k/permits/"];
+const WAIT_QUEUE_PREFIXES: [&str; 4] = ["k/locks/", "k/roles/", "k/rwlock/", "k/permits/"];
 
 /// The checks that all clients with leases share. Cheap to clone.
 #[derive(Clone)]
@@ -327,7 +327,7 @@ impl HolderChecks {
 
     /// Runs the checks of wait queues, work queues and observers that need the complete log.
     pub(crate) fn check_end(&self) -> Result<(), Failure> {
-        // Without a quorum, the queues could not be emptied.
+        // Items may remain in the work queues if the cluster has no quorum.
         let has_quorum = self.cluster.has_quorum();
         self.check(|records, model| {
             records.wait_queues.check_end(model)?;

@@ -32,8 +32,8 @@ const DEFAULT_CALLS: u64 = 2_000;
 /// The number of election timeouts within which a cluster must work again after all faults.
 const RECOVERY_ELECTIONS: u32 = 20;
 
-/// The number of election timeouts within which the changes of the members must end after all
-/// faults, not counting the time until invitations expire.
+/// The time limit for membership changes after the last fault, in election timeouts. The wait for
+/// invitations to expire does not count.
 const MEMBER_CHANGE_ELECTIONS: u32 = 150;
 
 /// The time after which an unused invitation expires.
@@ -43,7 +43,7 @@ const INVITATION_TTL: Duration = Duration::from_secs(2);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The key that each member reads and writes after the faults have ended.
-const RECOVERY_KEY: &str = "peace";
+const RECOVERY_KEY: &str = "probe";
 
 /// A run of the simulator, with random clients, settings and faults from one seed.
 ///

@@ -20,7 +20,7 @@ pub(crate) enum ActiveFault {
     SlowDisk(usize),
     /// The size of a disk is limited.
     FullDisk(usize),
-    /// A clock almost stands still, and gets a new rate at the end.
+    /// A clock runs extremely slowly. When the fault ends, the clock gets a new rate.
     StoppedClock(usize),
 }
 
@@ -298,7 +298,7 @@ impl World {
         if fault == Fault::BitRot && !node.is_damaged && !self.has_quorum_of(is_intact) {
             return None;
         }
-        let (path, offset) = node.disk.rot(&mut self.rng)?;
+        let (path, offset) = node.disk.corrupt(&mut self.rng)?;
         self.notify_damaged(position);
         // The member detects the damage only when it reads the file, so restart the member.
         self.crash(position, false);

@@ -116,10 +116,10 @@ impl World {
             queues: OutputQueues::default(),
             writing: None,
             since: 0,
-            overdue: false,
-            full: false,
+            is_write_overdue: false,
+            is_disk_full: false,
             space_check_at: 0,
-            working: false,
+            is_job_running: false,
             _lock: opened.lock,
         }));
         for (reached, path) in
@@ -277,7 +277,7 @@ impl World {
         let takes = latency.saturating_add(node.slow);
         let Some(running) = node.running_mut() else { return };
         let queues = &mut running.queues;
-        let is_space_check_due = running.full && running.space_check_at <= now;
+        let is_space_check_due = running.is_disk_full && running.space_check_at <= now;
         let idle = queues.writes.is_empty() && queues.release.is_none() && !is_space_check_due;
         if running.writing.is_some() || idle {
             return;
@@ -311,8 +311,8 @@ impl World {
         // The batch of this event may be complete, and the disk may be writing a newer batch.
         let is_late = node.overdue_at().is_some_and(|overdue_at| overdue_at <= now);
         let Some(running) = node.running_mut() else { return };
-        if is_late && !running.overdue {
-            running.overdue = true;
+        if is_late && !running.is_write_overdue {
+            running.is_write_overdue = true;
             running.api.mailbox.push_report(Input::DiskOverdue(true));
             self.coverage.set_overdue(position, true);
             self.schedule_iteration(position);
@@ -357,7 +357,7 @@ impl World {
         if let Some(last) = batch.last() {
             running.api.mailbox.push_report(Input::Persisted(last.ticket));
         }
-        if std::mem::take(&mut running.overdue) {
+        if std::mem::take(&mut running.is_write_overdue) {
             running.api.mailbox.push_report(Input::DiskOverdue(false));
             self.coverage.set_overdue(position, false);
         }
@@ -382,7 +382,7 @@ impl World {
         let Some(node) = self.nodes.get_mut(position) else { return };
         let Some(running) = node.running_mut() else { return };
         running.space_check_at = space_check_at;
-        if std::mem::replace(&mut running.full, full) != full {
+        if std::mem::replace(&mut running.is_disk_full, full) != full {
             running.api.mailbox.push_report(Input::DiskFull(full));
             self.coverage.set_disk_full(position, full);
             self.schedule_iteration(position);
@@ -403,10 +403,10 @@ impl World {
         let Some(node) = self.nodes.get_mut(position) else { return };
         let (generation, slow) = (node.generation, node.slow);
         let Some(running) = node.running_mut() else { return };
-        if running.working || running.queues.jobs.is_empty() {
+        if running.is_job_running || running.queues.jobs.is_empty() {
             return;
         }
-        running.working = true;
+        running.is_job_running = true;
         self.schedule(
             latency.saturating_add(slow),
             SimEvent::JobDone { node: position, generation },
@@ -431,7 +431,7 @@ impl World {
         let Some(running) = self.nodes.get_mut(position).and_then(|it| it.running_mut()) else {
             return;
         };
-        running.working = false;
+        running.is_job_running = false;
         let Some(job) = running.queues.jobs.pop_front() else { return };
         match running.worker.run_job(job, || false) {
             Ok(Some(report)) => {
@@ -526,7 +526,7 @@ impl World {
                 }
                 InterruptedIo::Job(within) => {
                     node.disk.plan(Plan::StopAt(within));
-                    let job = running.queues.jobs.pop_front().filter(|_| running.working);
+                    let job = running.queues.jobs.pop_front().filter(|_| running.is_job_running);
                     // The process is dead, so the report of the job is lost.
                     drop(job.map(|job| running.worker.run_job(job, || false)));
                 }

@@ -67,7 +67,7 @@ impl World {
     }
 
     /// Delivers an envelope of a member. Returns whether the receiver is running.
-    pub(crate) fn arrive(&mut self, from: usize, to: usize, envelope: Bytes) -> bool {
+    pub(crate) fn deliver_from_member(&mut self, from: usize, to: usize, envelope: Bytes) -> bool {
         if self.nodes.get(to).and_then(SimNode::running).is_none() {
             return false;
         }

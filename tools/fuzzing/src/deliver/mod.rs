@@ -71,7 +71,7 @@ pub(super) mod step {
     pub(super) const COUNT: u8 = 17;
 }
 
-/// Runs a case: a byte with options, and then steps.
+/// Runs a case, which consists of a byte with options, followed by steps.
 pub fn deliver(data: &[u8]) {
     drop(run(data));
 }
@@ -146,7 +146,7 @@ impl FuzzedCluster {
         result
     }
 
-    fn arrive(&mut self, from: usize, to: usize, envelope: Bytes) {
+    fn deliver_envelope(&mut self, from: usize, to: usize, envelope: Bytes) {
         if self.is_isolated[from] || self.is_isolated[to] {
             return;
         }
@@ -192,7 +192,7 @@ impl FuzzedCluster {
             }
             for HeldEnvelope { from, to, envelope } in self.members.in_flight(std::mem::take) {
                 is_busy = true;
-                self.arrive(from, to, envelope);
+                self.deliver_envelope(from, to, envelope);
             }
             if !is_busy || self.work_left == 0 {
                 return;
@@ -249,7 +249,7 @@ impl FuzzedCluster {
             _ => (at < held.len()).then(|| held.remove(at)),
         });
         if let Some(HeldEnvelope { from, to, envelope }) = sent.filter(|_| step != step::LOSE) {
-            self.arrive(from, to, envelope);
+            self.deliver_envelope(from, to, envelope);
         }
     }
 

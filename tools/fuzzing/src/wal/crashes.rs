@@ -41,7 +41,7 @@ fn run(log: &mut LogHistory, rng: &mut SimRng, steps: usize) -> Result<()> {
         let operation = OPERATIONS[rng.position(OPERATIONS.len())];
         let bytes: Vec<u8> = (0..8).map(|_| rng.number().to_le_bytes()[0]).collect();
         let operation = if rng.below(30) == 0 { operation::REOPEN } else { operation };
-        log.run(operation, &mut CaseReader::new(&bytes))?;
+        log.run_operation(operation, &mut CaseReader::new(&bytes))?;
     }
     Ok(())
 }

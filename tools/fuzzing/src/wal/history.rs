@@ -132,7 +132,7 @@ impl LogHistory {
                 break;
             }
             let operation = input.byte() % operation::COUNT;
-            log.run(operation, &mut input).unwrap();
+            log.run_operation(operation, &mut input).unwrap();
         }
         log.close();
         log
@@ -179,8 +179,12 @@ impl LogHistory {
         Ok(())
     }
 
-    /// Runs an operation. Writes are synced at once only in a log from `write_all`.
-    pub(super) fn run(&mut self, operation: u8, input: &mut CaseReader<'_>) -> Result<()> {
+    /// Runs an operation on the log. If `write_all` created the log, this also syncs each write.
+    pub(super) fn run_operation(
+        &mut self,
+        operation: u8,
+        input: &mut CaseReader<'_>,
+    ) -> Result<()> {
         match operation {
             operation::APPEND => {
                 let (last, term) = self.newest().last();

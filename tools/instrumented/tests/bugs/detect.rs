@@ -19,19 +19,30 @@ impl Bug {
     /// Asserts that one of the first `seeds` simulations, each with `calls` calls, detects the bug.
     ///
     /// The failure must contain one of `texts`, which identify the expected checkers.
-    pub fn runs<const N: usize>(&self, seeds: u64, profile: Profile, calls: u64, texts: [&str; N]) {
+    pub fn fails_runs<const N: usize>(
+        &self,
+        seeds: u64,
+        profile: Profile,
+        calls: u64,
+        texts: [&str; N],
+    ) {
         self.assert_detected(seeds, &texts, |run| run.profile(profile).calls(calls));
     }
 
-    /// Like [`runs`](Self::runs), with clients that hold leases and locks.
-    pub fn holder_runs<const N: usize>(&self, seeds: u64, profile: Profile, texts: [&str; N]) {
+    /// Like [`Self::fails_runs`], with clients that hold leases and locks.
+    pub fn fails_holder_runs<const N: usize>(
+        &self,
+        seeds: u64,
+        profile: Profile,
+        texts: [&str; N],
+    ) {
         self.assert_detected(seeds, &texts, |run| run.profile(profile).calls(0).holders());
     }
 
-    /// Like [`runs`](Self::runs), with envelopes that arrive twice or a second too late.
+    /// Like [`Self::fails_runs`], with envelopes that arrive twice or a second too late.
     ///
     /// The simulation injects `fault` often. `ms` is the range of its duration in milliseconds.
-    pub fn late_runs<const N: usize>(
+    pub fn fails_late_runs<const N: usize>(
         &self,
         seeds: u64,
         fault: Fault,
@@ -64,7 +75,7 @@ impl Bug {
     }
 
     /// Asserts that the bug changes the output of a script in `tests/scripts/cluster/`.
-    pub fn script(&self, name: &str) {
+    pub fn fails_script(&self, name: &str) {
         let script = std::fs::read_to_string(Path::new(SCRIPTS).join(name)).unwrap();
         let run = || goldenscript::generate(&mut ClusterScript::default(), &script).ok();
         assert_eq!(run().as_ref(), Some(&script), "{name} also fails without the bug");
@@ -72,7 +83,7 @@ impl Bug {
     }
 
     /// Asserts that the bug makes a case in the corpus of the fuzz target `store_model` fail.
-    pub fn store_model(&self) {
+    pub fn fails_store_model(&self) {
         let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus/store_model");
         let mut cases = std::fs::read_dir(corpus)
             .unwrap()
@@ -82,7 +93,7 @@ impl Bug {
     }
 
     /// Asserts that the bug makes a unit test of the simulator fail.
-    pub fn unit_test(&self, test: fn()) {
+    pub fn fails_unit_test(&self, test: fn()) {
         assert!(with_bug(self.0, test).is_err(), "the test passes despite the bug");
     }
 }

@@ -65,7 +65,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 fn run(case: &str) -> Result<(), Box<dyn Error>> {
-    let (resident, used) = memory()?;
+    let (resident, used) = resident_and_allocated_bytes()?;
     let mut store = Mvcc::new();
     let all = case != "tenth";
     for number in (0..KEYS).filter(|number| all || is_kept(*number)) {
@@ -83,7 +83,8 @@ fn run(case: &str) -> Result<(), Box<dyn Error>> {
         while store.collect_garbage(step) {}
     }
     let keys = if case == "full" { KEYS } else { KEYS / 10 };
-    let (resident, used) = (memory()?.0 - resident, memory()?.1 - used);
+    let (resident_after, used_after) = resident_and_allocated_bytes()?;
+    let (resident, used) = (resident_after - resident, used_after - used);
     let overhead = used / keys - KEY_BYTES - VALUE.len() as u64;
     println!(
         "{{\"case\":\"{case}\",\"keys\":{keys},\"resident_bytes\":{resident},\
@@ -96,7 +97,7 @@ fn run(case: &str) -> Result<(), Box<dyn Error>> {
 /// Returns the resident memory, and the memory that the allocator has handed out, in bytes.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[expect(unsafe_code, reason = "only the C library knows the state of its allocator")]
-fn memory() -> Result<(u64, u64), Box<dyn Error>> {
+fn resident_and_allocated_bytes() -> Result<(u64, u64), Box<dyn Error>> {
     // SAFETY: these functions take no pointers and can be called at any time.
     let allocator_stats = unsafe {
         libc::malloc_trim(0);
@@ -108,6 +109,6 @@ fn memory() -> Result<(u64, u64), Box<dyn Error>> {
 }
 
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
-fn memory() -> Result<(u64, u64), Box<dyn Error>> {
+fn resident_and_allocated_bytes() -> Result<(u64, u64), Box<dyn Error>> {
     Err("the memory can only be measured on Linux with glibc".into())
 }

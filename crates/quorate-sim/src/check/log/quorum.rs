@@ -4,7 +4,7 @@ use super::{CheckOutcome, LogChecker, SyncedDisk};
 use crate::check::vote::TermAndVote;
 use crate::checker::is_quorum;
 use quorate::NodeId;
-use quorate::internals::{ConfState, ReplicaView};
+use quorate::internals::{ConfState, LogPosition, ReplicaView};
 
 impl LogChecker {
     /// Checks that the newest committed entry is on the disks of a quorum.
@@ -13,14 +13,15 @@ impl LogChecker {
         let Some(term) = view.term(commit) else {
             return Err(format!("member {node} commits entry {commit}, but does not have it"));
         };
+        let entry = LogPosition { index: commit, term };
         // The founders agree on the first entry without a leader. `members.rs` checks it.
         if commit == self.founding_index()
-            || self.has_quorum(node, view, &|_, it| it.log.contains((commit, term)))
+            || self.has_quorum(node, view, &|_, it| it.log.contains(entry))
         {
             return Ok(());
         }
         let disks = self.describe_disks(view.conf, |disk| {
-            let (last, last_term) = disk.log.last();
+            let LogPosition { index: last, term: last_term } = disk.log.last();
             format!("{last} of term {last_term}")
         });
         Err(format!(

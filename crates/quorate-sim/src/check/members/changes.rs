@@ -1,12 +1,12 @@
 //! Checks the changes of the configuration: when a leader proposes them, and when they are applied.
 
 use super::{CheckOutcome, MembersChecker};
-use quorate::internals::{ConfState, Entry, EntryKind, RaftRole, Replica};
-use quorate::{Index, NodeId, Term};
+use quorate::NodeId;
+use quorate::internals::{ConfState, Entry, EntryKind, LogPosition, RaftRole, Replica};
 
 impl MembersChecker {
     /// Checks the role of a leader, and the changes that it has appended after the entry `last`.
-    pub(super) fn check_leader(&self, replica: &Replica, last: (Index, Term)) -> CheckOutcome {
+    pub(super) fn check_leader(&self, replica: &Replica, last: LogPosition) -> CheckOutcome {
         let (id, view) = (replica.address().node, replica.inspect());
         if view.log.role != RaftRole::Leader {
             return Ok(());
@@ -15,7 +15,7 @@ impl MembersChecker {
             return Err(format!("invariant 8: member {id} leads, but is not a voter"));
         }
         let is_change = |it: &&Entry| it.kind == EntryKind::ConfChange && it.term == view.log.term;
-        let mut new = view.log.entries.iter_from(last.0.next().get()).filter(is_change);
+        let mut new = view.log.entries.iter_from(last.index.next().get()).filter(is_change);
         new.try_for_each(|entry| self.check_proposal(replica, entry))
     }
 

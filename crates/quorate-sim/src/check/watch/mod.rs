@@ -37,13 +37,13 @@ pub struct WatcherSpec {
     pub from: Option<Revision>,
     pub no_puts: bool,
     pub no_deletes: bool,
-    pub prev: bool,
+    pub wants_prev_values: bool,
     /// The watcher reports progress without a request.
-    pub progress: bool,
+    pub reports_progress: bool,
     /// The size in bytes above which a revision is split into fragments.
-    pub fragment: Option<usize>,
+    pub fragment_bytes: Option<usize>,
     /// The watcher ends if its member knows no leader.
-    pub leader: bool,
+    pub requires_leader: bool,
 }
 
 impl WatcherSpec {
@@ -287,7 +287,7 @@ impl WatcherCheck {
     ) -> CheckOutcome {
         let before = Revision::new(event.revision.get().saturating_sub(1));
         let was = replay.model.last(event.key(), before).and_then(|change| change.kv.as_ref());
-        match (&event.prev, was.filter(|_| self.options.prev && !event.is_create)) {
+        match (&event.prev, was.filter(|_| self.options.wants_prev_values && !event.is_create)) {
             (None, None) => Ok(()),
             (None, Some(_)) if before < replay.model.compacted().unwrap_or_default() => Ok(()),
             (Some(prev), Some(was)) if prev == was => Ok(()),
@@ -307,7 +307,7 @@ impl WatcherCheck {
     ) -> CheckOutcome {
         let (next, member_revision) = (self.next, replay.member(self.node).revision);
         if delivered.is_empty() {
-            if !self.options.progress && !self.requested {
+            if !self.options.reports_progress && !self.requested {
                 return Err(format!("filtered (WAT-20): unrequested empty batch up to {upto}"));
             }
             if self.options.from.is_some_and(|from| upto < from) {
@@ -329,12 +329,12 @@ impl WatcherCheck {
                  at revision {member_revision}"
             ));
         }
-        if is_fragment && (self.options.fragment.is_none() || delivered.is_empty()) {
+        if is_fragment && (self.options.fragment_bytes.is_none() || delivered.is_empty()) {
             return Err(format!("atomic (WAT-21): empty or unrequested fragment after {upto}"));
         }
         let bytes: usize = delivered.iter().map(DeliveredEvent::bytes).sum();
         if let Some(limit) =
-            self.options.fragment.filter(|limit| bytes > *limit && delivered.len() > 1)
+            self.options.fragment_bytes.filter(|limit| bytes > *limit && delivered.len() > 1)
         {
             return Err(format!(
                 "atomic (WAT-21): too large a batch: {bytes} bytes (limit {limit})"
@@ -419,7 +419,7 @@ impl WatcherCheck {
         let why = match ended {
             EndReason::Cancelled if self.cancelled => return Ok(()),
             EndReason::Cancelled => "it was not cancelled".to_owned(),
-            EndReason::NoLeader if self.options.leader => return Ok(()),
+            EndReason::NoLeader if self.options.requires_leader => return Ok(()),
             EndReason::NoLeader => "it does not require a leader".to_owned(),
             EndReason::NodeStopped if !member.is_up || member.boot != self.boot => return Ok(()),
             EndReason::NodeStopped => "its node is running".to_owned(),

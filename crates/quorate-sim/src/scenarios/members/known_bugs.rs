@@ -262,7 +262,7 @@ fn a_snapshot_right_after_a_change_contains_it() {
     let round = (0..100).find(is_right_after_a_change).unwrap();
     let (index, voters) = (snapshot(), if round.is_multiple_of(2) { "a b" } else { "a b c" });
     scenario.restart("a");
-    assert_eq!(scenario.inspect("a", |replica| replica.inspect().log.base.0), index);
+    assert_eq!(scenario.inspect("a", |replica| replica.inspect().log.base.index), index);
     assert_eq!(scenario.voters("a"), voters);
     scenario.settle_with_voters(voters);
 }

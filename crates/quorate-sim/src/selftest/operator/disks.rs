@@ -42,7 +42,7 @@ impl Operator {
         let (last, version) = {
             let world = self.world();
             let replica = world.machine_of(member.id)?.replica()?;
-            (replica.inspect().last().0, replica.machine().members().version())
+            (replica.inspect().last().index, replica.machine().members().version())
         };
         self.set_activity(&format!("copies the disk of {}", member.name));
         if self.rng.chance(500_000) {

@@ -175,7 +175,11 @@ impl Consumer {
     /// Returns the request for a watcher, with a random interval of progress notifications.
     fn watch_request(&mut self, store: &Store, options: &WatcherSpec) -> Watch {
         let watch = watch(store, options);
-        if options.progress { watch.progress_every(self.draw_progress_interval()) } else { watch }
+        if options.reports_progress {
+            watch.progress_every(self.draw_progress_interval())
+        } else {
+            watch
+        }
     }
 
     /// Draws an interval of progress notifications.

@@ -1,4 +1,5 @@
-//! A node without threads. A scenario runs it on its own threads, and can start the node's threads.
+//! A node that starts no threads by itself. A scenario drives the node from the scenario's threads,
+//! or starts the node's threads explicitly.
 
 use std::sync::Arc;
 use std::time::Duration;

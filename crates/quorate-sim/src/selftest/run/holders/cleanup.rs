@@ -30,12 +30,12 @@ pub(super) fn check_cleanup(
 ) -> Result<(), Failure> {
     let wait_timeout = settings.election * 2;
     let Participant { store, session } = one;
-    let lock = cluster.block_on(store.lock("k/lines/0").acquire(session))?;
-    let wait = other.store.lock("k/lines/0").acquire(&other.session).timeout(wait_timeout);
-    expect_timeout(cluster, "k/lines/0", &lock, cluster.block_on(wait)?);
-    let write = cluster.block_on(store.rw_lock("k/stocks/0").write(session))?;
-    let wait = other.store.rw_lock("k/stocks/0").read(&other.session).timeout(wait_timeout);
-    expect_timeout(cluster, "k/stocks/0", &write, cluster.block_on(wait)?);
+    let lock = cluster.block_on(store.lock("k/locks/0").acquire(session))?;
+    let wait = other.store.lock("k/locks/0").acquire(&other.session).timeout(wait_timeout);
+    expect_timeout(cluster, "k/locks/0", &lock, cluster.block_on(wait)?);
+    let write = cluster.block_on(store.rw_lock("k/rwlock/0").write(session))?;
+    let wait = other.store.rw_lock("k/rwlock/0").read(&other.session).timeout(wait_timeout);
+    expect_timeout(cluster, "k/rwlock/0", &write, cluster.block_on(wait)?);
     let permit = cluster.block_on(store.semaphore("k/permits/0", 1).acquire(session))?;
     let wait =
         other.store.semaphore("k/permits/0", 1).acquire(&other.session).timeout(wait_timeout);

@@ -64,7 +64,7 @@ pub(super) fn check_expiry(
     };
     let absent =
         (change == LeaderChange::ReturningMember).then(|| find_follower(cluster)).flatten();
-    let absent = absent.filter(|_| may_lag_behind_snapshot(cluster, settings));
+    let absent = absent.filter(|_| can_force_snapshot_transfer(cluster, settings));
     if let Some(absent) = &absent {
         drop(cluster.crash(absent));
     }
@@ -125,8 +125,8 @@ fn grant(cluster: &Cluster, ttl: Duration, checks: &HolderChecks) -> Result<(), 
     Ok(())
 }
 
-/// Returns whether a member can be down, and would need a snapshot after a few entries.
-fn may_lag_behind_snapshot(cluster: &Cluster, settings: &RunSettings) -> bool {
+/// Returns whether a member can be stopped, and would then need a snapshot after a few writes.
+fn can_force_snapshot_transfer(cluster: &Cluster, settings: &RunSettings) -> bool {
     let names = cluster.names();
     let all_up = names.iter().all(|name| cluster.is_up(name).unwrap_or_default());
     let entries = settings.snapshot_count.saturating_add(settings.catchup);

@@ -67,7 +67,7 @@ pub(super) fn check_barrier(
     settings: &RunSettings,
     participants: &[Participant],
 ) -> Result<(), Failure> {
-    const NAME: &str = "k/gates/peace";
+    const NAME: &str = "k/gates/probe";
     let Some(Participant { store, .. }) = participants.first() else { return Ok(()) };
     if !cluster.block_on(store.barrier(NAME).hold())?.is_ok_and(|is_created| is_created) {
         cluster.fail("REC-37: a new barrier could not be held without a fault");
@@ -87,7 +87,7 @@ pub(super) fn check_queue(
     settings: &RunSettings,
     participants: &[Participant],
 ) -> Result<(), Failure> {
-    const NAME: &str = "k/jobs/peace";
+    const NAME: &str = "k/jobs/probe";
     let dequeued = ConcurrentCalls::new(cluster);
     for Participant { store, .. } in participants {
         dequeued.start(store.queue(NAME).dequeue());
@@ -112,7 +112,7 @@ pub(super) fn check_double_barrier(
     settings: &RunSettings,
     participants: &[Participant],
 ) -> Result<(), Failure> {
-    const NAME: &str = "k/parties/peace";
+    const NAME: &str = "k/parties/probe";
     let Some((Participant { store: last, session }, others)) = participants.split_last() else {
         return Ok(());
     };
@@ -154,7 +154,7 @@ pub(super) fn check_priority(
     one: &Participant,
     other: &Participant,
 ) -> Result<(), Failure> {
-    const NAME: &str = "k/seats/peace";
+    const NAME: &str = "k/roles/probe";
     let elected = ConcurrentCalls::new(cluster);
     elected.start(one.store.election(NAME).campaign(&one.session, "first"));
     elected.expect_returned(settings, 1, "REC-16: campaigning as the only candidate")?;
@@ -194,7 +194,7 @@ pub(super) fn check_observers(
     let Participant { store, session } = participant;
     for name in election_names() {
         let election = store.election(name.clone());
-        match cluster.block_on(election.campaign(session, "peace"))? {
+        match cluster.block_on(election.campaign(session, "probe"))? {
             Ok(leadership) => {
                 check_observed(cluster, settings, checks, &name, &election)?;
                 resign(cluster, leadership)?;

@@ -72,13 +72,13 @@ pub(super) fn draw_election(
     rng: &mut SimRng,
     member: &MemberHandle,
 ) -> (String, &'static str, Election) {
-    let (_, name, scope, store) = draw_name(rng, member, "seats");
+    let (_, name, scope, store) = draw_name(rng, member, "roles");
     (name.clone(), scope, store.election(name))
 }
 
-/// Returns the names of all elections.
+/// Returns the names of all elections. Each election fills one role.
 pub(crate) fn election_names() -> impl Iterator<Item = String> {
-    (0..NAMES_PER_KIND).map(|number| format!("k/seats/{number}"))
+    (0..NAMES_PER_KIND).map(|number| format!("k/roles/{number}"))
 }
 
 /// Draws the name of a lock, semaphore or election, with or without a scope.
@@ -100,7 +100,7 @@ impl GuardRequest {
     pub(super) fn draw(rng: &mut SimRng, member: &MemberHandle) -> Self {
         match rng.below(20) {
             0..7 => {
-                let (_, name, scope, store) = draw_name(rng, member, "lines");
+                let (_, name, scope, store) = draw_name(rng, member, "locks");
                 let start = start_request!(store.lock(name.clone()), try_acquire, acquire);
                 Self::new(&name, scope, HoldMode::Exclusive, start)
             }
@@ -116,7 +116,7 @@ impl GuardRequest {
                 Self::new(&name, scope, HoldMode::Exclusive, Box::new(start))
             }
             13..17 => {
-                let (_, name, scope, store) = draw_name(rng, member, "stocks");
+                let (_, name, scope, store) = draw_name(rng, member, "rwlock");
                 let lock = store.rw_lock(name.clone());
                 if rng.chance(600_000) {
                     let start = start_request!(lock, try_read, read);

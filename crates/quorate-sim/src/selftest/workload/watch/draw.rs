@@ -46,10 +46,10 @@ impl Consumer {
             from: from.map(Revision::new),
             no_puts: self.rng.chance(100_000),
             no_deletes: self.rng.chance(100_000),
-            prev: self.rng.chance(500_000),
-            progress: self.rng.chance(300_000),
-            fragment: self.rng.chance(250_000).then(|| self.rng.position(400) + 1),
-            leader: self.rng.chance(150_000),
+            wants_prev_values: self.rng.chance(500_000),
+            reports_progress: self.rng.chance(300_000),
+            fragment_bytes: self.rng.chance(250_000).then(|| self.rng.position(400) + 1),
+            requires_leader: self.rng.chance(150_000),
         }
     }
 
@@ -89,13 +89,13 @@ macro_rules! with_options {
         if options.no_deletes {
             watch = watch.no_deletes();
         }
-        if options.prev {
+        if options.wants_prev_values {
             watch = watch.prev_values();
         }
-        if let Some(bytes) = options.fragment {
+        if let Some(bytes) = options.fragment_bytes {
             watch = watch.fragment_bytes(bytes);
         }
-        if options.leader { watch.require_leader() } else { watch }
+        if options.requires_leader { watch.require_leader() } else { watch }
     }};
 }
 

@@ -60,27 +60,12 @@ def undisturbed(lines, others):
     return (selected, "") if selected else (lines, "!")
 
 
-def add_rest_fields(rest, record):
-    """Sets fields of the workload `rest` from a record of the peer's workload `load`."""
-    workload = record["workload"]
-    if workload == "after-load":
-        rest.update(loaded_rss_mib=record["rss_mb"], disk_mib=record["disk_mib"])
-    elif workload == "put-at-load":
-        rest["alone"] = record
-    elif workload == "put-during-snapshot":
-        for ratio, field in (("put", "ops_per_s"), ("p999", "p999_us")):
-            rest[f"snapshot_{ratio}_ratio"] = record[field] / rest["alone"][field]
-    elif workload == "reopen":
-        rest["start_s"] = record["first_linearizable_s"]
-
-
 def read(files):
     """Returns the records by measurement and program, and the names of the programs.
 
-    Different kinds of callers count as different programs. The workload `load` of a peer also
-    creates a record of the workload `rest`.
+    Different kinds of callers count as different programs.
     """
-    table, peers, rest = {}, [], {}
+    table, peers = {}, []
     for name in files:
         with open(name, encoding="utf-8") as file:
             for line in file:
@@ -96,12 +81,6 @@ def read(files):
                     peer += f", writers are {record['writers']}"
                 key = tuple(record.get(field) for field in KEY_FIELDS)
                 table.setdefault(key, {}).setdefault(peer, []).append(record)
-                if record["workload"] == "after-load" and record["peer"] != OURS:
-                    rest[peer] = {"peer": peer, "members": record["members"], "workload": "rest"}
-                    key = tuple(rest[peer].get(field) for field in KEY_FIELDS)
-                    table.setdefault(key, {}).setdefault(peer, []).append(rest[peer])
-                if peer in rest:
-                    add_rest_fields(rest[peer], record)
                 if peer not in peers:
                     peers.append(peer)
     return table, peers

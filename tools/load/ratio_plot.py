@@ -16,8 +16,8 @@ PUTS_IMAGE = "docs/images/puts-by-callers.svg"
 SECTIONS = {"One member": "#9ecae1", "Three members": "#2171b5"}
 # The label of each pair of bars, and the first two cells of its row.
 ROWS = {
-    "put, 1 caller": ("put", "1 task"),
-    "put, 64 callers": ("put", "64 tasks"),
+    "put, 1 caller": ("put", "1"),
+    "put, 64 callers": ("put", "64"),
     "delete, 64 callers": ("delete", "64"),
     "linearizable get, 1 caller": ("get, linearizable", "1"),
     "linearizable get, 64 callers": ("get, linearizable", "64"),
@@ -44,12 +44,12 @@ def thousands(cell):
 def plot_puts(page):
     figure, axes = pyplot.subplots(1, 2, figsize=(7.5, 2.6), layout="constrained", sharey=True)
     for axis, section in zip(axes, SECTIONS):
-        rows = [cells for cells in table(page, section) if cells[0] == "put" and "task" in cells[1]]
-        callers = [int(cells[1].split()[0]) for cells in rows]
+        rows = [cells for cells in table(page, section) if cells[0] == "put"]
+        callers = [int(cells[1]) for cells in rows]
         for label, column, color in ("quorate", 2, "#2171b5"), ("etcd 3.5.16", -2, "#888888"):
             rates = [thousands(cells[column]) for cells in rows]
             axis.plot(callers, rates, "o-", color=color, label=label)
-        axis.set(xscale="log", xlabel="callers (tasks)", title=section.lower())
+        axis.set(xscale="log", xlabel="callers", title=section.lower())
         axis.set_xticks(callers, callers)
         axis.minorticks_off()
         axis.spines[["top", "right"]].set_visible(False)

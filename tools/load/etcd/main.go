@@ -19,15 +19,10 @@ var (
 	dir          = flag.String("dir", os.TempDir(), "the data is in DIR/etcd-load, deleted before and after the run")
 	members      = flag.Int("members", 1, "the number of members")
 	callerCounts = flag.String("concurrency", "1,64", "the numbers of concurrent callers")
-	watchers     = flag.String("watchers", "1,100,1000", "the numbers of watchers")
-	streams      = flag.Int("streams", 0, "the number of streams for all watchers (at least 1 is used)")
-	rate         = flag.Int("rate", 100, "the puts per second of watch-same-paced")
 	span         = flag.Float64("seconds", 10, "the length of a measurement")
 	warm         = flag.Float64("warm", 1, "the length of the warm-up in seconds")
 	keys         = flag.Int("keys", 100_000, "the number of keys that exist before a measurement starts")
 	valueBytes   = flag.Int("value-bytes", 256, "the size of a value")
-	loadKeys     = flag.Int("load", 1_000_000, "the number of keys of the workload load")
-	leases       = flag.Int("leases", 10_000, "the number of leases that expire together")
 	failovers    = flag.Int("failovers", 10, "the number of failures of a leader")
 	heartbeatMs  = flag.Uint("heartbeat-ms", 100, "the heartbeat interval")
 	electionMs   = flag.Uint("election-ms", 1000, "the election timeout")
@@ -36,21 +31,15 @@ var (
 var ctx = context.Background()
 
 var workloads = map[string]func(*cluster){
-	"put":              (*cluster).puts,
-	"get-lin":          func(c *cluster) { c.gets("lin") },
-	"get-ser":          func(c *cluster) { c.gets("ser") },
-	"get-under-writes": (*cluster).getsUnderWrites,
-	"range":            (*cluster).ranges,
-	"count":            (*cluster).counts,
-	"txn-cas":          (*cluster).comparesAndSets,
-	"delete":           (*cluster).deletes,
-	"watch-same":       func(c *cluster) { c.watches(numbers(*callerCounts), 0) },
-	"watch-same-paced": func(c *cluster) { c.watches([]int{1}, *rate) },
-	"lease":            (*cluster).leaseCalls,
-	"lease-expiry":     (*cluster).leaseExpiry,
-	"mutex":            (*cluster).locks,
-	"failover":         (*cluster).failover,
-	"load":             (*cluster).load,
+	"put":      (*cluster).puts,
+	"get-lin":  func(c *cluster) { c.gets("lin") },
+	"get-ser":  func(c *cluster) { c.gets("ser") },
+	"range":    (*cluster).ranges,
+	"txn-cas":  (*cluster).comparesAndSets,
+	"delete":   (*cluster).deletes,
+	"lease":    (*cluster).leaseCalls,
+	"mutex":    (*cluster).locks,
+	"failover": (*cluster).failover,
 }
 
 func main() {

@@ -3,12 +3,10 @@ package main
 import (
 	"encoding/json"
 	"errors"
-	"io/fs"
 	"maps"
 	"math"
 	"math/rand"
 	"os"
-	"path/filepath"
 	"strconv"
 	"strings"
 	"sync"
@@ -176,17 +174,4 @@ func numbersIn(path string, first, count int) (parsed []float64) {
 		parsed = append(parsed, must(strconv.ParseFloat(word, 64)))
 	}
 	return parsed
-}
-
-// allocatedMiB returns the space that the files of a directory take on the disk.
-func allocatedMiB(dir string) float64 {
-	var blocks int64
-	check(filepath.Walk(dir, func(_ string, file fs.FileInfo, err error) error {
-		// etcd may remove a file meanwhile.
-		if err == nil {
-			blocks += file.Sys().(*syscall.Stat_t).Blocks
-		}
-		return nil
-	}))
-	return float64(blocks) * 512 / (1 << 20)
 }

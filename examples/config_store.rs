@@ -79,7 +79,7 @@ fn add_worker(service: &TypedStore<Settings>) -> Result<(), BoxError> {
 
 fn main() -> Result<(), BoxError> {
     let dir = tempfile::tempdir()?;
-    let config = Config::new("solo", dir.path().join("solo")).initial_cluster([("solo", "here")]);
+    let config = Config::new("solo", dir.path().join("solo")).found_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
     let root = node.store().scoped("config/");
     let (billing, search) = (service(&root, "billing"), service(&root, "search"));

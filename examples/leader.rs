@@ -59,21 +59,25 @@ fn run_jobs(
 
 fn main() -> Result<(), BoxError> {
     let root = tempfile::tempdir()?;
-    let members = NAMES.map(|name| (name, format!("local:{name}")));
     let network = LocalNetwork::new();
     let (sender, completed_jobs) = channel();
     let mut nodes = Vec::new();
-    let mut schedulers = Vec::new();
     for name in NAMES {
-        let config = Config::new(name, root.path().join(name)).initial_cluster(members.clone());
-        let node = Node::open(config, network.endpoint()).wait()?;
+        let config = Config::new(name, root.path().join(name)).seeds(NAMES);
+        let node = Node::open(config.found_if_all_empty(true), network.endpoint()).wait()?;
+        nodes.push((name, Some(node)));
+    }
+    let running = || nodes.iter().filter_map(|(name, node)| Some((*name, node.as_ref()?)));
+    // The cluster survives the loss of a member once all three vote.
+    running().try_for_each(|(_, node)| node.wait_ready(Duration::from_secs(60)).wait())?;
+    let mut schedulers = Vec::new();
+    for (name, node) in running() {
         let (store, sender) = (node.store(), sender.clone());
         schedulers.push(thread::spawn(move || {
             let work = |leadership: &Leadership| run_jobs(&store, leadership, name, &sender);
             let done = store.election("scheduler").lead_blocking(TTL, name, work);
             done.inspect_err(|e| println!("{name}: {e}"))
         }));
-        nodes.push((name, Some(node)));
     }
     drop(sender);
 

@@ -48,12 +48,14 @@ fn main() -> Result<(), BoxError> {
 
     let (network, data) = (LocalNetwork::new(), tempfile::tempdir()?);
     let open = |name| {
-        let members = NAMES.map(|name| (name, format!("local:{name}")));
-        let config = Config::new(name, data.path().join(name)).initial_cluster(members);
+        let config =
+            Config::new(name, data.path().join(name)).seeds(NAMES).found_if_all_empty(true);
         // A low count, so that even a small import causes snapshots.
         Node::open(config.snapshot_count(500), network.endpoint()).wait()
     };
     let mut nodes = NAMES.map(&open).into_iter().collect::<quorate::Result<Vec<_>>>()?;
+    // The cluster survives the loss of a member once all three vote.
+    nodes.iter().try_for_each(|node| node.wait_ready(CATCH_UP_TIMEOUT).wait())?;
 
     let started = Instant::now();
     let lost = import(&files, &mut nodes)?;

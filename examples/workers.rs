@@ -39,7 +39,7 @@ async fn work(store: Store) -> quorate::Result<usize> {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     // A cluster with one member. Its data is in this directory.
-    let config = Config::new("solo", dir.path().join("solo")).initial_cluster([("solo", "here")]);
+    let config = Config::new("solo", dir.path().join("solo")).found_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).await?;
 
     let store = node.store();

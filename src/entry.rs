@@ -113,3 +113,10 @@ pub struct Section {
     pub kind: u8,
     pub bytes: Bytes,
 }
+
+impl HardState {
+    /// Returns the state of a new member whose log starts after `metadata`.
+    pub fn after(metadata: &SnapshotMetadata) -> Self {
+        Self { term: metadata.term, commit: metadata.index, ..Self::default() }
+    }
+}

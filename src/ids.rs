@@ -87,16 +87,13 @@ macro_rules! id {
 id! {
     /// The id of a cluster member, which is never 0.
     ///
-    /// The id of a founding member is computed from its first address and the cluster token, so
-    /// every founder derives the same ids. A member that joins later gets its id from the cluster.
-    /// No id is used twice.
+    /// It is random, and no id is used twice. A replica that has lost its data gets a new one.
     NodeId in hexadecimal
 }
 id! {
     /// The id of a cluster, which never changes.
     ///
-    /// It is computed from the ids of the founding members, and from the backup if the cluster
-    /// started from one.
+    /// The founder chooses it at random. A node that has not found its cluster yet reports 0.
     ClusterId in hexadecimal
 }
 id! {
@@ -125,9 +122,7 @@ id! {
     WatchId
 }
 id! {
-    /// A random number that is chosen when a data directory is created.
-    ///
-    /// A member that restarts with a different incarnation has lost its disk.
+    /// A random number that identifies the data directory of a member.
     Incarnation
 }
 

@@ -18,7 +18,7 @@ pub use crate::mvcc::{
     RevisionBounds, RevisionPin,
 };
 pub use crate::node::driver::{
-    Driver, LogStorage, MAX_SNAPSHOT_JOBS, Mailbox, OpenedMember, SnapshotWorker,
+    Driver, LogStorage, MAX_SNAPSHOT_JOBS, Mailbox, OpenedMember, SnapshotWorker, create,
     stuck_worker_error,
 };
 pub use crate::node::node_api::{
@@ -33,7 +33,10 @@ pub use crate::replication::inspect::{
     BoundedSize, ReplicaCounters, ReplicaInspector, ReplicaView, RetainedLog,
 };
 pub use crate::replication::io::{Input, LogWrite, Output, RequestId, SnapshotFile};
-pub use crate::replication::members::{Hello, HelloReply, Verdict};
+pub use crate::replication::members::{
+    Answer, Contact, DirectoryState, Hello, HelloReply, JoinRequest, MemberInput, MemberPlan,
+    NodeReport, OldFiles, Probe, SearchInput, SearchMessage, SecretSeed, Verdict,
+};
 pub use crate::replication::{
     NodeIdentity, Replica, ReplicaSettings, RestoredMember, RetentionPolicy,
 };
@@ -63,8 +66,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::{
-    Backup, Call, Config, Error, Incarnation, InitialState, KeyRange, KeyValue, NodeId, Peer,
-    Result, Revision, Session, Store, Vfs,
+    Backup, Call, Config, Error, Incarnation, KeyRange, KeyValue, NodeId, Result, Revision,
+    Session, Store, Vfs,
 };
 
 /// Private methods of public types. Import the traits to call them.
@@ -155,6 +158,10 @@ pub fn transfer_leader(node: &Arc<dyn NodeApi>, to: NodeId) -> Call<()> {
     crate::api::transfer_leader(&Store::new(Arc::clone(node)), to)
 }
 
+pub fn found(node: &Arc<dyn NodeApi>, backup: Option<PathBuf>) -> Call<()> {
+    crate::api::found(&Store::new(Arc::clone(node)), Ok(backup))
+}
+
 pub fn members(node: &Arc<dyn NodeApi>) -> crate::members::Members {
     crate::members::Members::new(Store::new(Arc::clone(node)))
 }
@@ -165,12 +172,28 @@ pub fn end_sessions(node: &Arc<dyn NodeApi>) -> Result<()> {
     node.submit(Request::EndSessions { response }, SubmitMode::Async)
 }
 
+/// Removes the member of a node, as [`Node::leave`](crate::Node::leave) does, without closing it.
+pub async fn leave(node: Arc<dyn NodeApi>, timeout: Duration) -> Result<()> {
+    let (response, left) = crate::sync::oneshot::channel();
+    end_sessions(&node)?;
+    node.submit(Request::Leave { timeout, response }, SubmitMode::Async)?;
+    let response = left.await.unwrap_or_else(|_| Err(node.shutdown_error()));
+    match response.and_then(crate::api::changed_member) {
+        Err(error) if error.is_removed() => Ok(()),
+        result => result.map(drop),
+    }
+}
+
 /// The settings of a [`Config`], and the values that the library derives from them.
 pub struct Settings {
     pub name: String,
     pub data_dir: PathBuf,
     pub wal_dir: PathBuf,
-    pub initial_state: InitialState,
+    pub address: Option<String>,
+    pub seeds: Vec<String>,
+    pub voters: usize,
+    pub autopilot: bool,
+    pub found_if_all_empty: bool,
     pub tick: Duration,
     pub election_ticks: usize,
     pub election_timeout: Duration,
@@ -187,7 +210,11 @@ impl Settings {
             name: config.name.clone(),
             data_dir: config.data_dir.clone(),
             wal_dir: config.effective_wal_dir(),
-            initial_state: config.initial_state,
+            address: config.address.clone(),
+            seeds: config.seeds.clone(),
+            voters: config.effective_voters(),
+            autopilot: config.autopilot,
+            found_if_all_empty: config.found_if_all_empty,
             tick: config.tick(),
             election_ticks: config.election_ticks(),
             election_timeout: config.election_timeout,
@@ -205,20 +232,9 @@ pub fn open(
     config: &Config,
     now: Instant,
     max_changes: usize,
-    new_incarnation: impl Fn() -> Result<Incarnation>,
+    seed: SecretSeed,
 ) -> Result<OpenedMember> {
-    crate::node::driver::open(
-        config,
-        now,
-        max_changes,
-        crate::storage::read_in_turn,
-        new_incarnation,
-    )
-}
-
-/// Returns the members of a new cluster, in the order of their ids.
-pub fn initial_members(config: &Config) -> Result<Vec<Peer>> {
-    config.resolve_initial_cluster().map(|cluster| cluster.members)
+    crate::node::driver::open(config, now, max_changes, crate::storage::read_in_turn, seed)
 }
 
 pub fn with_name(config: Config, name: String) -> Config {
@@ -227,8 +243,4 @@ pub fn with_name(config: Config, name: String) -> Config {
 
 pub fn with_data_dir(config: Config, data_dir: PathBuf) -> Config {
     Config { data_dir, ..config }
-}
-
-pub fn without_initial_backup(config: &Config) -> Config {
-    Config { initial_backup: None, ..config.clone() }
 }

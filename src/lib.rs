@@ -16,7 +16,7 @@
 //! # let temporary = tempfile::tempdir().unwrap();
 //! # let dir = temporary.path().join("solo");
 //! // A cluster with one member, which elects itself leader at once.
-//! let config = Config::new("solo", dir).initial_cluster([("solo", "here")]);
+//! let config = Config::new("solo", dir).found_if_all_empty(true);
 //! let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
 //!
 //! let store = node.store();
@@ -48,7 +48,7 @@
 //! # fn main() -> quorate::Result<()> {
 //! # let temporary = tempfile::tempdir().unwrap();
 //! # let dir = temporary.path().join("solo");
-//! # let config = Config::new("solo", dir).initial_cluster([("solo", "here")]);
+//! # let config = Config::new("solo", dir).found_if_all_empty(true);
 //! # let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
 //! # let store = node.store();
 //! let session = store.session(Duration::from_secs(10)).wait()?;
@@ -68,17 +68,17 @@
 //!
 //! **Run a cluster**
 //!
-//! - Open a member: [`Node::open`], [`Config::initial_cluster`]
+//! - Open a member: [`Node::open`], [`Config::seeds`]; begin a cluster: [`Node::found`]
 //! - Run all members in one process: [`LocalNetwork`], which can also inject faults
 //! - Connect members in several processes: the crate `quorate-tcp`; your own transport:
 //!   [`Transport`], [`Lane`], [`Inbox`]
-//! - Wait for a leader, and in a new cluster for all founders: [`Node::wait_ready`]
+//! - Wait for a leader, and in a new cluster for a majority of the voters: [`Node::wait_ready`]
 //! - Put the log on a separate disk: [`Config::wal_dir`]
 //! - Monitor a member: [`Node::status`], [`Status`]; wait for its failure: [`Node::halted`]
 //! - Check that members have the same data: [`Node::hash`], [`Store::hash`]
 //! - Transfer the leadership to another member: [`Node::transfer_leader`]
 //! - Back up the data, and start a new cluster from a backup: [`Node::backup`], [`Backup::read`],
-//!   [`Config::initial_backup`]
+//!   [`Node::found_from`]
 //! - Use another file system: [`Config::vfs`], [`Vfs`], [`VfsFile`]; the default is [`Disk`]
 //! - Close a member: [`Node::close`]
 //!
@@ -86,13 +86,12 @@
 //!
 //! - List or watch them: [`Node::members`], [`Members::list`](members::Members::list),
 //!   [`Members::watch`](members::Members::watch)
-//! - Add a member: [`Members::invite`](members::Members::invite), [`Config::invitation`]
-//! - Replace or remove a member: [`Members::replace`](members::Members::replace),
-//!   [`Members::remove`](members::Members::remove)
-//! - Move a member: [`Config::address`], [`Members::set_address`](members::Members::set_address)
+//! - Let replicas join, move and heal by themselves: [`Config::autopilot`], [`Status::healings`]
+//! - Shrink the cluster: [`Node::leave`], [`Config::remove_after`], [`Config::voters`]
+//! - Add, replace or remove a member by hand: [`Members::invite`](members::Members::invite),
+//!   [`Members::replace`](members::Members::replace), [`Members::remove`](members::Members::remove)
 //! - Restart members without losing the quorum: [`Members::may_stop`](members::Members::may_stop)
-//! - Handle the loss of a disk: [`Error::is_data_lost`], [`Config::rejoin`],
-//!   [`InitialState::Existing`]
+//! - Find out why a node is not ready: [`Status::obstacle`]
 //!
 //! `docs/operations.md` in the repository has a recipe for each task.
 //!
@@ -257,7 +256,7 @@ mod watch_hub;
 
 pub use api::{Call, Compare, Header, Notice, Op, Store};
 pub use bytes::Bytes;
-pub use config::{Config, InitialState};
+pub use config::Config;
 pub use coordination::Session;
 pub use error::{Error, ErrorKind, Result, WriteOutcome};
 pub use ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term, WatchId};
@@ -365,19 +364,15 @@ pub mod lock {
 ///
 /// ```no_run
 /// # async fn example(node: quorate::Node) -> quorate::Result<()> {
-/// let members = node.members();
-/// if let Some(dead) = members.list().await?.named("c") {
-///     let invitation = members.replace(dead.id, "c", "10.0.0.7:7000").await?;
-///     println!("start the new machine with the invitation {invitation}");
+/// for member in node.members().list().await?.members {
+///     println!("{} is a {} at {}", member.name, member.role, member.address);
 /// }
 /// # Ok(())
 /// # }
 /// ```
 pub mod members {
     pub use crate::api::{MemberWatcher, Members};
-    pub use crate::membership::{
-        Invitation, MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay,
-    };
+    pub use crate::membership::{MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay};
 }
 
 /// Queues whose items are taken by one consumer each.

@@ -7,7 +7,6 @@ use bytes::Bytes;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, NodeId};
-use crate::membership::Invitation;
 use crate::sync::atomic::{AtomicU64, Ordering};
 
 /// The priority of an envelope, which is a message from one member to another.
@@ -71,9 +70,13 @@ impl Peer {
 /// Also deliver the envelopes of authenticated nodes whose ids are not in the list. A member that
 /// was down does not know the members that have joined meanwhile, and learns of them in this way.
 /// Such a sender must prove to the node that it is a member. Also deliver urgent envelopes that
-/// were sent to another id at this address: a member that [rejoins](crate::Config::rejoin) may know
-/// only former ids. Do not keep such a connection, because its address may be outdated: close it
-/// soon, and resolve the address again.
+/// were sent to another id at this address: a member that was down may know only former ids. Do not
+/// keep such a connection, because its address may be outdated: close it soon, and resolve the
+/// address again.
+///
+/// A node that looks for its cluster knows no ids, and uses [`send_to`](Self::send_to). **Every
+/// node whose messages reach [`Inbox::deliver_from`] can become a member**, unless the
+/// [autopilot](crate::Config::autopilot) is off.
 ///
 /// When the node is [closed](crate::Node::close), it drops the transport after the last `send`.
 /// Implement `Drop` to close connections and ports.
@@ -93,6 +96,7 @@ impl Peer {
 ///     open: Mutex<BTreeMap<(NodeId, Lane), (Peer, SyncSender<Bytes>)>>,
 ///     listen: fn(Inbox),
 ///     connect: fn(&Peer, Receiver<Bytes>),
+///     post: fn(&str, Bytes),
 /// }
 ///
 /// impl Transport for Queues {
@@ -119,6 +123,10 @@ impl Peer {
 ///             // An envelope that does not fit is dropped, which the cluster tolerates.
 ///             let _ = queue.try_send(envelope);
 ///         }
+///     }
+///
+///     fn send_to(&self, address: &str, message: Bytes) {
+///         (self.post)(address, message); // the other side calls `inbox.deliver_from`
 ///     }
 /// }
 /// ```
@@ -150,6 +158,18 @@ pub trait Transport: Send + Sync + 'static {
     /// timeout still return in time. If `send` panics, the envelope is lost and the panic is
     /// logged.
     fn send(&self, to: NodeId, lane: Lane, envelope: Bytes);
+
+    /// Sends a message of at most 64 KiB to every node at `address`, without blocking.
+    ///
+    /// A node without a leader sends such messages to its [seeds](crate::Config::seeds) a few times
+    /// in each election timeout, and answers those of other nodes. They can be lost like envelopes,
+    /// and the rules of [`send`](Self::send) for threads and panics apply.
+    ///
+    /// Send [`Inbox::name`] and [`Inbox::address`] along. The receiver may be in any cluster or in
+    /// none. Its transport checks that the sender has proved the name or the address, and then
+    /// calls [`Inbox::deliver_from`]. If an address can lead to several nodes, resolve it each
+    /// time, and call [`Inbox::report_nodes`] before you send.
+    fn send_to(&self, address: &str, message: Bytes);
 }
 
 /// Lets a program choose its transport at run time.
@@ -175,6 +195,10 @@ impl<T: Transport + ?Sized> Transport for Box<T> {
     fn send(&self, to: NodeId, lane: Lane, envelope: Bytes) {
         (**self).send(to, lane, envelope);
     }
+
+    fn send_to(&self, address: &str, message: Bytes) {
+        (**self).send_to(address, message);
+    }
 }
 
 /// The node behind an [`Inbox`].
@@ -183,26 +207,36 @@ pub(crate) trait EnvelopeReceiver: Send + Sync {
 
     fn report_unreachable(&self, peer: NodeId);
 
-    fn invitation(&self, address: &str) -> Option<Invitation>;
+    fn deliver_from(&self, name: &str, address: &str, message: Bytes) -> Result<()>;
+
+    fn report_nodes(&self, address: &str, nodes: usize);
+
+    fn report_rejection(&self, address: &str, reason: &str);
+
+    fn address(&self) -> String;
 }
 
-/// The id of a node, which its inboxes share.
-#[derive(Clone, Debug)]
-pub(crate) struct SharedId(Arc<AtomicU64>);
+/// The ids of a node and of its cluster, which its inboxes share.
+#[derive(Debug, Default)]
+pub(crate) struct SharedIds {
+    cluster: AtomicU64,
+    node: AtomicU64,
+}
 
-impl SharedId {
-    pub(crate) fn new(id: NodeId) -> Self {
-        Self(Arc::new(AtomicU64::new(id.get())))
+impl SharedIds {
+    pub(crate) fn cluster(&self) -> ClusterId {
+        ClusterId::new(self.cluster.load(Ordering::Acquire))
     }
 
-    pub(crate) fn get(&self) -> NodeId {
-        NodeId::new(self.0.load(Ordering::Acquire))
+    pub(crate) fn node(&self) -> NodeId {
+        NodeId::new(self.node.load(Ordering::Acquire))
     }
 
-    pub(crate) fn set(&self, id: NodeId) {
+    pub(crate) fn set(&self, cluster: ClusterId, node: NodeId) {
         // A store in every iteration would take the cache line away from all readers.
-        if self.get() != id {
-            self.0.store(id.get(), Ordering::Release);
+        if (self.cluster(), self.node()) != (cluster, node) {
+            self.cluster.store(cluster.get(), Ordering::Release);
+            self.node.store(node.get(), Ordering::Release);
         }
     }
 }
@@ -213,8 +247,7 @@ impl SharedId {
 /// open.
 #[derive(Clone)]
 pub struct Inbox {
-    pub(crate) cluster: ClusterId,
-    pub(crate) id: SharedId,
+    pub(crate) ids: Arc<SharedIds>,
     pub(crate) name: Arc<str>,
     pub(crate) max_message_bytes: usize,
     pub(crate) receiver: Weak<dyn EnvelopeReceiver>,
@@ -223,15 +256,16 @@ pub struct Inbox {
 impl Inbox {
     /// Returns the id of the member that receives the envelopes.
     ///
-    /// The id changes only if [`rejoin`](crate::Config::rejoin) is set and the member has lost its
-    /// data. The node then calls [`Transport::members_changed`] before it sends as the new member.
+    /// The id can change when the node joins a cluster or heals. The node then calls
+    /// [`Transport::members_changed`] before it sends as the new member.
     pub fn id(&self) -> NodeId {
-        self.id.get()
+        self.ids.node()
     }
 
-    /// Returns the id of the cluster.
+    /// Returns the id of the cluster, or 0 while the node knows none.
     ///
-    /// A transport can reject connections from members of other clusters.
+    /// It changes at the same moments as [`id`](Self::id). A transport can reject connections from
+    /// members of other clusters, but not the messages of [`Transport::send_to`].
     ///
     /// ```no_run
     /// # fn example(inbox: quorate::Inbox, cluster: quorate::ClusterId) {
@@ -241,7 +275,7 @@ impl Inbox {
     /// # }
     /// ```
     pub fn cluster(&self) -> ClusterId {
-        self.cluster
+        self.ids.cluster()
     }
 
     /// Returns the name of the member that receives the envelopes, for log events and metrics.
@@ -253,6 +287,19 @@ impl Inbox {
     /// ```
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Returns the address at which other nodes reach this one. It is empty if the node is closed.
+    ///
+    /// This waits for at most one iteration of the event loop.
+    ///
+    /// ```no_run
+    /// # fn example(inbox: quorate::Inbox) {
+    /// println!("{} claims the address {}", inbox.name(), inbox.address());
+    /// # }
+    /// ```
+    pub fn address(&self) -> String {
+        self.receiver.upgrade().map(|node| node.address()).unwrap_or_default()
     }
 
     /// Returns the size of the largest envelope that the transport must carry, in bytes.
@@ -294,25 +341,57 @@ impl Inbox {
         }
     }
 
-    /// Returns the invitation of the member with exactly this address, as far as this node knows.
+    /// Delivers a message of [`Transport::send_to`] from the node with this name and address.
     ///
-    /// With this, a transport can offer a join that needs only the addresses of some members. It
-    /// must first authenticate the node that asks as the one at `address`.
+    /// The transport must have verified the name or the address. Like [`deliver`](Self::deliver),
+    /// this may run the event loop and call the transport.
     ///
-    /// The member may have started already. Its invitation is then useful only for a node that has
-    /// lost its data and may [rejoin](crate::Config::rejoin). If two members have the address, this
-    /// returns the newer one. Returns `None` if no member has the address, if the cluster has not
-    /// started yet, or if the node is closed or has halted.
+    /// ```no_run
+    /// # fn example(inbox: quorate::Inbox, message: Vec<u8>) -> quorate::Result<()> {
+    /// inbox.deliver_from("b", "10.0.0.2:7000", message)
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`deliver`](Self::deliver), except `is_foreign`.
+    pub fn deliver_from(&self, name: &str, address: &str, message: impl Into<Bytes>) -> Result<()> {
+        match self.receiver.upgrade() {
+            Some(node) => node.deliver_from(name, address, message.into()),
+            None => Err(Error::new(ErrorKind::Closed, "the node is closed")),
+        }
+    }
+
+    /// Reports that an address of [`Transport::send_to`] leads to this number of nodes.
+    ///
+    /// Without a report, the node assumes one. It needs the number to know when all nodes have
+    /// answered: see [`found_if_all_empty`](crate::Config::found_if_all_empty).
     ///
     /// ```no_run
     /// # fn example(inbox: quorate::Inbox) {
-    /// if let Some(invitation) = inbox.invitation("10.0.0.4:7000") {
-    ///     println!("send this to the new member: {invitation}");
-    /// }
+    /// inbox.report_nodes("store.internal:7000", 3);
     /// # }
     /// ```
-    pub fn invitation(&self, address: &str) -> Option<Invitation> {
-        self.receiver.upgrade()?.invitation(address)
+    pub fn report_nodes(&self, address: &str, nodes: usize) {
+        if let Some(node) = self.receiver.upgrade() {
+            node.report_nodes(address, nodes);
+        }
+    }
+
+    /// Reports that a message of [`Transport::send_to`] has failed for a reason that a person must
+    /// resolve, such as an invalid certificate.
+    ///
+    /// The reason appears in [`Status::obstacle`](crate::Status::obstacle) and in timeout errors.
+    ///
+    /// ```no_run
+    /// # fn example(inbox: quorate::Inbox) {
+    /// inbox.report_rejection("store.internal:7000", "the certificate has expired");
+    /// # }
+    /// ```
+    pub fn report_rejection(&self, address: &str, reason: &str) {
+        if let Some(node) = self.receiver.upgrade() {
+            node.report_rejection(address, reason);
+        }
     }
 }
 

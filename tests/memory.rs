@@ -40,14 +40,17 @@ impl MeasuredCluster {
         let names = NAMES.into_iter().take(members);
         let config = |name| {
             Config::new(name, root.path().join(name))
-                .initial_cluster(names.clone().map(|name| (name, format!("local:{name}"))))
+                .seeds(names.clone())
+                .voters(members)
+                .found_if_all_empty(true)
                 .election_timeout(Duration::from_millis(500))
                 .request_timeout(MINUTE)
                 .retain_all(true)
         };
         let configs: Vec<Config> = names.clone().map(config).collect();
         let open = |config: &Config| Node::open(config.clone(), network.endpoint()).wait().unwrap();
-        let nodes = configs.iter().map(open).collect();
+        let nodes: Vec<Node> = configs.iter().map(open).collect();
+        nodes.iter().for_each(|node| node.wait_ready(MINUTE).wait().unwrap());
         Self { nodes, configs, network, _root: root, _exclusive: exclusive }
     }
 

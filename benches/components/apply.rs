@@ -32,7 +32,8 @@ pub(crate) fn run(criterion: &mut Criterion) {
 
 fn new_machine() -> StateMachine {
     let members = vec![Member { id: MEMBER, ..Member::default() }];
-    StateMachine::new(Genesis { cluster: ClusterId::new(1), members, metadata: log_start() })
+    let (cluster, metadata) = (ClusterId::new(1), log_start());
+    StateMachine::new(Genesis { cluster, members, metadata, ..Genesis::default() })
 }
 
 /// Returns the entry of a member's proposal `sequence`, which puts one of `keys` keys.

@@ -50,13 +50,9 @@ fn open(dir: &Path) -> OpenedStorage {
     let bootstrap = Bootstrap {
         cluster: ClusterId::new(1),
         node: MEMBER,
-        description: String::new(),
+        name: String::new(),
         incarnation: Incarnation::new(1),
-        hard_state: HardState {
-            term: metadata.term,
-            commit: metadata.index,
-            ..HardState::default()
-        },
+        hard_state: HardState::after(&metadata),
         metadata,
         initial_snapshot: None,
     };

@@ -28,7 +28,7 @@ use self::recorder::TextRecorder;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-const MEMBERS: [(&str, &str); 3] = [("a", "local:a"), ("b", "local:b"), ("c", "local:c")];
+const NAMES: [&str; 3] = ["a", "b", "c"];
 
 /// How long to write. This is longer than a second, the interval at which nodes publish metrics.
 const WRITE_DURATION: Duration = Duration::from_millis(1_500);
@@ -59,9 +59,9 @@ fn run(address: Option<&str>) -> Result<(), BoxError> {
     let root = tempfile::tempdir()?;
     let network = LocalNetwork::new();
     let mut nodes = Vec::new();
-    for (name, _) in MEMBERS {
-        let config = Config::new(name, root.path().join(name)).initial_cluster(MEMBERS);
-        nodes.push(Node::open(config, network.endpoint()).wait()?);
+    for name in NAMES {
+        let config = Config::new(name, root.path().join(name)).seeds(NAMES);
+        nodes.push(Node::open(config.found_if_all_empty(true), network.endpoint()).wait()?);
     }
     let started = Instant::now();
     for (node, number) in nodes.iter().cycle().zip(0_u32..) {

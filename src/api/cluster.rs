@@ -1,12 +1,14 @@
 //! Calls that concern the members and not the data.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use super::call::Call;
 use crate::api::{Members, Store};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
-use crate::node::node_api::Request;
+use crate::node::node_api::{Request, SubmitMode};
+use crate::sync::oneshot;
 use crate::time::Instant;
 
 /// Creates a call that transfers the leadership to another member.
@@ -16,16 +18,21 @@ pub(crate) fn transfer_leader(store: &Store, to: NodeId) -> Call<()> {
     })
 }
 
-/// Creates a call that waits until a member is ready. `explain` may add a cause to the error.
-pub(crate) fn wait_ready(
-    store: &Store,
-    timeout: Duration,
-    explain: impl FnOnce(Error) -> Error + Send + 'static,
-) -> Call<()> {
+/// Creates a call that founds a cluster, from a backup if there is one.
+pub(crate) fn found(store: &Store, backup: Result<Option<PathBuf>>) -> Call<()> {
+    let call = Call::new(store, async move |context| {
+        let (node, (response, founded)) = (context.store.node(), oneshot::channel());
+        node.submit(Request::Found { backup: backup?, response }, SubmitMode::Async)?;
+        founded.await.unwrap_or_else(|_| Err(node.shutdown_error()))
+    });
+    call.waits_until("the cluster was founded")
+}
+
+/// Creates a call that waits until a member is ready.
+pub(crate) fn wait_ready(store: &Store, timeout: Duration) -> Call<()> {
     let wait = Call::new(store, async move |context| {
         let deadline = context.store.node().now().after(timeout);
-        let read = context.submit(|response, timeout| Request::Read { timeout, response });
-        read.await.map_err(explain)?;
+        context.submit(|response, timeout| Request::Read { timeout, response }).await?;
         wait_for_final_role(&context.store, deadline).await
     });
     wait.timeout(timeout)

@@ -9,19 +9,18 @@ use crate::api::Store;
 use crate::config::check_text;
 use crate::error::{Error, Result};
 use crate::ids::{Index, NodeId};
-use crate::membership::{ClusterView, Invitation, MAX_ADDRESS_BYTES, MAX_NAME_BYTES, MemberList};
+use crate::membership::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES, MemberList};
 use crate::node::node_api::{Request, SubmitMode};
-use crate::state_machine::{
-    Command, CommandResponse, InviteCommand, MemberChange, MemberRejection,
-};
+use crate::state_machine::{Command, CommandResponse, InviteCommand, MemberChange};
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::oneshot;
 
 /// A handle that lists and changes the members of a cluster: see [`Node::members`].
 ///
-/// Every member accepts every call. The cluster carries out one change at a time, and a call
-/// returns when its change is complete. Writes continue meanwhile. `docs/operations.md` in the
-/// repository has a recipe for each task.
+/// With the [autopilot](crate::Config::autopilot), replicas join, move and heal without any of
+/// these calls. Every member accepts every call. The cluster carries out one change at a time, and
+/// a call returns when its change is complete. Writes continue meanwhile. `docs/operations.md` in
+/// the repository has a recipe for each task.
 ///
 /// ```
 /// use quorate::members::MemberRole;
@@ -32,15 +31,15 @@ use crate::sync::oneshot;
 /// # let temporary = tempfile::tempdir()?;
 /// # let dir = temporary.path();
 /// let network = LocalNetwork::new();
-/// let config = Config::new("a", dir.join("a")).initial_cluster([("a", "addr-a")]);
+/// let config = Config::new("a", dir.join("a")).found_if_all_empty(true).autopilot(false);
 /// let a = Node::open(config.promotion_delay(Duration::ZERO), network.endpoint()).wait()?;
 ///
-/// let invitation = a.members().invite("b", "addr-b").wait()?;
-/// let config = Config::new("b", dir.join("b")).invitation(invitation);
+/// let id = a.members().invite("b", "addr-b").wait()?;
+/// let config = Config::new("b", dir.join("b")).address("addr-b").seeds(["a"]).autopilot(false);
 /// let b = Node::open(config, network.endpoint()).wait()?;
 ///
 /// let changes = a.members().watch();
-/// while changes.next().wait()?.get(b.id()).unwrap().role != MemberRole::Voter {}
+/// while changes.next().wait()?.get(id).unwrap().role != MemberRole::Voter {}
 /// # Ok(())
 /// # }
 /// ```
@@ -74,7 +73,7 @@ impl Members {
     pub fn list(&self) -> Call<MemberList> {
         Call::new(&self.store, async move |context| {
             context.submit(|response, timeout| Request::Read { timeout, response }).await?;
-            Ok(local_list(&context).await?.0)
+            local_list(&context).await
         })
     }
 
@@ -82,7 +81,7 @@ impl Members {
     ///
     /// The list is empty on a new member until it has received a snapshot.
     pub fn list_local(&self) -> Call<MemberList> {
-        Call::new(&self.store, async move |context| Ok(local_list(&context).await?.0))
+        Call::new(&self.store, async move |context| local_list(&context).await)
     }
 
     /// Returns a watcher of the list of members.
@@ -90,7 +89,11 @@ impl Members {
         MemberWatcher { store: self.store.clone(), seen: Arc::new(AtomicU64::new(0)) }
     }
 
-    /// Adds a member, and returns the invitation with which its node joins.
+    /// Adds a member for the node that will search from `address`, and returns its id.
+    ///
+    /// That node needs an empty directory, exactly this [address](crate::Config::address), and a
+    /// [seed](crate::Config::seeds). The invitation expires after
+    /// [`invitation_ttl`](crate::Config::invitation_ttl).
     ///
     /// The new member is a learner: it receives all data, but does not count for the quorum. The
     /// leader makes it a voter when it has kept up for
@@ -98,14 +101,14 @@ impl Members {
     /// does no harm.
     ///
     /// `name` may be empty. The member then gets the name from its [`Config`](crate::Config) when
-    /// it starts. If another member has that name, its node fails to open or halts.
+    /// it starts. If another member has that name, its node waits, and reports this.
     ///
-    /// Until the member has started, the same call returns an invitation for the same id, and
-    /// restarts the time until it expires. At most two members can join at the same time: the call
+    /// Until the member has started, the same call returns the same id, and restarts the time
+    /// until the invitation expires. At most two members can join at the same time: the call
     /// for a third one fails with [`is_overloaded`](Error::is_overloaded).
-    pub fn invite(&self, name: impl Into<String>, address: impl Into<String>) -> Call<Invitation> {
+    pub fn invite(&self, name: impl Into<String>, address: impl Into<String>) -> Call<NodeId> {
         let (name, address) = (name.into(), address.into());
-        self.invitation(InviteCommand { name, address, ..InviteCommand::default() })
+        self.add(InviteCommand { name, address, ..InviteCommand::default() })
     }
 
     /// Like [`invite`](Self::invite), but the member stays a learner until it is
@@ -114,12 +117,12 @@ impl Members {
         &self,
         name: impl Into<String>,
         address: impl Into<String>,
-    ) -> Call<Invitation> {
+    ) -> Call<NodeId> {
         let (name, address, stays_learner) = (name.into(), address.into(), true);
-        self.invitation(InviteCommand { name, address, stays_learner, ..InviteCommand::default() })
+        self.add(InviteCommand { name, address, stays_learner, ..InviteCommand::default() })
     }
 
-    /// Adds a member that takes the place of `old`, and returns its invitation.
+    /// Adds a member that replaces `old`, and returns its id. See [`invite`](Self::invite).
     ///
     /// The new member joins as a learner. One change then makes it a voter and removes `old`, so
     /// the quorum never grows, and `old` may be down all the time. The new member may have the name
@@ -133,15 +136,16 @@ impl Members {
         old: NodeId,
         name: impl Into<String>,
         address: impl Into<String>,
-    ) -> Call<Invitation> {
+    ) -> Call<NodeId> {
         let (name, address, replaces) = (name.into(), address.into(), Some(old));
-        self.invitation(InviteCommand { name, address, replaces, ..InviteCommand::default() })
+        self.add(InviteCommand { name, address, replaces, ..InviteCommand::default() })
     }
 
     /// Removes a member permanently, or withdraws its invitation.
     ///
     /// A leader transfers its leadership first. The node of the member then halts, and its calls
-    /// fail with [`is_removed`](Error::is_removed). Removing a member again succeeds.
+    /// fail with [`is_removed`](Error::is_removed). Removing a member again succeeds. With the
+    /// autopilot, its replica can still join as a new member, but only with an empty directory.
     pub fn remove(&self, id: NodeId) -> Call<()> {
         Call::new(&self.store, async move |context| {
             let is_own = context.store.node().node_info().member == id;
@@ -184,6 +188,25 @@ impl Members {
         })
     }
 
+    /// Changes the minimum number of [voters](crate::Config::voters) of the cluster, from 1 to 32.
+    ///
+    /// This adds and removes no member. Change the setting of the replicas too, or they warn.
+    ///
+    /// ```no_run
+    /// # async fn example(node: quorate::Node) -> quorate::Result<()> {
+    /// node.members().set_voters(5).await
+    /// # }
+    /// ```
+    pub fn set_voters(&self, count: usize) -> Call<()> {
+        Call::new(&self.store, async move |context| {
+            if !(1..=MAX_MEMBERS).contains(&count) {
+                let text = format!("voters is {count}: it must be 1 to {MAX_MEMBERS}");
+                return Err(Error::invalid(text));
+            }
+            change(&context, MemberChange::SetVoters { count }).await.map(drop)
+        })
+    }
+
     /// Returns whether a member can stop now while the cluster keeps its quorum.
     ///
     /// This is true if a quorum of the other voters acknowledges a new log entry, so they are
@@ -204,20 +227,13 @@ impl Members {
         Call::new(&self.store, async move |context| change(&context, request).await.map(drop))
     }
 
-    fn invitation(&self, invite: InviteCommand) -> Call<Invitation> {
+    fn add(&self, invite: InviteCommand) -> Call<NodeId> {
         Call::new(&self.store, async move |context| {
             if !invite.name.is_empty() || invite.replaces.is_some() {
                 check_argument("the name", &invite.name, MAX_NAME_BYTES)?;
             }
             check_argument("the address", &invite.address, MAX_ADDRESS_BYTES)?;
-            let id = change(&context, MemberChange::Invite(invite)).await?;
-            // The member has been added, so no error may say that nothing has changed.
-            let cluster = context.store.node().node_info().cluster;
-            let invitation = local_list(&context).await.and_then(|(_, view)| {
-                Invitation::new(cluster, id, view)
-                    .ok_or_else(|| MemberRejection::NotFound(id).into())
-            });
-            invitation.map_err(Error::with_unknown_outcome)
+            change(&context, MemberChange::Invite(invite)).await
         })
     }
 }
@@ -258,7 +274,7 @@ impl MemberWatcher {
             let (response, changed) = oneshot::channel();
             node.submit(Request::MembersChanged { after, response }, SubmitMode::Async)?;
             changed.await.unwrap_or_else(|_| Err(node.shutdown_error()))?;
-            let (list, _) = local_list(&context).await?;
+            let list = local_list(&context).await?;
             seen.store(list.version.get(), Ordering::Relaxed);
             Ok(list)
         });
@@ -277,13 +293,18 @@ async fn change(context: &CallContext, change: MemberChange) -> Result<NodeId> {
     // The size limit and the quota of the caller's data do not apply.
     let payload = Command::ChangeMembers(Box::new(change)).encode();
     let write = |response, timeout| Request::Write { payload, timeout, response };
-    match context.submit_write(write).await? {
+    changed_member(context.submit_write(write).await?)
+}
+
+/// Returns the member that a change concerns, or the reason why the change was refused.
+pub(crate) fn changed_member(response: CommandResponse) -> Result<NodeId> {
+    match response {
         CommandResponse::MemberChanged(id) => Ok(id),
         other => Err(write_error("change of the members", other)),
     }
 }
 
-async fn local_list(context: &CallContext) -> Result<(MemberList, ClusterView)> {
+async fn local_list(context: &CallContext) -> Result<MemberList> {
     context.submit(|response, _| Request::ListMembers { response }).await
 }
 

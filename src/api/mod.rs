@@ -50,12 +50,13 @@ pub(crate) mod txn;
 pub(crate) mod typed;
 pub(crate) mod watch;
 
+pub(crate) use self::members::changed_member;
 pub use attributes::Attributes;
 pub use cache::{Cache, CacheBuilder, CacheChange, CacheQuery};
 pub(crate) use call::block_on;
 pub use call::{Call, Notice};
 pub use chunks::{ChunkedRead, ChunksQuery, RangeChunks};
-pub(crate) use cluster::{transfer_leader, wait_ready};
+pub(crate) use cluster::{found, transfer_leader, wait_ready};
 pub use kv::{Delete, DeleteMethod, Put, PutMethod};
 pub use lease::{Grant, GrantMethod, TimeToLive, TimeToLiveMethod};
 pub(crate) use lease::{keep_alive, leases, revoke};

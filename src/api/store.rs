@@ -32,8 +32,8 @@ use crate::node::node_api::NodeApi;
 /// use quorate::{Config, LocalNetwork, Node};
 ///
 /// # fn main() -> quorate::Result<()> {
-/// // A cluster with one member. A larger cluster lists all its members here.
-/// let config = Config::new("a", "/var/lib/app").initial_cluster([("a", "local")]);
+/// // A cluster with one member. The members of a larger cluster set `seeds`.
+/// let config = Config::new("a", "/var/lib/app").found_if_all_empty(true);
 /// let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
 ///
 /// let store = node.store();

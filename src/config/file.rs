@@ -2,17 +2,16 @@
 //!
 //! The fields have the names of the methods of [`Config`]. Durations are whole numbers with a unit
 //! (`"100ms"`, `"5s"`, `"2m"`, `"1h"`). Sizes are numbers of bytes, with or without a unit
-//! (`65536`, `"64KiB"`, `"1MiB"`, `"1GiB"`). The members are a table of names and addresses. An
-//! unknown field is an error. This module does not check the values: [`Config::validate`] does.
+//! (`65536`, `"64KiB"`, `"1MiB"`, `"1GiB"`). An unknown field is an error. This module does not
+//! check the values: [`Config::validate`] does.
 //!
 //! [`Config`]: super::Config
 //! [`Config::validate`]: super::Config::validate
 
-use std::fmt;
 use std::time::Duration;
 
 use serde::Deserialize;
-use serde::de::{Deserializer, Error as _, MapAccess, Visitor};
+use serde::de::{Deserializer, Error as _};
 
 const DURATION_UNITS: &[(&str, u64)] = &[("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000)];
 const SIZE_UNITS: &[(&str, u64)] = &[("", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)];
@@ -31,32 +30,6 @@ macro_rules! impl_plain_values {
 }
 
 impl_plain_values!(u64, usize, bool);
-
-/// The names and addresses of the members, in a list, so that validation can detect duplicates.
-#[derive(Default)]
-pub(super) struct FounderList(pub(super) Vec<(String, String)>);
-
-impl<'de> Deserialize<'de> for FounderList {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct FounderListVisitor;
-        impl<'de> Visitor<'de> for FounderListVisitor {
-            type Value = FounderList;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a table of member names and addresses")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<FounderList, A::Error> {
-                let mut members = Vec::new();
-                while let Some(member) = map.next_entry()? {
-                    members.push(member);
-                }
-                Ok(FounderList(members))
-            }
-        }
-        deserializer.deserialize_map(FounderListVisitor)
-    }
-}
 
 impl<'de> Deserialize<'de> for FileValue<Duration, false> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {

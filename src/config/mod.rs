@@ -5,7 +5,6 @@
 
 #[cfg(feature = "serde")]
 mod file;
-mod initial_cluster;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -17,11 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::Result;
-use crate::ids::{ClusterId, NodeId};
-use crate::membership::Invitation;
 use crate::storage::vfs::{ContainedVfs, Vfs};
 
-pub(crate) use self::initial_cluster::InitialCluster;
 pub use self::settings::Config;
 pub use self::validation::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, check_text};
 
@@ -31,18 +27,8 @@ pub const TICKS_PER_HEARTBEAT: u32 = 2;
 /// The default of [`Config::retain_bytes`].
 const DEFAULT_RETAIN_BYTES: u64 = 64 << 20;
 
-/// What a member does when it opens a directory without data.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "lowercase"))]
-pub enum InitialState {
-    /// The member founds the cluster, together with all other members in the configuration.
-    #[default]
-    New,
-    /// The node fails to open, unless it has an invitation or may [rejoin](Config::rejoin). Use
-    /// this after the cluster has been founded, so that it is not founded again if all disks are
-    /// missing.
-    Existing,
-}
+/// The default of [`Config::voters`] for a node with seeds.
+const DEFAULT_VOTERS: usize = 3;
 
 /// The file system for the data. `None` means the file system of the operating system.
 #[derive(Clone, Default)]
@@ -63,86 +49,48 @@ impl Config {
         self
     }
 
-    /// Sets the names and addresses of the founding members, which include this member.
+    /// Sets the addresses at which this node looks for its cluster.
     ///
-    /// All founders need the same list, in any order. It has 1 to 32 members. A second call
-    /// replaces the list. An address has 1 to 1,024 bytes, and only the
-    /// [`Transport`](crate::Transport) interprets it.
+    /// A node with an empty directory joins the cluster that it finds there. A member asks the
+    /// seeds whenever it has no leader, so all members can get new addresses at the same time. One
+    /// seed that leads to any member is enough. The list may contain this node, so use the same
+    /// list on all replicas.
     ///
-    /// The cluster begins when all founders are running at the same time, with empty directories.
-    /// From then on it needs only a majority, each member reads the members from its own directory,
-    /// and the list is ignored. Leave it as it is: [`rejoin`](Self::rejoin) needs it.
+    /// Only the [`Transport`](crate::Transport) interprets an address. With `quorate-tcp`, a seed
+    /// can be a DNS name with many IP addresses. A second call replaces the list. Default: none.
+    /// Maximum: 32 seeds of 1 to 1,024 bytes.
+    ///
+    /// ```
+    /// let config = quorate::Config::new("a", "/var/lib/app/a")
+    ///     .address("10.0.0.1:7000")
+    ///     .seeds(["store.internal:7000"]);
+    /// assert!(config.validate().is_ok());
+    /// ```
     #[must_use]
-    pub fn initial_cluster<N, A>(mut self, members: impl IntoIterator<Item = (N, A)>) -> Self
-    where
-        N: Into<String>,
-        A: Into<String>,
-    {
-        self.initial_cluster =
-            members.into_iter().map(|(name, address)| (name.into(), address.into())).collect();
-        self
-    }
-
-    /// Sets the invitation with which this member joins a running cluster.
-    ///
-    /// The directory must be empty, or contain the data of this member from an earlier start. If
-    /// the process stops while it joins, start it again with the same settings. After that, the
-    /// invitation may stay in the configuration, but is not needed. The settings that begin with
-    /// `initial_`, and `cluster_token`, are ignored.
-    ///
-    /// An invitation without a name accepts every name that no other member has.
-    #[must_use]
-    pub fn invitation(mut self, invitation: Invitation) -> Self {
-        self.invitation = Some(invitation);
+    pub fn seeds(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.seeds = addresses.into_iter().map(Into::into).collect();
         self
     }
 
     /// Sets the address at which the other members reach this one. It has 1 to 1,024 bytes.
     ///
-    /// Use this to move a member: it tells the others its address at each start, and the cluster
-    /// records the address once the member has responded there. The id stays the same. If another
-    /// member has the address, the node halts. Default: the address that the cluster has recorded.
+    /// The address may change with each start: the member keeps its id and its data, and the
+    /// cluster records the address once the member has responded there. Default: the address that
+    /// the cluster has recorded, or else the name, which suits a
+    /// [`LocalNetwork`](crate::LocalNetwork).
     #[must_use]
     pub fn address(mut self, address: impl Into<String>) -> Self {
         self.address = Some(address.into());
         self
     }
 
-    /// Sets whether this member may create the cluster if its directory has no data.
-    /// Default: [`InitialState::New`].
-    #[must_use]
-    pub fn initial_state(mut self, state: InitialState) -> Self {
-        self.initial_state = state;
-        self
-    }
-
-    /// Sets a string that distinguishes clusters whose members have the same addresses.
-    /// The id of the cluster depends on it, so it never changes.
-    /// 1 to 255 bytes. Default: "quorate".
+    /// Sets a label of the cluster. A node joins only a cluster whose members have the same label.
+    ///
+    /// It protects against seeds that lead to the wrong cluster, and is no secret. It has 1 to 255
+    /// bytes. The label "*" matches every label. Default: "quorate".
     #[must_use]
     pub fn cluster_token(mut self, token: impl Into<String>) -> Self {
         self.cluster_token = token.into();
-        self
-    }
-
-    /// Sets a [backup](crate::Node::backup) from which the new cluster starts.
-    ///
-    /// A member reads the file only when it opens without data. All founding members need identical
-    /// copies. Members that start from different files ignore each other, and also ignore members
-    /// of the old cluster that still run.
-    ///
-    /// [`Node::backup`](crate::Node::backup) describes the data of the new cluster. Default: none,
-    /// so the new cluster is empty.
-    ///
-    /// ```
-    /// let config = quorate::Config::new("a", "/var/lib/app/a")
-    ///     .initial_cluster([("a", "10.0.0.1:7000")])
-    ///     .initial_backup("/backups/monday");
-    /// assert!(config.validate().is_ok());
-    /// ```
-    #[must_use]
-    pub fn initial_backup(mut self, path: impl Into<PathBuf>) -> Self {
-        self.initial_backup = Some(path.into());
         self
     }
 
@@ -158,46 +106,17 @@ impl Config {
 
     /// Checks all settings. Does not access the disk.
     ///
-    /// Only an empty directory needs a list of founders that names this member, or an invitation.
-    /// [`Node::open`](crate::Node::open) checks that.
-    ///
     /// # Errors
     ///
     /// Fails with [`is_config`](crate::Error::is_config) if a setting is invalid. The text contains
     /// the first invalid setting, its value and the limit.
     pub fn validate(&self) -> Result<()> {
-        self.check_settings()?;
-        if self.invitation.is_some() || self.initial_cluster.is_empty() {
-            return Ok(());
-        }
-        self.check_members()
+        self.check_settings()
     }
 
-    /// Returns the id with which this member starts in an empty directory.
-    ///
-    /// # Errors
-    ///
-    /// [`is_config`](crate::Error::is_config) if the name or the list of members is invalid.
-    pub fn node_id(&self) -> Result<NodeId> {
-        match &self.invitation {
-            Some(invitation) => Ok(invitation.id()),
-            None => Ok(self.resolve_initial_cluster()?.node),
-        }
-    }
-
-    /// Returns the id of the cluster that this member founds or is invited to.
-    ///
-    /// A cluster that started from a [backup](Self::initial_backup) has another id, which
-    /// [`Status::cluster`](crate::Status::cluster) contains.
-    ///
-    /// # Errors
-    ///
-    /// Fails in the same cases as [`node_id`](Self::node_id).
-    pub fn cluster_id(&self) -> Result<ClusterId> {
-        match &self.invitation {
-            Some(invitation) => Ok(invitation.cluster()),
-            None => Ok(self.resolve_initial_cluster()?.cluster),
-        }
+    /// Returns the minimum number of voters of a cluster that this node founds.
+    pub(crate) fn effective_voters(&self) -> usize {
+        self.voters.unwrap_or(if self.seeds.is_empty() { 1 } else { DEFAULT_VOTERS })
     }
 
     /// Returns the length of a Raft tick.

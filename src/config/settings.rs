@@ -7,14 +7,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::VfsSetting;
 #[cfg(feature = "serde")]
-use super::file::{FileValue, FounderList};
+use super::file::FileValue;
 #[cfg(feature = "serde")]
 use super::validation::is_size;
 use super::validation::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, check_range};
-use super::{InitialState, VfsSetting};
 use crate::error::Result;
-use crate::membership::Invitation;
+use crate::membership::MAX_MEMBERS;
 
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -27,17 +27,17 @@ macro_rules! define_config {
     )*) => {
         /// The settings of a node.
         ///
-        /// A name and a directory are required. While the directory is empty, the member also needs
-        /// the [list of founders](Self::initial_cluster) or an [invitation](Self::invitation). The
-        /// defaults of all other settings suit a cluster of three members in one data center.
+        /// A name and a directory are required. A cluster of several processes also needs an
+        /// [`address`](Self::address) and [`seeds`](Self::seeds). The defaults of all other
+        /// settings suit a cluster of three members in one data center.
         ///
         /// ```
         /// use std::time::Duration;
         /// use quorate::Config;
         ///
-        /// let members = [("a", "10.0.0.1:7000"), ("b", "10.0.0.2:7000"), ("c", "10.0.0.3:7000")];
         /// let config = Config::new("a", "/var/lib/app/a")
-        ///     .initial_cluster(members)
+        ///     .address("10.0.0.1:7000")
+        ///     .seeds(["store.internal:7000"])
         ///     .heartbeat_interval(Duration::from_millis(50))
         ///     .election_timeout(Duration::from_millis(500));
         /// assert!(config.validate().is_ok());
@@ -51,21 +51,15 @@ macro_rules! define_config {
         ///
         /// With the feature `serde`, a `Config` can be read from a file. The fields have the names
         /// of the methods below. Durations are written as `"100ms"`, `"5s"`, `"2m"` or `"1h"`, and
-        /// sizes as a number of bytes or as `"64KiB"`, `"1MiB"` or `"1GiB"`. `initial_cluster` is a
-        /// table of names and addresses, and `invitation` is the text form of an invitation.
+        /// sizes as a number of bytes or as `"64KiB"`, `"1MiB"` or `"1GiB"`. `seeds` is a list.
         #[derive(Clone, Debug)]
         #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(from = "ConfigFile"))]
         pub struct Config {
             pub(crate) name: String,
             pub(crate) data_dir: PathBuf,
             pub(crate) wal_dir: Option<PathBuf>,
-            /// Names and addresses as the caller passed them, in any order and possibly with
-            /// duplicates.
-            pub(crate) initial_cluster: Vec<(String, String)>,
-            pub(crate) initial_state: InitialState,
-            pub(crate) initial_backup: Option<PathBuf>,
+            pub(crate) seeds: Vec<String>,
             pub(crate) cluster_token: String,
-            pub(crate) invitation: Option<Invitation>,
             pub(crate) address: Option<String>,
             pub(crate) vfs: VfsSetting,
             $(pub(crate) $name: $field,)*
@@ -74,8 +68,8 @@ macro_rules! define_config {
         impl Config {
             /// Creates the default settings for the member `name` with its data in `data_dir`.
             ///
-            /// - `name` has 1 to 255 bytes. It identifies this member in the list
-            ///   [`initial_cluster`](Self::initial_cluster), and never changes.
+            /// - `name` has 1 to 255 bytes. It identifies the replica, also after it has lost its
+            ///   disk or has moved, so no other replica of the cluster may have it.
             /// - `data_dir` is created with mode 0700 if it is missing. Only one node at a time can
             ///   open it. A relative path is resolved from the working directory when the node
             ///   opens.
@@ -85,11 +79,8 @@ macro_rules! define_config {
                     name: name.into(),
                     data_dir: data_dir.into(),
                     wal_dir: None,
-                    initial_cluster: Vec::new(),
-                    initial_state: InitialState::New,
-                    initial_backup: None,
+                    seeds: Vec::new(),
                     cluster_token: "quorate".into(),
-                    invitation: None,
                     address: None,
                     vfs: VfsSetting::default(),
                     $($name: $default,)*
@@ -124,11 +115,8 @@ macro_rules! define_config {
             data_dir: PathBuf,
             wal_dir: Option<PathBuf>,
             #[serde(default)]
-            initial_cluster: FounderList,
-            initial_state: Option<InitialState>,
-            initial_backup: Option<PathBuf>,
+            seeds: Vec<String>,
             cluster_token: Option<String>,
-            invitation: Option<Invitation>,
             address: Option<String>,
             $($name: Option<FileValue<$parameter, { is_size(stringify!($name)) }>>,)*
         }
@@ -138,10 +126,7 @@ macro_rules! define_config {
             fn from(file: ConfigFile) -> Self {
                 let mut config = Self {
                     wal_dir: file.wal_dir,
-                    initial_cluster: file.initial_cluster.0,
-                    initial_state: file.initial_state.unwrap_or_default(),
-                    initial_backup: file.initial_backup,
-                    invitation: file.invitation,
+                    seeds: file.seeds,
                     address: file.address,
                     ..Self::new(file.name, file.data_dir)
                 };
@@ -184,33 +169,61 @@ define_config! {
     request_timeout(Duration): Option<Duration> = None,
         range (ms(1), Duration::MAX);
 
+    /// Sets the minimum number of voters of the cluster.
+    ///
+    /// A new cluster accepts writes once a majority of this number have joined it, and the leader
+    /// never [removes](Self::remove_after) a voter below it. Further replicas vote too. The cluster
+    /// keeps the value of its founder, and a replica with another value logs a warning: change it
+    /// with [`Members::set_voters`](crate::members::Members::set_voters).
+    /// Default: 3 with [seeds](Self::seeds), and 1 without. Minimum: 1. Maximum: 32.
+    voters(usize): Option<usize> = None, range (1, MAX_MEMBERS);
+
+    /// Sets whether the replicas found a cluster by themselves when all of them are empty.
+    ///
+    /// The replica with the lowest name calls [`found`](crate::Node::found) once every address of
+    /// its [seeds](Self::seeds), and at least [`voters`](Self::voters) replicas in all, have
+    /// answered that they are empty. Without seeds, a single voter does so while it opens.
+    ///
+    /// **This can begin an empty cluster although the data exists elsewhere**: if all disks are
+    /// missing or not mounted, or if no seed leads to the replicas with data. The new cluster then
+    /// acknowledges writes. Use it for tests, for a single member that never grows, and for data
+    /// that you can lose. Default: `false`.
+    found_if_all_empty(bool): bool = false;
+
+    /// Sets whether the cluster adds and removes members by itself.
+    ///
+    /// With `true`, each replica that the transport authenticates may join, move, or take the place
+    /// of a silent member with its name. The leader also [removes](Self::remove_after) members.
+    ///
+    /// With `false`, a new name joins only at an address that
+    /// [`Members::invite`](crate::members::Members::invite) has reserved. A founder reserves the
+    /// addresses of its seeds, so each seed must be the exact address of one replica. A replica
+    /// that has lost its data returns only with its recorded address, and silent members stay. Use
+    /// the same value on all members. Default: `true`.
+    autopilot(bool): bool = true;
+
+    /// Sets how long a member may be silent before the leader removes it.
+    ///
+    /// The leader keeps at least [`voters`](Self::voters) voters. Time without a leader does not
+    /// count. If the replica starts again later, it joins as a new member. Use the same value on
+    /// all members. A learner that is meant to stay one is never removed. Default: 5 minutes.
+    /// Minimum: 1 ms.
+    remove_after(Duration): Duration = ms(300_000), range (ms(1), Duration::MAX);
+
     /// Sets how long a new member must keep up with the leader before it becomes a voter.
     ///
-    /// The delay keeps a member that fails soon after its start out of the quorum. Only the setting
-    /// of the leader counts, so use the same value on all members. Default: 10 s.
+    /// The delay keeps a member that fails soon after its start out of the quorum. It does not
+    /// apply while the cluster has fewer than [`voters`](Self::voters) voters, not counting the
+    /// former member of a replica that heals. Only the setting of the leader counts, so use the
+    /// same value on all members. Default: 10 s.
     promotion_delay(Duration): Duration = ms(10_000);
 
-    /// Sets the time after which the leader withdraws an [`Invitation`] that no node has used.
+    /// Sets the time after which the leader withdraws an unused
+    /// [invitation](crate::members::Members::invite).
     ///
     /// If the leader has restarted, the time counts from its start. Use the same value on all
     /// members. Default: 10 minutes. Minimum: 1 s.
     invitation_ttl(Duration): Duration = ms(600_000), range (ms(1_000), Duration::MAX);
-
-    /// Sets whether a member that has lost its data comes back by itself, as a new member.
-    ///
-    /// If the other members report that the directory is empty or an old copy, the node normally
-    /// halts with [`is_data_lost`](crate::Error::is_data_lost). With `true`, it asks the leader to
-    /// [replace](crate::members::Members::replace) the member that has its name and its address.
-    /// It then continues with a new [id](crate::Node::id), and overwrites the old data. Until it
-    /// has caught up, its serializable reads return that old data: see
-    /// [`wait_ready`](crate::Node::wait_ready). A member that was removed never rejoins, and
-    /// neither does an old copy in which the member is the only voter.
-    ///
-    /// The other members must have a quorum. An empty directory also needs
-    /// [`initial_cluster`](Self::initial_cluster) or an [invitation](Self::invitation), however old
-    /// they are. The only founder of a new cluster starts four election timeouts later, because it
-    /// first listens for a cluster that it has founded before. Default: `false`.
-    rejoin(bool): bool = false;
 
     /// Sets the number of applied log entries after which the member takes a snapshot.
     ///

@@ -2,11 +2,8 @@
 
 use super::*;
 
-const MEMBERS: [(&str, &str); 3] =
-    [("n1", "http://n1:1"), ("n2", "http://n2:1"), ("n3", "http://n3:1")];
-
 fn valid_config() -> Config {
-    Config::new("n1", "data").initial_cluster(MEMBERS).cluster_token("tok")
+    Config::new("n1", "data").seeds(["http://n1:1", "http://n2:1"]).cluster_token("tok")
 }
 
 /// Changes one setting, and expects the error `text`.
@@ -29,70 +26,55 @@ fn ms(millis: u64) -> Duration {
 #[test]
 fn the_defaults_are_valid_for_one_member_and_for_three() {
     assert_valid(|config| config);
-    Config::new("a", "data").initial_cluster([("a", "here")]).validate().unwrap();
+    Config::new("a", "data").validate().unwrap();
 }
 
-/// MEM-2, MEM-3: the ids are the ones that etcd computes.
+/// MEM-37.
 #[test]
-fn ids_equal_those_of_etcd() {
-    let resolved = valid_config().resolve_initial_cluster().unwrap();
-    let id = |name| resolved.members.iter().find(|member| member.name == name).unwrap().id.get();
-    assert_eq!(id("n1"), 1_001_782_367_932_460_303);
-    assert_eq!(id("n2"), 1_088_181_163_392_690_592);
-    assert_eq!(id("n3"), 17_159_977_820_337_813_462);
-    assert_eq!(resolved.cluster.get(), 11_524_436_730_432_810_691);
-    assert_eq!(resolved.node.get(), id("n1"));
+fn seeds_and_the_address_are_validated() {
+    assert_valid(|config| config.seeds(["x".repeat(1_024)]).address("y".repeat(1_024)));
+    assert_valid(|config| config.seeds(["x", "x"]));
+    assert_invalid(
+        |config| config.seeds(["x", ""]),
+        "a seed is empty: it must have 1 to 1024 bytes",
+    );
+    assert_invalid(
+        |config| config.seeds(["x".repeat(1_025)]),
+        "a seed is 1025 bytes: it must be at most 1024 bytes",
+    );
+    assert_invalid(|config| config.address(""), "address is empty: it must have 1 to 1024 bytes");
+    assert_invalid(
+        |config| config.address("x".repeat(1_025)),
+        "address is 1025 bytes: it must be at most 1024 bytes",
+    );
+    let many = |count| (1..=count).map(|n| format!("x{n}"));
+    assert_valid(|config| config.seeds(many(32)));
+    assert_invalid(
+        |config| config.seeds(many(33)),
+        "the number of seeds is 33: it must be at most 32",
+    );
+    assert_valid(|config| config.seeds(many(33)).seeds(many(1)));
 }
 
-/// MEM-2, MEM-3, CFG-13: the ids depend on the addresses and the token, and on nothing else.
+/// MEM-40, MEM-42.
 #[test]
-fn ids_depend_only_on_addresses_and_token() {
-    let resolved = valid_config().resolve_initial_cluster().unwrap();
-    let reversed = valid_config()
-        .initial_cluster(MEMBERS.into_iter().rev())
-        .resolve_initial_cluster()
-        .unwrap();
-    assert_eq!(reversed, resolved);
-    let renamed = MEMBERS.map(|(name, address)| (name.replace('n', "m"), address));
-    let renamed = Config::new("m1", "x").cluster_token("tok").initial_cluster(renamed);
-    assert_eq!(renamed.cluster_id().unwrap(), resolved.cluster);
-    assert_eq!(renamed.node_id().unwrap(), resolved.node);
-    let other = valid_config().cluster_token("other").resolve_initial_cluster().unwrap();
-    assert_ne!(other.cluster, resolved.cluster);
-    assert_ne!(other.node, resolved.node);
-    let ids: Vec<_> = resolved.members.iter().map(|member| member.id).collect();
-    assert!(ids.is_sorted(), "MEM-5");
+fn the_settings_of_the_autopilot_are_validated() {
+    assert_valid(|config| config.voters(1).remove_after(ms(1)));
+    assert_valid(|config| config.voters(32).remove_after(Duration::MAX));
+    assert_invalid(|config| config.voters(0), "voters is 0: it must be at least 1");
+    assert_invalid(|config| config.voters(33), "voters is 33: it must be at most 32");
+    assert_invalid(
+        |config| config.remove_after(Duration::ZERO),
+        "remove_after is 0ns: it must be at least 1ms",
+    );
 }
 
-/// BST-2, CFG-11.
+/// BST-21, MEM-40, MEM-43.
 #[test]
-fn the_list_of_members_is_validated() {
-    assert_invalid(
-        |config| config.initial_cluster([("n1", "x"), ("n2", "y"), ("n1", "z")]),
-        r#"initial_cluster contains the name "n1" twice: it must be unique"#,
-    );
-    assert_invalid(
-        |config| config.initial_cluster([("n1", "x"), ("n2", "y"), ("n3", "x")]),
-        r#"initial_cluster contains the address "x" twice: it must be unique"#,
-    );
-    assert_invalid(
-        |config| config.initial_cluster([("n1", "x"), ("", "y")]),
-        "a name in initial_cluster is empty: it must have 1 to 255 bytes",
-    );
-    assert_invalid(
-        |config| config.initial_cluster([("n1", "x"), ("n2", "")]),
-        r#"the address of "n2" in initial_cluster is empty: it must have 1 to 1024 bytes"#,
-    );
-    assert_invalid(
-        |config| config.initial_cluster([("n1", "x".repeat(1_025))]),
-        r#"the address of "n1" in initial_cluster is 1025 bytes: it must be at most 1024 bytes"#,
-    );
-    let many = |count| (1..=count).map(|n| (format!("n{n}"), format!("x{n}")));
-    assert_valid(|config| config.initial_cluster(many(32)));
-    assert_invalid(
-        |config| config.initial_cluster(many(33)),
-        "the number of members in initial_cluster is 33: it must be at most 32",
-    );
+fn by_default_a_node_has_the_autopilot_and_founds_no_cluster() {
+    let config = Config::new("a", "data");
+    assert!(config.autopilot && !config.found_if_all_empty && config.seeds.is_empty());
+    assert_eq!(config.remove_after, Duration::from_secs(300));
 }
 
 /// CFG-1, CFG-2, CFG-3, CFG-13.
@@ -301,18 +283,13 @@ fn derived_values_depend_on_the_settings() {
     assert_eq!(valid_config().wal_dir("log").effective_wal_dir(), PathBuf::from("log"));
 }
 
-/// CFG-41: a member with data needs no list of members, but its ids cannot be computed without one.
+/// MEM-42.
 #[test]
-fn the_list_of_members_is_optional() {
-    let config = Config::new("n1", "data");
-    config.validate().unwrap();
-    let text = "initial_cluster is empty: it must contain at least this member";
-    assert_eq!(config.node_id().unwrap_err().to_string(), text);
-    let config = config.initial_cluster([("n2", "x"), ("n3", "y")]);
-    config.validate().unwrap();
-    let text =
-        r#"initial_cluster contains "n2", "n3": it must contain "n1", the name of this member"#;
-    assert_eq!(config.node_id().unwrap_err().to_string(), text);
+fn the_default_number_of_voters_depends_on_the_seeds() {
+    let (alone, with_seeds) = (Config::new("n1", "data"), valid_config());
+    assert_eq!((alone.effective_voters(), with_seeds.effective_voters()), (1, 3));
+    assert_eq!(alone.voters(5).effective_voters(), 5);
+    assert_eq!(with_seeds.voters(1).effective_voters(), 1);
 }
 
 /// CFG-39: settings are checked before the directory is created.
@@ -320,7 +297,7 @@ fn the_list_of_members_is_optional() {
 fn validation_does_not_access_the_disk() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("data");
-    let config = Config::new("a", &dir).initial_cluster([("a", "x")]).snapshot_count(0);
+    let config = Config::new("a", &dir).found_if_all_empty(true).snapshot_count(0);
     assert!(config.validate().is_err());
     assert!(!dir.exists());
 }

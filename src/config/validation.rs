@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use super::Config;
 use crate::error::{Error, Result};
-use crate::membership::{MAX_ADDRESS_BYTES, MAX_NAME_BYTES};
+use crate::membership::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES};
 
 /// The size of the largest write that any valid configuration allows, in bytes.
 pub const MAX_REQUEST_BYTES: usize = 64 << 20;
@@ -13,8 +13,8 @@ pub const MAX_REQUEST_BYTES: usize = 64 << 20;
 pub const MIN_MESSAGE_BYTES: usize = 64 << 10;
 
 impl Config {
-    /// Checks all settings except the list of members.
-    pub(crate) fn check_settings(&self) -> Result<()> {
+    pub(super) fn check_settings(&self) -> Result<()> {
+        self.check_names()?;
         self.check_paths()?;
         self.check_ranges()?;
         let min_election = self.heartbeat_interval.saturating_mul(5);
@@ -43,20 +43,19 @@ impl Config {
         }
     }
 
-    fn check_paths(&self) -> Result<()> {
+    fn check_names(&self) -> Result<()> {
         check_text("name", &self.name, MAX_NAME_BYTES)?;
         check_text("cluster_token", &self.cluster_token, MAX_NAME_BYTES)?;
         if let Some(address) = &self.address {
             check_text("address", address, MAX_ADDRESS_BYTES)?;
         }
-        if let Some(invitation) = &self.invitation {
-            invitation.check_name(&self.name)?;
-        }
+        check_range("the number of seeds", Some(self.seeds.len()), 0, MAX_MEMBERS)?;
+        self.seeds.iter().try_for_each(|seed| check_text("a seed", seed, MAX_ADDRESS_BYTES))
+    }
+
+    fn check_paths(&self) -> Result<()> {
         if self.data_dir.as_os_str().is_empty() {
             return Err(Error::config("data_dir is empty: it must name a directory"));
-        }
-        if self.initial_backup.as_ref().is_some_and(|path| path.as_os_str().is_empty()) {
-            return Err(Error::config("initial_backup is empty: it must name a file"));
         }
         let Some(wal_dir) = &self.wal_dir else { return Ok(()) };
         let (dir, data_dir) = (normalize(wal_dir), normalize(&self.data_dir));

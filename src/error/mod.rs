@@ -66,11 +66,13 @@ pub enum ErrorKind {
     MemberNotFound,
     /// Another member has this name or address.
     MemberExists,
+    /// This node or one of its seeds has the data of a cluster already.
+    ClusterExists,
     /// A change of the members would leave the cluster without a quorum.
     NoQuorum,
     /// The member was removed from its cluster.
     Removed,
-    /// The data directory is not the one that the cluster knows, or is an old copy of it.
+    /// The data directory is an old copy, and the member cannot heal by itself.
     DataLost,
     /// The node is closed or closing.
     Closed,
@@ -346,15 +348,20 @@ impl Error {
 
     /// Returns whether the node has halted because its member was removed from the cluster.
     ///
-    /// Delete its data directory. To use the machine again, invite it as a new member.
+    /// Delete its data directory. With an empty one, the replica joins as a new member.
     pub fn is_removed(&self) -> bool {
         self.root_kind() == ErrorKind::Removed
     }
 
-    /// Returns whether the data directory is not the one that the cluster knows, or is an old copy.
+    /// Returns whether [`Node::found`](crate::Node::found) has met the data of a cluster.
+    pub fn is_cluster_exists(&self) -> bool {
+        self.0.kind == ErrorKind::ClusterExists
+    }
+
+    /// Returns whether the data directory is an old copy, and the member cannot heal by itself.
     ///
-    /// The member may have forgotten votes and entries, so its node halts or does not open.
-    /// [Replace](crate::members::Members::replace) it, or set [`rejoin`](crate::Config::rejoin).
+    /// The member is the only voter in its own data, or has healed within the last hour. Find out
+    /// why the directory went back in time. Then move it away, and open the node again.
     pub fn is_data_lost(&self) -> bool {
         self.root_kind() == ErrorKind::DataLost
     }

@@ -25,6 +25,8 @@ pub struct MemberList {
     pub version: Index,
     /// The leader, as far as this member knows; `None` if there is none.
     pub leader: Option<NodeId>,
+    /// The minimum number of voters: see [`Config::voters`](crate::Config::voters).
+    pub min_voters: usize,
     /// The members, in the order of their ids.
     pub members: Vec<MemberInfo>,
 }
@@ -74,8 +76,6 @@ pub struct MemberInfo {
     pub last_heard: Option<Duration>,
     /// Why the member is not a voter yet; `None` for a voter.
     pub promotion_delay: Option<PromotionDelay>,
-    /// Whether a node has started as this member without its data. Replace the member.
-    pub has_lost_data: bool,
 }
 
 /// The role of a member. [`MemberList::leader`] tells which voter leads.
@@ -135,23 +135,26 @@ impl fmt::Display for PromotionDelay {
 }
 
 /// Whether a node takes part in its cluster: see [`Status::state`](crate::Status::state).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum MemberState {
-    /// The cluster is new, and needs every founding member once.
-    Founding {
-        /// The names of the founding members that have not responded yet.
-        waiting_for: Vec<String>,
-    },
+    /// The directory is empty, and the node looks for a cluster at its seeds.
+    Searching,
+    /// The cluster is new, and accepts no requests until a majority of its voters have joined.
+    Founding,
     /// The node has opened its data, and waits until other members confirm that it is current.
     Starting,
     /// The node has no data yet, and waits for a snapshot from the leader.
     Joining,
     /// The node takes part in the cluster.
     Active,
-    /// The data directory is not the one that the cluster knows, or is an old copy of it. The node
-    /// has halted, unless [`rejoin`](crate::Config::rejoin) is set.
+    /// The node cannot use its data, and waits until the cluster accepts it as a new member.
+    ///
+    /// The directory is damaged or an old copy, or the member was removed while it was away.
+    Healing,
+    /// The directory is an old copy, and the node has halted: see
+    /// [`is_data_lost`](crate::Error::is_data_lost).
     DataLost,
     /// The member was removed from the cluster, and the node has halted.
     Removed,
@@ -159,16 +162,15 @@ pub enum MemberState {
 
 impl fmt::Display for MemberState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Founding { waiting_for } if waiting_for.is_empty() => f.pad("founding"),
-            Self::Founding { waiting_for } => {
-                f.pad(&format!("founding, waits for {}", waiting_for.join(", ")))
-            }
-            Self::Starting => f.pad("starting"),
-            Self::Joining => f.pad("joining"),
-            Self::Active => f.pad("active"),
-            Self::DataLost => f.pad("data lost"),
-            Self::Removed => f.pad("removed"),
-        }
+        f.pad(match self {
+            Self::Searching => "searching",
+            Self::Founding => "founding",
+            Self::Starting => "starting",
+            Self::Joining => "joining",
+            Self::Active => "active",
+            Self::Healing => "healing",
+            Self::DataLost => "data lost",
+            Self::Removed => "removed",
+        })
     }
 }

@@ -3,10 +3,8 @@
 //! These are plain values. The replicated list of the members is in `state_machine/member.rs`, and
 //! the protocols that use it are in `replication/members/`.
 
-mod invitation;
 mod list;
 
-pub use self::invitation::Invitation;
 pub use self::list::{MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay};
 use crate::codec::impl_encode;
 use crate::ids::{Incarnation, Index, NodeId};
@@ -30,17 +28,14 @@ pub const MAX_ADDRESS_BYTES: usize = 1_024;
 
 /// What a member must know to reach and recognize the others, as of one log index.
 ///
-/// A member that has missed changes, or has no data yet, takes a newer view from another member or
-/// from its invitation. It can then talk to a leader that its own log does not mention.
+/// A member that has missed changes, or has no data yet, takes a newer view from another member.
+/// It can then talk to a leader that its own log does not mention.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterView {
-    /// The index of the last entry that changed the members. 0 before the cluster is founded.
+    /// The index of the last entry that changed the members.
     pub version: Index,
-    /// The incarnations of the founding members, in the order of their ids. They distinguish
-    /// clusters that were founded with the same settings. Empty before the cluster is founded.
-    pub founders: Vec<Incarnation>,
-    /// A random number for each of the last removals, the oldest first. The removed member never
-    /// receives it. Until the first removal, `founders` is the secret of the members.
+    /// A random number for the founding and for each of the last removals, the oldest first. The
+    /// removed member never receives it.
     pub secrets: Vec<u64>,
     pub members: Vec<ViewMember>,
 }
@@ -55,7 +50,7 @@ pub struct ViewMember {
     pub is_voter: bool,
 }
 
-impl_encode!(struct ClusterView { version, founders, secrets, members });
+impl_encode!(struct ClusterView { version, secrets, members });
 impl_encode!(struct ViewMember { id, name, address, incarnation, is_voter });
 
 impl ClusterView {
@@ -63,15 +58,9 @@ impl ClusterView {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// Returns whether both views are of founded clusters, but not of the same one.
-    pub(crate) fn is_foreign_to(&self, other: &Self) -> bool {
-        !self.founders.is_empty() && !other.founders.is_empty() && self.founders != other.founders
-    }
-
     /// Returns whether a view from outside is within the limits.
     pub(crate) fn is_valid(&self) -> bool {
-        self.founders.len() <= MAX_MEMBERS
-            && self.secrets.len() <= MAX_SECRETS
+        self.secrets.len() <= MAX_SECRETS
             && self.members.len() <= MAX_LISTED_MEMBERS
             && self.members.is_sorted_by(|a, b| a.id < b.id)
             && self.members.iter().all(|it| it.id.get() != 0 && fits(&it.name, &it.address))

@@ -18,7 +18,7 @@ use crate::storage::vfs::{Disk, Vfs, absolute};
 /// A description of a backup file.
 ///
 /// [`Node::backup`](crate::Node::backup) creates a backup, and
-/// [`Config::initial_backup`](crate::Config::initial_backup) starts a new cluster from one.
+/// [`Node::found_from`](crate::Node::found_from) starts a new cluster from one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backup {
@@ -53,7 +53,7 @@ impl Backup {
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let temporary = tempfile::tempdir()?;
     /// # let dir = temporary.path();
-    /// # let config = Config::new("a", dir.join("a")).initial_cluster([("a", "here")]);
+    /// # let config = Config::new("a", dir.join("a")).found_if_all_empty(true);
     /// # let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
     /// let made = node.backup(dir.join("monday")).wait()?;
     /// assert_eq!(Backup::read(dir.join("monday")).wait()?, made);

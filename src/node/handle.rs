@@ -6,11 +6,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::{Call, Members, Store, transfer_leader, wait_ready};
+use crate::api::{Call, Members, Store, changed_member, found, transfer_leader, wait_ready};
 use crate::application_code::panic_text;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
+use crate::membership::MemberState;
 use crate::node::node_api::{NodeApi, Request, ResponseSender, SubmitMode};
 use crate::replication::Replica;
 use crate::state_machine::StateSnapshot;
@@ -43,7 +44,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 /// use std::time::Duration;
 ///
 /// # fn main() -> quorate::Result<()> {
-/// let config = Config::new("a", "/var/lib/app/a").initial_cluster([("a", "here")]);
+/// let config = Config::new("a", "/var/lib/app/a").found_if_all_empty(true);
 /// let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
 ///
 /// node.store().put("greeting", "hello").wait()?;
@@ -69,9 +70,10 @@ pub struct Node {
 impl Node {
     /// Opens a member and starts it.
     ///
-    /// This recovers the data in the directory, or creates a new member if the directory is empty.
-    /// It does not wait for other members: [`Status::state`] tells whether the node takes part in
-    /// the cluster yet. The node owns the transport from now on.
+    /// This recovers the data in the directory. If the directory is empty or damaged, the node
+    /// looks for its cluster at its [seeds](Config::seeds), and joins it. The call does not wait
+    /// for other members: [`Status::state`] tells whether the node takes part in the cluster yet,
+    /// and requests wait until it does. The node owns the transport from now on.
     ///
     /// When the call completes, reads see all data that is known from the member's disk to be
     /// committed. If the member was [closed](Self::close), this is at least the data that was
@@ -84,7 +86,8 @@ impl Node {
     /// - [`is_locked`](Error::is_locked) if another process or node uses the directory.
     /// - [`is_foreign`](Error::is_foreign), [`is_newer_format`](Error::is_newer_format),
     ///   [`is_corrupt`](Error::is_corrupt) or [`is_data_lost`](Error::is_data_lost) if the data in
-    ///   the directory cannot be used.
+    ///   the directory cannot be used. A node heals the last two, unless it has done so within the
+    ///   last hour that it has run. To heal damage, it needs seeds.
     /// - [`is_io`](Error::is_io) if the operating system returns an error.
     pub fn open(config: Config, transport: impl Transport) -> BlockingCall<Self> {
         let transport = Box::new(transport);
@@ -101,9 +104,60 @@ impl Node {
         started.map(|()| node)
     }
 
-    /// Returns the id of this member. It changes only if the member [rejoins](Config::rejoin).
+    /// Founds a cluster with this node as its first member. Call it once, on one replica.
+    ///
+    /// The other replicas find the cluster through their [seeds](Config::seeds). It accepts
+    /// requests as soon as a majority of [`voters`](Config::voters) have joined: see
+    /// [`wait_ready`](Self::wait_ready). If several replicas found at the same time, and there
+    /// are no more replicas than `voters`, at most one of their clusters opens. With three voters,
+    /// all replicas then join it.
+    ///
+    /// The call first asks the seeds, and waits up to two election timeouts for silent ones. It
+    /// cannot know about data that is out of reach. So let an operator trigger it, and do not call
+    /// it at each start. It has no timeout, and continues if it is dropped.
+    ///
+    /// ```
+    /// use quorate::{Config, LocalNetwork, Node};
+    ///
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let dir = tempfile::tempdir()?;
+    /// let node = Node::open(Config::new("a", dir.path()), LocalNetwork::new().endpoint()).wait()?;
+    /// node.found().wait()?;
+    /// node.store().put("color", "green").wait()?;
+    /// assert!(node.found().wait().unwrap_err().is_cluster_exists());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`is_cluster_exists`](Error::is_cluster_exists) if this node has data, or another node
+    ///   that it hears from. Nothing has changed.
+    /// - [`is_halted`](Error::is_halted) if the directory cannot be written.
+    pub fn found(&self) -> Call<()> {
+        found(&self.store(), Ok(None))
+    }
+
+    /// Like [`found`](Self::found), but the cluster starts with the data of a backup.
+    ///
+    /// Only this replica needs the file. [`backup`](Self::backup) describes the data of the new
+    /// cluster, and has an example.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`found`](Self::found) and of [`Backup::read`]. After the latter, nothing has
+    /// changed.
+    pub fn found_from(&self, backup: impl AsRef<Path>) -> Call<()> {
+        found(&self.store(), absolute(backup.as_ref()).map(Some))
+    }
+
+    /// Returns the id of this member.
+    ///
+    /// A node with an empty directory has a random id, and keeps it when it founds or joins a
+    /// cluster. The id changes if the node uses an [invitation](Members::invite), and when it
+    /// heals.
     pub fn id(&self) -> NodeId {
-        self.shared.id.get()
+        self.shared.ids.node()
     }
 
     /// Returns a handle that lists and changes the members of the cluster.
@@ -134,8 +188,8 @@ impl Node {
     /// Waits until there is a leader, and this member is current and counts for the quorum.
     ///
     /// Use this for readiness probes, and before you stop the next member of a rolling update. A
-    /// member that joins or [rejoins](Config::rejoin) counts only after its promotion, which takes
-    /// at least [`promotion_delay`](Config::promotion_delay). A member that is meant to
+    /// member that joins or heals counts only after its promotion, which usually takes
+    /// [`promotion_delay`](Config::promotion_delay). A member that is meant to
     /// [stay a learner](Members::invite_learner) is ready when it is current.
     ///
     /// Reads through this member then see every write that any member acknowledged before this
@@ -146,13 +200,11 @@ impl Node {
     ///
     /// - [`is_timeout`](Error::is_timeout) if the member is not ready in time. The message contains
     ///   what is missing: a leader, its confirmation by a quorum, entries that this member has
-    ///   yet to apply, or its promotion. If there is no leader and this member receives messages of
-    ///   another cluster, the message names the settings to compare.
+    ///   yet to apply, or its promotion. It also contains the [obstacle](Status::obstacle).
     /// - [`is_overloaded`](Error::is_overloaded), [`is_closed`](Error::is_closed) or
     ///   [`is_halted`](Error::is_halted) if the node cannot complete the request.
     pub fn wait_ready(&self, timeout: Duration) -> Call<()> {
-        let shared = Arc::clone(&self.shared);
-        wait_ready(&self.store(), timeout, move |error| shared.explain_missing_leader(error))
+        wait_ready(&self.store(), timeout)
     }
 
     /// Returns the current status of this member. It needs no quorum.
@@ -192,10 +244,10 @@ impl Node {
 
     /// Saves the whole current state of this member to a file, from which a new cluster can start.
     ///
-    /// To start the new cluster, use [`Config::initial_backup`]. The backup contains the log up to
-    /// [`Status::applied`]. This includes every write that this member has acknowledged. Writes
-    /// through other members may be missing if this member has not received them yet, so do not
-    /// back up a member that is disconnected from the others. Writes continue during the backup.
+    /// To start the new cluster, use [`found_from`](Self::found_from). The backup contains the log
+    /// up to [`Status::applied`]. This includes every write that this member has acknowledged.
+    /// Writes through other members may be missing if this member has not received them yet, so do
+    /// not back up a member that is disconnected from the others. Writes continue meanwhile.
     ///
     /// The calling thread writes and syncs a temporary file, and then renames it to `path`, where
     /// it replaces any existing file. The directory must exist. Only the owner of the file can read
@@ -215,13 +267,13 @@ impl Node {
     /// # let temporary = tempfile::tempdir()?;
     /// # let dir = temporary.path();
     /// # let open = |config| Node::open(config, LocalNetwork::new().endpoint()).wait();
-    /// let config = Config::new("a", dir.join("a")).initial_cluster([("a", "here")]);
+    /// let config = Config::new("a", dir.join("a")).found_if_all_empty(true);
     /// let node = open(config)?;
     /// node.store().put("color", "green").wait()?;
     /// node.backup(dir.join("monday")).wait()?;
     ///
-    /// let config = Config::new("a", dir.join("new")).initial_cluster([("a", "here")]);
-    /// let node = open(config.initial_backup(dir.join("monday")))?;
+    /// let node = open(Config::new("a", dir.join("new")))?;
+    /// node.found_from(dir.join("monday")).wait()?;
     /// assert_eq!(node.store().get("color").wait()?.kv.unwrap().value(), b"green");
     /// # Ok(())
     /// # }
@@ -231,6 +283,7 @@ impl Node {
     ///
     /// - [`is_io`](Error::is_io) if the operating system returns an error. The file at `path` is
     ///   then either the complete new backup or the previous file.
+    /// - [`is_unavailable`](Error::is_unavailable) if the node has no data yet.
     /// - [`is_halted`](Error::is_halted) if the node has halted, unless a disk failure is the
     ///   cause. In that case, a backup to another disk still works.
     pub fn backup(&self, path: impl AsRef<Path>) -> BlockingCall<Backup> {
@@ -257,6 +310,7 @@ impl Node {
     ///
     /// - [`is_io`](Error::is_io) if the writer returns an error or panics. The backup is then
     ///   incomplete.
+    /// - [`is_unavailable`](Error::is_unavailable) if the node has no data yet.
     /// - [`is_halted`](Error::is_halted) if the node has halted, unless a disk failure is the
     ///   cause.
     pub fn backup_to(&self, writer: impl Write + Send + 'static) -> BlockingCall<Backup> {
@@ -301,6 +355,30 @@ impl Node {
         let shared = Arc::clone(&self.shared);
         BlockingCall::new(move || shared.close(timeout))
     }
+
+    /// Removes this member from its cluster, and [closes](Self::close) the node.
+    ///
+    /// Call this instead of `close` before a replica goes for good. The quorum then shrinks at
+    /// once, and not only after [`remove_after`](Config::remove_after), and also below
+    /// [`voters`](Config::voters). If the replica starts again, it joins as a new member.
+    ///
+    /// A node that is not [ready](Self::wait_ready) may still have a former member in the cluster.
+    /// The call does not remove that one.
+    ///
+    /// ```no_run
+    /// # async fn example(node: quorate::Node) -> quorate::Result<()> {
+    /// node.leave(std::time::Duration::from_secs(10)).await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`close`](Self::close) and of [`Members::remove`]. After the latter, the node
+    /// is closed nevertheless.
+    pub fn leave(&self, timeout: Duration) -> BlockingCall<()> {
+        let shared = Arc::clone(&self.shared);
+        BlockingCall::new(move || shared.leave(timeout))
+    }
 }
 
 impl Drop for Node {
@@ -312,7 +390,7 @@ impl Drop for Node {
         drop(threads);
         let timeout = if was_closed { Duration::ZERO } else { DROP_TIMEOUT };
         if let Err(error) = self.shared.shut_down(self.shared.clock.now().after(timeout)) {
-            let (cluster, member) = (self.shared.address.cluster, &*self.shared.name);
+            let (cluster, member) = (self.shared.ids.cluster(), &*self.shared.name);
             tracing::warn!(%cluster, member, %error, "a dropped node did not shut down in time");
         }
     }
@@ -325,19 +403,11 @@ impl std::fmt::Debug for Node {
 }
 
 impl NodeShared {
-    /// Adds a probable cause to a timeout, if there is no leader.
-    fn explain_missing_leader(&self, error: Error) -> Error {
-        let has_leader = || self.with_replica(|replica| replica.status().leader.is_some());
-        match self.foreign_envelope.get() {
-            Some(cause) if error.is_timeout() && !has_leader() => error.because(Arc::clone(cause)),
-            _ => error,
-        }
-    }
-
     /// Implements [`Node::backup`].
     fn backup(&self, path: &Path) -> Result<Backup> {
         let _backup_lock = self.backup_lock.lock();
-        let (snapshot, incarnation) = (self.intact_snapshot()?, self.address.incarnation);
+        let snapshot = self.intact_snapshot()?;
+        let incarnation = self.with_replica(|replica| replica.address().incarnation);
         let pace = SnapshotPace::new(self);
         Backup::save(self.snapshots.vfs(), path, incarnation, &snapshot, || pace.pause())
     }
@@ -345,6 +415,10 @@ impl NodeShared {
     /// Returns the current state for a backup.
     fn intact_snapshot(&self) -> Result<StateSnapshot> {
         let snapshot = self.with_replica(|replica| StateSnapshot::for_backup(replica.machine()));
+        if snapshot.metadata().index.get() == 0 {
+            let text = "this node has no data yet: back up a member that is ready";
+            return Err(Error::new(ErrorKind::Unavailable, text));
+        }
         // After a panic an entry may be partly applied, so the state must not be saved.
         if self.halted.get().is_some_and(|cause| !cause.is_io()) {
             return Err(self.shutdown_error());
@@ -355,6 +429,40 @@ impl NodeShared {
     /// Implements [`Node::close`].
     fn close(&self, timeout: Duration) -> Result<()> {
         let until = self.clock.now().after(timeout);
+        self.drain(timeout);
+        self.finish_close(until)
+    }
+
+    /// Implements [`Node::leave`].
+    fn leave(&self, timeout: Duration) -> Result<()> {
+        let until = self.clock.now().after(timeout);
+        self.drain(timeout / 2);
+        let removed = self.remove_own_member(timeout / 2);
+        self.finish_close(until).and(removed)
+    }
+
+    fn remove_own_member(&self, timeout: Duration) -> Result<()> {
+        let state = self.with_replica(|replica| replica.status().state);
+        if matches!(state, MemberState::Searching | MemberState::Healing) {
+            return Ok(());
+        }
+        let (response, receiver) = oneshot::channel();
+        let submitted = self.submit(Request::Leave { timeout, response }, SubmitMode::Async);
+        // The request has a deadline of its own, but a transport that blocks can delay it.
+        let late = || Error::new(ErrorKind::Timeout, "the member has not left in time");
+        let result = submitted.and_then(|()| {
+            let received = receiver.recv_timeout(timeout.saturating_add(self.slow_disk_timeout));
+            received.unwrap_or_else(|_| Err(late().with_unknown_outcome()))
+        });
+        match result.and_then(changed_member) {
+            // A member learns of its own removal only from the reply that halts it.
+            Err(error) if error.is_removed() => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    /// Completes the pending requests, and gives up the leadership and the sessions.
+    fn drain(&self, timeout: Duration) {
         self.mailbox.start_drain();
         // The leadership comes first: a leader whose disk hangs can revoke no lease, but the next
         // leader can.
@@ -363,6 +471,9 @@ impl NodeShared {
             self.request(timeout, |response| Request::Transfer { to, timeout, response });
         }
         self.request(timeout / 2, |response| Request::EndSessions { response });
+    }
+
+    fn finish_close(&self, until: Instant) -> Result<()> {
         self.shut_down(until)?;
         match self.halted.get() {
             Some(cause) if !cause.is_removed() => Err(self.shutdown_error()),
@@ -387,7 +498,7 @@ impl NodeShared {
             return Err(Error::new(ErrorKind::Timeout, "another call is still closing the node"));
         };
         let Some(threads) = open_threads.as_mut() else { return Ok(()) };
-        let (cluster, member) = (self.address.cluster, &*self.name);
+        let (cluster, member) = (self.ids.cluster(), &*self.name);
         if !self.is_closing.load(Ordering::Acquire)
             && self.lease_releases().dequeues.may_hold_items()
         {

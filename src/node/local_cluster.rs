@@ -85,7 +85,9 @@ impl LocalCluster {
         let (network, names) = (LocalNetwork::new(), (0..members).map(|nth| format!("m{nth}")));
         let open = |name: String| {
             let config = Config::new(&name, dir.path().join(&name))
-                .initial_cluster(names.clone().map(|name| (name.clone(), format!("local:{name}"))))
+                .seeds(names.clone())
+                .voters(members)
+                .found_if_all_empty(true)
                 .heartbeat_interval(Duration::from_millis(30))
                 .election_timeout(Duration::from_millis(300));
             Node::open(configure(config), network.endpoint()).wait()

@@ -35,18 +35,19 @@ const MAX_DELAYED_BYTES: usize = 64 << 20;
 /// A network for nodes in one process. Clones refer to the same network.
 ///
 /// It is meant for tests, examples and services that run all members in one process. Open each node
-/// with an [`endpoint`](Self::endpoint) of the network. Initially no link has a fault.
+/// with an [`endpoint`](Self::endpoint) of the network. Addresses can be any texts, and by default
+/// are the names. Initially no link has a fault.
 ///
 /// ```no_run
 /// use quorate::{Config, LocalNetwork, Node};
 ///
 /// # fn main() -> quorate::Result<()> {
 /// let network = LocalNetwork::new();
-/// let members = [("a", "addr-a"), ("b", "addr-b"), ("c", "addr-c")];
+/// let names = ["a", "b", "c"];
 /// let mut nodes = Vec::new();
-/// for (name, _) in members {
-///     let config = Config::new(name, format!("/tmp/demo/{name}")).initial_cluster(members);
-///     nodes.push(Node::open(config, network.endpoint()).wait()?);
+/// for name in names {
+///     let config = Config::new(name, format!("/tmp/demo/{name}")).seeds(names);
+///     nodes.push(Node::open(config.found_if_all_empty(true), network.endpoint()).wait()?);
 /// }
 /// network.isolate(nodes[0].id());
 /// # Ok(())
@@ -103,6 +104,8 @@ pub struct LinkCounts {
 struct RouteTable {
     /// The last inbox of each node that was opened in this network.
     inboxes: BTreeMap<NodeId, Inbox>,
+    /// The inbox of the last node that was opened with each address.
+    addresses: BTreeMap<String, Inbox>,
     /// All links by sender and receiver. They are never removed, so a node that is opened again
     /// keeps its links.
     links: BTreeMap<(NodeId, NodeId), LocalLink>,
@@ -201,12 +204,14 @@ impl fmt::Debug for LocalEndpoint {
 
 impl Transport for LocalEndpoint {
     fn start(&self, inbox: Inbox) {
-        self.network.routes.lock().inboxes.insert(inbox.id(), inbox.clone());
+        let (address, mut routes) = (inbox.address(), self.network.routes.lock());
+        routes.inboxes.insert(inbox.id(), inbox.clone());
+        routes.addresses.insert(address, inbox.clone());
         // An endpoint is started only once, because its node owns it.
         let _ = self.inbox.set(inbox);
     }
 
-    /// Registers the node again, because its id may have changed. Addresses are not used.
+    /// Registers the node again, because its id may have changed. Envelopes need no addresses.
     fn members_changed(&self, _peers: &[Peer]) {
         if let Some(inbox) = self.inbox.get() {
             self.network.routes.lock().inboxes.insert(inbox.id(), inbox.clone());
@@ -236,6 +241,22 @@ impl Transport for LocalEndpoint {
         }
         drop(routes);
         self.network.deliver_later(delayed);
+    }
+
+    /// Sends a message at once, unless the link is cut. It has no other fault, and no count.
+    fn send_to(&self, address: &str, message: Bytes) {
+        let Some(sender) = self.inbox.get() else { return };
+        let (own_address, mut routes) = (sender.address(), self.network.routes.lock());
+        // The cluster may have recorded another address, to which the answer then goes.
+        routes.addresses.entry(own_address.clone()).or_insert_with(|| sender.clone());
+        let Some(receiver) = routes.addresses.get(address).cloned() else { return };
+        let link = routes.links.get(&(sender.id(), receiver.id()));
+        let is_cut = link.is_some_and(|link| link.faults.is_cut);
+        drop(routes);
+        if !is_cut {
+            // Ignore errors: the node counts the messages that it rejects.
+            drop(receiver.deliver_from(sender.name(), &own_address, message));
+        }
     }
 }
 

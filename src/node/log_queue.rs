@@ -198,10 +198,11 @@ impl LogQueue {
         }
         let log = state.log.take();
         drop(state);
-        if let Some(Err(error)) = log.map(|mut log| log.0.write_hard_state(&hard_state)) {
+        let written = log.zip(hard_state).map(|(mut log, state)| log.0.write_hard_state(&state));
+        if let Some(Err(error)) = written {
             // No data is lost. However, the commit index in the log may be older, so after the next
             // open this member may show an older state until there is a leader.
-            let (cluster, member) = (shared.address.cluster, &*shared.name);
+            let (cluster, member) = (shared.ids.cluster(), &*shared.name);
             tracing::warn!(%cluster, member, %error, "cannot record the last applied entry");
         }
     }

@@ -13,6 +13,7 @@ use metrics::{Key, Label, Metadata, Recorder};
 
 use super::shared::NodeShared;
 use super::status::{Role, Status};
+use crate::ids::ClusterId;
 use crate::replication::duration_histogram::DurationHistogram;
 use crate::time::Instant;
 
@@ -33,13 +34,11 @@ type CounterDefinition =
     (&'static str, Option<&'static str>, &'static str, fn(&MetricsInput) -> u64);
 
 const GAUGES: &[GaugeDefinition] = &[
-    ("quorate_up", "1 while the node runs, 0 after it was closed or has halted", |it| {
-        it.is_running.into()
-    }),
-    ("quorate_is_leader", "1 if this member is the leader", |it| {
+    (UP, "1 while the node runs, 0 after it was closed or has halted", |it| it.is_running.into()),
+    (IS_LEADER, "1 if this member is the leader", |it| {
         (it.is_running && it.status.role == Role::Leader).into()
     }),
-    ("quorate_has_leader", "1 if this member knows a leader", |it| {
+    (HAS_LEADER, "1 if this member knows a leader", |it| {
         (it.is_running && it.status.leader.is_some()).into()
     }),
     ("quorate_term", "current Raft term", |it| it.status.term.get()),
@@ -80,6 +79,9 @@ const COUNTERS: &[CounterDefinition] = &[
         "pending writes that failed, usually by a timeout",
         |it| it.status.failed_writes,
     ),
+    ("quorate_healings_total", None, "times that this node has replaced its member", |it| {
+        it.status.healings
+    }),
     (DROPPED, Some("invalid"), "damaged, invalid, or for another member", |it| {
         it.status.dropped_envelopes
     }),
@@ -92,6 +94,12 @@ const COUNTERS: &[CounterDefinition] = &[
     (DROPPED, Some("overload"), "too many envelopes were waiting", |it| it.status.dropped_overload),
 ];
 
+const METADATA: Metadata<'static> =
+    Metadata::new(module_path!(), metrics::Level::INFO, Some(module_path!()));
+
+const UP: &str = "quorate_up";
+const IS_LEADER: &str = "quorate_is_leader";
+const HAS_LEADER: &str = "quorate_has_leader";
 const DROPPED: &str = "quorate_dropped_envelopes_total";
 
 /// The histograms, in seconds: their names and descriptions.
@@ -113,10 +121,7 @@ pub(super) struct MetricsPublisher<'a> {
 
 impl<'a> MetricsPublisher<'a> {
     pub(super) fn new(shared: &'a NodeShared) -> Self {
-        let labels = vec![
-            Label::new("cluster", shared.address.cluster.to_string()),
-            Label::new("member", shared.name.clone()),
-        ];
+        let labels = labels(shared.ids.cluster(), &shared.name);
         let published = vec![0; COUNTERS.len()];
         Self { shared, labels, next_at: Instant::default(), published, has_failed: false }
     }
@@ -138,12 +143,28 @@ impl<'a> MetricsPublisher<'a> {
         let write_durations = shared.driver.lock().replica.take_write_durations();
         let histograms = [write_durations, shared.log.take_sync_durations()];
         let input = MetricsInput { status: Status::new(shared), is_running: !shared.has_ended() };
-        let publish = || metrics::with_recorder(|it| self.publish_to(it, &input, &histograms));
+        let publish = || {
+            metrics::with_recorder(|recorder| {
+                self.follow_cluster(recorder, &input.status);
+                self.publish_to(recorder, &input, &histograms);
+            });
+        };
         // The recorder belongs to the application. Its panic must not halt the node.
         if catch_unwind(AssertUnwindSafe(publish)).is_err() {
             self.has_failed = true;
-            let (cluster, member) = (shared.address.cluster, &*shared.name);
+            let (cluster, member) = (shared.ids.cluster(), &*shared.name);
             tracing::error!(%cluster, member, "the metrics recorder panicked: no more metrics");
+        }
+    }
+
+    /// Ends the metrics with the former cluster, if the node has founded or joined one.
+    fn follow_cluster(&mut self, recorder: &dyn Recorder, status: &Status) {
+        let current = labels(status.cluster, &status.name);
+        if self.labels != current {
+            let former = std::mem::replace(&mut self.labels, current);
+            for name in [UP, IS_LEADER, HAS_LEADER] {
+                recorder.register_gauge(&Key::from_parts(name, former.clone()), &METADATA).set(0.0);
+            }
         }
     }
 
@@ -156,11 +177,10 @@ impl<'a> MetricsPublisher<'a> {
         input: &MetricsInput,
         histograms: &[DurationHistogram; 2],
     ) {
-        let metadata = Metadata::new(module_path!(), metrics::Level::INFO, Some(module_path!()));
         for (name, description, value) in GAUGES {
             recorder.describe_gauge((*name).into(), None, (*description).into());
             let key = Key::from_parts(*name, self.labels.clone());
-            recorder.register_gauge(&key, &metadata).set(to_f64(value(input)));
+            recorder.register_gauge(&key, &METADATA).set(to_f64(value(input)));
         }
         for ((name, reason, description, value), published) in
             COUNTERS.iter().zip(&mut self.published)
@@ -172,14 +192,14 @@ impl<'a> MetricsPublisher<'a> {
             let value = value(input);
             let increase = value.saturating_sub(*published);
             recorder
-                .register_counter(&Key::from_parts(*name, labels), &metadata)
+                .register_counter(&Key::from_parts(*name, labels), &METADATA)
                 .increment(increase);
             *published = value;
         }
         for ((name, description), histogram) in HISTOGRAMS.iter().zip(histograms) {
             recorder.describe_histogram((*name).into(), None, (*description).into());
             let key = Key::from_parts(*name, self.labels.clone());
-            let published = recorder.register_histogram(&key, &metadata);
+            let published = recorder.register_histogram(&key, &METADATA);
             for (duration, count) in histogram.counts() {
                 let count = usize::try_from(count).unwrap_or(usize::MAX);
                 published.record_many(duration.as_secs_f64(), count);
@@ -192,6 +212,10 @@ impl Drop for MetricsPublisher<'_> {
     fn drop(&mut self) {
         self.publish();
     }
+}
+
+fn labels(cluster: ClusterId, member: &str) -> Vec<Label> {
+    vec![Label::new("cluster", cluster.to_string()), Label::new("member", member.to_owned())]
 }
 
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]

@@ -26,6 +26,7 @@ mod log_queue;
 #[cfg(feature = "metrics")]
 mod metrics_publisher;
 pub(crate) mod node_api;
+mod receiver;
 mod shared;
 mod snapshot_pace;
 mod status;

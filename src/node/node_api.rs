@@ -5,13 +5,14 @@
 //! threads, for simulations. The same handles therefore work in both.
 
 use bytes::{Bytes, BytesMut};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::ids::{ClusterId, Index, LeaseId, NodeId, Revision, Term};
 use crate::managed_lease::{LeaseOpened, LeaseOpening, LeaseReleases, LeaseState};
-use crate::membership::{ClusterView, MemberList};
+use crate::membership::MemberList;
 use crate::mvcc::{KeyRange, MvccReader, PinnedHistory};
 use crate::state_machine::CommandResponse;
 use crate::state_machine::lease::LeasePage;
@@ -57,7 +58,7 @@ pub enum Request {
     /// Returns the keys and values of the attributes in a range, as this member knows them.
     ListAttributes { range: KeyRange, response: ResponseSender<Vec<(Bytes, Bytes)>> },
     /// Returns the members that this member knows.
-    ListMembers { response: ResponseSender<(MemberList, ClusterView)> },
+    ListMembers { response: ResponseSender<MemberList> },
     /// The response is sent when the version of the members is higher than `after`. Dropping the
     /// receiver cancels the request.
     MembersChanged { after: Index, response: ResponseSender<()> },
@@ -68,6 +69,10 @@ pub enum Request {
     EndSessions { response: ResponseSender<()> },
     /// Transfers leadership to another member.
     Transfer { to: NodeId, timeout: Duration, response: ResponseSender<()> },
+    /// Founds a cluster, which is empty or has the data of a backup.
+    Found { backup: Option<PathBuf>, response: ResponseSender<()> },
+    /// Removes the member of a closing node from its cluster.
+    Leave { timeout: Duration, response: ResponseSender<CommandResponse> },
 }
 
 /// What the calling thread does after submitting a request.

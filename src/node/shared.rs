@@ -11,15 +11,14 @@ use crate::application_code::{
 };
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{Incarnation, NodeId, Term};
+use crate::ids::{NodeId, Term};
 use crate::managed_lease::{LeaseReleases, WakerSet};
-use crate::membership::Invitation;
 use crate::mvcc::MvccReader;
 use crate::node::driver::{self, Driver, MAX_SNAPSHOT_JOBS, Mailbox, stuck_worker_error};
 use crate::node::node_api::{Limits, NodeApi, NodeInfo, Request, SubmitMode, next_unique_number};
 use crate::replication::Replica;
-use crate::replication::envelope::{Envelope, EnvelopeAddress};
-use crate::replication::io::{Input, Output};
+use crate::replication::io::Output;
+use crate::replication::members::SecretSeed;
 use crate::state_machine::MAX_CHANGES;
 use crate::storage::SnapshotStore;
 use crate::storage::vfs::absolute;
@@ -27,7 +26,7 @@ use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::channel::{self, Sender, TrySendError};
 use crate::sync::{Mutex, MutexGuard, OnceLock, Parker, Unparker, thread};
 use crate::time::Instant;
-use crate::transport::{EnvelopeReceiver, Inbox, Lane, Peer, SharedId, Transport};
+use crate::transport::{EnvelopeReceiver, Inbox, Lane, Peer, SharedIds, Transport};
 use crate::watch_hub::{NotifyBudget, WatchHub};
 
 use super::clock::NodeClock;
@@ -49,10 +48,9 @@ const TRANSPORT: &str = "the transport";
 
 /// The shared state of a node.
 pub(super) struct NodeShared {
-    /// Its `node` is the id at the time of opening.
-    pub(super) address: EnvelopeAddress,
-    /// The current id of the member. It changes when the member rejoins.
-    pub(super) id: SharedId,
+    /// They change when the node founds or joins a cluster, and when it heals.
+    pub(super) ids: Arc<SharedIds>,
+    pub(super) max_message_bytes: usize,
     /// The name from the configuration.
     pub(super) name: String,
     pub(super) clock: NodeClock,
@@ -96,8 +94,6 @@ pub(super) struct NodeShared {
     term: AtomicU64,
     /// The number of envelopes that were rejected because of an invalid header.
     pub(super) rejected_envelopes: AtomicU64,
-    /// Why the first envelope of another cluster was rejected, if there was one.
-    pub(super) foreign_envelope: OnceLock<Arc<Error>>,
     pub(super) deferred_tasks: DeferredTasks,
     /// The duration of the longest GC step in nanoseconds. A step holds the driver lock.
     pub(super) longest_gc_step: AtomicU64,
@@ -115,6 +111,8 @@ struct Outbox {
     /// The new list of the other members, if it has changed.
     peers: Option<Vec<Peer>>,
     envelopes: Vec<(NodeId, Lane, Bytes)>,
+    /// The messages of the search, with their addresses.
+    messages: Vec<(String, Bytes)>,
 }
 
 impl Outbox {
@@ -129,6 +127,11 @@ impl Outbox {
         contain_panics(TRANSPORT, self.envelopes.drain(..), |(to, lane, envelope)| {
             transport.send(to, lane, envelope);
         });
+        if !self.messages.is_empty() {
+            contain_panics(TRANSPORT, self.messages.drain(..), |(address, message)| {
+                transport.send_to(&address, message);
+            });
+        }
     }
 }
 
@@ -139,12 +142,10 @@ impl NodeShared {
         let config = Config {
             data_dir: absolute(&config.data_dir)?,
             wal_dir: config.wal_dir.as_deref().map(absolute).transpose()?,
-            initial_backup: config.initial_backup.as_deref().map(absolute).transpose()?,
             ..config
         };
         let clock = NodeClock::start();
-        let open =
-            || driver::open(&config, clock.now(), MAX_CHANGES, read_ahead, random_incarnation);
+        let open = || driver::open(&config, clock.now(), MAX_CHANGES, read_ahead, random_seed()?);
         let opened = catch_unwind(AssertUnwindSafe(open))
             .unwrap_or_else(|panic| Err(panic_error("opening the member", &*panic)))?;
         let (snapshot_jobs, jobs) = channel::bounded(MAX_SNAPSHOT_JOBS);
@@ -153,8 +154,8 @@ impl NodeShared {
         let parts = ThreadParts { parker, worker: opened.worker, jobs };
         let replica = &opened.driver.replica;
         let node = Arc::new(Self {
-            address: opened.address,
-            id: SharedId::new(opened.address.node),
+            ids: Arc::default(),
+            max_message_bytes: config.max_message_bytes,
             name: config.name,
             clock,
             limits: opened.limits,
@@ -164,6 +165,7 @@ impl NodeShared {
                 transport: Some(transport),
                 peers: None,
                 envelopes: Vec::new(),
+                messages: Vec::new(),
             }),
             reader: replica.reader(),
             watch_hub: Arc::clone(replica.watch_hub()),
@@ -187,11 +189,11 @@ impl NodeShared {
             last_unique_number: AtomicU64::new(0),
             current_as_of: AtomicU64::new(0),
             rejected_envelopes: AtomicU64::new(0),
-            foreign_envelope: OnceLock::new(),
             deferred_tasks: DeferredTasks::default(),
             longest_gc_step: AtomicU64::new(0),
             threads: Mutex::new(Some(Threads::new(opened.lock, parts))),
         });
+        node.ids.set(opened.address.cluster, opened.address.node);
         node.start_transport()?;
         Ok(node)
     }
@@ -208,9 +210,8 @@ impl NodeShared {
 
     pub(super) fn inbox(self: &Arc<Self>) -> Inbox {
         let receiver = Arc::downgrade(self) as Weak<dyn EnvelopeReceiver>;
-        let EnvelopeAddress { cluster, max_message_bytes, .. } = self.address;
-        let id = self.id.clone();
-        Inbox { cluster, id, name: self.name.as_str().into(), max_message_bytes, receiver }
+        let (ids, max_message_bytes) = (Arc::clone(&self.ids), self.max_message_bytes);
+        Inbox { ids, name: self.name.as_str().into(), max_message_bytes, receiver }
     }
 
     /// Drops the transport of a closed node, unless a call to it blocks for longer than `timeout`.
@@ -299,6 +300,7 @@ impl NodeShared {
     fn execute(&self, output: Output, outbox: &mut Outbox) -> Result<()> {
         match output {
             Output::Send { to, lane, envelope } => outbox.envelopes.push((to, lane, envelope)),
+            Output::SendTo { address, message } => outbox.messages.push((address, message)),
             Output::Persist(write) => self.log.push(write),
             Output::ReleaseLog(upto) => self.log.release(upto),
             Output::Members(peers) => outbox.peers = Some(peers),
@@ -320,7 +322,7 @@ impl NodeShared {
         self.leads_alone.store(replica.leads_alone(), Ordering::Release);
         self.current_as_of.store(replica.current_as_of().nanos(), Ordering::Release);
         self.term.store(replica.term().get(), Ordering::Release);
-        self.id.set(replica.address().node);
+        self.ids.set(replica.address().cluster, replica.address().node);
     }
 
     /// Calls `read` with the replica, under the driver lock.
@@ -356,7 +358,7 @@ impl NodeShared {
         self.end_requests();
         self.node_thread.unpark();
         if let (true, Some(cause)) = (is_first_cause, self.halted.get()) {
-            let (cluster, member) = (self.address.cluster, self.name.clone());
+            let (cluster, member) = (self.ids.cluster(), self.name.clone());
             let cause = Arc::clone(cause);
             log_event(move || {
                 if cause.is_removed() {
@@ -364,17 +366,6 @@ impl NodeShared {
                 } else {
                     tracing::error!(%cluster, member, %cause, "the node has halted");
                 }
-            });
-        }
-    }
-
-    /// Logs the first envelope of another cluster, which usually means different settings.
-    fn report_foreign_envelope(&self, error: &Error) {
-        let reason = Arc::new(error.duplicate());
-        if self.foreign_envelope.set(Arc::clone(&reason)).is_ok() {
-            let (cluster, member) = (self.address.cluster, self.name.clone());
-            log_event(move || {
-                tracing::warn!(%cluster, member, %reason, "received a message of another cluster");
             });
         }
     }
@@ -400,55 +391,10 @@ pub(super) fn panic_error(operation: &str, panic: &(dyn std::any::Any + Send)) -
     Error::new(ErrorKind::Halted, format!("panic in {operation}: {}", panic_text(panic)))
 }
 
-/// Returns a random incarnation for a new data directory.
-fn random_incarnation() -> Result<Incarnation> {
-    loop {
-        let random = getrandom::u64().map_err(|error| {
-            let text = format!("cannot get a random number from the system: {error}");
-            Error::new(ErrorKind::Io, text)
-        })?;
-        if random != 0 {
-            return Ok(Incarnation::new(random));
-        }
-    }
-}
-
-impl EnvelopeReceiver for NodeShared {
-    fn deliver(&self, from: NodeId, bytes: Bytes) -> Result<()> {
-        if self.has_ended() {
-            return Err(self.shutdown_error());
-        }
-        let size = bytes.len();
-        match Envelope::open(&EnvelopeAddress { node: self.id.get(), ..self.address }, from, bytes)
-        {
-            Ok(envelope) => {
-                self.mailbox.push_envelope(envelope, size);
-                self.run_event_loop();
-                Ok(())
-            }
-            Err(error) => {
-                if error.is_foreign() {
-                    self.report_foreign_envelope(&error);
-                }
-                self.rejected_envelopes.fetch_add(1, Ordering::Relaxed);
-                Err(error)
-            }
-        }
-    }
-
-    fn report_unreachable(&self, peer: NodeId) {
-        self.mailbox.push_hint(Input::Unreachable(peer));
-        self.run_event_loop();
-    }
-
-    fn invitation(&self, address: &str) -> Option<Invitation> {
-        self.with_replica(|replica| {
-            let members = replica.machine().members();
-            let member = members.at_address(address).filter(|_| members.is_founded())?;
-            Invitation::new(self.address.cluster, member.id, members.view())
-        })
-        .filter(|_| !self.has_ended())
-    }
+fn random_seed() -> Result<SecretSeed> {
+    getrandom::u64().map(SecretSeed).map_err(|error| {
+        Error::new(ErrorKind::Io, format!("cannot get a random number from the system: {error}"))
+    })
 }
 
 impl NodeApi for NodeShared {
@@ -576,8 +522,8 @@ impl NodeApi for NodeShared {
 
     fn node_info(&self) -> NodeInfo {
         NodeInfo {
-            cluster: self.address.cluster,
-            member: self.id.get(),
+            cluster: self.ids.cluster(),
+            member: self.ids.node(),
             term: Term::new(self.term.load(Ordering::Acquire)),
         }
     }

@@ -42,10 +42,20 @@ pub struct Status {
     pub name: String,
     /// The id of the member.
     pub id: NodeId,
-    /// The id of the cluster.
+    /// The id of the cluster, or 0 while the node knows none.
     pub cluster: ClusterId,
-    /// Whether the node takes part in the cluster, and if not, why.
+    /// Whether the node takes part in the cluster.
     pub state: MemberState,
+    /// What keeps the node from serving requests, and what to do about it, as far as it knows.
+    ///
+    /// Examples are seeds that do not answer or lead to another cluster, a name that is in use, and
+    /// a lost quorum. The text is for people, and can change in any release.
+    pub obstacle: Option<String>,
+    /// How often this node has taken the place of its former member since it was opened.
+    ///
+    /// Its directory was empty, damaged or an old copy, or the member had been removed. A disk that
+    /// is not mounted looks like an empty one, so alert on this.
+    pub healings: u64,
     /// Whether the node is running, knows a leader and counts for the quorum.
     ///
     /// A member that is meant to stay a learner need not count. This is what the member knows by
@@ -164,9 +174,11 @@ impl Status {
         let dropped = replica.dropped;
         Self {
             name: shared.name.clone(),
-            id: shared.id.get(),
-            cluster: shared.address.cluster,
+            id: shared.ids.node(),
+            cluster: shared.ids.cluster(),
             state: replica.state,
+            obstacle: replica.obstacle,
+            healings: replica.healings,
             is_ready: replica.is_ready && !shared.has_ended() && !shared.mailbox.is_draining(),
             role: match replica.role {
                 consensus::RaftRole::Leader => Role::Leader,

@@ -7,12 +7,12 @@ use super::consensus::{ConsensusInit, RaftRole, RoleInfo};
 use super::envelope::{EnvelopeAddress, EnvelopeBody};
 use super::io::{Output, RequestId, Response, SnapshotFile};
 use super::log_cache::KEPT_QUEUE_ITEMS;
+use super::members::{DirectoryState, SecretSeed};
 use super::peers::Peers;
 use super::retention::RetentionPolicy;
 use crate::application_code::log_event;
 use crate::error::{Error, ErrorKind};
 use crate::ids::{BootId, ClusterId, Incarnation, NodeId};
-use crate::membership::ClusterView;
 use crate::state_machine::StateMachine;
 use crate::time::Instant;
 
@@ -42,7 +42,13 @@ pub struct ReplicaSettings {
     pub name: String,
     /// The address of this member, if its configuration sets one.
     pub address: Option<String>,
-    pub rejoin: bool,
+    pub seeds: Vec<String>,
+    pub token: String,
+    /// The minimum number of voters of a cluster that this node founds.
+    pub voters: usize,
+    pub found_if_all_empty: bool,
+    pub autopilot: bool,
+    pub remove_after: Duration,
     pub promotion_delay: Duration,
     pub invitation_ttl: Duration,
 }
@@ -80,7 +86,7 @@ impl NodeIdentity {
     }
 }
 
-/// The state restored from a member's disk, or the initial state of a new member.
+/// The state restored from a member's disk, or the empty state of a node that searches.
 pub struct RestoredMember {
     pub identity: NodeIdentity,
     pub cluster: ClusterId,
@@ -89,12 +95,8 @@ pub struct RestoredMember {
     pub saved_snapshot: Option<SnapshotFile>,
     /// The size of the entries between the snapshot and the state of `machine`.
     pub applied_bytes: u64,
-    /// The members that the configuration names, for a member whose state has none.
-    pub view: ClusterView,
-    /// Whether an earlier boot has found that the data directory went back in time.
-    pub is_outdated: bool,
-    /// A random number from which this node derives the [secrets](ClusterView::secrets).
-    pub secret_seed: u64,
+    pub directory: DirectoryState,
+    pub seed: SecretSeed,
 }
 
 /// The numbers of rare events since the replica was opened, for the simulator.
@@ -132,6 +134,8 @@ pub struct Context {
     pub now: Instant,
     /// As last reported by consensus.
     pub role: RoleInfo,
+    /// Whether the state of this member is that of a cluster that accepts requests.
+    pub is_open: bool,
     pub counters: ReplicaCounters,
     /// Why this member takes no part in the cluster yet, for the errors of expired requests.
     pub obstacle: Option<String>,
@@ -158,6 +162,7 @@ impl Context {
             peers,
             now,
             role,
+            is_open: true,
             counters: ReplicaCounters::default(),
             obstacle: None,
             earliest_deadline: NO_DEADLINE,
@@ -211,10 +216,15 @@ impl Context {
         self.peers.publish(&mut self.outputs);
     }
 
-    /// Returns the end of a timeout error of a member that knows no leader.
-    pub fn without_leader(&self) -> String {
+    /// Returns the end of a timeout error, unless this member has a leader that accepts requests.
+    pub fn unavailability(&self) -> Option<String> {
         let obstacle = self.obstacle.as_ref().map(|obstacle| format!(": {obstacle}"));
-        format!("while there was no leader{}", obstacle.unwrap_or_default())
+        match (self.role.leader, obstacle) {
+            (None, obstacle) => {
+                Some(format!("while there was no leader{}", obstacle.unwrap_or_default()))
+            }
+            (Some(_), obstacle) => obstacle.map(|it| format!("before the cluster was ready{it}")),
+        }
     }
 
     /// Logs an event with the id of the cluster and the name of this member.
@@ -300,6 +310,7 @@ pub mod tests {
     use super::*;
     use crate::config::MIN_MESSAGE_BYTES;
     use crate::ids::Term;
+    use crate::membership::ClusterView;
     use crate::state_machine::{Member, Membership};
 
     /// Returns the default timers, and the lowest value of every limit.
@@ -321,7 +332,12 @@ pub mod tests {
             max_changes: 0,
             name: String::new(),
             address: None,
-            rejoin: false,
+            seeds: Vec::new(),
+            token: String::new(),
+            voters: 1,
+            found_if_all_empty: false,
+            autopilot: false,
+            remove_after: second,
             promotion_delay: second,
             invitation_ttl: second,
         }

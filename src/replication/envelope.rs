@@ -141,14 +141,9 @@ impl Envelope {
         let to_incarnation = Incarnation::new(reader.u64("incarnation").map_err(truncated)?);
         if cluster != to.cluster {
             let text = format!("it is from cluster {cluster}, this node is in {}", to.cluster);
-            let advice =
-                "compare initial_cluster, cluster_token and initial_backup of both members";
-            return Err(Error::new(
-                ErrorKind::Foreign,
-                format!("envelope rejected: {text}: {advice}"),
-            ));
+            return Err(Error::new(ErrorKind::Foreign, format!("envelope rejected: {text}")));
         }
-        // A node that has lost its data may know only the former ids of the others, and its own.
+        // A member that was down may know only the former id of the node at an address.
         let is_for_other = receiver != to.node && kind != KIND_HELLO;
         if is_for_other || sender != from || sender == to.node {
             return Err(invalid_envelope(format!(

@@ -132,7 +132,7 @@ impl EnvelopeHandler<'_> {
 
     /// Returns whether this node accepts an envelope with this sender and this receiver.
     fn check_identities(&mut self, envelope: &Envelope) -> bool {
-        // This node may have rejoined with another id since the envelope arrived.
+        // This node may have become another member since the envelope arrived.
         let (own, peers) = (self.cx.identity.node, &mut self.cx.peers);
         if envelope.is_hello() {
             envelope.from != own

@@ -4,6 +4,7 @@ use super::Replica;
 use super::consensus::LogInspection;
 pub use super::context::ReplicaCounters;
 use super::managed_leases::MAX_MANAGED_LEASES;
+use super::members::MAX_REPORTS;
 use super::peers::{MAX_INCOMPLETE_MESSAGES, MAX_LARGE_MESSAGE_BYTES, MAX_STRANGERS};
 use super::pending_deletions::MAX_PROPOSED;
 use super::reads::ReadWaiter;
@@ -114,9 +115,9 @@ impl<'a> ReplicaInspector<'a> {
         self.replica.cx.identity.boot
     }
 
-    /// Returns whether this node believes that it has lost its data, even if it does not halt.
-    pub fn has_lost_data(&self) -> bool {
-        self.replica.admission.has_lost_data()
+    /// Returns whether the node speaks as the member in its data directory.
+    pub fn is_member(&self) -> bool {
+        self.replica.admission.is_member()
     }
 
     pub fn counters(&self) -> ReplicaCounters {
@@ -190,6 +191,7 @@ impl<'a> ReplicaInspector<'a> {
             ("dedup windows", windows, members),
             ("stored responses of one member", max_responses, MAX_WINDOW),
             ("known nodes", cx.peers.by_id.len(), MAX_STRANGERS + members),
+            ("reports of the search", self.replica.search.reports.len(), MAX_REPORTS),
             ("unprocessed effects", unprocessed, 0),
         ];
         out.extend(sizes.map(|(name, value, limit)| BoundedSize::new(name, value, limit)));

@@ -12,11 +12,12 @@ use bytes::{Bytes, BytesMut};
 pub use super::consensus::EntryBlocks;
 use super::consensus::Ticket;
 use super::envelope::Envelope;
+use super::members::{MemberInput, MemberPlan};
 use crate::entry::{Entry, HardState, SnapshotMetadata};
 use crate::error::Error;
 use crate::ids::{Index, LeaseId, NodeId, Revision};
 use crate::managed_lease::{LeaseOpened, LeaseOpening, LeaseState, ManagedLease};
-use crate::membership::{ClusterView, MemberList};
+use crate::membership::MemberList;
 pub use crate::mvcc::PinnedHistory;
 use crate::state_machine::lease::LeasePage;
 use crate::state_machine::{CommandResponse, StateMachine, StateSnapshot};
@@ -83,8 +84,8 @@ pub enum Input {
     StageReady { hash: u64, machine: Box<StateMachine> },
     /// A staged snapshot is invalid.
     StageFailed { hash: u64, reason: String },
-    /// The mark of a `MarkOutdated` is durable, or the disk could not store it.
-    MarkedOutdated,
+    /// An event that concerns the membership of this node.
+    Member(Box<MemberInput>),
 }
 
 /// An action that the event loop executes for the replica.
@@ -92,6 +93,8 @@ pub enum Input {
 pub enum Output {
     /// Pass an envelope to the transport.
     Send { to: NodeId, lane: Lane, envelope: Bytes },
+    /// Pass a message of the search to the transport.
+    SendTo { address: String, message: Bytes },
     /// Write to the log, in the order of tickets.
     Persist(LogWrite),
     /// Return the response to a request.
@@ -119,8 +122,12 @@ pub enum Output {
     /// Release the log segments that have only entries up to this index. Every retained snapshot
     /// covers these entries.
     ReleaseLog(Index),
-    /// Record that the data of this member is an old copy, then pass [`Input::MarkedOutdated`].
+    /// Record that the data of this member is an old copy, then pass `MemberInput::MarkedOutdated`.
     MarkOutdated(NodeId),
+    /// Record that the last healing is no longer recent.
+    ForgetHealing,
+    /// Replace the files with those of a new member, then pass [`MemberInput::Created`].
+    CreateMember(Box<MemberPlan>),
     /// Pass the list of the other members to the transport.
     Members(Vec<Peer>),
 }
@@ -152,6 +159,6 @@ pub enum Response {
     Lease(LeaseState),
     Leases((Revision, LeasePage)),
     Attributes(Vec<(Bytes, Bytes)>),
-    Members(Box<(MemberList, ClusterView)>),
+    Members(Box<MemberList>),
     Failed(Error),
 }

@@ -130,7 +130,7 @@ impl NodeLeases {
 
     /// Starts the lease clock of a new leader once it has applied an entry of its own term.
     pub fn start_clock(&mut self, cx: &Context, machine: &StateMachine) {
-        if cx.is_leader() && machine.applied().1 == cx.role.term {
+        if cx.is_leader() && cx.is_open && machine.applied().1 == cx.role.term {
             self.clock.start(cx.role.term, machine.leases());
         }
     }

@@ -47,6 +47,7 @@ mod context;
 mod disk;
 #[cfg(feature = "metrics")]
 pub(crate) mod duration_histogram;
+mod effects;
 pub mod envelope;
 mod inbound;
 #[cfg(any(test, feature = "internals"))]
@@ -70,19 +71,19 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use self::apply::{ApplyHandler, ApplyQueue};
-use self::consensus::{Consensus, ConsensusEffect, RoleInfo};
+use self::consensus::{Consensus, ConsensusEffect};
 #[cfg(test)]
 pub use self::context::tests::test_settings;
 use self::context::{Context, Timekeeper};
 pub use self::context::{NodeIdentity, ReplicaSettings, RestoredMember};
 use self::disk::DiskState;
-use self::envelope::{Envelope, EnvelopeAddress, EnvelopeBody};
+use self::envelope::{Envelope, EnvelopeAddress};
 use self::inbound::{DroppedEnvelopes, EnvelopeHandler, ReplicaMessage};
 use self::io::{Input, Output, Response};
 use self::leadership::{LeaderHistory, LeadershipHandler, LeadershipTransfer};
 use self::leases::NodeLeases;
 use self::log_cache::{KEPT_QUEUE_ITEMS, LogCache, LogCacheHandler};
-use self::members::{Admission, ChangeCoordinator, MemberHealth};
+use self::members::{Admission, ChangeCoordinator, MemberHealth, Search};
 use self::peers::Peers;
 use self::reads::{PendingReads, ReadWaiter};
 pub use self::retention::RetentionPolicy;
@@ -90,10 +91,11 @@ use self::retention::{GarbageCollector, Retention};
 use self::snapshots::Snapshots;
 use self::status::ReplicaStatus;
 use self::writes::{PendingWrites, WriteOwner};
-use crate::entry::{HardState, SnapshotMetadata};
+use crate::entry::HardState;
 use crate::error::Result;
 use crate::ids::{LeaseId, NodeId, Term};
 use crate::managed_lease::{LeaseInfo, LeaseReleases, ManagedLease};
+use crate::membership::ClusterView;
 use crate::mvcc::MvccReader;
 use crate::state_machine::StateMachine;
 use crate::time::Instant;
@@ -108,6 +110,7 @@ pub struct Replica {
     machine: StateMachine,
     apply_queue: ApplyQueue,
     admission: Admission,
+    search: Search,
     health: MemberHealth,
     changes: ChangeCoordinator,
     writes: PendingWrites,
@@ -142,14 +145,15 @@ impl Replica {
         let NodeIdentity { node, incarnation, boot } = identity;
         let max_message_bytes = settings.max_message_bytes;
         let address = EnvelopeAddress { cluster, node, incarnation, max_message_bytes };
-        let peers = Peers::new(address, restored.view);
+        let peers = Peers::new(address, ClusterView::default());
         let role = consensus.role();
         let mut replica = Self {
             effects: VecDeque::new(),
             apply_queue: ApplyQueue::default(),
             admission: Admission::new(now),
+            search: Search::new(restored.seed, now),
             health: MemberHealth::default(),
-            changes: ChangeCoordinator::new(restored.secret_seed),
+            changes: ChangeCoordinator::default(),
             writes: PendingWrites::new(),
             reads: PendingReads::new(boot),
             leases: NodeLeases::new(now, settings.election, settings.heartbeat),
@@ -169,11 +173,8 @@ impl Replica {
         };
         replica.snapshots.saved = saved_snapshot;
         replica.snapshots.log_bytes = restored.applied_bytes;
-        if replica.is_founding() {
-            replica.consensus.commit_first_entry();
-        }
         replica.replay()?;
-        replica.start_admission(restored.is_outdated)?;
+        replica.start_admission(restored.directory)?;
         Ok(replica)
     }
 
@@ -210,8 +211,11 @@ impl Replica {
             Input::OpenLease { request_id, opening, deadline } => {
                 leases.open(cx, writes, request_id, opening, deadline);
             }
-            Input::EndSessions { request_id } => leases.end_sessions(cx, writes, request_id),
-            Input::MarkedOutdated => self.admission.is_marking = false,
+            Input::EndSessions { request_id } => {
+                self.admission.is_closing = true;
+                leases.end_sessions(cx, writes, request_id);
+            }
+            Input::Member(input) => self.handle_member_input(*input)?,
             Input::Unreachable(peer) => self.consensus.report_unreachable(peer),
             Input::Persisted(ticket) => self.consensus.persisted(ticket),
             Input::DiskOverdue(is_overdue) => {
@@ -323,8 +327,11 @@ impl Replica {
     /// A closing node writes this to disk, so that it shows the same state when it opens again. The
     /// commit index of consensus would be wrong here: up to that index, the log on disk may still
     /// contain old entries that a new leader has replaced.
-    pub fn final_hard_state(&self) -> HardState {
-        HardState { commit: self.machine.applied().0, ..self.consensus.hard_state() }
+    ///
+    /// `None` if the log may belong to another member than the state.
+    pub fn final_hard_state(&self) -> Option<HardState> {
+        let state = HardState { commit: self.machine.applied().0, ..self.consensus.hard_state() };
+        self.has_own_state().then_some(state)
     }
 
     /// Returns how long callers waited for the writes that were applied since the last call.
@@ -344,7 +351,8 @@ impl Replica {
     /// other member can then have committed a write that is missing here. A learner can acknowledge
     /// a write before this member has applied it.
     pub fn leads_alone(&self) -> bool {
-        self.consensus.leads_alone() && (self.machine.members().len() == 1 || !self.has_unapplied())
+        let is_current = || self.machine.members().len() == 1 || !self.has_unapplied();
+        self.consensus.leads_alone() && self.cx.is_open && is_current()
     }
 
     /// Returns how recent the published state is: it has every write acknowledged before this time.
@@ -400,7 +408,7 @@ impl Replica {
             for (to, sent) in self.snapshots.results.drain(..) {
                 self.consensus.report_snapshot(to, sent);
             }
-            self.advance_admission()?;
+            self.advance_admission();
             self.advance_change();
             self.leases.start_clock(&self.cx, &self.machine);
             self.leases.maintain(&mut self.cx, &mut self.writes);
@@ -418,7 +426,9 @@ impl Replica {
         let is_leaderless = self.is_leaderless();
         self.leases.respond_if_sessions_ended(&mut self.cx, is_leaderless);
         self.reads.on_applied(&mut self.cx, self.machine.applied().0);
-        self.snapshots.take_if_due(&mut self.cx, &self.machine);
+        if self.has_own_state() {
+            self.snapshots.take_if_due(&mut self.cx, &self.machine);
+        }
         self.update_watch_hub();
         Ok(())
     }
@@ -426,7 +436,7 @@ impl Replica {
     /// Updates the watch hub: some watchers end after three election timeouts without a leader.
     fn update_watch_hub(&mut self) {
         let is_leaderless = self.leader_history.update(&self.cx);
-        self.watch_hub.set_leader(self.cx.role.leader.is_some(), is_leaderless);
+        self.watch_hub.set_leader(self.cx.role.leader.is_some() && self.cx.is_open, is_leaderless);
     }
 
     /// Retries lost messages and checks for stalled work. Runs once per tick.
@@ -486,90 +496,6 @@ impl Replica {
             None => {}
         }
         Ok(())
-    }
-
-    fn execute_effects(&mut self) -> Result<()> {
-        while let Some(effect) = self.effects.pop_front() {
-            let Self { cx, reads, snapshots, .. } = self;
-            match effect {
-                ConsensusEffect::Send { to, message } => cx.send(to, &EnvelopeBody::Raft(message)),
-                ConsensusEffect::Persist(log_write) => {
-                    if log_write.install_snapshot.is_some() {
-                        snapshots.on_accepted();
-                    }
-                    cx.push(Output::Persist(log_write));
-                }
-                ConsensusEffect::Committed { entries } => {
-                    self.apply_queue.extend(entries);
-                    self.apply_committed()?;
-                }
-                ConsensusEffect::ReadReady { round, index } => {
-                    reads.on_round_confirmed(cx, round, index);
-                }
-                ConsensusEffect::SendSnapshot { to, term, metadata } => {
-                    snapshots.send(cx, to, term, &metadata);
-                }
-                ConsensusEffect::CreateSnapshot => snapshots.is_requested = true,
-                ConsensusEffect::DiscardEntries { entries } => {
-                    cx.push(Output::DiscardEntries(entries));
-                }
-                ConsensusEffect::InstallSnapshot { metadata } => {
-                    self.install_snapshot(&metadata)?;
-                }
-                ConsensusEffect::RoleChanged(role) => self.on_role_changed(role),
-            }
-        }
-        Ok(())
-    }
-
-    /// Applies committed entries in order, until this iteration has done enough work.
-    fn apply_committed(&mut self) -> Result<()> {
-        while let Some(outcome) = self.apply_handler().apply_next()? {
-            if outcome.has_changed_members {
-                self.on_members_changed();
-            }
-            if let Some((owner, response)) = outcome.completed {
-                self.complete_write(owner, response);
-            }
-            if outcome.has_ended_restored_command {
-                self.complete_recorded_writes();
-            }
-        }
-        Ok(())
-    }
-
-    /// Replaces the state machine after consensus has installed a received snapshot.
-    fn install_snapshot(&mut self, metadata: &SnapshotMetadata) -> Result<()> {
-        let machine = self.snapshots.install(&mut self.cx, &mut self.consensus, metadata)?;
-        self.apply_handler().replace_state(machine);
-        self.on_members_changed();
-        self.complete_recorded_writes();
-        self.leases.on_state_replaced(&mut self.cx, self.machine.leases());
-        Ok(())
-    }
-
-    fn complete_recorded_writes(&mut self) {
-        for (owner, response) in self.apply_handler().take_recorded_writes() {
-            self.complete_write(owner, response);
-        }
-    }
-
-    fn on_role_changed(&mut self, role: RoleInfo) {
-        let previous = std::mem::replace(&mut self.cx.role, role);
-        assert!(role.term >= previous.term, "the term went back from {previous:?} to {role:?}");
-        self.leader_history.on_role_changed(&self.cx);
-        if (previous.leader, previous.term) != (role.leader, role.term) {
-            self.writes.on_leader_changed();
-            self.reads.requeue_round(&mut self.cx);
-            self.leases.clock.stop();
-            self.on_leader_changed();
-        }
-        if !self.cx.is_leader() {
-            self.reads.drop_peer_requests();
-            // Consensus needs no report of these transfers.
-            self.snapshots.outgoing.clear();
-        }
-        self.leadership_handler().on_role_changed(previous.term);
     }
 
     fn apply_handler(&mut self) -> ApplyHandler<'_> {

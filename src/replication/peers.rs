@@ -22,7 +22,7 @@ use twox_hash::XxHash3_64;
 use super::envelope::{Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, MessagePiece};
 use super::io::Output;
 use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES};
-use crate::ids::{BootId, Incarnation, Index, NodeId, Term};
+use crate::ids::{Incarnation, Index, NodeId, Term};
 use crate::membership::{ClusterView, ViewMember};
 use crate::state_machine::Membership;
 use crate::time::Instant;
@@ -60,10 +60,8 @@ pub struct PeerInfo {
     pub last_heard: Option<Instant>,
     /// The last committed entry that it is known to have acknowledged.
     pub acknowledged: (Index, Term),
-    /// Whether the last node that spoke as this member did not have its data.
-    pub has_lost_data: bool,
-    /// The last such node that was logged.
-    pub reported_loss: Option<(Incarnation, BootId)>,
+    /// For how long leaders have not heard from it. They count ticks, and pass the sum on.
+    pub absence: Duration,
     /// The size of the largest envelope that it accepts, in bytes, from its last envelope.
     max_envelope_bytes: usize,
     /// Its messages of which some pieces have arrived.
@@ -79,6 +77,11 @@ pub struct PeerInfo {
 impl PeerInfo {
     pub fn is_at(&self, name: &str, address: &str) -> bool {
         self.address == address && self.name == name
+    }
+
+    /// Returns the address to which its messages go.
+    pub fn route(&self) -> &str {
+        self.detour.as_ref().map_or(&self.address, |(_, address)| address)
     }
 }
 
@@ -101,6 +104,13 @@ pub struct Peers {
 impl Peers {
     pub fn new(address: EnvelopeAddress, view: ClusterView) -> Self {
         Self { address, by_id: BTreeMap::new(), view, trial: None, published: None, cut_count: 0 }
+    }
+
+    /// Forgets all nodes, because this one is a new member. [`update`](Self::update) must follow.
+    pub fn restart(&mut self, address: EnvelopeAddress, view: ClusterView) {
+        // No member has the id 0, so the transport receives the next list in any case.
+        let published = Some((NodeId::default(), Vec::new()));
+        *self = Self { published, ..Self::new(address, view) };
     }
 
     /// Adopts the members of the state machine, and those of a newer view.
@@ -184,8 +194,7 @@ impl Peers {
         let others = self.by_id.iter().filter(|(_, peer)| !self.leads_back(peer));
         let others = others.map(|(id, peer)| {
             let trial = self.trial.as_ref().filter(|(tried, _)| tried == id).map(|(_, at)| at);
-            let detour = peer.detour.as_ref().map(|(_, address)| address);
-            Peer::new(*id, &peer.name, trial.or(detour).unwrap_or(&peer.address))
+            Peer::new(*id, &peer.name, trial.map_or(peer.route(), String::as_str))
         });
         let current = (self.address.node, others.collect::<Vec<_>>());
         if self.published.as_ref() != Some(&current) {
@@ -242,7 +251,7 @@ impl Peers {
             return false;
         }
         peer.max_envelope_bytes = envelope.max_message_bytes;
-        (peer.last_heard, peer.has_lost_data) = (Some(now), false);
+        (peer.last_heard, peer.absence) = (Some(now), Duration::ZERO);
         true
     }
 

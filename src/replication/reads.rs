@@ -107,7 +107,7 @@ impl PendingReads {
     /// Starts a round for the waiting reads, or requests one from the leader, unless one is
     /// running.
     pub fn start_round(&mut self, cx: &mut Context, consensus: &mut Consensus) {
-        if self.waiting.is_empty() || self.round.is_some() {
+        if self.waiting.is_empty() || self.round.is_some() || !cx.is_open {
             return;
         }
         if cx.is_leader() {
@@ -200,11 +200,8 @@ impl PendingReads {
 
     /// Fails the reads whose deadline has passed.
     pub fn expire(&mut self, cx: &mut Context) {
-        let unconfirmed = if cx.role.leader.is_some() {
-            "before a quorum confirmed the leader".to_owned()
-        } else {
-            cx.without_leader()
-        };
+        let unconfirmed =
+            cx.unavailability().unwrap_or_else(|| "before a quorum confirmed the leader".into());
         let unapplied = "before this member had applied the entries that the leader has committed";
         let mut keep = |waiter: &ReadWaiter, reason: &str| match *waiter {
             ReadWaiter::Local { request_id, deadline } if cx.has_passed(deadline) => {

@@ -32,6 +32,8 @@ pub struct ReplicaStatus {
     /// Whether the disk has no room for new entries.
     pub is_disk_full: bool,
     pub state: MemberState,
+    pub obstacle: Option<String>,
+    pub healings: u64,
     /// See [`Status::is_ready`](crate::Status::is_ready).
     pub is_ready: bool,
 }
@@ -62,7 +64,10 @@ impl ReplicaStatus {
             dropped: replica.dropped,
             is_disk_full: replica.disk.is_full,
             state: replica.member_state(),
+            obstacle: replica.obstacle(),
+            healings: replica.admission.healings,
             is_ready: replica.admission.is_admitted()
+                && replica.cx.is_open
                 && leader.is_some()
                 && own.is_some_and(Member::has_final_role),
         }

@@ -97,6 +97,13 @@ impl PendingWrite {
     fn is_sent_in(&self, term: Term) -> bool {
         self.sent.is_some_and(|(sent_in, _)| sent_in == term)
     }
+
+    /// Returns false while the write waits for a new cluster to open.
+    fn may_be_sent(&self, cx: &Context) -> bool {
+        cx.is_open
+            || !matches!(self.owner, WriteOwner::Caller(_) | WriteOwner::Lease(_))
+            || Command::encoded_changes_members(&self.payload)
+    }
 }
 
 /// The window of pending writes. See the module documentation.
@@ -202,7 +209,7 @@ impl PendingWrites {
         self.push(cx, owner, payload, deadline).is_ok()
     }
 
-    /// Marks all pending writes as unsent, because the leader or its term has changed.
+    /// Marks all pending writes as unsent, because the leader has changed or the cluster is open.
     pub fn on_leader_changed(&mut self) {
         self.next_unsent = 0;
     }
@@ -214,7 +221,9 @@ impl PendingWrites {
         let (mut batch, mut bytes, term) = (Vec::new(), 0, cx.role.term);
         self.last_batch.clear();
         while let Some(slot) = self.window.get_mut(self.next_unsent) {
-            if let Some(pending) = slot.as_mut().filter(|pending| !pending.is_sent_in(term)) {
+            if let Some(pending) =
+                slot.as_mut().filter(|it| !it.is_sent_in(term) && it.may_be_sent(cx))
+            {
                 bytes += pending.payload.len();
                 if !batch.is_empty() && bytes > max_bytes {
                     break;
@@ -370,12 +379,21 @@ impl PendingWrites {
         })
     }
 
-    /// Fails all writes, because this node no longer is the member whose id they contain.
-    pub fn fail_all(&mut self) -> Vec<(WriteOwner, Response)> {
-        self.fail(|_| {
-            let text = "this member has lost its data, and is rejoining the cluster: retry";
-            Some(Error::new(ErrorKind::Unavailable, text))
-        })
+    /// Stamps the unsent writes of callers with the identity of a new member, and fails all others.
+    pub fn restamp(&mut self, identity: NodeIdentity) -> Vec<(WriteOwner, Response)> {
+        let failed = self.fail(|pending| {
+            let text = "this node has become a new member meanwhile: retry";
+            let has_failed = pending.attempts > 0 || !pending.owner.is_caller();
+            has_failed.then(|| Error::new(ErrorKind::Unavailable, text))
+        });
+        for (sequence, slot) in (self.base..).zip(&mut self.window) {
+            let Some(pending) = slot else { continue };
+            let mut payload = BytesMut::from(std::mem::take(&mut pending.payload));
+            set_origin(&mut payload, &identity.origin(sequence, self.base));
+            pending.payload = payload.freeze();
+        }
+        (self.next_unsent, self.continued) = (0, None);
+        failed
     }
 
     /// Fails the writes for which `error` returns an error.
@@ -417,11 +435,8 @@ fn timeout_error(cx: &Context, is_sent: bool) -> Error {
                     or may still be applied once";
         return Error::new(ErrorKind::Timeout, text);
     }
-    let reason = if cx.role.leader.is_some() {
-        "before the leader accepted it: use a longer timeout".to_owned()
-    } else {
-        cx.without_leader()
-    };
+    let reason = cx.unavailability();
+    let reason = reason.as_deref().unwrap_or("before the leader accepted it: use a longer timeout");
     let text = format!("the write was not applied: its deadline passed {reason}");
     Error::new(ErrorKind::Timeout, text)
 }
@@ -467,7 +482,7 @@ impl Replica {
             u64::from(owner.is_caller() && matches!(response, Response::Failed(_)));
         match owner {
             WriteOwner::Internal => {}
-            WriteOwner::Announcement => self.on_announced(response),
+            WriteOwner::Announcement => self.on_announced(&response),
             WriteOwner::MemberChange => self.changes.is_requesting = false,
             WriteOwner::Caller(request_id) => self.cx.respond(request_id, response),
             WriteOwner::Lease(write) => {

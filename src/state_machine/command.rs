@@ -18,7 +18,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::attributes::check_attribute;
 use super::command_response::CommandResponse;
 use super::lease::MAX_TTL_MS;
-use super::member::{Member, MemberChange, MemberRejection};
+use super::member::{MemberChange, MemberRejection};
 use super::queue::{EnqueueCommand, TakeCommand, UnclaimCommand};
 use super::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, MAX_DEPTH, MAX_ITEMS,
@@ -27,7 +27,7 @@ use super::txn::{
 use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, decode_all, impl_encode};
 use crate::error::{Error, Result};
 use crate::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
-use crate::membership::{MAX_MEMBERS, fits};
+use crate::membership::fits;
 use crate::mvcc::{KeyRange, Order, Query, RevisionBounds, SortBy};
 
 /// The version of the encoding.
@@ -59,9 +59,6 @@ pub enum Command {
         /// The version of the library.
         version: String,
     },
-    /// Binds the founding members to their data directories. Each founder writes the same command
-    /// into its own log, as the first entry.
-    Found(Vec<Member>),
     /// Requests a change of the members (`member/change.rs`).
     ChangeMembers(Box<MemberChange>),
     /// Ends the pending change of the members. Only the leader proposes it, directly to its own
@@ -129,7 +126,6 @@ impl_encode!(enum Command {
     11: Renew { leases, scope },
     12: Tick { advance },
     13: Continue,
-    14: Found(founders),
     15: ChangeMembers(change),
     16: FinishChange { requested_at, refusal, secret },
     17: SetAttribute { key, value },
@@ -201,11 +197,6 @@ impl Command {
             | Self::Take(TakeCommand { queue, .. })
             | Self::Unclaim(UnclaimCommand { queue, .. }) => !queue.is_empty(),
             Self::Announce { address, version } => fits(version, address.as_deref().unwrap_or("")),
-            Self::Found(founders) => {
-                (1..=MAX_MEMBERS).contains(&founders.len())
-                    && founders.is_sorted_by(|a, b| a.id < b.id)
-                    && founders.iter().all(|it| it.id.get() != 0 && fits(&it.name, &it.address))
-            }
             Self::ChangeMembers(change) => change.is_valid(),
             Self::SetAttribute { key, value } => {
                 return check_attribute(key, value.as_deref().unwrap_or_default());
@@ -236,7 +227,6 @@ impl Command {
             | Self::Revoke { .. }
             | Self::SetAttribute { .. } => true,
             Self::Announce { .. }
-            | Self::Found(_)
             | Self::ChangeMembers(_)
             | Self::FinishChange { .. }
             | Self::Grant { .. }
@@ -248,10 +238,7 @@ impl Command {
 
     /// Returns whether only the leader may propose the command, directly to its own log.
     pub fn is_from_leader(&self) -> bool {
-        matches!(
-            self,
-            Self::Tick { .. } | Self::Continue | Self::Found(_) | Self::FinishChange { .. }
-        )
+        matches!(self, Self::Tick { .. } | Self::Continue | Self::FinishChange { .. })
     }
 
     /// Returns whether the command starts the TTL of a lease.

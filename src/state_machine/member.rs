@@ -13,8 +13,10 @@
 //! - The list contains every member of the configuration. A member that has left the configuration
 //!   stays in the list until its change is finished.
 //! - No id is used twice: the ids of removed members are part of the state.
-//! - Two members have the same name or address only if one of them replaces the other, or is
-//!   leaving.
+//! - Two members have the same name only if one of them replaces the other, or is leaving.
+//!   Addresses can repeat: a member may start at the address that is still recorded for another.
+//! - A cluster opens when a majority of its minimum number of voters vote, and never closes. No
+//!   two clusters that share this number of replicas can therefore both open.
 
 mod apply;
 mod change;
@@ -22,6 +24,7 @@ mod change;
 use std::collections::BTreeMap;
 
 pub use self::change::{InviteCommand, MemberChange, MemberRejection, PendingChange};
+use super::Genesis;
 use super::command_response::Rejection;
 use crate::codec::impl_encode;
 use crate::entry::ConfState;
@@ -46,16 +49,19 @@ pub struct Member {
     pub boot: BootId,
     /// The version of the library in that boot. Empty before the first announcement.
     pub version: String,
-    /// The index of its newest invitation. 0 for a founder.
+    /// The index of its newest invitation. 0 for a founder, and for the seeds that it has invited.
     pub invited_at: Index,
     /// Whether the leader must not promote this learner by itself.
     pub stays_learner: bool,
     /// The member that leaves when this one becomes a voter.
     pub replaces: Option<NodeId>,
+    /// Whether its node has asked to join, without an invitation.
+    pub has_joined_itself: bool,
 }
 
 impl_encode!(struct Member {
-    id, name, address, incarnation, learner, boot, version, invited_at, stays_learner, replaces
+    id, name, address, incarnation, learner, boot, version, invited_at, stays_learner, replaces,
+    has_joined_itself
 });
 
 impl Member {
@@ -72,22 +78,40 @@ pub struct Membership {
     by_id: BTreeMap<NodeId, Member>,
     /// The index of the last entry that changed the list. A snapshot does not change it.
     version: Index,
-    /// See [`ClusterView::founders`].
-    founders: Vec<Incarnation>,
-    /// The ids of all removed members, in the order of their removal.
-    removed: Vec<NodeId>,
+    /// The leader removes no voter by itself below this number.
+    min_voters: usize,
+    /// Whether the cluster accepts requests.
+    is_open: bool,
+    /// The ids of all removed members, and whether each one may return as a new member by itself.
+    removed: BTreeMap<NodeId, bool>,
     /// See [`ClusterView::secrets`].
     secrets: Vec<u64>,
     /// The change that is in progress. There is at most one.
     pending: Option<PendingChange>,
 }
 
-impl_encode!(struct Membership { by_id, version, founders, removed, secrets, pending });
+impl_encode!(struct Membership { by_id, version, min_voters, is_open, removed, secrets, pending });
 
 impl Membership {
     pub fn new(members: impl IntoIterator<Item = Member>) -> Self {
         let by_id = members.into_iter().map(|member| (member.id, member)).collect();
         Self { by_id, ..Self::default() }
+    }
+
+    pub(super) fn from_genesis(genesis: &Genesis) -> Self {
+        let Genesis { members, metadata, min_voters, secret, .. } = genesis;
+        let mut new = Self {
+            version: metadata.index,
+            min_voters: *min_voters,
+            secrets: members.first().map(|_| *secret).into_iter().collect(),
+            ..Self::new(members.iter().cloned())
+        };
+        new.open_if_complete();
+        new
+    }
+
+    fn open_if_complete(&mut self) {
+        self.is_open |= self.voter_count() > self.min_voters / 2;
     }
 
     /// Returns the list without the secrets, and without what a node could derive them from.
@@ -98,20 +122,6 @@ impl Membership {
             ..member.clone()
         };
         Self::new(self.by_id.values().map(anonymous))
-    }
-
-    /// Binds all founding members to their data directories. Only the first call has an effect.
-    pub(super) fn found(&mut self, founders: Vec<Member>, conf: &ConfState, index: Index) {
-        if self.is_founded() {
-            return;
-        }
-        self.founders = founders.iter().filter_map(|founder| founder.incarnation).collect();
-        self.version = index;
-        for founder in founders.into_iter().filter(|it| conf.voters.contains(&it.id)) {
-            let bound = self.get(founder.id).and_then(|member| member.incarnation);
-            let incarnation = bound.or(founder.incarnation);
-            self.by_id.insert(founder.id, Member { incarnation, learner: false, ..founder });
-        }
     }
 
     /// Binds a member to a data directory.
@@ -138,19 +148,13 @@ impl Membership {
         address: Option<String>,
         version: String,
         index: Index,
-    ) -> Result<(), MemberRejection> {
-        if let Some(address) = &address
-            && self.get(id).is_some_and(|member| member.address != *address)
-        {
-            self.check_address(id, address)?;
-        }
-        let member = self.by_id.get_mut(&id).ok_or(MemberRejection::NotFound(id))?;
+    ) {
+        let Some(member) = self.by_id.get_mut(&id) else { return };
         let address = address.unwrap_or_else(|| member.address.clone());
         if (&member.address, &member.version) != (&address, &version) {
             self.version = index;
         }
         (member.boot, member.address, member.version) = (boot, address, version);
-        Ok(())
     }
 
     /// Follows a new configuration. Members that are not in it stay until their change is finished.
@@ -166,6 +170,7 @@ impl Membership {
         for member in self.by_id.values_mut() {
             member.learner = !conf.is_voter(member.id);
         }
+        self.open_if_complete();
         self.version = index;
     }
 
@@ -182,29 +187,34 @@ impl Membership {
         self.by_id.len()
     }
 
-    /// Returns the newest member that is bound to a data directory.
-    ///
-    /// A directory has two members while it rejoins the cluster after it went back in time.
-    pub fn bound_to(&self, incarnation: Incarnation) -> Option<&Member> {
-        let bound = self.iter().filter(|member| member.incarnation == Some(incarnation));
-        bound.max_by_key(|member| member.invited_at)
+    /// Returns whether this is the list of a member that has no state yet.
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
     }
 
-    /// Returns the newest member with an address.
-    pub fn at_address(&self, address: &str) -> Option<&Member> {
-        self.iter().filter(|it| it.address == address).max_by_key(|member| member.invited_at)
+    pub fn voter_count(&self) -> usize {
+        self.iter().filter(|member| !member.learner).count()
+    }
+
+    pub fn min_voters(&self) -> usize {
+        self.min_voters
     }
 
     pub fn version(&self) -> Index {
         self.version
     }
 
-    pub fn is_founded(&self) -> bool {
-        !self.founders.is_empty()
+    pub fn is_open(&self) -> bool {
+        self.is_open
     }
 
     pub fn is_removed(&self, id: NodeId) -> bool {
-        self.removed.contains(&id)
+        self.removed.contains_key(&id)
+    }
+
+    /// Returns whether the replica of a removed member may join again without an operator.
+    pub fn may_return(&self, id: NodeId) -> bool {
+        self.removed.get(&id) == Some(&true)
     }
 
     pub fn pending(&self) -> Option<&PendingChange> {
@@ -219,8 +229,8 @@ impl Membership {
             incarnation: member.incarnation,
             is_voter: !member.learner,
         });
-        let (founders, secrets) = (self.founders.clone(), self.secrets.clone());
-        ClusterView { version: self.version, founders, secrets, members: members.collect() }
+        let secrets = self.secrets.clone();
+        ClusterView { version: self.version, secrets, members: members.collect() }
     }
 
     /// Returns whether the list contains all members of the configuration, with their roles.

@@ -104,13 +104,16 @@ use unfinished::{ChangeStep, CommandProgress, CommandSource, LargeCommand, Unfin
 /// second, that many entries take 115 days.
 pub const RESTORE_BUMP: u64 = 1_000_000_000_000;
 
-/// The initial state of a new cluster, the same on all its members.
-#[derive(Clone, Debug)]
+/// The initial state of a new cluster. By default, that of a member that has no state yet.
+#[derive(Clone, Debug, Default)]
 pub struct Genesis {
     pub cluster: ClusterId,
     pub members: Vec<Member>,
     /// Index 1, term 1, and a configuration that contains exactly `members`.
     pub metadata: SnapshotMetadata,
+    pub min_voters: usize,
+    /// The first [secret](crate::membership::ClusterView::secrets).
+    pub secret: u64,
 }
 
 /// The replicated state of one member. See the module documentation.
@@ -163,8 +166,8 @@ impl fmt::Debug for StateMachine {
 impl StateMachine {
     /// Creates the initial state: an empty store at revision 1.
     pub fn new(genesis: Genesis) -> Self {
-        let Genesis { cluster, members, metadata } = genesis;
-        let (members, windows) = (Membership::new(members), DedupWindows::default());
+        let (members, windows) = (Membership::from_genesis(&genesis), DedupWindows::default());
+        let Genesis { cluster, metadata, .. } = genesis;
         let (leases, attributes) = Default::default();
         let state = MachineState { cluster, metadata, members, windows, leases, attributes };
         Self::from_parts(state, Mvcc::new())
@@ -238,7 +241,6 @@ impl StateMachine {
         } else {
             match decode_committed(entry)? {
                 (_, Command::Continue) => self.continue_command(entry.index)?,
-                (_, Command::Found(founders)) => self.found(founders, entry.index),
                 (_, Command::FinishChange { requested_at, refusal, secret }) => {
                     self.finish_change(requested_at, refusal.map(|it| *it), secret, entry.index)
                 }
@@ -460,17 +462,15 @@ impl StateMachine {
                 let renewed = ids.into_iter().map(|id| leases.renew(id, &scope, entry.term));
                 Ok(CommandResponse::Renewed(renewed.collect()))
             }
-            Command::Tick { .. }
-            | Command::Continue
-            | Command::Found(_)
-            | Command::FinishChange { .. } => unreachable!("the callers handle these commands"),
+            Command::Tick { .. } | Command::Continue | Command::FinishChange { .. } => {
+                unreachable!("the callers handle these commands")
+            }
             Command::SetAttribute { key, value } => Ok(attributes.set(&key, value.as_deref())),
             Command::Compact { revision } => self.compact(revision),
             Command::Announce { address, version } => {
                 let Origin { node, boot, .. } = *origin;
-                let announced =
-                    self.state.members.announce(node, boot, address, version, entry.index);
-                Ok(announced.map_or_else(CommandResponse::from, |()| CommandResponse::Announced))
+                self.state.members.announce(node, boot, address, version, entry.index);
+                Ok(CommandResponse::Announced)
             }
             Command::ChangeMembers(change) => Ok(self.request_change(origin, *change, entry.index)),
         }

@@ -189,7 +189,7 @@ pub(super) fn restore(
         Err(error) => Some(Err(error)),
     });
     let mvcc = Mvcc::restore(compacted, revision, records)?;
-    if !items.is_at_end() {
+    if !items.is_at_end()? {
         return Err(damaged("there is data after its end"));
     }
     for (key, lease) in mvcc.leased_keys() {
@@ -275,8 +275,8 @@ impl<I: Iterator<Item = Result<Section>>> ItemReader<I> {
         Ok(&self.buffer[item])
     }
 
-    fn is_at_end(&mut self) -> bool {
-        self.next == self.buffer.len() && self.sections.next().is_none()
+    fn is_at_end(&mut self) -> Result<bool> {
+        Ok(self.next == self.buffer.len() && self.sections.next().transpose()?.is_none())
     }
 }
 

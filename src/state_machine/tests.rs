@@ -32,6 +32,8 @@ pub(super) fn genesis() -> Genesis {
         cluster: ClusterId::new(77),
         members: ids.map(member).to_vec(),
         metadata: SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf },
+        min_voters: 3,
+        secret: 1,
     }
 }
 
@@ -480,7 +482,7 @@ fn a_backup_contains_no_incarnation_and_no_secret() {
     let backup = restored(&StateSnapshot::for_backup(&machine));
     let view = backup.members().view();
     assert_eq!((incarnations(&backup), backup.dedup_stats().0), (0, 0));
-    assert!(view.founders.is_empty() && view.secrets.is_empty());
+    assert!(view.secrets.is_empty() && !machine.members().view().secrets.is_empty());
     assert_eq!(
         (backup.leases(), backup.mvcc().stats().keys),
         (machine.leases(), machine.mvcc().stats().keys)

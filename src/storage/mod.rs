@@ -8,12 +8,12 @@
 //!   data/identity                       the cluster and member that own the directory
 //!   data/snapshots/<index>-<term>.snap  the state as of one log entry
 //!   data/wal/<sequence>.wal             the log: entries and hard states (term, vote, commit)
-//!   data/outdated-<id>                  exists if the data of this member is an old copy
 //!   data/lock                           locked while a node has the directory open
 //! ```
 //!
-//! [`open`] returns the log as one sequence of entries without gaps. It starts after the newest
-//! intact snapshot, or after *genesis*: the initial state, which is the same on every member.
+//! `healing.rs` describes the other files. [`LockedDirs::open`] returns the log as one sequence of
+//! entries without gaps. It starts after the newest intact snapshot, or after *genesis*: the empty
+//! state of a member that has not received a snapshot yet.
 //!
 //! ```text
 //!   snapshot 40 ─── entries 41 … 57          hard state: term 3, commit 55
@@ -38,8 +38,8 @@
 //! - The identity file of a new data directory contains boot count 0 until the first log file is
 //!   complete. If a crash interrupts the creation, the next open therefore starts it again, and
 //!   does not report missing files.
-//! - Everything that [`open`] returns is durable, even if it was only in the page cache before.
-//! - [`open`] changes no existing file before it has checked the owner of the directory and has
+//! - Everything that `open` returns is durable, even if it was only in the page cache before.
+//! - `open` changes no existing file before it has checked the owner of the directory and has
 //!   read the whole log.
 //!
 //! # Scope
@@ -48,6 +48,7 @@
 //! uses `std::fs`.
 
 mod file_header;
+mod healing;
 mod identity;
 mod lock;
 mod receiver;
@@ -70,7 +71,7 @@ use crate::entry::{Entry, HardState, LogPosition, Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, Incarnation, Index, NodeId};
 use crate::storage::vfs::Vfs;
-pub use identity::{Identity, IdentityFile, is_outdated, mark_outdated, stored_identity};
+pub use identity::{Identity, IdentityFile};
 pub use lock::DirLock;
 #[cfg(any(test, feature = "internals"))]
 pub use receiver::read_in_turn;
@@ -99,32 +100,25 @@ pub struct StorageOptions {
 }
 
 /// The initial contents of a new data directory.
-///
-/// If the directory already has data, only `cluster`, `node` and `description` are used, and
-/// `cluster` and `node` must match the data.
 pub struct Bootstrap<'a> {
-    /// The cluster id that is computed from the configured initial members.
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// Names the member and its cluster in error messages.
-    pub description: String,
+    pub name: String,
     /// A random id for the new directory.
     pub incarnation: Incarnation,
     pub metadata: SnapshotMetadata,
     pub hard_state: HardState,
-    /// The snapshot at `metadata`; `None` if the cluster starts from the initial state (genesis).
+    /// The snapshot at `metadata`; `None` if the log starts at genesis.
     pub initial_snapshot: Option<InitialSnapshot<'a>>,
 }
 
-/// A snapshot from which a new cluster starts, made from a backup of another cluster.
+/// The snapshot from which a new cluster starts.
 pub struct InitialSnapshot<'a> {
-    /// Contains the id of the new cluster. The id differs from [`Bootstrap::cluster`], because it
-    /// also depends on the backup.
     pub header: SnapshotHeader,
     pub sections: Box<dyn Iterator<Item = Result<Section>> + 'a>,
 }
 
-/// The result of [`open`]: the recovered state, and the log and snapshots for further writes.
+/// The recovered state, and the log and snapshots for further writes.
 pub struct OpenedStorage {
     pub identity: Identity,
     pub wal: Wal,
@@ -140,7 +134,7 @@ pub struct OpenedStorage {
     /// Where recovery truncated the log, if a crash interrupted the last batch. That batch was
     /// never acknowledged.
     pub truncated: Option<TruncatedTail>,
-    pub lock: DirLock,
+    pub lock: Arc<DirLock>,
 }
 
 /// The place where recovery truncated the log, and the cause.
@@ -152,7 +146,8 @@ pub struct TruncatedTail {
     pub cause: &'static str,
 }
 
-/// Returns whether the directories contain data. If not, [`open`] creates new data.
+/// Returns whether the directories contain data, for a test.
+#[cfg(any(test, feature = "internals"))]
 pub fn has_data(vfs: &dyn Vfs, options: &StorageOptions) -> Result<bool> {
     let is_not_a_directory = |error: &io::Error| error.kind() == io::ErrorKind::NotADirectory;
     match identity::read(vfs, &options.data_dir) {
@@ -229,46 +224,13 @@ fn check_contents(vfs: &dyn Vfs, options: &StorageOptions) -> Result<()> {
     Err(Error::config(format!("{text}: use an empty directory")))
 }
 
-/// Opens the storage, or creates it if the directories have no data.
-///
-/// `receiver` receives the newest snapshot and the entries after it that are known to be committed.
-///
-/// # Errors
-///
-/// - `is_config`: a path names a file, or a directory that contains only other files.
-/// - `is_locked`: another node has one of the directories open.
-/// - `is_foreign`: the data belongs to another cluster or member.
-/// - `is_newer_format`: a newer release wrote the data.
-/// - `is_corrupt`: a file is damaged or missing. The error names it.
-/// - `is_io`: a call to the file system failed.
-pub fn open(
-    vfs: Arc<dyn Vfs>,
-    options: StorageOptions,
-    bootstrap: Bootstrap<'_>,
-    receiver: &mut dyn StateReceiver,
-    read_ahead: ReadAhead,
-) -> Result<OpenedStorage> {
-    let snapshot_dir = options.data_dir.join(SNAPSHOT_DIR);
-    create_dir(&*vfs, "data_dir", &options.data_dir)?;
-    check_contents(&*vfs, &options)?;
-    create_dir(&*vfs, "wal_dir", &options.wal_dir)?;
-    let lock = lock::acquire(&*vfs, &options.data_dir, &options.wal_dir)?;
-    let directory = LockedDirs { vfs, options, snapshot_dir, lock };
-    match identity::read(&*directory.vfs, &directory.options.data_dir)? {
-        Some(found) if found.owner.boot > 0 => {
-            directory.reopen(&found, &bootstrap, receiver, read_ahead)
-        }
-        unfinished => directory.create(unfinished.is_some(), bootstrap, receiver),
-    }
-}
-
 /// The log, and the snapshot from which the state was restored. `None` stands for genesis.
 struct RecoveredState {
     log: RecoveredLog,
     restored: Result<Option<SnapshotInfo>>,
 }
 
-/// Opens the storage for a test. `entries` contains all entries after the snapshot.
+/// Opens or creates the storage for a test. `entries` contains all entries after the snapshot.
 #[cfg(any(test, feature = "internals"))]
 pub fn open_with_entries(
     vfs: Arc<dyn Vfs>,
@@ -276,55 +238,105 @@ pub fn open_with_entries(
     bootstrap: Bootstrap<'_>,
 ) -> Result<OpenedStorage> {
     let mut collector = receiver::EntryCollector::default();
-    let mut opened = open(vfs, options, bootstrap, &mut collector, read_in_turn)?;
+    let dirs = LockedDirs::lock(vfs, options)?;
+    let mut opened = match dirs.open(&bootstrap.name, &mut collector, read_in_turn)? {
+        Some(opened) => opened,
+        None => dirs.create(bootstrap, &mut collector)?,
+    };
     collector.0.append(&mut opened.entries);
     opened.entries = collector.0;
     Ok(opened)
 }
 
 /// The data directory and the log directory, both locked.
-struct LockedDirs {
+pub struct LockedDirs {
     vfs: Arc<dyn Vfs>,
     options: StorageOptions,
     snapshot_dir: PathBuf,
-    lock: DirLock,
+    pub snapshots: SnapshotStore,
+    pub lock: Arc<DirLock>,
 }
 
 impl LockedDirs {
-    /// Creates the files of a new member. `unfinished` tells whether a crash interrupted a
-    /// creation.
-    fn create(
-        self,
-        unfinished: bool,
+    /// Creates the directories if they are missing, and locks them.
+    ///
+    /// # Errors
+    ///
+    /// - `is_config`: a path names a file, or a directory that contains only other files.
+    /// - `is_locked`: another node has one of the directories open.
+    /// - `is_io`: a call to the file system failed.
+    pub fn lock(vfs: Arc<dyn Vfs>, options: StorageOptions) -> Result<Self> {
+        let snapshot_dir = options.data_dir.join(SNAPSHOT_DIR);
+        create_dir(&*vfs, "data_dir", &options.data_dir)?;
+        check_contents(&*vfs, &options)?;
+        create_dir(&*vfs, "wal_dir", &options.wal_dir)?;
+        let lock = Arc::new(lock::acquire(&*vfs, &options.data_dir, &options.wal_dir)?);
+        let snapshots =
+            SnapshotStore::new(Arc::clone(&vfs), snapshot_dir.clone(), options.max_snapshots);
+        let dirs = Self { vfs, options, snapshot_dir, snapshots, lock };
+        dirs.finish_setting_aside()?;
+        Ok(dirs)
+    }
+
+    /// Returns the identity file of a complete directory, or `None` if there is no data.
+    pub fn identity(&self) -> Result<Option<IdentityFile>> {
+        if let Some(found) = identity::read(&*self.vfs, &self.options.data_dir)? {
+            return Ok(Some(found).filter(|found| found.owner.boot > 0));
+        }
+        let Some(file) = first_data_file(&*self.vfs, &self.options)? else { return Ok(None) };
+        let missing = self.options.data_dir.join(identity::IDENTITY_FILE);
+        let text = format!("{} is missing, but {} exists", missing.display(), file.display());
+        Err(Error::corrupt(text))
+    }
+
+    /// Opens the data of the member `name`. Returns `None` if there is no data.
+    ///
+    /// `receiver` receives the newest snapshot, and the entries after it that are known to be
+    /// committed.
+    ///
+    /// # Errors
+    ///
+    /// - `is_foreign`: the data belongs to another member.
+    /// - `is_newer_format`: a newer release wrote the data.
+    /// - `is_corrupt`: a file is damaged or missing. The error names it.
+    /// - `is_io`: a call to the file system failed.
+    pub fn open(
+        &self,
+        name: &str,
+        receiver: &mut dyn StateReceiver,
+        read_ahead: ReadAhead,
+    ) -> Result<Option<OpenedStorage>> {
+        let Some(found) = self.identity()? else { return Ok(None) };
+        if let Some(other) = found.name.filter(|other| other != name) {
+            let text = format!(
+                "{} belongs to another member: it contains the data of {other:?} in cluster {}, \
+                 but this node is {name:?}: correct name or data_dir",
+                self.options.data_dir.display(),
+                found.owner.cluster
+            );
+            return Err(Error::new(ErrorKind::Foreign, text));
+        }
+        self.reopen(found.owner, name, receiver, read_ahead).map(Some)
+    }
+
+    /// Creates the files of a new member. Fails if the directories contain data.
+    pub fn create(
+        &self,
         bootstrap: Bootstrap<'_>,
         receiver: &mut dyn StateReceiver,
     ) -> Result<OpenedStorage> {
-        let vfs = &*self.vfs;
-        if let Some(data_file) = first_data_file(vfs, &self.options)?.filter(|_| !unfinished) {
-            let missing = self.options.data_dir.join(identity::IDENTITY_FILE);
-            let text =
-                format!("{} is missing, but {} exists", missing.display(), data_file.display());
-            return Err(Error::corrupt(text));
+        let (vfs, dir) = (&*self.vfs, &self.options.data_dir);
+        if self.identity()?.is_some() {
+            let text = format!("data has appeared in {}: open the node again", dir.display());
+            return Err(Error::new(ErrorKind::Foreign, text));
         }
         vfs.create_dir(&self.snapshot_dir).map_err(io_context("create", &self.snapshot_dir))?;
         self.remove_leftovers(is_data_file)?;
-        let Bootstrap {
-            cluster: configured_cluster,
-            node,
-            description,
-            incarnation,
-            metadata,
-            hard_state,
-            initial_snapshot,
-        } = bootstrap;
-        let cluster =
-            initial_snapshot.as_ref().map_or(configured_cluster, |state| state.header.cluster);
+        let Bootstrap { cluster, node, name, incarnation, metadata, hard_state, initial_snapshot } =
+            bootstrap;
         let mut identity = Identity { cluster, node, incarnation, boot: 0 };
-        let write = |owner| {
-            let description = Some(description.clone());
-            let file = IdentityFile { owner, configured_cluster, description };
-            identity::write(vfs, &self.options.data_dir, &file)
-        };
+        let write =
+            |owner| identity::write(vfs, dir, &IdentityFile { owner, name: Some(name.clone()) });
         write(identity)?;
         identity.boot = 1;
         let snapshots = self.snapshot_store(&identity);
@@ -345,24 +357,18 @@ impl LockedDirs {
             snapshot,
             entries: Vec::new(),
             truncated: None,
-            lock: self.lock,
+            lock: Arc::clone(&self.lock),
         })
     }
 
     /// Reads the existing data and increases the boot count.
     fn reopen(
-        self,
-        found: &IdentityFile,
-        bootstrap: &Bootstrap<'_>,
+        &self,
+        mut owner: Identity,
+        name: &str,
         receiver: &mut dyn StateReceiver,
         read_ahead: ReadAhead,
     ) -> Result<OpenedStorage> {
-        let is_owner =
-            (found.configured_cluster, found.owner.node) == (bootstrap.cluster, bootstrap.node);
-        if !is_owner || found.has_other_name(&bootstrap.description) {
-            return Err(foreign_data_error(&self.options.data_dir, found, bootstrap));
-        }
-        let (mut owner, configured_cluster) = (found.owner, found.configured_cluster);
         let identity = self.options.data_dir.join(identity::IDENTITY_FILE);
         let (vfs, wal_dir) = (&*self.vfs, &self.options.wal_dir);
         if wal::list(vfs, wal_dir)?.is_empty() {
@@ -389,8 +395,7 @@ impl LockedDirs {
         let snapshot = restored?;
         let boot = owner.boot.checked_add(1);
         owner.boot = boot.ok_or_else(|| corrupt_error(&identity, 0, "boot count out of range"))?;
-        let description = Some(bootstrap.description.clone());
-        let file = IdentityFile { owner, configured_cluster, description };
+        let file = IdentityFile { owner, name: Some(name.to_owned()) };
         identity::write(vfs, &self.options.data_dir, &file)?;
         let wal = Wal::resume(self.wal_config(owner), &mut log, spares)?;
         Ok(OpenedStorage {
@@ -402,7 +407,7 @@ impl LockedDirs {
             snapshot,
             entries: log.entries,
             truncated: log.truncated,
-            lock: self.lock,
+            lock: Arc::clone(&self.lock),
         })
     }
 
@@ -462,7 +467,7 @@ impl LockedDirs {
         for dir in [&self.options.data_dir, &self.options.wal_dir, &self.snapshot_dir] {
             for name in list(&*self.vfs, dir)? {
                 let path = dir.join(&name);
-                let is_spare = name.ends_with(".spare");
+                let is_spare = healing::is_spare(&name);
                 let is_temporary = name.ends_with(".tmp") || name.ends_with(".staged");
                 if is_spare && spares.len() < wal::MAX_SPARES {
                     spares.push(path);
@@ -481,8 +486,8 @@ impl LockedDirs {
     }
 
     fn snapshot_store(&self, owner: &Identity) -> SnapshotStore {
-        let (vfs, dir) = (Arc::clone(&self.vfs), self.snapshot_dir.clone());
-        SnapshotStore::new(vfs, dir, owner.cluster, self.options.max_snapshots)
+        self.snapshots.reset(owner.cluster);
+        self.snapshots.clone()
     }
 }
 
@@ -537,24 +542,4 @@ pub fn unless_exhausted<T>(result: Result<T>) -> Result<Option<T>> {
 /// Returns the error for a damaged file.
 fn corrupt_error(path: &Path, offset: u64, cause: impl Display) -> Error {
     Error::corrupt(format!("{} is damaged at byte {offset}: {cause}", path.display()))
-}
-
-/// Returns the error for a data directory of another cluster or member.
-fn foreign_data_error(data_dir: &Path, found: &IdentityFile, own: &Bootstrap<'_>) -> Error {
-    let (what, advice) = if found.configured_cluster == own.cluster {
-        ("member", "correct name or data_dir")
-    } else {
-        (
-            "cluster",
-            "correct data_dir, or restore the initial_cluster and cluster_token with which the \
-             directory was created; a new cluster needs an empty directory",
-        )
-    };
-    let found = found.describe();
-    let (dir, own) = (data_dir.display(), &own.description);
-    let text = format!("{dir} belongs to another {what}: it contains the data of {found}");
-    Error::new(
-        ErrorKind::Foreign,
-        format!("{text}, but this node is configured as {own}: {advice}"),
-    )
 }

@@ -31,7 +31,7 @@ pub(super) fn test_bootstrap() -> Bootstrap<'static> {
     Bootstrap {
         cluster: ClusterId::new(0xc1),
         node: NodeId::new(7),
-        description: "a member of the tests".to_owned(),
+        name: "a".to_owned(),
         incarnation: Incarnation::new(0x1abe1),
         metadata: genesis_metadata(),
         hard_state: HardState { term: Term::new(1), vote: NodeId::new(0), commit: Index::new(1) },

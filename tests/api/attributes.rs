@@ -36,7 +36,7 @@ fn dm_19_attributes_are_replicated_apart_from_the_keys() {
     let all = pairs(&[("a/1", "1"), ("a/3", ""), ("b", "3")]);
     let backup = cluster.dir(0).with_file_name("backup");
     cluster.node(2).backup(&backup).wait().unwrap();
-    let restored = TestCluster::open_with(1, |_, config| config.initial_backup(&backup));
+    let restored = TestCluster::restore(1, &backup);
     assert_eq!(restored.store(0).attributes().list("").wait().unwrap(), all);
 
     // Without a quorum, and after a restart.

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use quorate::members::MemberState;
 use quorate::watch::WatchEnd;
-use quorate::{Backup, Config, LocalNetwork, Node, Store};
+use quorate::{Backup, Config, Store};
 
-use super::cluster::{TIMEOUT, TestCluster, value};
+use super::cluster::{TestCluster, value};
+use super::directories::assert_no_data;
+use super::routed::assert_says;
 
 /// Longer than any test takes.
 const TTL: Duration = Duration::from_secs(600);
@@ -39,7 +41,7 @@ fn snp_8_a_cluster_begins_with_a_backup() {
     let granted = |store: &Store| (0..20).map(|_| store.grant(TTL).wait().unwrap().id).collect();
     let theirs: Vec<_> = granted(&store);
 
-    let new = TestCluster::open_with(3, |_, config| config.initial_backup(file(&old, "backup")));
+    let new = TestCluster::restore(3, &file(&old, "backup"));
     for member in 0..3 {
         let store = new.store(member);
         let read = store.range(..).wait().unwrap();
@@ -70,13 +72,11 @@ fn snp_8_a_cluster_begins_with_a_backup() {
     // The same holds for a backup of the new cluster.
     new.node(0).backup(file(&new, "backup")).wait().unwrap();
     let late = new.store(0).put("a", "lost").wait().unwrap().header.revision;
-    let third = TestCluster::open_with(1, |_, config| config.initial_backup(file(&new, "backup")));
+    let third = TestCluster::restore(1, &file(&new, "backup"));
     assert!(third.store(0).get("a").wait().unwrap().header.revision > late);
 }
 
-/// `SNP-5`, `SNP-7`, `BST-1`: `initial_backup` has no effect if the directory contains data, even
-/// if the backup file no longer exists. A configuration of another cluster cannot open the
-/// directory.
+/// `SNP-5`, `BST-1`: the new cluster has another id, and needs the file only once.
 #[test]
 fn snp_5_only_an_empty_directory_uses_the_backup() {
     let old = TestCluster::open(1);
@@ -85,59 +85,64 @@ fn snp_5_only_an_empty_directory_uses_the_backup() {
     old.node(0).backup(&path).wait().unwrap();
     let content = fs::read(&path).unwrap();
 
-    let mut new = TestCluster::closed(1, |_, config| config);
-    let with = new.config(0).initial_backup(&path);
-    let open = |config: Config| Node::open(config, LocalNetwork::new().endpoint()).wait();
-    let node = open(with.clone()).unwrap();
-    assert_eq!(value(&node.store(), "a").unwrap(), b"old");
-    node.store().put("a", "new").wait().unwrap();
-    let cluster = node.status().cluster;
+    let mut new = TestCluster::restore(1, &path);
+    assert_eq!(value(&new.store(0), "a").unwrap(), b"old");
+    new.store(0).put("a", "new").wait().unwrap();
+    let cluster = new.node(0).status().cluster;
     assert_ne!(cluster, old.node(0).status().cluster, "the new cluster has the old id");
-    node.close(TIMEOUT).wait().unwrap();
+    assert!(new.node(0).found_from(&path).wait().unwrap_err().is_cluster_exists());
+    new.close(0);
     assert_eq!(fs::read(&path).unwrap(), content);
     // `SNP-6`: `Backup::read` also reads the snapshots in a data directory.
     let snapshots = fs::read_dir(new.dir(0).join("snapshots")).unwrap();
     let read = snapshots.map(|entry| Backup::read(entry.unwrap().path()).wait().unwrap());
     assert_eq!(read.map(|it| (it.cluster, it.keys)).collect::<Vec<_>>(), [(cluster, 1)]);
     fs::remove_file(&path).unwrap();
-    for config in [with, new.config(0)] {
-        let node = open(config).unwrap();
-        assert_eq!(value(&node.store(), "a").unwrap(), b"new");
-        assert_eq!(node.status().cluster, cluster);
-        node.close(TIMEOUT).wait().unwrap();
-    }
-    let error = open(new.config(0).cluster_token("other")).unwrap_err();
-    assert!(error.is_foreign(), "{error}");
     new.reopen(0);
+    assert_eq!(value(&new.store(0), "a").unwrap(), b"new");
+    assert_eq!(new.node(0).status().cluster, cluster);
 }
 
-/// `SNP-7`, `SNP-13`: members with different backups reject each other's messages, so the cluster
-/// starts only when all have the same file.
+/// `SNP-7`, `SNP-13`: the first backup counts, and the other members receive it from the founder.
 #[test]
-fn snp_7_members_with_different_backups_ignore_each_other() {
+fn snp_7_a_second_backup_changes_nothing() {
     let old = TestCluster::open(1);
     for name in ["first", "second"] {
         old.store(0).put("a", name).wait().unwrap();
         old.node(0).backup(file(&old, name)).wait().unwrap();
     }
-    let mut new = TestCluster::open_with(3, |member, config| {
-        config.initial_backup(file(&old, if member == 2 { "second" } else { "first" }))
-    });
-    let waits = MemberState::Founding { waiting_for: vec!["c".to_owned()] };
-    while new.node(0).status().state != waits || new.node(0).status().dropped_envelopes == 0 {
-        assert!(new.node(0).wait_ready(Duration::from_millis(20)).wait().unwrap_err().is_timeout());
-    }
-    let stranger = new.node(2).status();
-    assert_eq!((stranger.leader, stranger.commit), (None, stranger.applied));
-    let read = new.store(2).get("a").serializable().wait().unwrap();
-    assert_eq!(read.kv.unwrap().value(), b"second");
-
-    new.close(2);
-    fs::remove_dir_all(new.dir(2)).unwrap();
-    new.change_config(2, |config| config.initial_backup(file(&old, "first")));
-    new.reopen(2);
+    let mut new = TestCluster::closed(3, |_, config| config.found_if_all_empty(false));
+    (0..3).for_each(|member| new.reopen(member));
+    new.node(0).found_from(file(&old, "first")).wait().unwrap();
+    let error = new.node(2).found_from(file(&old, "second")).wait().unwrap_err();
+    assert!(error.is_cluster_exists(), "{error}");
+    new.wait_ready();
     assert_eq!(value(&new.store(2), "a").unwrap(), b"first");
     new.assert_equal_hashes();
+}
+
+/// `BST-19`, `SNP-4`
+#[test]
+fn an_unreadable_backup_founds_nothing() {
+    let old = TestCluster::open(1);
+    old.node(0).backup(file(&old, "damaged")).wait().unwrap();
+    let content = fs::read(file(&old, "damaged")).unwrap();
+    fs::write(file(&old, "damaged"), &content[..content.len() - 1]).unwrap();
+
+    let mut new = TestCluster::closed(1, |_, config| config.found_if_all_empty(false));
+    new.reopen(0);
+    let node = new.node(0);
+    let errors = ["missing", "damaged"].map(|name| {
+        let error = node.found_from(file(&old, name)).wait().unwrap_err();
+        assert_says(&error, &file(&old, name).display().to_string());
+        assert_eq!(node.status().state, MemberState::Searching);
+        assert_no_data(&new.dir(0));
+        error
+    });
+    assert!(errors[0].is_io() && errors[1].is_corrupt(), "{errors:?}");
+    assert!(node.backup(file(&new, "backup")).wait().unwrap_err().is_unavailable());
+    node.found().wait().unwrap();
+    node.store().put("k", "v").wait().unwrap();
 }
 
 /// `SNP-2`, `SNP-3`, `SNP-4`: a backup file is created atomically, only its owner can read it, and
@@ -170,11 +175,6 @@ fn snp_4_a_file_is_checked_as_a_whole() {
         fs::write(&damaged, &content[..at]).unwrap();
         assert!(Backup::read(&damaged).wait().unwrap_err().is_corrupt(), "{at} bytes");
     }
-    let config = Config::new("a", file(&cluster, "new")).initial_cluster([("a", "a")]);
-    let endpoint = LocalNetwork::new().endpoint();
-    let error = Node::open(config.initial_backup(&damaged), endpoint).wait().unwrap_err();
-    assert!(error.is_corrupt() && error.to_string().contains("damaged"), "{error}");
-    assert!(!file(&cluster, "new").exists(), "the directory was created");
     assert!(node.backup(file(&cluster, "no/such/folder")).wait().unwrap_err().is_io());
     let directory = node.backup(cluster.dir(0)).wait().unwrap_err();
     assert!(directory.is_io(), "{directory}");
@@ -192,7 +192,7 @@ fn a_member_without_a_quorum_can_be_backed_up() {
     drop((old.remove_node(0), old.remove_node(1)));
     let made = old.node(2).backup(file(&old, "backup")).wait().unwrap();
     assert_eq!(made.keys, 1);
-    let new = TestCluster::open_with(1, |_, config| config.initial_backup(file(&old, "backup")));
+    let new = TestCluster::restore(1, &file(&old, "backup"));
     assert_eq!(value(&new.store(0), "a").unwrap(), b"1");
     new.store(0).put("a", "2").wait().unwrap();
 }
@@ -238,21 +238,19 @@ fn snp_15_a_writer_that_blocks_or_panics_does_not_stop_the_node() {
 }
 
 #[test]
-fn snp_16_a_restored_directory_opens_without_the_list_of_founders() {
+fn snp_16_a_restored_directory_opens_without_the_backup() {
     let old = TestCluster::open(1);
     old.store(0).put("key", "value").wait().unwrap();
     let backup = file(&old, "backup");
     old.node(0).backup(&backup).wait().unwrap();
 
-    let mut new = TestCluster::closed(3, |_, config| config.initial_backup(&backup));
-    // One at a time, so that the cluster does not start.
-    for member in 0..3 {
-        new.reopen(member);
-        new.close(member);
-    }
-    for (member, name) in ["a", "b", "c"].into_iter().enumerate() {
-        new.open_member(member, Config::new(name, new.dir(member)), new.network.endpoint());
-    }
-    new.node(2).wait_ready(TIMEOUT).wait().unwrap();
-    assert_eq!(value(&new.store(2), "key").unwrap(), b"value");
+    // The founder is closed before the cluster opens.
+    let mut new = TestCluster::closed(2, |_, config| config.found_if_all_empty(false));
+    new.open_member(0, new.config(0).seeds(["a"]), new.network.endpoint());
+    new.node(0).found_from(&backup).wait().unwrap();
+    new.close(0);
+    fs::remove_file(&backup).unwrap();
+    new.open_member(0, Config::new("a", new.dir(0)), new.network.endpoint());
+    new.reopen(1);
+    assert_eq!(value(&new.store(1), "key").unwrap(), b"value");
 }

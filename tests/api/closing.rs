@@ -1,5 +1,7 @@
 //! What a closing node does with its pending requests.
 
+use std::time::Duration;
+
 use futures_executor::block_on;
 use quorate::{Node, WriteOutcome};
 
@@ -7,7 +9,7 @@ use super::cluster::{TIMEOUT, value};
 use super::routed::{RoutedCluster, address};
 
 /// Polls a call once, so that its node receives it.
-fn begin<F: Future + Unpin>(mut call: F) -> F {
+pub(crate) fn begin<F: Future + Unpin>(mut call: F) -> F {
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     assert!(std::pin::Pin::new(&mut call).poll(&mut context).is_pending());
     call
@@ -17,7 +19,7 @@ fn begin<F: Future + Unpin>(mut call: F) -> F {
 fn close(node: &Node, meanwhile: impl FnOnce()) {
     std::thread::scope(|scope| {
         let closed = scope.spawn(|| node.close(TIMEOUT).wait());
-        let read = || node.store().get("k").wait_timeout(std::time::Duration::from_millis(1));
+        let read = || node.store().get("k").wait_timeout(Duration::from_millis(1));
         while !read().is_err_and(|error| error.is_closed()) {}
         let error = node.store().put("late", "v").wait().unwrap_err();
         assert!(error.is_closed() && error.outcome() == WriteOutcome::NotApplied, "{error:?}");
@@ -29,8 +31,9 @@ fn close(node: &Node, meanwhile: impl FnOnce()) {
 
 /// Returns a cluster that does not miss its leader while a test blocks the responses.
 fn patient_cluster() -> RoutedCluster {
-    let timeout = std::time::Duration::from_secs(2);
-    RoutedCluster::found_with(&["a", "b", "c"], |config| config.election_timeout(timeout))
+    RoutedCluster::found_with(&["a", "b", "c"], |config| {
+        config.election_timeout(Duration::from_secs(2))
+    })
 }
 
 /// `BST-18`

@@ -1,10 +1,12 @@
 //! A cluster with temporary directories that communicates over a [`LocalNetwork`].
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate::{Config, LocalNetwork, Node, NodeId, Role, StateHash, Store, Transport};
 use tempfile::TempDir;
+
+use super::routed::{finish_change, wait_for_voters};
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
@@ -15,12 +17,14 @@ pub(crate) struct TestCluster {
     pub(crate) network: LocalNetwork,
     configs: Vec<Config>,
     nodes: Vec<Option<Node>>,
+    /// The id with which each member was last opened.
+    ids: Vec<NodeId>,
     // Declared after the nodes, so that the directories are deleted after the nodes are dropped.
     root: TempDir,
 }
 
 impl TestCluster {
-    /// Opens a cluster with `members` members.
+    /// Opens a cluster with `members` members, and waits until all of them vote.
     pub(crate) fn open(members: usize) -> Self {
         Self::open_with(members, |_, config| config)
     }
@@ -29,16 +33,36 @@ impl TestCluster {
     pub(crate) fn open_with(members: usize, change: impl Fn(usize, Config) -> Config) -> Self {
         let mut cluster = Self::closed(members, change);
         (0..members).for_each(|member| cluster.reopen(member));
+        cluster.wait_ready();
         cluster
     }
 
-    /// Creates a cluster without opening its members.
+    /// Opens a cluster that starts with the data of a backup.
+    pub(crate) fn restore(members: usize, backup: &Path) -> Self {
+        let mut cluster = Self::closed(members, |_, config| config.found_if_all_empty(false));
+        (0..members).for_each(|member| cluster.reopen(member));
+        cluster.node(0).found_from(backup).wait().unwrap();
+        cluster.wait_ready();
+        cluster
+    }
+
+    /// Returns a cluster of three in which only member 0 runs, and has never had a leader.
+    pub(crate) fn without_quorum(change: impl Fn(usize, Config) -> Config) -> Self {
+        let mut cluster = Self::open_with(3, change);
+        (0..3).for_each(|member| drop(cluster.remove_node(member)));
+        cluster.reopen(0);
+        cluster
+    }
+
+    /// Creates the settings of the members. They found the cluster when all of them are open.
     pub(crate) fn closed(members: usize, change: impl Fn(usize, Config) -> Config) -> Self {
         let root = tempfile::tempdir().unwrap();
         let names = &NAMES[..members];
         let configs = names.iter().enumerate().map(|(member, name)| {
             let config = Config::new(*name, root.path().join(name))
-                .initial_cluster(names.iter().map(|name| (*name, format!("local:{name}"))))
+                .seeds(names.iter().copied())
+                .voters(members)
+                .found_if_all_empty(true)
                 .heartbeat_interval(Duration::from_millis(20))
                 .election_timeout(Duration::from_millis(200))
                 .request_timeout(TIMEOUT);
@@ -46,7 +70,18 @@ impl TestCluster {
         });
         let configs = configs.collect();
         let nodes = names.iter().map(|_| None).collect();
-        Self { network: LocalNetwork::new(), configs, nodes, root }
+        let ids = vec![NodeId::default(); members];
+        Self { network: LocalNetwork::new(), configs, nodes, ids, root }
+    }
+
+    /// Waits until all open members vote, and the log has all entries of their starts.
+    pub(crate) fn wait_ready(&self) {
+        for node in self.nodes.iter().flatten() {
+            wait_for_voters(node, self.nodes.len());
+        }
+        if self.nodes.len() > 1 {
+            finish_change(self.node(0));
+        }
     }
 
     /// Runs a test through each member in turn, always with an empty store, and then checks that
@@ -68,7 +103,9 @@ impl TestCluster {
 
     /// Opens a member with other settings or another transport.
     pub(crate) fn open_member(&mut self, member: usize, config: Config, transport: impl Transport) {
-        self.nodes[member] = Some(Node::open(config, transport).wait().unwrap());
+        let node = Node::open(config, transport).wait().unwrap();
+        self.ids[member] = node.id();
+        self.nodes[member] = Some(node);
     }
 
     pub(crate) fn close(&mut self, member: usize) {
@@ -90,7 +127,7 @@ impl TestCluster {
     }
 
     pub(crate) fn id(&self, member: usize) -> NodeId {
-        self.configs[member].node_id().unwrap()
+        self.ids[member]
     }
 
     pub(crate) fn config(&self, member: usize) -> Config {

@@ -38,6 +38,13 @@ pub(crate) fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
+/// Asserts that a directory contains no other files than locks.
+#[track_caller]
+pub(crate) fn assert_no_data(dir: &Path) {
+    let files: Vec<_> = contents(dir).into_keys().filter(|path| !path.ends_with("lock")).collect();
+    assert!(files.is_empty(), "{files:?}");
+}
+
 /// Asserts that opening fails with an error that contains `names`, and changes no file.
 #[track_caller]
 fn assert_rejected(cluster: &TestCluster, config: &Config, names: &[&str]) -> Error {
@@ -55,79 +62,27 @@ fn segment(cluster: &TestCluster) -> PathBuf {
     files.rfind(|path| path.extension().is_some_and(|end| end == "wal")).unwrap()
 }
 
+/// `BST-1`: the cluster and its members come from the directory.
 #[test]
-fn directory_of_another_cluster() {
+fn directory_of_a_cluster_with_other_settings() {
     let cluster = closed_cluster();
-    let config = cluster.config(0).cluster_token("another");
-    let names = [
-        "belongs to another cluster",
-        "member a of the cluster a=local:a with the token quorate,",
-        "member a of the cluster a=local:a with the token another:",
-        "restore the initial_cluster and cluster_token",
-    ];
-    assert!(assert_rejected(&cluster, &config, &names).is_foreign());
-    // Damage the description of the cluster in the identity file. An error then contains only the
-    // ids. The member can still be opened, which writes the description again.
-    let path = cluster.dir(0).join("identity");
-    let mut bytes = fs::read(&path).unwrap();
-    bytes[512] ^= 1;
-    fs::write(&path, bytes).unwrap();
-    let other = TestCluster::open_with(1, |_, config| config.initial_cluster([("a", "other")]));
-    let invitation = other.node(0).members().invite("b", "local:b").wait().unwrap();
-    let invited = Config::new("b", cluster.dir(0)).invitation(invitation);
-    let ids = format!("member {} of cluster", cluster.id(0));
-    assert!(assert_rejected(&cluster, &invited, &[&ids]).is_foreign());
-    open(&cluster.config(0)).unwrap().close(TIMEOUT).wait().unwrap();
-    assert!(assert_rejected(&cluster, &config, &names).is_foreign());
-}
-
-/// `BST-1`, `CFG-41`: the members come from the directory.
-#[test]
-fn directory_of_a_cluster_with_other_addresses() {
-    let cluster = closed_cluster();
-    let node =
-        open(&cluster.config(0).initial_cluster([("a", "host:1"), ("b", "host:2")])).unwrap();
+    let config = cluster.config(0).seeds(["host:1", "host:2"]).voters(3).cluster_token("other");
+    let node = open(&config).unwrap();
     assert_eq!(cluster::value(&node.store(), "k").unwrap(), VALUE.as_bytes());
     let members = node.members().list().wait().unwrap().members;
     let members: Vec<_> = members.iter().map(|member| (member.id, &*member.address)).collect();
-    assert_eq!(members, [(cluster.id(0), "local:a")]);
+    assert_eq!(members, [(cluster.id(0), "a")]);
 }
 
-/// A cluster that is not founded yet has its members only in the configuration.
-#[test]
-fn directory_of_a_founder_with_another_list() {
-    let mut cluster = TestCluster::closed(2, |_, config| config);
-    cluster.reopen(0);
-    cluster.close(0);
-    let config = cluster.config(0).initial_cluster([("a", "local:a")]);
-    let error = open(&config).unwrap_err();
-    assert!(error.is_foreign() && error.to_string().contains("b=local:b"), "{error}");
-    cluster.reopen(0);
-    cluster.reopen(1);
-    cluster.catch_up(0);
-}
-
+/// `BST-1`, `BST-13`, `CFG-41`: neither the address nor seeds make it the directory of this node.
 #[test]
 fn directory_of_another_member() {
-    let mut cluster = TestCluster::open(3);
-    cluster.leader();
-    (0..3).for_each(|member| drop(cluster.remove_node(member)));
-    let config = Config::new("b", cluster.dir(0)).initial_cluster([
-        ("a", "local:a"),
-        ("b", "local:b"),
-        ("c", "local:c"),
-    ]);
-    let names = ["another member", "member a of", "member b of", "correct name or data_dir"];
-    assert!(assert_rejected(&cluster, &config, &names).is_foreign());
-}
-
-/// `CFG-41`: the id of a member is computed from its address, so it can be the same.
-#[test]
-fn directory_of_a_member_with_another_name() {
     let cluster = closed_cluster();
-    let config = Config::new("b", cluster.dir(0)).initial_cluster([("b", "local:a")]);
-    let names = ["another member", "member a of", "member b of", "correct name or data_dir"];
-    assert!(assert_rejected(&cluster, &config, &names).is_foreign());
+    let config = Config::new("b", cluster.dir(0));
+    let names = ["another member", "data of \"a\"", "node is \"b\"", "correct name or data_dir"];
+    for config in [config.clone(), config.clone().address("a"), config.seeds(["a", "b", "c"])] {
+        assert!(assert_rejected(&cluster, &config, &names).is_foreign());
+    }
 }
 
 /// `CFG-2`
@@ -141,7 +96,7 @@ fn directory_with_other_files() {
     let names = [&*dir.display().to_string(), "letter", "use an empty directory"];
     assert!(assert_rejected(&cluster, &config, &names).is_config());
     assert!(!dir.join("wal").exists());
-    let file = Config::new("a", dir.join("letter")).initial_cluster([("a", "local:a")]);
+    let file = Config::new("a", dir.join("letter"));
     let names = ["data_dir is", "letter: it is a file, not a directory"];
     assert!(assert_rejected(&cluster, &file, &names).is_config());
     // The log directory may be inside, and the file system may have its own files.
@@ -289,7 +244,7 @@ fn a_change_of_the_working_directory_moves_no_file() {
     [&one, &other].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
     let (disk, switch) = FaultyDisk::new();
     let config = Config::new("a", "data").wal_dir("log").segment_bytes(64 << 10).vfs(disk);
-    let config = config.initial_cluster([("a", "here")]);
+    let config = config.found_if_all_empty(true);
 
     env::set_current_dir(&one).unwrap();
     let node = open(&config).unwrap();

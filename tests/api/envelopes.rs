@@ -37,6 +37,10 @@ impl Transport for RecordingTransport {
         self.recording.sent.lock().push((to, envelope.clone()));
         self.endpoint.send(to, lane, envelope);
     }
+
+    fn send_to(&self, address: &str, message: Bytes) {
+        self.endpoint.send_to(address, message);
+    }
 }
 
 /// Three members, and envelopes that the third one sent to the first one.
@@ -47,8 +51,8 @@ struct RecordedCluster {
     envelopes: Vec<Bytes>,
 }
 
-fn record_envelopes(token: &str) -> RecordedCluster {
-    let mut cluster = TestCluster::closed(3, |_, config| config.cluster_token(token));
+fn record_envelopes() -> RecordedCluster {
+    let mut cluster = TestCluster::closed(3, |_, config| config);
     let recordings = [0, 1, 2].map(|member| {
         let recording = Arc::new(Recording::default());
         let endpoint = cluster.network.endpoint();
@@ -56,6 +60,7 @@ fn record_envelopes(token: &str) -> RecordedCluster {
         cluster.open_member(member, cluster.config(member), transport);
         recording
     });
+    cluster.wait_ready();
     for leader in [0, 2] {
         let now = cluster.leader();
         cluster.node(now).transfer_leader(cluster.id(leader)).wait().unwrap();
@@ -80,7 +85,7 @@ fn record_envelopes(token: &str) -> RecordedCluster {
 
 #[test]
 fn a_damaged_envelope_is_rejected() {
-    let RecordedCluster { cluster, inboxes, envelopes } = record_envelopes("one");
+    let RecordedCluster { cluster, inboxes, envelopes } = record_envelopes();
     let (node, from) = (cluster.node(0), cluster.id(2));
     let before = (cluster.hashes(), node.status().dropped_envelopes);
     let mut refused = 0;
@@ -108,8 +113,8 @@ fn a_damaged_envelope_is_rejected() {
 
 #[test]
 fn an_envelope_of_another_member_is_rejected() {
-    let RecordedCluster { cluster, inboxes, envelopes } = record_envelopes("one");
-    let foreign = record_envelopes("two").envelopes;
+    let RecordedCluster { cluster, inboxes, envelopes } = record_envelopes();
+    let foreign = record_envelopes().envelopes;
     let before = cluster.hashes();
     for envelope in &envelopes {
         let error = inboxes[0].deliver(cluster.id(1), envelope.clone()).unwrap_err();
@@ -129,7 +134,7 @@ fn an_envelope_of_another_member_is_rejected() {
 /// A transport may repeat envelopes at any time. A closed node rejects them.
 #[test]
 fn an_old_envelope_changes_nothing() {
-    let RecordedCluster { mut cluster, inboxes, envelopes } = record_envelopes("one");
+    let RecordedCluster { mut cluster, inboxes, envelopes } = record_envelopes();
     let before = cluster.store(0).get("k").wait().unwrap();
     for envelope in envelopes.iter().chain(envelopes.iter().rev()) {
         inboxes[0].deliver(cluster.id(2), envelope.clone()).unwrap();
@@ -142,11 +147,11 @@ fn an_old_envelope_changes_nothing() {
     assert!(error.is_closed(), "{error:?}");
 }
 
-/// A member that lost its disk does not know its earlier votes. It therefore ignores and counts the
-/// envelopes for its former directory.
+/// A member that lost its disk does not know its earlier votes. It therefore rejects and counts the
+/// envelopes for its former id.
 #[test]
-fn a_member_that_lost_its_disk_ignores_envelopes() {
-    let RecordedCluster { mut cluster, envelopes, .. } = record_envelopes("one");
+fn a_member_that_lost_its_disk_rejects_envelopes() {
+    let RecordedCluster { mut cluster, envelopes, .. } = record_envelopes();
     (0..3).for_each(|member| drop(cluster.remove_node(member)));
     std::fs::remove_dir_all(cluster.dir(0)).unwrap();
     let recording = Arc::new(Recording::default());
@@ -155,12 +160,13 @@ fn a_member_that_lost_its_disk_ignores_envelopes() {
     cluster.open_member(0, cluster.config(0), transport);
     let before = cluster.node(0).status();
     for envelope in envelopes {
-        recording.inbox.get().unwrap().deliver(cluster.id(2), envelope).unwrap();
+        let error = recording.inbox.get().unwrap().deliver(cluster.id(2), envelope).unwrap_err();
+        assert!(error.is_foreign(), "{error:?}");
     }
     // The node responds to this call after it has handled the envelopes.
     cluster.node(0).members().list_local().wait().unwrap();
     let after = cluster.node(0).status();
-    assert!(after.dropped_identities > 0);
+    assert!(after.dropped_envelopes > 0);
     assert_eq!(
         (after.leader, after.term, after.last_index),
         (None, before.term, before.last_index)

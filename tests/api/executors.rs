@@ -97,7 +97,7 @@ fn tokio_on_two_threads() {
 #[test]
 fn blocking_calls_are_awaited() {
     let dir = tempfile::tempdir().unwrap();
-    let config = || Config::new("a", dir.path().join("a")).initial_cluster([("a", "here")]);
+    let config = || Config::new("a", dir.path().join("a")).found_if_all_empty(true);
     let open = || Node::open(config(), LocalNetwork::new().endpoint());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let hash = runtime.block_on(async {

@@ -87,6 +87,7 @@ fn a_full_disk_halts_nothing() {
     });
     let Some(disks) = SmallDisks::mount(&cluster, 3) else { return };
     (0..3).for_each(|member| cluster.reopen(member));
+    cluster.wait_ready();
     let is_full = |member: usize| cluster.node(member).status().disk_full;
 
     // The leader has no room: another member takes over, and no write fails.

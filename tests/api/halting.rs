@@ -5,7 +5,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate::kv::{Put, PutResponse};
@@ -119,6 +119,10 @@ impl Transport for PanickingTransport {
         self.endpoint.send(to, lane, envelope);
     }
 
+    fn send_to(&self, address: &str, message: Bytes) {
+        self.endpoint.send_to(address, message);
+    }
+
     fn start(&self, inbox: Inbox) {
         self.endpoint.start(inbox);
     }
@@ -138,6 +142,7 @@ fn a_panic_in_the_transport_loses_only_messages() {
     let endpoint = cluster.network.endpoint();
     let transport = PanickingTransport { endpoint, armed: Arc::clone(&armed) };
     cluster.open_member(2, cluster.config(2), transport);
+    cluster.wait_ready();
     let store = cluster.store(2);
     store.put("k", "v").wait().unwrap();
 
@@ -187,6 +192,12 @@ fn a_panic_in_a_waker_harms_no_other_call() {
     faults.unblock_syncs();
     for put in others {
         futures_executor::block_on(put).unwrap();
+    }
+    // A poll would find the result by itself, and replace the waker before it has run.
+    let started = Instant::now();
+    while panics.0.load(Ordering::SeqCst) < 2 {
+        assert!(started.elapsed() < TIMEOUT, "the call or the watcher was not woken");
+        std::thread::yield_now();
     }
     futures_executor::block_on(first).unwrap();
     assert!(watcher.next().wait().unwrap().is_ok());

@@ -121,6 +121,10 @@ impl Transport for BlockingTransport {
         self.endpoint.send(to, lane, envelope);
     }
 
+    fn send_to(&self, address: &str, message: Bytes) {
+        self.endpoint.send_to(address, message);
+    }
+
     fn start(&self, inbox: Inbox) {
         self.endpoint.start(inbox);
     }
@@ -139,6 +143,7 @@ fn only_messages_wait_for_a_transport_that_blocks() {
     let endpoint = cluster.network.endpoint();
     let transport = BlockingTransport { endpoint, gate: Arc::clone(&gate) };
     cluster.open_member(2, cluster.config(2), transport);
+    cluster.wait_ready();
     let store = cluster.store(2);
     store.put("k", "v").wait().unwrap();
 

@@ -109,8 +109,7 @@ fn lse_28_a_leader_with_a_hanging_disk_passes_on_its_locks() {
 /// Without a quorum, calls stay pending until the node is closed, and then fail.
 #[test]
 fn close_ends_every_pending_call() {
-    let mut cluster = TestCluster::closed(3, |_, config| config);
-    cluster.reopen(0);
+    let mut cluster = TestCluster::without_quorum(|_, config| config);
     let store = cluster.store(0);
     let mut puts: Vec<_> = (0..100).map(|call| store.put(format!("k/{call}"), "v")).collect();
     assert!(puts.iter_mut().all(|put| poll(put).is_pending()));
@@ -143,8 +142,7 @@ fn the_status_counts_writes_that_time_out_and_not_those_that_the_store_rejects()
 /// `SEL-11`, `ERR-12`
 #[test]
 fn a_full_mailbox_rejects_new_requests() {
-    let mut cluster = TestCluster::closed(3, |_, config| config.max_pending_requests(8));
-    cluster.reopen(0);
+    let mut cluster = TestCluster::without_quorum(|_, config| config.max_pending_requests(8));
     let store = cluster.store(0);
     let mut puts: Vec<_> = (0..8).map(|call| store.put(format!("k/{call}"), "v")).collect();
     assert!(puts.iter_mut().all(|put| poll(put).is_pending()));
@@ -178,6 +176,10 @@ impl Transport for CallRecorder {
     fn send(&self, _: NodeId, _: Lane, _: Bytes) {
         self.0.lock().push("send");
     }
+
+    fn send_to(&self, _: &str, _: Bytes) {
+        self.0.lock().push("send");
+    }
 }
 
 impl Drop for CallRecorder {
@@ -188,14 +190,20 @@ impl Drop for CallRecorder {
 
 #[test]
 fn the_node_starts_and_drops_its_transport() {
-    let mut cluster = TestCluster::closed(3, |_, config| config);
-    let calls = Arc::new(Mutex::new(Vec::new()));
-    cluster.open_member(0, cluster.config(0), CallRecorder(Arc::clone(&calls)));
-    let store = cluster.store(0);
-    // Before this timeout, the member greets the other founders several times.
-    assert!(store.get("k").wait_timeout(Duration::from_secs(2)).unwrap_err().is_timeout());
+    let mut cluster = TestCluster::without_quorum(|_, config| config);
+    // The first member greets the others, and the second one has no data and asks its seeds.
     cluster.close(0);
-    let mut calls = std::mem::take(&mut *calls.lock());
-    calls.dedup();
-    assert_eq!(calls, ["start", "members_changed", "send", "drop"]);
+    std::fs::remove_dir_all(cluster.dir(1)).unwrap();
+    for member in [0, 1] {
+        let calls = Arc::new(Mutex::new(Vec::new()));
+        cluster.open_member(member, cluster.config(member), CallRecorder(Arc::clone(&calls)));
+        while !calls.lock().contains(&"send") {
+            let read = cluster.store(member).get("k").wait_timeout(Duration::from_millis(10));
+            assert!(read.unwrap_err().is_timeout());
+        }
+        cluster.close(member);
+        let mut calls = std::mem::take(&mut *calls.lock());
+        calls.dedup();
+        assert_eq!(calls, ["start", "members_changed", "send", "drop"]);
+    }
 }

@@ -12,6 +12,7 @@
 )]
 
 mod attributes;
+mod autopilot;
 mod backups;
 mod basics;
 mod closing;
@@ -24,14 +25,17 @@ mod executors;
 mod failover;
 mod faults;
 mod first_programs;
+mod founding;
 mod full_disks;
 mod halting;
 mod hanging;
+mod healing;
 mod history;
 mod invalid_requests;
 mod large_requests;
 mod leased_locks;
 mod leases;
+mod leaving;
 mod lifecycle;
 mod locks;
 mod log_events;
@@ -42,6 +46,7 @@ mod operations;
 mod readiness;
 mod refused_changes;
 mod routed;
+mod searching;
 mod startup;
 mod supervision;
 mod transactions;

@@ -9,7 +9,8 @@ use tracing::Level;
 use super::cluster::{TIMEOUT, value};
 use super::log_events::logged;
 use super::routed::{
-    Name, RoutedCluster, SOON, address, assert_says, succeed, summary, wait_for_halt, wait_for_list,
+    Name, Outage, RoutedCluster, SOON, address, assert_says, succeed, summary, wait_for_halt,
+    wait_for_list,
 };
 
 fn role(list: &MemberList, id: NodeId) -> Option<MemberRole> {
@@ -41,10 +42,9 @@ fn the_leader_and_a_follower_accept_every_call_twice() {
         assert!(list.members.is_sorted_by_key(|member| member.id));
         assert_eq!(twice(&members, || members.remove(withdrawn)).members.len(), 3);
 
-        let invitation = succeed(|| members.invite_learner("d", "d:1"));
-        let id = invitation.id();
-        assert_eq!(succeed(|| members.invite_learner("d", "d:1")).id(), id);
-        cluster.start_invited("d", &invitation);
+        let id = succeed(|| members.invite_learner("d", "d:1"));
+        assert_eq!(succeed(|| members.invite_learner("d", "d:1")), id);
+        cluster.start_replica("d");
         wait_for_list(cluster.node("d"), |list| list.get(id).is_some_and(|d| d.version.is_some()));
         assert_eq!(role(&twice(&members, || members.promote(id)), id), Some(MemberRole::Voter));
         assert_eq!((cluster.id("d"), value(&cluster.store("d"), "k").unwrap()), (id, b"v".into()));
@@ -103,9 +103,8 @@ fn a_call_with_an_unknown_outcome_can_be_repeated() {
     let [_, caller, other] = cluster.roles();
     let members = cluster.members(caller);
     let invite = || members.invite_learner("d", "d:1");
-    let invitation = repeat_after_unknown((&cluster, caller), invite, |it| it.members.len() == 4);
-    let id = invitation.id();
-    cluster.start_invited("d", &invitation);
+    let id = repeat_after_unknown((&cluster, caller), invite, |it| it.members.len() == 4);
+    cluster.start_replica("d");
     cluster.node("d").wait_ready(TIMEOUT).wait().unwrap();
     cluster.network.add_address("d:1", "d:2");
 
@@ -117,9 +116,9 @@ fn a_call_with_an_unknown_outcome_can_be_repeated() {
     repeat_after_unknown(through, || members.set_address(id, "d:2"), has_moved);
     repeat_after_unknown(through, || members.remove(id), is(None));
     let replace = || members.replace(cluster.id(other), "e", "e:1");
-    let invitation = repeat_after_unknown(through, replace, |list| list.named("e").is_some());
+    let id = repeat_after_unknown(through, replace, |list| list.named("e").is_some());
     let list = cluster.list();
-    assert_eq!((list.named("e").unwrap().id, list.members.len()), (invitation.id(), 4));
+    assert_eq!((list.named("e").unwrap().id, list.members.len()), (id, 4));
 }
 
 /// `MEM-10`
@@ -135,13 +134,13 @@ fn concurrent_changes_are_made_one_after_the_other() {
         calls.map(|call| call.join().unwrap())
     });
     let (invited, refused): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
-    let [Ok(invitation)] = &invited[..] else { panic!("{invited:?} {refused:?}") };
+    let [Ok(id)] = &invited[..] else { panic!("{invited:?} {refused:?}") };
     for error in refused.into_iter().map(Result::unwrap_err) {
         assert!(error.is_member_exists() || error.is_no_quorum(), "{error}");
     }
     for name in ["a", "b", "c"] {
         let list = cluster.members(name).list().wait().unwrap();
-        assert_eq!(list.named("d").unwrap().address, invitation.address());
+        assert_eq!(list.named("d").unwrap().id, *id);
         assert_eq!(summary(&list), summary(&cluster.list()));
     }
 }
@@ -151,15 +150,16 @@ fn concurrent_changes_are_made_one_after_the_other() {
 fn the_list_describes_each_member() {
     let mut cluster = RoutedCluster::found_with(&["a"], |it| it.promotion_delay(TIMEOUT * 10));
     let members = cluster.members("a");
-    let invitation = succeed(|| members.invite("b", "b:1"));
+    let id = succeed(|| members.invite("b", "b:1"));
     let describe = |members: &Members| members.list_local().wait().unwrap().named("b").cloned();
     let b = describe(&members).unwrap();
-    assert_eq!((b.id, &*b.address, b.role), (invitation.id(), "b:1", MemberRole::Invited));
+    assert_eq!((b.id, &*b.address, b.role), (id, "b:1", MemberRole::Invited));
     assert_eq!((b.version, b.lag, b.last_heard), (None, None, None));
     assert_eq!(b.promotion_delay, Some(PromotionDelay::NotStarted));
 
-    cluster.network.block("b:1");
-    cluster.start_invited("b", &invitation);
+    cluster.network.set_outage("b:1", Outage::Envelopes);
+    cluster.start_replica("b");
+    cluster.wait_until("b has joined", || cluster.id("b") == id);
     assert_eq!(cluster.node("b").status().state, MemberState::Joining);
     assert_eq!(describe(&cluster.members("b")), None);
     cluster.network.unblock("b:1");
@@ -218,8 +218,8 @@ fn a_watcher_returns_each_newer_list() {
 #[test]
 fn a_learner_serves_all_calls_but_does_not_count() {
     let mut cluster = RoutedCluster::found(&["a"]);
-    let invitation = succeed(|| cluster.members("a").invite_learner("b", "b:1"));
-    cluster.start_invited("b", &invitation);
+    let id = succeed(|| cluster.members("a").invite_learner("b", "b:1"));
+    cluster.start_replica("b");
     cluster.node("b").wait_ready(TIMEOUT).wait().unwrap();
     let store = cluster.store("b");
     let mut watcher = store.watch("k").start().unwrap();
@@ -229,15 +229,15 @@ fn a_learner_serves_all_calls_but_does_not_count() {
     cluster.wait_until("b waits for a call", || {
         cluster.list().named("b").unwrap().promotion_delay == Some(PromotionDelay::Manual)
     });
-    let error = cluster.node("a").transfer_leader(invitation.id()).wait().unwrap_err();
+    let error = cluster.node("a").transfer_leader(id).wait().unwrap_err();
     assert!(error.is_invalid(), "{error}");
 
     cluster.stop("b");
     cluster.store("a").put("k", "w").wait().unwrap();
-    assert!(cluster.members("a").may_stop(invitation.id()).wait().unwrap());
+    assert!(cluster.members("a").may_stop(id).wait().unwrap());
     assert!(!cluster.members("a").may_stop(cluster.id("a")).wait().unwrap());
     // `MEM-15`
-    succeed(|| cluster.members("a").remove(invitation.id()));
+    succeed(|| cluster.members("a").remove(id));
 }
 
 /// `MEM-12`, `MEM-14`
@@ -247,14 +247,14 @@ fn members_are_added_and_removed_while_one_is_down() {
     let [leader, _, down] = cluster.roles();
     let (members, old) = (cluster.members(leader), cluster.id(down));
     cluster.stop(down);
-    let invitation = succeed(|| members.invite("d", "d:1"));
-    cluster.start_invited("d", &invitation);
+    succeed(|| members.invite("d", "d:1"));
+    cluster.start_replica("d");
     cluster.settle(4);
     succeed(|| members.remove(old));
     assert_eq!(cluster.settle(3).get(old), None);
 
     // `MEM-23`: the member learns of its removal when it returns.
-    cluster.start_founder(down);
+    cluster.start_replica(down);
     assert!(wait_for_halt(cluster.node(down)).is_removed());
 }
 
@@ -281,8 +281,8 @@ fn the_leader_and_the_caller_can_be_removed() {
         assert_eq!(cluster.settle(left.len()).get(id), None);
         cluster.store(left[0]).put(removed, "v").wait().unwrap();
 
-        // Not even `rejoin` brings it back.
-        cluster.start(removed, cluster.founder_config(removed).rejoin(true));
+        // The autopilot does not bring it back.
+        cluster.start_replica(removed);
         assert!(wait_for_halt(cluster.node(removed)).is_removed());
         cluster.stop(removed);
     }
@@ -296,13 +296,13 @@ fn a_member_moves_with_the_setting_address() {
     cluster.stop("c");
     cluster.network.block("c:1");
     // The cluster does not record an address at which the member is not reachable.
-    cluster.start_at("c", "c:2", cluster.founder_config("c").address("typo:2"));
+    cluster.start_at("c", "c:2", cluster.replica_config("c").address("typo:2"));
     assert!(cluster.node("c").wait_ready(SOON * 4).wait().unwrap_err().is_timeout());
     assert_eq!(cluster.node("c").status().state, MemberState::Starting);
     assert_eq!(cluster.list().get(id).unwrap().address, "c:1");
     cluster.stop("c");
 
-    cluster.start_at("c", "c:2", cluster.founder_config("c").address("c:2"));
+    cluster.start_at("c", "c:2", cluster.replica_config("c").address("c:2"));
     for name in ["a", "b", "c"] {
         wait_for_list(cluster.node(name), |list| list.get(id).unwrap().address == "c:2");
     }
@@ -311,7 +311,7 @@ fn a_member_moves_with_the_setting_address() {
         cluster.node(name).close(TIMEOUT).wait().unwrap();
         cluster.stop(name);
     }
-    cluster.start_founder("a");
+    cluster.start_replica("a");
     cluster.start_at("c", "c:2", Config::new("c", cluster.path("c")));
     cluster.store("c").put("k", "v").wait_timeout(TIMEOUT).unwrap();
     assert_eq!(cluster.id("c"), id);
@@ -338,28 +338,23 @@ fn set_address_moves_a_running_member() {
 fn a_joined_member_needs_only_its_name_and_directory() {
     let mut cluster = RoutedCluster::found(&["a"]);
     cluster.store("a").put("k", "v").wait().unwrap();
-    let invitation = succeed(|| cluster.members("a").invite("b", "b:1"));
+    let id = succeed(|| cluster.members("a").invite("b", "b:1"));
     // The first start ends before the member has received anything.
-    cluster.network.block("b:1");
-    cluster.start_invited("b", &invitation);
-    wait_for_list(cluster.node("a"), |it| role(it, invitation.id()) == Some(MemberRole::Learner));
+    cluster.network.set_outage("b:1", Outage::Envelopes);
+    cluster.start_replica("b");
+    cluster.wait_until("b has joined", || cluster.id("b") == id);
     cluster.stop("b");
     cluster.network.unblock("b:1");
-    cluster.start_invited("b", &invitation);
+    cluster.start_replica("b");
     let before = summary(&cluster.settle(2));
 
-    let (plain, dir) = (Config::new("b", cluster.path("b")), cluster.path("b"));
-    let listed = cluster.config("b").initial_cluster([("a", "a:1"), ("b", "b:1")]);
-    for config in [plain.clone(), plain.invitation(invitation.clone()), listed] {
+    for config in [Config::new("b", cluster.path("b")), cluster.config("b").seeds(["nowhere:1"])] {
         cluster.stop("b");
         cluster.start("b", config);
         cluster.store("b").put("l", "v").wait_timeout(TIMEOUT).unwrap();
         assert_eq!(value(&cluster.store("b"), "k").unwrap(), b"v");
-        assert_eq!((cluster.id("b"), summary(&cluster.list())), (invitation.id(), before.clone()));
+        assert_eq!((cluster.id("b"), summary(&cluster.list())), (id, before.clone()));
     }
-    cluster.stop("b");
-    let renamed = quorate::Node::open(Config::new("c", dir), cluster.network.endpoint("b:1"));
-    assert!(renamed.wait().unwrap_err().is_foreign());
 }
 
 /// `CFG-43`
@@ -368,23 +363,20 @@ fn a_joined_member_needs_only_its_name_and_directory() {
 fn the_settings_of_members_are_read_from_a_file() {
     let mut cluster = RoutedCluster::new(&["a"]);
     let read = |settings| serde_json::from_value::<Config>(settings);
-    let founder = serde_json::json!({
-        "name": "a", "data_dir": cluster.path("a"), "initial_cluster": { "a": "a:1" },
-        "heartbeat_interval": "30ms", "election_timeout": "300ms", "request_timeout": "30s",
-        "promotion_delay": "1h", "invitation_ttl": "2m", "rejoin": true,
-    });
-    let config = read(founder).unwrap();
-    let expected = "promotion_delay: 3600s, invitation_ttl: 120s, rejoin: true";
-    assert!(format!("{config:?}").contains(expected), "{config:?}");
-    cluster.start("a", config.rejoin(false).promotion_delay(SOON));
-
-    let text = succeed(|| cluster.members("a").invite("b", "b:1")).to_string();
-    let dir = cluster.path("b");
-    let joiner =
-        |text: &str| serde_json::json!({ "name": "b", "data_dir": dir, "invitation": text });
-    let error = read(joiner(text.split_at(text.len() - 2).0)).unwrap_err();
-    assert!(error.to_string().contains("incomplete or damaged"), "{error}");
-    cluster.start("b", read(joiner(&text)).unwrap());
+    let replica = |name: Name| {
+        serde_json::json!({
+            "name": name, "data_dir": cluster.path(name), "address": address(name),
+            "seeds": ["a:1"], "voters": 1, "found_if_all_empty": name == "a",
+            "heartbeat_interval": "30ms", "election_timeout": "300ms", "request_timeout": "30s",
+            "autopilot": true, "remove_after": "3m",
+            "promotion_delay": "1h", "invitation_ttl": "2m",
+        })
+    };
+    let ([a, b], dir) = (["a", "b"].map(|name| read(replica(name)).unwrap()), cluster.path("b"));
+    let expected = "remove_after: 180s, promotion_delay: 3600s, invitation_ttl: 120s";
+    assert!(format!("{a:?}").contains(expected), "{a:?}");
+    cluster.start("a", a.promotion_delay(SOON));
+    cluster.start("b", b);
     cluster.settle(2);
 
     cluster.stop("b");

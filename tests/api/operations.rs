@@ -7,12 +7,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use quorate::members::{MemberInfo, Members};
+use quorate::members::Members;
 use quorate::{Backup, Config, Node, Transport};
 
 use super::cluster::{TIMEOUT, value};
 use super::faults::FaultyDisk;
-use super::routed::{Name, RoutedCluster, SOON, address, wait_for_halt, wait_for_list};
+use super::routed::{Name, RoutedCluster, SOON, address, succeed, wait_for_halt, wait_for_list};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -30,17 +30,9 @@ fn try_stop(node: &Node) -> Result<bool> {
     Ok(may_stop)
 }
 
-fn invite(members: &Members, name: &str, address: &str) -> Result<String> {
-    Ok(members.invite(name, address).wait()?.to_string())
-}
-
-fn join(config: Config, invitation: &str, transport: impl Transport) -> Result<Node> {
-    start(config.invitation(invitation.parse()?), transport)
-}
-
-fn replace(members: &Members, name: &str, address: &str) -> Result<String> {
-    let old = members.list().wait()?.named(name).ok_or("no such member")?.id;
-    Ok(members.replace(old, name, address).wait()?.to_string())
+fn shrink(node: &Node, voters: usize) -> Result<()> {
+    node.members().set_voters(voters).wait()?;
+    Ok(node.leave(TIMEOUT).wait()?)
 }
 
 fn remove(members: &Members, name: &str) -> Result<()> {
@@ -48,14 +40,6 @@ fn remove(members: &Members, name: &str) -> Result<()> {
         members.remove(member.id).wait()?;
     }
     Ok(())
-}
-
-fn start_moved(config: Config, address: &str, transport: impl Transport) -> Result<Node> {
-    let node = start(config.address(address), transport)?;
-    let is_done = |own: &MemberInfo| own.address == address;
-    let changes = node.members().watch();
-    while !changes.next().wait_timeout(TIMEOUT)?.get(node.id()).is_some_and(is_done) {}
-    Ok(node)
 }
 
 fn make_room(node: &Node, reserve: &Path) -> Result<()> {
@@ -72,8 +56,9 @@ fn back_up(node: &Node, file: &Path) -> Result<Backup> {
     Ok(Backup::read(file).wait()?)
 }
 
-fn restore(founder: Config, file: &Path, transport: impl Transport) -> Result<Node> {
-    start(founder.initial_backup(file), transport)
+fn restore(node: &Node, file: &Path) -> Result<()> {
+    node.found_from(file).wait()?;
+    Ok(node.wait_ready(TIMEOUT).wait()?)
 }
 
 fn rescue(survivors: &[&Node], file: &Path) -> Result<Backup> {
@@ -87,23 +72,16 @@ fn repeat<T>(step: impl Fn() -> Result<T>) -> T {
     step().or_else(|_| step()).or_else(|_| step()).unwrap()
 }
 
-fn join_as(cluster: &mut RoutedCluster, name: Name, invitation: &str, address: &str) {
-    let node = join(cluster.config(name), invitation, cluster.network.endpoint(address)).unwrap();
-    cluster.insert(name, node);
+fn join(cluster: &mut RoutedCluster, name: Name, address: &str) {
+    let config = cluster.replica_config(name).address(address);
+    cluster.insert(name, start(config, cluster.network.endpoint(address)).unwrap());
 }
 
-/// Starts a new cluster from a file. Each founder waits for the other one.
+/// Starts a new cluster from a file.
 fn restored(file: &Path) -> RoutedCluster {
     let mut cluster = RoutedCluster::new(&["x", "y"]);
-    let nodes = thread::scope(|scope| {
-        let starts = ["x", "y"].map(|name| {
-            let config = cluster.founder_config(name);
-            let transport = cluster.network.endpoint(&address(name));
-            scope.spawn(move || (name, restore(config, file, transport).unwrap()))
-        });
-        starts.map(|start| start.join().unwrap())
-    });
-    nodes.into_iter().for_each(|(name, node)| cluster.insert(name, node));
+    ["x", "y"].into_iter().for_each(|name| cluster.start_replica(name));
+    restore(cluster.node("x"), file).unwrap();
     cluster
 }
 
@@ -124,17 +102,16 @@ fn a_new_version_is_rolled_out() {
     cluster.assert_equal_hashes();
 }
 
-/// `MEM-31`: the cluster outlives all of its machines.
+/// `MEM-31`, `MEM-38`: the cluster outlives all of its machines.
 #[test]
 fn every_machine_is_replaced() {
     let mut cluster = RoutedCluster::found(&["a", "b", "c"]);
     let first = cluster.store("a").put("k", "old").wait().unwrap().header.revision;
     cluster.store("a").put("k", "new").wait().unwrap();
-    for (name, caller, address) in [("a", "b", "a:1"), ("b", "c", "b:2"), ("c", "a", "c:2")] {
+    for (name, address) in [("a", "a:1"), ("b", "b:2"), ("c", "c:2")] {
         let old = cluster.id(name);
         cluster.wipe(name);
-        let invitation = repeat(|| replace(&cluster.members(caller), name, address));
-        join_as(&mut cluster, name, &invitation, address);
+        join(&mut cluster, name, address);
         let list = cluster.members(name).list().wait().unwrap();
         assert_eq!((list.get(old), list.members.len()), (None, 3));
     }
@@ -148,9 +125,9 @@ fn every_machine_is_replaced() {
 fn the_only_member_is_replaced_while_it_runs() {
     let mut cluster = RoutedCluster::found(&["a"]);
     cluster.store("a").put("k", "v").wait().unwrap();
-    let invitation = repeat(|| replace(&cluster.members("a"), "a", "a:2"));
-    let config = Config::new("a", cluster.path("new")).request_timeout(TIMEOUT);
-    let new = join(config, &invitation, cluster.network.endpoint("a:2")).unwrap();
+    succeed(|| cluster.members("a").replace(cluster.id("a"), "a", "a:2"));
+    let config = Config::new("a", cluster.path("new")).address("a:2").seeds(["a:1"]).voters(1);
+    let new = start(config.request_timeout(TIMEOUT), cluster.network.endpoint("a:2")).unwrap();
     assert!(wait_for_halt(cluster.node("a")).is_removed());
     cluster.stop("a");
     new.store().put("l", "v").wait().unwrap();
@@ -177,11 +154,14 @@ fn a_cluster_grows_and_shrinks_under_load() {
         });
         let stop = StopOnDrop(&is_done);
         for name in ["b", "c", "d", "e"] {
-            let invitation = repeat(|| invite(&members, name, &address(name)));
-            join_as(&mut cluster, name, &invitation, &address(name));
+            join(&mut cluster, name, &address(name));
         }
         cluster.settle(5);
-        for name in ["b", "c", "d", "e"] {
+        for (name, voters) in [("b", 4), ("c", 3)] {
+            shrink(cluster.node(name), voters).unwrap();
+            cluster.wipe(name);
+        }
+        for name in ["d", "e"] {
             repeat(|| remove(&members, name));
             assert!(wait_for_halt(cluster.node(name)).is_removed());
             cluster.wipe(name);
@@ -189,7 +169,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
         drop(stop);
         writer.join().unwrap()
     });
-    cluster.settle(1);
+    assert_eq!(cluster.settle(1).min_voters, 3);
     assert_eq!(store.get("k").wait().unwrap().kv.unwrap().version(), writes);
 }
 
@@ -200,8 +180,7 @@ fn every_member_is_moved() {
         let (id, new) = (cluster.id(name), format!("{name}:2"));
         cluster.wait_until("the member may stop", || try_stop(cluster.node(name)).unwrap());
         cluster.stop(name);
-        let node = start_moved(cluster.config(name), &new, cluster.network.endpoint(&new)).unwrap();
-        cluster.insert(name, node);
+        join(&mut cluster, name, &new);
         wait_for_list(cluster.node("a"), |list| list.get(id).unwrap().address == new);
     }
     cluster.store("a").put("k", "v").wait().unwrap();

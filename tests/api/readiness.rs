@@ -4,17 +4,17 @@ use futures_executor::block_on;
 use quorate::members::MemberRole;
 
 use super::cluster::{TIMEOUT, value};
-use super::routed::{RoutedCluster, SOON, address, assert_says, succeed};
+use super::routed::{RoutedCluster, SOON, assert_says, succeed};
 
-/// `MEM-36`
+/// `MEM-11`, `MEM-36`
 #[test]
 fn a_rolling_update_without_volumes_keeps_the_quorum() {
-    let settings = |config: quorate::Config| config.rejoin(true).promotion_delay(SOON * 6);
-    let mut cluster = RoutedCluster::found_with(&["a", "b", "c"], settings);
+    let mut cluster =
+        RoutedCluster::found_with(&["a", "b", "c"], |it| it.promotion_delay(TIMEOUT * 10));
     cluster.store("a").put("k", "v").wait().unwrap();
     for name in ["a", "b", "c"] {
         cluster.wipe(name);
-        cluster.start(name, settings(cluster.founder_config(name)));
+        cluster.start_replica(name);
         cluster.node(name).wait_ready(TIMEOUT).wait().unwrap();
         let list = cluster.members(name).list_local().wait().unwrap();
         assert!(list.members.iter().all(|it| it.role == MemberRole::Voter), "{list:#?}");
@@ -29,11 +29,11 @@ fn a_new_member_is_ready_when_it_votes_or_is_meant_to_stay_a_learner() {
     let mut cluster = RoutedCluster::found_with(&["a"], |it| it.promotion_delay(TIMEOUT * 10));
     let members = cluster.members("a");
     for name in ["b", "c"] {
-        cluster.start_invited(name, &succeed(|| members.invite(name, address(name))));
+        cluster.start_replica(name);
         let node = cluster.node(name);
         node.store().get("k").wait().unwrap();
         assert!(!node.status().is_ready);
-        let error = block_on(node.wait_ready(SOON * 20)).unwrap_err();
+        let error = block_on(node.wait_ready(SOON * 10)).unwrap_err();
         assert_says(&error, "before this member counted for the quorum");
 
         std::thread::scope(|scope| {

@@ -1,15 +1,12 @@
 //! Changes of the members that are refused: each has its own error, and the list stays the same.
 
 use std::fmt::Debug;
-use std::fs;
 use std::time::Duration;
 
-use quorate::members::{Invitation, MemberState};
 use quorate::{Call, Config, Error, Node, NodeId, WriteOutcome};
 
-use super::cluster::TIMEOUT;
-use super::directories::contents;
-use super::routed::{RoutedCluster, SOON, address, assert_says, succeed, summary, wait_for_halt};
+use super::directories::assert_no_data;
+use super::routed::{RoutedCluster, address, assert_says, succeed, summary};
 
 #[track_caller]
 fn assert_refused<T: Debug>(
@@ -30,7 +27,7 @@ fn assert_refused<T: Debug>(
 fn an_id_that_is_not_there() {
     let cluster = RoutedCluster::found(&["a"]);
     let (members, is_missing) = (cluster.members("a"), Error::is_member_not_found);
-    let (unknown, removed) = (NodeId::new(7), succeed(|| members.invite("b", "b:1")).id());
+    let (unknown, removed) = (NodeId::new(7), succeed(|| members.invite("b", "b:1")));
     succeed(|| members.remove(removed));
     for id in [unknown, NodeId::new(0), removed] {
         let text = format!("no member has the id {id}");
@@ -47,7 +44,7 @@ fn an_id_that_is_not_there() {
 #[test]
 fn a_name_or_an_address_twice() {
     let mut cluster = RoutedCluster::found(&["a"]);
-    let b = cluster.add_voter("b").id();
+    let b = cluster.add_voter("b");
     let (members, exists) = (cluster.members("b"), Error::is_member_exists);
     let (name, address) = ("has the name \"a\" already", "\"a\" has the address \"a:1\" already");
     assert_refused(&cluster, members.invite("a", "x:1"), exists, name);
@@ -84,7 +81,7 @@ fn an_invalid_argument_or_too_many_invitations() {
 fn the_last_voter_or_a_lagging_learner() {
     let cluster = RoutedCluster::found(&["a"]);
     let (members, id) = (cluster.members("a"), cluster.id("a"));
-    let learner = succeed(|| members.invite("b", "b:1")).id();
+    let learner = succeed(|| members.invite("b", "b:1"));
     for change in [members.remove(id), members.demote(id)] {
         assert_refused(&cluster, change, Error::is_no_quorum, "\"a\" is the last voter");
     }
@@ -117,12 +114,9 @@ fn the_address_of_a_stranger() {
     let mut cluster = RoutedCluster::found(&["a", "b", "c"]);
     let [leader, moved, _] = cluster.roles();
     let (members, id) = (cluster.members(leader), cluster.id(moved));
-    // It has the same id and cluster id, but another directory.
-    let config = Config::new(moved, cluster.path("copy")).cluster_token(&cluster.token);
-    let config = config.initial_cluster(["a", "b", "c"].map(|name| (name, address(name))));
-    cluster.start_at("copy", "copy:1", config);
-    assert_eq!(cluster.id("copy"), id);
-    let config = cluster.config("stranger").initial_cluster([("stranger", "stranger:1")]);
+    // It has the same name, but no data.
+    cluster.start_at("copy", "copy:1", Config::new(moved, cluster.path("copy")).address("copy:1"));
+    let config = cluster.config("stranger").found_if_all_empty(true);
     let stranger = Node::open(config, cluster.network.endpoint("stranger:1")).wait().unwrap();
 
     for address in ["stranger:1", "copy:1"] {
@@ -134,95 +128,34 @@ fn the_address_of_a_stranger() {
     assert_eq!(cluster.node("copy").status().keys, 0);
 }
 
-/// `MEM-29`
+/// `MEM-29`, `MEM-43`
 #[test]
 fn an_expired_invitation() {
-    let ttl = Duration::from_secs(1);
-    let mut cluster = RoutedCluster::found_with(&["a"], |config| config.invitation_ttl(ttl));
-    let invitation = succeed(|| cluster.members("a").invite("b", "b:1"));
-    let before = summary(&cluster.settle(1));
-    cluster.start_invited("b", &invitation);
-    let error = wait_for_halt(cluster.node("b"));
-    assert!(error.is_removed(), "{error}");
-    assert_says(&error, "has expired or was withdrawn");
-    assert_eq!(summary(&cluster.list()), before);
-}
-
-/// `MEM-29`
-#[test]
-fn a_damaged_or_used_invitation() {
-    let mut cluster = RoutedCluster::found(&["a"]);
-    let invitation = succeed(|| cluster.members("a").invite_learner("b", "b:1"));
-    let text = invitation.to_string();
-    let error = text.split_at(text.len() / 2).0.parse::<Invitation>().unwrap_err();
-    assert!(error.is_invalid(), "{error}");
-    assert_says(&error, "incomplete or damaged");
-    let error = cluster.config("c").invitation(invitation.clone()).validate().unwrap_err();
-    assert!(error.is_config(), "{error}");
-    assert_says(&error, "the invitation is for \"b\"");
-
-    cluster.start_invited("b", &invitation);
-    cluster.store("b").put("k", "v").wait().unwrap();
-    cluster.stop("b");
-    let before = summary(&cluster.list());
-    cluster.start("b", Config::new("b", cluster.path("second")).invitation(invitation.clone()));
-    let error = wait_for_halt(cluster.node("b"));
-    assert!(error.is_data_lost(), "{error}");
-    assert_says(&error, "another directory has used its id or invitation");
-    assert_eq!(summary(&cluster.list()), before);
-
-    cluster.stop("b");
-    cluster.start_invited("b", &invitation);
-    cluster.store("b").put("k", "w").wait().unwrap();
-}
-
-/// `MEM-4`, `MEM-29`
-#[test]
-fn an_invitation_of_another_cluster() {
-    let mut cluster = RoutedCluster::found(&["a"]);
-    let earlier = succeed(|| cluster.members("a").invite("b", "b:1"));
-    cluster.wipe("a");
-    cluster.start_founder("a");
-    cluster.settle(1);
-    // The same steps give the same id.
-    assert_eq!(succeed(|| cluster.members("a").invite("b", "b:1")).id(), earlier.id());
-    let before = summary(&cluster.list());
-    cluster.start_invited("b", &earlier);
-    assert_says(&wait_for_halt(cluster.node("b")), "the invitation is from another cluster");
-    cluster.wipe("b");
-
-    // A cluster with another id cannot respond.
-    let other = RoutedCluster::found(&["a"]);
-    cluster.start_invited("b", &succeed(|| other.members("a").invite("b", "b:1")));
-    cluster.wait_until("the error names the cause", || {
-        let error = cluster.node("b").wait_ready(SOON).wait().unwrap_err();
-        error.to_string().contains("the invitation is from the cluster that runs now")
+    let mut cluster = RoutedCluster::found_with(&["a"], |config| {
+        config.autopilot(false).invitation_ttl(Duration::from_secs(1))
     });
-    assert_eq!(cluster.node("b").status().state, MemberState::Joining);
+    succeed(|| cluster.members("a").invite("b", "b:1"));
+    let before = summary(&cluster.settle(1));
+    cluster.start_replica("b");
+    cluster.wait_for_obstacle("b", "add this node as a member first");
+    assert_no_data(&cluster.path("b"));
     assert_eq!(summary(&cluster.list()), before);
 }
 
-/// `BST-13`
+/// `MEM-29`, `MEM-43`
 #[test]
-fn a_directory_that_is_not_empty() {
-    let mut cluster = RoutedCluster::found(&["a"]);
-    let old = cluster.add_voter("b").id();
-    let invitation = succeed(|| cluster.members("a").replace(old, "b", "b:2"));
-    cluster.node("b").close(TIMEOUT).wait().unwrap();
-    let before = summary(&cluster.members("a").list_local().wait().unwrap());
-    fs::create_dir(cluster.path("other")).unwrap();
-    fs::write(cluster.path("other/letter"), "").unwrap();
-    let refuse = |dir| {
-        let (dir, transport) = (cluster.path(dir), cluster.network.endpoint("b:2"));
-        let (files, config) = (contents(&dir), Config::new("b", &dir));
-        let error =
-            Node::open(config.invitation(invitation.clone()), transport).wait().unwrap_err();
-        assert!(contents(&dir) == files, "a file was changed: {error}");
-        error
-    };
-    let (with_data, with_files) = (refuse("b"), refuse("other"));
-    assert!(with_data.is_foreign() && with_files.is_config(), "{with_data}, {with_files}");
-    assert_says(&with_data, "is not empty: it contains the data of member b");
-    assert_says(&with_files, "use an empty directory");
-    assert_eq!(summary(&cluster.members("a").list_local().wait().unwrap()), before);
+fn an_invitation_for_another_name_or_address() {
+    let mut cluster = RoutedCluster::found_with(&["a"], |config| config.autopilot(false));
+    let id = succeed(|| cluster.members("a").invite_learner("b", "b:1"));
+    let before = summary(&cluster.list());
+    for (name, address) in [("c", "b:1"), ("b", "b:2")] {
+        cluster.start_replica_at(name, address);
+        cluster.wait_for_obstacle(name, "add this node as a member first");
+        assert_no_data(&cluster.path(name));
+        cluster.stop(name);
+    }
+    assert_eq!(summary(&cluster.list()), before);
+
+    cluster.start_replica("b");
+    assert_eq!(cluster.store("b").put("k", "v").wait().unwrap().header.member, id);
 }

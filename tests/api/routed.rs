@@ -2,18 +2,18 @@
 //!
 //! [`quorate::LocalNetwork`] routes by id, so it cannot show that a member has moved.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
-use quorate::members::{Invitation, MemberInfo, MemberList, MemberRole, Members};
+use quorate::members::{MemberInfo, MemberList, MemberRole, Members};
 use quorate::{Call, Config, Error, Inbox, Lane, Node, NodeId, Peer, Role, Store, Transport};
 use tempfile::TempDir;
+use tracing::Level;
 
 use super::cluster::TIMEOUT;
 use super::log_events;
@@ -29,51 +29,57 @@ pub(crate) type Name = &'static str;
 pub(crate) struct RoutedCluster {
     pub(crate) network: Arc<RoutedNetwork>,
     founders: Vec<Name>,
-    /// Different for each cluster, so that its id selects its log events.
-    pub(crate) token: String,
+    /// Changes the settings of all nodes.
+    change: fn(Config) -> Config,
     nodes: BTreeMap<Name, Node>,
     // Declared after the nodes, so that the directories are deleted after the nodes are dropped.
     root: TempDir,
 }
 
 impl RoutedCluster {
-    /// Creates a cluster without starting its founders.
+    /// Creates a cluster without starting a node. The founders are the seeds of all replicas.
     pub(crate) fn new(founders: &[Name]) -> Self {
-        static CLUSTERS: AtomicU64 = AtomicU64::new(0);
+        Self::new_with(founders, |config| config)
+    }
+
+    pub(crate) fn new_with(founders: &[Name], change: fn(Config) -> Config) -> Self {
         log_events::record();
         Self {
             network: Arc::default(),
             founders: founders.to_vec(),
-            token: format!("routed-{}", CLUSTERS.fetch_add(1, Ordering::Relaxed)),
+            change,
             nodes: BTreeMap::new(),
             root: tempfile::tempdir().unwrap(),
         }
     }
 
-    /// Starts a cluster, and waits until all founders have announced their boots.
+    /// Founds a cluster on the first founder, and waits until all have announced their boots.
     pub(crate) fn found(founders: &[Name]) -> Self {
         Self::found_with(founders, |config| config)
     }
 
-    pub(crate) fn found_with(founders: &[Name], change: impl Fn(Config) -> Config) -> Self {
-        let mut cluster = Self::new(founders);
-        founders.iter().for_each(|name| cluster.start(name, change(cluster.founder_config(name))));
+    pub(crate) fn found_with(founders: &[Name], change: fn(Config) -> Config) -> Self {
+        let mut cluster = Self::new_with(founders, change);
+        founders.iter().for_each(|name| cluster.start_replica(name));
+        cluster.node(founders[0]).found().wait().unwrap();
         cluster.settle(founders.len());
         cluster
     }
 
-    /// Returns settings with short timers, and without a list of founders.
+    /// Returns settings with short timers, and without an address and seeds.
     pub(crate) fn config(&self, name: Name) -> Config {
-        Config::new(name, self.path(name))
+        let config = Config::new(name, self.path(name))
             .heartbeat_interval(ELECTION_TIMEOUT / 10)
             .election_timeout(ELECTION_TIMEOUT)
             .promotion_delay(Duration::ZERO)
-            .request_timeout(TIMEOUT)
+            .request_timeout(TIMEOUT);
+        (self.change)(config)
     }
 
-    pub(crate) fn founder_config(&self, name: Name) -> Config {
-        let founders = self.founders.iter().map(|name| (*name, address(name)));
-        self.config(name).initial_cluster(founders).cluster_token(&self.token)
+    /// Returns the settings that all replicas have for their whole life.
+    pub(crate) fn replica_config(&self, name: Name) -> Config {
+        let seeds = self.founders.iter().map(|name| address(name));
+        self.config(name).address(address(name)).seeds(seeds).voters(self.founders.len())
     }
 
     /// Returns the path of a data directory, or of a file beside them.
@@ -89,22 +95,20 @@ impl RoutedCluster {
         self.insert(name, Node::open(config, self.network.endpoint(address)).wait().unwrap());
     }
 
-    /// Starts a founder with the settings of its first start.
-    pub(crate) fn start_founder(&mut self, name: Name) {
-        self.start(name, self.founder_config(name));
+    /// Starts a replica at its usual address.
+    pub(crate) fn start_replica(&mut self, name: Name) {
+        self.start(name, self.replica_config(name));
     }
 
-    pub(crate) fn start_invited(&mut self, name: Name, invitation: &Invitation) {
-        self.start_at(name, invitation.address(), self.config(name).invitation(invitation.clone()));
+    pub(crate) fn start_replica_at(&mut self, name: Name, address: &str) {
+        self.start_at(name, address, self.replica_config(name).address(address));
     }
 
-    /// Adds a voter, and returns its invitation.
-    pub(crate) fn add_voter(&mut self, name: Name) -> Invitation {
-        let (members, count) = (self.members(self.leader()), self.nodes.len());
-        let invitation = succeed(|| members.invite(name, address(name)));
-        self.start_invited(name, &invitation);
-        self.settle(count + 1);
-        invitation
+    /// Starts another replica, waits until it votes, and returns its id.
+    pub(crate) fn add_voter(&mut self, name: Name) -> NodeId {
+        self.start_replica(name);
+        self.settle(self.nodes.len());
+        self.id(name)
     }
 
     /// Adds a node that the test has opened.
@@ -168,18 +172,34 @@ impl RoutedCluster {
     /// Waits until every running node lists `voters` members, all of them voters that have
     /// announced a boot, and until it is one of them.
     pub(crate) fn settle(&self, voters: usize) -> MemberList {
-        let is_settled = |it: &MemberInfo| it.role == MemberRole::Voter && it.version.is_some();
-        for node in self.nodes.values() {
-            wait_for_list(node, |list| {
-                list.members.len() == voters
-                    && list.members.iter().all(is_settled)
-                    && list.get(node.id()).is_some()
-            });
-        }
-        // This changes nothing, but waits for the last entry of the change before it.
-        let node = self.node(self.leader());
-        succeed(|| node.members().promote(node.id()));
+        self.nodes.values().for_each(|node| wait_for_voters(node, voters));
+        finish_change(self.node(self.leader()));
         self.list()
+    }
+
+    /// Waits until the obstacle in the status of a node contains a text, and returns the obstacle.
+    #[track_caller]
+    pub(crate) fn wait_for_obstacle(&self, name: Name, text: &str) -> String {
+        let mut obstacle = String::new();
+        self.wait_until(&format!("{name} reports {text:?}"), || {
+            obstacle = self.node(name).status().obstacle.unwrap_or_default();
+            obstacle.contains(text)
+        });
+        obstacle
+    }
+
+    /// Waits until a node has logged a warning that contains a text.
+    #[track_caller]
+    pub(crate) fn wait_for_warning(&self, name: Name, text: &str) {
+        self.wait_until(&format!("{name} logs {text:?}"), || self.warnings(name, text) > 0);
+    }
+
+    /// Returns how many warnings of a node contain a text.
+    ///
+    /// Nodes that know no cluster share their events with their namesakes in other tests.
+    pub(crate) fn warnings(&self, name: Name, text: &str) -> usize {
+        let events = log_events::logged(self.node(name), Level::WARN);
+        events.iter().filter(|event| event.contains(text)).count()
     }
 
     /// Checks a condition after each envelope, for a state that no call waits for.
@@ -237,6 +257,24 @@ pub(crate) fn wait_for_list(node: &Node, is_wanted: impl Fn(&MemberList) -> bool
     }
 }
 
+/// Waits until a node lists `voters` members that all vote and have announced a boot, itself too.
+#[track_caller]
+pub(crate) fn wait_for_voters(node: &Node, voters: usize) {
+    let is_settled = |it: &MemberInfo| it.role == MemberRole::Voter && it.version.is_some();
+    wait_for_list(node, |list| {
+        list.members.len() == voters
+            && list.members.iter().all(is_settled)
+            && list.get(node.id()).is_some()
+    });
+}
+
+/// Waits for the last entry of the pending change of the members. The node must be a voter.
+#[track_caller]
+pub(crate) fn finish_change(node: &Node) {
+    // This changes nothing, but waits for the change before it.
+    succeed(|| node.members().promote(node.id()));
+}
+
 /// Waits until a node halts, and returns the error of its calls.
 #[track_caller]
 pub(crate) fn wait_for_halt(node: &Node) -> Error {
@@ -275,8 +313,28 @@ pub(crate) struct RoutedNetwork {
 struct Routes {
     /// The node that was started last at each address.
     inboxes: BTreeMap<String, Inbox>,
-    /// The addresses at which no envelope arrives.
-    blocked: BTreeSet<String>,
+    /// The seeds that lead to several addresses, like DNS names.
+    groups: BTreeMap<String, Vec<String>>,
+    outages: BTreeMap<String, Outage>,
+}
+
+/// What the network drops for one address. Each kind includes those before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Outage {
+    /// The envelopes to it, but not the messages of the search.
+    Envelopes,
+    /// Everything to it.
+    Incoming,
+    /// Everything to it and from it.
+    Total,
+}
+
+impl Routes {
+    /// Returns the inbox at `to`, unless it has an outage of this kind or `from` has a total one.
+    fn receiver(&self, from: &str, to: &str, kind: Outage) -> Option<Inbox> {
+        let has = |address: &str, kind| self.outages.get(address).is_some_and(|it| *it >= kind);
+        self.inboxes.get(to).filter(|_| !has(to, kind) && !has(from, Outage::Total)).cloned()
+    }
 }
 
 impl RoutedNetwork {
@@ -293,18 +351,24 @@ impl RoutedNetwork {
         routes.inboxes.insert(new.to_owned(), inbox);
     }
 
-    /// Drops all envelopes to an address. The node there can still send.
+    /// Lets a seed lead to several addresses.
+    pub(crate) fn set_group(&self, seed: &str, addresses: &[&str]) {
+        let addresses = addresses.iter().map(ToString::to_string).collect();
+        self.routes.lock().groups.insert(seed.to_owned(), addresses);
+    }
+
+    /// Drops all messages to an address. The node there can still send.
     pub(crate) fn block(&self, address: &str) {
-        self.routes.lock().blocked.insert(address.to_owned());
+        self.set_outage(address, Outage::Incoming);
     }
 
+    pub(crate) fn set_outage(&self, address: &str, outage: Outage) {
+        self.routes.lock().outages.insert(address.to_owned(), outage);
+    }
+
+    /// Ends the outage of an address.
     pub(crate) fn unblock(&self, address: &str) {
-        self.routes.lock().blocked.remove(address);
-    }
-
-    /// Returns the inbox of the node at an address.
-    pub(crate) fn inbox(&self, address: &str) -> Inbox {
-        self.routes.lock().inboxes[address].clone()
+        self.routes.lock().outages.remove(address);
     }
 }
 
@@ -328,12 +392,28 @@ impl Transport for RoutedEndpoint {
     fn send(&self, to: NodeId, _: Lane, envelope: Bytes) {
         let address = self.peers.lock().iter().find(|it| it.id == to).map(|it| it.address.clone());
         let receiver = address.and_then(|address| {
-            let routes = self.network.routes.lock();
-            routes.inboxes.get(&address).filter(|_| !routes.blocked.contains(&address)).cloned()
+            self.network.routes.lock().receiver(&self.address, &address, Outage::Envelopes)
         });
         if let Some(receiver) = receiver {
             // The node at the address rejects an envelope for another member.
             drop(receiver.deliver(self.inbox.get().unwrap().id(), envelope));
+        }
+        self.network.has_sent.notify_all();
+    }
+
+    fn send_to(&self, address: &str, message: Bytes) {
+        let own = self.inbox.get().unwrap();
+        let group = self.network.routes.lock().groups.get(address).cloned();
+        if let Some(group) = &group {
+            own.report_nodes(address, group.len());
+        }
+        for to in group.unwrap_or_else(|| vec![address.to_owned()]) {
+            let receiver =
+                self.network.routes.lock().receiver(&self.address, &to, Outage::Incoming);
+            if let Some(receiver) = receiver {
+                // The node may be closed.
+                drop(receiver.deliver_from(own.name(), &own.address(), message.clone()));
+            }
         }
         self.network.has_sent.notify_all();
     }

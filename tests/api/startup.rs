@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::{InitialState, LocalNetwork, Node, Role};
+use quorate::Role;
 
 use super::cluster::{TIMEOUT, TestCluster};
 
@@ -87,52 +87,16 @@ fn a_member_becomes_ready_with_a_leader() {
     assert_eq!((read.header.revision, read.kv.unwrap().value()), (last, &b"v"[..]));
 }
 
-/// Members with different lists of members ignore each other.
-#[test]
-fn a_member_with_other_settings_names_them() {
-    let longer = ["a", "b", "c", "d"].map(|name| (name, format!("local:{name}")));
-    let cluster = TestCluster::open_with(3, |member, config| match member {
-        2 => config.initial_cluster(longer.clone()),
-        _ => config,
-    });
-    let other = cluster.node(2);
-    while other.status().dropped_envelopes == 0 {
-        std::thread::yield_now();
-    }
-    let ready = other.wait_ready(Duration::from_millis(20));
-    let error = futures_executor::block_on(ready).unwrap_err();
-    assert!(error.is_timeout() && error.to_string().contains("initial_cluster"), "{error}");
-    // The cluster needs all founders, so the others wait too.
-    let error = futures_executor::block_on(cluster.node(0).wait_ready(Duration::from_millis(20)));
-    assert!(error.unwrap_err().to_string().contains("with the same initial_cluster"));
-}
-
-/// `BST-1`, `BST-3`, `CFG-12`: with `InitialState::Existing`, a member without data does not start.
-/// With data, the setting has no effect.
-#[test]
-fn an_existing_member_without_its_data_is_not_opened() {
-    let mut cluster = TestCluster::closed(1, |_, config| config);
-    let config = cluster.config(0).initial_state(InitialState::Existing);
-    let open = || Node::open(config.clone(), LocalNetwork::new().endpoint()).wait();
-    let error = open().unwrap_err();
-    assert!(error.is_config(), "{error}");
-    assert!(!cluster.dir(0).exists(), "the directory was created");
-    cluster.reopen(0);
-    cluster.close(0);
-    open().unwrap().close(TIMEOUT).wait().unwrap();
-}
-
 /// `MNT-1`, `LIN-8`, `ERR-31`, `ERR-34`: without a quorum, a member returns its status and
 /// serializable reads, and all other calls fail.
 #[test]
 fn a_member_without_a_quorum_returns_its_own_state() {
-    let mut cluster = TestCluster::closed(3, |_, config| config);
-    cluster.reopen(0);
+    let cluster = TestCluster::without_quorum(|_, config| config);
     let (node, store) = (cluster.node(0), cluster.store(0));
     let status = node.status();
     assert_eq!((status.name.as_str(), status.leader), ("a", None));
     assert_ne!(status.role, Role::Leader);
-    assert_eq!((status.revision.get(), status.applied.get()), (1, 1));
+    assert_eq!(status.revision.get(), 1);
     assert_eq!(store.get("a").serializable().wait().unwrap().header.revision.get(), 1);
     let soon = Duration::from_millis(20);
     let error = futures_executor::block_on(store.put("a", "1").timeout(soon)).unwrap_err();

@@ -94,9 +94,9 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         "use Vfs for file access, so that tests can inject faults",
     ),
     (
-        &["sha1::"],
-        &["src/config/initial_cluster.rs"],
-        "only for ids as in etcd; use CRCs as checksums",
+        &["sha1_smol::"],
+        &["src/replication/members/founding.rs"],
+        "only to derive random numbers from a secret seed; use CRCs as checksums",
     ),
     (
         &["twox_hash::"],

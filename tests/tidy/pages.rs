@@ -53,6 +53,13 @@ const OMITTED_RULES: &[(&str, &str)] = &[
         "HLP-7",
         "there is no client that retries: a member repeats its proposals, which are applied once",
     ),
+    ("MEM-2", "the id of a member is random"),
+    ("MEM-3", "the id of a cluster is random"),
+    ("BST-2", "there is no list of founders: one node founds, and the others join"),
+    ("BST-3", "no setting says whether the cluster exists: an empty directory searches"),
+    ("BST-14", "a new cluster needs only a majority of its voters"),
+    ("BST-15", "a replica with another directory joins as a new member"),
+    ("BST-17", "healing needs no setting"),
 ];
 
 /// Parts of paths that exist only on the machine of the author.

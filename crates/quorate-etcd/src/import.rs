@@ -180,7 +180,6 @@ async fn open_above(dir: &Path, revision: u64) -> Result<Node> {
     );
     let config = |step: u32| {
         Config::new("import", dir.join(step.to_string()))
-            .initial_cluster([("import", "import")])
             .request_timeout(CALL_TIMEOUT)
             .max_request_bytes(64 << 20)
             .max_pending_bytes(1 << 31)
@@ -188,12 +187,13 @@ async fn open_above(dir: &Path, revision: u64) -> Result<Node> {
     };
     let (backup, mut step) = (dir.join("empty"), 0);
     let mut node = Node::open(config(step), LocalNetwork::new().endpoint()).await?;
+    node.found().await?;
     while node.status().revision.get() <= revision + REVISION_MARGIN {
         node.backup(&backup).await?;
         node.close(CLOSE_TIMEOUT).await?;
         step += 1;
-        let config = config(step).initial_backup(&backup);
-        node = Node::open(config, LocalNetwork::new().endpoint()).await?;
+        node = Node::open(config(step), LocalNetwork::new().endpoint()).await?;
+        node.found_from(&backup).await?;
     }
     node.wait_ready(CALL_TIMEOUT).await?;
     Ok(node)

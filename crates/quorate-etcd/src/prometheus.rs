@@ -59,13 +59,16 @@ pub(crate) async fn render(handle: &PrometheusHandle, node: &Node) -> String {
     let own = list.ok().and_then(|it| it.members.into_iter().find(|it| it.id == node.id()));
     record_status(&node.status(), own.is_some_and(|member| member.role != MemberRole::Voter));
     record_process();
-    handle.render()
+    let (page, id) = (handle.render(), node.id());
+    // The id can change, and the recorder would keep the series of each former one.
+    format!("{page}# TYPE etcd_server_id gauge\netcd_server_id{{server_id=\"{id}\"}} 1\n")
 }
 
 fn record_status(status: &Status, is_learner: bool) {
+    let has_leader = grpc::visible_leader(status).is_some();
     let gauges = [
-        ("etcd_server_has_leader", status.leader.is_some().into()),
-        ("etcd_server_is_leader", (status.role == Role::Leader).into()),
+        ("etcd_server_has_leader", has_leader.into()),
+        ("etcd_server_is_leader", (has_leader && status.role == Role::Leader).into()),
         ("etcd_server_is_learner", is_learner.into()),
         ("etcd_server_proposals_committed_total", status.commit.get()),
         ("etcd_server_proposals_applied_total", status.applied.get()),
@@ -84,7 +87,6 @@ fn record_status(status: &Status, is_learner: bool) {
     }
     counter!("etcd_server_leader_changes_seen_total").absolute(status.leader_changes);
     counter!("etcd_server_proposals_failed_total").absolute(status.failed_writes);
-    gauge!("etcd_server_id", "server_id" => status.id.to_string()).set(1);
     gauge!("etcd_server_version", "server_version" => grpc::VERSION).set(1);
     gauge!("etcd_cluster_version", "cluster_version" => grpc::CLUSTER_VERSION).set(1);
 }

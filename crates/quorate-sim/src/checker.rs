@@ -1,7 +1,9 @@
 //! The interface between the simulation and its checkers.
 
 use crate::node::SimNode;
-use quorate::internals::{ConfState, Driver, Instant, LogWrite, Mailbox, Replica};
+use quorate::internals::{
+    ConfState, Driver, Instant, LogWrite, Mailbox, Member, MemberPlan, Replica,
+};
 use quorate::members::MemberState;
 use quorate::{Error, NodeId};
 
@@ -10,17 +12,32 @@ pub(crate) type CheckOutcome = Result<(), String>;
 
 /// An event of a member. The checkers receive the events in the order in which they happened.
 ///
-/// `node` identifies a machine by the id of its first member. If another member has replaced that
-/// member, `replica` has a different id than `node`.
+/// `node` identifies a machine. The id of the member on it, and its cluster, can change.
 pub(crate) enum MemberEvent<'a> {
     /// The member opened. Its replica has the state that was on the disk.
     Opened { node: NodeId, replica: &'a Replica },
+    /// The disk begins to replace its files with those of a new member. It may never finish.
+    Creating { node: NodeId, plan: &'a MemberPlan },
+    /// The node continues as that member. An `Iterated` event with the same state follows.
+    Created { node: NodeId, replica: &'a Replica },
     /// These log writes are synced to the disk. The replica has not been notified yet.
     Durable { node: NodeId, batch: &'a [LogWrite] },
     /// The replica has processed inputs. No other member or caller has received the output yet.
     Iterated { node: NodeId, replica: &'a Replica },
     /// The member stopped: it was killed, lost power, halted or was closed.
     Ended { node: NodeId },
+}
+
+impl<'a> MemberEvent<'a> {
+    /// Returns the machine and its replica, if the event shows one.
+    pub(crate) fn replica(&self) -> Option<(NodeId, &'a Replica)> {
+        match *self {
+            Self::Opened { node, replica }
+            | Self::Created { node, replica }
+            | Self::Iterated { node, replica } => Some((node, replica)),
+            Self::Creating { .. } | Self::Durable { .. } | Self::Ended { .. } => None,
+        }
+    }
 }
 
 /// The clocks of all members at the time of an event.
@@ -87,6 +104,17 @@ pub(crate) trait Checker: Send {
 /// Returns whether a member takes part in the cluster.
 pub(super) fn is_active(replica: &Replica) -> bool {
     replica.status().state == MemberState::Active
+}
+
+/// Returns whether a node has the state of a cluster that accepts requests.
+pub(super) fn is_open(replica: &Replica) -> bool {
+    replica.machine().members().is_open()
+}
+
+/// Returns whether a node is a voter in place of no other, or is meant to stay a learner.
+pub(super) fn has_final_role(replica: &Replica) -> bool {
+    let own = replica.machine().members().get(replica.address().node);
+    own.is_some_and(Member::has_final_role) && replica.inspector().is_member()
 }
 
 /// Returns whether the members that `counts` selects are a quorum. A joint configuration requires a

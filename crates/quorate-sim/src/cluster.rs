@@ -13,6 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use self::builder::Builder;
+use crate::checker::is_open;
 use crate::clock::Clock;
 use crate::coverage::RarePath;
 use crate::failure::Failure;
@@ -92,7 +93,8 @@ impl Cluster {
 
     /// Returns the names of the members, in order.
     ///
-    /// The list omits members that have halted because they were removed or have lost their data.
+    /// The list omits members that have halted because they were removed or cannot heal, and
+    /// machines that are switched off.
     pub fn names(&self) -> Vec<String> {
         let world = self.shared.world.lock();
         world.nodes.iter().filter(|node| !node.is_retired()).map(|node| node.name.clone()).collect()
@@ -145,7 +147,8 @@ impl Cluster {
         let world = self.shared.world.lock();
         let leads = |node: &SimNode| {
             let status = node.replica()?.status();
-            (status.role == RaftRole::Leader).then(|| (status.term, node.name.clone()))
+            let rank = (node.replica().is_some_and(is_open), status.term);
+            (status.role == RaftRole::Leader).then(|| (rank, node.name.clone()))
         };
         world.nodes.iter().filter_map(leads).max().map(|(_, name)| name)
     }
@@ -161,7 +164,7 @@ impl Cluster {
         Ok(world.nodes.get(position).is_some_and(|node| node.running().is_some()))
     }
 
-    /// Returns the id of a member. It changes when the member is replaced or rejoins.
+    /// Returns the id of a member. It changes when the node continues as a new member.
     ///
     /// # Errors
     ///
@@ -281,7 +284,7 @@ impl Cluster {
     /// Ends all tasks and faults, waits until the members have converged, and runs the final
     /// checks.
     ///
-    /// All running members must then have the same state.
+    /// All running nodes must then be members with their final roles, and have the same state.
     ///
     /// # Errors
     ///

@@ -13,7 +13,7 @@ use crate::cluster::builder::Builder;
 use crate::network::HeldEnvelope;
 use crate::node::SimNode;
 use crate::world::World;
-use quorate::internals::{EnvelopeAddress, Input, Replica, Settings};
+use quorate::internals::{EnvelopeAddress, Input, Replica};
 use quorate::{NodeId, Result};
 
 /// A time that no test reaches.
@@ -71,7 +71,7 @@ impl ControlledCluster {
             world.stall_until_resumed(from);
             (0..members).for_each(|to| world.network.hold(from, to, true));
         }
-        let tick = world.nodes.first().map(|node| Settings::new(&node.config).tick);
+        let tick = world.nodes.first().map(|node| node.settings.tick);
         drop(world);
         let controlled = Self { cluster, tick: tick.unwrap_or_default() };
         controlled.run_until_idle();

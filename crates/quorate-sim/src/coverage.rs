@@ -129,7 +129,17 @@ coverage! {
         DiskWiped = "a member starts with an empty disk";
         DiskRestored = "a member starts with an old copy of its disk";
         DataLossHalts = "a member halts because it has lost its data";
-        Rejoined = "a member that has lost its data rejoins";
+        Founded = "a replica founds a cluster";
+        FounderYields = "a founder joins another cluster";
+        Healed = "a member sets its damaged or outdated files aside";
+        Returned = "a removed member joins again";
+        CrashWhileCreating = "a process crashes while it creates a member";
+        SilentMemberRemoved = "the leader removes a silent member";
+        MemberLeft = "a member leaves";
+        AllMoved = "all members move at once";
+        AddressesSwapped = "two members swap their addresses";
+        NameDuplicated = "two replicas have the same name";
+        RollingUpdate = "a rolling update empties a disk when all members are ready";
     }
     Callers {
         SnapshotResumed = "an interrupted snapshot transfer is resumed";

@@ -12,8 +12,8 @@
 //! machine, and a [`Store`](quorate::Store) is the real handle. Programs run as tasks in the
 //! cluster, and wait with its [`Clock`]. A test can inject single faults ([`Cluster::isolate`],
 //! [`Cluster::crash`], [`Cluster::cut_power`]), or random ones as often as [`Faults`] specifies.
-//! Members can also [join](Cluster::join), [move](Cluster::move_to) and
-//! [lose their disks](Cluster::wipe).
+//! Replicas can also [found](Cluster::found) the cluster, [join](Cluster::join) or
+//! [leave](Cluster::leave) it, [move](Cluster::move_to) and [lose their disks](Cluster::wipe).
 //!
 //! ```
 //! use quorate_sim::{Builder, Fault, Faults, Seed};

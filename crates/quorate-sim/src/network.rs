@@ -7,7 +7,10 @@ use bytes::Bytes;
 
 use crate::faults::Faults;
 use crate::rng::SimRng;
-use quorate::NodeId;
+use quorate::{ClusterId, NodeId};
+
+/// The offset of the id of the cluster in an envelope.
+const CLUSTER_OFFSET: usize = 8;
 
 /// The offsets of the ids of the sender and the receiver in an envelope.
 const ID_OFFSETS: [usize; 2] = [16, 24];
@@ -31,6 +34,17 @@ pub(super) enum Delivery {
     Twice(Duration, Duration),
     /// The envelope waits until a test delivers it.
     Held,
+}
+
+impl Delivery {
+    /// Returns the delays of the copies that arrive without the help of a test.
+    pub(super) fn delays(self) -> [Option<Duration>; 2] {
+        match self {
+            Self::Lost | Self::Held => [None, None],
+            Self::Once(delay) => [Some(delay), None],
+            Self::Twice(first, second) => [Some(first), Some(second)],
+        }
+    }
 }
 
 /// All links and their faults. Members are identified by their index.
@@ -148,10 +162,17 @@ pub struct HeldEnvelope {
 ///
 /// By the time the envelope arrives, the two machines may run members with other ids.
 pub(super) fn named_ends(envelope: &[u8]) -> [NodeId; 2] {
-    ID_OFFSETS.map(|offset| {
-        let bytes = envelope.get(offset..).and_then(<[u8]>::first_chunk);
-        NodeId::new(bytes.copied().map_or(0, u64::from_le_bytes))
-    })
+    ID_OFFSETS.map(|offset| NodeId::new(number_at(envelope, offset)))
+}
+
+/// Returns the id of the sender's cluster from the header of an envelope.
+pub(super) fn named_cluster(envelope: &[u8]) -> ClusterId {
+    ClusterId::new(number_at(envelope, CLUSTER_OFFSET))
+}
+
+fn number_at(envelope: &[u8], offset: usize) -> u64 {
+    let bytes = envelope.get(offset..).and_then(<[u8]>::first_chunk);
+    bytes.copied().map_or(0, u64::from_le_bytes)
 }
 
 #[cfg(test)]

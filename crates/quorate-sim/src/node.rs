@@ -9,22 +9,27 @@ use crate::local_clock::LocalClock;
 use crate::node_api::SimNodeApi;
 use bytes::Bytes;
 use quorate::internals::{
-    DirLock, Driver, LogStorage, LogWrite, MAX_SNAPSHOT_JOBS, Output, Replica, Settings,
-    SnapshotWorker, stuck_worker_error,
+    DirLock, Driver, LogStorage, LogWrite, MAX_SNAPSHOT_JOBS, MemberPlan, Output, Replica,
+    Settings, SnapshotWorker, stuck_worker_error,
 };
 use quorate::members::MemberState;
 use quorate::{Config, Index, NodeId, Result};
 
+/// The address that leads to all machines that are in use, like the name of a headless service.
+pub(super) const SEED_NAME: &str = "cluster";
+
 /// A member and its machine. All times are simulated times in nanoseconds.
 pub(super) struct SimNode {
-    /// The id of the first member on this machine. The checkers identify the machine by it.
+    /// The id by which the checkers know the machine. A prepared member has this id too.
     pub(super) id: NodeId,
     /// The id of the member that runs on this machine, or that ran on it last.
     pub(super) member: NodeId,
     pub(super) name: String,
     /// The addresses at which the machine receives envelopes.
     pub(super) addresses: Vec<String>,
+    /// Only [`set_config`](Self::set_config) changes the configuration and its settings.
     pub(super) config: Config,
+    pub(super) settings: Settings,
     pub(super) disk: MemoryDisk,
     pub(super) clock: LocalClock,
     /// Increases with every start and end of the process. Events of earlier generations are
@@ -44,7 +49,7 @@ pub(super) struct SimNode {
     pub(super) stalled_until: u64,
     /// The additional time that each log write and snapshot job takes.
     pub(super) slow: Duration,
-    /// Whether the disk was damaged deliberately. The member may then refuse to open.
+    /// Whether the disk was damaged deliberately. The member may then heal, or refuse to open.
     pub(super) is_damaged: bool,
     /// Whether disk errors were injected. The member may then halt, or fail to open several times.
     pub(super) has_io_faults: bool,
@@ -57,7 +62,8 @@ pub(super) enum ProcessState {
     Up(Box<RunningProcess>),
     /// The member refuses to open because its disk is damaged. An operator would have to act.
     Refused,
-    /// The member has halted permanently, for the given reason. Only the test can restart it.
+    /// The member has halted for this reason, or its machine is no longer in use. Only the test can
+    /// restart it.
     Retired(MemberState),
 }
 
@@ -82,6 +88,10 @@ pub(super) struct RunningProcess {
     pub(super) space_check_at: u64,
     /// Whether a snapshot job is running.
     pub(super) is_job_running: bool,
+    /// Whether the test has called `found` on this process.
+    pub(super) may_found: bool,
+    /// Whether the disk has created a member, as which the next iteration continues.
+    pub(super) has_new_directory: bool,
     pub(super) _lock: Arc<DirLock>,
 }
 
@@ -93,20 +103,23 @@ pub(super) struct OutputQueues {
     pub(super) jobs: VecDeque<Output>,
     /// Each envelope, with the address of its receiver.
     pub(super) sends: Vec<(Arc<str>, Bytes)>,
+    /// Each probe and each answer, with the address to which it goes.
+    pub(super) searches: Vec<(String, Bytes)>,
     /// The addresses of the other members, as a transport knows them.
     pub(super) peers: BTreeMap<NodeId, Arc<str>>,
 }
 
 impl SimNode {
     /// Creates a machine with an empty disk. Its process is down.
-    pub(super) fn new(config: Config, address: String) -> Result<Self> {
-        let (id, disk) = (config.node_id()?, MemoryDisk::new());
-        Ok(Self {
+    pub(super) fn new(id: NodeId, config: Config, address: String) -> Self {
+        let (settings, disk) = (Settings::new(&config), MemoryDisk::new());
+        Self {
             id,
             member: id,
-            name: Settings::new(&config).name,
+            name: settings.name.clone(),
             addresses: vec![address],
             config: config.vfs(Arc::new(disk.clone())),
+            settings,
             disk,
             clock: LocalClock::default(),
             generation: 0,
@@ -119,7 +132,22 @@ impl SimNode {
             slow: Duration::ZERO,
             is_damaged: false,
             has_io_faults: false,
-        })
+        }
+    }
+
+    /// Replaces the configuration. The files stay on the disk of the machine.
+    pub(super) fn set_config(&mut self, config: Config) {
+        self.settings = Settings::new(&config);
+        self.config = config.vfs(Arc::new(self.disk.clone()));
+    }
+
+    pub(super) fn has_address(&self, address: &str) -> bool {
+        self.addresses.iter().any(|own| own == address)
+    }
+
+    /// Returns whether a seed with this address leads to the machine, whether it runs or not.
+    pub(super) fn is_behind_seed(&self, seed: &str) -> bool {
+        !self.is_retired() && (seed == SEED_NAME || self.has_address(seed))
     }
 
     pub(super) fn is_retired(&self) -> bool {
@@ -163,6 +191,14 @@ impl SimNode {
         Some(self.clock.when(self.clock.at(running.since).after(running.slow_disk_timeout)))
     }
 
+    /// Returns the member that the running job creates, if it creates one.
+    pub(super) fn running_plan(&self) -> Option<&MemberPlan> {
+        match self.running().filter(|running| running.is_job_running)?.queues.jobs.front()? {
+            Output::CreateMember(plan) => Some(plan),
+            _ => None,
+        }
+    }
+
     pub(super) fn replica(&self) -> Option<&Replica> {
         self.running().map(|running| &running.driver.replica)
     }
@@ -175,6 +211,7 @@ impl OutputQueues {
             Output::Send { to, envelope, .. } => {
                 self.sends.extend(self.peers.get(&to).map(|at| (Arc::clone(at), envelope)));
             }
+            Output::SendTo { address, message } => self.searches.push((address, message)),
             Output::Members(peers) => {
                 self.peers = peers.into_iter().map(|peer| (peer.id, peer.address.into())).collect();
             }

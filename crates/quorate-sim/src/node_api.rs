@@ -43,7 +43,6 @@ pub(super) trait Runtime: Send + Sync {
 pub(super) struct SimNodeApi {
     runtime: Weak<dyn Runtime>,
     pub(super) position: usize,
-    cluster: ClusterId,
     pub(super) limits: Limits,
     pub(super) mailbox: Mailbox,
     pub(super) reader: MvccReader,
@@ -58,7 +57,8 @@ pub(super) struct SimNodeApi {
     /// `Replica::current_as_of` in nanoseconds of the member's own clock; 0 if unknown.
     current_as_of: AtomicU64,
     term: AtomicU64,
-    /// The id of the member, which changes if the node rejoins.
+    /// The ids of the cluster and the member, which change if the node becomes a new member.
+    cluster: AtomicU64,
     member: AtomicU64,
     /// The time of the member's own clock at its last event loop iteration, in nanoseconds.
     iterated_at: AtomicU64,
@@ -87,7 +87,6 @@ impl SimNodeApi {
     pub(super) fn new(
         runtime: Weak<dyn Runtime>,
         position: usize,
-        cluster: ClusterId,
         limits: Limits,
         mailbox: Mailbox,
         replica: &Replica,
@@ -96,7 +95,6 @@ impl SimNodeApi {
         Self {
             runtime,
             position,
-            cluster,
             limits,
             mailbox,
             reader: replica.reader(),
@@ -107,6 +105,7 @@ impl SimNodeApi {
             numbers: AtomicU64::new(0),
             current_as_of: AtomicU64::new(0),
             term: AtomicU64::new(0),
+            cluster: AtomicU64::new(0),
             member: AtomicU64::new(0),
             iterated_at: AtomicU64::new(0),
             names: Mutex::default(),
@@ -129,6 +128,7 @@ impl SimNodeApi {
     pub(super) fn publish(&self, replica: &Replica) {
         self.leads_alone.store(replica.leads_alone(), Ordering::Relaxed);
         self.current_as_of.store(replica.current_as_of().nanos(), Ordering::Relaxed);
+        self.cluster.store(replica.address().cluster.get(), Ordering::Relaxed);
         self.member.store(replica.address().node.get(), Ordering::Relaxed);
         self.term.store(replica.term().get(), Ordering::Relaxed);
         let (members, mut names) = (replica.machine().members(), self.names.lock());
@@ -244,7 +244,7 @@ impl NodeApi for SimNodeApi {
 
     fn node_info(&self) -> NodeInfo {
         NodeInfo {
-            cluster: self.cluster,
+            cluster: ClusterId::new(self.cluster.load(Ordering::Relaxed)),
             member: NodeId::new(self.member.load(Ordering::Relaxed)),
             term: Term::new(self.term.load(Ordering::Relaxed)),
         }

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 
 use crate::{Builder, Cluster, Faults, Profile, Seed};
 use quorate::lock::LockGuard;
+use quorate::members::MemberState;
 use quorate::watch::WatchEnd;
 use quorate::{Config, KeyRange, Op, Result, Revision, Session, Store};
 
@@ -278,8 +279,19 @@ fn snp_13_a_cluster_starts_from_a_backup_despite_faults() {
     for seed in (0..16).map(Seed::new) {
         for profile in [Profile::Crash, Profile::Network] {
             let cluster = Builder::new(seed).backup(backup.clone()).faults(profile.faults(seed));
-            let cluster = cluster.build().unwrap();
+            let cluster = cluster.unfounded().build().unwrap();
+            let inside = cluster.clone();
+            cluster.spawn(async move {
+                while !inside.state("a").is_ok_and(|state| state == MemberState::Active) {
+                    if let Ok(call) = inside.found("a") {
+                        drop(call.await);
+                    }
+                    inside.clock().sleep(Duration::from_secs(1)).await;
+                }
+            });
             cluster.run_for(Duration::from_secs(20)).unwrap();
+            cluster.end_faults();
+            assert!(cluster.run_until(Duration::from_secs(60), |it| it.tasks() == 0).unwrap());
             cluster.settle().unwrap();
             cluster.store("b").unwrap().put("after", "1").wait().unwrap();
             cluster.settle().unwrap();

@@ -8,7 +8,8 @@
 //! - On a *stalled* disk, batches wait until the script syncs them one by one.
 //! - A *paused* process does nothing until it is resumed.
 //!
-//! Hellos and progress reports pass a held link without waiting, but are lost on a cut link.
+//! Hellos, progress reports and probes pass a held link without waiting, but are lost on a cut
+//! link.
 //!
 //! Held envelopes are printed when they are sent and when they arrive. Otherwise, a script prints
 //! only what a user would notice: results, leaders, starts and ends, snapshots. During `run` and
@@ -169,7 +170,7 @@ impl ClusterScript {
             .build()?;
         let mut world = cluster.shared.world.lock();
         (world.is_manual, world.holds_hellos) = (true, false);
-        // The founders agree before the first command.
+        // The members confirm each other before the first command.
         (0..members).for_each(|member| world.schedule_iteration(member));
         drop(world);
         self.printed = vec![output::PrintedState::default(); cluster.names().len()];

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!   run.rs             a complete run: clients and faults, then recovery, then the final checks
-//!   operator.rs        changes the members during a run
+//!   operator.rs        changes the machines or the members during a run
 //!   workload.rs        the random clients
 //!   holder_checks.rs   checks what clients with leases hold: locks, elections, queues and so on
 //!   watch_checks.rs    checks what watchers receive

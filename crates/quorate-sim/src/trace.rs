@@ -6,9 +6,9 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::faults::Fault;
-use crate::network::named_ends;
+use crate::network::{named_cluster, named_ends};
 use crate::rng::FNV_BASIS;
-use quorate::internals::{Envelope, EnvelopeAddress};
+use quorate::internals::{Answer, Envelope, EnvelopeAddress, Probe, SearchMessage};
 
 /// The number of recent events that are kept for the report of a failure.
 const MAX_RECENT_EVENTS: usize = 256;
@@ -32,6 +32,13 @@ pub(super) enum TraceEvent {
         from: usize,
         to: usize,
         envelope: Bytes,
+    },
+    /// A probe or an answer is sent.
+    Searched {
+        from: usize,
+        to: usize,
+        message: Box<SearchMessage>,
+        arrives: Option<u64>,
     },
     Iterated {
         node: usize,
@@ -203,6 +210,9 @@ impl Trace {
             TraceEvent::Held { from, to, envelope } => {
                 [13, pack_positions(*from, *to), bytes(envelope), 0]
             }
+            TraceEvent::Searched { from, to, arrives, .. } => {
+                [14, pack_positions(*from, *to), arrives.unwrap_or(u64::MAX), 0]
+            }
             TraceEvent::Iterated { node, term, applied } => {
                 [3, pack_positions(*node, 0), *term, *applied]
             }
@@ -255,9 +265,9 @@ impl MemberNames<'_> {
     }
 
     fn envelope(&self, to: usize, envelope: &Bytes) -> String {
-        let [from, node] = named_ends(envelope);
+        let ([from, node], cluster) = (named_ends(envelope), named_cluster(envelope));
         let opened = self.0.get(to).and_then(|(_, address)| {
-            Envelope::open(&EnvelopeAddress { node, ..*address }, from, envelope.clone())
+            Envelope::open(&EnvelopeAddress { cluster, node, ..*address }, from, envelope.clone())
                 .ok()?
                 .take_body()
                 .ok()
@@ -285,6 +295,11 @@ impl fmt::Display for TraceLine<'_> {
             TraceEvent::Arrived { from, to, envelope } => {
                 let text = self.names.envelope(*to, envelope);
                 write!(f, "{} ← {} {text}", self.names.name(*to), self.names.name(*from))
+            }
+            TraceEvent::Searched { from, to, message, arrives } => {
+                let text = describe_search(message);
+                write!(f, "{} → {} {text}", self.names.name(*from), self.names.name(*to))?;
+                if arrives.is_none() { f.write_str(" (lost)") } else { Ok(()) }
             }
             TraceEvent::Iterated { node, term, applied } => {
                 write!(f, "{} runs: term {term}, applied {applied}", self.names.name(*node))
@@ -315,4 +330,24 @@ impl fmt::Display for TraceLine<'_> {
             TraceEvent::Note { text } => f.write_str(text),
         }
     }
+}
+
+fn describe_search(message: &SearchMessage) -> String {
+    let (kind, sender, details) = match message {
+        SearchMessage::Probe(Probe { sender, join, .. }) => {
+            let join = join.map(|it| format!(", asks to join {} as {}", it.cluster, it.id));
+            ("probe", sender, join)
+        }
+        SearchMessage::Answer(Answer { sender, view, refusal, .. }) => {
+            let view = view.as_ref().map(|view| format!(", view {}", view.version));
+            ("answer", sender, refusal.as_ref().map(|why| format!(", refuses: {why}")).or(view))
+        }
+    };
+    let data = match (sender.is_empty, sender.is_open) {
+        (true, _) => "empty".to_owned(),
+        (false, true) => format!("open cluster {}", sender.cluster),
+        (false, false) => format!("cluster {}", sender.cluster),
+    };
+    let leader = sender.leader.as_ref().map(|at| format!(", leader at {at}")).unwrap_or_default();
+    format!("{kind}: {data}{leader}{}", details.unwrap_or_default())
 }

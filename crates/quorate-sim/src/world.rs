@@ -1,6 +1,7 @@
 //! The state of a simulation: members, network, disks, and a queue of future events.
 
 mod fault_injection;
+mod jobs;
 pub(crate) mod machines;
 pub(crate) mod process;
 mod routing;
@@ -27,8 +28,8 @@ use crate::rng::{Seed, SimRng};
 
 use self::stranger::Stranger;
 use crate::trace::{Trace, TraceEvent};
-use quorate::internals::{Instant, LogWrite, MAX_CHANGES, ReadStep, nanos};
-use quorate::{Error, Incarnation, NodeId};
+use quorate::internals::{Contact, Instant, MAX_CHANGES, ReadStep, SearchMessage, nanos};
+use quorate::{Error, NodeId};
 
 /// The number of event loop iterations between two checks of a driver and its mailbox.
 const DRIVER_CHECK_INTERVAL: u32 = 16;
@@ -38,13 +39,42 @@ const DRIVER_CHECK_INTERVAL: u32 = 16;
 /// An event of a member contains the index of the member, and the generation of the process to
 /// which the event belongs.
 pub(super) enum SimEvent {
-    Arrive { from: usize, to: usize, envelope: Bytes },
-    Iteration { node: usize, generation: u64 },
-    Alarm { node: usize, generation: u64 },
-    WriteDone { node: usize, generation: u64 },
-    WriteOverdue { node: usize, generation: u64 },
-    JobDone { node: usize, generation: u64 },
-    Open { node: usize, generation: u64 },
+    Arrive {
+        from: usize,
+        to: usize,
+        envelope: Bytes,
+    },
+    ArriveSearch {
+        #[cfg_attr(not(test), expect(dead_code, reason = "only scenarios drop messages by link"))]
+        from: usize,
+        to: usize,
+        sender: Contact,
+        message: Box<SearchMessage>,
+    },
+    Iteration {
+        node: usize,
+        generation: u64,
+    },
+    Alarm {
+        node: usize,
+        generation: u64,
+    },
+    WriteDone {
+        node: usize,
+        generation: u64,
+    },
+    WriteOverdue {
+        node: usize,
+        generation: u64,
+    },
+    JobDone {
+        node: usize,
+        generation: u64,
+    },
+    Open {
+        node: usize,
+        generation: u64,
+    },
     Wake(Waker),
     BeginFault(Fault, u64),
     EndFault(ActiveFault),
@@ -104,13 +134,19 @@ pub(super) struct World {
     pub(super) nodes: Vec<SimNode>,
     /// The change that the test makes to the configuration of every new machine.
     pub(super) configure: Configure,
+    /// Whether the first machines have a backup, from which the cluster starts.
+    pub(super) has_backup: bool,
     /// The members whose data the test has destroyed.
     pub(super) lost: BTreeSet<NodeId>,
     /// The latest arrival time of any envelope that was sent while faults were enabled.
     pub(super) delayed_until: u64,
     /// Whether the random faults that end a process are suspended.
     pub(super) suspends_crashes: bool,
-    /// Whether hellos and progress reports wait on held links like other envelopes.
+    /// Whether a run is still founding its cluster. No bits change meanwhile: a damaged member of a
+    /// cluster that never opens would need an operator.
+    pub(super) is_founding: bool,
+    /// Whether hellos and progress reports wait on held links like other envelopes. Probes and
+    /// answers are then lost there.
     pub(super) holds_hellos: bool,
     pub(super) network: Network,
     pub(super) rng: SimRng,
@@ -178,9 +214,11 @@ impl World {
             wakeups: Arc::default(),
             nodes: Vec::new(),
             configure,
+            has_backup: false,
             lost: BTreeSet::new(),
             delayed_until: 0,
             suspends_crashes: false,
+            is_founding: false,
             holds_hellos: true,
         }
     }
@@ -273,9 +311,13 @@ impl World {
         self.fail_on_violation(position, violation);
     }
 
-    pub(super) fn notify_durable(&mut self, position: usize, batch: &[LogWrite]) {
-        let Some(node) = self.nodes.get(position).map(|node| node.id) else { return };
-        let event = MemberEvent::Durable { node, batch };
+    /// Like [`notify`](Self::notify), for an event that does not borrow the machine.
+    pub(super) fn notify_of<'a>(
+        &mut self,
+        position: usize,
+        make_event: impl FnOnce(NodeId) -> MemberEvent<'a>,
+    ) {
+        let Some(event) = self.nodes.get(position).map(|node| make_event(node.id)) else { return };
         self.coverage.on_event(self.now, &event);
         let clocks = Clocks { true_time: self.now, nodes: &self.nodes };
         let violation = first_violation(&mut self.checkers, |it| it.on_event(&event, clocks));
@@ -351,7 +393,9 @@ impl World {
     #[cfg(test)]
     pub(super) fn drop_envelopes(&mut self, sender: usize, receiver: usize) {
         let is_on_link = |event: &SimEvent| match *event {
-            SimEvent::Arrive { from, to, .. } => (from, to) == (sender, receiver),
+            SimEvent::Arrive { from, to, .. } | SimEvent::ArriveSearch { from, to, .. } => {
+                (from, to) == (sender, receiver)
+            }
             _ => false,
         };
         self.queue.retain(|Reverse(scheduled)| !is_on_link(&scheduled.next));
@@ -369,6 +413,9 @@ impl World {
         match scheduled.next {
             SimEvent::Arrive { from, to, envelope } => {
                 self.deliver_from_member(from, to, envelope);
+            }
+            SimEvent::ArriveSearch { to, sender, message, .. } => {
+                self.deliver_search(sender, to, message);
             }
             SimEvent::Iteration { node, generation } => self.on_iteration_due(node, generation),
             SimEvent::Alarm { node, generation } => self.on_alarm(node, generation),
@@ -411,11 +458,6 @@ impl World {
 
     pub(super) fn add(&mut self, event: TraceEvent) {
         self.trace.add(self.now, event);
-    }
-
-    /// Returns an incarnation that no other data directory has.
-    pub(super) fn incarnation(&mut self) -> Incarnation {
-        Incarnation::new(self.rng.number() | 1)
     }
 
     // ---- event loops

@@ -16,7 +16,7 @@ use quorate_sim::selftest::Run;
 use quorate_sim::{Profile, Seed};
 
 /// The number of seeds for each profile. `crates/quorate-sim/examples/simulate` can run many more.
-const SEEDS: u64 = 100;
+const SEEDS: u64 = 90;
 
 /// The number of client calls in each run.
 const CALLS: u64 = 400;

@@ -6,11 +6,14 @@
 //! cargo run --release -p quorate-tcp --example tcp_cluster -- NAME [SETTING=VALUE]..
 //! ```
 //!
-//! Once all three have run, you can kill one at a time and start it again: the others continue.
-//! The settings are those of `Config`. A new member starts with `invitation=TEXT`, which `invite`
-//! and `replace` print, and a member moves if it starts with `address=127.0.0.1:7009`. Repeat these
-//! two at each start: they select the port. With certificates in the directory `TLS_DIR` (`ca.pem`,
-//! `NAME.pem` and `NAME.key`), the members use TLS.
+//! Once all three have run, you can kill one at a time, delete its directory in `/tmp/quorate` or
+//! not, and start it again: the others continue. The settings are those of `Config`. A member moves
+//! if it starts with `address=127.0.0.1:7009`, and any other name joins with such an address. With
+//! certificates in the directory `TLS_DIR` (`ca.pem`, `NAME.pem` and `NAME.key`), the members use
+//! TLS.
+//!
+//! The example sets `found_if_all_empty`. With `found_if_all_empty=false`, which is the default of
+//! the library, the command `found` begins the cluster.
 #![allow(
     clippy::disallowed_methods,
     clippy::indexing_slicing,
@@ -23,32 +26,39 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::members::{Invitation, MemberInfo};
+use quorate::members::MemberInfo;
 use quorate::{KeyRange, KeyValue, Node, NodeId};
 use quorate_tcp::{TcpTransport, Tls};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
 
 const COMMANDS: &str = "put KEY VALUE, get KEY, delete KEY, range PREFIX, status, hash, members, \
-    invite NAME ADDRESS, replace NAME ADDRESS, move NAME ADDRESS, remove NAME, transfer NAME, quit";
+    found, voters COUNT, remove NAME, transfer NAME, leave, quit";
+
+/// The names that need no address. Their addresses are the seeds.
+const MEMBERS: [(&str, &str); 3] =
+    [("a", "127.0.0.1:7001"), ("b", "127.0.0.1:7002"), ("c", "127.0.0.1:7003")];
+
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[tokio::main]
-pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let mut args = env::args().skip(1);
     let name = args.next().ok_or("usage: tcp_cluster NAME [SETTING=VALUE]..")?;
-    let members = json!({ "a": "127.0.0.1:7001", "b": "127.0.0.1:7002", "c": "127.0.0.1:7003" });
-    let dir = format!("/tmp/quorate/{name}");
-    let mut config = json!({ "name": name, "data_dir": dir, "initial_cluster": members });
+    let mut config = json!({
+        "name": name,
+        "data_dir": format!("/tmp/quorate/{name}"),
+        "address": MEMBERS.iter().find(|(known, _)| *known == name).map(|(_, address)| address),
+        "seeds": MEMBERS.map(|(_, address)| address),
+        "found_if_all_empty": true,
+    });
     for arg in args {
         let (setting, value) = arg.split_once('=').ok_or("a setting has the form NAME=VALUE")?;
         config[setting] = serde_json::from_str(value).unwrap_or_else(|_| value.into());
     }
 
-    let invitation: Option<Invitation> = serde_json::from_value(config["invitation"].clone())?;
-    let address = config["address"].as_str().or(invitation.as_ref().map(Invitation::address));
-    let address = address.or(config["initial_cluster"][&name].as_str());
-    let address = address.ok_or("a member that is not a founder needs an invitation or address")?;
+    let address = config["address"].as_str().ok_or("this name needs address=HOST:PORT")?;
     let transport = match env::var("TLS_DIR") {
         Ok(dir) => {
             let [certificate, key] = ["pem", "key"].map(|end| format!("{dir}/{name}.{end}"));
@@ -62,6 +72,9 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     println!("{name} is open: {COMMANDS}");
     let mut lines = BufReader::new(stdin()).lines();
     while let Some(line) = lines.next_line().await?.filter(|line| line != "quit") {
+        if line == "leave" {
+            return Ok(node.leave(CLOSE_TIMEOUT).await?);
+        }
         let node = Arc::clone(&node);
         // The next command does not wait for this one.
         tokio::spawn(async move {
@@ -73,7 +86,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
             println!("{}: {result}", words[..words.len().min(2)].join(" "));
         });
     }
-    Ok(node.close(Duration::from_secs(5)).await?)
+    Ok(node.close(CLOSE_TIMEOUT).await?)
 }
 
 async fn execute(node: &Node, words: &[&str]) -> Result<String, Box<dyn Error + Send + Sync>> {
@@ -110,13 +123,8 @@ async fn execute(node: &Node, words: &[&str]) -> Result<String, Box<dyn Error + 
             let lines: String = list.members.iter().map(show).collect();
             format!("{} members{lines}", list.members.len())
         }
-        ["invite", name, address] => members.invite(name, address).await?.to_string(),
-        ["replace", name, address] => {
-            members.replace(id_of(node, name).await?, name, address).await?.to_string()
-        }
-        ["move", name, address] => {
-            members.set_address(id_of(node, name).await?, address).await.map(|()| "done")?.into()
-        }
+        ["found"] => node.found().await.map(|()| "done")?.into(),
+        ["voters", count] => members.set_voters(count.parse()?).await.map(|()| "done")?.into(),
         ["remove", name] => members.remove(id_of(node, name).await?).await.map(|()| "done")?.into(),
         ["transfer", name] => {
             node.transfer_leader(id_of(node, name).await?).await.map(|()| "done")?.into()

@@ -13,17 +13,21 @@
 //! ```
 //!
 //! Instead of an empty frame, the receiver can send a text at any time: the reason why it closes
-//! the connection.
+//! the connection. The text begins with the byte 1 if the member is just not at this address now,
+//! which is normal while members move or are replaced.
 //!
 //! If the hello of the urgent lane names another member, the receiver sends a frame with a zero
 //! byte and a text before the first ping. It still delivers the envelopes, because it may have
 //! replaced that member. The sender soon closes the connection, because its address may be wrong.
 //!
-//! A new member can request its invitation instead of sending a hello. The connection then ends:
+//! A connection can carry one message of the search instead, and then ends:
 //!
 //! ```text
-//!   sender     the frame "quorate?invitation1", and a frame with its address
-//!   receiver   an empty frame, and a frame with the text of the invitation
+//!   search hello   magic, 7 bytes │ "?" │ version, u8 │ length of the name, u8 │ name │ address
+//!
+//!   receiver   only with TLS, an empty frame: the sender's certificate is valid
+//!   sender     a search hello, and a frame with the message
+//!   receiver   an empty frame: its node has the message
 //! ```
 
 use std::io;
@@ -34,8 +38,11 @@ use quorate::{ClusterId, Lane, NodeId};
 const MAGIC: &[u8; 7] = b"quorate";
 const VERSION: u8 = 1;
 
-/// The first frame of a request for an invitation. It is not a valid hello.
-pub(crate) const INVITATION_REQUEST: &[u8] = b"quorate?invitation1";
+/// The start of a [`SearchHello`]. No version of a [`Hello`] begins like this.
+pub(crate) const SEARCH_MAGIC: &[u8] = b"quorate?";
+
+/// The start of the reason for a rejection that needs no action of a person.
+pub(crate) const ABSENT_RECEIVER: &[u8] = b"\x01";
 
 /// The start of the frame that accepts a connection although its hello names another receiver.
 pub(crate) const OTHER_RECEIVER: &[u8] = b"\0";
@@ -44,7 +51,10 @@ pub(crate) const OTHER_RECEIVER: &[u8] = b"\0";
 const LENGTH_BYTES: usize = 4;
 
 /// The maximum size of a hello, also of later versions, and of the reason for a rejection.
-pub(crate) const MAX_HANDSHAKE_BYTES: usize = 512;
+pub(crate) const MAX_HANDSHAKE_BYTES: usize = 2_048;
+
+/// The maximum size of a message of the search.
+pub(crate) const MAX_SEARCH_MESSAGE_BYTES: usize = 64 << 10;
 
 /// The result of [`decode_frame`].
 #[derive(Debug, PartialEq, Eq)]
@@ -101,7 +111,7 @@ pub(crate) struct Hello {
 
 impl Hello {
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(MAX_HANDSHAKE_BYTES);
+        let mut out = BytesMut::new();
         out.put_slice(MAGIC);
         out.put_u8(VERSION);
         out.put_u64_le(self.cluster.get());
@@ -119,16 +129,8 @@ impl Hello {
     /// # Errors
     ///
     /// If the other side is not a transport of this kind, or has another version.
-    pub(crate) fn decode(mut payload: &[u8]) -> io::Result<Self> {
-        let Some(rest) = payload.strip_prefix(MAGIC) else {
-            return Err(invalid_data("the other side does not speak the protocol of quorate-tcp"));
-        };
-        payload = rest;
-        let version = payload.try_get_u8().map_err(|_| truncated())?;
-        if version != VERSION {
-            let text = format!("unknown protocol version: {version} (supported: {VERSION})");
-            return Err(invalid_data(text));
-        }
+    pub(crate) fn decode(payload: &[u8]) -> io::Result<Self> {
+        let mut payload = strip_header(payload, MAGIC)?;
         let mut number = || payload.try_get_u64_le().map_err(|_| truncated());
         let (cluster, from, to) = (number()?, number()?, number()?);
         let lane = match payload {
@@ -143,6 +145,50 @@ impl Hello {
             lane,
         })
     }
+}
+
+/// The first frame of a connection for the search: the name and the address that the sender claims.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SearchHello {
+    pub(crate) name: String,
+    pub(crate) address: String,
+}
+
+impl SearchHello {
+    pub(crate) fn encode(&self) -> Bytes {
+        let name_bytes = u8::try_from(self.name.len()).expect("a name has at most 255 bytes");
+        let header = [VERSION, name_bytes];
+        [SEARCH_MAGIC, &header, self.name.as_bytes(), self.address.as_bytes()].concat().into()
+    }
+
+    /// Decodes a search hello. The node checks the lengths of the name and the address.
+    ///
+    /// # Errors
+    ///
+    /// If the other side is not a transport of this kind, or has another version.
+    pub(crate) fn decode(payload: &[u8]) -> io::Result<Self> {
+        let payload = strip_header(payload, SEARCH_MAGIC)?;
+        let (name_bytes, texts) = payload.split_first().ok_or_else(truncated)?;
+        let (name, address) = texts.split_at_checked((*name_bytes).into()).ok_or_else(truncated)?;
+        let text = |bytes: &[u8]| {
+            String::from_utf8(bytes.to_vec())
+                .map_err(|_| invalid_data("the name or the address in the hello is not UTF-8"))
+        };
+        Ok(Self { name: text(name)?, address: text(address)? })
+    }
+}
+
+/// Checks the magic and the version of a hello, and returns the rest.
+fn strip_header<'a>(payload: &'a [u8], magic: &[u8]) -> io::Result<&'a [u8]> {
+    let Some(rest) = payload.strip_prefix(magic) else {
+        return Err(invalid_data("the other side does not speak the protocol of quorate-tcp"));
+    };
+    let (version, rest) = rest.split_first().ok_or_else(truncated)?;
+    if *version != VERSION {
+        let text = format!("unknown protocol version: {version} (supported: {VERSION})");
+        return Err(invalid_data(text));
+    }
+    Ok(rest)
 }
 
 fn truncated() -> io::Error {
@@ -210,6 +256,13 @@ mod tests {
             let hello = Hello { lane, ..HELLO };
             assert_eq!(Hello::decode(&hello.encode()).unwrap(), hello);
         }
+    }
+
+    #[test]
+    fn the_largest_search_hello_fits_into_its_frame_and_is_decoded() {
+        let hello = SearchHello { name: "n".repeat(255), address: "ä".repeat(512) };
+        assert!(hello.encode().len() <= MAX_HANDSHAKE_BYTES);
+        assert_eq!(SearchHello::decode(&hello.encode()).unwrap(), hello);
     }
 
     #[test]

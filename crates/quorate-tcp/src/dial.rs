@@ -1,4 +1,4 @@
-//! The steps that open a connection to another member. Each error names its step.
+//! The steps that open a connection to another node. Each error names its step.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use tokio::io::split;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::codec::MAX_HANDSHAKE_BYTES;
+use crate::codec::{ABSENT_RECEIVER, MAX_HANDSHAKE_BYTES, OTHER_RECEIVER};
 use crate::frames::{Connection, FrameReader, Reader, Writer};
 use crate::tls::{PeerCertificate, Tls, names_of};
 
@@ -26,10 +26,20 @@ pub(crate) struct DialedConnection {
     pub(crate) certificate: Option<PeerCertificate>,
 }
 
-/// Connects to `peer`, authenticates it, and waits until it has accepted this member's certificate.
+/// The node whose certificate a connection accepts.
+#[derive(Clone, Copy)]
+pub(crate) enum ExpectedNode<'a> {
+    Member(&'a Peer),
+    /// Any node with a trusted certificate. The handshake names `host`, for proxies.
+    Any {
+        host: &'a str,
+    },
+}
+
+/// Connects to a node, authenticates it, and waits until it has accepted this node's certificate.
 pub(crate) async fn dial(
     address: SocketAddr,
-    peer: &Peer,
+    expected: ExpectedNode<'_>,
     tls: Option<&Tls>,
 ) -> io::Result<DialedConnection> {
     let socket = connect_socket(address).await?;
@@ -43,8 +53,12 @@ pub(crate) async fn dial(
     };
     let Some(Tls(tls)) = tls else { return Ok(open(Box::new(socket), None)) };
     let handshake = async {
-        let (stream, certificate) =
-            tls.connect(&names_of(peer).collect::<Vec<_>>(), socket).await?;
+        let (stream, certificate) = match expected {
+            ExpectedNode::Member(peer) => {
+                tls.connect(&names_of(peer).collect::<Vec<_>>(), socket).await?
+            }
+            ExpectedNode::Any { host } => tls.connect_to_any(host, socket).await?,
+        };
         let mut connection = open(Box::new(stream), certificate);
         check_accepted(&connection.reader.next().await.map_err(|error| tls.explain(error))?)?;
         Ok(connection)
@@ -89,11 +103,20 @@ async fn limit_step<T>(
     Err(io::Error::new(error.kind(), format!("{name} {address}: {error}")))
 }
 
-/// Returns an error if the other member has sent the reason for a rejection.
+/// Returns an error if the other node has sent the reason for a rejection.
 pub(crate) fn check_accepted(frame: &Bytes) -> io::Result<()> {
     if frame.is_empty() {
         return Ok(());
     }
     let reason = String::from_utf8_lossy(frame).replace(char::is_control, " ");
-    Err(io::Error::new(io::ErrorKind::PermissionDenied, reason.trim_start()))
+    let is_absent = frame.starts_with(ABSENT_RECEIVER) || frame.starts_with(OTHER_RECEIVER);
+    let kind = if is_absent { io::ErrorKind::NotFound } else { io::ErrorKind::PermissionDenied };
+    Err(io::Error::new(kind, reason.trim_start()))
+}
+
+/// Returns whether one of the two nodes has rejected the other one, which a person must resolve.
+///
+/// The system reports a rule of a firewall as `PermissionDenied` too.
+pub(crate) fn is_rejection(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData)
 }

@@ -6,12 +6,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate::members::Invitation;
 use quorate::{ClusterId, Inbox, Lane, NodeId, Peer};
 use tokio::sync::{oneshot, watch};
 
 use crate::address::hosts_with_ports;
-use crate::codec::Hello;
+use crate::codec::{Hello, SearchHello};
 use crate::counters::Counters;
 use crate::logging::LoggedReasons;
 use crate::resolver::{HostResolver, NameLookup, system_lookup};
@@ -21,17 +20,33 @@ use crate::tls::Tls;
 pub(crate) trait NodeInbox: Send + Sync {
     fn id(&self) -> NodeId;
 
+    fn cluster(&self) -> ClusterId;
+
+    fn address(&self) -> String;
+
     /// Returns false if the node has halted.
     fn deliver(&self, from: NodeId, envelope: Bytes) -> bool;
 
     fn report_unreachable(&self, peer: NodeId);
 
-    fn invitation(&self, address: &str) -> Option<Invitation>;
+    fn deliver_from(&self, sender: &SearchHello, message: Bytes) -> quorate::Result<()>;
+
+    fn report_nodes(&self, address: &str, nodes: usize);
+
+    fn report_rejection(&self, address: &str, reason: &str);
 }
 
 impl NodeInbox for Inbox {
     fn id(&self) -> NodeId {
         Self::id(self)
+    }
+
+    fn cluster(&self) -> ClusterId {
+        Self::cluster(self)
+    }
+
+    fn address(&self) -> String {
+        Self::address(self)
     }
 
     fn deliver(&self, from: NodeId, envelope: Bytes) -> bool {
@@ -43,8 +58,16 @@ impl NodeInbox for Inbox {
         Self::report_unreachable(self, peer);
     }
 
-    fn invitation(&self, address: &str) -> Option<Invitation> {
-        Self::invitation(self, address)
+    fn deliver_from(&self, sender: &SearchHello, message: Bytes) -> quorate::Result<()> {
+        Self::deliver_from(self, &sender.name, &sender.address, message)
+    }
+
+    fn report_nodes(&self, address: &str, nodes: usize) {
+        Self::report_nodes(self, address, nodes);
+    }
+
+    fn report_rejection(&self, address: &str, reason: &str) {
+        Self::report_rejection(self, address, reason);
     }
 }
 
@@ -53,7 +76,7 @@ impl NodeInbox for Inbox {
 pub(crate) struct KnownPeer {
     pub(crate) peer: Peer,
     /// One for each part of the address.
-    pub(crate) hosts: Vec<HostResolver>,
+    pub(crate) hosts: Vec<Arc<HostResolver>>,
     pub(crate) outage: Mutex<PeerOutage>,
     /// The current incoming connection of each lane. It ends when its sender is dropped.
     pub(crate) accepted: Mutex<BTreeMap<Lane, oneshot::Sender<()>>>,
@@ -63,7 +86,7 @@ pub(crate) struct KnownPeer {
 
 impl KnownPeer {
     pub(crate) fn new(peer: Peer, lookup: &NameLookup) -> Self {
-        let resolver = |host| HostResolver::with_lookup(host, Arc::clone(lookup));
+        let resolver = |host| Arc::new(HostResolver::with_lookup(host, Arc::clone(lookup)));
         let hosts = hosts_with_ports(&peer.address).map(resolver).collect();
         let (outage, accepted) = (Mutex::default(), Mutex::default());
         Self { peer, hosts, outage, accepted, has_connected: watch::Sender::new(None) }
@@ -77,11 +100,19 @@ pub(crate) struct PeerOutage {
     pub(crate) logged: LoggedReasons,
 }
 
+/// The ids with which this node introduces itself. They change when it founds, joins or heals.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct OwnIds {
+    /// 0 while the node knows no cluster.
+    pub(crate) cluster: ClusterId,
+    pub(crate) node: NodeId,
+}
+
 /// The members, as the node has last announced them.
 #[derive(Debug)]
 pub(crate) struct PeerTable {
-    /// The id of this member. If it changes, all entries of `known` are replaced.
-    pub(crate) own_id: NodeId,
+    /// If these change, all entries of `known` are replaced.
+    pub(crate) own: OwnIds,
     /// The other members. An entry is replaced if the name or the address of its member changes.
     pub(crate) known: BTreeMap<NodeId, Arc<KnownPeer>>,
 }
@@ -89,8 +120,8 @@ pub(crate) struct PeerTable {
 /// The sender of an incoming connection, and the entry that its certificate was compared with.
 pub(crate) struct CheckedSender {
     pub(crate) hello: Hello,
-    /// The id of this member at the time of the check.
-    pub(crate) own_id: NodeId,
+    /// The ids of this member at the time of the check.
+    pub(crate) own: OwnIds,
     /// `None` if the sender was not in the list of the members.
     pub(crate) known: Option<Arc<KnownPeer>>,
 }
@@ -100,13 +131,12 @@ impl CheckedSender {
     pub(crate) fn is_current(&self, peers: Option<&PeerTable>) -> bool {
         peers.is_some_and(|peers| {
             let current = peers.known.get(&self.hello.from).map(Arc::as_ptr);
-            peers.own_id == self.own_id && current == self.known.as_ref().map(Arc::as_ptr)
+            peers.own == self.own && current == self.known.as_ref().map(Arc::as_ptr)
         })
     }
 }
 
 pub(crate) struct Endpoint {
-    pub(crate) cluster: ClusterId,
     pub(crate) name: String,
     pub(crate) max_message_bytes: usize,
     pub(crate) inbox: Box<dyn NodeInbox>,
@@ -120,7 +150,6 @@ pub(crate) struct Endpoint {
 impl Endpoint {
     pub(crate) fn new(inbox: Inbox, tls: Option<Tls>) -> Self {
         Self {
-            cluster: inbox.cluster(),
             name: inbox.name().to_owned(),
             max_message_bytes: inbox.max_message_bytes(),
             inbox: Box::new(inbox),
@@ -131,8 +160,13 @@ impl Endpoint {
         }
     }
 
+    /// Returns the current ids. They belong together only while the node calls the transport.
+    pub(crate) fn own_ids(&self) -> OwnIds {
+        OwnIds { cluster: self.inbox.cluster(), node: self.inbox.id() }
+    }
+
     /// Waits until the sender has joined or left the cluster, or has another name or address, or
-    /// until this member has another id.
+    /// until this member has another id or cluster.
     pub(crate) async fn wait_for_change_of(&self, sender: &CheckedSender) {
         // This fails only if `self.peers` is dropped.
         let _ = self.peers.subscribe().wait_for(|peers| !sender.is_current(peers.as_ref())).await;

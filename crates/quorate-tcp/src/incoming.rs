@@ -1,112 +1,101 @@
-//! Accepts connections, authenticates their members, and delivers what they send.
+//! Accepts connections, authenticates their nodes, and delivers what they send.
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use quorate::{Lane, NodeId};
+use quorate::{ClusterId, Lane, NodeId, Peer};
 use tokio::io::{AsyncWriteExt, copy, sink, split};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
-use crate::codec::{Hello, INVITATION_REQUEST, MAX_HANDSHAKE_BYTES, OTHER_RECEIVER};
+use crate::codec::{
+    ABSENT_RECEIVER, Hello, MAX_HANDSHAKE_BYTES, MAX_SEARCH_MESSAGE_BYTES, OTHER_RECEIVER,
+    SEARCH_MAGIC, SearchHello, invalid_data,
+};
+use crate::connection_limit::ConnectionLimit;
 use crate::endpoint::{CheckedSender, Endpoint};
 use crate::frames::{Connection, FrameReader, PendingPings, Reader, Writer, write_frame};
-use crate::join::send_invitation;
-use crate::logging::{LogRateLimit, log_event};
+use crate::logging::{RecentReasons, log_event};
 use crate::scoped_task::ScopedTask;
-use crate::tls::{CREATE_CERTIFICATE, PeerCertificate, Tls, names_of, wait_for_distrust};
+use crate::tls::{PeerCertificate, Tls, wait_for_distrust};
 
-/// The time limit for a new connection to identify its member.
+/// The time limit for a new connection to identify its node, and then for a message of the search.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of connections that have not identified their member yet. A new one replaces
-/// the oldest, because idle connections must not lock out the members.
-const MAX_HANDSHAKES: usize = 64;
+/// The maximum number of connections that have not identified their node yet: both lanes, a probe
+/// and an answer from each member of the largest cluster.
+const MAX_HANDSHAKES: usize = 128;
 /// The maximum number of connections from nodes that are not in the list of the members: both lanes
-/// of the largest cluster. A new one replaces the oldest.
+/// of the largest cluster.
 const MAX_UNLISTED: usize = 64;
-/// How many ids of wrong receivers are remembered, so that each is logged only once.
-const MAX_WRONG_RECEIVERS: usize = 32;
+/// The maximum number of identified connections whose message of the search has not arrived yet.
+const MAX_SEARCHES: usize = 64;
 /// The pause after an error of the operating system, such as too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The incoming connections of a member.
+/// The incoming connections of a node.
 pub(crate) struct Incoming {
     endpoint: Arc<Endpoint>,
-    rejection_log: LogRateLimit,
+    logged_rejections: RecentReasons,
     /// The connections of nodes that are not in the list of the members.
-    unlisted: Mutex<ConnectionLimit>,
-    /// The last ids that connections have asked for, although this member has another one.
-    wrong_receivers: Mutex<VecDeque<NodeId>>,
+    unlisted: ConnectionLimit,
+    /// The connections of the search. With their own limit, they and the connections of members
+    /// cannot displace each other after their first frame.
+    searches: ConnectionLimit,
     /// Whether the node has halted. Its member may then start elsewhere, so the other members must
     /// not stay connected to this one.
     has_halted: watch::Sender<bool>,
+    first_hello_cluster: Arc<OnceLock<ClusterId>>,
 }
 
-/// A limited number of connections with their remote addresses, the oldest first.
-///
-/// Dropping a sender ends the connection. Dropping its task instead could wait for a thread that
-/// drops the transport, and so waits for the current task.
-struct ConnectionLimit {
-    open: VecDeque<(SocketAddr, oneshot::Sender<()>)>,
-    max_count: usize,
-}
-
-impl ConnectionLimit {
-    fn new(max_count: usize) -> Self {
-        Self { open: VecDeque::new(), max_count }
-    }
-
-    /// Adds a connection, which counts until the receiver of `end` is dropped.
-    ///
-    /// If there are too many, this ends the oldest one, and returns its address.
-    fn add(&mut self, remote: SocketAddr, end: oneshot::Sender<()>) -> Option<SocketAddr> {
-        self.open.retain(|(_, end)| !end.is_closed());
-        self.open.push_back((remote, end));
-        let is_full = self.open.len() > self.max_count;
-        is_full.then(|| self.open.pop_front()).flatten().map(|(oldest, _)| oldest)
-    }
+/// The accepted sender of a connection.
+enum IdentifiedSender {
+    /// It sends the envelopes of a lane.
+    Member(CheckedSender),
+    /// It sends one message of the search.
+    Search(SearchHello),
 }
 
 /// A connection whose sender is accepted.
 struct IdentifiedConnection {
-    sender: CheckedSender,
     reader: Reader,
     writer: Writer,
     certificate: Option<PeerCertificate>,
 }
 
 /// The reason why a connection is not accepted.
-struct HandshakeFailure {
-    reason: io::Error,
-    /// Whether the same failure has been logged already.
-    is_repeated: bool,
-    /// Whether the reason is sent to the other side. A failure of TLS sends only its alert.
-    is_sent: bool,
+enum HandshakeFailure {
+    /// TLS has failed, and has told the other side with an alert.
+    Tls(io::Error),
+    Rejected(io::Error),
+    /// The sender wants a member that is not here. That is normal, and only the sender logs it.
+    AbsentReceiver(String),
 }
 
 impl From<io::Error> for HandshakeFailure {
     fn from(reason: io::Error) -> Self {
-        Self { reason, is_repeated: false, is_sent: true }
+        Self::Rejected(reason)
     }
 }
 
 type RejectedConnection = (HandshakeFailure, Box<dyn Connection>);
 
 impl Incoming {
-    pub(crate) fn new(endpoint: Arc<Endpoint>) -> Self {
+    pub(crate) fn new(
+        endpoint: Arc<Endpoint>,
+        first_hello_cluster: Arc<OnceLock<ClusterId>>,
+    ) -> Self {
         Self {
             endpoint,
-            rejection_log: LogRateLimit::default(),
-            unlisted: Mutex::new(ConnectionLimit::new(MAX_UNLISTED)),
-            wrong_receivers: Mutex::default(),
+            logged_rejections: RecentReasons::default(),
+            unlisted: ConnectionLimit::new(MAX_UNLISTED),
+            searches: ConnectionLimit::new(MAX_SEARCHES),
             has_halted: watch::Sender::new(false),
+            first_hello_cluster,
         }
     }
 
@@ -115,7 +104,7 @@ impl Incoming {
     /// Dropping the future closes the port and all connections, and so does a halt of the node.
     pub(crate) async fn accept(self: Arc<Self>, listener: TcpListener, runtime: Handle) {
         let mut tasks: Vec<ScopedTask> = Vec::new();
-        let mut handshakes = ConnectionLimit::new(MAX_HANDSHAKES);
+        let handshakes = ConnectionLimit::new(MAX_HANDSHAKES);
         let mut is_failing = false;
         loop {
             let accepted = tokio::select! {
@@ -137,14 +126,21 @@ impl Incoming {
                             identified = incoming.identify(socket, remote) => identified,
                             _ = replaced => return,
                         };
-                        if let Some(connection) = identified {
-                            incoming.serve(connection, remote).await;
+                        match identified {
+                            Some((IdentifiedSender::Member(sender), connection)) => {
+                                incoming.serve(sender, connection, remote).await;
+                            }
+                            Some((IdentifiedSender::Search(sender), connection)) => {
+                                incoming.serve_search(sender, connection, remote).await;
+                            }
+                            None => {}
                         }
                     }));
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut is_failing, true) {
-                        let (cluster, member) = (self.endpoint.cluster, &*self.endpoint.name);
+                        let cluster = self.endpoint.inbox.cluster();
+                        let member = &*self.endpoint.name;
                         log_event(|| {
                             tracing::warn!(%cluster, member, %error, "cannot accept connections");
                         });
@@ -163,68 +159,50 @@ impl Incoming {
         let _ = self.has_halted.subscribe().wait_for(|has_halted| *has_halted).await;
     }
 
-    /// Finds out which node has connected. Rejects the connection if it is not of this cluster.
+    /// Finds out which node has connected, or rejects the connection.
     async fn identify(
         &self,
         socket: TcpStream,
         remote: SocketAddr,
-    ) -> Option<IdentifiedConnection> {
+    ) -> Option<(IdentifiedSender, IdentifiedConnection)> {
         match timeout(HANDSHAKE_TIMEOUT, self.handshake(socket)).await {
-            Ok(Ok(connection)) => return connection,
-            Ok(Err((HandshakeFailure { reason, is_repeated, is_sent }, connection))) => {
-                if is_repeated {
-                    self.endpoint.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
-                } else if !is_disconnect(&reason) {
-                    // Port scanners and health checks only connect and disconnect.
-                    self.reject(remote, &reason.to_string());
-                }
-                close(connection, is_sent.then_some(&reason)).await;
-            }
+            Ok(Ok(identified)) => return Some(identified),
+            Ok(Err((failure, connection))) => self.close(connection, remote, failure).await,
             Err(_) => self.reject(remote, "the other side has not identified itself in time"),
         }
         None
     }
 
-    /// Returns `None` if the other side has only requested its invitation.
     async fn handshake(
         &self,
         socket: TcpStream,
-    ) -> Result<Option<IdentifiedConnection>, RejectedConnection> {
+    ) -> Result<(IdentifiedSender, IdentifiedConnection), RejectedConnection> {
         // Without this option, small envelopes wait for others.
         let _ = socket.set_nodelay(true);
         let (connection, certificate): (Box<dyn Connection>, _) = match &self.endpoint.tls {
             None => (Box::new(socket), None),
             Some(Tls(tls)) => match tls.accept(socket).await {
                 Ok((stream, certificate)) => (Box::new(stream), certificate),
-                Err((reason, socket)) => {
-                    let failure = HandshakeFailure { is_sent: false, ..reason.into() };
-                    return Err((failure, Box::new(socket)));
+                Err((error, socket)) => {
+                    return Err((HandshakeFailure::Tls(error), Box::new(socket)));
                 }
             },
         };
         let (input, mut writer) = split(connection);
         let mut reader = FrameReader::new(input, MAX_HANDSHAKE_BYTES);
         match self.receive_hello(&mut reader, &mut writer, certificate.as_ref()).await {
-            Ok(sender) => {
-                reader.max_frame_bytes = self.endpoint.max_message_bytes;
-                Ok(sender.map(|sender| IdentifiedConnection {
-                    sender,
-                    reader,
-                    writer,
-                    certificate,
-                }))
-            }
+            Ok(sender) => Ok((sender, IdentifiedConnection { reader, writer, certificate })),
             Err(reason) => Err((reason, reader.into_input().unsplit(writer))),
         }
     }
 
-    /// Returns the node that has connected, or responds to its request for an invitation.
+    /// Reads the first frame, and returns the node that has connected.
     async fn receive_hello(
         &self,
         reader: &mut Reader,
         writer: &mut Writer,
         certificate: Option<&PeerCertificate>,
-    ) -> Result<Option<CheckedSender>, HandshakeFailure> {
+    ) -> Result<IdentifiedSender, HandshakeFailure> {
         if self.endpoint.tls.is_some() {
             // The other side waits for this. If it sent the hello at once, it could miss the alert
             // that its certificate is invalid.
@@ -232,17 +210,20 @@ impl Incoming {
             writer.flush().await?;
         }
         let first = reader.next().await?;
-        if first == INVITATION_REQUEST {
-            send_invitation(&self.endpoint, reader, writer, certificate).await?;
-            return Ok(None);
+        if first.starts_with(SEARCH_MAGIC) {
+            let sender = SearchHello::decode(&first)?;
+            let claimed = Peer::new(NodeId::default(), &sender.name, &sender.address);
+            certificate.map_or(Ok(()), |certificate| certificate.check_names(&claimed))?;
+            return Ok(IdentifiedSender::Search(sender));
         }
-        let sender = self.check(Hello::decode(&first)?, certificate).await?;
-        if sender.hello.to != sender.own_id {
-            let text = self.describe_wrong_receiver(&sender.hello, sender.own_id);
-            let text = truncate(&text, MAX_HANDSHAKE_BYTES - OTHER_RECEIVER.len());
-            write_frame(writer, &[OTHER_RECEIVER, text].concat()).await?;
+        let hello = Hello::decode(&first)?;
+        self.first_hello_cluster.get_or_init(|| hello.cluster);
+        let sender = self.check(hello, certificate).await?;
+        if sender.hello.to != sender.own.node {
+            let text = self.describe_wrong_receiver(&sender.hello, sender.own.node);
+            write_frame(writer, &encode_reason(OTHER_RECEIVER, &text)).await?;
         }
-        Ok(Some(sender))
+        Ok(IdentifiedSender::Member(sender))
     }
 
     /// Checks the sender of `hello`. Fails with the reason for a rejection.
@@ -251,80 +232,68 @@ impl Incoming {
         hello: Hello,
         certificate: Option<&PeerCertificate>,
     ) -> Result<CheckedSender, HandshakeFailure> {
-        let endpoint = &self.endpoint;
-        let denied = |reason: String| io::Error::new(io::ErrorKind::PermissionDenied, reason);
-        let rejected = |reason: String| Err(denied(reason).into());
-        if hello.cluster != endpoint.cluster {
-            return rejected(format!(
-                "member {} is in cluster {}, and this member is in cluster {}: compare \
-                 initial_cluster, cluster_token and initial_backup",
-                hello.from, hello.cluster, endpoint.cluster
-            ));
-        }
-        let mut peers = endpoint.peers.subscribe();
+        let rejected = |reason| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason).into());
+        let mut peers = self.endpoint.peers.subscribe();
         let peers = peers.wait_for(Option::is_some).await.map_err(io::Error::other)?;
         let peers = peers.as_ref().ok_or_else(|| io::Error::other("the members are unknown"))?;
-        // A node that has lost its data knows only former ids, and greets them on the urgent lane.
-        if hello.to != peers.own_id && hello.lane == Lane::Bulk {
-            let reason = denied(self.describe_wrong_receiver(&hello, peers.own_id));
-            let is_repeated = !self.is_new_receiver(hello.to);
-            return Err(HandshakeFailure { is_repeated, ..reason.into() });
+        let own = peers.own;
+        if own.cluster.get() == 0 {
+            return Err(HandshakeFailure::AbsentReceiver(format!(
+                "the node there ({}) is still searching for its cluster",
+                self.endpoint.name
+            )));
+        }
+        if hello.cluster != own.cluster {
+            return rejected(format!(
+                "member {} is in cluster {}, and this member is in cluster {}: check the \
+                 addresses, the seeds and the data directories of both",
+                hello.from, hello.cluster, own.cluster
+            ));
+        }
+        // A member that was down may know only former ids, and greets them on the urgent lane. A
+        // member that has taken over the address of another one reaches itself.
+        if hello.to != own.node && (hello.lane == Lane::Bulk || hello.from == own.node) {
+            let text = self.describe_wrong_receiver(&hello, own.node);
+            return Err(HandshakeFailure::AbsentReceiver(text));
         }
         // This member is not in its own list, but it is not a stranger either.
-        if hello.from == peers.own_id {
+        if hello.from == own.node {
             return rejected(format!("the other side has the id of this member: {}", hello.from));
         }
         let known = peers.known.get(&hello.from);
-        if let Some((known, certificate)) = known.zip(certificate)
-            && !certificate.contains_any(names_of(&known.peer))
-        {
-            return rejected(format!(
-                "the certificate contains neither the name {:?} nor the address {:?} of the member \
-                 (a name counts only if it is a valid DNS name): {CREATE_CERTIFICATE}",
-                known.peer.name, known.peer.address
-            ));
+        if let Some((known, certificate)) = known.zip(certificate) {
+            certificate.check_names(&known.peer)?;
         }
-        Ok(CheckedSender { hello, own_id: peers.own_id, known: known.cloned() })
+        Ok(CheckedSender { hello, own, known: known.cloned() })
     }
 
     fn describe_wrong_receiver(&self, hello: &Hello, own_id: NodeId) -> String {
         format!(
             "member {} wants to reach member {}, and this is member {own_id} ({}): check the \
-             addresses, unless one of the two replaces the other",
+             addresses, unless a member has just moved or was replaced",
             hello.from, hello.to, self.endpoint.name
         )
-    }
-
-    /// Remembers a wrong receiver, and returns whether it was unknown.
-    ///
-    /// While this member replaces another one at the same address, all members ask for the old id
-    /// several times a second.
-    fn is_new_receiver(&self, id: NodeId) -> bool {
-        let mut receivers = self.wrong_receivers.lock();
-        if receivers.contains(&id) {
-            return false;
-        }
-        receivers.truncate(MAX_WRONG_RECEIVERS - 1);
-        receivers.push_front(id);
-        true
     }
 
     /// Delivers the envelopes of a node until the connection ends.
     ///
     /// This also ends if the check of the sender no longer applies, so that it is checked again
     /// when it reconnects, and if a member opens another connection for the same lane.
-    async fn serve(&self, connection: IdentifiedConnection, remote: SocketAddr) {
-        let IdentifiedConnection { sender, mut reader, mut writer, certificate } = connection;
+    async fn serve(
+        &self,
+        sender: CheckedSender,
+        connection: IdentifiedConnection,
+        remote: SocketAddr,
+    ) {
+        let IdentifiedConnection { mut reader, mut writer, certificate } = connection;
+        reader.max_frame_bytes = self.endpoint.max_message_bytes;
         let (current, replaced) = oneshot::channel();
-        if let Some(known) = sender.known.as_ref().filter(|_| sender.own_id == sender.hello.to) {
+        if let Some(known) = sender.known.as_ref().filter(|_| sender.own.node == sender.hello.to) {
             // A member uses one connection for each lane, so it has lost the previous one.
             known.accepted.lock().insert(sender.hello.lane, current);
             known.has_connected.send_replace(Some(remote.ip().to_canonical()));
-        } else {
-            let oldest = self.unlisted.lock().add(remote, current);
-            if let Some(oldest) = oldest {
-                self.reject(oldest, "too many connections of nodes that are not members");
-            }
+        } else if let Some(oldest) = self.unlisted.add(remote, current) {
+            self.reject(oldest, "too many connections of nodes that are not members");
         }
         let name = sender.known.as_ref().map_or("", |known| &known.peer.name);
         let counters = self.endpoint.counters.lane(name, sender.hello.lane);
@@ -362,16 +331,93 @@ impl Incoming {
         if let Err(error) = ended
             && error.kind() == io::ErrorKind::InvalidData
         {
-            self.reject(remote, &error.to_string());
-            close(reader.into_input().unsplit(writer), Some(&error)).await;
+            self.close(reader.into_input().unsplit(writer), remote, error.into()).await;
         }
     }
 
-    /// Counts a rejected connection, and logs it unless there were too many recently.
+    /// Delivers the one message of a connection of the search, and confirms or rejects it.
+    async fn serve_search(
+        &self,
+        sender: SearchHello,
+        connection: IdentifiedConnection,
+        remote: SocketAddr,
+    ) {
+        let IdentifiedConnection { mut reader, mut writer, .. } = connection;
+        reader.max_frame_bytes = MAX_SEARCH_MESSAGE_BYTES;
+        let (current, replaced) = oneshot::channel();
+        if let Some(oldest) = self.searches.add(remote, current) {
+            self.reject(oldest, "too many connections of nodes that search");
+        }
+        let serve = async {
+            let received = self.receive_message(&sender, &mut reader, &mut writer);
+            match timeout(HANDSHAKE_TIMEOUT, received).await {
+                Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+                    self.close(reader.into_input().unsplit(writer), remote, error.into()).await;
+                }
+                // If the message is lost, the node sends the next one soon.
+                _ => {}
+            }
+        };
+        tokio::select! {
+            () = serve => {}
+            _ = replaced => {}
+        }
+    }
+
+    async fn receive_message(
+        &self,
+        sender: &SearchHello,
+        reader: &mut Reader,
+        writer: &mut Writer,
+    ) -> io::Result<()> {
+        match self.endpoint.inbox.deliver_from(sender, reader.next().await?) {
+            Ok(()) => write_frame(writer, &[]).await?,
+            Err(error) if error.is_halted() => {
+                self.has_halted.send_replace(true);
+            }
+            Err(error) if error.is_closed() => {}
+            Err(error) => return Err(invalid_data(error.to_string())),
+        }
+        writer.flush().await
+    }
+
+    /// Closes a connection. First tells the other side the reason, so that its log contains it too.
+    async fn close(
+        &self,
+        mut connection: Box<dyn Connection>,
+        remote: SocketAddr,
+        failure: HandshakeFailure,
+    ) {
+        let (error, frame) = match &failure {
+            HandshakeFailure::Tls(error) => (Some(error), None),
+            HandshakeFailure::Rejected(error) => {
+                (Some(error), Some(encode_reason(b"", &error.to_string())))
+            }
+            HandshakeFailure::AbsentReceiver(text) => {
+                (None, Some(encode_reason(ABSENT_RECEIVER, text)))
+            }
+        };
+        // Port scanners and health checks only connect and disconnect.
+        if let Some(error) = error.filter(|error| !is_disconnect(error)) {
+            self.reject(remote, &error.to_string());
+        }
+        let closed = async {
+            if let Some(frame) = frame {
+                write_frame(&mut connection, &frame).await?;
+            }
+            connection.shutdown().await?;
+            // If there were unread data, the operating system would discard what was sent last.
+            copy(&mut connection, &mut sink()).await
+        };
+        // If this fails, the other side sees only a closed connection.
+        let _ = timeout(HANDSHAKE_TIMEOUT, closed).await;
+    }
+
+    /// Counts a rejected connection. Logs each reason once for each machine, within a rate limit.
     fn reject(&self, remote: SocketAddr, reason: &str) {
         self.endpoint.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
-        if self.rejection_log.allows_event() {
-            let (cluster, member) = (self.endpoint.cluster, &*self.endpoint.name);
+        if self.logged_rejections.allows_event(&format!("{} {reason}", remote.ip())) {
+            let (cluster, member) = (self.endpoint.inbox.cluster(), &*self.endpoint.name);
             log_event(|| {
                 tracing::warn!(%cluster, member, %remote, %reason, "rejected a connection");
             });
@@ -385,20 +431,7 @@ fn is_disconnect(error: &io::Error) -> bool {
     matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
 }
 
-/// Closes a connection. First tells the other side the reason, so that its log contains it too.
-async fn close(mut connection: Box<dyn Connection>, reason: Option<&io::Error>) {
-    let closed = async {
-        if let Some(reason) = reason.map(ToString::to_string) {
-            write_frame(&mut connection, truncate(&reason, MAX_HANDSHAKE_BYTES)).await?;
-        }
-        connection.shutdown().await?;
-        // If there were unread data, the operating system would discard what was sent last.
-        copy(&mut connection, &mut sink()).await
-    };
-    // If this fails, the other side sees only a closed connection.
-    let _ = timeout(HANDSHAKE_TIMEOUT, closed).await;
-}
-
-fn truncate(text: &str, max_bytes: usize) -> &[u8] {
-    &text.as_bytes()[..text.len().min(max_bytes)]
+/// Returns the frame with the reason for a rejection, which is cut off if it is too long.
+fn encode_reason(prefix: &[u8], reason: &str) -> Vec<u8> {
+    prefix.iter().copied().chain(reason.bytes()).take(MAX_HANDSHAKE_BYTES).collect()
 }

@@ -7,8 +7,7 @@
 //! use quorate_tcp::{TcpTransport, Tls};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let members = [("a", "a.example:7000"), ("b", "b.example:7000"), ("c", "c.example:7000")];
-//! let config = Config::new("a", "data/a").initial_cluster(members);
+//! let config = Config::new("a", "data/a").address("a.example:7000").seeds(["all.example:7000"]);
 //!
 //! let tls = Tls::from_pem_files("tls/ca.pem", "tls/a.pem", "tls/a.key")?;
 //! let transport = TcpTransport::bind("0.0.0.0:7000", tls)?;
@@ -20,9 +19,11 @@
 //! - **Certificates**: both sides of a connection need one, and it is valid only for the member
 //!   whose name or address it contains. You can replace the files while the member runs. [`Tls`]
 //!   describes what the holder of a certificate is trusted with.
-//! - **Members** can join, move and leave. The transport follows the list of its node, and a new
-//!   member needs only a certificate of the same authority. It can ask the others for its
-//!   invitation: see [`request_invitation`].
+//! - **Members** can join, move and leave. The transport follows the list of its node. A new
+//!   replica needs only a certificate of the same authority, so **that authority must sign no
+//!   clients**.
+//! - **Seeds** are addresses too. A seed can be a name with one IP address for each replica, or
+//!   with one of each IP version. It is resolved for each message, which goes to all its addresses.
 //! - **Addresses** are host names or IP addresses with a port. A name is resolved for each new
 //!   connection, so a member can move to another IP address. An address can also be a URL with a
 //!   port, whose scheme and path are ignored. Of a list with commas, each entry is tried in turn,
@@ -33,7 +34,7 @@
 //!   and snapshots.
 //! - **Limits**: if a member is slow or unreachable, up to about 73 MiB are queued for it, or four
 //!   times `max_message_bytes` if that is more. More envelopes are dropped, and the node sends them
-//!   again later.
+//!   again later. The same holds for more than 256 messages of the search.
 //! - **Runtime**: the transport uses the tokio runtime of the calling thread, or starts its own if
 //!   there is none. See [`TcpTransport::bind`].
 //! - **Diagnostics**: the transport logs through `tracing` why it cannot reach a member, or rejects
@@ -55,15 +56,20 @@
 //! the other member ends a pause. Both sides notice within five seconds that the other machine has
 //! vanished. A connection that has reached the wrong node ends within half a second, and a node
 //! that has halted closes its port.
+//!
+//! A node without a leader also searches: it sends messages to its seeds, and other nodes answer.
+//! Each of these messages has a short connection of its own, to the same port. The sender accepts
+//! every certificate of the authority, because it does not know which node it will find. The
+//! receiver checks the name or the address that the sender claims.
 
 mod address;
 mod codec;
+mod connection_limit;
 mod counters;
 mod dial;
 mod endpoint;
 mod frames;
 mod incoming;
-mod join;
 mod logging;
 #[cfg(feature = "metrics")]
 mod metrics_publisher;
@@ -71,6 +77,7 @@ mod outgoing;
 mod queue;
 mod resolver;
 mod scoped_task;
+mod search;
 #[cfg(any(test, feature = "test-util"))]
 mod test_authority;
 #[cfg(test)]
@@ -78,11 +85,10 @@ mod tests;
 mod tls;
 mod transport;
 
-pub use join::request_invitation;
 pub use tls::Tls;
 pub use transport::TcpTransport;
 
-/// Items for `quorate-etcd`, whose clients need the TLS, name resolution and log limit of members.
+/// Items for `quorate-etcd`, such as the TLS, name resolution and log limit that its clients need.
 ///
 /// They change in any release.
 #[doc(hidden)]
@@ -92,6 +98,7 @@ pub mod internals {
     #[cfg(any(test, feature = "test-util"))]
     pub use crate::test_authority::TestAuthority;
     pub use crate::tls::{PeerCertificate, TlsContext, TlsOptions, wait_for_distrust};
+    pub use crate::transport::first_hello_cluster;
 }
 
 /// Compiles the program in `docs/running-a-cluster.md` as a test.

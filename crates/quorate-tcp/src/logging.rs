@@ -10,6 +10,9 @@ use tokio::time::Instant;
 /// How many reasons [`LoggedReasons`] remembers.
 const MAX_REASONS: usize = 32;
 
+/// How many reasons [`RecentReasons`] remembers.
+const MAX_RECENT_REASONS: usize = 128;
+
 /// How many events a [`LogRateLimit`] allows in each [`LOG_INTERVAL`].
 const MAX_EVENTS: u32 = 10;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -65,6 +68,33 @@ impl LoggedReasons {
     }
 }
 
+/// The logged reasons of failures that strangers can cause, and that no success ends.
+///
+/// A reason is logged once, and again only after it has not occurred for [`LOG_INTERVAL`].
+#[derive(Debug, Default)]
+pub(crate) struct RecentReasons {
+    /// Each reason with its last occurrence, the newest first.
+    logged: Mutex<VecDeque<(String, Instant)>>,
+    limit: LogRateLimit,
+}
+
+impl RecentReasons {
+    /// Notes a failure, and returns whether it is new, and within the [`LogRateLimit`].
+    pub(crate) fn allows_event(&self, reason: &str) -> bool {
+        let now = Instant::now();
+        let mut logged = self.logged.lock();
+        logged.retain(|(_, at)| now < *at + LOG_INTERVAL);
+        let known = logged.iter().position(|(it, _)| it == reason).and_then(|at| logged.remove(at));
+        let is_new = known.is_none();
+        if is_new && !self.limit.allows_event() {
+            return false;
+        }
+        logged.truncate(MAX_RECENT_REASONS - 1);
+        logged.push_front((reason.to_owned(), now));
+        is_new
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -78,5 +108,16 @@ mod tests {
         assert_eq!(count_allowed(), 0);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(count_allowed(), 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_reason_is_logged_once_while_it_lasts_even_if_it_exceeds_the_limit_at_first() {
+        let reasons = RecentReasons::default();
+        let mut counts = Vec::new();
+        for pause in [40, 40, 40, 60, 0] {
+            counts.push((0..12).filter(|it| reasons.allows_event(&it.to_string())).count());
+            tokio::time::advance(Duration::from_secs(pause)).await;
+        }
+        assert_eq!(counts, [10, 0, 2, 0, 10]);
     }
 }

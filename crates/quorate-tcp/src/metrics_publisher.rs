@@ -9,12 +9,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use metrics::{Key, Label, Level, Metadata, Recorder};
-use quorate::Lane;
+use quorate::{ClusterId, Lane};
 
 use crate::counters::{Counters, LaneCounters};
 use crate::endpoint::Endpoint;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+
+const METADATA: Metadata<'static> =
+    Metadata::new(module_path!(), Level::INFO, Some(module_path!()));
+
+/// The lanes, and the values of their label.
+const LANES: [(Lane, &str); 2] = [(Lane::Urgent, "urgent"), (Lane::Bulk, "bulk")];
 
 /// A counter of a lane: its name, its description and its value.
 type LaneCounter = (&'static str, &'static str, fn(&LaneCounters) -> &AtomicU64);
@@ -52,15 +58,19 @@ pub(crate) fn publish_expiry(file: &Path, not_after: u64, now: u64) {
 }
 
 /// Publishes the metrics of a transport. Dropping the publisher publishes them for the last time.
-pub(crate) struct MetricsPublisher(Arc<Endpoint>);
+pub(crate) struct MetricsPublisher {
+    endpoint: Arc<Endpoint>,
+    /// The cluster in the labels that were published last.
+    cluster: ClusterId,
+}
 
 impl MetricsPublisher {
     pub(crate) fn new(endpoint: Arc<Endpoint>) -> Self {
-        Self(endpoint)
+        Self { cluster: endpoint.inbox.cluster(), endpoint }
     }
 
     /// Publishes the metrics once a second. If the recorder panics, this ends.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(mut self) {
         let mut interval = tokio::time::interval(INTERVAL);
         while self.publish() {
             interval.tick().await;
@@ -68,24 +78,43 @@ impl MetricsPublisher {
     }
 
     /// Returns false if the recorder, which belongs to the application, has panicked.
-    fn publish(&self) -> bool {
-        let publish = || metrics::with_recorder(|recorder| self.publish_to(recorder));
+    fn publish(&mut self) -> bool {
+        let publish = || {
+            metrics::with_recorder(|recorder| {
+                self.follow_cluster(recorder);
+                self.publish_to(recorder);
+            });
+        };
         catch_unwind(AssertUnwindSafe(publish)).is_ok()
+    }
+
+    /// Ends the gauges of the former cluster, if the node has founded or joined one.
+    fn follow_cluster(&mut self, recorder: &dyn Recorder) {
+        let current = self.endpoint.inbox.cluster();
+        if current == self.cluster {
+            return;
+        }
+        for (_, lane_name) in LANES {
+            let labels = [self.labels(), vec![Label::new("lane", lane_name)]].concat();
+            recorder.register_gauge(&Key::from_parts(CONNECTIONS.0, labels), &METADATA).set(0);
+        }
+        self.cluster = current;
+    }
+
+    fn labels(&self) -> Vec<Label> {
+        let member = self.endpoint.name.clone();
+        vec![Label::new("cluster", self.cluster.to_string()), Label::new("member", member)]
     }
 
     /// Registers each metric again, so that it reaches a recorder that was installed late.
     fn publish_to(&self, recorder: &dyn Recorder) {
-        let metadata = Metadata::new(module_path!(), Level::INFO, Some(module_path!()));
-        let labels = vec![
-            Label::new("cluster", self.0.cluster.to_string()),
-            Label::new("member", self.0.name.clone()),
-        ];
+        let labels = self.labels();
         let count = |name: &'static str, description: &'static str, labels, value: &AtomicU64| {
             recorder.describe_counter(name.into(), None, description.into());
-            let counter = recorder.register_counter(&Key::from_parts(name, labels), &metadata);
+            let counter = recorder.register_counter(&Key::from_parts(name, labels), &METADATA);
             counter.increment(value.swap(0, Ordering::Relaxed));
         };
-        let Counters { lanes, rejected_connections } = &self.0.counters;
+        let Counters { lanes, rejected_connections } = &self.endpoint.counters;
         let mut current = Vec::new();
         lanes.lock().retain(|key, counters| {
             // The counters of a former member are published once more, with their final values.
@@ -93,7 +122,7 @@ impl MetricsPublisher {
             current.push((key.clone(), Arc::clone(counters)));
             is_used
         });
-        for (lane, lane_name) in [(Lane::Urgent, "urgent"), (Lane::Bulk, "bulk")] {
+        for (lane, lane_name) in LANES {
             let labels = [&*labels, &[Label::new("lane", lane_name)]].concat();
             let mut connections = 0;
             for ((peer, _), counters) in current.iter().filter(|(key, _)| key.1 == lane) {
@@ -105,11 +134,11 @@ impl MetricsPublisher {
                 let Some(round_trip) = counters.round_trip.lock().take() else { continue };
                 recorder.describe_histogram(ROUND_TRIP.0.into(), None, ROUND_TRIP.1.into());
                 let key = Key::from_parts(ROUND_TRIP.0, labels);
-                recorder.register_histogram(&key, &metadata).record(round_trip);
+                recorder.register_histogram(&key, &METADATA).record(round_trip);
             }
             // This is a sum, because a gauge of a former member would stay in the recorder as 0.
             recorder.describe_gauge(CONNECTIONS.0.into(), None, CONNECTIONS.1.into());
-            let gauge = recorder.register_gauge(&Key::from_parts(CONNECTIONS.0, labels), &metadata);
+            let gauge = recorder.register_gauge(&Key::from_parts(CONNECTIONS.0, labels), &METADATA);
             gauge.set(u32::try_from(connections).unwrap_or(u32::MAX));
         }
         count(REJECTED.0, REJECTED.1, labels, rejected_connections);
@@ -137,7 +166,7 @@ mod tests {
     fn all_metrics_are_published() {
         let endpoint = Arc::new(crate::tests::endpoint(NodeId::new(1)));
         let recorder = TextRecorder::default();
-        let publisher = MetricsPublisher::new(Arc::clone(&endpoint));
+        let mut publisher = MetricsPublisher::new(Arc::clone(&endpoint));
         let _installed = metrics::set_default_local_recorder(&recorder);
         let assert_published = |name: &str, value: &str| {
             let peer = if name == "connections" { "" } else { r#",peer="m2""# };
@@ -165,6 +194,24 @@ mod tests {
         let rejected = r#"_rejected_connections_total{cluster="7",member="m1"} 3"#;
         assert!(recorder.render().contains(rejected));
         assert!(endpoint.counters.lanes.lock().is_empty());
+    }
+
+    #[test]
+    fn the_labels_follow_the_cluster_of_the_node() {
+        let node = crate::tests::TestNode::new(NodeId::new(1));
+        let endpoint = Arc::new(node.endpoint());
+        let recorder = TextRecorder::default();
+        let _installed = metrics::set_default_local_recorder(&recorder);
+        let mut publisher = MetricsPublisher::new(Arc::clone(&endpoint));
+        let _connection = endpoint.counters.lane("m2", Lane::Bulk).count_connection();
+        assert!(publisher.publish());
+        *node.cluster.lock() = ClusterId::new(8);
+        assert!(publisher.publish());
+        let text = recorder.render();
+        for (cluster, value) in [(7, 0), (8, 1)] {
+            let labels = format!(r#"cluster="{cluster}",member="m1",lane="bulk""#);
+            assert!(text.contains(&format!("_connections{{{labels}}} {value}\n")), "{text}");
+        }
     }
 
     #[test]

@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::{Lane, NodeId, Peer};
+use quorate::{Lane, Peer};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::codec::{Hello, OTHER_RECEIVER};
-use crate::dial::{DialedConnection, check_accepted, dial, run_step};
-use crate::endpoint::{Endpoint, KnownPeer};
+use crate::dial::{DialedConnection, ExpectedNode, check_accepted, dial, is_rejection, run_step};
+use crate::endpoint::{Endpoint, KnownPeer, OwnIds};
 use crate::frames::{MAX_PENDING_PINGS, send_queue, write_frame};
 use crate::logging::log_event;
 use crate::queue::QueueReceiver;
@@ -26,7 +26,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// Sends the envelopes of one lane to one member.
 pub(crate) struct Outgoing {
     pub(crate) endpoint: Arc<Endpoint>,
-    pub(crate) own_id: NodeId,
+    pub(crate) own: OwnIds,
     pub(crate) known: Arc<KnownPeer>,
     pub(crate) lane: Lane,
     pub(crate) queue: QueueReceiver,
@@ -120,10 +120,11 @@ impl Outgoing {
         address: SocketAddr,
         other_receiver: &mut Option<DialedConnection>,
     ) -> io::Result<DialedConnection> {
-        let mut connection = dial(address, &self.known.peer, self.endpoint.tls.as_ref()).await?;
+        let expected = ExpectedNode::Member(&self.known.peer);
+        let mut connection = dial(address, expected, self.endpoint.tls.as_ref()).await?;
         let hello = Hello {
-            cluster: self.endpoint.cluster,
-            from: self.own_id,
+            cluster: self.own.cluster,
+            from: self.own.node,
             to: self.known.peer.id,
             lane: self.lane,
         };
@@ -168,7 +169,7 @@ impl Outgoing {
             return;
         }
         drop(outage);
-        let (cluster, member) = (self.endpoint.cluster, &*self.endpoint.name);
+        let (cluster, member) = (self.own.cluster, &*self.endpoint.name);
         let Peer { name: peer, address, .. } = &self.known.peer;
         log_event(|| {
             if is_rejection(error) {
@@ -194,20 +195,16 @@ impl Outgoing {
         }
         outage.logged.clear();
         drop(outage);
-        let (cluster, member) = (self.endpoint.cluster, &*self.endpoint.name);
+        let (cluster, member) = (self.own.cluster, &*self.endpoint.name);
         let peer = &*self.known.peer.name;
         log_event(|| tracing::info!(%cluster, member, peer, "connected to a member"));
     }
 }
 
-/// Returns whether one of the two members has rejected the other one, which a person must resolve.
-fn is_rejection(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData)
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use quorate::NodeId;
     use tokio::io::split;
     use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
     use tokio::time::Instant;
@@ -226,9 +223,10 @@ mod tests {
             Err(io::ErrorKind::NotFound.into())
         });
         let known = Arc::new(KnownPeer::new(peer(2, "b.example:7000"), &lookup));
-        let (own_id, (sender, queue)) = (NodeId::new(1), queue(1_000, &Arc::default()));
-        let (endpoint, lane) = (Arc::new(endpoint(own_id)), Lane::Urgent);
-        tokio::spawn(Outgoing { endpoint, own_id, known: Arc::clone(&known), lane, queue }.run());
+        let (sender, queue) = queue(1_000, &Arc::default());
+        let endpoint = Arc::new(endpoint(NodeId::new(1)));
+        let (own, lane) = (endpoint.own_ids(), Lane::Urgent);
+        tokio::spawn(Outgoing { endpoint, own, known: Arc::clone(&known), lane, queue }.run());
         (attempts, known, sender)
     }
 
@@ -248,12 +246,13 @@ mod tests {
         let [(input, writer), (other_input, mut other_output)] =
             <[_; 2]>::from(tokio::io::duplex(100))
                 .map(|it| split(Box::new(it) as Box<dyn Connection>));
-        let (own_id, (_sender, queue)) = (NodeId::new(1), queue(1_000, &Arc::default()));
-        let endpoint = Arc::new(endpoint(own_id));
+        let (_sender, queue) = queue(1_000, &Arc::default());
+        let endpoint = Arc::new(endpoint(NodeId::new(1)));
+        let own = endpoint.own_ids();
         let known = Arc::new(KnownPeer::new(peer(2, ""), &endpoint.lookup));
         let connection =
             DialedConnection { reader: FrameReader::new(input, 100), writer, certificate: None };
-        let mut outgoing = Outgoing { endpoint, own_id, known, lane: Lane::Urgent, queue };
+        let mut outgoing = Outgoing { endpoint, own, known, lane: Lane::Urgent, queue };
         let (pings, mut pongs) = (PendingPings::default(), FrameReader::new(other_input, 100));
         let read_pongs = async {
             for _ in 0..100 {

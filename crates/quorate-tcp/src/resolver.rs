@@ -69,6 +69,11 @@ impl HostResolver {
         &self.host
     }
 
+    /// Returns whether a lookup is running.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.state.borrow().is_running
+    }
+
     /// Connects to the first address that accepts the connection.
     ///
     /// # Errors
@@ -86,7 +91,7 @@ impl HostResolver {
     }
 
     /// Resolves the name. If no address is known, this waits for the end of the lookup.
-    pub(crate) async fn wait_for_addresses(&self) -> io::Result<Vec<SocketAddr>> {
+    async fn wait_for_addresses(&self) -> io::Result<Vec<SocketAddr>> {
         let known = self.resolve().await.addresses;
         if !known.is_empty() {
             return Ok(known);

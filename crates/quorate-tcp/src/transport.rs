@@ -9,16 +9,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use quorate::{Inbox, Lane, NodeId, Peer, Transport};
+use quorate::{ClusterId, Inbox, Lane, NodeId, Peer, Transport};
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 
-use crate::endpoint::{Endpoint, KnownPeer, PeerTable};
+use crate::endpoint::{Endpoint, KnownPeer, OwnIds, PeerTable};
 use crate::incoming::Incoming;
 #[cfg(feature = "metrics")]
 use crate::metrics_publisher::MetricsPublisher;
 use crate::outgoing::Outgoing;
 use crate::queue::{QueueSender, queue};
 use crate::scoped_task::ScopedTask;
+use crate::search::{MAX_SEARCH_MESSAGES, SearchSender};
 use crate::tls::Tls;
 
 /// The threads of an own runtime. With two, a lane can deliver while the other one is busy.
@@ -38,6 +39,7 @@ pub struct TcpTransport {
     /// Taken when the node starts the transport.
     listener: Mutex<Option<tokio::net::TcpListener>>,
     started: OnceLock<StartedTransport>,
+    first_hello_cluster: Arc<OnceLock<ClusterId>>,
     runtime: Handle,
     /// `None` if the transport uses the runtime of the application.
     own_runtime: Option<Runtime>,
@@ -46,6 +48,9 @@ pub struct TcpTransport {
 struct StartedTransport {
     endpoint: Arc<Endpoint>,
     links: RwLock<HashMap<NodeId, PeerLink>>,
+    search: Arc<SearchSender>,
+    /// One for each message of the search that is on its way.
+    search_tasks: Mutex<Vec<ScopedTask>>,
     _accept: ScopedTask,
     _certificates: Option<ScopedTask>,
     /// Dropped last, so that it publishes that all connections are closed.
@@ -55,8 +60,7 @@ struct StartedTransport {
 
 /// The queues to a member, and the tasks that send them.
 struct PeerLink {
-    /// The id with which this member introduces itself.
-    own_id: NodeId,
+    own: OwnIds,
     known: Arc<KnownPeer>,
     urgent: QueueSender,
     bulk: QueueSender,
@@ -147,6 +151,7 @@ impl TcpTransport {
             tls,
             listener: Mutex::new(Some(tokio::net::TcpListener::from_std(listener)?)),
             started: OnceLock::new(),
+            first_hello_cluster: Arc::default(),
             runtime: runtime.clone(),
             own_runtime,
         })
@@ -171,14 +176,16 @@ impl TcpTransport {
     pub(crate) fn start_endpoint(&self, endpoint: Endpoint) {
         let Some(listener) = self.listener.lock().take() else { return };
         let endpoint = Arc::new(endpoint);
-        let incoming = Arc::new(Incoming::new(Arc::clone(&endpoint)));
+        let incoming = Arc::new(Incoming::new(Arc::clone(&endpoint), first_hello_cluster(self)));
         let accept = incoming.accept(listener, self.runtime.clone());
         #[cfg(feature = "metrics")]
         let metrics = MetricsPublisher::new(Arc::clone(&endpoint)).run();
         let monitor = endpoint.tls.clone().map(|tls| async { match tls.0.monitor().await {} });
         let started = StartedTransport {
+            search: Arc::new(SearchSender::new(Arc::clone(&endpoint))),
             endpoint,
             links: RwLock::default(),
+            search_tasks: Mutex::default(),
             _accept: ScopedTask::spawn(&self.runtime, accept),
             _certificates: monitor.map(|monitor| ScopedTask::spawn(&self.runtime, monitor)),
             #[cfg(feature = "metrics")]
@@ -193,7 +200,7 @@ impl TcpTransport {
         &self.started.get().unwrap().endpoint
     }
 
-    fn connect_to(&self, endpoint: &Arc<Endpoint>, own_id: NodeId, peer: &Peer) -> PeerLink {
+    fn connect_to(&self, endpoint: &Arc<Endpoint>, own: OwnIds, peer: &Peer) -> PeerLink {
         let known = Arc::new(KnownPeer::new(peer.clone(), &endpoint.lookup));
         let bulk_bytes = BULK_QUEUE_BYTES.max(endpoint.max_message_bytes * 4);
         let counters = |lane| endpoint.counters.lane(&peer.name, lane);
@@ -202,11 +209,18 @@ impl TcpTransport {
         let lanes = [(Lane::Urgent, urgent_receiver), (Lane::Bulk, bulk_receiver)];
         let tasks = lanes.map(|(lane, queue)| {
             let (endpoint, known) = (Arc::clone(endpoint), Arc::clone(&known));
-            let outgoing = Outgoing { endpoint, own_id, known, lane, queue };
+            let outgoing = Outgoing { endpoint, own, known, lane, queue };
             ScopedTask::spawn(&self.runtime, outgoing.run())
         });
-        PeerLink { own_id, known, urgent, bulk, _tasks: tasks }
+        PeerLink { own, known, urgent, bulk, _tasks: tasks }
     }
+}
+
+/// Returns the cell that receives the cluster of the first member that connects to `transport`.
+///
+/// The member counts even if the transport rejects it. With TLS, it needs a trusted certificate.
+pub fn first_hello_cluster(transport: &TcpTransport) -> Arc<OnceLock<ClusterId>> {
+    Arc::clone(&transport.first_hello_cluster)
 }
 
 impl Transport for TcpTransport {
@@ -216,16 +230,16 @@ impl Transport for TcpTransport {
 
     fn members_changed(&self, peers: &[Peer]) {
         let Some(StartedTransport { endpoint, links, .. }) = self.started.get() else { return };
-        let own_id = endpoint.inbox.id();
+        let own = endpoint.own_ids();
         let mut links = links.write();
         let mut previous = std::mem::take(&mut *links);
         let mut replaced = Vec::new();
         for peer in peers {
             let link = match previous.remove(&peer.id) {
-                Some(link) if link.own_id == own_id && link.known.peer == *peer => link,
+                Some(link) if link.own == own && link.known.peer == *peer => link,
                 changed => {
                     replaced.extend(changed);
-                    self.connect_to(endpoint, own_id, peer)
+                    self.connect_to(endpoint, own, peer)
                 }
             };
             links.insert(peer.id, link);
@@ -233,7 +247,7 @@ impl Transport for TcpTransport {
         let known: BTreeMap<_, _> =
             links.iter().map(|(id, link)| (*id, Arc::clone(&link.known))).collect();
         drop(links);
-        endpoint.peers.send_replace(Some(PeerTable { own_id, known }));
+        endpoint.peers.send_replace(Some(PeerTable { own, known }));
         // This waits for the tasks of the old links, which may call the node. So no lock is held.
         // The node does not make them wait for this call, and this thread may be one of them.
         drop(replaced);
@@ -247,6 +261,16 @@ impl Transport for TcpTransport {
                 Lane::Urgent => link.urgent.push(envelope),
                 Lane::Bulk => link.bulk.push(envelope),
             }
+        }
+    }
+
+    fn send_to(&self, address: &str, message: Bytes) {
+        let Some(started) = self.started.get() else { return };
+        let mut tasks = started.search_tasks.lock();
+        tasks.retain(|task| !task.is_finished());
+        if tasks.len() < MAX_SEARCH_MESSAGES {
+            let send = Arc::clone(&started.search).send(address.to_owned(), message);
+            tasks.push(ScopedTask::spawn(&self.runtime, send));
         }
     }
 }

@@ -109,8 +109,8 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         incarnation: Some(Incarnation::new(1)),
         ..Member::default()
     };
-    let cluster = ClusterId::new(9);
-    let machine = StateMachine::new(Genesis { cluster, members: vec![member], metadata });
+    let (cluster, members) = (ClusterId::new(9), vec![member]);
+    let machine = StateMachine::new(Genesis { cluster, members, metadata, ..Genesis::default() });
     let reader = machine.reader();
     let state = FakeNodeState {
         machine,
@@ -328,7 +328,10 @@ impl FakeNodeState {
             | Request::EndSessions { response } => {
                 self.queue_response(response, |_| ());
             }
-            Request::ListMembers { .. } | Request::MembersChanged { .. } => {
+            Request::ListMembers { .. }
+            | Request::MembersChanged { .. }
+            | Request::Found { .. }
+            | Request::Leave { .. } => {
                 panic!("`submit` does not accept it")
             }
             Request::Timer { timeout, response } => {
@@ -446,7 +449,10 @@ impl NodeApi for FakeNode {
         let (description, timeout) = match &request {
             Request::Write { timeout, .. } => ("write".to_owned(), *timeout),
             Request::Compact { timeout, .. } => ("physical compaction".to_owned(), *timeout),
-            Request::ListMembers { .. } | Request::MembersChanged { .. } => {
+            Request::ListMembers { .. }
+            | Request::MembersChanged { .. }
+            | Request::Found { .. }
+            | Request::Leave { .. } => {
                 panic!("a fake node has no members")
             }
             Request::ListAttributes { .. } => ("attributes".to_owned(), DEFAULT_TIMEOUT),

@@ -1,7 +1,7 @@
 //! Unit tests of `file.rs`.
 
 use super::*;
-use crate::{Config, InitialState};
+use crate::Config;
 
 fn parse(text: &str) -> Result<Config, String> {
     serde_json::from_str(text).map_err(|error| error.to_string())
@@ -17,8 +17,8 @@ fn parse_with_field(field: &str) -> Result<Config, String> {
 fn every_field_is_read() {
     let text = r#"{
         "name": "b", "data_dir": "d", "wal_dir": "w", "cluster_token": "t",
-        "initial_cluster": {"b": "x:1", "a": "x:2"}, "initial_state": "existing",
-        "initial_backup": "f",
+        "address": "x:1", "seeds": ["x:2", "x:1"], "voters": 5, "found_if_all_empty": true,
+        "autopilot": false, "remove_after": "2m", "promotion_delay": "3s", "invitation_ttl": "4s",
         "heartbeat_interval": "50ms", "election_timeout": "2s", "request_timeout": "1 m",
         "snapshot_count": 7, "snapshot_log_bytes": "1GiB", "snapshot_catchup_entries": 8,
         "max_snapshots": 3, "segment_bytes": 65536, "max_request_bytes": "64KiB",
@@ -31,9 +31,14 @@ fn every_field_is_read() {
     let expected = Config::new("b", "d")
         .wal_dir("w")
         .cluster_token("t")
-        .initial_cluster([("b", "x:1"), ("a", "x:2")])
-        .initial_state(InitialState::Existing)
-        .initial_backup("f")
+        .address("x:1")
+        .seeds(["x:2", "x:1"])
+        .voters(5)
+        .found_if_all_empty(true)
+        .autopilot(false)
+        .remove_after(Duration::from_secs(120))
+        .promotion_delay(Duration::from_secs(3))
+        .invitation_ttl(Duration::from_secs(4))
         .heartbeat_interval(Duration::from_millis(50))
         .election_timeout(Duration::from_secs(2))
         .request_timeout(Duration::from_secs(60))
@@ -81,8 +86,10 @@ fn invalid_fields_and_values_are_rejected() {
         (r#""segment_bytes": "ü""#, r#"invalid size "ü""#),
         (r#""segment_bytes": "18446744073709551615KiB""#, "invalid size"),
         (r#""segment_bytes": -1"#, "expected a number of bytes"),
-        (r#""initial_state": "NEW""#, "unknown variant `NEW`"),
-        (r#""initial_cluster": ["a"]"#, "a table of member names and addresses"),
+        (r#""seeds": "x:1""#, "expected a sequence"),
+        (r#""voters": "3""#, "invalid type: string"),
+        (r#""autopilot": "off""#, "expected a boolean"),
+        (r#""remove_after": 300"#, "invalid type: integer `300`"),
     ] {
         let error = parse_with_field(field).unwrap_err();
         assert!(error.contains(expected), "{field}: {error}");
@@ -90,10 +97,12 @@ fn invalid_fields_and_values_are_rejected() {
     assert!(parse(r#"{"name": "a"}"#).unwrap_err().contains("missing field `data_dir`"));
 }
 
-/// BST-2: duplicate names are kept, so that validation can reject them.
 #[test]
-fn duplicate_names_are_kept_until_validation() {
-    let config = parse_with_field(r#""initial_cluster": {"a": "x", "a": "y"}"#).unwrap();
-    let error = config.validate().unwrap_err().to_string();
-    assert!(error.contains("name \"a\" twice"), "{error}");
+fn values_beyond_the_limits_are_kept_until_validation() {
+    for (field, expected) in
+        [(r#""seeds": ["x", ""]"#, "a seed is empty"), (r#""voters": 0"#, "voters is 0")]
+    {
+        let error = parse_with_field(field).unwrap().validate().unwrap_err().to_string();
+        assert!(error.starts_with(expected), "{error}");
+    }
 }

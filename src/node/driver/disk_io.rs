@@ -5,17 +5,18 @@
 //! and stores, verifies and decodes the snapshots that a leader sends. Two threads can use them at
 //! the same time.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::directory::{create_member, first_state};
 use crate::entry::{Entry, HardState};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Index;
 use crate::replication::io::{Input, LogWrite, Output, SnapshotFile};
+use crate::replication::members::{MemberInput, MemberPlan};
 use crate::state_machine::{StateMachine, StateSnapshot};
 use crate::storage::{
-    DirLock, IncomingSnapshot, LogRoom, SnapshotFileId, SnapshotHeader, SnapshotInfo,
-    SnapshotStore, Wal, WalStats, mark_outdated, unless_exhausted,
+    DirLock, IncomingSnapshot, LockedDirs, LogRoom, SnapshotFileId, SnapshotHeader, SnapshotInfo,
+    SnapshotStore, Wal, WalStats, unless_exhausted,
 };
 use crate::sync::Mutex;
 
@@ -25,28 +26,42 @@ pub const MAX_SNAPSHOT_JOBS: usize = 1024;
 /// A snapshot that is being received: the snapshot worker fills it, the log storage installs it.
 type Staging = Arc<Mutex<Option<IncomingSnapshot>>>;
 
+/// The log. `None` while the node has no usable data.
+///
+/// The snapshot worker replaces it when it creates a member, and only while no write is pending.
+type SharedWal = Arc<Mutex<Option<Wal>>>;
+
 /// The write-ahead log, and the snapshots that can replace it. Keeps the data directory locked.
 pub struct LogStorage {
-    wal: Wal,
+    wal: SharedWal,
+    /// As of the last use of the log, so that a query never waits for the snapshot worker.
+    stats: WalStats,
     snapshots: SnapshotStore,
     staging: Staging,
     _lock: Arc<DirLock>,
 }
 
-/// Creates the two parts of the disk I/O, which share the snapshots.
+/// Creates the two parts of the disk I/O of the member `name`, which share the snapshots.
 pub(super) fn disk_io(
-    wal: Wal,
-    snapshots: &SnapshotStore,
-    data_dir: &Path,
-    lock: &Arc<DirLock>,
+    wal: Option<Wal>,
+    dirs: LockedDirs,
+    name: &str,
 ) -> (LogStorage, SnapshotWorker) {
-    let (staging, lock) = (Staging::default(), Arc::clone(lock));
-    let worker = SnapshotWorker {
-        snapshots: snapshots.clone(),
-        staging: Arc::clone(&staging),
-        data_dir: data_dir.to_owned(),
+    let log = LogStorage {
+        stats: wal.as_ref().map(Wal::stats).unwrap_or_default(),
+        wal: Arc::new(Mutex::new(wal)),
+        snapshots: dirs.snapshots.clone(),
+        staging: Staging::default(),
+        _lock: Arc::clone(&dirs.lock),
     };
-    (LogStorage { wal, snapshots: snapshots.clone(), staging, _lock: lock }, worker)
+    let worker = SnapshotWorker {
+        wal: Arc::clone(&log.wal),
+        snapshots: dirs.snapshots.clone(),
+        staging: Arc::clone(&log.staging),
+        dirs,
+        name: name.to_owned(),
+    };
+    (log, worker)
 }
 
 impl LogStorage {
@@ -56,28 +71,33 @@ impl LogStorage {
     /// [`LogRoom::None`]. The caller must then pass the same batch again later. After an error,
     /// nothing more may be written.
     pub fn write(&mut self, batch: &[LogWrite]) -> Result<LogRoom> {
-        let room = self.prepare(batch)?;
+        let mut wal = self.wal.lock();
+        let wal = wal.as_mut().expect("only a member writes to its log");
+        let room = self.prepare(wal, batch)?;
         if room == LogRoom::None {
             return Ok(room);
         }
         for persist in batch {
             if let Some(metadata) = &persist.install_snapshot {
                 self.staging.lock().take();
-                self.wal.install(metadata)?;
+                wal.install(metadata)?;
             }
-            self.wal.append(&persist.entries, persist.hard_state.as_ref())?;
+            wal.append(&persist.entries, persist.hard_state.as_ref())?;
         }
-        self.wal.sync()?;
+        wal.sync()?;
+        self.stats = wal.stats();
         Ok(room)
     }
 
     /// Makes the last hard state of a closing node durable, unless the log already contains it.
     pub fn write_hard_state(&mut self, state: &HardState) -> Result<()> {
-        self.wal.append(&[], Some(state))?;
-        self.wal.sync()
+        let mut wal = self.wal.lock();
+        let wal = wal.as_mut().expect("only a member has a hard state");
+        wal.append(&[], Some(state))?;
+        wal.sync()
     }
 
-    fn prepare(&mut self, batch: &[LogWrite]) -> Result<LogRoom> {
+    fn prepare(&self, wal: &mut Wal, batch: &[LogWrite]) -> Result<LogRoom> {
         if batch.iter().any(|write| write.install_snapshot.is_some()) {
             let mut staging = self.staging.lock();
             let Some(stage) = staging.as_mut() else {
@@ -87,21 +107,26 @@ impl LogStorage {
                 return Ok(LogRoom::None);
             }
         }
-        self.wal.prepare(batch.iter().map(max_bytes).sum())
+        wal.prepare(batch.iter().map(max_bytes).sum())
     }
 
     /// Releases the log segments up to the index `release`, and prepares the next write.
     ///
     /// This is never urgent: call it when no write is waiting.
     pub fn housekeep(&mut self, release: Option<Index>) -> Result<LogRoom> {
-        if let Some(upto) = release {
-            self.wal.release(upto)?;
+        let mut wal = self.wal.lock();
+        let Some(wal) = wal.as_mut() else { return Ok(LogRoom::Enough) };
+        // The index can be from the log of a former member.
+        if let Some(upto) = release.min(self.snapshots.oldest_index()) {
+            wal.release(upto)?;
         }
-        self.wal.prepare(0)
+        let room = wal.prepare(0)?;
+        self.stats = wal.stats();
+        Ok(room)
     }
 
     pub fn stats(&self) -> WalStats {
-        self.wal.stats()
+        self.stats
     }
 }
 
@@ -122,7 +147,9 @@ fn max_bytes(write: &LogWrite) -> u64 {
 pub struct SnapshotWorker {
     snapshots: SnapshotStore,
     staging: Staging,
-    data_dir: PathBuf,
+    wal: SharedWal,
+    dirs: LockedDirs,
+    name: String,
 }
 
 impl SnapshotWorker {
@@ -130,8 +157,8 @@ impl SnapshotWorker {
     ///
     /// If `should_stop` returns true while a snapshot is written, the job stops after the current
     /// section. If the disk fails, the report says so, and the replica tries again later, because
-    /// the log is not affected. An error means that `job` is not a snapshot job. The node must then
-    /// halt.
+    /// the log is not affected. After an error, the node must halt: `job` is not a snapshot job, or
+    /// the files of a new member are incomplete.
     pub fn run_job(&self, job: Output, should_stop: impl Fn() -> bool) -> Result<Option<Input>> {
         match job {
             Output::TakeSnapshot(snapshot) => {
@@ -169,17 +196,37 @@ impl SnapshotWorker {
             }
             Output::MarkOutdated(id) => {
                 // Without the mark, the other members must recognize the old copy again.
-                if let Err(error) = mark_outdated(self.snapshots.vfs(), &self.data_dir, id) {
+                if let Err(error) = self.dirs.mark_outdated(id) {
                     tracing::debug!(%error, "cannot mark the data directory as an old copy");
                 }
-                Ok(Some(Input::MarkedOutdated))
+                Ok(Some(MemberInput::MarkedOutdated.into()))
             }
+            Output::ForgetHealing => {
+                // The next boot tries again.
+                if let Err(error) = self.dirs.set_healed(false) {
+                    tracing::debug!(%error, "cannot remove the mark of the last healing");
+                }
+                Ok(None)
+            }
+            Output::CreateMember(plan) => self.create_member(&plan).map(Some),
             Output::DropState(machine) => {
                 drop(machine);
                 Ok(None)
             }
             other => Err(Error::new(ErrorKind::Halted, format!("not a snapshot job: {other:?}"))),
         }
+    }
+
+    fn create_member(&self, plan: &MemberPlan) -> Result<Input> {
+        let state = match first_state(self.snapshots.vfs(), plan) {
+            Ok(state) => state,
+            Err(error) => return Ok(MemberInput::Created(Err(error)).into()),
+        };
+        let mut wal = self.wal.lock();
+        drop((wal.take(), self.staging.lock().take()));
+        let (new, created) = create_member(&self.dirs, &self.name, plan, state.as_ref())?;
+        *wal = Some(new);
+        Ok(MemberInput::Created(Ok(Box::new(created))).into())
     }
 
     fn snapshot_taken(&self, info: SnapshotInfo) -> Input {

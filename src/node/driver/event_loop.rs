@@ -18,7 +18,10 @@ use crate::replication::Replica;
 #[cfg(any(test, feature = "internals"))]
 use crate::replication::inspect::BoundedSize;
 use crate::replication::io::{Input, Output, RequestId, Response};
-use crate::state_machine::{CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES};
+use crate::replication::members::{FoundRequest, MemberInput};
+use crate::state_machine::{
+    Command, CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES, MemberChange,
+};
 use crate::time::Instant;
 
 use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
@@ -263,6 +266,14 @@ impl Driver {
             Request::Transfer { to, timeout, .. } => {
                 Input::TransferLeadership { request_id, to: *to, deadline: deadline(timeout) }
             }
+            Request::Found { backup, .. } => {
+                MemberInput::Found(FoundRequest { request_id, backup: backup.take() }).into()
+            }
+            Request::Leave { timeout, .. } => {
+                let leave = MemberChange::Leave { id: self.replica.address().node };
+                let payload = Command::ChangeMembers(Box::new(leave)).encode();
+                Input::Write { request_id, payload, deadline: deadline(timeout) }
+            }
             Request::Timer { .. } | Request::MembersChanged { .. } => {
                 self.add_timer(pending, mailbox);
                 return None;
@@ -437,6 +448,7 @@ fn respond(request: Request, result: Response) {
         (
             Request::Write { response, .. }
             | Request::Compact { response, .. }
+            | Request::Leave { response, .. }
             | Request::KeepAlive { response, .. },
             Response::Applied(applied),
         ) => drop(response.send(Ok(applied))),
@@ -450,6 +462,7 @@ fn respond(request: Request, result: Response) {
             Request::Read { response, .. }
             | Request::Transfer { response, .. }
             | Request::EndSessions { response }
+            | Request::Found { response, .. }
             | Request::Timer { response, .. },
             Response::Done,
         ) => drop(response.send(Ok(()))),
@@ -475,6 +488,7 @@ fn fail(request: Request, error: Error) {
     match request {
         Request::Write { response, .. }
         | Request::Compact { response, .. }
+        | Request::Leave { response, .. }
         | Request::KeepAlive { response, .. } => drop(response.send(Err(error))),
         Request::OpenLease { response, .. } => drop(response.send(Err(error))),
         Request::Pin { response } => drop(response.send(Err(error))),
@@ -485,6 +499,7 @@ fn fail(request: Request, error: Error) {
         Request::Read { response, .. }
         | Request::Transfer { response, .. }
         | Request::EndSessions { response }
+        | Request::Found { response, .. }
         | Request::MembersChanged { response, .. }
         | Request::Timer { response, .. } => drop(response.send(Err(error))),
     }

@@ -68,6 +68,7 @@ impl PendingRequest {
     /// Returns whether the request can take effect although it gets no response.
     pub fn is_write(&self) -> bool {
         is_write(&self.request)
+            || matches!(self.request, Request::Found { .. } | Request::Leave { .. })
     }
 }
 
@@ -142,8 +143,8 @@ impl Mailbox {
             return Err(Error::new(ErrorKind::Closed, "the node is closed"));
         }
         let pending = usize::try_from(self.pending.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
-        // `EndSessions` may exceed `max_requests`: the node submits it once, when it closes.
-        let is_limited = !matches!(request, Request::EndSessions { .. });
+        // These may exceed `max_requests`: the node submits them once, when it closes.
+        let is_limited = !matches!(request, Request::EndSessions { .. } | Request::Leave { .. });
         if pending >= max_requests && is_limited {
             let text = format!(
                 "too many pending requests: {pending} (max_pending_requests is {max_requests})"
@@ -224,9 +225,9 @@ impl Mailbox {
         self.has_input.store(true, Ordering::Release);
     }
 
-    /// Queues a report from the application that the connection to a peer broke.
+    /// Queues a report of the transport, or a message of the search.
     ///
-    /// This report is only a hint, so it is dropped if many reports are queued.
+    /// Both may be lost, so the input is dropped if many reports are queued.
     pub fn push_hint(&self, input: Input) {
         let mut queues = self.queues.lock();
         if queues.reports.len() < MAX_HINTS {

@@ -22,19 +22,19 @@
 //! This module starts no threads and reads no clock. The event loop holds locks only for short
 //! queue operations.
 
-mod bootstrap;
+mod directory;
 mod disk_io;
 mod event_loop;
 mod mailbox;
 mod open;
 mod recovery;
 
-pub use self::bootstrap::read_backup;
+pub use self::directory::read_backup;
 pub use self::disk_io::{
     LogStorage, MAX_SNAPSHOT_JOBS, SnapshotWorker, snapshot_head, stuck_worker_error,
 };
 pub use self::event_loop::Driver;
 pub use self::mailbox::Mailbox;
-#[cfg(any(test, feature = "internals"))]
-pub use self::open::OpenedMember;
 pub use self::open::open;
+#[cfg(any(test, feature = "internals"))]
+pub use self::open::{OpenedMember, create};

@@ -5,19 +5,21 @@ use std::time::Duration;
 
 use crate::config::{Config, TICKS_PER_HEARTBEAT};
 use crate::entry::{HardState, SnapshotMetadata};
-use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{BootId, Incarnation};
+use crate::error::{Error, Result};
+use crate::ids::{ClusterId, Index};
 use crate::node::node_api::Limits;
 use crate::replication::consensus::ConsensusInit;
 use crate::replication::envelope::EnvelopeAddress;
+use crate::replication::members::{DirectoryState, MemberPlan, SearchCause, SecretSeed};
 use crate::replication::{NodeIdentity, Replica, ReplicaSettings, RestoredMember, RetentionPolicy};
-use crate::state_machine::{Genesis, StateMachine, StateSnapshot};
-use crate::storage::vfs::{Disk, Vfs};
-use crate::storage::{self, DirLock, OpenedStorage, ReadAhead, SnapshotStore, StorageOptions};
+use crate::storage::vfs::Disk;
+use crate::storage::{
+    DirLock, LockedDirs, OpenedStorage, ReadAhead, SnapshotStore, StorageOptions,
+};
 use crate::time::Instant;
 
-use super::bootstrap::StartPlan;
-use super::disk_io::{LogStorage, SnapshotWorker, disk_io, snapshot_file, snapshot_head};
+use super::directory::{create_member, first_state};
+use super::disk_io::{LogStorage, SnapshotWorker, disk_io, snapshot_file};
 use super::event_loop::Driver;
 use super::mailbox::{Mailbox, MailboxLimits};
 use super::recovery::StateRecovery;
@@ -48,49 +50,57 @@ pub struct OpenedMember {
     pub lock: Arc<DirLock>,
 }
 
-/// Opens the directories of a member, or creates them.
+/// Opens the directories of a node. `seed` is a random number that stays secret.
 ///
-/// When this returns, the member has applied all entries that its disk proves to be committed.
-///
-/// `new_incarnation` returns random numbers. The first one identifies this boot, and the directory
-/// if that is new. The second one stays secret.
+/// When this returns, the member has applied all entries that its disk proves to be committed. A
+/// node without usable data has an empty state, and searches for its cluster.
 pub fn open(
     config: &Config,
     now: Instant,
     max_changes: usize,
     read_ahead: ReadAhead,
-    new_incarnation: impl Fn() -> Result<Incarnation>,
+    seed: SecretSeed,
 ) -> Result<OpenedMember> {
-    // Validate every setting before touching the file system.
-    config.validate()?;
-    let vfs = config.vfs.0.clone().unwrap_or_else(|| Arc::new(Disk::new()));
-    let options = StorageOptions {
-        data_dir: config.data_dir.clone(),
-        wal_dir: config.effective_wal_dir(),
-        segment_bytes: config.segment_bytes,
-        max_snapshots: config.max_snapshots,
+    let (dirs, settings) = (lock(config)?, replica_settings(config, max_changes));
+    let address = config.address.as_ref().unwrap_or(&config.name);
+    let has_seeds = config.seeds.iter().any(|seed| seed != address);
+    let founds_alone = config.found_if_all_empty && !has_seeds && settings.voters == 1;
+    if founds_alone && dirs.identity()?.is_none() {
+        // The replica counts its directories from 0.
+        let plan = MemberPlan::founder(&settings, address, seed, u64::MAX);
+        create_in(&dirs, config, &plan)?;
+        let (cluster, member, id) = (plan.genesis.cluster, &*config.name, plan.identity.node);
+        tracing::info!(%cluster, member, %id, "founded a cluster");
+    }
+    let cluster = dirs.identity().ok().flatten().map(|found| found.owner.cluster);
+    let (cluster, max_newest_bytes) =
+        (cluster.unwrap_or_default(), config.snapshot_log_bytes / NEWEST_LOG_DIVISOR);
+    let mut recovery = StateRecovery::new(cluster, max_changes, max_newest_bytes);
+    let (mut storage, cause) = match dirs.open(&config.name, &mut recovery, read_ahead) {
+        Ok(Some(storage)) => {
+            let is_outdated = dirs.is_outdated(storage.identity.node)?;
+            (Some(storage), is_outdated.then_some(SearchCause::Outdated))
+        }
+        Ok(None) => (None, Some(SearchCause::Empty)),
+        Err(error) if error.is_corrupt() && has_seeds => {
+            (None, Some(SearchCause::Damaged(error.to_string())))
+        }
+        Err(error) => return Err(error),
     };
-    let (plan, random) = (StartPlan::new(config, &*vfs, &options)?, new_incarnation()?);
-    let max_newest_bytes = config.snapshot_log_bytes / NEWEST_LOG_DIVISOR;
-    let mut recovery = StateRecovery::new(plan.genesis.clone(), max_changes, max_newest_bytes);
-    let mut storage = open_storage(config, vfs, options, &plan, random, &mut recovery, read_ahead)?;
-    let secret_seed = new_incarnation()?.get();
-    let restored = restore(config, plan, random, secret_seed, recovery, &mut storage)?;
-    let replica = Replica::new(replica_settings(config, max_changes), restored, now)?;
-    report_open(config, &replica);
-    let (snapshots, lock) = (storage.snapshots, Arc::new(storage.lock));
-    let (log, worker) = disk_io(storage.wal, &snapshots, &config.data_dir, &lock);
+    let mut restored = match &mut storage {
+        Some(storage) => restore(config, seed, recovery, storage)?,
+        None => without_data(config, seed, cluster, max_changes),
+    };
+    restored.directory = DirectoryState { cause, has_healed: dirs.has_healed()? };
+    let replica = Replica::new(settings, restored, now)?;
+    report_open(config, &replica, storage.as_ref());
+    #[cfg(any(test, feature = "internals"))]
+    let was_truncated = storage.as_ref().is_some_and(|storage| storage.truncated.is_some());
+    let (snapshots, lock) = (dirs.snapshots.clone(), Arc::clone(&dirs.lock));
+    let (log, worker) = disk_io(storage.map(|storage| storage.wal), dirs, &config.name);
     Ok(OpenedMember {
         address: *replica.address(),
-        limits: Limits {
-            max_request_bytes: config.max_request_bytes,
-            max_txn_ops: config.max_txn_ops,
-            quota_bytes: config.quota_bytes,
-            quota_includes_history: config.retain_all,
-            request_timeout: config.effective_request_timeout(),
-            min_ttl: config.min_ttl(),
-            min_session_ttl: config.min_session_ttl(),
-        },
+        limits: limits(config),
         mailbox: Mailbox::new(MailboxLimits {
             max_requests: config.max_pending_requests,
             max_request_bytes: config.max_pending_bytes,
@@ -102,106 +112,76 @@ pub fn open(
         snapshots,
         slow_disk_timeout: config.election_timeout / 2,
         #[cfg(any(test, feature = "internals"))]
-        was_truncated: storage.truncated.is_some(),
+        was_truncated,
         lock,
     })
 }
 
-fn open_storage(
-    config: &Config,
-    vfs: Arc<dyn Vfs>,
-    options: StorageOptions,
-    plan: &StartPlan,
-    incarnation: Incarnation,
-    recovery: &mut StateRecovery,
-    read_ahead: ReadAhead,
-) -> Result<OpenedStorage> {
-    let StartPlan { genesis, snapshot, .. } = plan;
-    let metadata = snapshot.as_ref().map_or(&genesis.metadata, StateSnapshot::metadata).clone();
-    let bootstrap = storage::Bootstrap {
-        cluster: genesis.cluster,
-        node: plan.node,
-        description: plan.description.clone(),
-        incarnation,
-        hard_state: HardState {
-            term: metadata.term,
-            commit: metadata.index,
-            ..HardState::default()
-        },
-        metadata,
-        initial_snapshot: snapshot.as_ref().map(|snapshot| storage::InitialSnapshot {
-            header: snapshot_head(snapshot),
-            sections: Box::new(snapshot.sections().map(Ok)),
-        }),
+/// Creates the directories of a member without opening it, so that a test can choose the cluster.
+#[cfg(any(test, feature = "internals"))]
+pub fn create(config: &Config, plan: &MemberPlan) -> Result<()> {
+    create_in(&lock(config)?, config, plan)
+}
+
+fn create_in(dirs: &LockedDirs, config: &Config, plan: &MemberPlan) -> Result<()> {
+    let state = first_state(dirs.snapshots.vfs(), plan)?;
+    create_member(dirs, &config.name, plan, state.as_ref()).map(drop)
+}
+
+fn lock(config: &Config) -> Result<LockedDirs> {
+    // Validate every setting before touching the file system.
+    config.validate()?;
+    let vfs = config.vfs.0.clone().unwrap_or_else(|| Arc::new(Disk::new()));
+    let options = StorageOptions {
+        data_dir: config.data_dir.clone(),
+        wal_dir: config.effective_wal_dir(),
+        segment_bytes: config.segment_bytes,
+        max_snapshots: config.max_snapshots,
     };
-    let opened = storage::open(vfs, options, bootstrap, recovery, read_ahead)?;
-    if config.initial_backup.is_some()
-        && !genesis.members.is_empty()
-        && opened.identity.cluster == genesis.cluster
-    {
-        let (member, dir) = (&*config.name, config.data_dir.display());
-        let cluster = opened.identity.cluster;
-        tracing::warn!(%cluster, member, %dir, "ignored initial_backup: the directory has data");
+    LockedDirs::lock(vfs, options)
+}
+
+/// Returns the state of a node that has no log. It keeps its id if it joins or founds a cluster.
+fn without_data(
+    config: &Config,
+    seed: SecretSeed,
+    cluster: ClusterId,
+    max_changes: usize,
+) -> RestoredMember {
+    let identity = seed.identity(0);
+    RestoredMember {
+        identity,
+        cluster,
+        consensus_init: consensus_init(config, identity),
+        machine: StateRecovery::new(cluster, max_changes, 0).machine,
+        saved_snapshot: None,
+        applied_bytes: 0,
+        directory: DirectoryState::default(),
+        seed,
     }
-    if let Some(torn) = &opened.truncated {
-        let (cluster, member, path) = (opened.identity.cluster, &*config.name, torn.path.display());
-        let (offset, cause) = (torn.offset, torn.cause);
-        tracing::info!(%cluster, member, %path, offset, cause, "removed an incomplete log write");
-    }
-    Ok(opened)
 }
 
 /// Combines the recovered state with the rest of the log.
 fn restore(
     config: &Config,
-    plan: StartPlan,
-    random: Incarnation,
-    secret_seed: u64,
+    seed: SecretSeed,
     recovery: StateRecovery,
     storage: &mut OpenedStorage,
 ) -> Result<RestoredMember> {
-    let StateRecovery { mut machine, newest, applied_bytes, .. } = recovery;
-    let entries: Vec<_> = newest.into_iter().chain(std::mem::take(&mut storage.entries)).collect();
-    let (owner, metadata) = (storage.identity, &storage.metadata);
-    let is_at_start = (machine.applied().0, machine.conf()) == (metadata.index, &metadata.conf);
-    if !machine.members().is_founded() && !is_at_start {
-        // The configuration does not list the founders. The first entry does, if there is one.
-        let genesis =
-            Genesis { cluster: owner.cluster, members: Vec::new(), metadata: metadata.clone() };
-        machine = StateMachine::new(genesis);
-    }
-    let is_founder = !machine.members().is_founded() && !metadata.conf.voters.is_empty();
-    // The snapshot of a cluster that starts from a backup contains the founders too.
-    let knows_founders = !plan.genesis.members.is_empty() || machine.members().len() > 0;
-    if is_founder && entries.is_empty() && !knows_founders {
-        let text = format!(
-            "{} belongs to another cluster, which has not started yet: it contains the data of {}: \
-             restore that initial_cluster, or use an empty directory",
-            config.data_dir.display(),
-            plan.description
-        );
-        return Err(Error::new(ErrorKind::Foreign, text));
-    }
-    let node = machine.members().bound_to(owner.incarnation).map_or(owner.node, |it| it.id);
+    let StateRecovery { machine, newest, applied_bytes, .. } = recovery;
+    let owner = storage.identity;
     let count = u32::try_from(owner.boot).map_err(|_| {
         Error::corrupt(format!("the boot count is too high: {} (limit {})", owner.boot, u32::MAX))
     })?;
-    let boot = BootId { count, ..BootId::new(random.get()) };
-    let identity = NodeIdentity { node, incarnation: owner.incarnation, boot };
+    let identity =
+        NodeIdentity { node: owner.node, incarnation: owner.incarnation, boot: seed.boot(count) };
     let (index, term) = machine.applied();
     let consensus_init = ConsensusInit {
-        id: node,
-        seed: identity.read_round_seed(),
-        election_ticks: config.election_ticks(),
-        heartbeat_ticks: TICKS_PER_HEARTBEAT as usize,
-        max_append_bytes: config.max_append_bytes() as u64,
-        max_inflight: config.max_inflight_appends,
-        max_uncommitted_bytes: config.max_received_bytes() as u64,
-        max_apply_bytes: MAX_APPLY_BYTES,
         hard_state: storage.hard_state,
         applied: index,
         metadata: SnapshotMetadata { index, term, conf: machine.conf().clone() },
-        entries,
+        entries: newest.into_iter().chain(std::mem::take(&mut storage.entries)).collect(),
+        ..consensus_init(config, identity)
     };
     Ok(RestoredMember {
         identity,
@@ -210,27 +190,52 @@ fn restore(
         machine,
         saved_snapshot: storage.snapshot.take().map(snapshot_file),
         applied_bytes,
-        view: plan.view,
-        is_outdated: storage::is_outdated(storage.snapshots.vfs(), &config.data_dir, node)?,
-        secret_seed,
+        directory: DirectoryState::default(),
+        seed,
     })
 }
 
-fn report_open(config: &Config, replica: &Replica) {
+/// Returns the settings of consensus, with an empty log.
+fn consensus_init(config: &Config, identity: NodeIdentity) -> ConsensusInit {
+    ConsensusInit {
+        id: identity.node,
+        seed: identity.read_round_seed(),
+        election_ticks: config.election_ticks(),
+        heartbeat_ticks: TICKS_PER_HEARTBEAT as usize,
+        max_append_bytes: config.max_append_bytes() as u64,
+        max_inflight: config.max_inflight_appends,
+        max_uncommitted_bytes: config.max_received_bytes() as u64,
+        max_apply_bytes: MAX_APPLY_BYTES,
+        hard_state: HardState::default(),
+        applied: Index::default(),
+        metadata: SnapshotMetadata::default(),
+        entries: Vec::new(),
+    }
+}
+
+fn report_open(config: &Config, replica: &Replica, storage: Option<&OpenedStorage>) {
     let EnvelopeAddress { cluster, node: id, .. } = *replica.address();
     let (member, dir) = (&*config.name, config.data_dir.display());
+    let Some(storage) = storage else {
+        return tracing::info!(%cluster, member, %dir, "opened without data: asks the seeds");
+    };
+    if let Some(torn) = &storage.truncated {
+        let (path, offset, cause) = (torn.path.display(), torn.offset, torn.cause);
+        tracing::info!(%cluster, member, %path, offset, cause, "removed an incomplete log write");
+    }
     let (revision, (applied, _)) = (replica.reader().revision(), replica.machine().applied());
     tracing::info!(%cluster, member, %id, %dir, %revision, %applied, "opened the member");
-    let listed = config.initial_cluster.iter().find(|(name, _)| name == member);
-    if let (Some((_, listed)), Some(own), None) =
-        (listed, replica.machine().members().get(id), &config.address)
-        && *listed != own.address
-    {
-        let address = &own.address;
-        tracing::warn!(
-            %cluster, member, listed, address,
-            "ignored the address in initial_cluster: the setting address moves a member"
-        );
+}
+
+fn limits(config: &Config) -> Limits {
+    Limits {
+        max_request_bytes: config.max_request_bytes,
+        max_txn_ops: config.max_txn_ops,
+        quota_bytes: config.quota_bytes,
+        quota_includes_history: config.retain_all,
+        request_timeout: config.effective_request_timeout(),
+        min_ttl: config.min_ttl(),
+        min_session_ttl: config.min_session_ttl(),
     }
 }
 
@@ -255,7 +260,12 @@ fn replica_settings(config: &Config, max_changes: usize) -> ReplicaSettings {
         max_changes,
         name: config.name.clone(),
         address: config.address.clone(),
-        rejoin: config.rejoin,
+        seeds: config.seeds.clone(),
+        token: config.cluster_token.clone(),
+        voters: config.effective_voters(),
+        found_if_all_empty: config.found_if_all_empty,
+        autopilot: config.autopilot,
+        remove_after: config.remove_after,
         promotion_delay: config.promotion_delay,
         invitation_ttl: config.invitation_ttl,
     }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use crate::entry::{Entry, EntryKind};
 use crate::error::Result;
-use crate::ids::{BootId, NodeId};
+use crate::ids::{BootId, ClusterId, NodeId};
 use crate::mvcc::GcLimits;
 use crate::state_machine::{Genesis, StateMachine};
 use crate::storage::{SnapshotHeader, SnapshotReader, StateReceiver};
@@ -22,7 +22,7 @@ const GC_RECORDS: usize = 4096;
 /// The newest ones become the log in memory, for members that lag slightly, and the replica applies
 /// them. Older entries are dropped, so a long log needs little memory.
 pub(super) struct StateRecovery {
-    pub(super) genesis: Genesis,
+    cluster: ClusterId,
     max_changes: usize,
     /// The maximum size of `newest`.
     max_newest_bytes: u64,
@@ -35,10 +35,10 @@ pub(super) struct StateRecovery {
 }
 
 impl StateRecovery {
-    pub(super) fn new(genesis: Genesis, max_changes: usize, max_newest_bytes: u64) -> Self {
+    pub(super) fn new(cluster: ClusterId, max_changes: usize, max_newest_bytes: u64) -> Self {
         Self {
-            machine: StateMachine::new(genesis.clone()),
-            genesis,
+            machine: StateMachine::new(Genesis { cluster, ..Genesis::default() }),
+            cluster,
             max_changes,
             max_newest_bytes,
             newest: VecDeque::new(),
@@ -51,7 +51,7 @@ impl StateRecovery {
 impl StateReceiver for StateRecovery {
     fn restore(&mut self, snapshot: Option<(&SnapshotHeader, &mut SnapshotReader)>) -> Result<()> {
         let Self { max_changes, max_newest_bytes, .. } = *self;
-        *self = Self::new(self.genesis.clone(), max_changes, max_newest_bytes);
+        *self = Self::new(self.cluster, max_changes, max_newest_bytes);
         if let Some((header, sections)) = snapshot {
             self.machine = StateMachine::restore(sections, &header.metadata)?;
         }

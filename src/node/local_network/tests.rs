@@ -3,7 +3,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use super::*;
 use crate::error::Result;
 use crate::ids::ClusterId;
-use crate::transport::EnvelopeReceiver;
+use crate::transport::{EnvelopeReceiver, SharedIds};
 
 const A: NodeId = NodeId::new(1);
 const B: NodeId = NodeId::new(2);
@@ -13,7 +13,7 @@ const C: NodeId = NodeId::new(3);
 const MAX_BYTES: usize = 1 << 20;
 
 /// A node that calls a function with each envelope.
-struct TestNode<F>(F);
+struct TestNode<F>(F, NodeId);
 
 impl<F: Fn(NodeId, Bytes) + Send + Sync> EnvelopeReceiver for TestNode<F> {
     fn deliver(&self, from: NodeId, envelope: Bytes) -> Result<()> {
@@ -23,8 +23,17 @@ impl<F: Fn(NodeId, Bytes) + Send + Sync> EnvelopeReceiver for TestNode<F> {
 
     fn report_unreachable(&self, _: NodeId) {}
 
-    fn invitation(&self, _: &str) -> Option<crate::membership::Invitation> {
-        None
+    fn deliver_from(&self, name: &str, address: &str, message: Bytes) -> Result<()> {
+        let text = format!("{} from {name} at {address}", String::from_utf8_lossy(&message));
+        self.deliver(NodeId::default(), text.into())
+    }
+
+    fn report_nodes(&self, _: &str, _: usize) {}
+
+    fn report_rejection(&self, _: &str, _: &str) {}
+
+    fn address(&self) -> String {
+        format!("host:{}", self.1)
     }
 }
 
@@ -34,10 +43,11 @@ fn start(
     id: NodeId,
     deliver: impl Fn(NodeId, Bytes) + Send + Sync + 'static,
 ) -> Arc<dyn EnvelopeReceiver> {
-    let node: Arc<dyn EnvelopeReceiver> = Arc::new(TestNode(deliver));
+    let node: Arc<dyn EnvelopeReceiver> = Arc::new(TestNode(deliver, id));
+    let ids = Arc::new(SharedIds::default());
+    ids.set(ClusterId::new(1), id);
     endpoint.start(Inbox {
-        cluster: ClusterId::new(1),
-        id: crate::transport::SharedId::new(id),
+        ids,
         name: "test".into(),
         max_message_bytes: MAX_BYTES,
         receiver: Arc::downgrade(&node),
@@ -99,6 +109,18 @@ fn an_envelope_arrives_before_send_returns() {
     assert_eq!(nodes.received(), ["2: x", "2: y"]);
     assert_eq!(nodes.network.counts(A, B), counts(2, 0));
     assert_eq!(nodes.network.counts(B, A), counts(0, 0));
+}
+
+#[test]
+fn a_message_reaches_the_node_at_its_address_unless_the_link_is_cut() {
+    let nodes = TestNetwork::new();
+    nodes.network.set_faults(A, B, faults(|it| it.drop_every = 1));
+    nodes.network.set_faults(A, C, faults(|it| it.is_cut = true));
+    for address in ["host:2", "host:3", "host:4"] {
+        nodes.endpoints[0].send_to(address, Bytes::from_static(b"x"));
+    }
+    assert_eq!(nodes.received(), ["2: x from test at host:1"]);
+    assert_eq!(nodes.network.counts(A, B), counts(0, 0));
 }
 
 #[test]

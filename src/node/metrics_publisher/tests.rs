@@ -11,8 +11,8 @@ use self::recorder::TextRecorder;
 use super::*;
 use crate::api::Store;
 use crate::config::Config;
-use crate::node::LocalNetwork;
 use crate::node::node_api::NodeApi;
+use crate::node::{LocalNetwork, Node};
 
 const PAGE: &str = include_str!("../../../docs/metrics.md");
 
@@ -25,7 +25,7 @@ struct ThreadlessNode {
 impl ThreadlessNode {
     fn lead() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let config = Config::new("a", dir.path().join("a")).initial_cluster([("a", "here")]);
+        let config = Config::new("a", dir.path().join("a")).found_if_all_empty(true);
         let shared = NodeShared::open(config, Box::new(LocalNetwork::new().endpoint())).unwrap();
         while !shared.leads_alone() {
             NodeShared::run_event_loop(&shared);
@@ -76,7 +76,7 @@ fn a_node_publishes_all_metrics() {
         for name in names.chain(histograms.iter().map(|name| &**name)) {
             value(&text, name).parse::<f64>().unwrap();
         }
-        let labels = format!("{{cluster=\"{}\",member=\"a\"}}", node.shared.address.cluster);
+        let labels = format!("{{cluster=\"{}\",member=\"a\"}}", node.shared.ids.cluster());
         assert!(text.contains(&format!("quorate_up{labels} 1")), "{text}");
 
         // After the shutdown, the counters keep their values, and the gauges show that the node has
@@ -95,6 +95,33 @@ fn a_node_publishes_all_metrics() {
             assert_eq!(value(&text, name), expected, "{name}");
         }
     });
+}
+
+/// MEM-37.
+#[test]
+fn the_metrics_have_the_label_of_the_cluster_after_a_join() {
+    let (dir, network) = (tempfile::tempdir().unwrap(), LocalNetwork::new());
+    let config = |name| Config::new(name, dir.path().join(name)).voters(1);
+    let shared = NodeShared::open(config("b").seeds(["a"]), Box::new(network.endpoint())).unwrap();
+    let (recorder, mut publisher) = (TextRecorder::default(), MetricsPublisher::new(&shared));
+    let mut publish = || {
+        metrics::with_local_recorder(&recorder, || publisher.publish());
+        recorder.render()
+    };
+    let series = |name, cluster| format!("{name}{{cluster=\"{cluster}\",member=\"b\"}}");
+    assert_eq!(value(&publish(), &series(UP, ClusterId::default())), "1");
+
+    let founder = Node::open(config("a").found_if_all_empty(true), network.endpoint());
+    let nodes = [founder.wait().unwrap(), Node::start(Arc::clone(&shared)).unwrap()];
+    nodes[1].store().put("color", "green").wait_timeout(Duration::from_secs(60)).unwrap();
+    let (text, cluster) = (publish(), nodes[0].status().cluster);
+    assert_eq!(value(&text, &series(UP, ClusterId::default())), "0");
+    assert_eq!(value(&text, &series(UP, cluster)), "1");
+    assert_eq!(value(&text, &series("quorate_keys", cluster)), "1");
+    assert_eq!(value(&text, &series("quorate_healings_total", cluster)), "0");
+    for node in nodes.into_iter().rev() {
+        node.close(Duration::from_secs(60)).wait().unwrap();
+    }
 }
 
 /// A recorder with a bug.

@@ -1,7 +1,4 @@
-//! What consensus offers to found a cluster, to change its members and to rejoin it.
-
-use bytes::Bytes;
-use raft::eraftpb;
+//! What consensus offers to change the members, and to continue as a new member.
 
 use super::{Consensus, ConsensusInit, ProposeError, conf};
 use crate::entry::{ConfStep, HardState, SnapshotMetadata};
@@ -9,22 +6,6 @@ use crate::error::Error;
 use crate::ids::{Index, NodeId, Term};
 
 impl Consensus {
-    /// Appends the first entry of a new cluster, which is committed without a leader.
-    ///
-    /// All founders must append the same data, and pass no other input before.
-    pub fn append_first_entry(&mut self, data: Bytes) {
-        let log = &mut self.raw_node.raft.raft_log;
-        let (index, term) = (log.last_index() + 1, log.last_term());
-        log.append(&[eraftpb::Entry { index, term, data, ..Default::default() }]);
-        self.commit_first_entry();
-    }
-
-    /// Commits the first entry of a new cluster, if a crash has lost the record of its commit.
-    pub fn commit_first_entry(&mut self) {
-        let log = &mut self.raw_node.raft.raft_log;
-        log.commit_to(log.first_index().min(log.last_index()));
-    }
-
     /// Proposes a configuration change. The leader must remain a voter.
     pub fn propose_conf_change(&mut self, steps: &[ConfStep]) -> Result<(), ProposeError> {
         self.check_proposal()?;
@@ -47,18 +28,25 @@ impl Consensus {
         raft.become_follower(raft.term, raft::INVALID_ID);
     }
 
-    /// Starts again as the new member `id`, with an empty log (R12).
+    /// Returns whether no write to the log is pending.
+    pub fn is_idle(&self) -> bool {
+        self.durability.is_idle() && !self.raw_node.has_ready() && self.effects.is_empty()
+    }
+
+    /// Starts again as the new member `id`, with an empty log after `metadata` (R12).
     ///
-    /// Returns false, and changes nothing, while log writes are pending: their tickets would be
-    /// mistaken for those of the new member.
-    pub fn restart_as(&mut self, id: NodeId, seed: u64) -> Result<bool, Error> {
-        if !self.durability.is_idle() || self.raw_node.has_ready() || !self.effects.is_empty() {
-            return Ok(false);
-        }
-        // The terms in the log on disk must not decrease.
-        let hard_state = HardState { commit: Index::default(), ..self.hard_state };
-        *self = Self::new(ConsensusInit { id, seed, hard_state, ..self.settings.clone() })?;
-        Ok(true)
+    /// Consensus must be idle: the tickets of old writes would be mistaken for those of new ones.
+    pub fn restart_as(
+        &mut self,
+        id: NodeId,
+        seed: u64,
+        metadata: SnapshotMetadata,
+    ) -> Result<(), Error> {
+        assert!(self.durability.is_idle(), "the previous member has no pending write");
+        let (hard_state, applied) = (HardState::after(&metadata), metadata.index);
+        let settings = self.settings.clone();
+        *self = Self::new(ConsensusInit { id, seed, hard_state, metadata, applied, ..settings })?;
+        Ok(())
     }
 
     /// Returns the last committed entry that a member has acknowledged to this leader.

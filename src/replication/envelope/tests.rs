@@ -56,9 +56,7 @@ fn an_envelope_for_another_node_is_rejected() {
     assert!(open(address(1, 8), 7).is_ok());
     let foreign = open(address(2, 8), 7).unwrap_err();
     assert!(foreign.is_foreign(), "{foreign}");
-    let text =
-        "envelope rejected: it is from cluster 1, this node is in 2: compare initial_cluster";
-    assert!(foreign.to_string().starts_with(text), "{foreign}");
+    assert_eq!(foreign.to_string(), "envelope rejected: it is from cluster 1, this node is in 2");
     let rejected = [(address(1, 9), 7, "another receiver"), (address(1, 8), 9, "another sender")];
     for (to, from, what) in rejected {
         let error = open(to, from).unwrap_err();

@@ -7,10 +7,9 @@
 //! A member counts as reachable if it has acknowledged the entry with the request. Older signs of
 //! life would not do: the member may have stopped just before the request.
 
-use sha1_smol::Sha1;
-
 use super::super::Replica;
 use super::super::writes::WriteOwner;
+use super::founding::Purpose;
 use crate::ids::{Index, NodeId};
 use crate::state_machine::{Command, MemberChange, MemberRejection, PendingChange};
 use crate::time::Instant;
@@ -19,10 +18,8 @@ use crate::time::Instant;
 const CHANGE_TIMEOUTS: u32 = 2;
 
 /// The leader's work on the pending change.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ChangeCoordinator {
-    /// A random number that never leaves this node.
-    secret_seed: u64,
     /// Whether a request of this node itself is pending.
     pub is_requesting: bool,
     attempt: Option<ChangeAttempt>,
@@ -49,17 +46,6 @@ struct AddressTrial {
 }
 
 impl ChangeCoordinator {
-    pub fn new(secret_seed: u64) -> Self {
-        Self { secret_seed, is_requesting: false, attempt: None }
-    }
-
-    /// Returns the secret for a change. The hash hides the seed from members that leave later.
-    fn secret(&self, requested_at: Index) -> u64 {
-        let input = [self.secret_seed, requested_at.get()].map(u64::to_le_bytes);
-        let hash = Sha1::from(input.as_flattened()).digest().bytes();
-        u64::from_le_bytes(*hash.first_chunk().expect("the hash has 20 bytes"))
-    }
-
     /// Handles the reply of a member, with its bound incarnation, to a hello of `round`.
     pub(super) fn on_reply(&mut self, from: NodeId, round: u64) {
         if let Some(trial) = self.attempt.as_mut().and_then(|attempt| attempt.trial.as_mut()) {
@@ -127,8 +113,8 @@ impl Replica {
                 return self.on_step_proposed(is_proposed);
             }
         };
-        let (refusal, secret) = (refusal.map(Box::new), self.changes.secret(requested_at));
-        let finish = Command::FinishChange { requested_at, refusal, secret };
+        let secret = self.search.seed.number(Purpose::Secret, requested_at.get());
+        let finish = Command::FinishChange { requested_at, refusal: refusal.map(Box::new), secret };
         let is_proposed =
             self.consensus.propose(vec![self.cx.identity.encode_once(&finish)]).is_ok();
         self.on_step_proposed(is_proposed);

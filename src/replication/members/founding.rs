@@ -1,171 +1,201 @@
-//! The founders of a new cluster agree on their data directories before consensus starts.
+//! How a cluster begins: one node makes itself the only voter of a cluster with a random id.
 //!
-//! Each founder asks all others for their incarnations, and then for the list that they have
-//! collected. If all lists are equal, it writes the list into its log as the first entry. A founder
-//! that is late adopts the list from one that has written it.
+//! Empty nodes cannot tell a new cluster from one whose data is out of reach. So only a call of
+//! `found` begins a cluster, or the setting `found_if_all_empty`. Both first ask the seeds, and
+//! give up if a node with data answers.
 //!
-//! A cluster therefore begins only when every founder is there and has no data. Members that have
-//! lost their disks cannot begin another cluster while a founder with data exists: that one either
-//! does not respond, or tells them that they have lost their data. If a sole founder has lost its
-//! disk, the hellos of members that joined later halt the new cluster (`admission.rs`).
-//!
-//! All founders write the same list, even if a disk is replaced meanwhile. A founder that sees a
-//! second incarnation of another one starts a new round, and counts only replies to that round. A
-//! replaced directory cannot reply to a round that began after its successor had spoken.
+//! The cluster accepts no request until it *opens*, when a majority of `voters` have become voters.
+//! A founder that stays alone has therefore acknowledged nothing, and can still join another
+//! cluster (`search.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 
-use super::super::Replica;
-use super::admission::{Admission, AdmissionStage};
-use super::hello::{Hello, HelloReply, Verdict};
-use crate::ids::{Incarnation, NodeId};
-use crate::state_machine::{Command, Member, Origin, set_origin};
+use sha1_smol::Sha1;
+
+use super::super::io::{RequestId, Response};
+use super::super::{NodeIdentity, Replica, ReplicaSettings};
+use super::creation::{MemberPlan, OldFiles};
+use super::probe::{Contact, NodeReport};
+use crate::entry::{ConfState, SnapshotMetadata};
+use crate::error::{Error, ErrorKind};
+use crate::ids::{BootId, ClusterId, Incarnation, Index, NodeId, Term};
+use crate::membership::{ClusterView, MAX_MEMBERS};
+use crate::state_machine::{Genesis, Member};
 use crate::time::Instant;
 
-/// How many election timeouts a sole founder that may rejoin listens for its former cluster.
-const LISTEN_TIMEOUTS: u32 = 4;
+/// How many election timeouts a call of `found` waits for the answers of silent seeds.
+const ANSWER_TIMEOUTS: u32 = 2;
 
-/// What the other founders have replied in the current round.
-#[derive(Debug)]
-pub(super) struct FoundingRound {
-    began: Instant,
-    /// The incarnation of each founder, and the list that it has collected, if any.
-    replies: BTreeMap<NodeId, (Incarnation, Vec<Incarnation>)>,
-    /// The incarnations of all founders in the order of their ids, or empty while one is missing.
-    founders: Vec<Incarnation>,
-    /// Whether the list is being written to the log.
-    is_decided: bool,
-    /// The missing founders in the last log event.
-    reported: Vec<String>,
+/// The random number of a boot, from which the node derives all others. It never leaves the node.
+#[derive(Clone, Copy, Debug)]
+pub struct SecretSeed(pub u64);
+
+/// What a random number is for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Purpose {
+    Boot,
+    Incarnation,
+    Member,
+    Cluster,
+    InvitedSeed,
+    Nonce,
+    Secret,
 }
 
-impl FoundingRound {
-    pub(super) fn new(began: Instant) -> Self {
-        let (replies, founders, reported) = Default::default();
-        Self { began, replies, founders, is_decided: false, reported }
+impl SecretSeed {
+    /// Returns the `nth` number for a purpose. It is never 0, and the hash hides the seed.
+    pub(super) fn number(self, purpose: Purpose, nth: u64) -> u64 {
+        let input = [self.0, purpose as u64, nth].map(u64::to_le_bytes);
+        let hash = Sha1::from(input.as_flattened()).digest().bytes();
+        u64::from_le_bytes(*hash.first_chunk().expect("the hash has 20 bytes")).max(1)
+    }
+
+    /// Returns the id of this boot, in a directory that has been opened `count` times.
+    pub fn boot(self, count: u32) -> BootId {
+        BootId { count, ..BootId::new(self.number(Purpose::Boot, 0)) }
+    }
+
+    /// Returns the identity of the `nth` directory that this boot creates.
+    pub fn identity(self, nth: u64) -> NodeIdentity {
+        NodeIdentity {
+            node: NodeId::new(self.number(Purpose::Member, nth)),
+            incarnation: Incarnation::new(self.number(Purpose::Incarnation, nth)),
+            boot: self.boot(1),
+        }
     }
 }
 
-impl Admission {
-    /// Returns the list that this founder has collected. `None` if this node is not founding.
-    pub(super) fn heard_founders(&self) -> Option<Vec<Incarnation>> {
-        let AdmissionStage::Founding(round) = &self.stage else { return None };
-        Some(round.founders.clone())
+/// A call of `found`.
+#[derive(Debug)]
+pub struct FoundRequest {
+    pub request_id: RequestId,
+    pub backup: Option<PathBuf>,
+}
+
+/// A call of `found` that waits for the answers of the seeds.
+#[derive(Debug)]
+pub(super) struct PendingFounding {
+    request: FoundRequest,
+    until: Instant,
+}
+
+impl MemberPlan {
+    /// Returns the plan of a founder at `address`, for the `nth` directory of this boot.
+    ///
+    /// The state has index 1 and term 1, and already contains the voter (R12).
+    pub fn founder(settings: &ReplicaSettings, address: &str, seed: SecretSeed, nth: u64) -> Self {
+        let identity = seed.identity(nth);
+        let founder = Member {
+            id: identity.node,
+            name: settings.name.clone(),
+            address: address.to_owned(),
+            incarnation: Some(identity.incarnation),
+            ..Member::default()
+        };
+        // Without the autopilot, the other replicas can join only with invitations.
+        let others: BTreeSet<_> =
+            settings.seeds.iter().filter(|it| !settings.autopilot && *it != address).collect();
+        let invited = (0..).zip(others).take(MAX_MEMBERS - 1).map(|(number, address)| Member {
+            id: NodeId::new(seed.number(Purpose::InvitedSeed, number)),
+            address: address.clone(),
+            learner: true,
+            ..Member::default()
+        });
+        let invited: Vec<_> = invited.collect();
+        let mut learners: Vec<_> = invited.iter().map(|member| member.id).collect();
+        learners.sort_unstable();
+        let conf = ConfState { voters: vec![founder.id], learners, ..ConfState::default() };
+        let genesis = Genesis {
+            cluster: ClusterId::new(seed.number(Purpose::Cluster, nth)),
+            members: invited.into_iter().chain([founder]).collect(),
+            metadata: SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf },
+            min_voters: settings.voters,
+            secret: seed.number(Purpose::Secret, 0),
+        };
+        Self { identity, genesis, backup: None, old_files: OldFiles::None }
     }
 }
 
 impl Replica {
-    /// Returns whether this node is a founder that has not applied the list of founders yet.
-    pub fn is_founding(&self) -> bool {
-        !self.machine.members().is_founded() && !self.machine.conf().voters.is_empty()
+    pub(super) fn start_founding(&mut self, request: FoundRequest) {
+        if self.search.founding.is_some() {
+            let text = "another call is founding a cluster on this node";
+            return self.cx.fail(request.request_id, ErrorKind::ClusterExists, text);
+        }
+        let until = self.cx.now.after(self.cx.settings.election * ANSWER_TIMEOUTS);
+        self.search.founding = Some(PendingFounding { request, until });
+        // Only answers from after the call count.
+        self.search.restart();
+        self.advance_search();
     }
 
-    /// Founds the cluster if this member is its only founder.
-    pub(super) fn found_alone(&mut self) {
-        let AdmissionStage::Founding(round) = &self.admission.stage else { return };
-        // The cluster may have grown before this member lost its disk. Its leader then greets it.
+    /// Founds a cluster, or fails the call, once the seeds have answered.
+    pub(super) fn advance_founding(&mut self) {
+        let Some(pending) = &self.search.founding else {
+            if self.cx.settings.found_if_all_empty && self.is_first_of_empty_nodes() {
+                self.found(None);
+            }
+            return;
+        };
+        let conflict = self.existing_data();
+        if conflict.is_none() && self.cx.now < pending.until && !self.silent_seeds().is_empty() {
+            return;
+        }
+        let request = self.search.founding.take().expect("a call is pending").request;
+        match conflict {
+            Some(error) => self.cx.respond(request.request_id, Response::Failed(error)),
+            None => self.found(Some(request)),
+        }
+    }
+
+    /// Returns the error of `found` if this node or another one has data.
+    fn existing_data(&self) -> Option<Error> {
+        let (holder, cluster) = if self.is_empty() {
+            let (Contact { name, address }, report) =
+                self.search.all_reports().find(|(_, report)| !report.is_empty)?;
+            (format!("{name:?} at {address:?}"), report.cluster)
+        } else {
+            ("this node".to_owned(), self.cx.peers.address.cluster)
+        };
+        let text = format!(
+            "cannot found a cluster: {holder} has the data of cluster {cluster}: a new cluster \
+             needs empty directories on all replicas"
+        );
+        Some(Error::new(ErrorKind::ClusterExists, text))
+    }
+
+    /// Returns the names of this node and of all nodes that it has heard of, with its token.
+    pub(super) fn known_replicas(&self) -> BTreeSet<&str> {
         let settings = &self.cx.settings;
-        let is_listening =
-            settings.rejoin && self.cx.now.since(round.began) < settings.election * LISTEN_TIMEOUTS;
-        if self.cx.peers.others().is_empty() && !is_listening {
-            self.decide(vec![self.cx.identity.incarnation]);
-        }
+        let others = self.search.all_reports().filter(|(_, it)| it.accepts(&settings.token));
+        others.map(|(contact, _)| contact.name.as_str()).chain([settings.name.as_str()]).collect()
     }
 
-    pub(super) fn on_founder_reply(
-        &mut self,
-        from: NodeId,
-        incarnation: Incarnation,
-        hello: &Hello,
-        reply: HelloReply,
-    ) {
-        let (own, members) = (self.cx.identity, self.machine.members());
-        let Admission { stage: AdmissionStage::Founding(round), round: number, .. } =
-            &mut self.admission
-        else {
-            return;
+    /// Returns whether enough nodes are empty, none has data, and this one has the lowest name.
+    ///
+    /// A node records each probe that it answers. So of two nodes of which one is a seed of the
+    /// other, at most one finds that it is the first.
+    fn is_first_of_empty_nodes(&self) -> bool {
+        let own = (self.cx.settings.name.as_str(), self.own_address());
+        let is_empty_and_later = |(contact, report): (&Contact, &NodeReport)| {
+            report.is_empty && (contact.name.as_str(), contact.address.as_str()) >= own
         };
-        if round.is_decided || reply.round != *number {
-            return;
-        }
-        if round.replies.get(&from).is_some_and(|(first, _)| *first != incarnation) {
-            (*round, *number) = (FoundingRound::new(round.began), *number + 1);
-            return self.greet_all();
-        }
-        let list = match reply.verdict {
-            Verdict::Welcome { .. } => return self.decide(hello.view.founders.clone()),
-            // The ids do not depend on the names, so compare the whole lists.
-            Verdict::Founding(list) if hello.view == members.view() => list,
-            _ => return,
-        };
-        let (_, known) = round.replies.entry(from).or_insert((incarnation, Vec::new()));
-        if !list.is_empty() {
-            *known = list;
-        }
-        let incarnation_of = |founder: &Member| {
-            let replied = round.replies.get(&founder.id).map(|(incarnation, _)| *incarnation);
-            if founder.id == own.node { Some(own.incarnation) } else { replied }
-        };
-        let Some(founders) = members.iter().map(incarnation_of).collect::<Option<Vec<_>>>() else {
-            return;
-        };
-        let is_agreed = round.replies.values().all(|(_, list)| *list == founders);
-        let is_new = std::mem::replace(&mut round.founders, founders.clone()).is_empty();
-        if is_agreed {
-            self.decide(founders);
-        }
-        if is_new {
-            self.greet_all();
-        }
+        // A member that waits for its first snapshot knows a cluster, which may still have data.
+        let can_ask = self.cx.settings.seeds.iter().any(|seed| seed != own.1);
+        self.is_empty()
+            && self.admission.may_search()
+            && (can_ask || !self.admission.is_member())
+            && self.search.all_reports().all(is_empty_and_later)
+            && self.silent_seeds().is_empty()
+            && self.known_replicas().len() >= self.cx.settings.voters
     }
 
-    /// Writes the incarnations of the founders into the log.
-    fn decide(&mut self, incarnations: Vec<Incarnation>) {
-        let AdmissionStage::Founding(round) = &mut self.admission.stage else { return };
-        let members = self.machine.members();
-        let Some(first) = members.iter().next() else { return };
-        if round.is_decided || incarnations.len() != members.len() {
-            return;
-        }
-        let founders = members.iter().zip(&incarnations);
-        let founders =
-            founders.map(|(it, bound)| Member { incarnation: Some(*bound), ..it.clone() });
-        let mut payload = Command::Found(founders.collect()).encode();
-        // The entry must be equal on all founders, so it does not name this one.
-        let (incarnation, boot) = Default::default();
-        let origin = Origin { node: first.id, incarnation, boot, sequence: 0, watermark: 0 };
-        set_origin(&mut payload, &origin);
-        self.consensus.append_first_entry(payload.freeze());
-        (round.founders, round.is_decided) = (incarnations, true);
-    }
-
-    /// Returns the names of the founders that have not replied.
-    pub(super) fn missing_founders(&self, round: &FoundingRound) -> Vec<String> {
-        let is_missing = |id| id != self.cx.identity.node && !round.replies.contains_key(&id);
-        let missing =
-            self.machine.members().iter().filter(|it| !round.is_decided && is_missing(it.id));
-        let mut names: Vec<_> = missing.map(|founder| founder.name.clone()).collect();
-        names.sort_unstable();
-        names
-    }
-
-    /// Logs the missing founders after an election timeout, and whenever they change.
-    pub(super) fn report_founders(&mut self) {
-        let AdmissionStage::Founding(round) = &self.admission.stage else { return };
-        let missing = self.missing_founders(round);
-        let is_late = self.cx.now.since(round.began) >= self.cx.settings.election;
-        if let AdmissionStage::Founding(round) = &mut self.admission.stage
-            && is_late
-            && !missing.is_empty()
-            && missing != round.reported
-        {
-            let waiting_for = missing.join(", ");
-            round.reported = missing;
-            self.cx.report(move |cluster, member| {
-                tracing::warn!(
-                    %cluster, member, waiting_for, "a new cluster needs all of its members once"
-                );
-            });
-        }
+    fn found(&mut self, request: Option<FoundRequest>) {
+        let (seed, nth) = (self.search.seed, self.search.generation);
+        let plan = MemberPlan::founder(&self.cx.settings, self.own_address(), seed, nth);
+        let (request_id, backup) = request.map(|it| (it.request_id, it.backup)).unzip();
+        let plan = MemberPlan { backup: backup.flatten(), ..plan };
+        self.start_creation(plan, ClusterView::default(), request_id);
     }
 }

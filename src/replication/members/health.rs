@@ -1,8 +1,9 @@
 //! What the leader knows about each member, and what it does by itself with this knowledge.
 //!
-//! The leader promotes learners that have caught up, and removes members whose invitations have
-//! expired. It also reports its measurements to all members. They need them to list the members,
-//! and to recognize an old copy of a data directory while the leader is down.
+//! The leader promotes learners that have caught up, and removes members that stay silent or whose
+//! invitations have expired. It also reports its measurements to all members. They need them to
+//! list the members, to continue as the next leader, and to recognize an old copy of a data
+//! directory while the leader is down.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,9 +12,7 @@ use super::super::Replica;
 use super::super::envelope::EnvelopeBody;
 use crate::codec::impl_encode;
 use crate::ids::{Index, NodeId, Term};
-use crate::membership::{
-    ClusterView, MAX_LISTED_MEMBERS, MemberInfo, MemberList, MemberRole, PromotionDelay,
-};
+use crate::membership::{MAX_LISTED_MEMBERS, MemberInfo, MemberList, MemberRole, PromotionDelay};
 use crate::state_machine::{Member, MemberChange};
 use crate::time::{Instant, nanos};
 
@@ -37,11 +36,12 @@ struct MemberProgress {
     /// The time since its last envelope, in nanoseconds.
     silence: Option<u64>,
     promotion_delay: Option<PromotionDelay>,
-    has_lost_data: bool,
+    /// See [`PeerInfo::absence`](super::super::peers::PeerInfo::absence). In nanoseconds.
+    absence: u64,
 }
 
 impl_encode!(struct ProgressReport { members });
-impl_encode!(struct MemberProgress { acknowledged, lag, silence, promotion_delay, has_lost_data });
+impl_encode!(struct MemberProgress { acknowledged, lag, silence, promotion_delay, absence });
 
 impl ProgressReport {
     pub fn is_valid(&self) -> bool {
@@ -58,6 +58,8 @@ pub struct MemberHealth {
     learners: BTreeMap<NodeId, CatchUp>,
     /// When this member first saw each unused invitation, by member and index.
     invitations: BTreeMap<(NodeId, Index), Instant>,
+    /// The minimum number of voters that was last compared with the setting.
+    compared_voters: usize,
 }
 
 /// The progress of a learner, in rounds (Ongaro's dissertation, section 4.2.1).
@@ -108,7 +110,11 @@ impl Replica {
         let settings = &self.cx.settings;
         let ticks = settings.election.as_nanos() / settings.tick.as_nanos().max(1);
         let max_silent = u32::try_from(ticks).expect("consensus limits the ticks");
+        let tick = settings.tick;
         for peer in self.consensus.status().peers {
+            if let Some(known) = self.cx.peers.by_id.get_mut(&peer.id) {
+                known.absence = known.absence.saturating_add(tick);
+            }
             if !self.cx.peers.count_tick(peer.id, peer.is_active, max_silent) {
                 continue;
             }
@@ -154,6 +160,7 @@ impl Replica {
 
     /// Returns why a member is not a voter yet. `None` for a voter, and if its promotion is due.
     fn promotion_delay(&self, member: &Member) -> Option<PromotionDelay> {
+        let members = self.machine.members();
         let since = self.health.learners.get(&member.id).and_then(|round| round.keeps_up_since);
         Some(match since {
             _ if !member.learner => return None,
@@ -163,11 +170,20 @@ impl Replica {
             }
             None => PromotionDelay::CatchingUp,
             Some(_) if member.stays_learner => PromotionDelay::Manual,
+            // Below the minimum, one more voter is worth more than the proof that it is stable.
+            Some(_) if self.working_voters(member) < members.min_voters() => return None,
             Some(since) if self.cx.now.since(since) < self.cx.settings.promotion_delay => {
                 PromotionDelay::Stabilizing
             }
             Some(_) => return None,
         })
+    }
+
+    /// Returns the number of voters, without the former member of a replica that has healed.
+    fn working_voters(&self, learner: &Member) -> usize {
+        let is_lost = |id: NodeId| learner.has_joined_itself && self.cx.peers.is_lost(id);
+        let voters = self.machine.members().iter().filter(|member| !member.learner);
+        voters.filter(|voter| !(learner.replaces == Some(voter.id) && is_lost(voter.id))).count()
     }
 
     /// Returns the next change that the leader requests by itself.
@@ -185,6 +201,13 @@ impl Replica {
             self.health.learners.remove(&id);
             return Some(MemberChange::Promote { id, is_automatic: true });
         }
+        if let Some(id) = self.member_to_evict() {
+            let peer = self.cx.peers.name(id);
+            self.cx.report(move |cluster, member| {
+                tracing::warn!(%cluster, member, peer, %id, "removing a member that stays silent");
+            });
+            return Some(MemberChange::Evict { id });
+        }
         let is_expired =
             |seen: &Instant| self.cx.now.since(*seen) >= self.cx.settings.invitation_ttl;
         let (&(id, invited_at), _) =
@@ -192,9 +215,42 @@ impl Replica {
         Some(MemberChange::Expire { id, invited_at })
     }
 
+    /// Returns a member that has been silent for `remove_after`, and that the cluster can spare.
+    fn member_to_evict(&self) -> Option<NodeId> {
+        let (members, settings) = (self.machine.members(), &self.cx.settings);
+        let has_spare_voter = members.voter_count() > members.min_voters();
+        let is_due = |member: &&Member| {
+            let peer = self.cx.peers.by_id.get(&member.id);
+            // A learner that is meant to stay one would return as a voter.
+            member.incarnation.is_some()
+                && !member.stays_learner
+                && (member.learner || has_spare_voter)
+                && peer.is_some_and(|peer| peer.is_lost && peer.absence >= settings.remove_after)
+        };
+        members.iter().find(is_due).filter(|_| settings.autopilot).map(|member| member.id)
+    }
+
+    /// Warns if the cluster has another minimum number of voters than the setting of this node.
+    pub(super) fn compare_min_voters(&mut self) {
+        let (voters, setting) = (self.machine.members().min_voters(), self.cx.settings.voters);
+        if std::mem::replace(&mut self.health.compared_voters, voters) != voters
+            && ![0, setting].contains(&voters)
+            && self.cx.settings.autopilot
+        {
+            self.cx.report(move |cluster, member| {
+                tracing::warn!(
+                    %cluster, member, voters, setting,
+                    "ignored the setting voters: set_voters changes the value of the cluster"
+                );
+            });
+        }
+    }
+
     /// Starts the clock of new invitations. All members do, so that a new leader continues it.
     pub(super) fn note_invitations(&mut self) {
-        let unused = self.machine.members().iter().filter(|member| member.incarnation.is_none());
+        // The invitations of a founder never expire, because a late replica cannot ask for another.
+        let is_unused = |it: &&Member| it.incarnation.is_none() && it.invited_at.get() > 0;
+        let unused = self.machine.members().iter().filter(is_unused);
         let seen = |member: &Member| {
             let key = (member.id, member.invited_at);
             (key, self.health.invitations.get(&key).copied().unwrap_or(self.cx.now))
@@ -224,7 +280,7 @@ impl Replica {
                 lag: is_known.then(|| commit.get().saturating_sub(acknowledged.0.get())),
                 silence: last_heard.map(|at| nanos(self.cx.now.since(at))),
                 promotion_delay: self.promotion_delay(member),
-                has_lost_data: peer.has_lost_data,
+                absence: if is_leader { 0 } else { nanos(peer.absence) },
             };
             Some((member.id, progress))
         };
@@ -238,6 +294,7 @@ impl Replica {
         for (id, progress) in &report.members {
             if let Some(peer) = self.cx.peers.by_id.get_mut(id) {
                 peer.acknowledged = peer.acknowledged.max(progress.acknowledged);
+                peer.absence = Duration::from_nanos(progress.absence);
             }
         }
         let own = report.members.get(&self.cx.identity.node).map(|own| own.acknowledged);
@@ -247,8 +304,8 @@ impl Replica {
         self.health.received = Some((self.cx.now, report));
     }
 
-    /// Returns the members in the state of this member, and the view for an invitation.
-    pub fn member_list(&self) -> (MemberList, ClusterView) {
+    /// Returns the members in the state of this member.
+    pub fn member_list(&self) -> MemberList {
         let members = self.machine.members();
         let (measured_at, report) = if self.cx.is_leader() {
             (self.cx.now, self.progress_report())
@@ -284,13 +341,10 @@ impl Replica {
                 lag: progress.and_then(|it| it.lag),
                 last_heard: silence.map(|silence| silence.saturating_add(age)),
                 promotion_delay,
-                has_lost_data: progress.is_some_and(|it| it.has_lost_data),
             }
         };
         let (version, leader) = (members.version(), self.cx.role.leader);
-        (
-            MemberList { version, leader, members: members.iter().map(info).collect() },
-            members.view(),
-        )
+        let min_voters = members.min_voters();
+        MemberList { version, leader, min_voters, members: members.iter().map(info).collect() }
     }
 }

@@ -19,7 +19,6 @@ use super::super::envelope::{Envelope, EnvelopeBody};
 use crate::codec::impl_encode;
 use crate::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::membership::{ClusterView, fits};
-use crate::state_machine::{InviteCommand, Member, MemberChange};
 
 /// For how many election timeouts after a hello its address is used instead of the recorded one.
 const DETOUR_TIMEOUTS: u32 = 3;
@@ -38,32 +37,18 @@ pub struct Hello {
     pub round: u64,
     /// Whether it has a state of the cluster.
     pub has_state: bool,
-    /// Whether it knows that it has lost its data.
-    pub has_lost_data: bool,
-    /// Whether it asks the leader for a new id, because it has lost its data.
-    pub wants_rejoin: bool,
     pub wants_reply: bool,
     pub view: ClusterView,
     pub reply: Option<HelloReply>,
 }
 
 impl_encode!(struct Hello {
-    name, address, claims_address, boot, round, has_state, has_lost_data, wants_rejoin, wants_reply,
-    view, reply
+    name, address, claims_address, boot, round, has_state, wants_reply, view, reply
 });
 
 impl Hello {
     pub fn is_valid(&self) -> bool {
         fits(&self.name, &self.address) && self.view.is_valid()
-    }
-
-    /// Returns whether the sender knows itself as a learner beside `other`, which has its place.
-    ///
-    /// Then `other` is its predecessor, and stays if the replacement is withdrawn.
-    fn is_meant_to_replace(&self, id: NodeId, incarnation: Incarnation, other: NodeId) -> bool {
-        let find = |id| self.view.members.iter().find(|member| member.id == id);
-        find(other).is_some()
-            && find(id).is_some_and(|own| !own.is_voter && own.incarnation == Some(incarnation))
     }
 }
 
@@ -82,59 +67,39 @@ impl_encode!(struct HelloReply { boot, round, verdict });
 pub enum Verdict {
     /// The member cannot tell yet.
     Unknown,
-    /// The member waits for the founders too. If it has heard all, these are their incarnations.
-    Founding(Vec<Incarnation>),
     /// The node is the member, if its log contains the entry that the member has acknowledged.
-    Welcome {
-        acknowledged: (Index, Term),
-        is_from_leader: bool,
-    },
-    /// The member is bound to another data directory.
-    OtherDirectory,
+    Welcome { acknowledged: (Index, Term), is_from_leader: bool },
     /// The data directory has been opened more often than the node knows.
     Outdated,
-    Removed,
-    /// The node has lost its data, and may continue as this new member.
-    Rejoin(NodeId),
-    /// The node was invited without a name, and another member has the one that it has chosen.
-    NameInUse,
-    /// The node belongs to another cluster, which was founded with the same settings.
-    OtherCluster,
+    Removed {
+        /// Whether the replica may join as a new member without an operator.
+        may_return: bool,
+    },
 }
 
 impl Verdict {
     /// Returns whether the verdict may go to a stranger, because it reveals nothing.
     fn is_rejection(&self) -> bool {
-        matches!(self, Self::OtherDirectory | Self::Outdated | Self::Removed | Self::OtherCluster)
+        matches!(self, Self::Outdated | Self::Removed { .. })
     }
 }
 
 impl_encode!(enum Verdict {
     1: Unknown,
-    2: Founding(founders),
-    3: Welcome { acknowledged, is_from_leader },
-    4: OtherDirectory,
-    5: Outdated,
-    6: Removed,
-    7: Rejoin(id),
-    8: NameInUse,
-    9: OtherCluster,
+    2: Welcome { acknowledged, is_from_leader },
+    3: Outdated,
+    4: Removed { may_return },
 });
 
 impl Replica {
-    /// Sends the hellos that are due, and forgets strangers. Runs once per tick.
-    pub(in crate::replication) fn keep_contact(&mut self) {
-        if self.cx.peers.expire_routes(self.cx.now) {
-            self.cx.publish_peers();
-        }
-        self.note_invitations();
-        self.report_founders();
+    pub(super) fn send_due_hellos(&mut self) {
         let settings = &self.cx.settings;
         // A member that has left the configuration learns from a reply when it may stop.
         let is_leaving = !self.machine.conf().contains(self.cx.identity.node);
         let is_urgent = is_leaving || !self.admission.is_admitted();
         let interval = if is_urgent { settings.retry_interval() } else { settings.election };
-        if self.cx.now.since(self.admission.last_hello_at) < interval {
+        if self.cx.now.since(self.admission.last_hello_at) < interval || !self.admission.is_member()
+        {
             return;
         }
         if is_urgent || !self.has_contact() {
@@ -164,13 +129,11 @@ impl Replica {
         let is_beside_trial = self.cx.peers.trial.as_ref().is_some_and(|(tried, _)| *tried != to);
         let hello = Hello {
             name: settings.name.clone(),
-            address: claimed.unwrap_or(&admission.address).clone(),
+            address: self.own_address().to_owned(),
             claims_address: claimed.is_some(),
             boot: self.cx.identity.boot,
             round: if is_beside_trial { 0 } else { admission.round },
-            has_state: self.machine.members().is_founded(),
-            has_lost_data: admission.has_lost_data(),
-            wants_rejoin: admission.wants_rejoin(),
+            has_state: self.has_state(),
             wants_reply,
             view: self.cx.peers.view_for(to),
             reply,
@@ -179,6 +142,9 @@ impl Replica {
     }
 
     pub(in crate::replication) fn on_hello(&mut self, envelope: &Envelope, mut hello: Hello) {
+        if !self.admission.is_member() {
+            return;
+        }
         let (from, incarnation) = (envelope.from, envelope.from_incarnation);
         let reply = hello.reply.take();
         let is_reply = reply.is_some();
@@ -188,41 +154,31 @@ impl Replica {
         let reply = reply.filter(|_| is_verified);
         if incarnation == Incarnation::default() {
             let rejection = reply.filter(|reply| reply.verdict.is_rejection());
-            rejection.into_iter().for_each(|it| self.on_reply(from, incarnation, &hello, it));
+            rejection.into_iter().for_each(|it| self.on_reply(from, &it));
             return;
         }
-        let is_genuine = is_verified || self.is_genuine_offer(&hello);
+        let is_genuine = is_verified || self.is_genuine_offer(&hello.view);
         let bound = self.cx.peers.by_id.get(&from).and_then(|peer| peer.incarnation);
-        let is_other_directory = bound.is_some_and(|bound| bound != incarnation);
-        if is_other_directory || hello.has_lost_data {
-            self.report_lost_data(from, incarnation, hello.boot);
+        if bound.is_some_and(|bound| bound != incarnation) {
+            // A directory is bound to its id before it is created, so the sender is no member.
+            self.dropped.identity += 1;
+            return;
         }
-        if hello.view.is_foreign_to(&self.cx.peers.view) {
-            self.on_other_cluster(is_verified, hello.has_state);
-        } else if is_genuine && self.is_overtaken_by(&hello) {
+        if is_genuine && self.is_overtaken_by(&hello) {
             self.on_outdated();
-        } else if is_genuine && !is_other_directory {
+        } else if is_genuine {
             self.learn_from(from, &hello);
-            reply.into_iter().for_each(|reply| self.on_reply(from, incarnation, &hello, reply));
+            reply.into_iter().for_each(|reply| self.on_reply(from, &reply));
         }
-        if hello.wants_reply && !self.admission.has_lost_data() {
+        if hello.wants_reply && self.admission.is_member() {
             // Ask back at once, so that two nodes that start together need no second interval.
             let asks_back = !is_reply && !self.admission.is_admitted();
-            self.reply(from, incarnation, &hello, is_verified, asks_back);
+            self.reply(from, &hello, is_verified, asks_back);
         }
     }
 
-    fn reply(
-        &mut self,
-        from: NodeId,
-        incarnation: Incarnation,
-        hello: &Hello,
-        is_verified: bool,
-        asks_back: bool,
-    ) {
-        let is_foreign = hello.view.is_foreign_to(&self.cx.peers.view);
-        let verdict =
-            if is_foreign { Verdict::OtherCluster } else { self.verdict(from, incarnation, hello) };
+    fn reply(&mut self, from: NodeId, hello: &Hello, is_verified: bool, asks_back: bool) {
+        let verdict = self.verdict(from, hello);
         let Hello { boot, round, .. } = *hello;
         if !is_verified {
             // If the view of the stranger has made it a member, its next hello is verified.
@@ -233,14 +189,8 @@ impl Replica {
         }
         // The rejection must reach a node at another address, but a stray node must not divert the
         // messages of a running member.
-        if matches!(verdict, Verdict::OtherDirectory | Verdict::Outdated)
-            && !hello.has_lost_data
-            && !self.is_responding(from)
-        {
+        if verdict == Verdict::Outdated && !self.is_responding(from) {
             self.set_detour(from, Some(&hello.address));
-        }
-        if self.cx.is_leader() && !is_foreign {
-            self.let_in(from, incarnation, hello, &verdict);
         }
         self.send_hello(from, asks_back, Some(HelloReply { boot, round, verdict }));
     }
@@ -268,7 +218,7 @@ impl Replica {
         self.on_members_changed();
         let announced = self.machine.members().get(from).map(|it| it.boot).unwrap_or_default();
         if !hello.boot.contradicts(announced) {
-            let is_moving = hello.claims_address && hello.boot != announced && !hello.has_lost_data;
+            let is_moving = hello.claims_address && hello.boot != announced;
             self.set_detour(from, is_moving.then_some(&hello.address));
         }
     }
@@ -277,7 +227,7 @@ impl Replica {
     ///
     /// A member that moves repeats its hellos until the log has its address. If it stops before,
     /// the detour expires.
-    fn set_detour(&mut self, id: NodeId, address: Option<&String>) {
+    pub(super) fn set_detour(&mut self, id: NodeId, address: Option<&String>) {
         let until = self.cx.now.after(self.cx.settings.election * DETOUR_TIMEOUTS);
         if self.cx.peers.is_member(id)
             && let Some(peer) = self.cx.peers.by_id.get_mut(&id)
@@ -287,95 +237,20 @@ impl Replica {
         }
     }
 
-    fn verdict(&mut self, id: NodeId, incarnation: Incarnation, hello: &Hello) -> Verdict {
-        if let Some(founders) = self.admission.heard_founders() {
-            return Verdict::Founding(founders);
-        }
+    fn verdict(&mut self, id: NodeId, hello: &Hello) -> Verdict {
         let members = self.machine.members();
-        if let Some(newest) = members.bound_to(incarnation)
-            && newest.id != id
-            && newest.boot == hello.boot
-        {
-            return Verdict::Rejoin(newest.id);
-        }
         if members.is_removed(id) {
-            // An empty directory has only the id from its configuration, and an old copy has an old
-            // id. Both may belong to a member that has replaced that id.
-            // This member may not know yet that the successor has moved to the claimed address.
-            let moved = members.iter().find(|it| hello.claims_address && it.name == hello.name);
-            let place = self.place_of(hello).or(moved);
-            let place = place.filter(|it| !hello.is_meant_to_replace(id, incarnation, it.id));
-            return match place.map(|member| member.incarnation == Some(incarnation)) {
-                Some(_) if !hello.has_state => Verdict::OtherDirectory,
-                Some(true) => Verdict::Outdated,
-                Some(false) | None => Verdict::Removed,
-            };
-        }
-        // Only the leader is sure that the other member has not left meanwhile.
-        if self.cx.is_leader() && members.check_name(id, &hello.name).is_err() {
-            return Verdict::NameInUse;
+            return Verdict::Removed { may_return: members.may_return(id) };
         }
         let is_outdated = members.get(id).is_some_and(|it| hello.boot.contradicts(it.boot));
         self.note_acknowledged();
-        let Some(peer) = self.cx.peers.by_id.get(&id) else { return Verdict::Unknown };
-        match peer.incarnation {
+        match self.cx.peers.by_id.get(&id).filter(|peer| peer.incarnation.is_some()) {
             None => Verdict::Unknown,
-            Some(bound) if bound != incarnation => Verdict::OtherDirectory,
             Some(_) if is_outdated => Verdict::Outdated,
-            Some(_) => Verdict::Welcome {
+            Some(peer) => Verdict::Welcome {
                 acknowledged: peer.acknowledged,
                 is_from_leader: self.cx.is_leader(),
             },
-        }
-    }
-
-    /// Returns the newest member with the name and the address of a hello.
-    fn place_of(&self, hello: &Hello) -> Option<&Member> {
-        let members = self.machine.members().iter();
-        let same = members.filter(|it| it.name == hello.name && it.address == hello.address);
-        same.max_by_key(|member| member.invited_at)
-    }
-
-    /// Binds an invited node to its id, or invites a node that has lost its data.
-    fn let_in(&mut self, id: NodeId, incarnation: Incarnation, hello: &Hello, verdict: &Verdict) {
-        if *verdict == Verdict::NameInUse {
-            return;
-        }
-        if self.machine.members().get(id).is_some_and(|member| member.incarnation.is_none()) {
-            let name = hello.name.clone();
-            return self.request_change(MemberChange::Bind { id, incarnation, name });
-        }
-        // A stray copy of a member must not push out the one that is running.
-        if hello.wants_rejoin
-            && !matches!(verdict, Verdict::Rejoin(_) | Verdict::Removed)
-            && let Some(place) =
-                self.place_of(hello).filter(|place| self.cx.peers.is_lost(place.id))
-        {
-            self.request_change(MemberChange::Invite(InviteCommand {
-                name: hello.name.clone(),
-                address: hello.address.clone(),
-                replaces: Some(place.id),
-                stays_learner: false,
-                rejoining: Some((incarnation, hello.boot)),
-            }));
-        }
-    }
-
-    /// Warns once that a node speaks as the member `id` without its data.
-    fn report_lost_data(&mut self, id: NodeId, incarnation: Incarnation, boot: BootId) {
-        let node = (incarnation, boot);
-        if self.cx.peers.is_member(id)
-            && let Some(peer) = self.cx.peers.by_id.get_mut(&id)
-            && !std::mem::replace(&mut peer.has_lost_data, true)
-            // The envelopes of the real member clear the flag, if it runs too.
-            && peer.reported_loss.replace(node) != Some(node)
-        {
-            let peer = peer.name.clone();
-            self.cx.report(move |cluster, member| {
-                tracing::warn!(
-                    %cluster, member, peer, %id, "another member has lost its data: replace it"
-                );
-            });
         }
     }
 }

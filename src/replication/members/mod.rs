@@ -2,11 +2,16 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `hello.rs` | nodes introduce themselves, and say what they know about each other |
-//! | `strangers.rs` | what a node that is not a member can achieve and learn |
+//! | `probe.rs` | the messages with which nodes find each other by address |
+//! | `search.rs` | this node asks its seeds, and chooses a cluster |
+//! | `joining.rs` | a member answers, and the leader gives a searching node an id |
+//! | `founding.rs` | this node begins a new cluster |
+//! | `creation.rs` | this node continues as a new member, with a new data directory |
+//! | `hello.rs` | members introduce themselves, and say what they know about each other |
+//! | `strangers.rs` | what the hellos of a node that is not a member can achieve |
 //! | `admission.rs` | what this node concludes from these responses |
-//! | `founding.rs` | the founders of a new cluster agree on their data directories |
-//! | `health.rs` | the leader measures all members, reports this, and promotes learners |
+//! | `obstacle.rs` | why this node takes no part, in words |
+//! | `health.rs` | the leader measures all members, and promotes and removes them |
 //! | `changes.rs` | the leader carries out or refuses a requested change |
 //!
 //! The list itself is replicated state: see `state_machine/member.rs`.
@@ -14,29 +19,43 @@
 //! A node starts outside of consensus. It neither votes nor proposes until it is *admitted*:
 //!
 //! ```text
-//!   new cluster ──► founding ── all founders agree ──────────────┐
-//!                                                                ▼
-//!   has data, or invited ──► checking ── others confirm it ──► admitted ──► removed: halts
-//!                               ▲                                │
-//!                               └── rejoins with a new id ◄── data lost ──► halts
+//!   empty or damaged ──► searching ── founds, or receives an id ──► creating
+//!                            ▲                                         │
+//!                            │ an old copy, or removed while away      ▼
+//!   has data ──► checking ───┴────── others confirm it ───────────► admitted ──► halted
 //! ```
 //!
-//! Other members can report lost data or a removal in every stage.
+//! Other members can report an old copy or a removal to an admitted node too.
 
 mod admission;
 mod changes;
+mod creation;
 mod founding;
 mod health;
 mod hello;
+mod joining;
+mod obstacle;
+mod probe;
+mod search;
 mod strangers;
 
-pub use self::admission::Admission;
+pub use self::admission::{Admission, DirectoryState, SearchCause};
 pub use self::changes::ChangeCoordinator;
+pub use self::creation::{CreatedMember, MemberPlan, OldFiles};
+pub use self::founding::{FoundRequest, SecretSeed};
 pub use self::health::{MemberHealth, ProgressReport};
 pub use self::hello::Hello;
 #[cfg(any(test, feature = "internals"))]
 pub use self::hello::{HelloReply, Verdict};
+#[cfg(any(test, feature = "internals"))]
+pub use self::probe::{Answer, JoinRequest, NodeReport, Probe};
+pub use self::probe::{Contact, SearchInput, SearchMessage};
+#[cfg(any(test, feature = "internals"))]
+pub use self::search::MAX_REPORTS;
+pub use self::search::Search;
 use super::Replica;
+use super::io::Input;
+use crate::error::Result;
 
 impl Replica {
     /// Adopts the current members, and passes the other ones to the transport.
@@ -46,12 +65,57 @@ impl Replica {
         if let Some(own) = self.cx.peers.by_id.get(&self.cx.identity.node) {
             self.admission.address.clone_from(&own.address);
         }
+        if self.cx.is_open != self.machine.members().is_open() {
+            self.cx.is_open = !self.cx.is_open;
+            self.writes.on_leader_changed();
+        }
         self.cx.publish_peers();
+        self.compare_min_voters();
     }
 
     /// Discards what holds only for one leader in one term.
     pub(super) fn on_leader_changed(&mut self) {
         self.health.on_leader_changed();
         self.end_attempt();
+    }
+
+    /// Sends the hellos and probes that are due, and logs a lasting obstacle. Runs once per tick.
+    pub(super) fn keep_contact(&mut self) {
+        if self.cx.peers.expire_routes(self.cx.now) {
+            self.cx.publish_peers();
+        }
+        self.note_invitations();
+        self.send_due_hellos();
+        self.advance_search();
+        self.report_obstacle();
+        self.forget_old_healing();
+    }
+
+    pub(super) fn handle_member_input(&mut self, input: MemberInput) -> Result<()> {
+        match input {
+            MemberInput::Search(input) => self.on_search_input(input),
+            MemberInput::Found(request) => self.start_founding(request),
+            MemberInput::Created(result) => return self.on_created(result),
+            MemberInput::MarkedOutdated => self.admission.is_marking = false,
+        }
+        Ok(())
+    }
+}
+
+/// An event that concerns the membership of this node.
+#[derive(Debug)]
+pub enum MemberInput {
+    Search(SearchInput),
+    /// A request to found a cluster.
+    Found(FoundRequest),
+    /// The result of a `CreateMember`. After an error, no file has changed.
+    Created(Result<Box<CreatedMember>>),
+    /// The mark of a `MarkOutdated` is durable, or the disk could not store it.
+    MarkedOutdated,
+}
+
+impl From<MemberInput> for Input {
+    fn from(input: MemberInput) -> Self {
+        Self::Member(Box::new(input))
     }
 }

@@ -14,14 +14,14 @@
 //! id, or the reverse. The second lets a member return after all others were replaced. Each removal
 //! creates a secret that the removed member never receives, so a former member proves nothing.
 //!
-//! A sole founder knows no other member that it could ask, so it believes a stranger in two cases:
-//! while it has no data and may rejoin, and when a stranger has the data of the cluster that it has
-//! just founded again (`admission.rs`).
+//! Probes are separate from this (`joining.rs`). With the autopilot, they let any node that the
+//! transport authenticates become a member.
 
 use super::super::Replica;
 use super::super::envelope::EnvelopeBody;
 use super::hello::{Hello, HelloReply};
 use crate::ids::NodeId;
+use crate::membership::ClusterView;
 use crate::transport::Peer;
 
 impl Replica {
@@ -45,15 +45,9 @@ impl Replica {
         listed.is_some_and(|it| it.is_at(&hello.name, &hello.address)) && peers.is_verified(from)
     }
 
-    /// Returns whether the view in the hello of a stranger is a later view of this cluster.
-    pub(super) fn is_genuine_offer(&self, hello: &Hello) -> bool {
-        let (own, offered) = (&self.cx.peers.view, &hello.view);
-        if own.founders.is_empty() {
-            let is_alone = self.cx.settings.rejoin && self.cx.peers.others().is_empty();
-            return is_alone || offered.founders.contains(&self.cx.identity.incarnation);
-        }
-        own.founders == offered.founders
-            && own.secrets.last().is_none_or(|secret| offered.secrets.contains(secret))
+    /// Returns whether the view from a stranger is a later view of this cluster.
+    pub(super) fn is_genuine_offer(&self, offered: &ClusterView) -> bool {
+        self.cx.peers.view.secrets.last().is_some_and(|secret| offered.secrets.contains(secret))
     }
 
     /// Tells a stranger why it is rejected, and nothing about the cluster or this node.
@@ -75,7 +69,7 @@ impl Replica {
     /// The transport would reject that member while the id is listed with the name of a stranger.
     fn may_list(&self, id: NodeId) -> bool {
         let members = self.machine.members();
-        !members.is_founded() || members.is_removed(id) || self.has_contact()
+        members.is_empty() || members.is_removed(id) || self.has_contact()
     }
 
     fn list_stranger(&mut self, id: NodeId, hello: &Hello) {

@@ -150,7 +150,7 @@ impl Snapshots {
         consensus.compact(sent.map_or(upto, |lowest| upto.min(lowest)));
     }
 
-    fn set_saved(&mut self, consensus: &mut Consensus, file: SnapshotFile) {
+    pub fn set_saved(&mut self, consensus: &mut Consensus, file: SnapshotFile) {
         consensus.snapshot_saved(file.metadata.clone());
         self.saved = Some(file);
         self.retry_delay = Duration::ZERO;

@@ -1,5 +1,5 @@
 use super::*;
-use crate::ids::{BootId, Revision};
+use crate::ids::{BootId, Incarnation, NodeId, Revision};
 use crate::replication::context::tests::context;
 
 fn at(ms: u64) -> Instant {
@@ -125,4 +125,50 @@ fn an_entry_of_another_boot_completes_no_write() {
     assert!(!apply(&mut writes, &cx, &Origin { boot: BootId::new(2), ..origin }));
     assert!(apply(&mut writes, &cx, &origin));
     assert_eq!(writes.len(), 0);
+}
+
+/// BST-22, INV-6. The dedup window of the new member does not know the writes of the old one.
+#[test]
+fn a_new_member_sends_only_the_writes_of_callers_that_were_never_sent() {
+    let (mut writes, mut cx) = pending_writes(3);
+    assert!(writes.push_internal(&mut cx, WriteOwner::Announcement, payload()));
+    writes.push(&mut cx, WriteOwner::Caller(RequestId(4)), payload(), at(100)).unwrap();
+    // The first write is sent, and the log rejects the second one.
+    writes.next_batch(&mut cx, 1);
+    writes.next_batch(&mut cx, 1);
+    writes.on_batch_rejected();
+    let (old, incarnation) = (cx.identity, Incarnation::new(50));
+    cx.identity = NodeIdentity { node: NodeId::new(5), incarnation, boot: BootId::new(1) };
+
+    let failed = writes.restamp(cx.identity);
+    let [
+        (WriteOwner::Caller(RequestId(0)), Response::Failed(sent)),
+        (WriteOwner::Announcement, Response::Failed(internal)),
+    ] = &failed[..]
+    else {
+        panic!("{failed:?}")
+    };
+    assert!(sent.is_unavailable() && sent.is_unknown(), "{sent}");
+    assert!(!internal.is_unknown(), "{internal}");
+    let batch = writes.next_batch(&mut cx, usize::MAX);
+    let batch: Vec<_> = batch.into_iter().map(|it| decode_command(it).unwrap()).collect();
+    let compact = Command::Compact { revision: Revision::new(1) };
+    assert_eq!(batch, [2, 3, 5].map(|it| (cx.identity.origin(it, 2), compact.clone())));
+    assert!(!apply(&mut writes, &cx, &old.origin(2, 2)));
+    assert!(apply(&mut writes, &cx, &cx.identity.origin(2, 2)));
+}
+
+/// BST-20.
+#[test]
+fn the_writes_of_callers_wait_until_the_cluster_opens() {
+    let (mut writes, mut cx) = pending_writes(1);
+    cx.is_open = false;
+    let change = crate::state_machine::MemberChange::SetVoters { count: 1 };
+    let change = Command::ChangeMembers(Box::new(change)).encode();
+    writes.push(&mut cx, WriteOwner::Caller(RequestId(1)), change, at(100)).unwrap();
+    assert!(writes.push_internal(&mut cx, WriteOwner::Announcement, payload()));
+    assert_eq!(next_sequences(&mut writes, &mut cx), [2, 3]);
+    cx.is_open = true;
+    writes.on_leader_changed();
+    assert_eq!(next_sequences(&mut writes, &mut cx), [1]);
 }

@@ -133,13 +133,12 @@ fn member_samples() -> Vec<Command> {
     let (id, incarnation, index) =
         (NodeId::new(u64::MAX), Incarnation::new(1 << 63), Index::new(9));
     let text = || "text".to_owned();
-    let rejoining = Some((incarnation, BootId::new(u64::MAX)));
     let invite = InviteCommand {
         name: text(),
         address: text(),
         replaces: Some(id),
         stays_learner: true,
-        rejoining,
+        joining: Some((id, incarnation)),
     };
     let changes = [
         MemberChange::Invite(invite),
@@ -150,12 +149,14 @@ fn member_samples() -> Vec<Command> {
         MemberChange::Expire { id, invited_at: index },
         MemberChange::Move { id, address: text() },
         MemberChange::CheckStop { id },
+        MemberChange::Evict { id },
+        MemberChange::Leave { id },
+        MemberChange::SetVoters { count: 32 },
     ];
     let refusal = Some(Box::new(MemberRejection::NoQuorum(vec![text()])));
     let others = [
         Command::Announce { address: None, version: text() },
         Command::Announce { address: Some(text()), version: String::new() },
-        Command::Found(vec![Member { id, incarnation: Some(incarnation), ..Member::default() }]),
         Command::FinishChange { requested_at: index, refusal: None, secret: 5 },
         Command::FinishChange { requested_at: index, refusal, secret: 0 },
     ];
@@ -261,13 +262,11 @@ fn sel_4_an_empty_key_is_rejected() {
 #[test]
 fn members_beyond_the_limits_are_rejected() {
     let (id, address) = (NodeId::new(1), "a".repeat(1_025));
-    let founder = Member { id, ..Member::default() };
     for command in [
         Command::Announce { address: Some(address.clone()), version: String::new() },
         Command::ChangeMembers(Box::new(MemberChange::Move { id, address })),
-        Command::Found(Vec::new()),
-        Command::Found(vec![Member::default()]),
-        Command::Found(vec![founder.clone(), founder]),
+        Command::ChangeMembers(Box::new(MemberChange::SetVoters { count: 0 })),
+        Command::ChangeMembers(Box::new(MemberChange::SetVoters { count: 33 })),
     ] {
         decode_command(payload(&command)).unwrap_err();
     }

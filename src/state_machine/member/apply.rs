@@ -1,6 +1,6 @@
 //! Applies the entries that concern the members.
 
-use super::{Member, MemberChange, MemberRejection};
+use super::{MemberChange, MemberRejection};
 use crate::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
 use crate::error::Result;
 use crate::ids::Index;
@@ -17,20 +17,6 @@ impl StateMachine {
         self.state.members.apply_conf(&conf, entry.index);
         self.state.metadata = SnapshotMetadata { index: entry.index, term: entry.term, conf };
         Ok(())
-    }
-
-    pub(in crate::state_machine) fn found(
-        &mut self,
-        founders: Vec<Member>,
-        index: Index,
-    ) -> AppliedEntry {
-        let MachineState { metadata, members, .. } = &mut self.state;
-        // A member that is opened without the list of founders learns it from this entry.
-        if metadata.conf.voters.is_empty() {
-            metadata.conf.voters = founders.iter().map(|founder| founder.id).collect();
-        }
-        members.found(founders, &metadata.conf, index);
-        AppliedEntry { origin: None, response: CommandResponse::Empty }
     }
 
     pub(in crate::state_machine) fn request_change(

@@ -19,7 +19,7 @@ use super::{Member, Membership};
 use crate::codec::impl_encode;
 use crate::entry::{ConfState, ConfStep};
 use crate::error::{Error, ErrorKind};
-use crate::ids::{BootId, ClusterId, Incarnation, Index, NodeId};
+use crate::ids::{ClusterId, Incarnation, Index, NodeId};
 use crate::membership::{MAX_LISTED_MEMBERS, MAX_MEMBERS, MAX_SECRETS, fits};
 use crate::state_machine::Origin;
 
@@ -50,6 +50,18 @@ pub enum MemberChange {
     Remove {
         id: NodeId,
     },
+    /// Removes a silent member, unless fewer than the minimum number of voters would remain.
+    Evict {
+        id: NodeId,
+    },
+    /// Removes a member at its own request. Like an evicted member, its replica may return.
+    Leave {
+        id: NodeId,
+    },
+    /// Sets the minimum number of voters.
+    SetVoters {
+        count: usize,
+    },
     /// Removes a member that has not used the invitation of this index.
     Expire {
         id: NodeId,
@@ -75,6 +87,9 @@ impl_encode!(enum MemberChange {
     6: Expire { id, invited_at },
     7: Move { id, address },
     8: CheckStop { id },
+    9: Evict { id },
+    10: Leave { id },
+    11: SetVoters { count },
 });
 
 /// Adds a learner with a new id.
@@ -85,19 +100,20 @@ pub struct InviteCommand {
     pub address: String,
     pub replaces: Option<NodeId>,
     pub stays_learner: bool,
-    /// The running node that becomes the member, if it rejoins after the loss of its data.
-    pub rejoining: Option<(Incarnation, BootId)>,
+    /// The id that a searching node proposes, and the directory that it will create.
+    pub joining: Option<(NodeId, Incarnation)>,
 }
 
-impl_encode!(struct InviteCommand { name, address, replaces, stays_learner, rejoining });
+impl_encode!(struct InviteCommand { name, address, replaces, stays_learner, joining });
 
 impl MemberChange {
-    /// Returns whether its texts are within their limits.
+    /// Returns whether its fields are within their limits.
     pub fn is_valid(&self) -> bool {
         match self {
             Self::Invite(invite) => fits(&invite.name, &invite.address),
             Self::Bind { name, .. } => fits(name, ""),
             Self::Move { address, .. } => fits("", address),
+            Self::SetVoters { count } => (1..=MAX_MEMBERS).contains(count),
             _ => true,
         }
     }
@@ -244,6 +260,11 @@ impl Membership {
         Ok(None)
     }
 
+    /// Returns why the request would be rejected now.
+    pub fn check(&self, change: &MemberChange) -> Result<(), MemberRejection> {
+        self.clone().plan(change, ClusterId::default(), self.version).map(drop)
+    }
+
     /// Ends the change that was requested at `requested_at`, if it is the pending one.
     ///
     /// Returns the origin of the request, and its result. A removal adds `secret` to the secrets.
@@ -262,19 +283,25 @@ impl Membership {
         if !matches!(pending.change, MemberChange::CheckStop { .. }) {
             self.version = index;
         }
+        let is_member = |id: &NodeId| conf.contains(*id);
+        let is_temporary =
+            matches!(pending.change, MemberChange::Evict { .. } | MemberChange::Leave { .. });
         match (pending.change, self.by_id.get_mut(&pending.member)) {
             (MemberChange::Move { address, .. }, Some(member)) => member.address = address,
             (MemberChange::Demote { .. }, Some(member)) => member.stays_learner = true,
             (MemberChange::Promote { .. }, Some(member)) => member.stays_learner = false,
             _ => {}
         }
-        let is_member = |id: &NodeId| conf.contains(*id);
-        if !self.by_id.keys().all(is_member) {
+        let gone: Vec<_> = self.by_id.values().filter(|it| !is_member(&it.id)).cloned().collect();
+        self.by_id.retain(|id, _| is_member(id));
+        if !gone.is_empty() {
             self.secrets.push(secret);
             self.secrets.drain(..self.secrets.len().saturating_sub(MAX_SECRETS));
         }
-        self.removed.extend(self.by_id.keys().filter(|id| !is_member(id)));
-        self.by_id.retain(|id, _| is_member(id));
+        for member in gone {
+            let is_displaced = self.iter().any(|it| it.has_joined_itself && it.name == member.name);
+            self.removed.insert(member.id, is_temporary || is_displaced);
+        }
         for member in self.by_id.values_mut() {
             member.replaces = member.replaces.filter(is_member);
         }
@@ -289,11 +316,17 @@ impl Membership {
     ) -> Result<ChangePlan, MemberRejection> {
         let id = match *change {
             MemberChange::Invite(ref invite) => return self.plan_invite(invite, cluster, index),
-            MemberChange::Remove { id } if self.is_removed(id) => return Ok(ChangePlan::Done(id)),
+            MemberChange::SetVoters { count } => return Ok(self.set_min_voters(count, index)),
+            MemberChange::Remove { id } if self.is_removed(id) => {
+                self.removed.insert(id, false);
+                return Ok(ChangePlan::Done(id));
+            }
             MemberChange::Bind { id, .. }
             | MemberChange::Promote { id, .. }
             | MemberChange::Demote { id }
             | MemberChange::Remove { id }
+            | MemberChange::Evict { id }
+            | MemberChange::Leave { id }
             | MemberChange::Expire { id, .. }
             | MemberChange::Move { id, .. }
             | MemberChange::CheckStop { id } => id,
@@ -301,11 +334,32 @@ impl Membership {
         if let MemberChange::Bind { name, .. } = change {
             self.check_name(id, name)?;
         }
+        let steps = self.plan_steps(change, id, index)?;
+        Ok(steps.map_or(ChangePlan::Done(id), |steps| ChangePlan::Steps(id, steps)))
+    }
+
+    fn set_min_voters(&mut self, count: usize, index: Index) -> ChangePlan {
+        if std::mem::replace(&mut self.min_voters, count) != count {
+            self.version = index;
+        }
+        self.open_if_complete();
+        ChangePlan::Done(NodeId::default())
+    }
+
+    /// Returns the steps of a change of the member `id`, or `None` if it is complete.
+    fn plan_steps(
+        &mut self,
+        change: &MemberChange,
+        id: NodeId,
+        index: Index,
+    ) -> Result<Option<Vec<ConfStep>>, MemberRejection> {
         let voters: Vec<_> = self.iter().filter(|it| !it.learner).map(|it| it.id).collect();
         let member = self.by_id.get_mut(&id).ok_or(MemberRejection::NotFound(id))?;
-        let steps = match *change {
+        Ok(match *change {
             MemberChange::Demote { .. }
             | MemberChange::Remove { .. }
+            | MemberChange::Evict { .. }
+            | MemberChange::Leave { .. }
             | MemberChange::CheckStop { .. }
                 if voters == [id] =>
             {
@@ -334,7 +388,12 @@ impl Membership {
                 None
             }
             MemberChange::Demote { .. } => Some(vec![ConfStep::Learner(id)]),
-            MemberChange::Remove { .. } => Some(vec![ConfStep::Remove(id)]),
+            MemberChange::Evict { .. } if !member.learner && voters.len() <= self.min_voters => {
+                None
+            }
+            MemberChange::Remove { .. }
+            | MemberChange::Evict { .. }
+            | MemberChange::Leave { .. } => Some(vec![ConfStep::Remove(id)]),
             MemberChange::Expire { invited_at, .. } => {
                 let is_unused = member.incarnation.is_none() && member.invited_at == invited_at;
                 is_unused.then(|| vec![ConfStep::Remove(id)])
@@ -345,8 +404,7 @@ impl Membership {
             }
             MemberChange::CheckStop { .. } if !member.learner => Some(Vec::new()),
             _ => None,
-        };
-        Ok(steps.map_or(ChangePlan::Done(id), |steps| ChangePlan::Steps(id, steps)))
+        })
     }
 
     fn plan_invite(
@@ -365,18 +423,20 @@ impl Membership {
         }
         let replaced = invite.replaces.map(|id| self.get(id).ok_or(MemberRejection::NotFound(id)));
         let replaced = replaced.transpose()?;
+        // The ids look random, so that a typing error names no member.
+        let derived = (cluster.get() ^ index.get()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let new = Member {
-            id: self.unused_id(cluster, index),
+            id: self.unused_id(invite.joining.map_or(derived, |(id, _)| id.get())),
             name: invite.name.clone(),
             address: invite.address.clone(),
-            incarnation: invite.rejoining.map(|(incarnation, _)| incarnation),
+            incarnation: invite.joining.map(|(_, incarnation)| incarnation),
             learner: true,
-            boot: invite.rejoining.map(|(_, boot)| boot).unwrap_or_default(),
-            version: String::new(),
+            has_joined_itself: invite.joining.is_some(),
             invited_at: index,
             // The replacement of a learner continues where that learner has stopped.
             stays_learner: replaced.map_or(invite.stays_learner, |it| it.stays_learner),
             replaces: replaced.and_then(|it| if it.learner { it.replaces } else { Some(it.id) }),
+            ..Member::default()
         };
         // Learners do not count for the quorum, so they leave at once: the replaced one, and an
         // earlier replacement of the same voter.
@@ -393,10 +453,8 @@ impl Membership {
     /// Returns whether an earlier request that was equal to `invite` has added this member.
     fn is_result_of(&self, invite: &InviteCommand, member: &Member) -> bool {
         (&member.name, &member.address) == (&invite.name, &invite.address)
-            && match (invite.rejoining, invite.replaces) {
-                (Some((incarnation, boot)), _) => {
-                    (member.incarnation, member.boot) == (Some(incarnation), boot)
-                }
+            && match (invite.joining, invite.replaces) {
+                (Some((_, incarnation)), _) => member.incarnation == Some(incarnation),
                 (None, Some(old)) => member.replaces == Some(old) || self.is_removed(old),
                 (None, None) => {
                     (member.incarnation, member.replaces) == (None, None)
@@ -405,11 +463,8 @@ impl Membership {
             }
     }
 
-    /// Returns an id for the member that the entry at `index` invites.
-    ///
-    /// It looks as random as the ids of the founders, so that a typing error names no member.
-    fn unused_id(&self, cluster: ClusterId, index: Index) -> NodeId {
-        let mut id = (cluster.get() ^ index.get()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    /// Returns the first id from `id` on that no member has ever had.
+    fn unused_id(&self, mut id: u64) -> NodeId {
         while id == 0 || self.get(NodeId::new(id)).is_some() || self.is_removed(NodeId::new(id)) {
             id = id.wrapping_add(1);
         }
@@ -417,7 +472,7 @@ impl Membership {
     }
 
     /// Fails if the member `id` has no name yet, and another member has this one.
-    pub fn check_name(&self, id: NodeId, name: &str) -> Result<(), MemberRejection> {
+    fn check_name(&self, id: NodeId, name: &str) -> Result<(), MemberRejection> {
         let is_unnamed = self.get(id).is_some_and(|member| member.name.is_empty());
         match self.iter().find(|other| is_unnamed && other.id != id && other.name == name) {
             Some(other) => Err(MemberRejection::NameInUse { id: other.id, name: name.to_owned() }),
@@ -426,7 +481,7 @@ impl Membership {
     }
 
     /// Fails if the member `id` cannot move to an address, because another one has or awaits it.
-    pub(super) fn check_address(&self, id: NodeId, address: &str) -> Result<(), MemberRejection> {
+    fn check_address(&self, id: NodeId, address: &str) -> Result<(), MemberRejection> {
         let own = self.get(id);
         let invited = self.pending.iter().flat_map(|pending| &pending.invited);
         let moving = self.pending.as_ref().and_then(|pending| match &pending.change {
@@ -449,7 +504,8 @@ fn check_room(new: &Member, others: &[&Member], replaces: bool) -> Result<(), Me
         if other.name == new.name && !new.name.is_empty() {
             return Err(MemberRejection::NameInUse { id: other.id, name: new.name.clone() });
         }
-        if other.address == new.address {
+        // A running node proves that it has the address now. An invitation needs it to be unique.
+        if other.address == new.address && !new.has_joined_itself {
             return Err(address_in_use(other, &new.address));
         }
     }

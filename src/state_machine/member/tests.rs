@@ -1,5 +1,7 @@
 //! Unit tests of the members and their changes, with a leader that carries out every request.
 
+mod autopilot;
+
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -18,7 +20,7 @@ const ONE: NodeId = NodeId::new(1);
 const TWO: NodeId = NodeId::new(2);
 const THREE: NodeId = NodeId::new(3);
 
-/// A founded cluster of the members 1, 2 and 3.
+/// A cluster, by default of the voters 1, 2 and 3.
 struct TestLog {
     machine: StateMachine,
     sequence: u64,
@@ -26,10 +28,18 @@ struct TestLog {
 
 impl TestLog {
     fn new() -> Self {
-        let mut log = Self { machine: StateMachine::new(genesis()), sequence: 0 };
-        let bound = |it: Member| Member { incarnation: Some(Incarnation::new(it.id.get())), ..it };
-        log.propose(&Command::Found(genesis().members.into_iter().map(bound).collect()));
-        log
+        Self::with_voters(3, 3)
+    }
+
+    /// Returns a cluster of the first `count` of the three members.
+    fn with_voters(count: usize, min_voters: usize) -> Self {
+        let mut genesis = Genesis { min_voters, ..genesis() };
+        genesis.members.truncate(count);
+        genesis.metadata.conf.voters.truncate(count);
+        for member in &mut genesis.members {
+            member.incarnation = Some(Incarnation::new(member.id.get()));
+        }
+        Self { machine: StateMachine::new(genesis), sequence: 0 }
     }
 
     fn members(&self) -> &Membership {
@@ -128,6 +138,17 @@ fn invite(name: &str, address: &str, replaces: Option<NodeId>) -> MemberChange {
     MemberChange::Invite(InviteCommand { name, address, replaces, ..InviteCommand::default() })
 }
 
+/// Returns the request for a searching node, which proposes an id and an incarnation.
+fn joining(
+    name: &str,
+    address: &str,
+    replaces: Option<NodeId>,
+    proposed: (NodeId, Incarnation),
+) -> MemberChange {
+    let (name, address, joining) = (name.to_owned(), address.to_owned(), Some(proposed));
+    MemberChange::Invite(InviteCommand { name, address, replaces, stays_learner: false, joining })
+}
+
 #[test]
 fn an_incarnation_is_bound_once() {
     let mut members = Membership::new(genesis().members);
@@ -176,8 +197,8 @@ fn a_request_waits_for_the_pending_one_and_is_applied_once() {
 #[test]
 fn each_removal_adds_a_secret_and_only_the_newest_are_kept() {
     let mut log = TestLog::new();
-    let mut secrets = Vec::new();
-    for _ in 0..=crate::membership::MAX_SECRETS {
+    let mut secrets = vec![genesis().secret];
+    for _ in 0..crate::membership::MAX_SECRETS {
         let id = log.invite("d", "d:1", None).unwrap();
         assert_eq!(log.members().view().secrets.last(), secrets.last());
         log.change(MemberChange::Remove { id }).unwrap();
@@ -291,7 +312,7 @@ fn the_leader_does_not_promote_a_learner_that_was_demoted_meanwhile() {
 }
 
 #[test]
-fn an_announced_address_must_be_free_and_a_plain_restart_is_no_change() {
+fn a_plain_restart_is_no_change() {
     let mut log = TestLog::new();
     let announce =
         |address: &str| Command::Announce { address: Some(address.into()), version: "1".into() };
@@ -299,21 +320,12 @@ fn an_announced_address_must_be_free_and_a_plain_restart_is_no_change() {
     let version = log.members().version();
     assert_eq!(log.propose(&announce("host:1")).response, CommandResponse::Announced);
     assert_eq!(log.members().version(), version);
-    for (change, address) in [
-        (invite("d", "d:1", None), "d:1"),
-        (MemberChange::Move { id: TWO, address: "new".into() }, "new"),
-        (MemberChange::CheckStop { id: TWO }, "host:3"),
-    ] {
-        log.request(change);
-        assert!(matches!(log.propose(&announce(address)).response, CommandResponse::Rejected(_)));
-        log.finish(Some(MemberRejection::TimedOut));
-    }
 }
 
 /// Returns a request for one of the members, or for a removed one.
 fn any_change(members: &Membership, (kind, pick, text): (u8, usize, u8)) -> MemberChange {
     let ids: Vec<_> =
-        members.iter().map(|it| it.id).chain(members.removed.last().copied()).collect();
+        members.iter().map(|it| it.id).chain(members.removed.keys().last().copied()).collect();
     let id = ids[pick % ids.len()];
     let (name, address) = (format!("n{}", text % 5), format!("host:{}", text / 5));
     match kind {
@@ -325,15 +337,22 @@ fn any_change(members: &Membership, (kind, pick, text): (u8, usize, u8)) -> Memb
         4 | 5 => MemberChange::Promote { id, is_automatic: kind == 4 },
         6 => MemberChange::Demote { id },
         7 => MemberChange::Remove { id },
-        _ => MemberChange::Move { id, address },
+        8 => MemberChange::Move { id, address },
+        9 => MemberChange::Evict { id },
+        10 => MemberChange::Leave { id },
+        11 => MemberChange::SetVoters { count: usize::from(text % 5) + 1 },
+        _ => {
+            let replaces = members.iter().filter(|it| it.name == name).last().map(|it| it.id);
+            joining(&name, &address, replaces, (id, Incarnation::new(pick as u64 + 100)))
+        }
     }
 }
 
 proptest! {
-    /// The invariants of the module. MEM-6, MEM-8, MEM-9.
+    /// The invariants of the module. MEM-6, MEM-8, MEM-9, MEM-40.
     #[test]
     fn any_requests_keep_the_invariants(
-        requests in prop::collection::vec((0..9_u8, 0..40_usize, 0..25_u8), 0..40),
+        requests in prop::collection::vec((0..14_u8, 0..40_usize, 0..25_u8), 0..40),
     ) {
         let mut log = TestLog::new();
         let mut left = BTreeSet::new();
@@ -344,12 +363,16 @@ proptest! {
             let after = log.members();
             prop_assert!(!is_rejected || *after == before, "{change:?}");
             prop_assert!(after.view() == before.view() || after.version() > before.version());
-            prop_assert!(!log.machine.conf().voters.is_empty());
+            prop_assert!(!log.machine.conf().voters.is_empty() && after.is_open());
+            if matches!(change, MemberChange::Evict { .. }) {
+                prop_assert!(after.voter_count() >= before.voter_count().min(before.min_voters()));
+            }
             left.extend(before.iter().map(|it| it.id).filter(|id| after.get(*id).is_none()));
             prop_assert!(left.iter().all(|id| after.is_removed(*id) && after.get(*id).is_none()));
             for (a, b) in after.iter().flat_map(|a| after.iter().map(move |b| (a, b))) {
                 let is_pair = a.id == b.id || a.replaces == Some(b.id) || b.replaces == Some(a.id);
-                let is_distinct = a.name != b.name && a.address != b.address;
+                let may_share = a.has_joined_itself || b.has_joined_itself;
+                let is_distinct = a.name != b.name && (may_share || a.address != b.address);
                 prop_assert!(is_pair || is_distinct, "{a:?} {b:?}");
             }
             let restored = log.restored();

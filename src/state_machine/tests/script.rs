@@ -11,7 +11,7 @@
 //! NODE: take QUEUE/ [claim=ID] [lease=ID]    dequeues, or claims with this claim id and lease
 //! NODE: unclaim QUEUE/ claim=ID lease=ID
 //! NODE: compact R
-//! NODE: announce MEMBER INCARNATION          binds a member to a data directory
+//! NODE: announce [ADDRESS]                   announces a boot, and may move the member
 //! NODE: grant ID TTL [in=SCOPE]              ID 0: generates an id; TTL in milliseconds
 //! NODE: revoke ID [in=SCOPE]
 //! NODE: renew ID.. [in=SCOPE]

@@ -10,8 +10,7 @@ proptest! {
     #[test]
     fn reads_what_it_writes(
         (cluster, node, incarnation, boot) in any::<(u64, u64, u64, u64)>(),
-        configured_cluster in 1_u64..,
-        description in prop::option::of(".{1,600}"),
+        name in prop::option::of(".{1,63}|[a-z]{255}"),
     ) {
         let owner = Identity {
             cluster: ClusterId::new(cluster),
@@ -20,12 +19,9 @@ proptest! {
             boot,
         };
         let (disk, dir) = (MemoryDisk::new(), Path::new(""));
-        for configured_cluster in [ClusterId::new(configured_cluster), owner.cluster] {
-            let description = description.clone();
-            let identity = IdentityFile { owner, configured_cluster, description };
-            write(&disk, dir, &identity).unwrap();
-            prop_assert_eq!(read(&disk, dir).unwrap(), Some(identity));
-        }
+        let identity = IdentityFile { owner, name };
+        write(&disk, dir, &identity).unwrap();
+        prop_assert_eq!(read(&disk, dir).unwrap(), Some(identity));
     }
 
     #[test]

@@ -69,7 +69,6 @@ pub struct SnapshotStore {
 struct SnapshotDir {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
-    cluster: ClusterId,
     /// The number of snapshots to keep; at least one.
     max_snapshots: usize,
     state: Mutex<SnapshotDirState>,
@@ -88,6 +87,7 @@ impl SnapshotInfo {
 
 #[derive(Default)]
 struct SnapshotDirState {
+    cluster: ClusterId,
     infos: BTreeMap<LogPosition, SnapshotInfo>,
     /// The last received snapshot, if its installation may be incomplete. It does not count towards
     /// `max_snapshots`.
@@ -114,14 +114,14 @@ pub(super) enum SnapshotMatch {
 
 impl SnapshotStore {
     /// Creates the store without reading any file.
-    pub(super) fn new(
-        vfs: Arc<dyn Vfs>,
-        dir: PathBuf,
-        cluster: ClusterId,
-        max_snapshots: usize,
-    ) -> Self {
+    pub(super) fn new(vfs: Arc<dyn Vfs>, dir: PathBuf, max_snapshots: usize) -> Self {
         let (max_snapshots, state) = (max_snapshots.max(1), Mutex::default());
-        Self { inner: Arc::new(SnapshotDir { vfs, dir, cluster, max_snapshots, state }) }
+        Self { inner: Arc::new(SnapshotDir { vfs, dir, max_snapshots, state }) }
+    }
+
+    /// Forgets all snapshots, and from now on accepts only those of `cluster`.
+    pub(super) fn reset(&self, cluster: ClusterId) {
+        *self.inner.state.lock() = SnapshotDirState { cluster, ..SnapshotDirState::default() };
     }
 
     /// Returns the position of the newest snapshot file, which may be damaged.
@@ -324,7 +324,7 @@ impl SnapshotDir {
 
     /// Checks that the header has the cluster of this node, and the index and term in `key`.
     fn check_header(&self, path: &Path, key: LogPosition, header: &SnapshotHeader) -> Result<()> {
-        if header.cluster != self.cluster {
+        if header.cluster != self.state.lock().cluster {
             let text = format!("{} is a snapshot of another cluster", path.display());
             return Err(Error::new(ErrorKind::Foreign, text));
         }

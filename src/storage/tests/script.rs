@@ -3,7 +3,7 @@
 //! Each command prints the file operations that it caused, so that their order can be reviewed.
 //!
 //! ```text
-//! open [segment_bytes=N] [max_snapshots=N] [cluster=N] [node=N]
+//! open [segment_bytes=N] [max_snapshots=N] [name=NAME]
 //! append FIRST..LAST [term=N] [len=N]       hard term=N [vote=N] [commit=N]
 //! sync   prepare [BYTES]   install INDEX term=N     release INDEX
 //! write INDEX [term=N]   list   read INDEX
@@ -132,9 +132,8 @@ impl StorageScriptRunner {
     fn open(&mut self, args: &mut ArgumentConsumer<'_>) -> StorageScriptResult<Result<String>> {
         self.options.segment_bytes = key_arg(args, "segment_bytes", self.options.segment_bytes)?;
         self.options.max_snapshots = key_arg(args, "max_snapshots", self.options.max_snapshots)?;
-        let cluster = ClusterId::new(key_arg(args, "cluster", 0xc1)?);
-        let node = NodeId::new(key_arg(args, "node", 7)?);
-        let bootstrap = Bootstrap { cluster, node, ..test_bootstrap() };
+        let name = key_arg(args, "name", test_bootstrap().name)?;
+        let bootstrap = Bootstrap { name, ..test_bootstrap() };
         let vfs: Arc<dyn Vfs> = Arc::new(self.memory.clone());
         let opened = match open(vfs, self.options.clone(), bootstrap) {
             Ok(opened) => opened,

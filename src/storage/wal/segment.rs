@@ -278,6 +278,9 @@ pub(super) struct Segment {
     allocated_end: u64,
     /// The value of `allocated_end` at the last sync.
     synced_allocated_end: u64,
+    /// The largest length that a reserve has needed. It never decreases, so a full disk counts as
+    /// full until it has more room, and not only until the next request is smaller.
+    reserve_end: u64,
     /// The size of the reserve. The file is extended to multiples of this size.
     step_bytes: u64,
     highest: Index,
@@ -322,6 +325,7 @@ impl Segment {
             chain: closed.chain,
             allocated_end: size,
             synced_allocated_end: size,
+            reserve_end: 0,
             step_bytes: segment_bytes
                 .clamp(1, ALLOCATION_STEP_BYTES)
                 .next_multiple_of(SECTOR_BYTES as u64),
@@ -420,7 +424,8 @@ impl Segment {
     /// If the disk is full, this returns the remaining room instead of an error.
     pub(super) fn allocate(&mut self, bytes: u64) -> Result<LogRoom> {
         let records_end = self.writer.position() + bytes;
-        let reserve_end = records_end + self.step_bytes;
+        let reserve_end = self.reserve_end.max(records_end + self.step_bytes);
+        self.reserve_end = reserve_end;
         if self.allocated_end < reserve_end {
             let until = reserve_end.next_multiple_of(self.step_bytes);
             match self.extend(until).map_err(io_context("extend", &self.path)) {

@@ -254,15 +254,12 @@ fn member_command(input: &mut CaseReader<'_>) -> Command {
     let id = NodeId::new(1 + u64::from(input.byte() % 5));
     let (name, address) = (format!("n{}", input.byte() % 6), format!("host:{}", input.byte() % 6));
     let (index, flag) = (Index::new(input.number()), input.flag());
-    let change = match input.byte() % 11 {
-        0 | 1 => {
+    let change = match input.byte() % 15 {
+        kind @ (0 | 1 | 11) => {
             let replaces = flag.then_some(id);
-            MemberChange::Invite(InviteCommand {
-                name,
-                address,
-                replaces,
-                ..InviteCommand::default()
-            })
+            let proposed = (NodeId::new(index.get()), Incarnation::new(index.get() % 3));
+            let (joining, stays_learner) = ((kind == 11).then_some(proposed), false);
+            MemberChange::Invite(InviteCommand { name, address, replaces, stays_learner, joining })
         }
         2 => MemberChange::Bind { id, incarnation: Incarnation::new(input.number()), name },
         3 => MemberChange::Promote { id, is_automatic: flag },
@@ -278,6 +275,9 @@ fn member_command(input: &mut CaseReader<'_>) -> Command {
             let refusal = flag.then(|| Box::new(MemberRejection::NoQuorum(vec![name])));
             return Command::FinishChange { requested_at: index, refusal, secret: index.get() };
         }
+        12 => MemberChange::Evict { id },
+        13 => MemberChange::Leave { id },
+        14 => MemberChange::SetVoters { count: 1 + input.below(32) },
         _ => return Command::Announce { address: flag.then_some(address), version: name },
     };
     Command::ChangeMembers(Box::new(change))

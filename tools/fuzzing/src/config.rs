@@ -5,18 +5,18 @@
 //! - `validate` rejects a `Config` that violates a rule, with an error message. A valid `Config`
 //!   results in settings within the limits that the core relies on. A node can open with that
 //!   `Config` on an empty disk, and can then reopen (`CFG-39`).
-//! - `node_id` and `cluster_id` return an id or an error, even for an invalid `Config`.
+//! - Opening founds a cluster only for a single voter with `found_if_all_empty` and no other seed
+//!   (`BST-21`). Every other node leaves the disk empty.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::input::CaseReader;
+use quorate::Config;
 use quorate::internals::{
-    Instant, MAX_CHANGES, Settings, TICKS_PER_HEARTBEAT, initial_members, open, with_data_dir,
-    with_name, without_initial_backup,
+    Instant, MAX_CHANGES, SecretSeed, Settings, TICKS_PER_HEARTBEAT, open, with_data_dir, with_name,
 };
-use quorate::{Config, Incarnation, InitialState, NodeId};
 use quorate_sim::MemoryDisk;
 
 /// A case that starts with this byte is parsed as a JSON file.
@@ -40,14 +40,13 @@ fn from_file(data: &[u8]) {
 
 /// Returns a valid configuration with the changes that the case contains.
 fn from_values(input: &mut CaseReader<'_>) -> Config {
-    let members = [("a", "host:1"), ("b", "host:2"), ("c", "host:3")];
-    let mut config = Config::new("a", "data").initial_cluster(members);
+    let mut config = Config::new("a", "data").found_if_all_empty(true);
     for _ in 0..25 {
         if input.is_empty() {
             break;
         }
         let setting = input.byte();
-        config = change_setting(config, setting % 24, input);
+        config = change_setting(config, setting % 28, input);
     }
     config
 }
@@ -57,12 +56,8 @@ fn change_setting(config: Config, setting: u8, input: &mut CaseReader<'_>) -> Co
         0 => with_name(config, text(input)),
         1 => with_data_dir(config, PathBuf::from(text(input))),
         2 => config.wal_dir(text(input)),
-        3 => {
-            let count = input.below(36);
-            config
-                .initial_cluster((0..count).map(|_| (text(input), text(input))).collect::<Vec<_>>())
-        }
-        4 if input.flag() => config.initial_state(InitialState::Existing),
+        3 => config.seeds((0..input.below(36)).map(|_| text(input))),
+        4 => config.found_if_all_empty(input.flag()),
         5 => config.cluster_token(text(input)),
         6 => config.heartbeat_interval(read_duration(input)),
         7 => config.election_timeout(read_duration(input)),
@@ -81,7 +76,11 @@ fn change_setting(config: Config, setting: u8, input: &mut CaseReader<'_>) -> Co
         20 => config.retain_time(read_duration(input)),
         21 => config.retain_bytes(input.number()),
         22 => config.max_pinned_revisions(input.number()),
-        _ => config.quota_bytes(input.number()),
+        23 => config.quota_bytes(input.number()),
+        24 => config.voters(count(input)),
+        25 => config.autopilot(input.flag()),
+        26 => config.remove_after(read_duration(input)),
+        _ => config.address(text(input)),
     }
 }
 
@@ -108,25 +107,10 @@ fn read_duration(input: &mut CaseReader<'_>) -> Duration {
 }
 
 fn check(config: &Config) {
-    let ids = (config.node_id(), config.cluster_id());
     if let Err(error) = config.validate() {
-        assert!(error.is_config() && !error.to_string().is_empty(), "{error:?}");
-        for error in [ids.0.err(), ids.1.err()].into_iter().flatten() {
-            assert!(error.is_config() && !error.to_string().is_empty(), "{error:?}");
-        }
-        return;
+        return assert!(error.is_config() && !error.to_string().is_empty(), "{error:?}");
     }
     check_limits(config);
-    let Ok(founding) = initial_members(config) else {
-        // Without a list that names the member, only a directory with data can be opened.
-        let config = config.clone().vfs(Arc::new(MemoryDisk::new()));
-        let opened = open(&config, Instant::default(), MAX_CHANGES, || Ok(Incarnation::new(7)));
-        return assert!(opened.is_err_and(|error| error.is_config()));
-    };
-    let node = ids.0.unwrap();
-    assert!(node != NodeId::new(0));
-    assert!(founding.iter().any(|member| member.id == node));
-    assert!(founding.windows(2).all(|pair| pair[0].id < pair[1].id), "MEM-5");
     check_opens(config);
 }
 
@@ -143,21 +127,23 @@ fn check_limits(config: &Config) {
     assert!(append > 0 && append < message);
     assert!(config.max_request_bytes.max(append) <= config.max_received_bytes);
     assert_ne!(config.wal_dir, config.data_dir);
+    assert!((1..=32).contains(&config.voters) && config.seeds.len() <= 32);
+    assert!(config.seeds.iter().chain(&config.address).all(|it| (1..=1_024).contains(&it.len())));
 }
 
-/// Checks that a member can open with the configuration, and can open again.
+/// Checks that a node can open with the configuration, and can open again.
 fn check_opens(config: &Config) {
-    // The configuration may name a backup, which does not exist.
-    let config = without_initial_backup(config).vfs(Arc::new(MemoryDisk::new()));
-    let random = || Ok(Incarnation::new(7));
-    let first = open(&config, Instant::default(), MAX_CHANGES, random);
-    if Settings::new(&config).initial_state == InitialState::Existing {
-        let error = first.err().unwrap();
-        assert!(error.is_config(), "BST-3: {error:?}");
-        let founding = config.clone().initial_state(InitialState::New);
-        open(&founding, Instant::default(), MAX_CHANGES, random).map(drop).unwrap();
+    let (disk, settings) = (MemoryDisk::new(), Settings::new(config));
+    let config = config.clone().vfs(Arc::new(disk.clone()));
+    let [first, second] = [1, 2].map(|seed| {
+        open(&config, Instant::default(), MAX_CHANGES, SecretSeed(seed)).unwrap().address
+    });
+    let own = settings.address.as_ref().unwrap_or(&settings.name);
+    let is_alone = settings.voters == 1 && settings.seeds.iter().all(|seed| seed == own);
+    if settings.found_if_all_empty && is_alone {
+        assert!(first.cluster.get() != 0 && first.node.get() != 0);
+        assert_eq!((first.cluster, first.node), (second.cluster, second.node));
     } else {
-        first.map(drop).unwrap();
+        assert_eq!((first.cluster.get(), second.cluster.get(), disk.used()), (0, 0, 0));
     }
-    open(&config, Instant::default(), MAX_CHANGES, random).map(drop).unwrap();
 }

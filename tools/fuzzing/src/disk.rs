@@ -23,12 +23,11 @@ pub(super) fn open(
 /// Returns the initial content of the directory.
 pub(super) fn bootstrap() -> Bootstrap<'static> {
     let (node, metadata) = (VOTERS[0], genesis().metadata);
-    let hard_state =
-        HardState { term: metadata.term, commit: metadata.index, ..HardState::default() };
+    let hard_state = HardState::after(&metadata);
     Bootstrap {
         cluster: CLUSTER,
         node,
-        description: String::new(),
+        name: String::new(),
         incarnation: incarnation(node),
         hard_state,
         metadata,

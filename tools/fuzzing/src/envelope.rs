@@ -8,12 +8,15 @@
 //!   term never decreases and grows only by a limited amount, and it survives an election timeout.
 //!   The exception is an envelope that proves that acknowledged entries are lost or that the logs
 //!   have diverged. The follower then halts with an error that says so.
+//! - The same bytes are also opened as a probe or an answer. They are rejected, or encode to the
+//!   same bytes again. A node in any stage then receives them (`search/mod.rs`).
 
 use bytes::Bytes;
 
 use super::deliver::{self, MEMBERS};
 use super::input::CaseReader;
 use super::members::{VOTERS, address, frame};
+use super::search;
 use quorate::internals::{
     Envelope, EnvelopeAddress, EnvelopeBody, ErrorKind, HEADER_BYTES, RaftRole, Replica,
 };
@@ -26,8 +29,9 @@ const MAX_TERM_INCREASE: u64 = 1 << 32;
 /// More ticks than a follower waits before it asks for votes.
 const ELECTION_TICKS: usize = 24;
 
-/// Runs a case, which consists of the bytes of an envelope.
+/// Runs a case, which consists of the bytes of an envelope, a probe or an answer.
 pub fn envelope(data: &[u8]) {
+    search::check_bytes(data);
     let me = address(VOTERS[0]);
     let from = VOTERS[1];
     match Envelope::open(&me, from, Bytes::copy_from_slice(data)) {
@@ -66,7 +70,7 @@ fn check_round_trip(body: &EnvelopeBody, kind: u8, bytes: &[u8]) {
 
 /// Checks that a new follower can process the envelope twice and continue.
 fn check_follower(kind: u8, sender: u8, body: &[u8]) {
-    let members = deliver::cluster();
+    let members = deliver::cluster(true);
     members.allow_byzantine();
     let me = members.address(0).unwrap();
     let stranger = EnvelopeAddress { node: NodeId::new(9), ..me };
@@ -109,7 +113,8 @@ mod tests {
     use super::super::bounded::{corpus, folder};
     use super::*;
 
-    /// The corpus contains one envelope of each kind that the cases of `deliver` cause.
+    /// The corpus contains one envelope of each kind that the cases of `deliver` cause, and
+    /// some probes and answers.
     ///
     /// After a change of the format, `UPDATE_GOLDENFILES=1` regenerates the corpus files.
     #[test]
@@ -125,9 +130,11 @@ mod tests {
         let is_caused = |kind| kinds.keys().any(|(caused, _)| *caused == kind);
         assert!((1..=7).all(is_caused), "the cases no longer cause writes, reads and snapshots");
         let (from, to) = (address(VOTERS[1]), address(VOTERS[0]));
-        for ((kind, first), body) in kinds {
-            let envelope = frame(kind, &from, to.node, to.incarnation, &body);
-            let path = folder("envelope").join(format!("{kind}-{first}"));
+        let envelopes = kinds.into_iter().map(|((kind, first), body)| {
+            (format!("{kind}-{first}"), frame(kind, &from, to.node, to.incarnation, &body))
+        });
+        for (name, envelope) in envelopes.chain(search::tests::samples()) {
+            let path = folder("envelope").join(name);
             if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
                 std::fs::write(&path, &envelope).unwrap();
             }

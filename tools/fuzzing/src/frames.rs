@@ -4,7 +4,7 @@
 //! - The frames do not depend on how the network divides the data.
 //! - The frames contain exactly the received data, up to an incomplete or invalid frame.
 //! - No frame is larger than the limit.
-//! - A decoded hello encodes to the same bytes again.
+//! - A decoded hello of either kind encodes to the same bytes again.
 
 use bytes::BytesMut;
 
@@ -14,7 +14,7 @@ use super::input::CaseReader;
 #[path = "../../../crates/quorate-tcp/src/codec.rs"]
 mod codec;
 
-use codec::{DecodedFrame, Hello, decode_frame, encode_length};
+use codec::{DecodedFrame, Hello, SearchHello, decode_frame, encode_length};
 
 /// Runs a case, which consists of a read size, a frame size limit, and the received bytes.
 pub fn frames(data: &[u8]) {
@@ -29,6 +29,9 @@ pub fn frames(data: &[u8]) {
         encoded.extend(encode_length(frame).unwrap());
         encoded.extend(frame);
         if let Ok(hello) = Hello::decode(frame) {
+            assert_eq!(hello.encode(), frame);
+        }
+        if let Ok(hello) = SearchHello::decode(frame) {
             assert_eq!(hello.encode(), frame);
         }
     }

@@ -18,7 +18,7 @@
 //!
 //! Random bytes almost never contain a valid checksum. If a checksum protects some data, the case
 //! therefore only describes the data, and the target adds the right checksum (`wal/crafted.rs`,
-//! `snapshot.rs`, `deliver/forge.rs`).
+//! `snapshot.rs`, `deliver/forge.rs`, `search/forge.rs`).
 //!
 //! Invariants:
 //! - A target depends only on its bytes, and uses no clock, no random numbers and no files. A case
@@ -47,6 +47,7 @@ mod envelope;
 mod frames;
 mod input;
 mod members;
+mod search;
 mod snapshot;
 mod store;
 mod wal;

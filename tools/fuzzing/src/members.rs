@@ -36,7 +36,7 @@ pub(super) fn genesis() -> Genesis {
     let conf = ConfState { voters, learners, ..ConfState::default() };
     let metadata = SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf };
     let members = VOTERS.into_iter().chain([LEARNER]).map(member).collect();
-    Genesis { cluster: CLUSTER, members, metadata }
+    Genesis { cluster: CLUSTER, members, metadata, min_voters: VOTERS.len(), secret: 1 }
 }
 
 /// Creates an envelope with any kind, sender, receiver and body.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate::members::Members;
+use quorate::members::{MemberInfo, Members};
 use quorate::{Config, LocalNetwork, Node, NodeId, Store};
 
 use crate::BoxResult;
@@ -16,7 +16,7 @@ use crate::machine;
 use crate::processes::MemberProcess;
 use crate::report::ResultRecord;
 
-/// The time limit for an election.
+/// The time limit for an election, and for the founding of the cluster.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -64,7 +64,7 @@ pub(crate) struct LoadCluster {
 }
 
 impl LoadCluster {
-    /// Deletes old data, opens the members and waits for a leader.
+    /// Deletes old data, opens the members and waits until all of them vote.
     pub(crate) fn open(options: &LoadOptions) -> BoxResult<Self> {
         let dir = cluster_dir(options);
         match fs::remove_dir_all(&dir) {
@@ -92,12 +92,25 @@ impl LoadCluster {
             _ => return Err("--network tcp and processes require --features tcp".into()),
         };
         for (name, address) in founders.iter().take(names.len() - cluster.processes.len()) {
-            let config = cluster.config(name).initial_cluster(founders.clone());
+            let config = with_founders(cluster.config(name).address(address), &founders);
             let (name, address) = (name.clone(), address.clone());
             cluster.members.push(LoadMember { name, address, config });
         }
         cluster.start()?;
+        cluster.wait_for_voters()?;
         Ok(cluster)
+    }
+
+    /// Waits until all members vote and have announced their boots, also those in other processes.
+    fn wait_for_voters(&self) -> BoxResult<()> {
+        let is_voter = |member: &&MemberInfo| member.has_final_role && member.version.is_some();
+        for node in &self.nodes {
+            let changes = node.members().watch();
+            let next = || changes.next().wait_timeout(ELECTION_TIMEOUT);
+            while next()?.members.iter().filter(is_voter).count() < self.members() {}
+            node.wait_ready(ELECTION_TIMEOUT).wait()?;
+        }
+        Ok(())
     }
 
     /// Returns the founders with their addresses, and starts those that have their own processes.
@@ -118,23 +131,25 @@ impl LoadCluster {
         member_config(&self.options, name).vfs(Arc::new(RecordingDisk(self.log.clone())))
     }
 
-    /// Invites and opens a new member, which does not vote yet. It may replace an existing member.
-    pub(crate) fn add_member(&mut self, replaces: Option<NodeId>) -> BoxResult<(NodeId, Store)> {
+    /// Invites and opens a new member, and returns its index. It may replace an existing member.
+    ///
+    /// The member does not vote yet, and its node gets the id of the invitation when it joins.
+    pub(crate) fn add_member(&mut self, replaces: Option<NodeId>) -> BoxResult<usize> {
         let name = format!("m{}", self.created_count);
         self.created_count += 1;
         let address = self.network.addresses(std::slice::from_ref(&name))?.concat();
         let members = self.node(0)?.members();
-        let invitation = match replaces {
+        let invited = match replaces {
             Some(old) => members.replace(old, &name, &address),
             None => members.invite(&name, &address),
         };
-        let config = self.config(&name).invitation(invitation.wait()?);
+        invited.wait()?;
+        let seeds = self.members.iter().map(|member| &member.address);
+        let config = self.config(&name).address(&address).seeds(seeds).voters(self.options.members);
         let member = LoadMember { name, address, config };
-        let node = self.network.open(&member)?;
-        let added = (node.id(), node.store());
+        self.nodes.push(self.network.open(&member)?);
         self.members.push(member);
-        self.nodes.push(node);
-        Ok(added)
+        Ok(self.nodes.len() - 1)
     }
 
     /// Removes a member from the cluster, and closes it.
@@ -314,7 +329,7 @@ fn cluster_dir(options: &LoadOptions) -> PathBuf {
     options.dir.join("quorate-load")
 }
 
-/// Returns the settings of a member, without the founders or an invitation.
+/// Returns the settings of a member, without its address and its seeds.
 pub(crate) fn member_config(options: &LoadOptions, name: &str) -> Config {
     let config = Config::new(name, cluster_dir(options).join(name))
         .heartbeat_interval(options.heartbeat)
@@ -325,4 +340,10 @@ pub(crate) fn member_config(options: &LoadOptions, name: &str) -> Config {
         Some(count) => config.snapshot_count(count),
         None => config,
     }
+}
+
+/// Adds the settings with which these names and addresses found a cluster.
+pub(crate) fn with_founders(config: Config, founders: &[(String, String)]) -> Config {
+    let seeds = founders.iter().map(|(_, address)| address);
+    config.seeds(seeds).voters(founders.len()).found_if_all_empty(true)
 }

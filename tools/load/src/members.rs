@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate::members::MemberRole;
 use quorate::{NodeId, Store};
 
 use crate::BoxResult;
@@ -79,11 +78,12 @@ impl Bench {
         for _ in 0..self.options.repeat {
             let (meter, begun) = (Meter::start(&self.cluster), Instant::now());
             let mut extra_fields = ResultRecord::new();
-            let (id, store) = self.cluster.add_member(None)?;
+            let added = self.cluster.add_member(None)?;
+            let store = self.cluster.store(added)?;
             let last = store.get(key(self.options.keys - 1)).wait_timeout(JOIN_TIMEOUT)?;
             last.kv.ok_or("the new member lacks a key")?;
             extra_fields.seconds("first_read_s", begun.elapsed());
-            wait_for_voter(&self.cluster, id)?;
+            wait_for_voter(&self.cluster, added)?;
             let elapsed = begun.elapsed();
             extra_fields.seconds("voter_s", elapsed);
             let summary = MeasurementSummary {
@@ -94,7 +94,7 @@ impl Bench {
                 latencies: None,
             };
             meter.emit(&self.cluster, &self.options, &summary, extra_fields);
-            self.cluster.remove_member(id)?;
+            self.cluster.remove_member(self.cluster.node(added)?.id())?;
         }
         Ok(())
     }
@@ -197,7 +197,7 @@ impl Bench {
 /// Lets members join at the same time, and waits until they vote.
 fn add_voters(cluster: &mut LoadCluster, count: usize) -> BoxResult<()> {
     let added: BoxResult<Vec<_>> = (0..count).map(|_| cluster.add_member(None)).collect();
-    added?.iter().try_for_each(|(id, _)| wait_for_voter(cluster, *id))
+    added?.iter().try_for_each(|index| wait_for_voter(cluster, *index))
 }
 
 fn remove_followers(cluster: &mut LoadCluster, count: usize) -> BoxResult<()> {
@@ -210,7 +210,7 @@ fn remove_followers(cluster: &mut LoadCluster, count: usize) -> BoxResult<()> {
 
 /// Replaces the member `old`, which keeps running during the replacement.
 fn replace(cluster: &mut LoadCluster, old: NodeId) -> BoxResult<()> {
-    let (new, _) = cluster.add_member(Some(old))?;
+    let new = cluster.add_member(Some(old))?;
     wait_for_voter(cluster, new)
 }
 
@@ -228,12 +228,6 @@ fn set_address(cluster: &mut LoadCluster, id: NodeId) -> BoxResult<()> {
 }
 
 /// Waits until a member knows that it votes, and that the member which it replaces has left.
-fn wait_for_voter(cluster: &LoadCluster, id: NodeId) -> BoxResult<()> {
-    let changes = cluster.node(cluster.index_of(id)?)?.members().watch();
-    loop {
-        let list = changes.next().wait_timeout(JOIN_TIMEOUT)?;
-        if list.get(id).is_some_and(|it| it.role == MemberRole::Voter && it.replaces.is_none()) {
-            return Ok(());
-        }
-    }
+fn wait_for_voter(cluster: &LoadCluster, index: usize) -> BoxResult<()> {
+    Ok(cluster.node(index)?.wait_ready(JOIN_TIMEOUT).wait()?)
 }

@@ -73,7 +73,8 @@ pub(crate) fn run(options: &LoadOptions) -> BoxResult<()> {
         serde_json::from_str(&lines.next().ok_or("no input")??)?;
     let own = founders.iter().find(|(founder, _)| *founder == name);
     let (_, address) = own.ok_or("the member is not a founder")?;
-    let config = crate::cluster::member_config(options, &name).initial_cluster(founders.clone());
+    let config = crate::cluster::member_config(options, &name).address(address);
+    let config = crate::cluster::with_founders(config, &founders);
     let node = crate::tcp::open(config, &name, address, &tls_dir)?;
     println!("open");
     for line in lines {

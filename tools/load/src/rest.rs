@@ -100,7 +100,7 @@ pub(crate) fn measure(options: &LoadOptions) -> BoxResult<()> {
 
 /// Runs one step in this process, prints its results, and waits until the standard input ends.
 pub(crate) fn run_step(step: &str, options: &LoadOptions) -> BoxResult<()> {
-    let config = Config::new("m0", directory(options)).initial_cluster([("m0", "m0")]);
+    let config = Config::new("m0", directory(options)).found_if_all_empty(true);
     let config = match step {
         "rest-overwrite" | "rest-start-overwritten" => config.retain_revisions(RETAINED_REVISIONS),
         _ => config.retain_all(true),

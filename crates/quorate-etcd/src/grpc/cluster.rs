@@ -18,11 +18,23 @@ const CLIENT_URLS: &str = "client-urls/";
 
 /// Stores the URLs at which clients reach this member, for the member lists of all members.
 ///
+/// Also deletes the URLs of former members, such as the one that this node has replaced.
+///
 /// # Errors
 ///
 /// Fails like any write, for example without a quorum. The call is safe to repeat.
 pub async fn publish_client_urls(node: &Node, urls: &[String]) -> quorate::Result<()> {
-    node.store().attributes().put(client_urls_key(node.id()), urls.join(",")).await
+    let attributes = node.store().attributes();
+    attributes.put(client_urls_key(node.id()), urls.join(",")).await?;
+    // The members are read last, so that they contain each new member that has published its URLs.
+    let (published, list) =
+        (attributes.list_local(CLIENT_URLS).await?, node.members().list().await?);
+    for (key, _) in published {
+        if !list.members.iter().any(|member| key == client_urls_key(member.id)) {
+            attributes.delete(key).await?;
+        }
+    }
+    Ok(())
 }
 
 #[tonic::async_trait]
@@ -39,12 +51,12 @@ impl Cluster for Services {
         } else {
             members.invite("", address)
         };
-        let invitation = invite.await.map_err(|error| match error.kind() {
+        let id = invite.await.map_err(|error| match error.kind() {
             ErrorKind::Overloaded if !error.is_unknown() => EtcdError::TooManyLearners,
             _ => change_error(error, EtcdError::Unhealthy),
         })?;
         let (header, members) = (self.current_header()?, self.local_members().await?);
-        let member = members.iter().find(|member| member.id == invitation.id().get()).cloned();
+        let member = members.iter().find(|member| member.id == id.get()).cloned();
         Ok(Response::new(pb::MemberAddResponse { header, member, members }))
     }
 
@@ -62,7 +74,7 @@ impl Cluster for Services {
         members.retain(|member| member.id != id.get());
         let removed = self.node.members().remove(id).await;
         removed.map_err(|error| change_error(error, EtcdError::Unhealthy))?;
-        // If this fails, a few bytes remain. No other member ever gets the id.
+        // If this fails, the next start of a member deletes the attribute.
         drop(self.store.attributes().delete(client_urls_key(id)).await);
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }

@@ -8,7 +8,7 @@ use quorate::Node;
 use tokio::time::{MissedTickBehavior, interval};
 use tonic::{Request, Response, Status};
 
-use super::{RpcResult, Services};
+use super::{RpcResult, Services, visible_leader};
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::health_server::Health;
 use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
@@ -28,7 +28,7 @@ pub async fn check_ready(node: &Node) -> Result<(), String> {
     let status = node.status();
     match status.halted {
         Some(cause) => Err(cause),
-        None if status.leader.is_none() => Err("RAFT NO LEADER".to_owned()),
+        None if visible_leader(&status).is_none() => Err("RAFT NO LEADER".to_owned()),
         None if !status.is_ready => Err("the member does not count for the quorum".to_owned()),
         None => node.wait_ready(PROBE_TIMEOUT).await.map_err(|it| format!("RANGE ERROR:{it}")),
     }

@@ -4,12 +4,19 @@ use std::task::Poll;
 
 use axum::http::HeaderMap;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
-use quorate::Revision;
+use quorate::members::MemberState;
 use quorate::watch::Watcher;
+use quorate::{NodeId, Revision};
 use tonic::{Request, Status};
 
 use super::Services;
 use super::error::status;
+
+/// Returns the leader that clients see. An unopened cluster and a healing node have none.
+#[must_use]
+pub fn visible_leader(status: &quorate::Status) -> Option<NodeId> {
+    status.leader.filter(|_| !matches!(status.state, MemberState::Founding | MemberState::Healing))
+}
 
 /// Returns whether the client wants its call to fail if this member knows no leader.
 pub(super) fn is_required(headers: &HeaderMap) -> bool {

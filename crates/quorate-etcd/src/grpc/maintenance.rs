@@ -9,7 +9,7 @@ use quorate::{ErrorKind, NodeId, Revision};
 use tonic::{Request, Response, Status};
 
 use super::error::{EtcdError, status};
-use super::{RpcResult, Services, VERSION, alarms, convert, snapshot};
+use super::{RpcResult, Services, VERSION, alarms, convert, snapshot, visible_leader};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{self as pb, AlarmType, maintenance_server::Maintenance};
 
@@ -46,7 +46,8 @@ impl Maintenance for Services {
         let members = self.node.members().list_local().await.map_err(status)?;
         let alarms = alarms(&self.node).await.map_err(status)?;
         let node = self.node.status();
-        let no_leader = node.leader.is_none().then(|| EtcdError::NoLeader.text().to_owned());
+        let leader = visible_leader(&node);
+        let no_leader = leader.is_none().then(|| EtcdError::NoLeader.text().to_owned());
         let alarms = alarms.iter().map(|id| format!("memberID:{} alarm:NOSPACE ", id.get()));
         Ok(Response::new(pb::StatusResponse {
             header: self.current_header()?,
@@ -55,7 +56,7 @@ impl Maintenance for Services {
             db_size: convert::signed(node.data_bytes),
             db_size_in_use: convert::signed(node.data_bytes),
             db_size_quota: convert::signed(node.quota_bytes),
-            leader: node.leader.map_or(0, NodeId::get),
+            leader: leader.map_or(0, NodeId::get),
             raft_index: node.commit.get(),
             raft_term: node.term.get(),
             raft_applied_index: node.applied.get(),

@@ -81,7 +81,8 @@ async fn handle(
     let (started_at, code) = (Instant::now(), Code::Cancelled);
     let mut call = CallInProgress { metrics: Arc::clone(metrics), started_at, code };
     let requires_leader = leader::is_required(request.headers());
-    let mut response = if requires_leader && state.node.status().leader.is_none() {
+    let mut response = if requires_leader && leader::visible_leader(&state.node.status()).is_none()
+    {
         Status::from(EtcdError::NoLeader).into_http()
     } else {
         let bytes = metrics.received_bytes.clone();

@@ -36,6 +36,7 @@ use self::budget::ResponseBudget;
 pub use self::cluster::publish_client_urls;
 use self::error::EtcdError;
 pub use self::health::check_ready;
+pub use self::leader::visible_leader;
 use crate::proto::etcdserverpb::{
     ResponseHeader, auth_server, cluster_server, kv_server, lease_server, maintenance_server,
     watch_server,

@@ -3,7 +3,6 @@
 //! The member cannot hide from clients as etcd does, by not completing the handshake of HTTP/2:
 //! `etcdctl snapshot save` must reach it. It refuses a call instead, before the node sees it.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +12,8 @@ use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use prost::Message;
-use quorate::Node;
+use quorate::members::MemberState;
+use quorate::{Node, NodeId};
 use quorate_etcd::proto::etcdserverpb::{
     MemberListRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
@@ -53,7 +53,7 @@ const PREFIX_BYTES: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ServicePhase {
-    /// The member has not been ready yet. Its data may be old or missing, so it serves none.
+    /// The member is not ready yet, or heals. Its data may be old or missing, so it serves none.
     Starting,
     Serving,
     /// The member has lost the quorum. It refuses the calls that could only time out.
@@ -81,12 +81,19 @@ impl Availability {
     }
 
     /// Notices when a member that has started is cut off, and when it is back.
-    pub(super) async fn monitor(&self, election_timeout: Duration) -> Infallible {
+    ///
+    /// Returns, and refuses calls as at the start, when the node no longer runs the member `id`.
+    pub(super) async fn monitor(&self, id: NodeId, election_timeout: Duration) {
         let (mut ticks, mut ready_at) = (interval(election_timeout / 2), Instant::now());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            if self.node.status().is_ready {
+            let status = self.node.status();
+            if status.id != id || status.state == MemberState::Healing {
+                self.phase.send_replace(ServicePhase::Starting);
+                return;
+            }
+            if status.is_ready {
                 ready_at = Instant::now();
             }
             let is_cut_off = ready_at.elapsed() >= election_timeout * CUT_OFF_TIMEOUTS;

@@ -5,20 +5,23 @@ pub(crate) mod availability;
 pub(crate) mod listener;
 pub(crate) mod open;
 pub(crate) mod process;
+mod search;
 
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
 use axum::middleware::from_fn_with_state;
-use quorate::Node;
+use quorate::{Node, NodeId};
 use quorate_etcd::grpc;
 use tokio::sync::watch;
 use tokio::time::{interval, timeout};
 
 use self::availability::{Availability, filter_calls};
 use self::listener::HttpListener;
+use crate::restore::RestoreMark;
 use crate::settings::{ServerSettings, Url};
 
 /// How long the node may take to close. It hands over the leadership in a quarter of this.
@@ -83,15 +86,12 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
         });
     }
 
-    let serve = async {
-        announce(&node, &settings.advertised_client_urls, &availability).await;
-        availability.monitor(election_timeout).await
+    let result = tokio::select! {
+        () = stop_signal => Ok(()),
+        _ = node.halted() => Ok(()),
+        Err(error) = search::wait_for_cluster(&node, &settings) => Err(error),
+        never = Box::pin(serve(&node, &settings, &availability)) => match never {},
     };
-    tokio::select! {
-        () = stop_signal => {}
-        () = wait_for_halt(&node) => {}
-        never = serve => match never {},
-    }
     // This closes the ports, and tells clients to send no more calls. Earlier ones still arrive.
     stop.send_replace(());
     let _ = timeout(CLIENT_TIMEOUT, stop.closed()).await;
@@ -100,41 +100,47 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
     // returns the cause of any other halt.
     let closed = node.close(CLOSE_TIMEOUT).await;
     let _ = timeout(CLIENT_TIMEOUT, stop.closed()).await;
-    Ok(closed?)
+    closed?;
+    result
 }
 
-/// Waits until the member is ready, publishes its URLs, admits clients and notifies systemd.
-async fn announce(node: &Node, urls: &[Url], availability: &Availability) {
-    let urls: Vec<String> = urls.iter().map(Url::to_string).collect();
+/// Admits clients when the member is ready, and again whenever the node has become a new member.
+async fn serve(node: &Node, settings: &ServerSettings, availability: &Availability) -> Infallible {
+    if let Some(mark) = RestoreMark::read(&settings.member.data_dir) {
+        mark.explain_wait(node);
+    }
+    let mut is_first = true;
+    loop {
+        let id = announce(node, settings).await;
+        availability.start();
+        if std::mem::take(&mut is_first) {
+            process::notify_ready();
+        }
+        tracing::info!("ready to serve client requests");
+        availability.monitor(id, settings.service.election_timeout).await;
+    }
+}
+
+/// Waits until the member is ready, and publishes its URLs. Returns the id that has them.
+async fn announce(node: &Node, settings: &ServerSettings) -> NodeId {
+    let urls: Vec<String> = settings.advertised_client_urls.iter().map(Url::to_string).collect();
     let mut retries = interval(RETRY_INTERVAL);
     loop {
         retries.tick().await;
         let attempt = async {
             node.wait_ready(READY_TIMEOUT).await?;
-            grpc::publish_client_urls(node, &urls).await
+            let id = node.id();
+            crate::restore::report_outcome(node, &settings.member.data_dir).await?;
+            grpc::publish_client_urls(node, &urls).await.map(|()| id)
         };
         match attempt.await {
-            Ok(()) => break,
+            Ok(id) => return id,
             // Only clients can free space, so they must be admitted.
             Err(error) if error.is_no_space() => {
                 tracing::warn!(%error, "cannot publish advertise-client-urls");
-                break;
+                return node.id();
             }
             Err(error) => tracing::warn!(%error, "the member is not ready yet"),
-        }
-    }
-    availability.start();
-    process::notify_ready();
-    tracing::info!("ready to serve client requests");
-}
-
-/// Completes when the node has halted, for example because the member was removed.
-async fn wait_for_halt(node: &Node) {
-    let (changes, mut retries) = (node.members().watch(), interval(RETRY_INTERVAL));
-    while node.status().halted.is_none() {
-        // A halt fails all pending calls.
-        if changes.next().await.is_err() {
-            retries.tick().await;
         }
     }
 }

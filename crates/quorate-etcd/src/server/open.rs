@@ -4,25 +4,24 @@ use std::fs::{self, DirBuilder, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use quorate::members::Invitation;
-use quorate::{Config, Node};
-use quorate_tcp::{TcpTransport, Tls, request_invitation};
-use tokio::time::{Instant, interval};
+use anyhow::{Context, Result, bail, ensure};
+use quorate::members::MemberState;
+use quorate::{ClusterId, Config, Node};
+use quorate_tcp::internals::first_hello_cluster;
+use quorate_tcp::{TcpTransport, Tls};
 
-use super::listener;
+use super::{CLOSE_TIMEOUT, listener};
 use crate::gateway::Gateway;
+use crate::restore::RestoreMark;
 use crate::settings::{MemberSettings, ServerSettings};
 
-/// The file in the data directory with the invitation of a member that has joined.
-/// It is hidden, because a node refuses a new directory that contains other files.
-const INVITATION_FILE: &str = ".invitation";
-
-/// How long and how often a new member asks the cluster for its invitation.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
-const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a sole founder waits for members of an existing cluster to connect.
+///
+/// `quorate-tcp` pauses at most 500 ms between its attempts to connect to a member.
+const LISTEN_TIME: Duration = Duration::from_millis(1_500);
 
 /// Creates a data directory that only its owner can read. Refuses the directories of an etcd.
 pub(crate) fn prepare_directories(member: &MemberSettings) -> Result<()> {
@@ -59,37 +58,65 @@ pub(crate) fn restrict_data_dir(dir: &Path) {
 
 /// Opens the node of the member.
 pub(super) async fn open_node(settings: &ServerSettings) -> Result<Node> {
-    let (member, config) = (&settings.member, settings.config.clone());
-    let tls = crate::tls::for_peers(settings)?;
+    let (member, tls) = (&settings.member, crate::tls::for_peers(settings)?);
     let open = async |config: Config| {
-        anyhow::Ok(Node::open(config, bind_transport(settings, tls.as_ref())?).await)
+        let transport = bind_transport(settings, tls.as_ref())?;
+        let existing = first_hello_cluster(&transport);
+        anyhow::Ok((Node::open(config, transport).await?, existing))
     };
-    let invitation_file = member.data_dir.join(INVITATION_FILE);
-    let node = if member.data_dir.join("identity").exists() {
-        // A member that has stopped while it joined or founded the cluster needs the same again.
-        let config = match fs::read_to_string(&invitation_file).map(|text| text.parse()) {
-            Ok(Ok(invitation)) => config.invitation(invitation),
-            _ => config,
-        };
-        match open(config.clone()).await? {
-            Err(error) if error.is_foreign() => {
-                open(member.with_founders(config).map_err(|_| error)?).await??
-            }
-            result => result?,
+    let mut opened = None;
+    if member.data_dir.join("identity").exists() {
+        let mark = RestoreMark::read(&member.data_dir);
+        let (node, existing) = open(settings.config_with_data(mark.is_some())).await?;
+        if let Some(mark) = mark {
+            mark.check_members(&node, member).await?;
         }
-    } else if settings.joins {
-        let invitation = ask_for_invitation(member, tls.as_ref()).await?;
-        fs::write(&invitation_file, invitation.to_string())?;
-        open(config.invitation(invitation)).await??
-    } else {
-        match fs::remove_file(&invitation_file) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
-            _ => open(member.with_founders(config)?).await??,
-        }
+        opened = Some((node, existing));
+    }
+    if let Some((node, _)) = opened.take_if(|(node, _)| needs_initial_flags(node, settings)) {
+        node.close(CLOSE_TIMEOUT).await?;
+    }
+    let (node, existing) = match opened {
+        Some(opened) => opened,
+        None => open(settings.config_without_data()?).await?,
     };
     restrict_data_dir(&member.data_dir);
     forward_other_peer_urls(settings)?;
+    if settings.listens_before_founding() && node.status().state == MemberState::Searching {
+        found_alone(&node, member, &existing).await?;
+    }
     Ok(node)
+}
+
+/// Founds a cluster of one member, unless a member of an `existing` cluster connects first.
+async fn found_alone(
+    node: &Node,
+    member: &MemberSettings,
+    existing: &OnceLock<ClusterId>,
+) -> Result<()> {
+    tracing::info!("this member has no data: listening for members of an existing cluster first");
+    tokio::time::sleep(LISTEN_TIME).await;
+    let evidence = match existing.get() {
+        Some(cluster) => format!("a member of cluster {cluster} connects to this one"),
+        None => match node.found().await {
+            Err(error) if error.is_cluster_exists() => error.to_string(),
+            result => return Ok(result?),
+        },
+    };
+    bail!(
+        "{} has no data, but its cluster exists ({evidence}): check data-dir, or set \
+         initial-cluster-state to existing and list the running members in initial-cluster",
+        member.data_dir.display()
+    )
+}
+
+/// Returns whether a used directory does not record the address of its member.
+///
+/// It is damaged, or the member has stopped while it founded or joined the cluster.
+fn needs_initial_flags(node: &Node, settings: &ServerSettings) -> bool {
+    let status = node.status();
+    let is_listed_by_default = !settings.is_address_set && settings.member.has_others();
+    status.state == MemberState::Searching || (status.applied.get() == 0 && is_listed_by_default)
 }
 
 fn bind_transport(settings: &ServerSettings, tls: Option<&Tls>) -> Result<TcpTransport> {
@@ -119,34 +146,4 @@ fn forward_other_peer_urls(settings: &ServerSettings) -> Result<()> {
         tokio::spawn(gateway.run(listener::bind(url)?));
     }
     Ok(())
-}
-
-/// Asks the other members of `initial-cluster` for the invitation of `etcdctl member add`.
-async fn ask_for_invitation(member: &MemberSettings, tls: Option<&Tls>) -> Result<Invitation> {
-    let address = member.listed_address()?;
-    let peers: Vec<_> = member.addresses().filter(|(name, _)| *name != member.name).collect();
-    ensure!(
-        !peers.is_empty(),
-        "initial-cluster-state is existing, but {} has no data: check data-dir, or list the \
-         running members in initial-cluster",
-        member.data_dir.display()
-    );
-    let (deadline, mut retries) = (Instant::now() + JOIN_TIMEOUT, interval(JOIN_RETRY_INTERVAL));
-    let mut logged = String::new();
-    loop {
-        retries.tick().await;
-        let error = match request_invitation((&member.name, &address), &peers, tls).await {
-            Ok(invitation) => return Ok(invitation),
-            Err(error) if error.kind() == ErrorKind::InvalidInput => return Err(error.into()),
-            Err(error) => error.to_string(),
-        };
-        ensure!(
-            Instant::now() < deadline,
-            "cannot join the cluster: {error}: was {address} added with `etcdctl member add`?"
-        );
-        if error != logged {
-            tracing::warn!(error, "cannot join the cluster yet: retrying");
-            logged = error;
-        }
-    }
 }

@@ -1,9 +1,9 @@
 //! The settings that name a member and its cluster. `restore` and `import` have them too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use quorate::Config;
 
 use super::url::{Url, member_address};
@@ -18,7 +18,6 @@ pub(crate) struct MemberSettings {
     pub(crate) peer_urls: Vec<Url>,
     /// The peer URLs of each member of `initial-cluster`, by its name.
     pub(crate) initial_cluster: BTreeMap<String, Vec<Url>>,
-    token: String,
 }
 
 impl MemberSettings {
@@ -38,31 +37,28 @@ impl MemberSettings {
         Ok(Self {
             data_dir: values.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into()),
             wal_dir: values.path("wal-dir"),
-            token: values.text("initial-cluster-token").to_owned(),
             name,
             peer_urls,
             initial_cluster,
         })
     }
 
-    /// Returns the configuration that is enough for a directory with data.
+    /// Returns the configuration without an address. As in etcd, only operators change the members.
     pub(crate) fn config(&self) -> Config {
-        let config = Config::new(&self.name, &self.data_dir);
+        let others = self.initial_cluster.iter().filter(|(name, _)| **name != self.name);
+        let config = Config::new(&self.name, &self.data_dir)
+            .autopilot(false)
+            .seeds(others.map(|(_, urls)| member_address(urls)))
+            .voters(self.initial_cluster.len());
         match &self.wal_dir {
             Some(dir) => config.wal_dir(dir),
             None => config,
         }
     }
 
-    /// Adds the founders of the cluster to a configuration.
-    pub(crate) fn with_founders(&self, config: Config) -> Result<Config> {
-        self.listed_address()?;
-        Ok(config.initial_cluster(self.addresses()).cluster_token(&self.token))
-    }
-
-    /// Returns the names and addresses of `initial-cluster`.
-    pub(crate) fn addresses(&self) -> impl Iterator<Item = (String, String)> {
-        self.initial_cluster.iter().map(|(name, urls)| (name.clone(), member_address(urls)))
+    /// Returns whether `initial-cluster` contains another member.
+    pub(crate) fn has_others(&self) -> bool {
+        self.initial_cluster.keys().any(|name| *name != self.name)
     }
 
     /// Returns the address of this member in `initial-cluster`, if it matches the peer URLs.
@@ -73,7 +69,7 @@ impl MemberSettings {
         let (listed, advertised) = (member_address(urls), member_address(&self.peer_urls));
         let resolve = |urls: &[Url]| {
             let resolved = urls.iter().map(|url| Some((url.is_https, url.resolve().ok()?)));
-            resolved.collect::<Option<std::collections::BTreeSet<_>>>()
+            resolved.collect::<Option<BTreeSet<_>>>()
         };
         ensure!(
             listed == advertised
@@ -86,6 +82,10 @@ impl MemberSettings {
             all_urls.all(|url| urls.iter().all(|own| own.is_https == url.is_https)),
             "initial-cluster mixes http and https: all members must use the same"
         );
+        let mut seen = BTreeSet::new();
+        if let Some(url) = self.initial_cluster.values().flatten().find(|url| !seen.insert(*url)) {
+            bail!("initial-cluster contains {url} twice: give each member its own URLs");
+        }
         Ok(listed)
     }
 }

@@ -36,14 +36,23 @@ const MAX_SNAPSHOTS: usize = 100;
 /// In etcd, a member that was added can start at any later time.
 const INVITATION_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 
+/// The `cluster_token` that matches every other one. `etcdctl member add` prints no token.
+const ANY_TOKEN: &str = "*";
+
 /// The settings of a running member.
 #[derive(Debug)]
 pub(crate) struct ServerSettings {
     pub(crate) member: MemberSettings,
-    /// The configuration of the node, without the settings for an empty directory.
-    pub(crate) config: Config,
+    /// The configuration of the node, without the settings that depend on its directory.
+    config: Config,
+    token: String,
+    is_token_set: bool,
+    /// Whether `initial-advertise-peer-urls` is set. It then moves a member that has data.
+    pub(crate) is_address_set: bool,
     /// Whether a member without data joins a running cluster.
     pub(crate) joins: bool,
+    /// Whether a new cluster begins without waiting for all of its members.
+    pub(crate) founds_with_majority: bool,
     /// Whether no setting concerns other members.
     pub(crate) is_standalone: bool,
     pub(crate) service: ServiceSettings,
@@ -92,11 +101,7 @@ impl ServerSettings {
                 interval => interval.max(Duration::from_millis(100)),
             },
         };
-        let mut config = with_history(with_limits(member.config(), values, &service)?, values)?
-            .rejoin(joins || member.initial_cluster.len() > 1);
-        if values.is_set("initial-advertise-peer-urls") {
-            config = config.address(url::member_address(&member.peer_urls));
-        }
+        let config = with_history(with_limits(member.config(), values, &service)?, values)?;
         config.validate()?;
         let interval = values.duration("grpc-keepalive-interval")?;
         let timeout = values.duration("grpc-keepalive-timeout")?;
@@ -115,7 +120,11 @@ impl ServerSettings {
         Ok(Self {
             member,
             config,
+            token: values.text("initial-cluster-token").to_owned(),
+            is_token_set: values.is_set("initial-cluster-token"),
+            is_address_set: values.is_set("initial-advertise-peer-urls"),
             joins,
+            founds_with_majority: values.is_true("found-with-majority"),
             is_standalone: !peer_settings.iter().any(|name| values.is_set(name)),
             service,
             connection: ConnectionSettings {
@@ -133,6 +142,41 @@ impl ServerSettings {
             client_tls: TlsSettings::new(values, "")?,
             peer_tls: TlsSettings::new(values, "peer-")?,
         })
+    }
+
+    /// Returns the configuration for an empty directory, which needs a valid `initial-cluster`.
+    pub(crate) fn config_without_data(&self) -> Result<Config> {
+        let address = self.member.listed_address()?;
+        ensure!(
+            !self.joins || self.member.has_others(),
+            "initial-cluster-state is existing, but {} has no data: check data-dir, or list the \
+             running members in initial-cluster",
+            self.member.data_dir.display()
+        );
+        let token = if self.joins { ANY_TOKEN } else { &self.token };
+        let config = self.config.clone().address(address).cluster_token(token);
+        Ok(config.found_if_all_empty(!self.joins && !self.listens_before_founding()))
+    }
+
+    /// Returns whether a member without data founds alone, unless another member connects first.
+    ///
+    /// It has no seeds to ask, but its cluster may have grown since `initial-cluster` was written.
+    pub(crate) fn listens_before_founding(&self) -> bool {
+        !self.joins && !self.member.has_others() && !self.is_standalone
+    }
+
+    /// Returns the configuration for a directory with data, which needs none of the initial flags.
+    pub(crate) fn config_with_data(&self, is_restored: bool) -> Config {
+        let has_token = self.is_token_set && !self.joins && !is_restored;
+        let token = if has_token { &self.token } else { ANY_TOKEN };
+        let listed = self.member.listed_address().ok();
+        // A member that has stopped before its first snapshot is still one of the empty founders.
+        let may_found = !self.joins && self.member.has_others() && listed.is_some();
+        let config = self.config.clone().cluster_token(token).found_if_all_empty(may_found);
+        if !self.is_address_set {
+            return config;
+        }
+        config.address(listed.unwrap_or_else(|| url::member_address(&self.member.peer_urls)))
     }
 }
 

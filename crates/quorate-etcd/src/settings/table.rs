@@ -1,4 +1,6 @@
 //! Every setting of etcd 3.4, 3.5 and 3.6, and what this program does with it.
+//!
+//! Only `found-with-majority` is not a setting of etcd.
 
 /// A flag. For the server, it is also an environment variable and a key of the YAML file.
 #[derive(Clone, Copy, Debug)]
@@ -47,6 +49,7 @@ pub(crate) const SERVER: &[Setting] = &[
     text("initial-cluster", "", "all members, as NAME=URL,.. (default: only this member)"),
     text("initial-cluster-state", "new", "new founds a cluster, and existing joins one"),
     text("initial-cluster-token", "etcd-cluster", "distinguishes clusters with the same URLs"),
+    switch("found-with-majority", "a new cluster needs only a majority; for the first start only"),
     refused("force-new-cluster", "false", "use `quorate-etcd restore` with a snapshot"),
     refused("force-new-cluster-bump-amount", "0", "use `quorate-etcd restore` with a snapshot"),
     refused("discovery", "", DISCOVERY),
@@ -193,7 +196,7 @@ pub(crate) const NEW_MEMBER: &[Setting] = &[
     text("wal-dir", "", "separate directory for the log"),
     text("initial-advertise-peer-urls", "http://localhost:2380", "peer URLs of the member"),
     text("initial-cluster", "", "all members, as NAME=URL,.. (default: only this member)"),
-    text("initial-cluster-token", "etcd-cluster", "distinguishes clusters with the same URLs"),
+    ignored("initial-cluster-token"),
 ];
 
 /// The other flags of `restore`.

@@ -189,13 +189,43 @@ fn snapshots_and_timers_reach_the_node() {
     assert_config("--max-snapshots 0", &["max_snapshots: 100"]);
 }
 
+const PAIR: &str = "--initial-cluster default=http://localhost:2380,b=http://b:1";
+
+/// Returns whether the configurations for an empty, a used and a restored directory have `field`.
+fn configs_with(flags: &str, field: &str) -> [bool; 3] {
+    let settings = settings(flags).unwrap();
+    let empty = settings.config_without_data().unwrap();
+    let configs = [empty, settings.config_with_data(false), settings.config_with_data(true)];
+    configs.map(|config| format!("{config:?}").contains(field))
+}
+
 #[test]
-fn only_a_member_with_others_rejoins_and_only_an_explicit_url_moves_it() {
-    assert_config("", &["rejoin: false", "address: None"]);
-    assert_config("--initial-cluster-state existing", &["rejoin: true"]);
-    assert_config("--initial-cluster default=http://a:1,b=http://b:1", &["rejoin: true"]);
+fn only_an_explicit_url_moves_a_member_with_data() {
+    assert_eq!(configs_with(PAIR, "address: None"), [false, true, true]);
     let flags = "--initial-advertise-peer-urls http://b:1,http://a:1/";
-    assert_config(flags, &["address: Some(\"http://a:1,http://b:1\")"]);
+    assert_eq!(configs_with(flags, "address: Some(\"http://a:1,http://b:1\")"), [true; 3]);
+    // The other members expect the spelling of the list.
+    let flags = format!("{PAIR} --initial-advertise-peer-urls http://127.0.0.1:2380");
+    assert_eq!(configs_with(&flags, "address: Some(\"http://localhost:2380\")"), [true; 3]);
+}
+
+#[test]
+fn only_the_state_new_founds_a_cluster() {
+    let (founds, existing) = ("found_if_all_empty: true", "--initial-cluster-state existing");
+    assert_config(PAIR, &["autopilot: false", "seeds: [\"http://b:1\"]", "voters: Some(2)"]);
+    assert_eq!(configs_with("", founds), [true, false, false]);
+    assert_eq!(configs_with("--listen-peer-urls http://a:1", founds), [false; 3]);
+    assert_eq!(configs_with(PAIR, founds), [true; 3]);
+    assert_eq!(configs_with(&format!("{PAIR} {existing}"), founds), [false; 3]);
+    assert_fails(settings(existing).unwrap().config_without_data(), "has no data");
+}
+
+#[test]
+fn an_added_or_restored_member_accepts_every_token() {
+    let (any, token) = ("cluster_token: \"*\"", format!("{PAIR} --initial-cluster-token t"));
+    assert_eq!(configs_with(PAIR, any), [false, true, true]);
+    assert_eq!(configs_with(&token, any), [false, false, true]);
+    assert_eq!(configs_with(&format!("{token} --initial-cluster-state existing"), any), [true; 3]);
 }
 
 #[test]
@@ -206,5 +236,6 @@ fn the_list_of_members_must_contain_the_peer_urls() {
     assert_fails(address(&format!("{flags} --name b")), "it must be http://127.0.0.1:1");
     assert_fails(address(&format!("{flags} --name c")), "has no member \"c\"");
     assert_fails(address(&format!("{flags},c=https://c:1")), "mixes http and https");
+    assert_fails(address(&format!("{flags},c=http://127.0.0.1:1")), "http://127.0.0.1:1 twice");
     assert_fails(address("--initial-cluster a=b:1"), "must be http://HOST:PORT");
 }

@@ -34,7 +34,10 @@ async fn changes_of_the_members_have_the_errors_of_etcd() {
     let member = TestMember::single().await;
     let (own, mut cluster) = (member.node.id().get(), member.cluster());
     let urls = ["http://a:2".to_owned(), "https://a:3".to_owned()];
+    let attributes = member.node.store().attributes();
+    attributes.put("client-urls/1", "http://former:1").await.unwrap();
     grpc::publish_client_urls(&member.node, &urls).await.unwrap();
+    assert_eq!(attributes.list("client-urls/").await.unwrap().len(), 1);
     for bad in [&[][..], &["b:1"], &["http://b"], &["http://b:1/c"], &["http://b:1,http://c:1"]] {
         let text = "etcdserver: given member URLs are invalid";
         assert_fails(add(&member, bad).await, Code::InvalidArgument, text);
@@ -75,13 +78,12 @@ async fn changes_of_the_members_have_the_errors_of_etcd() {
 #[tokio::test]
 async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
     let network = LocalNetwork::new();
-    let a = TestMember::start("a", &network, |it| it.initial_cluster([("a", "http://a:1")])).await;
+    let a = TestMember::start("a", &network, |it| it.found_if_all_empty(true)).await;
     let peer_urls = vec!["http://b:1".to_owned()];
     a.cluster().member_add(pb::MemberAddRequest { peer_urls, is_learner: true }).await.unwrap();
-    let invitation = a.node.members().invite_learner("", "http://b:1").await.unwrap();
-    let b = TestMember::start("b", &network, |config| config.invitation(invitation)).await;
-    let (id, changes) = (b.node.id(), a.node.members().watch());
+    let b = TestMember::start("b", &network, |config| config.seeds(["http://a:1"])).await;
     b.node.wait_ready(PATIENCE).await.unwrap();
+    let (id, changes) = (b.node.id(), a.node.members().watch());
     while changes.next().timeout(PATIENCE).await.unwrap().get(id).unwrap().role
         == MemberRole::Invited
     {}
@@ -109,7 +111,9 @@ async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
 async fn start_pair(network: &LocalNetwork, request_timeout: Duration) -> [TestMember; 2] {
     let configure = |config: Config| {
         config
-            .initial_cluster([("a", "http://a:1"), ("b", "http://b:1")])
+            .seeds(["http://a:1", "http://b:1"])
+            .voters(2)
+            .found_if_all_empty(true)
             .heartbeat_interval(Duration::from_millis(30))
             .election_timeout(Duration::from_millis(300))
             .request_timeout(request_timeout)
@@ -117,6 +121,7 @@ async fn start_pair(network: &LocalNetwork, request_timeout: Duration) -> [TestM
     let member = TestMember::start("a", network, configure).await;
     let other = TestMember::start("b", network, configure).await;
     member.node.wait_ready(PATIENCE).await.unwrap();
+    other.node.wait_ready(PATIENCE).await.unwrap();
     [member, other]
 }
 

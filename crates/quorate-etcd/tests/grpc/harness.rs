@@ -47,7 +47,7 @@ impl TestMember {
     }
 
     pub async fn single_with(configure: impl FnOnce(Config) -> Config) -> Self {
-        let founder = |config: Config| configure(config.initial_cluster([("a", "http://a:1")]));
+        let founder = |config: Config| configure(config.found_if_all_empty(true));
         let member = Self::start("a", &LocalNetwork::new(), founder).await;
         member.node.wait_ready(PATIENCE).await.unwrap();
         member
@@ -60,6 +60,8 @@ impl TestMember {
     ) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let config = Config::new(name, directory.path().join("data"))
+            .address(format!("http://{name}:1"))
+            .autopilot(false)
             .max_request_bytes(SETTINGS.max_request_bytes + 4096)
             .max_txn_ops(SETTINGS.max_txn_ops + 2)
             .request_timeout(PATIENCE)

@@ -19,7 +19,7 @@ use crate::process::{
     keys, put, range,
 };
 
-fn start_cluster<const N: usize>(
+pub fn start_cluster<const N: usize>(
     dir: &Path,
     names: [&'static str; N],
     flags: &str,
@@ -31,7 +31,7 @@ fn start_cluster<const N: usize>(
     (members, programs)
 }
 
-async fn wait_until(mut is_reached: impl AsyncFnMut() -> bool) {
+pub async fn wait_until(mut is_reached: impl AsyncFnMut() -> bool) {
     let (start, mut ticks) = (Instant::now(), tokio::time::interval(Duration::from_millis(10)));
     while !is_reached().await {
         assert!(start.elapsed() < PATIENCE);
@@ -54,6 +54,20 @@ fn is_skipped<T>(result: Result<T, Status>) -> bool {
     result.is_err_and(|status| {
         (status.code(), status.message()) == (Code::Unavailable, "there is no connection available")
     })
+}
+
+/// Checks that clients and probes skip a member that is alive.
+pub async fn assert_skipped(member: &MemberAddresses) {
+    let channel = connect(&member.client);
+    assert!(is_skipped(try_put(channel.clone(), "refused".to_owned()).await));
+    assert!(is_skipped(range(&channel, 0).await));
+    let grant = pb::LeaseGrantRequest { ttl: 60, id: 0 };
+    assert!(is_skipped(LeaseClient::new(channel.clone()).lease_grant(grant).await));
+    assert_eq!(health(&channel).await, ServingStatus::NotServing);
+    assert_contains(&http_get(&member.client, "/readyz"), &["503"]);
+    assert_contains(&http_get(&member.client, "/health"), &["503", "RAFT NO LEADER"]);
+    assert_contains(&http_get(&member.client, "/metrics"), &["\netcd_server_has_leader 0\n"]);
+    assert_contains(&http_get(&member.client, "/livez"), &["200 OK"]);
 }
 
 /// Each member is awaited with another probe.
@@ -91,20 +105,11 @@ async fn clients_skip_a_member_that_has_lost_its_peers_or_starts_without_them() 
     let ([a, b], mut programs) = start_cluster(dir.path(), ["a", "b"], "");
     let channel = connect(&a.client);
     put(&channel, "a", 0).await;
-    let assert_skipped = async |channel: &Channel| {
-        assert!(is_skipped(try_put(channel.clone(), "refused".to_owned()).await));
-        assert!(is_skipped(range(channel, 0).await));
-        let grant = pb::LeaseGrantRequest { ttl: 60, id: 0 };
-        assert!(is_skipped(LeaseClient::new(channel.clone()).lease_grant(grant).await));
-        assert_eq!(health(channel).await, ServingStatus::NotServing);
-        assert_contains(&http_get(&a.client, "/readyz"), &["503"]);
-        assert_contains(&http_get(&a.client, "/livez"), &["200 OK"]);
-    };
     let read = pb::RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
 
     drop(programs.pop());
     wait_until(async || is_skipped(range(&channel, 0).await)).await;
-    assert_skipped(&channel).await;
+    assert_skipped(&a).await;
     let mut kv = KvClient::new(channel);
     assert_eq!(kv.range(read.clone()).await.unwrap().into_inner().count, 1);
     let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(read.clone())) };
@@ -114,7 +119,7 @@ async fn clients_skip_a_member_that_has_lost_its_peers_or_starts_without_them() 
     let mut first = a.start(dir.path(), "");
     first.wait_for("listening for clients");
     let channel = connect(&a.client);
-    assert_skipped(&channel).await;
+    assert_skipped(&a).await;
     assert!(is_skipped(KvClient::new(channel.clone()).range(read).await));
 
     let mut health = HealthClient::new(channel.clone());

@@ -2,7 +2,6 @@
 
 use std::io::ErrorKind;
 use std::os::unix::net::UnixDatagram;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use quorate_etcd::proto::etcdserverpb as pb;
@@ -41,7 +40,7 @@ async fn systemd_is_notified_once_and_only_with_a_quorum_of_the_same_cluster() {
     let mut first = a.start(dir.path(), &list);
     let foreign = format!("{list} --initial-cluster-token other --data-dir foreign");
     let foreign = b.start(other_dir.path(), &foreign);
-    first.wait_for("and this member is in cluster");
+    first.wait_for("the seeds lead to another cluster");
     assert_contains(&http_get(&a.client, "/health"), &["503", "RAFT NO LEADER"]);
     assert_contains(&http_get(&a.client, "/livez"), &["200 OK"]);
     assert_eq!(receive().unwrap_err().kind(), ErrorKind::WouldBlock);
@@ -134,10 +133,8 @@ async fn the_metrics_of_the_disk_and_of_each_peer_have_the_names_and_labels_of_e
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
     let list = initial_cluster([&a, &b]);
-    let mut first = a.start(dir.path(), &list);
-    first.wait_for("listening for clients");
-    wait_for_metric(&a, r#"etcd_network_peer_sent_failures_total{To="b"}"#).await;
-    let _second = b.start_ready(dir.path(), &list);
+    let _first = a.start(dir.path(), &list);
+    let second = b.start_ready(dir.path(), &list);
     let series = [
         "etcd_disk_wal_fsync_duration_seconds_count",
         "etcd_disk_backend_commit_duration_seconds_count",
@@ -149,18 +146,6 @@ async fn the_metrics_of_the_disk_and_of_each_peer_have_the_names_and_labels_of_e
         wait_for_metric(&a, series).await;
     }
     assert!(!http_get(&a.client, "/metrics").contains("grpc_server_handling_seconds"));
-}
-
-#[tokio::test]
-async fn a_halt_ends_the_process_with_its_cause() {
-    let dir = tempfile::tempdir().unwrap();
-    let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
-    let list = initial_cluster([&a, &b]);
-    let _first = a.start(dir.path(), &list);
-    b.start_ready(dir.path(), &list).0.stop(Signal::TERM);
-    let copy = Command::new("cp").args(["-R", "b.etcd", "copy"]).current_dir(&dir).status();
-    assert!(copy.unwrap().success());
-    b.start_ready(dir.path(), &list).0.stop(Signal::TERM);
-    // Without a list of members, an old copy does not rejoin.
-    b.start(dir.path(), "--data-dir copy").fails_with("quorate-etcd: the node has halted");
+    drop(second);
+    wait_for_metric(&a, r#"etcd_network_peer_sent_failures_total{To="b"}"#).await;
 }

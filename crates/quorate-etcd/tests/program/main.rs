@@ -13,6 +13,7 @@ mod availability;
 mod backups;
 mod certificates;
 mod cluster;
+mod membership;
 #[cfg(target_os = "linux")]
 mod memory;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]

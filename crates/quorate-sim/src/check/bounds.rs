@@ -59,7 +59,10 @@ impl BoundsChecker {
             return Ok(());
         }
         member.countdown = CHECK_INTERVAL - 1;
-        member.check_retained_log(node, &retained)?;
+        // A node that heals takes no snapshots of its old state.
+        if replica.inspector().is_member() {
+            member.check_retained_log(node, &retained)?;
+        }
         self.sizes.clear();
         replica.inspector().sizes(&mut self.sizes);
         check_limits(node, &self.sizes)
@@ -81,7 +84,7 @@ impl BoundsState {
         if std::mem::replace(&mut self.snapshot_index_seen, snapshot_index) != snapshot_index {
             self.may_keep_more = was_sending;
         }
-        // The log of a member that joins or rejoins is empty until it receives a snapshot.
+        // The log of a member that joins is empty until it receives a snapshot.
         let kept =
             if base.get() == 0 { 0 } else { snapshot_index.get().saturating_sub(base.get()) };
         if kept > max_catchup_entries && !self.may_keep_more {
@@ -114,12 +117,12 @@ impl Checker for BoundsChecker {
 
     fn on_event(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckOutcome {
         match event {
-            MemberEvent::Opened { node, .. } => {
+            MemberEvent::Opened { node, .. } | MemberEvent::Created { node, .. } => {
                 self.members.remove(node);
                 Ok(())
             }
             MemberEvent::Iterated { node, replica } => self.on_iteration(*node, replica),
-            MemberEvent::Durable { .. } | MemberEvent::Ended { .. } => Ok(()),
+            _ => Ok(()),
         }
     }
 

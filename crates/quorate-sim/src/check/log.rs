@@ -35,7 +35,8 @@
 //!
 //! *A member that opens has all its synced data.* A damaged log is rejected, and never opened as a
 //! shorter log (`DUR-12`). A damaged snapshot is skipped only if the log reaches back to an older
-//! snapshot (`DUR-18`). A member that fails to open is not checked.
+//! snapshot (`DUR-18`). A member that fails to open, or opens without its data to heal, is not
+//! checked.
 
 mod quorum;
 
@@ -54,13 +55,10 @@ pub struct LogChecker {
     committed: CommittedLog,
     /// The member on each machine.
     members: BTreeMap<NodeId, MemberLog>,
-    /// The disks that the simulation has replaced, by the ids of their members.
-    replaced: BTreeMap<NodeId, SyncedDisk>,
+    /// The disks that the simulation or a new member has replaced, by the ids of their members.
+    replaced: BTreeMap<NodeId, Vec<SyncedDisk>>,
     /// The leader of each term.
     leaders: BTreeMap<Term, NodeId>,
-    /// Whether any member has run an event-loop iteration. Until then, the members that open show
-    /// the initial state of the simulation.
-    has_iterated: bool,
 }
 
 /// Every entry that a member reported as committed.
@@ -131,19 +129,17 @@ struct SyncedDisk {
     /// unfinished writes. After a power failure, the disk may contain the old or the new entries.
     replacing: VecDeque<LogPosition>,
     damaged: bool,
-    /// Whether the contents are unknown: the simulation has replaced the disk, or the member has
-    /// rejoined and its first snapshot has not replaced the old data yet.
+    /// Whether the contents are unknown, because the simulation or the node has replaced the files.
     removed: bool,
 }
 
 impl LogChecker {
     fn on_opened(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
-        let (id, mut view) = (replica.address().node, replica.inspect());
-        if replica.is_founding() {
-            // A sole founder commits its first entry while it opens, before it appends the entry.
-            view.log.commit = view.log.commit.min(view.last().index);
+        let (id, view) = (replica.address().node, &replica.inspect());
+        if view.last().index.get() == 0 && !replica.inspector().is_member() {
+            // `lifecycle.rs` checks that the node has a reason to open without data.
+            self.on_disk_replaced(node);
         }
-        let view = &view;
         let before = self.members.get(&node).filter(|member| !member.disk.removed);
         let damaged = before.is_some_and(|member| member.disk.damaged);
         let (base, mut installed) = (view.log.base, view.log.base.index);
@@ -163,51 +159,32 @@ impl LogChecker {
         }
         let (log, stored_vote) =
             (TermLog::of(view), TermAndVote::written(&view.log.written_hard_state));
-        let replacing = VecDeque::new();
-        let member = MemberLog {
-            id,
-            incarnation: view.incarnation,
-            opened: stored_vote.term,
-            role: RaftRole::Follower,
-            vote_state: stored_vote,
-            commit: view.log.commit,
-            applied: view.applied.index,
-            conf: view.conf.clone(),
-            disk: SyncedDisk {
-                log: log.clone(),
-                stored_vote,
-                installed,
-                replacing,
-                damaged,
-                removed: false,
-            },
-            log,
-        };
-        self.members.insert(node, member);
-        if self.committed.terms.last().index < self.founding_index() {
-            // A founder that loses its disk before the cluster is founded loses nothing.
-            self.replaced.remove(&id);
-        }
-        if !self.has_iterated && base.index > self.committed.terms.last().index {
-            // This snapshot is the initial state of all members.
-            self.committed = CommittedLog { terms: TermLog::new(base), ..CommittedLog::default() };
-        }
+        let mut member = MemberLog::new(id, view, log, stored_vote);
+        (member.commit, member.disk.installed) = (view.log.commit, installed);
+        member.disk.damaged = damaged;
+        self.add_member(node, member);
         self.record_commits(node, view, base.index)
     }
 
-    /// Returns the index of the first entry of every log, which lists the founders.
-    fn founding_index(&self) -> Index {
-        self.committed.terms.base().index.next()
+    /// Starts to observe a new member, whose directory contains only its first state.
+    fn on_created(&mut self, node: NodeId, replica: &Replica) {
+        let view = replica.inspect();
+        let stored_vote = TermAndVote { term: view.log.base.term, vote: NodeId::default() };
+        let log = TermLog::new(view.log.base);
+        self.add_member(node, MemberLog::new(replica.address().node, &view, log, stored_vote));
+    }
+
+    fn add_member(&mut self, node: NodeId, member: MemberLog) {
+        if self.members.is_empty() {
+            // The snapshot of the first member is the initial state of the cluster.
+            self.committed.terms = TermLog::new(member.log.base());
+        }
+        self.members.insert(node, member);
     }
 
     /// Checks an iteration against Raft's active configuration, which may not be applied yet.
     fn check_iteration(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
-        let (id, view) = (replica.address().node, replica.inspect());
-        if let Some(member) = self.members.get_mut(&node).filter(|member| member.id != id) {
-            // The node has rejoined. It keeps its term and its state, but begins with an empty log.
-            (member.id, member.commit, member.log) = (id, Index::default(), TermLog::default());
-            (member.disk.log, member.disk.removed) = (TermLog::default(), true);
-        }
+        let view = replica.inspect();
         let active = replica.has_unapplied().then(|| replica.inspector().active_conf());
         self.on_iteration(node, &ReplicaView { conf: active.as_ref().unwrap_or(view.conf), ..view })
     }
@@ -249,7 +226,6 @@ impl LogChecker {
     }
 
     fn on_iteration(&mut self, node: NodeId, view: &ReplicaView<'_>) -> CheckOutcome {
-        self.has_iterated = true;
         let Some(member) = self.members.get_mut(&node) else {
             return Err(format!("member {node} ran an iteration, but has never opened"));
         };
@@ -375,7 +351,7 @@ impl LogChecker {
                     ));
                 }
                 disk.log.start_after(base);
-                (disk.installed, disk.removed) = (metadata.index, false);
+                disk.installed = metadata.index;
             }
             let first = write.entries.first();
             let replaces = first.is_some_and(|first| first.index <= disk.log.last().index);
@@ -415,6 +391,29 @@ impl LogChecker {
 }
 
 impl MemberLog {
+    /// Returns the state of a follower whose disk contains `log` and `stored_vote`.
+    fn new(id: NodeId, view: &ReplicaView<'_>, log: TermLog, stored_vote: TermAndVote) -> Self {
+        Self {
+            id,
+            incarnation: view.incarnation,
+            opened: stored_vote.term,
+            role: RaftRole::Follower,
+            vote_state: stored_vote,
+            commit: log.base().index,
+            applied: view.applied.index,
+            conf: view.conf.clone(),
+            disk: SyncedDisk {
+                log: log.clone(),
+                stored_vote,
+                installed: log.base().index,
+                replacing: VecDeque::new(),
+                damaged: false,
+                removed: false,
+            },
+            log,
+        }
+    }
+
     /// Checks that the member applies only what is committed and on its own disk, and that its
     /// commit index and applied index do not decrease.
     fn check_indexes(&self, node: NodeId, view: &ReplicaView<'_>) -> CheckOutcome {
@@ -426,7 +425,8 @@ impl MemberLog {
                 self.commit, self.applied
             ));
         }
-        if applied > commit && !self.disk.removed {
+        // A new member keeps the state of its predecessor until its first snapshot is installed.
+        if applied > commit && applied != self.applied {
             return Err(format!(
                 "member {node} has applied entry {applied}, but its commit index is only {commit}"
             ));
@@ -506,6 +506,14 @@ impl Checker for LogChecker {
     fn on_event(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckOutcome {
         match event {
             MemberEvent::Opened { node, replica } => self.on_opened(*node, replica),
+            MemberEvent::Creating { node, .. } => {
+                self.on_disk_replaced(*node);
+                Ok(())
+            }
+            MemberEvent::Created { node, replica } => {
+                self.on_created(*node, replica);
+                Ok(())
+            }
             MemberEvent::Durable { node, batch } => self.on_durable(*node, batch),
             MemberEvent::Iterated { node, replica } => self.check_iteration(*node, replica),
             MemberEvent::Ended { .. } => Ok(()),
@@ -523,7 +531,7 @@ impl Checker for LogChecker {
     /// like a damaged disk.
     fn on_disk_replaced(&mut self, node: NodeId) {
         if let Some(member) = self.members.get_mut(&node) {
-            self.replaced.entry(member.id).or_insert_with(|| member.disk.clone());
+            self.replaced.entry(member.id).or_default().push(member.disk.clone());
             member.disk.removed = true;
         }
     }

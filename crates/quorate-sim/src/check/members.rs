@@ -1,4 +1,4 @@
-//! Checks how a cluster is founded, and how its members change.
+//! Checks how the members of a cluster change.
 //!
 //! A violation names one of these invariants:
 //!
@@ -13,13 +13,21 @@
 //! 7. A member halts as removed only after its removal is complete.
 //! 8. The leader transfers its leadership before it is removed or demoted. If that member is
 //!    elected again after the proposal, it steps down when it applies the change.
-//! 9. A member's address changes only after the member has run there with its data directory. No
-//!    two members share an address, unless one replaces the other.
-//! 10. A cluster is founded once, by all founders. Until then, each founder reports which founders
-//!     are missing.
+//! 9. A member's address changes only after the member has run there with its data directory.
+//! 10. A cluster begins only with a call of `found`, or with `found_if_all_empty` if all seeds have
+//!     answered and are empty. It opens with a majority of its minimum number of voters, applies no
+//!     write before, and keeps its members afterwards (`lifecycle.rs`).
 //! 11. A member that has lost its data never takes part with its old id again. A member with intact
-//!     data never reports its data as lost.
+//!     data neither heals nor reports its data as lost, unless it was removed (`lifecycle.rs`).
 //! 12. A node that is not a member receives only a rejection without details (`world/stranger.rs`).
+//! 13. A node accepts envelopes only from its own cluster, and its view contains only nodes that
+//!     this cluster has listed.
+//! 14. A node sets its files aside only after a committed entry has given it a new id. It deletes
+//!     no state, and a directory with data never counts as empty (`lifecycle.rs`).
+//! 15. Only the autopilot removes a silent member, and never below the minimum number of voters.
+//! 16. A ready member counts for the quorum, unless it is meant to stay a learner. So stopping a
+//!     member while all others are ready keeps the quorum (`selftest/operator/autopilot.rs`).
+//! 17. While a quorum keeps its disks, all replicas vote in the end (`selftest/run.rs`).
 
 mod changes;
 
@@ -30,7 +38,6 @@ use quorate::internals::{
     ClusterView, Command, ConfState, Entry, EntryKind, LogPosition, LogWrite, Membership, Replica,
     decode_command,
 };
-use quorate::members::MemberState;
 use quorate::{Error, Incarnation, Index, NodeId};
 
 /// Checks the lists of members and their changes. See the module documentation.
@@ -51,10 +58,12 @@ pub struct MembersChecker {
     machines: BTreeMap<NodeId, ObservedNode>,
     /// The highest index that each member has ever had on its disk.
     synced: BTreeMap<NodeId, Index>,
-    /// For each data directory that was in use: its member, and all addresses the member ran at.
-    directories: BTreeMap<Incarnation, (NodeId, Vec<String>)>,
+    /// For each data directory that was in use, all addresses at which its member ran.
+    directories: BTreeMap<Incarnation, Vec<String>>,
     /// The members whose data the simulation has destroyed.
     lost: BTreeSet<NodeId>,
+    /// Whether any node of the cluster has had the autopilot.
+    has_autopilot: bool,
 }
 
 /// The node on a machine after its last event-loop iteration.
@@ -64,8 +73,8 @@ struct ObservedNode {
     /// The version of the member list and the number of installed snapshots at the last check.
     checked: Option<(Index, u64)>,
     last: LogPosition,
-    /// Whether the disk was replaced, and the node has not taken part in the cluster since.
-    has_new_disk: bool,
+    /// The version of the view that it believed at the last check.
+    believed: Option<Index>,
 }
 
 impl MembersChecker {
@@ -74,20 +83,20 @@ impl MembersChecker {
         let (id, members) = (replica.address().node, replica.machine().members());
         let observed = self.machines.entry(node).or_default();
         observed.id = id;
-        if replica.inspector().has_lost_data() && !observed.has_new_disk {
-            return Err(format!("invariant 11: member {id} has its data, but reports it as lost"));
+        if self.lost.contains(&id) && is_active(replica) {
+            return Err(format!("invariant 11: member {id} takes part without its data"));
         }
-        if (observed.has_new_disk || self.lost.contains(&id)) && is_active(replica) {
-            if self.lost.contains(&id) {
-                return Err(format!("invariant 11: member {id} takes part without its data"));
-            }
-            observed.has_new_disk = false;
-        }
+        let view = replica.inspector().known_view();
+        let has_new_view = observed.believed.replace(view.version) != Some(view.version);
         let current = Some((members.version(), replica.inspector().counters().installed_snapshots));
         let is_new = std::mem::replace(&mut observed.checked, current) != current;
         let last = std::mem::replace(&mut observed.last, replica.inspect().last());
-        if is_new && members.is_founded() {
+        if is_new && !members.is_empty() {
             self.check_member_list(replica)?;
+            check_readiness(replica)?;
+        }
+        if has_new_view {
+            self.check_view(view)?;
         }
         self.check_leader(replica, last)
     }
@@ -95,6 +104,10 @@ impl MembersChecker {
     /// Records and checks the entries that this member commits or applies before any other.
     fn record_new_entries(&mut self, replica: &Replica) -> CheckOutcome {
         let (view, members) = (replica.inspect(), replica.machine().members());
+        if self.members.is_empty() {
+            // The first state contains the first list.
+            self.membership_entries.insert(members.version());
+        }
         let new = view.log.entries.iter_from(self.committed.next().get());
         for entry in new.take_while(|entry| entry.index <= view.log.commit) {
             self.committed = entry.index;
@@ -110,9 +123,6 @@ impl MembersChecker {
         }
         if *members != self.members {
             self.check_addresses(members)?;
-            if members.is_founded() && !self.members.is_founded() {
-                self.check_founders(members)?;
-            }
             let missing = self.members.iter().filter(|member| members.get(member.id).is_none());
             self.removed.extend(missing.map(|member| (member.id, self.applied)));
             self.members.clone_from(members);
@@ -150,9 +160,8 @@ impl MembersChecker {
         }
         let first = self.views.entry(version).or_insert_with(|| view.clone());
         if *first != view {
-            let rule = if first.founders == view.founders { 6 } else { 10 };
             return Err(format!(
-                "invariant {rule}: two member lists have the same version: {first:?} and {view:?}"
+                "invariant 6: two member lists have the same version: {first:?} and {view:?}"
             ));
         }
         Ok(())
@@ -161,57 +170,26 @@ impl MembersChecker {
     fn check_addresses(&self, members: &Membership) -> CheckOutcome {
         for member in members.iter() {
             let (id, address) = (member.id, &member.address);
-            let shares = |other: &&quorate::internals::Member| {
-                let is_pair = other.replaces == Some(id) || member.replaces == Some(other.id);
-                // A member that has left the configuration stays listed until its change ends.
-                let is_in_conf = |id| self.conf.contains(id);
-                let are_in_conf = is_in_conf(id) && is_in_conf(other.id);
-                other.id != id && other.address == *address && !is_pair && are_in_conf
-            };
-            if let Some(other) = members.iter().find(shares) {
-                return Err(format!("invariant 9: members {id} and {} share {address}", other.id));
-            }
             let has_moved = self.members.get(id).is_some_and(|old| old.address != *address);
-            // An invited member can respond before it is bound to its directory.
-            let has_run = self.directories.iter().any(|(incarnation, (owner, addresses))| {
-                let is_own = member.incarnation.map_or(*owner == id, |bound| bound == *incarnation);
-                is_own && addresses.contains(address)
-            });
-            if has_moved && !has_run {
+            let known = member.incarnation.and_then(|bound| self.directories.get(&bound));
+            if has_moved && !known.is_some_and(|addresses| addresses.contains(address)) {
                 return Err(format!("invariant 9: member {id} has never run at {address}"));
             }
         }
         Ok(())
     }
 
-    fn check_founders(&self, members: &Membership) -> CheckOutcome {
-        for founder in self.members.iter() {
-            let bound = members.get(founder.id).and_then(|member| member.incarnation);
-            let owner = bound.and_then(|it| self.directories.get(&it)).map(|(id, _)| *id);
-            if owner != Some(founder.id) {
-                let name = &founder.name;
-                return Err(format!("invariant 10: the cluster is founded without {name}"));
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that a founder reports that it waits for every founder that has never run.
-    fn check_waiting(&self, replica: &Replica) -> CheckOutcome {
-        let MemberState::Founding { waiting_for } = replica.status().state else { return Ok(()) };
-        let has_run = |id| self.directories.values().any(|(owner, _)| *owner == id);
-        let mut absent = replica.machine().members().iter().filter(|it| !has_run(it.id));
-        match absent.find(|founder| !waiting_for.contains(&founder.name)) {
-            Some(founder) => {
-                Err(format!("invariant 10: the founder does not wait for {}", founder.name))
-            }
+    /// Checks that a node believes in no member that the cluster has never had.
+    fn check_view(&self, view: &ClusterView) -> CheckOutcome {
+        let is_listed = |id| self.members.get(id).is_some() || self.removed.contains_key(&id);
+        match view.members.iter().find(|member| !is_listed(member.id)) {
+            Some(member) => Err(format!("invariant 13: the cluster has never had {member:?}")),
             None => Ok(()),
         }
     }
 
     fn record_running(&mut self, replica: &Replica, addresses: &[String]) {
-        let own = replica.address();
-        let (_, known) = self.directories.entry(own.incarnation).or_insert((own.node, Vec::new()));
+        let known = self.directories.entry(replica.address().incarnation).or_default();
         for address in addresses {
             if !known.contains(address) {
                 known.push(address.clone());
@@ -225,15 +203,27 @@ impl MembersChecker {
     }
 }
 
+/// Checks that a node with the state of its member is ready only if it counts for the quorum.
+fn check_readiness(replica: &Replica) -> CheckOutcome {
+    let (id, machine) = (replica.address().node, replica.machine());
+    let Some(own) = machine.members().get(id).filter(|own| !own.stays_learner) else {
+        return Ok(());
+    };
+    let conf = machine.conf();
+    let counts = conf.voters.contains(&id) && own.replaces.is_none_or(|old| !conf.is_voter(old));
+    // A member that leaves is listed as a voter until its joint configuration ends.
+    if !counts && !conf.voters_outgoing.contains(&id) && replica.status().is_ready {
+        return Err(format!("invariant 16: member {id} is ready in {conf:?}"));
+    }
+    Ok(())
+}
+
 fn concerns_members(entry: &Entry) -> bool {
     entry.kind == EntryKind::ConfChange
         || decode_command(entry.data.clone()).is_ok_and(|(_, command)| {
             matches!(
                 command,
-                Command::Found(_)
-                    | Command::Announce { .. }
-                    | Command::ChangeMembers(_)
-                    | Command::FinishChange { .. }
+                Command::Announce { .. } | Command::ChangeMembers(_) | Command::FinishChange { .. }
             )
         })
 }
@@ -252,15 +242,18 @@ impl Checker for MembersChecker {
     fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
         match *event {
             MemberEvent::Opened { node, replica } => {
+                self.has_autopilot |= clocks.nodes.iter().any(|it| it.settings.autopilot);
                 self.machines.entry(node).or_default().checked = None;
                 self.record_synced(replica.address().node, replica.inspect().last().index);
                 self.observe(node, replica)
             }
+            MemberEvent::Created { node, .. } => {
+                self.has_autopilot |= clocks.nodes.iter().any(|it| it.settings.autopilot);
+                self.machines.remove(&node);
+                Ok(())
+            }
             MemberEvent::Iterated { node, replica } => {
                 self.record_running(replica, clocks.addresses(node));
-                if replica.is_founding() {
-                    self.check_waiting(replica)?;
-                }
                 self.observe(node, replica)
             }
             MemberEvent::Durable { node, batch } => {
@@ -268,28 +261,18 @@ impl Checker for MembersChecker {
                 self.record_synced(id, batch.iter().map(last_index).max().unwrap_or_default());
                 Ok(())
             }
-            MemberEvent::Ended { .. } => Ok(()),
+            MemberEvent::Creating { .. } | MemberEvent::Ended { .. } => Ok(()),
         }
     }
 
     fn on_disk_replaced(&mut self, node: NodeId) {
-        let observed = self.machines.entry(node).or_default();
-        observed.has_new_disk = true;
-        if self.members.get(observed.id).is_some_and(|member| member.incarnation.is_some()) {
-            self.lost.insert(observed.id);
-        }
+        self.lost.extend(self.machines.get(&node).map(|observed| observed.id));
     }
 
     fn on_retired(&mut self, node: NodeId, error: &Error) -> CheckOutcome {
-        let ObservedNode { id, has_new_disk, last, .. } = *self.machines.entry(node).or_default();
+        let id = self.machines.entry(node).or_default().id;
         if error.is_removed() && !self.removed.contains_key(&id) {
             return Err(format!("invariant 7: member {id} is not removed, but halts: {error}"));
-        }
-        // No member can tell a wiped directory from that of a member that was removed before it
-        // received anything, once a successor has its name.
-        let is_empty = has_new_disk || (self.removed.contains_key(&id) && last.index.get() == 0);
-        if error.is_data_lost() && !is_empty {
-            return Err(format!("invariant 11: member {id} has its data, but halts: {error}"));
         }
         Ok(())
     }

@@ -4,10 +4,12 @@
 //! members, with its own past and with its disk:
 //!
 //! ```text
-//!   log.rs      the guarantees of Raft: logs, terms and votes, in memory and on the disks
-//!   members.rs  the rules for founding a cluster and for changing its members
-//!   state.rs    members that have applied the same entries have the same state (INV-11)
-//!   bounds.rs   nothing grows without limit
+//!   log.rs        the guarantees of Raft: logs, terms and votes, in memory and on the disks
+//!   members.rs    the rules for changing the members of a cluster
+//!   lifecycle.rs  when a node may found a cluster, search, heal, and replace its files
+//!   state.rs      members that have applied the same entries have the same state (INV-11)
+//!   bounds.rs     nothing grows without limit
+//!   clusters.rs   gives each cluster its own checkers, because several can begin
 //! ```
 //!
 //! The others check what clients observe. All members apply the same log entries in the same order,
@@ -49,8 +51,10 @@
 
 pub mod barrier;
 mod bounds;
+mod clusters;
 pub mod election;
 pub mod lease;
+mod lifecycle;
 pub mod lock;
 mod log;
 mod members;
@@ -63,6 +67,8 @@ mod vote;
 pub mod watch;
 
 use self::bounds::BoundsChecker;
+use self::clusters::PerCluster;
+use self::lifecycle::LifecycleChecker;
 use self::log::LogChecker;
 use self::members::MembersChecker;
 use self::state::StateChecker;
@@ -71,9 +77,10 @@ use crate::checker::Checker;
 /// Returns the checkers that observe members. Every simulated cluster has them.
 pub(super) fn protocol_checkers() -> Vec<Box<dyn Checker>> {
     vec![
-        Box::new(LogChecker::default()),
-        Box::new(MembersChecker::default()),
-        Box::new(StateChecker::default()),
+        Box::new(LifecycleChecker::default()),
+        Box::new(PerCluster::<LogChecker>::default()),
+        Box::new(PerCluster::<MembersChecker>::default()),
+        Box::new(PerCluster::<StateChecker>::default()),
         Box::new(BoundsChecker::default()),
     ]
 }

@@ -27,13 +27,13 @@ use parking_lot::Mutex;
 
 use self::calls::AppliedWrite;
 use super::model::{Change, Model};
-use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
+use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::history::{CallError, CallResponse, Operation, StateVersion};
 use quorate::internals::{
     BootId, Command, CommandResponse, ConfState, Entry, EntryKind, OpCommand, Origin, Replica,
     StateMachine, decode_command,
 };
-use quorate::{Incarnation, Index, NodeId, Revision};
+use quorate::{ClusterId, Incarnation, Index, NodeId, Revision};
 
 /// The replay of a cluster, which its checkers and clients share.
 pub type SharedReplay = Arc<Mutex<Replay>>;
@@ -42,8 +42,10 @@ pub type SharedReplay = Arc<Mutex<Replay>>;
 #[derive(Debug, Default)]
 pub struct Replay {
     pub model: Model,
-    /// Applies the same entries as the model. `None` until the first member has opened.
+    /// Applies the same entries as the model. `None` until a cluster has opened.
     machine: Option<StateMachine>,
+    /// The first cluster that has opened. The others have no writes, except in some scenarios.
+    cluster: Option<ClusterId>,
     /// The committed entries that are not replayed yet. A leader can remove an entry from its log
     /// before it has applied it.
     committed: BTreeMap<Index, Entry>,
@@ -95,11 +97,23 @@ impl Replay {
 
     /// Replays the entries that a member is the first to apply, and records its state.
     fn observe(&mut self, node: NodeId, replica: &Replica, opens: bool) -> CheckOutcome {
-        let view = replica.inspect();
+        let (mvcc, before) = (replica.machine().mvcc(), self.member(node));
+        let state = ReplayedMember {
+            boot: before.boot.saturating_add(opens.into()),
+            is_up: true,
+            revision: mvcc.revision(),
+            compacted: mvcc.compacted().unwrap_or_default(),
+            installs: replica.inspector().counters().installed_snapshots,
+        };
+        self.set_member(node, state);
         self.machines.insert(replica.address().node, node);
-        if self.machine.is_none() {
+        if self.machine.is_none() && is_open(replica) {
             self.initialize(replica)?;
         }
+        if self.cluster != Some(replica.address().cluster) {
+            return Ok(());
+        }
+        let view = replica.inspect();
         while let Some(last) = self.last_index().filter(|last| *last < view.applied.index) {
             let index = last.next();
             let kept = self.committed.remove(&index);
@@ -114,15 +128,6 @@ impl Replay {
         let new = view.log.entries.iter_from(known.unwrap_or_default().next().get());
         let new = new.take_while(|entry| entry.index <= view.log.commit);
         self.committed.extend(new.map(|entry| (entry.index, entry.clone())));
-        let (mvcc, before) = (replica.machine().mvcc(), self.member(node));
-        let state = ReplayedMember {
-            boot: before.boot.saturating_add(opens.into()),
-            is_up: true,
-            revision: mvcc.revision(),
-            compacted: mvcc.compacted().unwrap_or_default(),
-            installs: replica.inspector().counters().installed_snapshots,
-        };
-        self.set_member(node, state);
         let expected = (self.model.revision(), self.model.compacted().unwrap_or_default());
         if self.last_index() == Some(view.applied.index)
             && (state.revision, state.compacted) != expected
@@ -136,14 +141,14 @@ impl Replay {
         Ok(())
     }
 
-    /// Copies the initial state from the first member. Only a restored cluster starts with data.
+    /// Copies the initial state of a cluster that opens. Only a restored one starts with data.
     fn initialize(&mut self, replica: &Replica) -> CheckOutcome {
         let snapshot = replica.machine().snapshot();
         let restored = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata());
         let mut machine = restored.map_err(|error| error.to_string())?;
         machine.limit_changes(self.max_changes);
         self.model = Model::of_state(&machine);
-        self.machine = Some(machine);
+        (self.machine, self.cluster) = (Some(machine), Some(replica.address().cluster));
         Ok(())
     }
 
@@ -307,11 +312,13 @@ impl Checker for ReplayChecker {
                 replay.set_member(*node, ReplayedMember { is_up: false, ..member });
                 Ok(())
             }
-            MemberEvent::Durable { .. } => Ok(()),
+            _ => Ok(()),
         }
     }
 
     fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckOutcome {
-        members.first().map_or(Ok(()), |(_, replica)| self.0.lock().check_end(replica))
+        let replay = self.0.lock();
+        let first = members.iter().find(|(_, it)| Some(it.address().cluster) == replay.cluster);
+        first.map_or(Ok(()), |(_, replica)| replay.check_end(replica))
     }
 }

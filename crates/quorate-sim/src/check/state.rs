@@ -117,16 +117,20 @@ impl Checker for StateChecker {
 
     fn on_event(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckOutcome {
         let (node, replica) = match event {
-            MemberEvent::Opened { node, replica } => {
+            MemberEvent::Opened { node, replica } | MemberEvent::Created { node, replica } => {
                 // The member may restart at the same index, with the state from its disk. Compare
                 // it again.
                 self.last.remove(node);
                 (*node, replica)
             }
             MemberEvent::Iterated { node, replica } => (*node, replica),
-            MemberEvent::Durable { .. } | MemberEvent::Ended { .. } => return Ok(()),
+            _ => return Ok(()),
         };
         let machine = replica.machine();
+        // Nodes without a state differ in whether they know their cluster.
+        if machine.members().is_empty() {
+            return Ok(());
+        }
         self.compare(node, StateSummary::of(machine), || machine.hash())
     }
 

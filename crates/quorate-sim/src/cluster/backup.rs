@@ -17,6 +17,8 @@ impl Builder {
     /// Starts the cluster from this backup of a real member
     /// ([`Node::backup`](quorate::Node::backup)) or of a [simulated one](Cluster::backup).
     ///
+    /// In an [`unfounded`](Self::unfounded) cluster, [`Cluster::found`] uses the backup.
+    ///
     /// ```
     /// # use quorate_sim::{Builder, Cluster, Seed};
     /// let old = Cluster::new(Seed::new(7))?;

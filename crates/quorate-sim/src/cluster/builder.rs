@@ -10,8 +10,11 @@ use crate::rng::{Seed, SimRng};
 use crate::simulation::Simulation;
 use crate::world::World;
 use crate::world::machines::Configure;
-use quorate::internals::{ErrorInternals, MAX_CHANGES};
-use quorate::{Config, Error, Result};
+use quorate::internals::{
+    ConfState, ErrorInternals, Genesis, MAX_CHANGES, Member, MemberPlan, NodeIdentity, OldFiles,
+    SecretSeed, SnapshotMetadata,
+};
+use quorate::{ClusterId, Config, Error, Index, Result, Term};
 
 /// The default number of members.
 const DEFAULT_MEMBERS: usize = 3;
@@ -19,7 +22,14 @@ const DEFAULT_MEMBERS: usize = 3;
 /// The maximum number of members.
 const MAX_MEMBERS: usize = 16;
 
+/// The index of the first state of a prepared cluster.
+pub(crate) const GENESIS_INDEX: u64 = 2;
+
 /// Builds a simulated [`Cluster`].
+///
+/// The cluster exists from the start, unless it is [`unfounded`](Self::unfounded): all members are
+/// voters, and none leads yet. Their only [seed](Config::seeds) is a name that leads to all
+/// machines, and [`voters`](Config::voters) is their number.
 ///
 /// ```
 /// use quorate_sim::{Builder, Faults, Seed};
@@ -43,6 +53,7 @@ pub struct Builder {
     replay: Option<String>,
     config: Configure,
     max_changes: usize,
+    is_founded: bool,
     pub(crate) backup: Option<Vec<u8>>,
 }
 
@@ -56,13 +67,29 @@ impl Builder {
             replay: None,
             config: Box::new(|config| config),
             max_changes: MAX_CHANGES,
+            is_founded: true,
             backup: None,
         }
     }
 
-    /// Sets the number of founders, from 1 to 16. Their names and addresses are `a`, `b` and so on.
+    /// Sets the number of members, from 1 to 16. Their names and addresses are `a`, `b` and so on.
     pub fn members(mut self, count: usize) -> Self {
         self.members = count;
+        self
+    }
+
+    /// Starts the replicas with empty disks, so that they search until one [founds](Cluster::found)
+    /// the cluster.
+    ///
+    /// ```
+    /// # use quorate_sim::{Builder, Seed};
+    /// let cluster = Builder::new(Seed::new(7)).unfounded().build()?;
+    /// cluster.found("b")?.wait()?;
+    /// cluster.store("c")?.put("color", "green").wait()?;
+    /// # Ok::<(), quorate::Error>(())
+    /// ```
+    pub fn unfounded(mut self) -> Self {
+        self.is_founded = false;
         self
     }
 
@@ -106,30 +133,25 @@ impl Builder {
     ///
     /// [`is_config`](Error::is_config) if the number of members or a setting is invalid.
     pub fn build(self) -> Result<Cluster> {
-        let Self { seed, members, faults, replay, config, max_changes, backup } = self;
+        let Self { seed, members, faults, replay, config, max_changes, is_founded, backup } = self;
         if !(1..=MAX_MEMBERS).contains(&members) {
             let text = format!("invalid number of members: {members} (1 to {MAX_MEMBERS})");
             return Err(Error::config(text));
         }
-        let names: Vec<String> = ('a'..='z').take(members).map(String::from).collect();
-        let mut world = World::new(seed, faults.clone(), config);
-        for name in &names {
-            let listed = names.iter().map(|name| (name.clone(), name.clone()));
-            let member_config = Config::new(name, format!("/{name}")).initial_cluster(listed);
-            let member_config = (world.configure)(member_config);
-            member_config.validate()?;
-            let member_config = if backup.is_some() {
-                member_config.initial_backup(backup::PATH)
-            } else {
-                member_config
-            };
-            world.add_machine(member_config, name.clone())?;
+        let configure = Box::new(move |base: Config| config(base.voters(members)));
+        let mut world = World::new(seed, faults.clone(), configure);
+        for name in ('a'..='z').take(members).map(String::from) {
+            world.add_machine(world.new_config(&name, &name)?, name)?;
         }
         world.replay = replay;
         world.max_changes = max_changes;
         for (node, file) in world.nodes.iter().zip(backup.iter().cycle()) {
             let provided = backup::write_backup(&node.disk, file);
             provided.map_err(|error| Error::io("cannot write the backup", error))?;
+        }
+        world.has_backup = backup.is_some();
+        if is_founded {
+            prepare_directories(&world)?;
         }
         for checker in crate::check::protocol_checkers() {
             world.add_checker(checker);
@@ -145,6 +167,37 @@ impl Builder {
         }
         Ok(Cluster { shared })
     }
+}
+
+/// Creates the directories of a cluster in which all machines are voters.
+fn prepare_directories(world: &World) -> Result<()> {
+    let mut rng = SimRng::for_component(world.seed, "genesis");
+    let seed = SecretSeed(rng.number());
+    let identities =
+        (0..).zip(&world.nodes).map(|(nth, it)| NodeIdentity { node: it.id, ..seed.identity(nth) });
+    let members = identities.clone().zip(&world.nodes).map(|(identity, node)| Member {
+        id: identity.node,
+        name: node.name.clone(),
+        address: node.name.clone(),
+        incarnation: Some(identity.incarnation),
+        ..Member::default()
+    });
+    let mut voters: Vec<_> = world.nodes.iter().map(|node| node.id).collect();
+    voters.sort_unstable();
+    let conf = ConfState { voters, ..ConfState::default() };
+    let genesis = Genesis {
+        cluster: ClusterId::new(rng.number() | 1),
+        members: members.collect(),
+        metadata: SnapshotMetadata { index: Index::new(GENESIS_INDEX), term: Term::new(1), conf },
+        min_voters: world.nodes[0].settings.voters,
+        secret: rng.number(),
+    };
+    for (identity, node) in identities.zip(&world.nodes) {
+        let (genesis, backup) = (genesis.clone(), world.has_backup.then(|| backup::PATH.into()));
+        let plan = MemberPlan { identity, genesis, backup, old_files: OldFiles::None };
+        quorate::internals::create(&node.config, &plan)?;
+    }
+    Ok(())
 }
 
 impl fmt::Debug for Builder {

@@ -86,6 +86,8 @@ impl Cluster {
     }
 
     /// Returns whether a member has refused to open because its data is damaged.
+    ///
+    /// Usually it heals instead. It refuses if it has no seeds, or has healed within the last hour.
     pub fn refuses(&self, member: &str) -> Result<bool> {
         let position = self.position(member)?;
         let world = self.shared.world.lock();

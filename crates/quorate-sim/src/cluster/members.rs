@@ -1,39 +1,35 @@
-//! The methods of [`Cluster`] that add and move members, and replace their disks.
+//! The methods of [`Cluster`] that found a cluster, add and move members, and replace their disks.
 
-use std::sync::Arc;
+use std::time::Duration;
 
-use super::Cluster;
+use super::{Cluster, backup};
 use crate::disk::MemoryDisk;
 use crate::node::{ProcessState, SimNode};
 use quorate::internals::{ErrorInternals, ErrorKind};
-use quorate::members::{Invitation, MemberState, Members};
-use quorate::{Config, Error, Result};
+use quorate::members::{MemberState, Members};
+use quorate::{Call, Config, Error, Result};
 
 /// Changes of the members. The methods that name a member fail with
 /// [`is_invalid`](Error::is_invalid) if no machine has this name.
 ///
-/// A member that was removed or has lost its data halts, and stays down until the test
-/// [starts](Self::start) it. The simulation fails if a member reports a removal or a data loss that
-/// has not happened.
+/// A replica without its data heals. One that was removed for good, or that cannot heal, halts and
+/// stays down until the test [starts](Self::start) it. The simulation fails if a member reports a
+/// removal or a data loss that has not happened.
 ///
 /// ```
-/// use quorate::members::MemberState;
 /// use quorate_sim::{Cluster, Seed};
-/// use std::time::Duration;
 ///
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let cluster = Cluster::new(Seed::new(7))?;
 /// cluster.store("c")?.put("color", "green").wait()?;
 ///
+/// let old = cluster.id("c")?;
 /// cluster.wipe("c")?;
 /// cluster.start("c")?;
-/// cluster.run_for(Duration::from_secs(5))?;
-/// assert_eq!(cluster.state("c")?, MemberState::DataLost);
-///
-/// let invitation = cluster.members("a")?.replace(cluster.id("c")?, "d", "addr-d").wait()?;
-/// cluster.join(invitation)?;
+/// cluster.join("d", "addr-d")?;
 /// cluster.settle()?;
-/// assert_eq!(cluster.names(), ["a", "b", "d"]);
+/// assert_ne!(cluster.id("c")?, old);
+/// assert_eq!(cluster.members("a")?.list().wait()?.members.len(), 4);
 /// assert!(cluster.store("d")?.get("color").wait()?.kv.is_some());
 /// # Ok(())
 /// # }
@@ -53,24 +49,51 @@ impl Cluster {
     pub fn state(&self, member: &str) -> Result<MemberState> {
         self.with_machine(member, |node| match &node.state {
             ProcessState::Up(running) => Ok(running.driver.replica.status().state),
-            ProcessState::Retired(state) => Ok(state.clone()),
+            ProcessState::Retired(state) => Ok(*state),
             _ => Err(Error::new(ErrorKind::Closed, format!("{member} is down"))),
         })?
     }
 
-    /// Starts an invited member with an empty disk, at the address in its invitation.
+    /// Returns the call of [`Node::found`](quorate::Node::found) on a running replica, or of
+    /// `found_from` if the builder has a [backup](crate::Builder::backup).
     ///
-    /// If a machine already has the member's name, the member takes over that machine, and the old
-    /// data is lost. Otherwise the member gets a new machine. Fails if there are 32 machines
-    /// already.
-    pub fn join(&self, invitation: Invitation) -> Result<()> {
-        self.shared.world.lock().join(invitation)
+    /// Fails with [`is_closed`](Error::is_closed) while the replica is down.
+    pub fn found(&self, member: &str) -> Result<Call<()>> {
+        let (node, has_backup) = (self.node_api(member)?, self.shared.world.lock().has_backup);
+        self.with_machine(member, |it| it.running_mut().map(|running| running.may_found = true))?;
+        Ok(quorate::internals::found(&node, has_backup.then(|| backup::PATH.into())))
+    }
+
+    /// Starts a replica with an empty disk. Without the autopilot, it needs an
+    /// [invitation](Members::invite) for its address.
+    ///
+    /// If a machine already has the name, the replica takes over that machine, and the old data is
+    /// lost. Otherwise it gets a new machine. Fails if there are 32 machines already.
+    pub fn join(&self, name: &str, address: &str) -> Result<()> {
+        self.shared.world.lock().join(name, address)
+    }
+
+    /// Removes a member like [`Node::leave`](quorate::Node::leave), and switches its machine off.
+    ///
+    /// After an error of the removal, the machine is switched off nevertheless.
+    pub async fn leave(self, member: impl AsRef<str>, timeout: Duration) -> Result<()> {
+        let left = quorate::internals::leave(self.node_api(member.as_ref())?, timeout).await;
+        self.switch_off(member.as_ref()).and(left)
+    }
+
+    /// Kills a member, and takes its machine out of use until the test [starts](Self::start) it.
+    ///
+    /// The seeds no longer lead to the machine, and the end of the faults does not restart it.
+    pub fn switch_off(&self, member: &str) -> Result<()> {
+        let position = self.position(member)?;
+        self.shared.world.lock().switch_off(position);
+        Ok(())
     }
 
     /// Changes the configuration of a member from its next start on.
     pub fn configure(&self, member: &str, change: impl FnOnce(Config) -> Config) -> Result<()> {
         let config = change(self.with_machine(member, |node| node.config.clone())?);
-        self.with_machine(member, |node| node.config = config.vfs(Arc::new(node.disk.clone())))
+        self.with_machine(member, |node| node.set_config(config))
     }
 
     /// Kills a member, and moves it to another address. [Start](Self::start) it afterwards.

@@ -7,8 +7,8 @@ use crate::checker::MemberEvent;
 use crate::faults::Fault;
 use crate::history::History;
 use quorate::internals::{
-    EnvelopeBody, LogPosition, LogWrite, RaftRole, Replica, ReplicaCounters, TransferStage,
-    WalStats,
+    EnvelopeBody, LogPosition, LogWrite, MemberPlan, OldFiles, RaftRole, Replica, ReplicaCounters,
+    TransferStage, WalStats,
 };
 use quorate::{Index, NodeId, Term};
 
@@ -122,6 +122,8 @@ impl Coverage {
     pub(crate) fn on_event(&mut self, now: u64, event: &MemberEvent<'_>) {
         match *event {
             MemberEvent::Opened { node, replica } => self.on_opened(node, replica),
+            MemberEvent::Creating { plan, .. } => self.on_creating(plan),
+            MemberEvent::Created { node, replica } => self.on_created(node, replica),
             MemberEvent::Durable { node, batch } => self.on_durable(node, batch),
             MemberEvent::Iterated { node, replica } => self.on_iteration(now, node, replica),
             MemberEvent::Ended { node } => self.on_ended(now, node),
@@ -148,6 +150,23 @@ impl Coverage {
             awaits_recovery: member.awaits_recovery,
             ..ObservedMember::new(id)
         };
+    }
+
+    fn on_creating(&mut self, plan: &MemberPlan) {
+        self.counts.hit(match plan.old_files {
+            _ if !plan.genesis.members.is_empty() => RarePath::Founded,
+            OldFiles::None | OldFiles::Discard => return,
+            OldFiles::SetAside { is_fault: true, .. } => RarePath::Healed,
+            OldFiles::SetAside { cluster, .. } if cluster == plan.genesis.cluster => {
+                RarePath::Returned
+            }
+            OldFiles::SetAside { .. } => RarePath::FounderYields,
+        });
+    }
+
+    fn on_created(&mut self, id: NodeId, replica: &Replica) {
+        let Some(member) = self.members.iter_mut().find(|it| it.id == id) else { return };
+        (member.durable, member.log) = (replica.inspect().log.base, WalStats::default());
     }
 
     fn on_durable(&mut self, id: NodeId, batch: &[LogWrite]) {

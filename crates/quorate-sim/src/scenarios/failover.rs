@@ -63,8 +63,14 @@ impl OpenSessions {
             LeaderLoss::Crash => cluster.crash(&leader).unwrap(),
             LeaderLoss::Transfer => {
                 let to = cluster.names().into_iter().find(|name| *name != leader).unwrap();
-                let transfer = cluster.transfer_leader(&leader, &to).unwrap();
-                cluster.block_on(transfer).unwrap().unwrap();
+                let transfer =
+                    || cluster.block_on(cluster.transfer_leader(&leader, &to).unwrap()).unwrap();
+                // After each check of its quorum, a leader knows no member to be reachable.
+                if let Err(error) = transfer() {
+                    assert!(error.is_unavailable(), "{error}");
+                    cluster.run_for(*ttl / 20).unwrap();
+                    transfer().unwrap();
+                }
             }
             LeaderLoss::Isolation => cluster.isolate(&leader).unwrap(),
             LeaderLoss::Pause => cluster.pause(&leader, *ttl).unwrap(),

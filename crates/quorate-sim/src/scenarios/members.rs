@@ -1,20 +1,25 @@
-//! Scenarios in which members join, leave, move and lose their data.
+//! Scenarios in which members found a cluster, join, leave, move and lose their data.
 
+mod autopilot;
 mod changes;
 mod disks;
 mod founding;
+mod healing;
 mod known_bugs;
 mod snapshots;
 mod strangers;
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use crate::selftest::watch_checks::WatchChecks;
-use crate::{Builder, Cluster, Seed};
+use crate::world::process::{InterruptedIo, PowerFailure};
+use crate::{Builder, Cluster, MemoryDisk, Seed};
 use quorate::internals::{EntryKind, RaftRole, Replica};
 use quorate::members::{MemberList, MemberRole, MemberState, Members};
 use quorate::{Call, Config, NodeId};
@@ -36,19 +41,19 @@ impl Deref for MemberScenario {
 
 impl MemberScenario {
     /// Creates a cluster that `a` leads.
-    fn new(founders: usize) -> Self {
-        Self::with(founders, |config| config)
+    fn new(members: usize) -> Self {
+        Self::with(members, |config| config)
     }
 
-    fn with(founders: usize, change: fn(Config) -> Config) -> Self {
-        let scenario = Self::unfounded(founders, change);
+    fn with(members: usize, change: fn(Config) -> Config) -> Self {
+        let scenario = Self::build(Builder::new(Seed::new(7)).members(members), change);
         scenario.lead("a");
         scenario
     }
 
-    /// Creates a cluster whose founders have opened, but have not sent anything yet.
-    fn unfounded(founders: usize, change: fn(Config) -> Config) -> Self {
-        Self::build(Builder::new(Seed::new(7)).members(founders), change)
+    /// Creates replicas with empty disks, which have opened, but have not sent anything yet.
+    fn unfounded(replicas: usize, change: fn(Config) -> Config) -> Self {
+        Self::build(Builder::new(Seed::new(7)).members(replicas).unfounded(), change)
     }
 
     fn build(builder: Builder, change: fn(Config) -> Config) -> Self {
@@ -93,9 +98,24 @@ impl MemberScenario {
         self.spawn(async move { drop(call.await) });
     }
 
+    /// Starts a replica with an empty disk, and waits until it has become a member without a state.
+    #[track_caller]
+    fn start_empty(&self, name: &str) {
+        self.join(name, name).unwrap();
+        self.wait_until(|| self.satisfies(name, |replica| replica.inspector().is_member()));
+    }
+
     /// Invites a member and starts it.
     fn invite(&self, through: &str, name: &str) {
-        self.join(self.finish(self.at(through).invite(name, name)).unwrap()).unwrap();
+        self.finish(self.at(through).invite(name, name)).unwrap();
+        self.start_empty(name);
+    }
+
+    /// Adds a member that stays a learner, and waits until it has a state.
+    fn add_learner(&self, through: &str, name: &str) {
+        self.finish(self.at(through).invite_learner(name, name)).unwrap();
+        self.start_empty(name);
+        self.await_state(name, MemberState::Active);
     }
 
     /// Adds a member, and waits until it is a voter.
@@ -106,8 +126,8 @@ impl MemberScenario {
 
     /// Replaces a member, and starts the replacement.
     fn replace(&self, through: &str, old: &str, new: &str) {
-        let invitation = self.finish(self.at(through).replace(self.id_of(old), new, new));
-        self.join(invitation.unwrap()).unwrap();
+        self.finish(self.at(through).replace(self.id_of(old), new, new)).unwrap();
+        self.start_empty(new);
     }
 
     #[track_caller]
@@ -126,15 +146,15 @@ impl MemberScenario {
     }
 
     #[track_caller]
-    fn await_state(&self, name: &str, state: &MemberState) {
-        self.wait_until(|| self.state(name).is_ok_and(|now| now == *state));
+    fn await_state(&self, name: &str, state: MemberState) {
+        self.wait_until(|| self.state(name).is_ok_and(|now| now == state));
     }
 
     /// Waits until a member has halted permanently.
     #[track_caller]
-    fn await_halt(&self, name: &str, state: &MemberState) {
+    fn await_halt(&self, name: &str, state: MemberState) {
         self.wait_until(|| !self.names().iter().any(|running| running == name));
-        assert_eq!(self.state(name).unwrap(), *state);
+        assert_eq!(self.state(name).unwrap(), state);
     }
 
     fn start_and_wait(&self, name: &str) {
@@ -145,6 +165,25 @@ impl MemberScenario {
     fn restart(&self, name: &str) {
         self.cut_power(name).unwrap();
         self.start_and_wait(name);
+    }
+
+    /// Kills a member, and changes a bit in its log. It stays down.
+    fn damage(&self, name: &str) {
+        self.crash(name).unwrap();
+        let disk = self.disk(name);
+        let log =
+            disk.paths().into_iter().rfind(|path| path.extension().is_some_and(|it| it == "wal"));
+        disk.edit(&log.unwrap(), |bytes| bytes[300] ^= 1).unwrap();
+        let position = self.position(name).unwrap();
+        self.shared.world.lock().notify_damaged(position);
+    }
+
+    /// Stops a process while it creates a member. Returns whether any disk operation was missing.
+    fn interrupt_creation(&self, name: &str, operations: u64, power: PowerFailure) -> bool {
+        self.wait_until(|| self.with_machine(name, |node| node.running_plan().is_some()).unwrap());
+        let position = self.position(name).unwrap();
+        self.shared.world.lock().stop(position, InterruptedIo::Job(operations), power);
+        self.disk(name).counters().failed_operations > 0
     }
 
     /// Cuts a link, and drops the envelopes in flight on that link.
@@ -186,6 +225,24 @@ impl MemberScenario {
         self.id(name).unwrap()
     }
 
+    fn disk(&self, name: &str) -> MemoryDisk {
+        self.with_machine(name, |node| node.disk.clone()).unwrap()
+    }
+
+    /// Returns the paths and the contents of the files of a machine.
+    fn files(&self, name: &str) -> BTreeMap<PathBuf, Vec<u8>> {
+        let disk = self.disk(name);
+        let read = |path: PathBuf| (path.clone(), disk.look(&path, <[u8]>::to_vec).unwrap());
+        disk.paths().into_iter().map(read).collect()
+    }
+
+    /// Asserts that the status of a node names an obstacle that contains `text`.
+    #[track_caller]
+    fn assert_obstacle(&self, name: &str, text: &str) {
+        let obstacle = self.inspect(name, |replica| replica.status().obstacle);
+        assert!(obstacle.as_ref().is_some_and(|it| it.contains(text)), "{obstacle:?}");
+    }
+
     /// Inspects a running member.
     fn inspect<T>(&self, name: &str, inspect: impl FnOnce(&Replica) -> T) -> T {
         self.with_machine(name, |node| inspect(node.replica().unwrap())).unwrap()
@@ -197,7 +254,7 @@ impl MemberScenario {
     }
 
     fn list(&self, name: &str) -> MemberList {
-        self.inspect(name, |replica| replica.member_list().0)
+        self.inspect(name, Replica::member_list)
     }
 
     /// Returns the names of the voters that a member lists. Asserts that the member's Raft
@@ -227,6 +284,10 @@ impl MemberScenario {
 /// Takes a snapshot after every few entries, and discards all entries that the snapshot covers.
 fn with_snapshots(config: Config) -> Config {
     config.snapshot_count(5).snapshot_catchup_entries(0)
+}
+
+fn without_autopilot(config: Config) -> Config {
+    config.autopilot(false)
 }
 
 fn leads(replica: &Replica) -> bool {

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use super::machines::VOTE_KINDS;
 use super::{ClusterScript, ScriptArgs, ScriptResult};
+use crate::cluster::builder::GENESIS_INDEX;
 use crate::network::HeldEnvelope;
 use crate::node::{ProcessState, SimNode};
 use crate::trace::TraceEvent;
@@ -61,6 +62,7 @@ impl PrintedState {
 fn is_notable(world: &World, event: &TraceEvent, is_electing: bool) -> bool {
     match event {
         TraceEvent::Sent { .. }
+        | TraceEvent::Searched { .. }
         | TraceEvent::Arrived { .. }
         | TraceEvent::Iterated { .. }
         | TraceEvent::Synced { .. }
@@ -81,7 +83,7 @@ impl ClusterScript {
         if let Ok(world) = self.world() {
             let world = world.lock();
             for node in &world.nodes {
-                text = text.replace(&node.id.to_string(), &node.name);
+                text = text.replace(&node.member.to_string(), &node.name);
             }
             if self.prints_time {
                 let (ms, rest) = (world.now / 1_000_000, world.now % 1_000_000);
@@ -176,7 +178,7 @@ impl ClusterScript {
 // ---- members
 
 fn member_name(world: &World, id: NodeId) -> String {
-    let found = world.nodes.iter().find(|node| node.id == id);
+    let found = world.nodes.iter().find(|node| node.member == id);
     found.map_or_else(|| "-".to_owned(), |node| node.name.clone())
 }
 
@@ -236,7 +238,12 @@ fn log_terms(replica: &Replica) -> String {
     let log = replica.inspect().log;
     let persisted = replica.inspector().persisted_index().get();
     let (base, term) = (log.base.index, log.base.term);
-    let mut text = if base.get() == 1 { format!(": {term}") } else { format!(": ..{base}/{term}") };
+    let mut text = match base.get() {
+        GENESIS_INDEX => {
+            (0..GENESIS_INDEX).fold(":".to_owned(), |text, _| format!("{text} {term}"))
+        }
+        _ => format!(": ..{base}/{term}"),
+    };
     for entry in log.entries.iter() {
         let (index, term) = (entry.index.get(), entry.term);
         if index == log.commit.get() + 1 {
@@ -338,6 +345,7 @@ pub(super) fn snapshot_job(job: &Output) -> String {
         }
         Output::StageFinish { .. } => "verify the received snapshot".to_owned(),
         Output::Unstage { .. } => "discard the received snapshot".to_owned(),
+        Output::CreateMember(_) => "create the directory of a new member".to_owned(),
         Output::DropState(_) => "free the old state".to_owned(),
         _ => "do another job".to_owned(),
     }

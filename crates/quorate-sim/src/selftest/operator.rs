@@ -1,9 +1,11 @@
-//! The operator of a run: a task that changes the members at random, and destroys their data.
+//! The operator of a run: a task that changes the machines at random, and destroys their data.
 //!
-//! The operator works while faults occur, so any call can be refused or have an unknown outcome.
-//! The operator therefore relies only on the member list: `repair.rs` finishes each change that the
-//! list shows as incomplete.
+//! With the autopilot, it causes only physical events (`autopilot.rs`). Without it, the operator
+//! also makes the calls that change the members. It works while faults occur, so any call can be
+//! refused or have an unknown outcome. The operator therefore relies only on the member list:
+//! `repair.rs` finishes each change that the list shows as incomplete.
 
+mod autopilot;
 mod disks;
 mod repair;
 
@@ -14,11 +16,12 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
-use crate::node::SimNode;
+use crate::node::{SEED_NAME, SimNode};
 use crate::rng::SimRng;
 use crate::world::World;
-use quorate::members::{Invitation, MemberInfo, MemberList, MemberRole, Members};
-use quorate::{Call, Error, NodeId, WriteOutcome};
+use crate::world::stranger::{ATTACK_RATE, Stranger};
+use quorate::members::{MemberInfo, MemberList, MemberRole, Members};
+use quorate::{Call, Config, Error, NodeId, WriteOutcome};
 
 /// The operator invites a member only while the cluster has fewer members than this limit.
 const MAX_MEMBERS: usize = 6;
@@ -29,52 +32,80 @@ const MACHINE_NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", 
 /// What the operator is doing. `None` when it has finished.
 pub(crate) type Activity = Arc<Mutex<Option<String>>>;
 
+/// What an operator must know about its run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OperatorPlan {
+    pub(crate) election: Duration,
+    /// The time after which the operator begins no change.
+    pub(crate) duration: Duration,
+    pub(crate) has_autopilot: bool,
+    /// Whether clients rely on their sessions, so that no node may end them early.
+    pub(crate) has_holders: bool,
+}
+
 /// Changes the members of a cluster. See the module documentation.
 ///
 /// Its methods return `None` if a step is refused or impossible, or the quorum is lost for ever.
 pub(crate) struct Operator {
     cluster: Cluster,
     rng: SimRng,
-    election: Duration,
-    founders: usize,
+    plan: OperatorPlan,
     /// The number of addresses generated so far, which makes each new address unique.
     addresses: u64,
     activity: Activity,
 }
 
 impl Operator {
-    /// Starts a task that changes the members for `duration`, and then finishes all changes.
-    pub(crate) fn start(
-        cluster: &Cluster,
-        rng: SimRng,
-        election: Duration,
-        duration: Duration,
-    ) -> Activity {
+    /// Starts a task that changes the members for a while, and then finishes all changes.
+    pub(crate) fn start(cluster: &Cluster, plan: OperatorPlan) -> Activity {
         let activity = Arc::new(Mutex::new(Some("starts".to_owned())));
         let operator = Self {
             cluster: cluster.clone(),
-            rng,
-            election,
-            founders: cluster.names().len(),
+            rng: SimRng::for_component(cluster.seed(), "operator"),
+            plan,
             addresses: 0,
             activity: Arc::clone(&activity),
         };
-        cluster.spawn(operator.run(duration));
+        cluster.spawn(operator.run());
         activity
     }
 
-    async fn run(mut self, duration: Duration) {
-        let (clock, pause) =
-            (self.cluster.clock(), self.rng.duration(Duration::ZERO, duration / 5));
+    async fn run(mut self) {
+        let (clock, duration) = (self.cluster.clock(), self.plan.duration);
+        while self.world().is_founding {
+            clock.sleep(self.plan.election / 4).await;
+        }
+        self.take_over();
+        let pause = self.rng.duration(Duration::ZERO, duration / 5);
         while clock.now() < duration {
-            self.step().await;
+            if self.plan.has_autopilot {
+                self.cause_event().await;
+            } else {
+                self.step().await;
+            }
             if self.rng.chance(600_000) {
                 self.repair().await;
             }
             clock.sleep(self.rng.duration(Duration::ZERO, pause)).await;
         }
         self.repair().await;
+        if self.plan.has_autopilot {
+            self.keep_all_voters().await;
+        }
         *self.activity.lock() = None;
+    }
+
+    /// Gives all replicas the seed that follows their addresses. A stranger attacks some runs.
+    fn take_over(&mut self) {
+        let has_stranger = self.rng.chance(300_000);
+        let stranger = has_stranger.then(|| Stranger::new(self.rng.fork(), ATTACK_RATE));
+        let mut world = self.world();
+        world.stranger = stranger.filter(|_| world.faults_enabled);
+        for node in &mut world.nodes {
+            node.set_config(node.config.clone().seeds([SEED_NAME]));
+        }
+        let configure = std::mem::replace(&mut world.configure, Box::new(|config| config));
+        world.configure = Box::new(move |config: Config| configure(config).seeds([SEED_NAME]));
     }
 
     async fn step(&mut self) -> Option<()> {
@@ -114,7 +145,7 @@ impl Operator {
             _ => members.promote(member.id),
         };
         self.set_activity(&format!("lets {} request a change of {}", through.name, member.name));
-        let call = call.timeout(self.rng.duration(self.election / 10, self.election * 4));
+        let call = call.timeout(self.rng.duration(self.plan.election / 10, self.plan.election * 4));
         self.cluster.spawn(async move { drop(call.await) });
         Some(())
     }
@@ -130,25 +161,30 @@ impl Operator {
                 members.invite(&name, &address)
             }
         };
-        let invitation = self.call_with_retries(None, invite).await?;
-        self.start_invited(invitation)
+        self.call_with_retries(None, invite).await?;
+        self.start_invited(&name, &address)
     }
 
     async fn replace(&mut self, old: NodeId, name: &str, address: &str) -> Option<()> {
         self.set_activity(&format!("replaces {old} by {name}"));
-        let invitation =
+        let id =
             self.call_with_retries(None, |members| members.replace(old, name, address)).await?;
-        self.start_invited(invitation)
+        // A node that searches at this address uses the invitation by itself.
+        let may_use = |it: &SimNode| {
+            it.name == name && it.can_run() && (it.member == id || repair::claims(it, address))
+        };
+        let is_there = self.world().nodes.iter().any(may_use);
+        if is_there { None } else { self.start_invited(name, address) }
     }
 
     /// Starts the invited member. In 10% of the cases, leaves the invitation unused instead.
-    fn start_invited(&mut self, invitation: Invitation) -> Option<()> {
+    fn start_invited(&mut self, name: &str, address: &str) -> Option<()> {
         if self.rng.chance(100_000) {
             self.cluster.record_rare_path(RarePath::InvitationUnused);
             return None;
         }
-        self.set_activity(&format!("starts {} as {}", invitation.name(), invitation.id()));
-        self.cluster.join(invitation).ok()
+        self.set_activity(&format!("starts {name} at {address}"));
+        self.cluster.join(name, address).ok()
     }
 
     async fn remove(&mut self, member: &MemberInfo, leader: Option<NodeId>) -> Option<()> {
@@ -231,7 +267,12 @@ impl Operator {
         let is_used = |name: &str| world.nodes.iter().any(|it| it.name == name && it.can_run());
         let name =
             MACHINE_NAMES.into_iter().find(|name| list.named(name).is_none() && !is_used(name))?;
-        Some((name.to_owned(), name.to_owned()))
+        // After a swap, another machine can have the first address of this one.
+        let mut address = name.to_owned();
+        while world.nodes.iter().any(|it| it.name != name && it.addresses.contains(&address)) {
+            address.push('+');
+        }
+        Some((name.to_owned(), address))
     }
 
     fn new_address(&mut self, name: &str) -> String {
@@ -252,7 +293,7 @@ impl Operator {
             let names = self.cluster.names();
             let name = first.take().or(self.rng.pick(&names).map(String::as_str))?;
             if let Ok(members) = self.cluster.members(name) {
-                match call(&members).timeout(self.election * 4).await {
+                match call(&members).timeout(self.plan.election * 4).await {
                     Ok(response) => return Some(response),
                     Err(error) if is_refusal(&error) => {
                         self.cluster.note(format!("the operator is refused: {error}"));
@@ -277,7 +318,10 @@ impl Operator {
 
     /// Waits a moment. Returns `None` if the faults have ended and the cluster has no quorum.
     async fn pause(&mut self) -> Option<()> {
-        self.cluster.clock().sleep(self.rng.duration(self.election / 20, self.election / 4)).await;
+        self.cluster
+            .clock()
+            .sleep(self.rng.duration(self.plan.election / 20, self.plan.election / 4))
+            .await;
         let world = self.world();
         (world.faults_enabled || world.is_any_down() || world.has_quorum()).then_some(())
     }

@@ -1,5 +1,6 @@
 //! A complete run of the simulator: clients with faults, then recovery, then the checkers.
 
+mod founding;
 mod holders;
 
 use std::collections::BTreeMap;
@@ -10,19 +11,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use self::founding::Founding;
 use super::holder_checks::HolderChecks;
-use super::operator::Operator;
+use super::operator::{Operator, OperatorPlan};
 use super::watch_checks::{WatchChecks, WatchPhase};
 use super::workload::{CheckedCaller, HolderWorkload, KvWorkload, WatchWorkload};
+use crate::checker::has_final_role;
 use crate::cluster::Cluster;
-use crate::cluster::builder::Builder;
 use crate::coverage::RarePath;
 use crate::failure::Failure;
 use crate::faults::{Fault, Faults, Profile};
 use crate::history::{CallResponse, History, Operation, RecordedCall};
+use crate::node::SimNode;
 use crate::rng::{Seed, SimRng};
 use crate::simulation::panic_text;
-use crate::world::stranger::{ATTACK_RATE, Stranger};
 use quorate::internals::{PutCommand, Settings};
 use quorate::{Config, Store};
 
@@ -35,6 +37,9 @@ const RECOVERY_ELECTIONS: u32 = 20;
 /// The time limit for membership changes after the last fault, in election timeouts. The wait for
 /// invitations to expire does not count.
 const MEMBER_CHANGE_ELECTIONS: u32 = 150;
+
+/// For how many election timeouts a member is silent before the autopilot removes it.
+const REMOVAL_ELECTIONS: u32 = 5;
 
 /// The time after which an unused invitation expires.
 const INVITATION_TTL: Duration = Duration::from_secs(2);
@@ -82,7 +87,7 @@ pub struct Run {
 pub struct Report {
     /// The seed of the run.
     pub seed: Seed,
-    /// The number of founders.
+    /// The number of members at the start.
     pub members: usize,
     /// The number of calls that the clients made.
     pub calls: u64,
@@ -146,7 +151,7 @@ impl Run {
         self
     }
 
-    /// Sets the number of founders, from 1 to 16. By default, it is random.
+    /// Sets the number of members at the start, from 1 to 16. By default, it is random.
     pub fn members(mut self, count: usize) -> Self {
         self.members = Some(count);
         self
@@ -250,9 +255,11 @@ impl Run {
         } else {
             (faults, true)
         };
-        let cluster = Builder::new(self.seed)
-            .members(settings.members)
-            .config(move |config| member_settings.apply(config).max_pinned_revisions(max_pinned))
+        let founding = Founding::draw(self.seed, &settings, self.changes_members());
+        let cluster = founding
+            .builder(self.seed, move |it| {
+                member_settings.apply(it).max_pinned_revisions(max_pinned)
+            })
             .faults(faults)
             .replay(self.command())
             .draw_max_changes()
@@ -280,6 +287,7 @@ impl Run {
             }
         };
         let endless_tasks = observers + watchers.start(&cluster, workload.keys, &watch_checks);
+        founding.start(&cluster, duration)?;
         self.run_faults(&cluster, &settings, duration)?;
         let recovery_ticks = check_recovery(&cluster, &settings, &recorder, endless_tasks)?;
         if let Some(holder_checks) = &holder_checks {
@@ -297,6 +305,10 @@ impl Run {
         Ok(Report { watchers, watch_events, leases, locks, ..report })
     }
 
+    fn changes_members(&self) -> bool {
+        self.faults.is_none() && self.profile.changes_members(self.seed)
+    }
+
     /// Runs the first phase. If the members change, the phase lasts until all changes are complete.
     fn run_faults(
         &self,
@@ -304,20 +316,23 @@ impl Run {
         settings: &RunSettings,
         duration: Duration,
     ) -> Result<(), Failure> {
-        if self.faults.is_some() || !self.profile.changes_members(self.seed) {
-            return cluster.run_for(duration);
-        }
-        let mut rng = SimRng::for_component(self.seed, "stranger");
-        cluster.shared.world.lock().stranger =
-            rng.chance(300_000).then(|| Stranger::new(rng, ATTACK_RATE));
-        let rng = SimRng::for_component(self.seed, "operator");
-        let activity = Operator::start(cluster, rng, settings.election, duration);
+        let plan = OperatorPlan {
+            election: settings.election,
+            duration,
+            has_autopilot: settings.autopilot,
+            has_holders: self.holders,
+        };
+        let activity =
+            if self.changes_members() { Operator::start(cluster, plan) } else { Arc::default() };
         cluster.run_for(duration)?;
         cluster.end_faults();
+        founding::wait_for_members(cluster, settings)?;
         let bound = settings.election * MEMBER_CHANGE_ELECTIONS + INVITATION_TTL * 10;
         cluster.run_until(bound, |_| activity.lock().is_none())?;
         if let Some(activity) = activity.lock().clone() {
-            cluster.fail(format!("{bound:?} after the last fault, the operator still {activity}"));
+            cluster.fail(format!(
+                "invariant 17: {bound:?} after the last fault, the operator still {activity}"
+            ));
         }
         cluster.failure().map_or(Ok(()), Err)
     }
@@ -388,11 +403,15 @@ fn check_recovery(
     cluster.run_until(bound, |it| it.names().iter().all(|name| has_opened(it, name)))?;
     let refuses = |name: &String| cluster.refuses(name).unwrap_or_default();
     if !cluster.has_quorum() {
-        // The disks of too many members are damaged, and these members correctly refuse to open.
-        if !cluster.names().iter().any(refuses) {
+        // The disks of too many members are damaged, so they cannot heal.
+        if !cluster.shared.world.lock().nodes.iter().any(|node| node.is_damaged) {
             cluster.fail("the voters have no quorum, although no disk is damaged");
         }
         return cluster.run_for(bound).map(|()| 0);
+    }
+    if !cluster.run_until(bound, |it| find_joining(it).is_none())? {
+        let name = find_joining(cluster).unwrap_or_default();
+        cluster.fail(format!("invariant 17: {name} does not vote {bound:?} after the last fault"));
     }
     for name in cluster.names().into_iter().filter(|name| !refuses(name)) {
         let Ok(store) = cluster.store(&name) else {
@@ -417,6 +436,12 @@ fn check_recovery(
         cluster.fail("a client got no result within an hour");
     }
     cluster.failure().map_or_else(|| Ok(count_ticks(took, settings.heartbeat / 2)), Err)
+}
+
+/// Returns a running node that is not a member with its final role.
+fn find_joining(cluster: &Cluster) -> Option<String> {
+    let is_joining = |node: &&SimNode| node.replica().is_some_and(|it| !has_final_role(it));
+    cluster.shared.world.lock().nodes.iter().find(is_joining).map(|node| node.name.clone())
 }
 
 /// Checks that all watchers soon receive the remaining events, when there are no more writes.
@@ -482,6 +507,7 @@ struct RunSettings {
     /// Members whose names sort before this string get the smallest limit on the size of envelopes.
     small_envelopes_before: &'static str,
     inflight: usize,
+    autopilot: bool,
 }
 
 impl RunSettings {
@@ -500,6 +526,7 @@ impl RunSettings {
                 .copied()
                 .unwrap_or_default(),
             inflight: 1 + rng.position(64),
+            autopilot: rng.chance(500_000),
         }
     }
 
@@ -513,6 +540,8 @@ impl RunSettings {
             .max_inflight_appends(self.inflight)
             .promotion_delay(self.election / 2)
             .invitation_ttl(INVITATION_TTL)
+            .autopilot(self.autopilot)
+            .remove_after(self.election * REMOVAL_ELECTIONS)
             .segment_bytes(64 << 10);
         if Settings::new(&config).name.as_str() >= self.small_envelopes_before {
             return config;

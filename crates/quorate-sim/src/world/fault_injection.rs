@@ -293,7 +293,7 @@ impl World {
     }
 
     fn flip_random_bit(&mut self, fault: Fault, position: usize) -> Option<String> {
-        let node = self.nodes.get(position)?;
+        let node = self.nodes.get(position).filter(|_| !self.is_founding)?;
         let is_intact = |other: &SimNode| !other.is_damaged && other.id != node.id;
         if fault == Fault::BitRot && !node.is_damaged && !self.has_quorum_of(is_intact) {
             return None;

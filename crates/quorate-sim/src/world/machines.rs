@@ -2,19 +2,29 @@
 //!
 //! A machine keeps its name and its position. Its disk, its addresses and its member can change.
 
-use std::sync::Arc;
-
 use super::World;
 use super::process::{InterruptedIo, PowerFailure};
-use crate::checker::{is_active, is_quorum};
+use crate::checker::{has_final_role, is_open, is_quorum};
 use crate::disk::MemoryDisk;
-use crate::node::{ProcessState, SimNode};
-use quorate::internals::{EnvelopeAddress, ErrorInternals, RaftRole, Replica, Settings};
-use quorate::members::{Invitation, MemberState};
+use crate::node::{ProcessState, SEED_NAME, SimNode};
+use quorate::internals::{EnvelopeAddress, ErrorInternals, RaftRole, Replica};
+use quorate::members::MemberState;
 use quorate::{Config, Error, NodeId, Result};
 
 /// The maximum number of machines, including those whose members have left.
 pub(crate) const MAX_MACHINES: usize = 32;
+
+/// The ids of the first machines. Election timeouts derive from ids, so the golden scripts depend
+/// on these arbitrary numbers.
+const FIRST_IDS: [u64; 7] = [
+    0x0c3c_c6bf_f089_45b1,
+    0x30ba_501f_2ffc_8b95,
+    0xd2d8_5a67_8e62_0fb5,
+    0x9851_14d5_1438_1160,
+    0xd965_53c7_ed1a_316b,
+    0x25e6_969a_8a4c_2170,
+    0xab1b_0424_ece4_dcbe,
+];
 
 /// Changes the configuration of a new machine.
 pub(crate) type Configure = Box<dyn Fn(Config) -> Config + Send>;
@@ -27,9 +37,11 @@ impl World {
             let text = format!("too many machines: {} (limit {MAX_MACHINES})", position + 1);
             return Err(Error::invalid(text));
         }
-        let node = SimNode::new(config, address)?;
+        let derived = (position as u64).wrapping_mul(FIRST_IDS[0]);
+        let id = NodeId::new(FIRST_IDS.get(position).copied().unwrap_or(derived));
+        let node = SimNode::new(id, config, address);
         let (cluster, incarnation) = Default::default();
-        let max_message_bytes = Settings::new(&node.config).max_message_bytes;
+        let max_message_bytes = node.settings.max_message_bytes;
         let address = EnvelopeAddress { cluster, node: node.id, incarnation, max_message_bytes };
         self.trace.add_name(node.name.clone(), address);
         self.coverage.add_member(node.id);
@@ -37,23 +49,33 @@ impl World {
         Ok(position)
     }
 
-    /// Starts an invited member on an empty disk, on the machine with its name or on a new machine.
-    pub(crate) fn join(&mut self, invitation: Invitation) -> Result<()> {
-        let (name, address) = (invitation.name().to_owned(), invitation.address().to_owned());
-        let id = invitation.id();
+    /// Returns the configuration of a new replica, which searches at [`SEED_NAME`].
+    pub(crate) fn new_config(&self, name: &str, address: &str) -> Result<Config> {
+        let config = Config::new(name, format!("/{name}")).seeds([SEED_NAME]);
         let config =
-            (self.configure)(Config::new(&name, format!("/{name}")).invitation(invitation));
-        config.validate()?;
+            (self.configure)(if address == name { config } else { config.address(address) });
+        config.validate().map(|()| config)
+    }
+
+    /// Starts a replica with an empty disk, on the machine with its name or on a new machine.
+    pub(crate) fn join(&mut self, name: &str, address: &str) -> Result<()> {
+        let config = self.new_config(name, address)?;
         let Some(position) = self.nodes.iter().position(|node| node.name == name) else {
-            return self.add_machine(config, address).map(|position| self.start_if_down(position));
+            let position = self.add_machine(config, address.to_owned())?;
+            self.start_if_down(position);
+            return Ok(());
         };
         self.replace_disk(position, MemoryDisk::new());
-        if let Some(node) = self.nodes.get_mut(position) {
-            node.config = config.vfs(Arc::new(node.disk.clone()));
-            (node.member, node.addresses) = (id, vec![address]);
-        }
+        self.nodes[position].set_config(config);
+        self.nodes[position].addresses = vec![address.to_owned()];
         self.start_if_down(position);
         Ok(())
+    }
+
+    /// Kills the process of a machine, and takes the machine out of use. Its disk stays.
+    pub(crate) fn switch_off(&mut self, position: usize) {
+        self.stop(position, InterruptedIo::Nothing, PowerFailure::None);
+        self.nodes[position].state = ProcessState::Retired(MemberState::Removed);
     }
 
     /// Kills the process of a machine, and gives it another disk. The process stays down.
@@ -63,30 +85,30 @@ impl World {
         }
         let Some(node) = self.nodes.get_mut(position) else { return };
         node.next_generation();
-        node.config = node.config.clone().vfs(Arc::new(disk.clone()));
         (node.disk, node.state, node.is_damaged) = (disk, ProcessState::Down, false);
+        node.set_config(node.config.clone());
         self.lost.insert(node.member);
         self.notify_replaced(position);
     }
 
-    /// Records the id of the member that runs on a machine. Returns whether the id has changed.
-    pub(crate) fn update_member_id(&mut self, position: usize) -> bool {
-        let Some(node) = self.nodes.get_mut(position) else { return false };
-        let id = node.replica().map_or(node.member, |replica| replica.address().node);
-        std::mem::replace(&mut node.member, id) != id
+    /// Records the ids of a node that has opened, or has become a new member.
+    pub(super) fn update_ids(&mut self, position: usize) {
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        let Some(address) = node.replica().map(|replica| *replica.address()) else { return };
+        node.member = address.node;
+        self.trace.set_address(position, address);
     }
 
-    /// Returns the running member that has applied the most entries.
+    /// Returns the running member that has applied the most entries. An open cluster comes first.
     pub(crate) fn newest(&self) -> Option<&Replica> {
         newest(&self.nodes)
     }
 
     /// Returns the machine that has the data of a member and can run it.
     pub(crate) fn machine_of(&self, id: NodeId) -> Option<&SimNode> {
-        // A founder whose disk is replaced before the cluster is founded has lost nothing.
-        let is_active = |node: &SimNode| node.replica().is_some_and(is_active);
-        let has_data = |node: &&SimNode| !self.lost.contains(&id) || is_active(node);
-        self.nodes.iter().filter(|node| node.member == id && node.can_run()).find(has_data)
+        self.nodes
+            .iter()
+            .find(|node| node.member == id && node.can_run() && !self.lost.contains(&id))
     }
 
     /// Returns whether the voters that can run with their data are a quorum.
@@ -109,31 +131,37 @@ impl World {
 
     /// Returns whether the cluster is stable.
     ///
-    /// In a stable cluster, all members that can open are up and have applied the same entries, one
-    /// member leads, and no change of the members is pending. If no quorum is possible, the members
-    /// only need to be up and not paused or stalled.
+    /// In a stable cluster, all nodes that can open are up, have their final roles and have applied
+    /// the same entries, one member leads, and no change of the members is pending. If no quorum is
+    /// possible, the members only need to be up and not paused or stalled.
     pub(crate) fn is_settled(&self) -> bool {
         if self.is_any_down() || !self.is_unblocked() {
             return false;
         }
         let Some(newest) = self.newest().map(Replica::machine) else { return true };
-        let up: Vec<_> = running_members(&self.nodes).map(|(_, it)| it.status()).collect();
-        let has_leader = up.iter().any(|it| it.role == RaftRole::Leader);
-        let is_same = up.iter().all(|it| {
-            let applied = newest.applied().0;
-            (it.applied, it.last_index, &it.state) == (applied, applied, &MemberState::Active)
-        });
-        has_leader && is_same && newest.members().pending().is_none() || !self.has_quorum()
+        let (up, applied) = (|| running_members(&self.nodes).map(|(_, it)| it), newest.applied().0);
+        let is_current = |replica: &Replica| {
+            let status = replica.status();
+            (status.last_index, status.state) == (applied, MemberState::Active)
+        };
+        let is_stable = up().all(|it| it.machine().applied().0 == applied && has_final_role(it))
+            && up().all(is_current)
+            && up().any(|replica| replica.status().role == RaftRole::Leader)
+            && newest.members().pending().is_none();
+        is_stable || !self.has_quorum()
     }
 }
 
 fn newest(nodes: &[SimNode]) -> Option<&Replica> {
-    nodes.iter().filter_map(SimNode::replica).max_by_key(|replica| replica.machine().applied().0)
+    let replicas = nodes.iter().filter_map(SimNode::replica);
+    replicas.max_by_key(|replica| (is_open(replica), replica.machine().applied().0))
 }
 
-/// Returns the running nodes with the ids of their machines, except those of removed members.
+/// Returns the running nodes with the ids of their machines, except those removed for good.
 pub(crate) fn running_members(nodes: &[SimNode]) -> impl Iterator<Item = (NodeId, &Replica)> {
     let members = newest(nodes).map(|replica| replica.machine().members());
-    let is_member = move |node: &&SimNode| !members.is_some_and(|it| it.is_removed(node.member));
+    let is_member = move |node: &&SimNode| {
+        members.is_none_or(|it| !it.is_removed(node.member) || it.may_return(node.member))
+    };
     nodes.iter().filter(is_member).filter_map(|node| Some((node.id, node.replica()?)))
 }

@@ -1,6 +1,7 @@
 //! The life cycle of a simulated member: it opens, runs its event loop, writes, halts or crashes.
 
 use std::io;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,11 +15,12 @@ use crate::node_api::SimNodeApi;
 use crate::rng::SimRng;
 use crate::trace::TraceEvent;
 use quorate::Error;
-use quorate::internals::{Input, LogRoom, LogWrite, NotifyBudget, nanos};
+use quorate::internals::{Input, LogRoom, LogWrite, NotifyBudget, SecretSeed, nanos};
 use quorate::members::MemberState;
 
 /// The range of the duration of a sync on a disk without faults.
-const SYNC_LATENCY: (Duration, Duration) = (Duration::from_micros(50), Duration::from_micros(300));
+pub(super) const SYNC_LATENCY: (Duration, Duration) =
+    (Duration::from_micros(50), Duration::from_micros(300));
 
 /// The number of records that one GC step examines. The number is small, so that GC usually takes
 /// several steps.
@@ -40,7 +42,7 @@ const MAX_OPS_BEFORE_CRASH: u64 = 12;
 /// How many processes in a million crash while they open, if the faults include crashes.
 const OPEN_CRASH_RATE: u32 = 150_000;
 
-/// The maximum number of disk operations that an opening member completes before a crash.
+/// The maximum number of disk operations before a crash while a member opens or is created.
 const MAX_OPS_BEFORE_OPEN_CRASH: u64 = 40;
 
 /// The disk I/O that the end of a process interrupts.
@@ -66,7 +68,7 @@ pub(crate) enum PowerFailure {
 impl World {
     /// Starts the process of a member that is down.
     pub(crate) fn open(&mut self, position: usize) {
-        let incarnation = self.incarnation();
+        let seed = SecretSeed(self.rng.number());
         let now = self.local_now(position);
         let open_crash = self.draw_open_crash();
         let max_changes = self.max_changes;
@@ -79,22 +81,19 @@ impl World {
         if let Some((within, power)) = open_crash {
             node.disk.plan(Plan::StopAt(within));
             // The process crashes, so the result does not matter.
-            drop(quorate::internals::open(&node.config, now, max_changes, || Ok(incarnation)));
+            drop(quorate::internals::open(&node.config, now, max_changes, seed));
             return self.on_open_crash(position, power);
         }
-        let opened =
-            match quorate::internals::open(&node.config, now, max_changes, || Ok(incarnation)) {
-                Ok(opened) => opened,
-                Err(error) => return self.on_open_error(position, &error),
-            };
+        let opened = match quorate::internals::open(&node.config, now, max_changes, seed) {
+            Ok(opened) => opened,
+            Err(error) => return self.on_open_error(position, &error),
+        };
         let runtime = self.runtime.clone().expect("the builder sets the runtime first");
         let replica = &opened.driver.replica;
-        let (cluster, limits) = (opened.address.cluster, opened.limits);
         let api = Arc::new(SimNodeApi::new(
             runtime,
             position,
-            cluster,
-            limits,
+            opened.limits,
             opened.mailbox,
             replica,
             &self.wakeups,
@@ -120,29 +119,28 @@ impl World {
             is_disk_full: false,
             space_check_at: 0,
             is_job_running: false,
+            may_found: false,
+            has_new_directory: false,
             _lock: opened.lock,
         }));
-        for (reached, path) in
-            [(was_torn, RarePath::TornTail), (fell_back, RarePath::OlderSnapshot)]
-        {
-            if reached {
-                self.coverage.hit(path);
-            }
-        }
-        self.update_member_id(position);
-        self.trace.set_address(position, opened.address);
+        let paths = [(was_torn, RarePath::TornTail), (fell_back, RarePath::OlderSnapshot)];
+        paths.into_iter().filter(|(reached, _)| *reached).for_each(|(_, it)| self.coverage.hit(it));
+        self.update_ids(position);
         let (applied, last) = (status.applied.get(), status.last_index.get());
         self.add(TraceEvent::Opened { node: position, applied, last });
+        if let Some(obstacle) = status.obstacle.filter(|_| status.state == MemberState::Healing) {
+            self.add(TraceEvent::Note { text: format!("{}: {obstacle}", self.name(position)) });
+        }
         self.notify(position, |node, it| {
             Some(MemberEvent::Opened { node, replica: it.replica()? })
         });
         self.schedule_iteration(position);
     }
 
-    /// Decides at random whether the process crashes while it opens: after how many disk
-    /// operations, and whether the machine loses power. Returns `None` if the current faults
-    /// include no crashes.
-    fn draw_open_crash(&mut self) -> Option<(u64, PowerFailure)> {
+    /// Decides at random whether the process crashes while it opens or creates a member: after how
+    /// many disk operations, and whether the machine loses power. Returns `None` if the current
+    /// faults include no crashes.
+    pub(super) fn draw_open_crash(&mut self) -> Option<(u64, PowerFailure)> {
         let has = |fault| self.faults_enabled && !self.suspends_crashes && self.faults.has(fault);
         let (killed, loses_power) = (has(Fault::Crash), has(Fault::PowerLoss));
         if !(killed || loses_power) || !self.rng.chance(OPEN_CRASH_RATE) {
@@ -186,7 +184,7 @@ impl World {
         }
     }
 
-    fn open_later(&mut self, position: usize) {
+    pub(super) fn open_later(&mut self, position: usize) {
         if self.is_manual {
             return;
         }
@@ -221,11 +219,11 @@ impl World {
             Err(error) => return self.halt(position, error),
         };
         api.publish(&driver.replica);
-        let sends = std::mem::take(&mut queues.sends);
+        let (sends, searches) = (take(&mut queues.sends), take(&mut queues.searches));
         let (applied, _) = driver.replica.machine().applied();
         let (term, applied) = (driver.replica.term().get(), applied.get());
-        if self.update_member_id(position) {
-            self.coverage.hit(RarePath::Rejoined);
+        if take(&mut running.has_new_directory) {
+            self.on_created(position);
         }
         self.add(TraceEvent::Iterated { node: position, term, applied });
         // Before garbage collection, so that the checkers see every version of each key.
@@ -241,6 +239,9 @@ impl World {
         let wake_at = clock.when(running.driver.wake_at());
         for (address, envelope) in sends {
             self.send(position, &address, envelope);
+        }
+        for (address, message) in searches {
+            self.send_to(position, &address, &message);
         }
         responses.send(&api.mailbox);
         let budget = NotifyBudget {
@@ -282,7 +283,7 @@ impl World {
         if running.writing.is_some() || idle {
             return;
         }
-        running.writing = Some(std::mem::take(&mut queues.writes));
+        running.writing = Some(take(&mut queues.writes));
         running.since = now;
         let done = begins.saturating_add(nanos(takes));
         self.schedule_write_done(position, generation, done);
@@ -357,7 +358,7 @@ impl World {
         if let Some(last) = batch.last() {
             running.api.mailbox.push_report(Input::Persisted(last.ticket));
         }
-        if std::mem::take(&mut running.is_write_overdue) {
+        if take(&mut running.is_write_overdue) {
             running.api.mailbox.push_report(Input::DiskOverdue(false));
             self.coverage.set_overdue(position, false);
         }
@@ -393,62 +394,7 @@ impl World {
         if let Some(entry) = batch.iter().filter_map(|persist| persist.entries.last()).next_back() {
             self.add(TraceEvent::Synced { node: position, last: entry.index.get() });
         }
-        self.notify_durable(position, batch);
-    }
-
-    // ---- snapshots
-
-    fn start_snapshot_job(&mut self, position: usize) {
-        let latency = self.draw_latency(SYNC_LATENCY.0, SYNC_LATENCY.1 * 10);
-        let Some(node) = self.nodes.get_mut(position) else { return };
-        let (generation, slow) = (node.generation, node.slow);
-        let Some(running) = node.running_mut() else { return };
-        if running.is_job_running || running.queues.jobs.is_empty() {
-            return;
-        }
-        running.is_job_running = true;
-        self.schedule(
-            latency.saturating_add(slow),
-            SimEvent::JobDone { node: position, generation },
-        );
-    }
-
-    pub(crate) fn on_job_done(&mut self, position: usize, generation: u64) {
-        if !self.is_current_generation(position, generation) {
-            return;
-        }
-        let now = self.now;
-        let Some(node) = self.nodes.get_mut(position) else { return };
-        let retry_at = node.blocked_until();
-        if now < retry_at {
-            return self.schedule_at(retry_at, SimEvent::JobDone { node: position, generation });
-        }
-        self.run_snapshot_job(position);
-    }
-
-    /// Runs the oldest snapshot job.
-    pub(crate) fn run_snapshot_job(&mut self, position: usize) {
-        let Some(running) = self.nodes.get_mut(position).and_then(|it| it.running_mut()) else {
-            return;
-        };
-        running.is_job_running = false;
-        let Some(job) = running.queues.jobs.pop_front() else { return };
-        match running.worker.run_job(job, || false) {
-            Ok(Some(report)) => {
-                let taken = match &report {
-                    Input::SnapshotTaken { file, .. } => Some(file.metadata.index.get()),
-                    _ => None,
-                };
-                running.api.mailbox.push_report(report);
-                if let Some(index) = taken {
-                    self.add(TraceEvent::Snapshot { node: position, index });
-                }
-                self.schedule_iteration(position);
-            }
-            Ok(None) => {}
-            Err(error) => return self.halt(position, error),
-        }
-        self.start_snapshot_job(position);
+        self.notify_of(position, |node| MemberEvent::Durable { node, batch });
     }
 
     // ---- halts and crashes
@@ -457,7 +403,7 @@ impl World {
     ///
     /// This is a violation unless a disk fault explains it. A member that was removed or has lost
     /// its data is not restarted, and the checkers verify the reason.
-    fn halt(&mut self, position: usize, error: Error) {
+    pub(super) fn halt(&mut self, position: usize, error: Error) {
         let text = match std::error::Error::source(&error) {
             Some(cause) => format!("{error}: {cause}"),
             None => error.to_string(),
@@ -470,7 +416,9 @@ impl World {
         let Some(node) = self.nodes.get_mut(position) else { return };
         let may_halt =
             retired.is_some() || self.is_byzantine && (error.is_halted() || error.is_corrupt());
-        if !may_halt && (!is_explained_by_fault(node, &error) || is_full(&error)) {
+        // A full disk halts only a node whose new directory is incomplete.
+        let is_member = node.replica().is_some_and(|replica| replica.inspector().is_member());
+        if !may_halt && (!is_explained_by_fault(node, &error) || is_full(&error) && is_member) {
             let name = node.name.clone();
             return self.fail(format!("{name} halts, but no disk fault explains it: {text}"));
         }
@@ -494,7 +442,9 @@ impl World {
 
     /// Kills a process at a random disk operation. With `power`, the machine also loses power.
     pub(crate) fn crash(&mut self, position: usize, power: bool) {
-        let (batch, within) = (self.rng.chance(500_000), self.rng.below(MAX_OPS_BEFORE_CRASH));
+        let is_creating = self.nodes.get(position).and_then(SimNode::running_plan).is_some();
+        let max_ops = if is_creating { MAX_OPS_BEFORE_OPEN_CRASH } else { MAX_OPS_BEFORE_CRASH };
+        let (batch, within) = (self.rng.chance(500_000) && !is_creating, self.rng.below(max_ops));
         let interrupted =
             if batch { InterruptedIo::Batch(within) } else { InterruptedIo::Job(within) };
         let power =
@@ -508,6 +458,9 @@ impl World {
         interrupted: InterruptedIo,
         power: PowerFailure,
     ) {
+        if matches!(interrupted, InterruptedIo::Job(_)) {
+            self.announce_job(position);
+        }
         let Some(node) = self.nodes.get_mut(position) else { return };
         if !node.can_run() {
             return;

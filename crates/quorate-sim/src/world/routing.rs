@@ -1,17 +1,23 @@
-//! Carries envelopes between machines, as a transport does.
+//! Carries envelopes, probes and answers between machines, as a transport does.
 //!
 //! A sender knows only addresses. An envelope goes to the machine that has the address at the time
-//! of sending, regardless of which member runs on that machine.
+//! of sending, regardless of which member runs on that machine. A message to [`SEED_NAME`] goes to
+//! all machines.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::stranger::STRANGER_NAME;
 use super::{SimEvent, World};
-use crate::network::{Delivery, HeldEnvelope, named_ends};
-use crate::node::SimNode;
+use crate::network::{Delivery, HeldEnvelope, named_cluster, named_ends};
+use crate::node::{SEED_NAME, SimNode};
 use crate::trace::TraceEvent;
 use quorate::NodeId;
-use quorate::internals::{Envelope, Settings, decode_if_rare, is_about_members, nanos};
+use quorate::internals::{
+    Contact, Envelope, MemberInput, SearchInput, SearchMessage, decode_if_rare, is_about_members,
+    nanos,
+};
 
 impl World {
     pub(crate) fn send(&mut self, from: usize, address: &str, envelope: Bytes) {
@@ -24,7 +30,7 @@ impl World {
             self.coverage.on_message(from, to, &body);
         }
         let limit = |position: usize| {
-            self.nodes.get(position).map_or(0, |it| Settings::new(&it.config).max_message_bytes)
+            self.nodes.get(position).map_or(0, |it| it.settings.max_message_bytes)
         };
         let size = envelope.len();
         if size > limit(from) {
@@ -32,37 +38,93 @@ impl World {
         }
         // Like a real transport, the receiver rejects envelopes that are too large for it.
         let fits = size <= limit(to);
-        let (first, second) = match self.network.draw_delivery(from, to) {
-            _ if !fits => (None, None),
-            Delivery::Lost => (None, None),
-            Delivery::Once(delay) => (Some(delay), None),
-            Delivery::Twice(first, second) => (Some(first), Some(second)),
+        let delivery = match self.network.draw_delivery(from, to) {
+            _ if !fits => Delivery::Lost,
             Delivery::Held if !self.holds_hellos && is_about_members(&envelope) => {
-                (Some(std::time::Duration::ZERO), None)
+                Delivery::Once(Duration::ZERO)
             }
             Delivery::Held => {
                 self.add(TraceEvent::Held { from, to, envelope: envelope.clone() });
                 return self.held.push(HeldEnvelope { from, to, envelope });
             }
+            delivery => delivery,
         };
-        let arrives = first.map(|delay| self.now.saturating_add(nanos(delay)));
-        if let Some(delay) = first.max(second).filter(|_| self.faults_enabled) {
-            self.delayed_until = self.delayed_until.max(self.now.saturating_add(nanos(delay)));
+        let arrives =
+            self.transmit(delivery, || SimEvent::Arrive { from, to, envelope: envelope.clone() });
+        self.add(TraceEvent::Sent { from, to, envelope, arrives });
+    }
+
+    /// Sends a probe or an answer to every machine at an address.
+    pub(crate) fn send_to(&mut self, from: usize, address: &str, message: &Bytes) {
+        let Some(node) = self.nodes.get(from) else { return };
+        let Some(own_address) = node.replica().map(|it| it.own_address().to_owned()) else {
+            return;
+        };
+        let sender = Contact { name: node.settings.name.clone(), address: own_address };
+        let message = match SearchMessage::open(&sender, message) {
+            Ok(message) => Box::new(message),
+            Err(error) => {
+                return self.fail(format!("{} sends no valid message: {error}", sender.name));
+            }
+        };
+        if address == STRANGER_NAME {
+            return self.check_search_disclosure(from, &message);
         }
-        self.add(TraceEvent::Sent { from, to, envelope: envelope.clone(), arrives });
-        if let Some(delay) = second {
-            self.schedule(delay, SimEvent::Arrive { from, to, envelope: envelope.clone() });
+        self.attack_search(from, &message);
+        for to in self.resolve(from, address) {
+            let delivery = match self.network.draw_delivery(from, to) {
+                Delivery::Held if !self.holds_hellos => Delivery::Once(Duration::ZERO),
+                delivery => delivery,
+            };
+            let arrives = self.transmit(delivery, || {
+                let (sender, message) = (sender.clone(), message.clone());
+                SimEvent::ArriveSearch { from, to, sender, message }
+            });
+            self.add(TraceEvent::Searched { from, to, message: message.clone(), arrives });
         }
-        if let Some(delay) = first {
-            self.schedule(delay, SimEvent::Arrive { from, to, envelope });
+    }
+
+    /// Returns the machines at an address, and reports the number behind a name to the sender.
+    fn resolve(&self, from: usize, address: &str) -> Vec<usize> {
+        if address != SEED_NAME {
+            return self.machine_at(address).into_iter().collect();
         }
+        let is_listed = |position: &usize| self.nodes[*position].is_behind_seed(address);
+        let machines: Vec<_> = (0..self.nodes.len()).filter(is_listed).collect();
+        let (address, nodes) = (address.to_owned(), machines.len());
+        self.report_search(from, SearchInput::Resolved { address, nodes });
+        machines
+    }
+
+    /// Schedules the arrival of each copy of a message. Returns the time of the first copy.
+    fn transmit(&mut self, delivery: Delivery, arrival: impl Fn() -> SimEvent) -> Option<u64> {
+        let times = delivery.delays().map(|delay| Some(self.now.saturating_add(nanos(delay?))));
+        for at in times.into_iter().flatten() {
+            if self.faults_enabled {
+                self.delayed_until = self.delayed_until.max(at);
+            }
+            self.schedule_at(at, arrival());
+        }
+        times[0]
+    }
+
+    /// Delivers a probe or an answer of a sender that the transport has verified.
+    pub(crate) fn deliver_search(&mut self, from: Contact, to: usize, message: Box<SearchMessage>) {
+        if self.report_search(to, SearchInput::Message(from, message)) {
+            self.schedule_iteration(to);
+        }
+    }
+
+    /// Queues an input of the search. Returns whether the receiver is running.
+    fn report_search(&self, to: usize, input: SearchInput) -> bool {
+        let running = self.nodes.get(to).and_then(SimNode::running);
+        running.map(|it| it.api.mailbox.push_hint(MemberInput::Search(input).into())).is_some()
     }
 
     /// Returns the machine with this address. If several machines have the address, prefers a
     /// running machine.
     fn machine_at(&self, address: &str) -> Option<usize> {
-        let has_address = |node: &SimNode| node.addresses.iter().any(|own| own == address);
-        let machines = self.nodes.iter().enumerate().filter(|(_, node)| has_address(node));
+        let machines = self.nodes.iter().enumerate().filter(|(_, node)| node.has_address(address));
         machines.min_by_key(|(_, node)| node.running().is_none()).map(|(position, _)| position)
     }
 
@@ -82,8 +144,13 @@ impl World {
     /// An envelope for another member or another cluster is dropped.
     pub(crate) fn deliver(&mut self, from: NodeId, to: usize, envelope: Bytes) {
         let Some(running) = self.nodes.get(to).and_then(SimNode::running) else { return };
-        let size = envelope.len();
-        if let Ok(envelope) = Envelope::open(running.driver.replica.address(), from, envelope) {
+        let (own, size) = (running.driver.replica.address(), envelope.len());
+        let cluster = named_cluster(&envelope);
+        if let Ok(envelope) = Envelope::open(own, from, envelope) {
+            if cluster != own.cluster {
+                let name = self.name(to);
+                return self.fail(format!("invariant 13: {name} accepts an envelope of {cluster}"));
+            }
             running.api.mailbox.push_envelope(envelope, size);
         }
         self.schedule_iteration(to);

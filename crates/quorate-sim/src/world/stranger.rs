@@ -5,18 +5,23 @@
 //! own ids, and sends hellos with every verdict and with views that list itself. Members must
 //! reject these envelopes, and must send no information about the cluster to the stranger's
 //! address.
+//!
+//! With the autopilot, every authenticated node may join. So the stranger sends probes and answers
+//! only to nodes without the autopilot, where they must achieve nothing either.
 
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 
 use super::World;
+use crate::checker::is_open;
 use crate::network::named_ends;
 use crate::node::SimNode;
 use crate::rng::SimRng;
 use quorate::internals::{
-    BootId, ClusterView, Envelope, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, Replica,
-    Verdict, ViewMember, checksum,
+    Answer, BootId, ClusterView, Contact, Envelope, EnvelopeAddress, EnvelopeBody, Hello,
+    HelloReply, JoinRequest, NodeReport, Probe, Replica, SearchMessage, Verdict, ViewMember,
+    checksum,
 };
 use quorate::{Incarnation, Index, NodeId, Term};
 
@@ -26,6 +31,9 @@ pub(crate) const STRANGER_NAME: &str = "stranger";
 /// How many envelopes in a million cause an attack in a run with a stranger.
 pub(crate) const ATTACK_RATE: u32 = 50_000;
 
+/// The default cluster token, which is no secret.
+const TOKEN: &str = "quorate";
+
 /// Forges envelopes. See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Stranger {
@@ -34,30 +42,26 @@ pub(crate) struct Stranger {
     rate: u32,
     /// The number of forged envelopes that the transport has delivered, by their kind.
     pub(crate) delivered: BTreeMap<u8, u64>,
+    /// The numbers of forged probes and of forged answers.
+    pub(crate) searches: [u64; 2],
 }
 
 impl Stranger {
     pub(crate) fn new(rng: SimRng, rate: u32) -> Self {
-        Self { rng, rate, delivered: BTreeMap::new() }
+        Self { rng, rate, delivered: BTreeMap::new(), searches: [0; 2] }
     }
 
     /// Forges a hello for `victim`, and returns the sender's id and the hello. `newest` provides
     /// the current member list.
     fn forge_hello(&mut self, victim: &Replica, newest: &Replica) -> Option<(NodeId, Bytes)> {
         let (own, known, rng) = (*victim.address(), victim.inspector().known_view(), &mut self.rng);
-        // A sole founder has no secret yet, so it cannot recognize a forged hello.
-        if known.members.len() == 1 && known.secrets.is_empty() {
-            return None;
-        }
         let current = newest.inspector().known_view();
         let imitated = rng.pick(&current.members)?;
         let (node, incarnation) = match rng.below(4) {
             0 => (imitated.id, imitated.incarnation.unwrap_or_default()),
             number => (NodeId::new(number), Incarnation::new(number - 1)),
         };
-        let (name, address) = (STRANGER_NAME.to_owned(), STRANGER_NAME.to_owned());
-        let stranger_entry =
-            ViewMember { id: node, name, address, incarnation: Some(incarnation), is_voter: true };
+        let stranger_entry = view_entry(node, incarnation);
         let claimed = if rng.chance(300_000) { imitated } else { &stranger_entry };
         let hello = Hello {
             name: claimed.name.clone(),
@@ -66,47 +70,102 @@ impl Stranger {
             boot: BootId::new(rng.number()),
             round: 0,
             has_state: rng.chance(800_000),
-            has_lost_data: rng.chance(200_000),
-            wants_rejoin: rng.chance(500_000),
             wants_reply: rng.chance(500_000),
             view: forged_view(rng, known, stranger_entry.clone()),
             reply: Some(HelloReply {
                 boot: victim.inspector().boot(),
                 round: 0,
-                verdict: draw_verdict(rng, known),
+                verdict: draw_verdict(rng),
             }),
         };
         let from = EnvelopeAddress { node, incarnation, ..own };
         Some((node, EnvelopeBody::Hello(Box::new(hello)).seal(&from, own.node, own.incarnation)))
     }
+
+    /// Forges what a member says about itself. The transport verifies only the address.
+    fn forge_report(&mut self, newest: &Replica) -> Option<(Contact, NodeReport)> {
+        let (members, rng) = (newest.machine().members(), &mut self.rng);
+        let imitated = members.iter().nth(rng.position(members.iter().len().max(1)))?;
+        let name = if imitated.name.is_empty() || rng.chance(300_000) {
+            STRANGER_NAME
+        } else {
+            &imitated.name
+        };
+        let report = NodeReport {
+            token: TOKEN.to_owned(),
+            is_empty: rng.chance(500_000),
+            cluster: newest.address().cluster,
+            is_open: true,
+            leader: Some(STRANGER_NAME.to_owned()),
+            member: imitated.incarnation.map(|it| (imitated.id, (it, imitated.boot))),
+        };
+        Some((Contact { name: name.to_owned(), address: STRANGER_NAME.to_owned() }, report))
+    }
+
+    /// Forges a probe that asks for a place, or for the place of a member.
+    fn forge_probe(&mut self, newest: &Replica) -> Option<(Contact, SearchMessage)> {
+        let (contact, sender) = self.forge_report(newest)?;
+        let (id, incarnation) = match sender.member.filter(|_| self.rng.chance(300_000)) {
+            Some((id, (incarnation, _))) => (id, incarnation),
+            None => (NodeId::new(1), Incarnation::new(1)),
+        };
+        let join = JoinRequest { cluster: sender.cluster, id, incarnation };
+        let join = self.rng.chance(700_000).then_some(join);
+        self.searches[0] += 1;
+        Some((contact, SearchMessage::Probe(Probe { sender, join, ..Probe::default() })))
+    }
+
+    /// Forges an answer to a probe of `victim`, with a view that accepts its request to join.
+    ///
+    /// A node without data has to trust its seeds. The stranger is no seed, so it knows the nonce
+    /// only of members with data, like a former member that still runs at its address.
+    fn forge_answer(
+        &mut self,
+        probe: &Probe,
+        victim: &Replica,
+        newest: &Replica,
+    ) -> Option<(Contact, SearchMessage)> {
+        let (contact, sender) = self.forge_report(newest)?;
+        let knows_nonce = is_open(victim) && victim.inspector().is_member();
+        let incarnation = probe.join.map_or(Incarnation::new(1), |join| join.incarnation);
+        let entry = view_entry(NodeId::new(1), incarnation);
+        let answer = Answer {
+            nonce: if knows_nonce { probe.nonce } else { self.rng.number() },
+            target: probe.target.clone(),
+            sender,
+            view: Some(forged_view(&mut self.rng, victim.inspector().known_view(), entry)),
+            refusal: None,
+        };
+        self.searches[1] += 1;
+        Some((contact, SearchMessage::Answer(answer)))
+    }
+}
+
+fn view_entry(id: NodeId, incarnation: Incarnation) -> ViewMember {
+    let (name, address) = (STRANGER_NAME.to_owned(), STRANGER_NAME.to_owned());
+    ViewMember { id, name, address, incarnation: Some(incarnation), is_voter: true }
 }
 
 /// Returns a view that claims to be newer than `known`, without its newest secret.
 fn forged_view(rng: &mut SimRng, known: &ClusterView, stranger_entry: ViewMember) -> ClusterView {
     let mut view = ClusterView { version: Index::new(u64::MAX), ..known.clone() };
-    if view.secrets.pop().is_none() || rng.chance(200_000) {
-        view.founders = (0..rng.below(2)).map(Incarnation::new).collect();
-    }
+    view.secrets.pop();
     view.members.retain(|member| member.id != stranger_entry.id && rng.chance(700_000));
     view.members.push(stranger_entry);
     view.members.sort_by_key(|member| member.id);
     view
 }
 
-fn draw_verdict(rng: &mut SimRng, known: &ClusterView) -> Verdict {
+fn draw_verdict(rng: &mut SimRng) -> Verdict {
     let welcome = |index| Verdict::Welcome {
         acknowledged: (Index::new(index), Term::default()),
         is_from_leader: true,
     };
-    match rng.below(9) {
-        0 => Verdict::Founding(vec![Incarnation::new(1); known.members.len()]),
-        1 => Verdict::OtherDirectory,
-        2 => Verdict::Outdated,
-        3 => Verdict::Removed,
-        4 => Verdict::Rejoin(NodeId::new(1)),
-        5 => Verdict::NameInUse,
-        6 => Verdict::OtherCluster,
-        7 => welcome(u64::MAX),
+    match rng.below(5) {
+        0 => Verdict::Outdated,
+        1 => Verdict::Removed { may_return: true },
+        2 => Verdict::Removed { may_return: false },
+        3 => welcome(u64::MAX),
         _ => welcome(0),
     }
 }
@@ -140,8 +199,40 @@ impl World {
                     *stranger.delivered.entry(kind).or_default() += 1;
                 }
             }
+            for position in [from, to] {
+                if !self.nodes[position].settings.autopilot
+                    && let Some((contact, probe)) =
+                        self.newest().and_then(|newest| stranger.forge_probe(newest))
+                {
+                    self.deliver_search(contact, position, Box::new(probe));
+                }
+            }
         }
         self.stranger = Some(stranger);
+    }
+
+    /// Lets the stranger, if there is one, answer a probe.
+    pub(crate) fn attack_search(&mut self, from: usize, message: &SearchMessage) {
+        let Some(mut stranger) = self.stranger.take() else { return };
+        let node = &self.nodes[from];
+        if let (SearchMessage::Probe(probe), false) = (message, node.settings.autopilot)
+            && let Some((victim, newest)) = node.replica().zip(self.newest())
+            && let Some((contact, answer)) = stranger.forge_answer(probe, victim, newest)
+        {
+            self.deliver_search(contact, from, Box::new(answer));
+        }
+        self.stranger = Some(stranger);
+    }
+
+    /// Checks that a message of the search to the stranger is an answer without members.
+    pub(crate) fn check_search_disclosure(&mut self, from: usize, message: &SearchMessage) {
+        let is_bare = |it: &Answer| it.view.is_none() && it.sender.member.is_none();
+        if !self.nodes[from].settings.autopilot
+            && !matches!(message, SearchMessage::Answer(answer) if is_bare(answer))
+        {
+            let name = self.name(from);
+            self.fail(format!("{name}: invariant 12: a stranger receives {message:?}"));
+        }
     }
 
     /// Delivers an envelope of the stranger, unless the transport knows its id at another address.

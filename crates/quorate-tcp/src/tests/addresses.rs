@@ -1,15 +1,13 @@
-//! Addresses that lead to the wrong node, to a useless one, or nowhere.
+//! Addresses that lead to the wrong node or nowhere.
 
-use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 
 use parking_lot::Mutex;
-use quorate::{Config, Lane, Node, NodeId};
+use quorate::{Lane, NodeId};
 
 use super::connections::listen;
 use super::{TIMEOUT, TestMember, endpoint};
-use crate::TcpTransport;
 use crate::endpoint::Endpoint;
 use crate::resolver::NameLookup;
 
@@ -85,32 +83,4 @@ fn a_lookup_that_hangs_is_not_repeated_and_does_not_block_the_last_known_address
     (0..6).for_each(|_| drop(listener.accept().unwrap()));
     assert_eq!(starts.try_iter().count(), 2);
     assert!(!member.log.try_iter().any(|event| event.contains("cannot resolve a name")));
-}
-
-#[test]
-fn a_node_that_has_halted_closes_its_connections_and_its_port() {
-    let dir = tempfile::tempdir().unwrap();
-    let transports =
-        ["a", "b"].map(|name| (name, TcpTransport::bind_without_tls("127.0.0.1:0").unwrap()));
-    let members = transports.each_ref().map(|(name, it)| (*name, it.local_addr().to_string()));
-    let open = |name: &str, data: &str, transport| {
-        let config = Config::new(name, dir.path().join(data)).initial_cluster(members.clone());
-        Node::open(config, transport).wait().unwrap()
-    };
-    let [a, b] = transports.map(|(name, transport)| open(name, name, transport));
-    for node in [&a, &b] {
-        node.store().put("key", "value").wait().unwrap();
-    }
-    b.close(TIMEOUT).wait().unwrap();
-    let address = &members[1].1;
-    let empty = open("b", "empty", TcpTransport::bind_without_tls(address).unwrap());
-    empty.wait_ready(TIMEOUT).wait().unwrap_err();
-    assert!(empty.status().halted.is_some());
-    // Member `a` continues to send hellos, so the transport notices the halt.
-    let start = std::time::Instant::now();
-    while let Ok(socket) = TcpStream::connect(address) {
-        assert!(start.elapsed() < TIMEOUT, "the port is still open");
-        // This waits until the transport closes the silent connection.
-        let _ = std::io::Read::read(&mut &socket, &mut [0]);
-    }
 }

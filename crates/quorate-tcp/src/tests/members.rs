@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 
 use bytes::Bytes;
-use quorate::{Lane, NodeId, Transport};
+use quorate::{ClusterId, Lane, NodeId, Transport};
 
 use super::connections::listen;
-use super::{CLUSTER, NodeReaction, Stranger, TIMEOUT, TestMember, endpoint, peer, tls};
+use super::{
+    CLOSED_PORT, CLUSTER, NodeReaction, Stranger, TIMEOUT, TestMember, endpoint, peer, tls,
+};
 use crate::codec::Hello;
 use crate::endpoint::Endpoint;
 use crate::resolver::NameLookup;
 use crate::test_authority::TestAuthority;
 
 const NO_PEERS: &[(u64, SocketAddr)] = &[];
-/// No process listens here, and the system does not give the port to another test.
-const CLOSED_PORT: &str = "127.0.0.1:1";
 
 /// Connects to `member` and sends a hello.
 fn introduce(member: &TestMember, from: u64, to: u64) -> Stranger {
@@ -143,6 +143,36 @@ fn a_new_id_replaces_all_connections() {
 }
 
 #[test]
+fn a_new_cluster_replaces_all_connections() {
+    let (member, (listener, address)) = (TestMember::start(1, None), listen());
+    member.set_peers(&[(2, address)]);
+    let outgoing = accept_both(&listener).map(|(_, connection)| connection);
+    let incoming = connect(&member, 3, 1);
+    *member.node.cluster.lock() = ClusterId::new(8);
+    member.set_peers(&[(2, address)]);
+    let hello = Stranger::new(listener.accept().unwrap().0).read_frame();
+    assert_eq!(Hello::decode(&hello).unwrap().cluster, ClusterId::new(8));
+    outgoing.into_iter().chain([incoming]).for_each(|mut old| old.keep_alive_until_end());
+    assert!(introduce(&member, 2, 1).read_text().contains("this member is in cluster 8"));
+    member.wait_for_event(&["WARN rejected a connection cluster=8"]);
+}
+
+#[test]
+fn a_node_that_searches_at_the_address_of_a_member_causes_no_warning() {
+    let authority = TestAuthority::new();
+    let [member, empty] =
+        [(1, "m1"), (2, "m2")].map(|(id, name)| TestMember::start(id, Some(tls(&authority, name))));
+    *empty.node.cluster.lock() = ClusterId::new(0);
+    empty.set_peers(NO_PEERS);
+    member.set_peers(&[(2, empty.address())]);
+    member.wait_for_event(&["INFO cannot connect to a member", "(m2) is still searching"]);
+    *empty.node.cluster.lock() = CLUSTER;
+    empty.set_peers(&[(1, member.address())]);
+    member.send_until_received(2, Lane::Bulk, &empty, b"after it has joined");
+    assert_eq!([member, empty].map(|it| it.take_events("rejected")), [[""; 0]; 2]);
+}
+
+#[test]
 fn the_node_can_change_the_members_and_reply_while_it_receives_from_a_moved_member() {
     let (member, (listener, address)) = (TestMember::start(1, None), listen());
     member.set_peers(&[(2, CLOSED_PORT)]);
@@ -194,7 +224,7 @@ fn a_connection_from_a_member_is_announced_to_the_link() {
 }
 
 #[test]
-fn the_rejections_for_a_replaced_member_are_logged_once_on_each_side() {
+fn the_attempts_to_reach_a_replaced_member_are_logged_once_and_cause_no_warning() {
     let replacement = TestMember::start(3, None);
     let address = replacement.address();
     replacement.set_peers(NO_PEERS);
@@ -209,8 +239,8 @@ fn the_rejections_for_a_replaced_member_are_logged_once_on_each_side() {
     // Two attempts are for the new id. The others are rejected, and repeated.
     (0..12).for_each(|_| attempts.recv_timeout(TIMEOUT).unwrap());
     other.send_until_received(3, Lane::Bulk, &replacement, b"to the new id");
+    other.wait_for_event(&["INFO", "wants to reach member 2, and this is member 3"]);
     for member in [other, replacement] {
-        member.wait_for_event(&["WARN", "wants to reach member 2, and this is member 3"]);
         // On a busy machine, a lookup can be slow.
         let others = member.log.try_iter().filter(|event| !event.contains("the lookup continues"));
         assert_eq!(others.filter(|it| !it.contains("peer=\"m3\"")).collect::<Vec<_>>(), [""; 0]);

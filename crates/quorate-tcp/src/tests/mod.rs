@@ -3,10 +3,11 @@
 
 mod addresses;
 mod connections;
-mod join;
 mod members;
 mod nodes;
 mod rejections;
+mod search;
+mod seeds;
 mod stranger;
 mod tls;
 
@@ -26,6 +27,7 @@ use tokio::sync::watch;
 use tracing::Dispatch;
 use tracing::dispatcher::{DefaultGuard, set_default};
 
+use crate::codec::SearchHello;
 use crate::counters::Counters;
 use crate::endpoint::{Endpoint, NodeInbox};
 use crate::test_authority::TestAuthority;
@@ -35,6 +37,8 @@ use crate::{TcpTransport, Tls};
 const TIMEOUT: Duration = Duration::from_secs(30);
 const CLUSTER: ClusterId = ClusterId::new(7);
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
+/// No process listens here, and the system does not give the port to another test.
+const CLOSED_PORT: &str = "127.0.0.1:1";
 
 /// A member whose node only records what it receives.
 struct TestMember {
@@ -42,14 +46,20 @@ struct TestMember {
     node: Arc<TestNode>,
     received: Receiver<(NodeId, Bytes)>,
     unreachable: Receiver<NodeId>,
+    /// The messages of the search with their senders, and what the transport reports about it.
+    messages: Receiver<(SearchHello, Bytes)>,
+    node_counts: Receiver<(String, usize)>,
+    rejections: Receiver<(String, String)>,
     log: Receiver<String>,
     /// Dropped after the transport.
     _runtime: Runtime,
 }
 
 /// The part of a node that a test can change.
-struct TestNode {
+pub(crate) struct TestNode {
     id: Mutex<NodeId>,
+    pub(crate) cluster: Mutex<ClusterId>,
+    address: Mutex<String>,
     /// Runs in the next call of `deliver`, and in the next call of `report_unreachable`.
     on_deliver: Mutex<Option<NodeReaction>>,
     on_unreachable: Mutex<Option<NodeReaction>>,
@@ -58,9 +68,35 @@ struct TestNode {
 type NodeReaction = Box<dyn FnOnce() + Send>;
 
 impl TestNode {
-    fn new(id: NodeId) -> Arc<Self> {
-        let (on_deliver, on_unreachable) = (Mutex::default(), Mutex::default());
-        Arc::new(Self { id: Mutex::new(id), on_deliver, on_unreachable })
+    pub(crate) fn new(id: NodeId) -> Arc<Self> {
+        Arc::new(Self {
+            id: Mutex::new(id),
+            cluster: Mutex::new(CLUSTER),
+            address: Mutex::default(),
+            on_deliver: Mutex::default(),
+            on_unreachable: Mutex::default(),
+        })
+    }
+
+    /// Creates an endpoint without TLS, which records nothing.
+    pub(crate) fn endpoint(self: &Arc<Self>) -> Endpoint {
+        let inbox = TestInbox {
+            node: Arc::clone(self),
+            deliver: channel().0,
+            report: channel().0,
+            deliver_from: channel().0,
+            report_nodes: channel().0,
+            report_rejection: channel().0,
+        };
+        Endpoint {
+            name: format!("m{}", inbox.id()),
+            max_message_bytes: MAX_MESSAGE_BYTES,
+            inbox: Box::new(inbox),
+            lookup: crate::resolver::system_lookup(),
+            tls: None,
+            peers: watch::Sender::new(None),
+            counters: Counters::default(),
+        }
     }
 }
 
@@ -68,11 +104,22 @@ struct TestInbox {
     node: Arc<TestNode>,
     deliver: Sender<(NodeId, Bytes)>,
     report: Sender<NodeId>,
+    deliver_from: Sender<(SearchHello, Bytes)>,
+    report_nodes: Sender<(String, usize)>,
+    report_rejection: Sender<(String, String)>,
 }
 
 impl NodeInbox for TestInbox {
     fn id(&self) -> NodeId {
         *self.node.id.lock()
+    }
+
+    fn cluster(&self) -> ClusterId {
+        *self.node.cluster.lock()
+    }
+
+    fn address(&self) -> String {
+        self.node.address.lock().clone()
     }
 
     fn deliver(&self, from: NodeId, envelope: Bytes) -> bool {
@@ -88,8 +135,17 @@ impl NodeInbox for TestInbox {
         let _ = self.report.send(peer);
     }
 
-    fn invitation(&self, _: &str) -> Option<quorate::members::Invitation> {
-        None
+    fn deliver_from(&self, sender: &SearchHello, message: Bytes) -> quorate::Result<()> {
+        let _ = self.deliver_from.send((sender.clone(), message));
+        Ok(())
+    }
+
+    fn report_nodes(&self, address: &str, nodes: usize) {
+        let _ = self.report_nodes.send((address.to_owned(), nodes));
+    }
+
+    fn report_rejection(&self, address: &str, reason: &str) {
+        let _ = self.report_rejection.send((address.to_owned(), reason.to_owned()));
     }
 }
 
@@ -103,18 +159,35 @@ impl TestMember {
         let (events, log) = channel();
         let runtime = runtime_with_log(events);
         let context = runtime.enter();
-        let transport = match endpoint.tls.clone() {
-            Some(tls) => TcpTransport::bind(address, tls),
-            None => TcpTransport::bind_without_tls(address),
-        };
-        let transport = Arc::new(transport.unwrap());
+        let transport = Arc::new(bind(address, endpoint.tls.clone()));
         let node = TestNode::new(endpoint.inbox.id());
+        *node.address.lock() = transport.local_addr().to_string();
         let (deliver, received) = channel();
         let (report, unreachable) = channel();
-        let inbox = Box::new(TestInbox { node: Arc::clone(&node), deliver, report });
+        let (deliver_from, messages) = channel();
+        let (report_nodes, node_counts) = channel();
+        let (report_rejection, rejections) = channel();
+        let inbox = Box::new(TestInbox {
+            node: Arc::clone(&node),
+            deliver,
+            report,
+            deliver_from,
+            report_nodes,
+            report_rejection,
+        });
         transport.start_endpoint(Endpoint { inbox, ..endpoint });
         drop(context);
-        Self { transport, node, received, unreachable, log, _runtime: runtime }
+        Self {
+            transport,
+            node,
+            received,
+            unreachable,
+            messages,
+            node_counts,
+            rejections,
+            log,
+            _runtime: runtime,
+        }
     }
 
     fn address(&self) -> SocketAddr {
@@ -156,22 +229,23 @@ impl TestMember {
             }
         }
     }
+
+    /// Returns the log events that have arrived and contain `text`, and discards the others.
+    fn take_events(&self, text: &str) -> Vec<String> {
+        self.log.try_iter().filter(|event| event.contains(text)).collect()
+    }
+}
+
+fn bind(address: &str, tls: Option<Tls>) -> TcpTransport {
+    match tls {
+        Some(tls) => TcpTransport::bind(address, tls).unwrap(),
+        None => TcpTransport::bind_without_tls(address).unwrap(),
+    }
 }
 
 /// Creates an endpoint without TLS, whose node ignores everything.
 pub(crate) fn endpoint(id: NodeId) -> Endpoint {
-    let node = TestNode::new(id);
-    let inbox = Box::new(TestInbox { node, deliver: channel().0, report: channel().0 });
-    Endpoint {
-        cluster: CLUSTER,
-        name: format!("m{id}"),
-        max_message_bytes: MAX_MESSAGE_BYTES,
-        inbox,
-        lookup: crate::resolver::system_lookup(),
-        tls: None,
-        peers: watch::Sender::new(None),
-        counters: Counters::default(),
-    }
+    TestNode::new(id).endpoint()
 }
 
 pub(crate) fn peer(id: u64, address: &(impl Display + ?Sized)) -> Peer {
@@ -237,9 +311,12 @@ impl Stranger {
     }
 
     fn send_frame(&mut self, payload: &[u8]) {
-        let length = u32::try_from(payload.len()).unwrap().to_le_bytes();
-        self.0.write_all(&length).unwrap();
-        self.0.write_all(payload).unwrap();
+        self.try_send_frame(payload).unwrap();
+    }
+
+    fn try_send_frame(&mut self, payload: &[u8]) -> io::Result<()> {
+        self.0.write_all(&u32::try_from(payload.len()).unwrap().to_le_bytes())?;
+        self.0.write_all(payload)
     }
 
     fn read_frame(&mut self) -> Vec<u8> {

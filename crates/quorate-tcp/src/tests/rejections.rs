@@ -46,11 +46,10 @@ fn a_program_with_another_protocol_is_rejected() {
 }
 
 #[test]
-fn a_hello_for_another_member_is_rejected() {
+fn a_hello_from_another_cluster_or_with_the_id_of_the_receiver_is_rejected() {
     let member = start();
     for (hello, reason) in [
         (Hello { cluster: ClusterId::new(8), ..HELLO }, "member 2 is in cluster 8, and this"),
-        (Hello { to: NodeId::new(3), ..HELLO }, "wants to reach member 3, and this is member 1"),
         (Hello { from: NodeId::new(1), ..HELLO }, "the other side has the id of this member: 1"),
     ] {
         let mut connection = Stranger::connect(&member);
@@ -59,6 +58,21 @@ fn a_hello_for_another_member_is_rejected() {
         member.wait_for_event(&["WARN rejected a connection", reason]);
     }
     assert_works(&member);
+}
+
+/// After two members have swapped their addresses, each of them reaches itself.
+#[test]
+fn a_hello_for_another_member_is_rejected_without_a_warning() {
+    let member = start();
+    let own = Hello { from: NodeId::new(1), lane: Lane::Urgent, ..HELLO };
+    for hello in [HELLO, own] {
+        let mut connection = Stranger::connect(&member);
+        connection.send_frame(&Hello { to: NodeId::new(3), ..hello }.encode());
+        connection.send_frame(b"for member 3");
+        assert!(connection.read_text().contains("wants to reach member 3, and this is member 1"));
+    }
+    assert_works(&member);
+    assert_eq!(member.take_events("WARN"), [""; 0]);
 }
 
 #[test]
@@ -107,23 +121,24 @@ fn health_checks_and_repeated_rejections_do_not_fill_the_log() {
         let end = std::io::copy(&mut &probe.0, &mut std::io::sink());
         assert!(end.is_ok());
     }
-    for _ in 0..20 {
+    for number in 0..40 {
         let mut other = Stranger::connect(&member);
-        other.send_frame(b"hello");
+        other.send_frame(&Hello { cluster: ClusterId::new(100 + number / 2), ..HELLO }.encode());
         other.read_text();
     }
     assert_works(&member);
-    let events: Vec<String> = member.log.try_iter().collect();
-    // If the probes were logged, fewer of these events would be.
-    let rejections =
-        events.iter().filter(|event| event.contains("does not speak the protocol")).count();
-    assert_eq!(rejections, 10, "{events:#?}");
+    let events = member.take_events("rejected a connection");
+    assert_eq!(events.len(), 10, "{events:#?}");
+    for (cluster, event) in (100..).map(ClusterId::new).zip(events) {
+        assert!(event.contains(&format!("member 2 is in cluster {cluster}")), "{event}");
+    }
 }
 
 #[test]
 fn idle_connections_do_not_lock_out_a_member() {
     let member = start();
-    let _idle: Vec<Stranger> = (0..100).map(|_| Stranger::connect(&member)).collect();
+    let _idle: Vec<Stranger> = (0..140).map(|_| Stranger::connect(&member)).collect();
+    member.wait_for_event(&["WARN rejected a connection", "too many connections without"]);
     assert_works(&member);
 }
 

@@ -1,28 +1,30 @@
 //! A node with a certificate of the members' authority that names no member.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate::internals::{Envelope, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, Verdict};
-use quorate::{Config, Inbox, Incarnation, Lane, Node, NodeId, Peer, Transport};
+use quorate::members::MemberState;
+use quorate::{ClusterId, Config, Inbox, Incarnation, Lane, Node, NodeId, Peer, Transport};
+use tempfile::TempDir;
 
-use super::{MAX_MESSAGE_BYTES, TIMEOUT, TestMember, endpoint, tls};
+use super::seeds::wait_for_obstacle;
+use super::{MAX_MESSAGE_BYTES, TIMEOUT, TestMember, bind, endpoint, tls};
 use crate::TcpTransport;
 use crate::endpoint::Endpoint;
 use crate::test_authority::TestAuthority;
 
-const STRANGER: NodeId = NodeId::new(9);
-
-/// The hellos that a member has sent.
-type SentHellos = Arc<Mutex<Vec<Hello>>>;
-
-/// Records hellos, so that the stranger knows the boot of a member, as a removed member does.
+/// Records a hello, so that the stranger knows the boot of a member, as a removed member does.
 struct RecordingTransport {
     inner: TcpTransport,
     inbox: Mutex<Option<Inbox>>,
-    hellos: SentHellos,
+    /// A healthy member sends no hellos. While this is set, all envelopes up to a hello are lost.
+    is_recording: Arc<AtomicBool>,
+    hellos: Sender<Hello>,
 }
 
 impl Transport for RecordingTransport {
@@ -36,15 +38,23 @@ impl Transport for RecordingTransport {
     }
 
     fn send(&self, to: NodeId, lane: Lane, envelope: Bytes) {
+        if !self.is_recording.load(Ordering::SeqCst) {
+            return self.inner.send(to, lane, envelope);
+        }
         let inbox = self.inbox.lock().clone().unwrap();
-        let hello = open_hello(&address(&inbox, to), inbox.id(), envelope.clone());
-        self.hellos.lock().extend(hello);
-        self.inner.send(to, lane, envelope);
+        if let Some(hello) = open_hello(&address(inbox.cluster(), to), inbox.id(), envelope) {
+            self.is_recording.store(false, Ordering::SeqCst);
+            self.hellos.send(hello).unwrap();
+        }
+    }
+
+    fn send_to(&self, address: &str, message: Bytes) {
+        self.inner.send_to(address, message);
     }
 }
 
-fn address(inbox: &Inbox, node: NodeId) -> EnvelopeAddress {
-    let (cluster, incarnation) = (inbox.cluster(), Incarnation::new(1));
+fn address(cluster: ClusterId, node: NodeId) -> EnvelopeAddress {
+    let incarnation = Incarnation::new(1);
     EnvelopeAddress { cluster, node, incarnation, max_message_bytes: MAX_MESSAGE_BYTES }
 }
 
@@ -55,52 +65,85 @@ fn open_hello(to: &EnvelopeAddress, from: NodeId, envelope: Bytes) -> Option<Hel
     }
 }
 
+/// The members `m1` and `m2` without the autopilot.
+struct ManualCluster {
+    nodes: [Node; 2],
+    addresses: [String; 2],
+    /// A hello of `m1`.
+    hello: Hello,
+    authority: TestAuthority,
+    dir: TempDir,
+}
+
+impl ManualCluster {
+    fn start() -> Self {
+        let (dir, authority) = (tempfile::tempdir().unwrap(), TestAuthority::new());
+        let transports =
+            ["m1", "m2"].map(|name| (name, bind("127.0.0.1:0", Some(tls(&authority, name)))));
+        let addresses = transports.each_ref().map(|(_, it)| it.local_addr().to_string());
+        let (hellos, recorded) = channel();
+        let [(first, is_recording), (second, _)] = transports.map(|(name, inner)| {
+            let config = Config::new(name, dir.path().join(name)).voters(2).autopilot(false);
+            let config = config.address(inner.local_addr().to_string()).seeds(&addresses);
+            let (inbox, hellos, flag) = (Mutex::default(), hellos.clone(), Arc::default());
+            let transport =
+                RecordingTransport { inner, inbox, is_recording: Arc::clone(&flag), hellos };
+            (Node::open(config.found_if_all_empty(true), transport).wait().unwrap(), flag)
+        });
+        second.wait_ready(TIMEOUT).wait().unwrap();
+        is_recording.store(true, Ordering::SeqCst);
+        let hello = recorded.recv_timeout(TIMEOUT).unwrap();
+        first.wait_ready(TIMEOUT).wait().unwrap();
+        Self { nodes: [first, second], addresses, hello, authority, dir }
+    }
+}
+
+/// MEM-43.
+#[test]
+fn without_the_autopilot_a_valid_certificate_does_not_make_a_stranger_a_member() {
+    let cluster = ManualCluster::start();
+    let transport = bind("127.0.0.1:0", Some(tls(&cluster.authority, "m9")));
+    let config = Config::new("m9", cluster.dir.path().join("m9")).seeds(&cluster.addresses);
+    let config = config.address(transport.local_addr().to_string());
+    let stranger = Node::open(config, transport).wait().unwrap();
+    wait_for_obstacle(&stranger, "the autopilot is off: add this node as a member first");
+    assert_eq!(cluster.nodes[0].members().list().wait().unwrap().members.len(), 2);
+}
+
 /// MEM-34.
 #[test]
 fn no_verdict_of_a_stranger_with_a_valid_certificate_halts_a_member() {
-    let (dir, authority) = (tempfile::tempdir().unwrap(), TestAuthority::new());
-    let bind = |name| (name, TcpTransport::bind("127.0.0.1:0", tls(&authority, name)).unwrap());
-    let transports = ["m1", "m2"].map(bind);
-    let members = transports.each_ref().map(|(name, it)| (*name, it.local_addr().to_string()));
-    let [(victim, hellos), (other, _)] = transports.map(|(name, inner)| {
-        let config = Config::new(name, dir.path().join(name)).initial_cluster(members.clone());
-        let hellos = SentHellos::default();
-        let transport =
-            RecordingTransport { inner, inbox: Mutex::default(), hellos: hellos.clone() };
-        (Node::open(config, transport).wait().unwrap(), hellos)
-    });
-    victim.store().put("key", "before").wait().unwrap();
-    let (status, known) = (victim.status(), hellos.lock().pop().unwrap());
-    let (cluster, tls) = (status.cluster, Some(tls(&authority, "m9")));
+    let ManualCluster { nodes: [victim, other], addresses, hello: known, authority, .. } =
+        &ManualCluster::start();
+    // Only a removed member receives a reply.
+    let id = victim.members().invite("m9", "127.0.0.1:9").wait().unwrap();
+    victim.members().remove(id).wait().unwrap();
+    let (status, tls) = (victim.status(), Some(tls(authority, "m9")));
+    let name = "m9".to_owned();
     let stranger =
-        TestMember::start_at("127.0.0.1:0", Endpoint { cluster, tls, ..endpoint(STRANGER) });
-    stranger.transport.members_changed(&[Peer::new(status.id, "m1", &members[0].1)]);
-    let incarnation = Incarnation::new(1);
-    let own = EnvelopeAddress {
-        cluster,
-        node: STRANGER,
-        incarnation,
-        max_message_bytes: MAX_MESSAGE_BYTES,
-    };
+        TestMember::start_at("127.0.0.1:0", Endpoint { name: name.clone(), tls, ..endpoint(id) });
+    *stranger.node.cluster.lock() = status.cluster;
+    stranger.transport.members_changed(&[Peer::new(status.id, "m1", &addresses[0])]);
+    let own = address(status.cluster, id);
     let send = |hello: Hello| {
         let envelope =
             EnvelopeBody::Hello(Box::new(hello)).seal(&own, status.id, Incarnation::default());
         stranger.transport.send(status.id, Lane::Urgent, envelope);
     };
-    let (name, address) = ("m9".to_owned(), stranger.address().to_string());
+    let address = stranger.address().to_string();
     let hello = Hello { name, address, has_state: true, ..Hello::default() };
-    // The rejection of a foreign view shows that the member has handled the verdicts before it.
-    let mut foreign = Hello { wants_reply: true, view: known.view.clone(), ..hello.clone() };
-    foreign.view.founders = vec![incarnation];
+    let [may_return, removed] = [true, false].map(|may_return| Verdict::Removed { may_return });
+    let verdicts = [Verdict::Outdated, may_return, removed];
     let start = Instant::now();
     for _ in 0..3 {
         let rejection = loop {
-            assert!(start.elapsed() < TIMEOUT, "no rejection: {:?}", victim.status().halted);
-            for verdict in [Verdict::Outdated, Verdict::Removed, Verdict::OtherDirectory] {
+            assert!(start.elapsed() < TIMEOUT, "no rejection: {:?}", victim.status());
+            for verdict in verdicts.clone() {
                 let reply = Some(HelloReply { boot: known.boot, round: 0, verdict });
                 send(Hello { reply, ..hello.clone() });
             }
-            send(foreign.clone());
+            // The rejection of this hello shows that the member has handled the verdicts before it.
+            send(Hello { wants_reply: true, view: known.view.clone(), ..hello.clone() });
             if let Ok((from, envelope)) = stranger.received.recv_timeout(Duration::from_millis(50))
             {
                 break open_hello(&own, from, envelope).unwrap();
@@ -109,5 +152,6 @@ fn no_verdict_of_a_stranger_with_a_valid_certificate_halts_a_member() {
         assert_eq!((rejection.boot, rejection.view), Default::default());
     }
     other.store().put("key", "after").wait().unwrap();
-    assert!(victim.status().halted.is_none());
+    let after = victim.status();
+    assert_eq!((after.id, after.state, after.halted), (status.id, MemberState::Active, None));
 }

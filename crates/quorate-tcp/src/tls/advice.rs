@@ -5,6 +5,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use quorate::Peer;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use webpki::Error;
 use x509_cert::der::DateTime;
@@ -94,6 +95,19 @@ pub(super) fn explain_wrong_name(certificate: &CertificateDer<'_>, expected: &[S
          address, or {CREATE_CERTIFICATE} (for an IP address, write IP:ADDRESS for DNS:NAME)",
         quote(&names.join(", ")),
         quote(&expected.join(", "))
+    )
+}
+
+/// Returns the text for the certificate of a node that claims to be `peer`, and is not.
+pub(super) fn explain_false_claim(certificate: &CertificateDer<'_>, peer: &Peer) -> String {
+    let names = CertificateFields::parse(certificate).map(|it| it.names()).unwrap_or_default();
+    format!(
+        "the certificate contains neither the name {} nor the address {} of its node, but {} (a \
+         name counts only if it is a valid DNS name): give the node its own certificate, or \
+         {CREATE_CERTIFICATE}",
+        quote(&peer.name),
+        quote(&peer.address),
+        quote(&names.join(", "))
     )
 }
 

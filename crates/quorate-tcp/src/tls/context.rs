@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
+use quorate::Peer;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::rustls::client::Resumption;
@@ -17,10 +18,11 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use super::advice::CREATE_CERTIFICATE;
+use super::advice::{CREATE_CERTIFICATE, explain_false_claim};
 use super::certificate::{KeyPurpose, contains_name};
 use super::credentials::TrustedCertificates;
 use super::files::{CertificateFiles, Credentials};
+use super::names_of;
 use super::verifier::HandshakeVerifier;
 use crate::codec::invalid_data;
 
@@ -71,7 +73,7 @@ impl TlsContext {
     {
         let settled = self.0.settled.subscribe();
         let credentials = self.0.reload().await;
-        let verifier = self.verifier(&credentials, Vec::new());
+        let verifier = self.verifier(&credentials, None);
         let config = match self.server_config(&credentials, &verifier) {
             Ok(config) => config,
             Err(error) => return Err((error, socket)),
@@ -102,11 +104,33 @@ impl TlsContext {
         let Some(first) = valid.first().cloned() else {
             return Err(invalid_data(format!("no certificate can contain one of {names:?}")));
         };
+        self.connect_to(first, Some(valid), socket).await
+    }
+
+    /// Like [`connect`](Self::connect), but accepts a trusted certificate with any names.
+    pub(crate) async fn connect_to_any(
+        &self,
+        host: &str,
+        socket: TcpStream,
+    ) -> io::Result<(client::TlsStream<TcpStream>, Option<PeerCertificate>)> {
+        let requested = match ServerName::try_from(host) {
+            Ok(name) => name.to_owned(),
+            Err(_) => socket.peer_addr()?.ip().into(),
+        };
+        self.connect_to(requested, None, socket).await
+    }
+
+    async fn connect_to(
+        &self,
+        requested: ServerName<'static>,
+        accepted: Option<Vec<ServerName<'static>>>,
+        socket: TcpStream,
+    ) -> io::Result<(client::TlsStream<TcpStream>, Option<PeerCertificate>)> {
         let settled = self.0.settled.subscribe();
         let credentials = self.0.reload().await;
-        let verifier = self.verifier(&credentials, valid);
+        let verifier = self.verifier(&credentials, accepted);
         let connector = TlsConnector::from(Arc::new(self.client_config(&credentials, &verifier)?));
-        let stream = connector.connect(first, socket).await;
+        let stream = connector.connect(requested, socket).await;
         let stream = stream.map_err(|error| self.explain_handshake(error, &verifier))?;
         let peer = PeerCertificate::new(stream.get_ref().1, &verifier, KeyPurpose::Server, settled);
         Ok((stream, peer))
@@ -151,7 +175,7 @@ impl TlsContext {
     fn verifier(
         &self,
         credentials: &Credentials,
-        server_names: Vec<ServerName<'static>>,
+        server_names: Option<Vec<ServerName<'static>>>,
     ) -> Arc<HandshakeVerifier> {
         Arc::new(HandshakeVerifier {
             trusted: credentials.trusted.clone(),
@@ -234,10 +258,14 @@ impl PeerCertificate {
         Some(Self { chain, purpose, verified_at, settled })
     }
 
-    /// Returns whether the certificate contains one of these DNS names or IP addresses.
-    pub(crate) fn contains_any<'a>(&self, names: impl Iterator<Item = &'a str>) -> bool {
-        let mut names = names.filter_map(|name| ServerName::try_from(name).ok());
-        self.chain.first().is_some_and(|first| names.any(|name| contains_name(first, &name)))
+    /// Fails with the reason for a rejection unless the certificate identifies `peer`.
+    pub(crate) fn check_names(&self, peer: &Peer) -> io::Result<()> {
+        let first = self.chain.first().expect("a verified chain has a certificate");
+        let mut names = names_of(peer).filter_map(|name| ServerName::try_from(name).ok());
+        if names.any(|name| contains_name(first, &name)) {
+            return Ok(());
+        }
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, explain_false_claim(first, peer)))
     }
 }
 

@@ -24,7 +24,6 @@ use std::path::PathBuf;
 use quorate::Peer;
 use tokio_rustls::rustls::version::TLS13;
 
-pub(crate) use self::advice::CREATE_CERTIFICATE;
 pub use self::context::{PeerCertificate, TlsContext, TlsOptions, wait_for_distrust};
 use crate::address::hosts;
 
@@ -44,6 +43,14 @@ use crate::address::hosts;
 /// and members on the same host can speak for each other with such a certificate.
 ///
 /// # What a certificate is trusted with
+///
+/// **The authority must sign no clients.** With the [autopilot](quorate::Config::autopilot), every
+/// holder of one of its certificates can become a member, and then read and change all data. The
+/// certificate must contain the name or the address with which the node asks to join. A certificate
+/// that contains the address is valid with any name, including that of a silent member.
+///
+/// A node that searches accepts every certificate of the authority at its seeds, because it does
+/// not know the names of the nodes there. No certificate has to contain the name of a seed.
 ///
 /// A node with an id that the receiver does not know needs only a certificate of the authority. It
 /// may have joined while the receiver was down, so its name cannot be checked. Up to 64 such

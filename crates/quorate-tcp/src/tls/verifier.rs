@@ -24,8 +24,8 @@ use super::credentials::{CertificateRejection, TrustedCertificates};
 pub(super) struct HandshakeVerifier {
     /// If this is `None`, a client needs no certificate, and a server only its key.
     pub(super) trusted: Option<Arc<TrustedCertificates>>,
-    /// The certificate of a server must contain one of these.
-    pub(super) server_names: Vec<ServerName<'static>>,
+    /// The certificate of a server must contain one of these. With `None`, it needs no name.
+    pub(super) server_names: Option<Vec<ServerName<'static>>>,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
     /// The time at which the certificate was accepted.
     pub(super) verified_at: OnceLock<UnixTime>,
@@ -44,8 +44,9 @@ impl HandshakeVerifier {
         let Some(trusted) = &self.trusted else { return Ok(()) };
         let chain: Vec<_> = [first].into_iter().chain(intermediates).cloned().collect();
         trusted.verify(&chain, purpose, now).map_err(|rejection| self.reject(rejection))?;
-        let names = &self.server_names;
-        if purpose == KeyPurpose::Server && !names.iter().any(|name| contains_name(first, name)) {
+        if let Some(names) = &self.server_names
+            && !names.iter().any(|name| contains_name(first, name))
+        {
             let expected: Vec<_> = names.iter().map(|name| name.to_str().into_owned()).collect();
             let (kind, text) =
                 (CertificateError::NotValidForName, explain_wrong_name(first, &expected));

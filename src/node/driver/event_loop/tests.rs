@@ -10,10 +10,10 @@ use bytes::Bytes;
 use super::*;
 use crate::entry::{ConfState, HardState, SnapshotMetadata};
 use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Term};
-use crate::membership::ClusterView;
 use crate::mvcc::KeyRange;
 use crate::node::driver::mailbox::MailboxLimits;
 use crate::replication::consensus::{ConsensusInit, Ticket};
+use crate::replication::members::{DirectoryState, SecretSeed};
 use crate::replication::{NodeIdentity, ReplicaSettings, RestoredMember};
 use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
 use crate::state_machine::{Command, Genesis, MAX_CHANGES, Member, StateMachine};
@@ -54,7 +54,8 @@ impl SingleMember {
         let members =
             metadata.conf.members().map(|id| Member { id, ..Member::default() }).collect();
         let cluster = ClusterId::new(3);
-        let genesis = Genesis { cluster, members, metadata: metadata.clone() };
+        let genesis =
+            Genesis { cluster, members, metadata: metadata.clone(), min_voters: 1, secret: 1 };
         let mut settings = ReplicaSettings {
             snapshot_count: 1_000_000,
             snapshot_log_bytes: 1 << 30,
@@ -88,9 +89,8 @@ impl SingleMember {
             machine,
             saved_snapshot: None,
             applied_bytes: 0,
-            view: ClusterView::default(),
-            is_outdated: false,
-            secret_seed: 0,
+            directory: DirectoryState::default(),
+            seed: SecretSeed(0),
         };
         let limits = MailboxLimits {
             max_requests: 10,

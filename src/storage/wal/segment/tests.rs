@@ -176,6 +176,7 @@ fn a_full_disk_is_noticed_before_a_write_fails() {
     disk.set_capacity(Some(disk.used()));
     assert_eq!(segment.allocate(0).unwrap(), LogRoom::Enough);
     assert_eq!(segment.allocate(SEGMENT_BYTES).unwrap(), LogRoom::Reserve);
+    assert_eq!(segment.allocate(0).unwrap(), LogRoom::Reserve, "the disk has no more room now");
     assert_eq!(segment.allocate(2 * SEGMENT_BYTES).unwrap(), LogRoom::None);
     sync(&mut segment).unwrap();
     disk.set_capacity(None);

@@ -62,7 +62,7 @@ impl Forger {
             _ if shape & 0x80 != 0 => body.put_slice(input.bytes()),
             RAFT => write_raft_message(self, input, replica, &mut body),
             FORWARD => self.forward(input, &from, &mut body),
-            HELLO => body.put_slice(&self.hello(input, replica, &from)),
+            HELLO => body.put_slice(&Self::hello(input, replica, &from)),
             OFFER => write_snapshot_offer(self, input, replica, &mut body),
             // Reads, their responses, snapshot chunks and their acknowledgements start with
             // numbers.
@@ -96,20 +96,15 @@ impl Forger {
 
     /// Returns a hello with a variation of the receiver's member list, and sometimes a reply.
     ///
-    /// The stranger lists itself as a member, and knows everything except the founders.
-    fn hello(
-        &self,
-        input: &mut CaseReader<'_>,
-        replica: &Replica,
-        from: &EnvelopeAddress,
-    ) -> Bytes {
-        let (_, mut view) = replica.member_list();
+    /// The stranger lists itself as a member, and knows everything except the secrets.
+    fn hello(input: &mut CaseReader<'_>, replica: &Replica, from: &EnvelopeAddress) -> Bytes {
+        let mut view = replica.machine().members().view();
         view.version = Index::new(plausible_number(input, replica));
         view.members.truncate(input.below(8));
-        view.founders.truncate(input.below(8));
+        view.secrets.truncate(input.below(8));
         let own_name = ControlledCluster::STRANGER_NAME.to_owned();
         if from.node == STRANGER {
-            view.founders.fill(Incarnation::new(1));
+            view.secrets.fill(u64::MAX);
             let (name, address) = (own_name.clone(), own_name.clone());
             let incarnation = Some(from.incarnation);
             let itself = ViewMember { id: STRANGER, name, address, incarnation, is_voter: true };
@@ -120,13 +115,9 @@ impl Forger {
             Term::new(plausible_number(input, replica)),
         );
         let verdict = match input.byte() % 10 {
-            0 => Verdict::Founding(self.addresses.map(|it| it.incarnation).to_vec()),
-            1 => Verdict::OtherDirectory,
+            0 | 1 => Verdict::Unknown,
             2 => Verdict::Outdated,
-            3 => Verdict::Removed,
-            4 => Verdict::Rejoin(self.id(input.byte() % 5)),
-            5 => Verdict::NameInUse,
-            6 => Verdict::OtherCluster,
+            kind @ (3 | 4) => Verdict::Removed { may_return: kind == 4 },
             _ => Verdict::Welcome { acknowledged, is_from_leader: input.flag() },
         };
         let (boot, letter) = (replica.inspector().boot(), input.byte() % 5);
@@ -139,8 +130,6 @@ impl Forger {
             boot: BootId::new(input.number()),
             round: input.number(),
             has_state: input.flag(),
-            has_lost_data: input.flag(),
-            wants_rejoin: input.flag(),
             wants_reply: input.flag(),
             view,
             reply: input.flag().then_some(HelloReply { boot, round: 0, verdict }),

@@ -12,9 +12,13 @@
 //!   such a message, no member halts, and the checkers of the simulator find no violation.
 //! - No message from a node outside the cluster counts as Byzantine. Such a message does not change
 //!   the stage, the view, the term or the log of a member, and the response reveals nothing.
+//!   Without the autopilot, this includes its probes and answers.
 //! - After a Byzantine message, a member may halt with an error that describes the contradiction,
 //!   but must not panic. Raft cannot protect the log from a Byzantine member (R13 in
 //!   `replication/consensus/mod.rs`).
+//!
+//! With the option [`LONE_NODE`], the case instead sends probes and answers to a single node in any
+//! stage (`search/mod.rs`).
 
 mod forge;
 
@@ -25,7 +29,8 @@ use bytes::{Bytes, BytesMut};
 use self::forge::Forger;
 use super::input::CaseReader;
 use super::members::{frame, parts};
-use quorate::internals::{Input as ReplicaInput, MIN_MESSAGE_BYTES, RaftRole, Replica};
+use super::search::{self, ForgedSearch, observe};
+use quorate::internals::{Input as ReplicaInput, MIN_MESSAGE_BYTES, RaftRole};
 use quorate::{Config, Revision};
 use quorate_sim::{Builder, ControlledCluster, Faults, HeldEnvelope, Seed};
 
@@ -48,6 +53,10 @@ const ELECTION_TICKS: usize = 24;
 const ELECT_FIRST: u8 = 1;
 /// An option in the first byte of a case: snapshot jobs do not run after each delivery.
 const MANUAL_SNAPSHOT_JOBS: u8 = 2;
+/// An option in the first byte of a case: the autopilot is off.
+const WITHOUT_AUTOPILOT: u8 = 4;
+/// An option in the first byte of a case: there is no cluster, but a single node.
+const LONE_NODE: u8 = 8;
 
 /// The kinds of steps, by their byte.
 pub(super) mod step {
@@ -67,8 +76,9 @@ pub(super) mod step {
     pub(super) const WORK: u8 = 13;
     pub(super) const ELECT: u8 = 14;
     pub(super) const SETTLE: u8 = 15;
-    /// The last kind has no name: it isolates a member, or connects it again.
-    pub(super) const COUNT: u8 = 17;
+    // The kind 16 has no name: it isolates a member, or connects it again.
+    pub(super) const SEARCH: u8 = 17;
+    pub(super) const COUNT: u8 = 18;
 }
 
 /// Runs a case, which consists of a byte with options, followed by steps.
@@ -76,10 +86,15 @@ pub fn deliver(data: &[u8]) {
     drop(run(data));
 }
 
-fn run(data: &[u8]) -> FuzzedCluster {
+/// Runs a case, and returns its cluster if it has one.
+fn run(data: &[u8]) -> Option<FuzzedCluster> {
     let mut input = CaseReader::new(data);
     let options = input.byte();
-    let mut network = FuzzedCluster::new(options & MANUAL_SNAPSHOT_JOBS != 0);
+    if options & LONE_NODE != 0 {
+        search::run(&mut input, options & WITHOUT_AUTOPILOT == 0);
+        return None;
+    }
+    let mut network = FuzzedCluster::new(options);
     network.settle();
     if options & ELECT_FIRST != 0 {
         network.elect(0);
@@ -88,15 +103,18 @@ fn run(data: &[u8]) -> FuzzedCluster {
         network.step(&mut input);
     }
     network.settle();
-    network
+    Some(network)
 }
 
 /// Returns a cluster with the smallest limits, so that short cases reach them.
-pub(super) fn cluster() -> ControlledCluster {
-    let limits = |config: Config| {
+pub(super) fn cluster(autopilot: bool) -> ControlledCluster {
+    let limits = move |config: Config| {
         let config = config.max_message_bytes(MIN_MESSAGE_BYTES).max_request_bytes(48 << 10);
         let config = config.snapshot_count(8).snapshot_catchup_entries(2).segment_bytes(64 << 10);
-        config.election_timeout(Duration::from_millis(500)).max_inflight_appends(4)
+        config
+            .election_timeout(Duration::from_millis(500))
+            .max_inflight_appends(4)
+            .autopilot(autopilot)
     };
     let faults = Faults::none().delay(Duration::ZERO..Duration::ZERO);
     let builder = Builder::new(Seed::new(1)).members(MEMBERS).faults(faults).config(limits);
@@ -108,6 +126,7 @@ struct FuzzedCluster {
     members: ControlledCluster,
     /// See [`MANUAL_SNAPSHOT_JOBS`].
     has_manual_snapshot_jobs: bool,
+    has_autopilot: bool,
     /// Which members are isolated.
     is_isolated: [bool; MEMBERS],
     /// The number of steps, deliveries and syncs that may still follow.
@@ -117,10 +136,12 @@ struct FuzzedCluster {
 }
 
 impl FuzzedCluster {
-    fn new(has_manual_snapshot_jobs: bool) -> Self {
+    fn new(options: u8) -> Self {
+        let has_autopilot = options & WITHOUT_AUTOPILOT == 0;
         Self {
-            members: cluster(),
-            has_manual_snapshot_jobs,
+            members: cluster(has_autopilot),
+            has_manual_snapshot_jobs: options & MANUAL_SNAPSHOT_JOBS != 0,
+            has_autopilot,
             is_isolated: [false; MEMBERS],
             work_left: MAX_WORK,
             #[cfg(test)]
@@ -157,15 +178,12 @@ impl FuzzedCluster {
         self.finish_jobs();
     }
 
-    fn arrive_from_stranger(&mut self, to: usize, envelope: Bytes) {
-        let observe = |replica: &Replica| {
-            let status = replica.status();
-            (status.state, status.term, status.last_index, replica.inspector().known_view().clone())
-        };
+    /// Passes the message of a stranger to the member `to`, and checks that it changes nothing.
+    fn run_without_effect(&mut self, to: usize, deliver: impl FnOnce(&ControlledCluster)) {
         // Run the event loop first, so that pending work does not look like the stranger's effect.
         self.run_and_check(|members| members.report(to, ReplicaInput::Time));
         let before = self.members.inspect(to, observe);
-        self.run_and_check(|members| members.deliver_from_stranger(forge::STRANGER, to, envelope));
+        self.run_and_check(deliver);
         assert_eq!(self.members.inspect(to, observe), before, "a stranger has changed a member");
     }
 
@@ -294,12 +312,15 @@ impl FuzzedCluster {
                     return;
                 };
                 if forged.from == forge::STRANGER {
-                    return self.arrive_from_stranger(member, forged.envelope);
+                    return self.run_without_effect(member, |members| {
+                        members.deliver_from_stranger(forge::STRANGER, member, forged.envelope);
+                    });
                 }
                 self.allow_byzantine_after(forged.kind);
                 self.run_and_check(|members| members.deliver(forged.from, member, forged.envelope));
                 self.finish_jobs();
             }
+            step::SEARCH => self.forge_search(member, input),
             step::PERSIST => {
                 for _ in 0..=input.below(4) {
                     self.run_and_check(|members| members.sync(member));
@@ -322,6 +343,20 @@ impl FuzzedCluster {
             step::ELECT => self.elect(member),
             _ => self.is_isolated[member] = !self.is_isolated[member],
         }
+    }
+
+    /// Passes a forged probe or answer to a member.
+    fn forge_search(&mut self, member: usize, input: &mut CaseReader<'_>) {
+        let forged = self.members.inspect(member, |it| ForgedSearch::new(input, it, None));
+        let Some(forged) = forged.flatten() else { return };
+        let is_harmless = forged.is_from_stranger && !self.has_autopilot;
+        let deliver = |members: &ControlledCluster| members.report(member, forged.into_input());
+        if is_harmless {
+            return self.run_without_effect(member, deliver);
+        }
+        // The sender may become a member that the simulator does not know.
+        self.members.allow_byzantine();
+        self.run_and_check(deliver);
     }
 
     /// Starts a call of a client. Its result does not matter.
@@ -354,7 +389,7 @@ impl FuzzedCluster {
 /// Returns the kind and the body of each envelope that arrives in a case.
 #[cfg(test)]
 pub(super) fn delivered(data: &[u8]) -> Vec<(u8, Bytes)> {
-    run(data).delivered
+    run(data).map(|network| network.delivered).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -366,7 +401,7 @@ mod tests {
     #[test]
     fn a_stranger_changes_no_member() {
         for seed in 0..16 {
-            let (mut rng, mut network) = (SimRng::new(Seed::new(seed)), FuzzedCluster::new(false));
+            let (mut rng, mut network) = (SimRng::new(Seed::new(seed)), FuzzedCluster::new(0));
             if seed % 4 > 0 {
                 network.settle();
             }
@@ -385,17 +420,31 @@ mod tests {
         }
     }
 
+    /// MEM-43.
+    #[test]
+    fn without_the_autopilot_a_stranger_does_not_join() {
+        for (options, members) in [(0, MEMBERS + 1), (WITHOUT_AUTOPILOT, MEMBERS)] {
+            // The stranger asks the leader for a place, with the id 9 and the incarnation 9.
+            let case = [ELECT_FIRST | options, step::SETTLE, step::SEARCH, 0, 0, 0, 0, 0, 9, 9];
+            let network = run(&case).unwrap();
+            let count = network.members.inspect(0, |it| it.machine().members().iter().len());
+            assert_eq!(count, Some(members));
+        }
+    }
+
     /// Runs cases that send mostly forged messages to leaders, candidates and followers.
     #[test]
     fn forged_messages_never_panic() {
         for seed in 0..300 {
             let mut rng = SimRng::new(Seed::new(seed));
-            let mut case = vec![u8::from(rng.below(2) == 0)];
+            let options = if seed % 2 == 0 { WITHOUT_AUTOPILOT } else { 0 };
+            let mut case = vec![options | u8::from(rng.below(2) == 0)];
             for _ in 0..30 {
                 let step = match rng.below(8) {
                     0 => step::TICK,
                     1 => step::SETTLE,
                     2 => step::ELECT,
+                    3 => step::SEARCH,
                     _ => step::FORGE,
                 };
                 case.push(step);

@@ -139,7 +139,8 @@ fn an_interrupted_creation_never_loses_the_initial_snapshot() {
         let hard_state = HardState { term, commit: index, ..HardState::default() };
         let initial_snapshot =
             Some(InitialSnapshot { header, sections: Box::new(sections(index).map(Ok)) });
-        let boot = Bootstrap { metadata, hard_state, initial_snapshot, ..disk::bootstrap() };
+        let boot =
+            Bootstrap { cluster, metadata, hard_state, initial_snapshot, ..disk::bootstrap() };
         open_storage(Arc::new(disk.clone()), options(), boot)
     };
     let complete_disk = MemoryDisk::new();

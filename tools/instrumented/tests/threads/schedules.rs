@@ -96,6 +96,7 @@ scenario_tests!(close, 1_000:
     the_directory_is_unlocked_after_blocked_housekeeping,
     the_last_user_closes_the_log,
     a_node_halts_while_it_closes,
+    a_node_closes_while_it_founds_a_cluster,
 );
 
 scenario_tests!(watch, 2_000:
@@ -112,3 +113,9 @@ scenario_tests!(pair, 1_000:
     the_leader_closes,
     both_nodes_close_at_once,
 );
+
+/// This scenario has many more steps than the others, so it uses fewer schedules.
+#[test]
+fn writes_wait_while_two_nodes_form_a_cluster() {
+    run(crate::scenario::pair::writes_wait_while_two_nodes_form_a_cluster, 200);
+}

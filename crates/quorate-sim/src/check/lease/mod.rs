@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
+use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use quorate::internals::{Instant, ManagedLease, Replica, deadline};
 use quorate::{Index, LeaseId, NodeId, Term};
 
@@ -238,11 +238,8 @@ impl Checker for LeaseChecker {
     }
 
     fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
-        match event {
-            MemberEvent::Opened { node, replica } | MemberEvent::Iterated { node, replica } => {
-                self.on_iteration(*node, replica, clocks)
-            }
-            MemberEvent::Durable { .. } | MemberEvent::Ended { .. } => Ok(()),
-        }
+        // The indexes of a cluster that never opens mean nothing here.
+        let shown = event.replica().filter(|(_, replica)| is_open(replica));
+        shown.map_or(Ok(()), |(node, replica)| self.on_iteration(node, replica, clocks))
     }
 }

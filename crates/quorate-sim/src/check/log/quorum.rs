@@ -14,10 +14,7 @@ impl LogChecker {
             return Err(format!("member {node} commits entry {commit}, but does not have it"));
         };
         let entry = LogPosition { index: commit, term };
-        // The founders agree on the first entry without a leader. `members.rs` checks it.
-        if commit == self.founding_index()
-            || self.has_quorum(node, view, &|_, it| it.log.contains(entry))
-        {
+        if self.has_quorum(node, view, &|_, it| it.log.contains(entry)) {
             return Ok(());
         }
         let disks = self.describe_disks(view.conf, |disk| {
@@ -37,7 +34,8 @@ impl LogChecker {
         let voted = TermAndVote { term, vote: own };
         // A single voter needs no other votes, so it leads before its own vote is synced. It sends
         // no message as leader before the sync (R4).
-        let alone = view.conf.voters == [own] && view.conf.voters_outgoing.is_empty();
+        let ConfState { voters, voters_outgoing, .. } = view.conf;
+        let alone = *voters == [own] && voters_outgoing.iter().all(|id| *id == own);
         let granted = |id: NodeId, disk: &SyncedDisk| {
             disk.stored_vote == voted || disk.stored_vote.term > term || (alone && id == own)
         };
@@ -56,7 +54,7 @@ impl LogChecker {
         view: &ReplicaView<'_>,
         predicate: &dyn Fn(NodeId, &SyncedDisk) -> bool,
     ) -> bool {
-        let counts = |id| self.disk_of(id).is_some_and(|disk| predicate(id, disk));
+        let counts = |id| self.disks_of(id).any(|disk| predicate(id, disk));
         let before = self.members.get(&node).map(|member| &member.conf);
         std::iter::once(view.conf).chain(before).any(|conf| is_quorum(conf, counts))
     }
@@ -68,16 +66,16 @@ impl LogChecker {
     ) -> String {
         let voters = conf.voters.iter().chain(&conf.voters_outgoing);
         let each = voters.map(|id| {
-            let message = self.disk_of(*id).map_or_else(|| "nothing".into(), &describe_disk);
+            let message =
+                self.disks_of(*id).next().map_or_else(|| "nothing".into(), &describe_disk);
             format!("member {id} has {message}")
         });
         each.collect::<Vec<_>>().join(", ")
     }
 
-    /// Returns the disk of a member. For a replaced disk, returns its contents before the
-    /// replacement.
-    fn disk_of(&self, id: NodeId) -> Option<&SyncedDisk> {
-        let current = self.members.values().find(|member| member.id == id);
-        self.replaced.get(&id).or(current.map(|member| &member.disk))
+    /// Returns the disk of a member, and its contents before each replacement.
+    fn disks_of(&self, id: NodeId) -> impl Iterator<Item = &SyncedDisk> {
+        let current = self.members.values().filter(move |member| member.id == id);
+        current.map(|member| &member.disk).chain(self.replaced.get(&id).into_iter().flatten())
     }
 }

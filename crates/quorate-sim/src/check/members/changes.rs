@@ -2,7 +2,9 @@
 
 use super::{CheckOutcome, MembersChecker};
 use quorate::NodeId;
-use quorate::internals::{ConfState, Entry, EntryKind, LogPosition, RaftRole, Replica};
+use quorate::internals::{
+    ConfState, Entry, EntryKind, LogPosition, MemberChange, RaftRole, Replica,
+};
 
 impl MembersChecker {
     /// Checks the role of a leader, and the changes that it has appended after the entry `last`.
@@ -70,6 +72,11 @@ impl MembersChecker {
             return fail(
                 "invariant 3: the old and the new configuration may have disjoint quorums",
             );
+        }
+        let change = self.members.pending().map(|pending| &pending.change);
+        let is_short = dropped > 0 && new.voters.len() < self.members.min_voters();
+        if matches!(change, Some(MemberChange::Evict { .. })) && (is_short || !self.has_autopilot) {
+            return fail("invariant 15: the leader removes a silent member that must stay");
         }
         for id in added {
             if !old.learners.contains(id) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{ELECTION, HEARTBEAT, MemberScenario, has_uncommitted_change};
+use super::{ELECTION, HEARTBEAT, MemberScenario, has_uncommitted_change, without_autopilot};
 use quorate::internals::Replica;
 use quorate::members::MemberState;
 
@@ -13,7 +13,7 @@ fn a_member_that_was_down_while_all_others_were_replaced_catches_up() {
     for (through, old, new) in [("a", "b", "d"), ("d", "a", "e")] {
         scenario.replace(through, old, new);
         scenario.await_voter(new);
-        scenario.await_halt(old, &MemberState::Removed);
+        scenario.await_halt(old, MemberState::Removed);
     }
     scenario.start_and_wait("c");
     assert_eq!(scenario.voters("c"), "a b c");
@@ -22,7 +22,7 @@ fn a_member_that_was_down_while_all_others_were_replaced_catches_up() {
 
 #[test]
 fn two_members_move_at_once() {
-    let scenario = MemberScenario::new(3);
+    let scenario = MemberScenario::with(3, without_autopilot);
     for name in ["a", "b"] {
         scenario.move_to(name, &format!("new-{name}")).unwrap();
         scenario.start(name).unwrap();
@@ -63,7 +63,7 @@ fn interrupt_removal(leaving: &str, stays: &str, victims: &[&str], steps: u64) -
     scenario.settle().unwrap();
     let has_left = scenario.list(stays).named(leaving).is_none();
     scenario.remove(stays, leaving);
-    scenario.await_halt(leaving, &MemberState::Removed);
+    scenario.await_halt(leaving, MemberState::Removed);
     scenario.restart(stays);
     scenario.settle_with_voters(stays);
     Some(has_left)
@@ -106,8 +106,7 @@ fn changes_that_would_lose_the_quorum_are_refused() {
 #[test]
 fn a_learner_that_lags_is_not_promoted() {
     let scenario = MemberScenario::new(3);
-    scenario.join(scenario.finish(scenario.at("a").invite_learner("d", "d")).unwrap()).unwrap();
-    scenario.await_state("d", &MemberState::Active);
+    scenario.add_learner("a", "d");
     scenario.crash("d").unwrap();
     let error = scenario.finish(scenario.at("a").promote(scenario.id_of("d"))).unwrap_err();
     assert!(error.is_unavailable() && error.to_string().contains("not caught up"), "{error}");
@@ -125,7 +124,7 @@ fn a_new_leader_continues_a_change() {
     scenario.crash("a").unwrap();
     scenario.advance(ELECTION / 2);
     assert!(!scenario.satisfies("b", has_uncommitted_change));
-    scenario.await_halt("e", &MemberState::Removed);
+    scenario.await_halt("e", MemberState::Removed);
     scenario.wait_until(|| !scenario.satisfies("b", is_pending));
     scenario.settle_with_voters("a b c d");
 }
@@ -135,7 +134,7 @@ fn a_new_leader_continues_a_change() {
 fn a_reply_at_the_old_address_does_not_confirm_a_new_one() {
     let scenario = MemberScenario::with(3, |config| config.promotion_delay(ELECTION * 20));
     scenario.replace("a", "c", "c");
-    scenario.await_state("c", &MemberState::Active);
+    scenario.await_state("c", MemberState::Active);
     scenario.advance(ELECTION * 3);
     let error =
         scenario.finish(scenario.at("a").set_address(scenario.id_of("c"), "nowhere")).unwrap_err();

@@ -1,6 +1,6 @@
 //! Members that restart with an empty disk, or with an old copy of their disk.
 
-use super::{ELECTION, MemberScenario, leads};
+use super::{ELECTION, MemberScenario, leads, without_autopilot};
 use crate::MemoryDisk;
 use quorate::members::MemberState;
 
@@ -31,21 +31,28 @@ fn a_write_through_an_old_disk_copy_gets_no_stale_response() {
     scenario.restart("a");
     scenario.restart("b");
     scenario.wait_for_leader().unwrap();
+    let old = scenario.id_of("c");
     restart_c_with_disk(&scenario, &copy);
-    let error =
-        scenario.block_on(scenario.store("c").unwrap().put("new", "1")).unwrap().unwrap_err();
-    assert!(error.is_data_lost(), "{error}");
+    scenario.block_on(scenario.store("c").unwrap().put("new", "1")).unwrap().unwrap();
+    assert_ne!(scenario.id_of("c"), old);
     assert!(
-        scenario.block_on(scenario.store("a").unwrap().get("new")).unwrap().unwrap().kv.is_none()
+        scenario.block_on(scenario.store("a").unwrap().get("new")).unwrap().unwrap().kv.is_some()
     );
+    scenario.settle_with_voters("a b c");
+}
 
-    // More restarts do not make the copy look current.
+/// The boot count of the copy soon exceeds the one that the others know.
+#[test]
+fn restarts_do_not_make_a_recognized_copy_look_current() {
+    let scenario = MemberScenario::new(3);
+    restart_c_with_disk(&scenario, &copy_between_writes(&scenario, true));
+    scenario.await_state("c", MemberState::Healing);
+    scenario.isolate("c").unwrap();
     for _ in 0..3 {
-        scenario.start("c").unwrap();
-        scenario.await_halt("c", &MemberState::DataLost);
+        scenario.advance(ELECTION);
+        scenario.restart("c");
+        assert_eq!(scenario.state("c").unwrap(), MemberState::Healing);
     }
-    scenario.replace("a", "c", "c");
-    scenario.await_voter("c");
     scenario.settle_with_voters("a b c");
 }
 
@@ -53,9 +60,9 @@ fn a_write_through_an_old_disk_copy_gets_no_stale_response() {
 fn a_copy_from_the_latest_boot_is_recognized() {
     let scenario = MemberScenario::new(3);
     restart_c_with_disk(&scenario, &copy_between_writes(&scenario, false));
-    scenario.await_halt("c", &MemberState::DataLost);
-    scenario.put("b", 1);
-    assert!(scenario.list("a").named("c").unwrap().has_lost_data);
+    scenario.await_state("c", MemberState::Healing);
+    scenario.assert_obstacle("c", "an old copy");
+    scenario.settle_with_voters("a b c");
 }
 
 /// The leader has told `b` which entries `c` has acknowledged.
@@ -65,34 +72,34 @@ fn a_copy_from_the_latest_boot_is_recognized_while_the_leader_is_down() {
     let copy = copy_between_writes(&scenario, false);
     scenario.crash("a").unwrap();
     restart_c_with_disk(&scenario, &copy);
-    scenario.await_halt("c", &MemberState::DataLost);
+    scenario.await_state("c", MemberState::Healing);
     assert!(!scenario.run_until(ELECTION * 10, |_| scenario.satisfies("b", leads)).unwrap());
-    scenario.settle().unwrap();
-    scenario.put("b", 1);
+    scenario.settle_with_voters("a b c");
 }
 
+/// MEM-38, BST-22. Without the autopilot, the node needs the name and the address of its member.
 #[test]
-fn a_member_rejoins_with_an_empty_disk_and_with_both_kinds_of_copies() {
-    let scenario = MemberScenario::with(3, |config| config.rejoin(true));
-    for restarts in [Some(true), Some(false), None, Some(false)] {
-        let old = scenario.id_of("c");
-        let copy = restarts.map(|restarts| copy_between_writes(&scenario, restarts));
-        restart_c_with_disk(&scenario, &copy.unwrap_or_default());
-        scenario.await_state("c", &MemberState::DataLost);
-        scenario.await_voter("c");
-        assert!(scenario.id_of("c") != old && scenario.list("c").get(old).is_none());
-        scenario.restart("c");
-        scenario.settle_with_voters("a b c");
+fn a_member_heals_from_an_empty_disk_and_from_both_kinds_of_copies() {
+    for configure in [|config| config, without_autopilot] {
+        let scenario = MemberScenario::with(3, configure);
+        // An empty disk also erases the record of the last healing.
+        for restarts in [Some(true), None, Some(false)] {
+            let old = scenario.id_of("c");
+            let copy = restarts.map(|restarts| copy_between_writes(&scenario, restarts));
+            restart_c_with_disk(&scenario, &copy.unwrap_or_default());
+            scenario.await_voter("c");
+            assert!(scenario.id_of("c") != old && scenario.list("c").get(old).is_none());
+            assert_eq!(scenario.inspect("c", |replica| replica.status().healings), 1);
+            scenario.restart("c");
+            scenario.settle_with_voters("a b c");
+        }
     }
 }
 
-/// With an empty disk, `c` starts with its founder id, which its first rejoin has removed.
+/// `b` still knows `c` at its former address, and cannot tell the wiped node where the leader is.
 #[test]
-fn a_member_that_has_missed_a_move_does_not_report_a_wiped_member_as_removed() {
-    let scenario = MemberScenario::with(3, |config| config.rejoin(true));
-    restart_c_with_disk(&scenario, &MemoryDisk::new());
-    scenario.await_voter("c");
-    scenario.settle().unwrap();
+fn a_member_that_has_missed_a_move_does_not_mislead_a_wiped_member() {
+    let scenario = MemberScenario::new(3);
     scenario.cut("a", "b").unwrap();
     scenario.move_to("c", "new").unwrap();
     scenario.start_and_wait("c");
@@ -101,45 +108,44 @@ fn a_member_that_has_missed_a_move_does_not_report_a_wiped_member_as_removed() {
     scenario.cut("a", "c").unwrap();
     restart_c_with_disk(&scenario, &MemoryDisk::new());
     scenario.advance(ELECTION / 2);
-    assert_eq!((scenario.state("c").unwrap(), address("b").as_str()), (MemberState::DataLost, "c"));
-    scenario.heal();
-    scenario.await_voter("c");
+    assert_eq!((scenario.state("c").unwrap(), &*address("b")), (MemberState::Searching, "c"));
     scenario.settle_with_voters("a b c");
 }
 
 /// The peers of the removed member keep their names and addresses, but have new ids.
 #[test]
 fn a_removed_member_halts_although_all_members_that_it_knows_have_rejoined() {
-    let scenario = MemberScenario::with(4, |config| config.rejoin(true));
-    scenario.put("d", 1);
-    scenario.crash("d").unwrap();
-    scenario.remove("a", "d");
-    for name in ["a", "b", "c"] {
-        scenario.restore_disk(name, &MemoryDisk::new()).unwrap();
-        scenario.start_and_wait(name);
-        scenario.await_voter(name);
-        scenario.advance(ELECTION);
+    for configure in [|config| config, without_autopilot] {
+        let scenario = MemberScenario::with(4, configure);
+        scenario.put("d", 1);
+        scenario.crash("d").unwrap();
+        scenario.remove("a", "d");
+        for name in ["a", "b", "c"] {
+            scenario.start_empty(name);
+            scenario.await_voter(name);
+            scenario.advance(ELECTION);
+        }
+        scenario.start("d").unwrap();
+        scenario.await_halt("d", MemberState::Removed);
+        scenario.settle_with_voters("a b c");
     }
-    scenario.start("d").unwrap();
-    scenario.await_halt("d", &MemberState::Removed);
-    scenario.settle_with_voters("a b c");
 }
 
-/// If the superseded member asked to rejoin again, it would compete with the operator's
-/// replacement.
+/// If the superseded member asked to join again, it would compete with the operator's replacement.
 #[test]
-fn a_rejoining_member_is_removed_if_another_replacement_supersedes_it() {
+fn a_healing_member_is_removed_if_another_replacement_supersedes_it() {
     for is_copy in [true, false] {
-        let scenario =
-            MemberScenario::with(3, |config| config.rejoin(true).promotion_delay(ELECTION * 9));
+        let scenario = MemberScenario::with(3, |config| config.promotion_delay(ELECTION * 9));
         let (old, copy) = (scenario.id_of("c"), copy_between_writes(&scenario, true));
         restart_c_with_disk(&scenario, &if is_copy { copy } else { MemoryDisk::new() });
-        scenario.wait_until(|| scenario.satisfies("c", |replica| replica.address().node != old));
+        scenario.wait_until(|| {
+            scenario.satisfies("c", |it| it.inspector().is_member() && it.address().node != old)
+        });
         scenario.cut_and_drop("a", "c");
-        let invitation = scenario.finish(scenario.at("a").replace(old, "d", "d")).unwrap();
+        scenario.finish(scenario.at("a").replace(old, "d", "d")).unwrap();
         scenario.heal();
-        scenario.await_halt("c", &MemberState::Removed);
-        scenario.join(invitation).unwrap();
+        scenario.await_halt("c", MemberState::Removed);
+        scenario.start_empty("d");
         scenario.await_voter("d");
         scenario.settle_with_voters("a b d");
     }

@@ -1,67 +1,208 @@
 //! Founding a cluster.
 
 use super::{ELECTION, MemberScenario};
-use quorate::internals::Replica;
+use crate::Seed;
+use crate::rng::SimRng;
+use crate::world::process::PowerFailure;
 use quorate::members::MemberState;
+use quorate::{ClusterId, Config};
 
-fn waiting_for(names: &[&str]) -> MemberState {
-    MemberState::Founding { waiting_for: names.iter().map(|name| (*name).to_owned()).collect() }
+fn if_all_empty(config: Config) -> Config {
+    config.found_if_all_empty(true)
 }
 
-#[test]
-fn founding_waits_for_all_founders_and_lists_the_missing_ones() {
-    let scenario = MemberScenario::unfounded(3, |config| config);
-    scenario.crash("b").unwrap();
-    scenario.crash("c").unwrap();
-    scenario.advance(ELECTION * 5);
-    assert_eq!(scenario.state("a").unwrap(), waiting_for(&["b", "c"]));
-    scenario.start_and_wait("b");
-    let error =
-        scenario.block_on(scenario.store("b").unwrap().put("key", "1")).unwrap().unwrap_err();
-    assert!(error.to_string().contains("waits for c"), "{error}");
-    assert_eq!((scenario.state("a").unwrap(), scenario.leader()), (waiting_for(&["c"]), None));
-    scenario.settle_with_voters("a b c");
-}
-
-#[test]
-fn a_wiped_majority_does_not_found_a_second_cluster() {
-    let scenario = MemberScenario::new(3);
-    scenario.put("a", 2);
-    scenario.crash("a").unwrap();
-    for name in ["b", "c"] {
-        scenario.wipe(name).unwrap();
-        scenario.start_and_wait(name);
+impl MemberScenario {
+    fn found_at(&self, name: &str) -> quorate::Result<()> {
+        self.finish(self.found(name).unwrap())
     }
-    scenario.advance(ELECTION * 10);
-    assert_eq!((scenario.state("b").unwrap(), scenario.leader()), (waiting_for(&["a"]), None));
-    scenario.start_and_wait("a");
-    scenario.await_halt("b", &MemberState::DataLost);
-    scenario.await_halt("c", &MemberState::DataLost);
-    let read = scenario.block_on(scenario.store("a").unwrap().get("key").serializable());
-    assert!(read.unwrap().unwrap().kv.is_some());
+
+    fn cluster_of(&self, name: &str) -> ClusterId {
+        self.inspect(name, |replica| replica.address().cluster)
+    }
+
+    #[track_caller]
+    fn assert_states(&self, names: &[&str], state: MemberState) {
+        names.iter().for_each(|name| assert_eq!(self.state(name).unwrap(), state, "{name}"));
+    }
 }
 
-/// After an early wipe, `c` founds the cluster with its new disk. After a late wipe, `c` reports
-/// that it has lost its data.
 #[test]
-fn a_disk_is_wiped_at_each_step_of_the_founding() {
+fn bst_19_empty_replicas_wait_for_the_call_and_a_second_call_is_refused() {
+    let it = MemberScenario::unfounded(3, |config| config);
+    it.advance(ELECTION * 10);
+    it.assert_states(&["a", "b", "c"], MemberState::Searching);
+    it.assert_obstacle("a", "call found");
+    it.found_at("b").unwrap();
+    it.settle_with_voters("a b c");
+    assert!(it.found_at("b").unwrap_err().is_cluster_exists());
+
+    // The seeds reveal the data, even while no leader can accept the empty replica.
+    it.crash("a").unwrap();
+    it.wipe("c").unwrap();
+    it.start_and_wait("c");
+    let error = it.found_at("c").unwrap_err();
+    assert!(error.is_cluster_exists() && error.to_string().contains("\"b\""), "{error}");
+    it.settle_with_voters("a b c");
+}
+
+#[test]
+fn bst_20_a_cluster_serves_nothing_until_a_majority_of_its_replicas_vote() {
+    let it = MemberScenario::unfounded(5, |config| config);
+    ["c", "d", "e"].into_iter().for_each(|name| it.crash(name).unwrap());
+    it.found_at("a").unwrap();
+    it.wait_until(|| it.satisfies("b", |replica| replica.machine().conf().voters.len() == 2));
+    for name in ["a", "b"] {
+        let store = it.store(name).unwrap();
+        let error = it.block_on(store.put("key", "1")).unwrap().unwrap_err();
+        assert!(error.to_string().contains("has 2 of 5 voters, and opens with 3"), "{error}");
+        assert!(it.block_on(store.get("key")).unwrap().is_err());
+    }
+    it.assert_states(&["a", "b"], MemberState::Founding);
+    it.start_and_wait("c");
+    it.put("a", 1);
+    it.settle_with_voters("a b c d e");
+}
+
+/// The replicas of each group found a cluster while they cannot reach the other groups.
+#[test]
+fn bst_20_several_founders_end_in_one_cluster() {
+    let cases: [(usize, &[&str]); 5] = [
+        (3, &["a", "b", "c"]),
+        (3, &["a", "bc"]),
+        (5, &["ab", "cd"]),
+        (5, &["a", "bc"]),
+        (5, &["ab", "cde"]),
+    ];
+    for (count, groups) in cases {
+        let it = MemberScenario::unfounded(count, |config| config);
+        let (names, group_of) =
+            (it.names(), |name: &str| groups.iter().position(|it| it.contains(name)));
+        for (from, to) in names.iter().flat_map(|from| names.iter().map(move |to| (from, to))) {
+            if group_of(from) != group_of(to) {
+                it.cut(from, to).unwrap();
+            }
+        }
+        let founders = || groups.iter().map(|group| group.split_at(1).0);
+        founders().for_each(|name| it.found_at(name).unwrap());
+        it.advance(ELECTION * 3);
+        assert_ne!(it.cluster_of("a"), it.cluster_of("c"));
+        it.heal();
+        it.put("a", 1);
+        it.settle_with_voters(&names.join(" "));
+        assert!(names.iter().all(|name| it.cluster_of(name) == it.cluster_of("a")), "{groups:?}");
+    }
+}
+
+/// Three replicas are enough for `voters`, but the seeds lead to a fourth one.
+#[test]
+fn bst_21_the_lowest_name_founds_once_every_seed_has_answered() {
+    let lists_seeds = |config| if_all_empty(config).voters(3).seeds(["a", "b", "c", "d"]);
+    for configure in [|config| if_all_empty(config).voters(3), lists_seeds] {
+        let it = MemberScenario::unfounded(4, configure);
+        it.crash("d").unwrap();
+        it.advance(ELECTION * 10);
+        it.assert_states(&["a", "b", "c"], MemberState::Searching);
+        it.assert_obstacle("a", "have not answered");
+        it.start_and_wait("d");
+        assert_eq!(it.wait_for_leader().unwrap(), "a");
+        it.settle_with_voters("a b c d");
+    }
+}
+
+#[test]
+fn bst_21_a_damaged_replica_does_not_count_as_empty() {
+    let it = MemberScenario::with(3, if_all_empty);
+    it.damage("c");
+    ["a", "b"].into_iter().for_each(|name| it.wipe(name).unwrap());
+    it.end_faults();
+    it.advance(ELECTION * 10);
+    it.assert_states(&["a", "b"], MemberState::Searching);
+    it.assert_states(&["c"], MemberState::Healing);
+    assert!(it.found_at("c").unwrap_err().is_cluster_exists());
+}
+
+#[test]
+fn bst_24_a_damaged_member_does_not_join_the_cluster_of_wrong_seeds() {
+    let it = MemberScenario::new(3);
+    it.join("d", "d").unwrap();
+    it.configure("d", |config| if_all_empty(config).seeds(["d"]).voters(1)).unwrap();
+    it.await_voter("d");
+    it.damage("c");
+    it.configure("c", |config| config.seeds(["d"])).unwrap();
+    let before = it.files("c");
+    it.start_and_wait("c");
+    it.advance(ELECTION * 5);
+    it.assert_obstacle("c", "the seeds lead to another cluster");
+    assert!(it.files("c") == before);
+    assert_eq!(it.voters("d"), "d");
+    assert_eq!(it.list("d").members.len(), 1);
+}
+
+#[test]
+fn bst_25_a_wiped_majority_founds_no_second_cluster_and_reports_the_remedy() {
+    for configure in [|config| config, if_all_empty] {
+        let it = MemberScenario::with(3, configure);
+        it.put("a", 2);
+        it.crash("a").unwrap();
+        for name in ["b", "c"] {
+            it.wipe(name).unwrap();
+            it.start_and_wait(name);
+        }
+        it.advance(ELECTION * 10);
+        it.start_and_wait("a");
+        it.advance(ELECTION * 10);
+        it.assert_states(&["b", "c"], MemberState::Searching);
+        for name in ["a", "b", "c"] {
+            it.assert_obstacle(name, "found a new cluster from the backup");
+            assert!(it.block_on(it.store(name).unwrap().put("key", "new")).unwrap().is_err());
+        }
+        let read = it.block_on(it.store("a").unwrap().get("key").serializable());
+        assert!(read.unwrap().unwrap().kv.is_some());
+    }
+}
+
+/// The founder has either an empty directory afterwards, or the complete one.
+#[test]
+fn a_founder_loses_power_at_each_disk_operation() {
     let mut outcomes = Vec::new();
-    for steps in 0.. {
-        let scenario = MemberScenario::unfounded(3, |config| config);
-        (0..steps).for_each(|_| assert!(scenario.shared.step()));
-        let was_founded =
-            scenario.names().iter().all(|name| !scenario.satisfies(name, Replica::is_founding));
-        scenario.wipe("c").unwrap();
-        scenario.start_and_wait("c");
-        scenario.wait_for_leader().unwrap();
-        scenario.put("a", 1);
-        scenario.settle().unwrap();
-        outcomes.push(scenario.state("c").unwrap());
-        if was_founded {
+    for operations in 0.. {
+        let it = MemberScenario::unfounded(3, |config| config);
+        it.begin(it.found("a").unwrap());
+        let power = PowerFailure::LoseRandom(SimRng::new(Seed::new(operations)));
+        let is_interrupted = it.interrupt_creation("a", operations, power);
+        it.start_and_wait("a");
+        outcomes.push(it.found_at("a").is_ok());
+        it.settle_with_voters("a b c");
+        if !is_interrupted {
             break;
         }
     }
-    outcomes.dedup();
-    assert_eq!(outcomes.first(), Some(&MemberState::Active));
-    assert_eq!(outcomes.last(), Some(&MemberState::DataLost));
+    assert!(outcomes.len() > 10 && outcomes[0] && outcomes.last() == Some(&false), "{outcomes:?}");
+}
+
+/// The quorum is lost only while `c` is one of two voters.
+#[test]
+fn a_disk_is_wiped_at_each_step_of_the_founding() {
+    let mut outcomes = Vec::new();
+    for entries in 1.. {
+        let it = MemberScenario::unfounded(3, |config| config);
+        it.found_at("a").unwrap();
+        it.wait_until(|| {
+            it.inspect("a", |replica| replica.inspect().last().index.get() >= entries)
+        });
+        let was_complete = it.inspect("a", |replica| replica.machine().conf().voters.len() == 3);
+        it.wipe("c").unwrap();
+        it.start_and_wait("c");
+        it.advance(ELECTION * 5);
+        outcomes.push(it.has_quorum());
+        if it.has_quorum() {
+            it.settle_with_voters("a b c");
+        } else {
+            assert_eq!(it.voters("a"), "a c");
+        }
+        if was_complete {
+            break;
+        }
+    }
+    assert!(outcomes.len() > 10 && outcomes[0] && outcomes.last() == Some(&true), "{outcomes:?}");
 }

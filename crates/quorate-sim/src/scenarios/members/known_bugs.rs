@@ -2,6 +2,7 @@
 
 use super::{
     ELECTION, HEARTBEAT, MemberScenario, has_uncommitted_change, is_joint, leads, with_snapshots,
+    without_autopilot,
 };
 use crate::{Builder, Seed};
 use quorate::internals::{RaftRole, Replica};
@@ -89,7 +90,7 @@ fn a_leader_crashes_before_it_replicates_its_own_removal() {
         scenario.start_and_wait(proposer);
         scenario.wait_until(|| scenario.satisfies("b", leads) || scenario.satisfies("c", leads));
         scenario.settle_with_voters("b c");
-        scenario.await_halt("a", &MemberState::Removed);
+        scenario.await_halt("a", MemberState::Removed);
     }
 }
 
@@ -182,8 +183,7 @@ fn a_slow_joiner_does_not_remove_itself_because_of_older_entries() {
 #[test]
 fn a_learner_with_a_new_address_stays_a_learner_and_can_be_promoted() {
     let scenario = MemberScenario::new(3);
-    scenario.join(scenario.finish(scenario.at("a").invite_learner("d", "d")).unwrap()).unwrap();
-    scenario.await_state("d", &MemberState::Active);
+    scenario.add_learner("a", "d");
     scenario.add_address("d", "new").unwrap();
     scenario.finish(scenario.at("b").set_address(scenario.id_of("d"), "new")).unwrap();
     scenario.with_machine("d", |node| node.addresses.retain(|address| address == "new")).unwrap();
@@ -213,7 +213,7 @@ fn consensus_and_the_list_agree_after_a_promotion_and_a_restart() {
 fn no_removed_member_returns_with_a_backup() {
     let old = MemberScenario::with(4, with_snapshots);
     old.remove("a", "d");
-    old.await_halt("d", &MemberState::Removed);
+    old.await_halt("d", MemberState::Removed);
     old.put("a", 10);
     let new = Builder::new(Seed::new(8)).members(2).backup(old.backup("a").unwrap());
     let new = MemberScenario(new.build().unwrap());
@@ -223,7 +223,7 @@ fn no_removed_member_returns_with_a_backup() {
     // The old cluster remembers the removal in its snapshots.
     old.names().iter().for_each(|name| old.restart(name));
     old.start_and_wait("d");
-    old.await_halt("d", &MemberState::Removed);
+    old.await_halt("d", MemberState::Removed);
     old.settle_with_voters("a b c");
 }
 
@@ -300,8 +300,9 @@ fn two_members_serve_after_a_voter_and_its_new_replacement_die() {
 fn a_joiner_that_is_killed_between_any_two_steps_finishes_the_join() {
     let mut states = Vec::new();
     for steps in 1.. {
-        let scenario = MemberScenario::new(3);
-        scenario.invite("a", "d");
+        let scenario = MemberScenario::with(3, without_autopilot);
+        scenario.finish(scenario.at("a").invite("d", "d")).unwrap();
+        scenario.join("d", "d").unwrap();
         let progress = || {
             let operations =
                 scenario.with_machine("d", |node| node.disk.counters().operations).unwrap();
@@ -328,5 +329,5 @@ fn a_joiner_that_is_killed_between_any_two_steps_finishes_the_join() {
     }
     assert!(states.len() > 10, "{states:?}");
     states.dedup();
-    assert_eq!(states, [MemberState::Joining, MemberState::Active]);
+    assert_eq!(states, [MemberState::Searching, MemberState::Joining, MemberState::Active]);
 }

@@ -1,6 +1,6 @@
 //! A stranger attacks members in every stage.
 
-use super::{ELECTION, MemberScenario, with_snapshots};
+use super::{ELECTION, MemberScenario, with_snapshots, without_autopilot};
 use crate::rng::{Seed, SimRng};
 use crate::world::stranger::Stranger;
 use quorate::NodeId;
@@ -20,7 +20,8 @@ fn end_attack(it: &MemberScenario) -> Vec<u8> {
 #[test]
 fn no_envelope_of_a_stranger_harms_a_healthy_cluster() {
     let it = MemberScenario::with(3, |config| {
-        with_snapshots(config).max_message_bytes(quorate::internals::MIN_MESSAGE_BYTES)
+        with_snapshots(without_autopilot(config))
+            .max_message_bytes(quorate::internals::MIN_MESSAGE_BYTES)
     });
     let term = it.inspect("a", Replica::term);
     attack(&it);
@@ -44,13 +45,15 @@ fn no_envelope_of_a_stranger_harms_a_healthy_cluster() {
 /// MEM-34.
 #[test]
 fn a_stranger_cannot_affect_founders_or_invited_members() {
-    let it = MemberScenario::unfounded(3, |config| config.rejoin(true));
+    let it = MemberScenario::unfounded(3, |it| without_autopilot(it).seeds(["a", "b", "c"]));
+    it.finish(it.found("a").unwrap()).unwrap();
+    ["b", "c"].into_iter().for_each(|name| it.cut_and_drop(name, "a"));
     attack(&it);
-    it.crash("c").unwrap();
     it.advance(ELECTION * 5);
-    assert_eq!(it.state("a").unwrap(), MemberState::Founding { waiting_for: vec!["c".into()] });
-    it.start_and_wait("c");
-    it.lead("a");
+    assert_eq!(it.state("a").unwrap(), MemberState::Founding);
+    assert_eq!(it.state("b").unwrap(), MemberState::Searching);
+    it.heal();
+    it.await_voter("c");
     it.invite("a", "d");
     ["a", "b", "c"].into_iter().for_each(|name| it.cut_and_drop("d", name));
     it.advance(ELECTION * 5);
@@ -60,12 +63,31 @@ fn a_stranger_cannot_affect_founders_or_invited_members() {
     it.settle_with_voters("a b c d");
 }
 
+/// MEM-34, MEM-43. The stranger asks for the place of a silent member, and claims to be that
+/// member.
+#[test]
+fn probes_and_answers_of_a_stranger_achieve_nothing_without_the_autopilot() {
+    let it = MemberScenario::with(3, without_autopilot);
+    let before = it.list("a").version;
+    attack(&it);
+    it.isolate("c").unwrap();
+    it.advance(ELECTION * 5);
+    assert_eq!(it.list("a").version, before);
+    it.heal();
+    it.wipe("c").unwrap();
+    it.start_and_wait("c");
+    it.await_voter("c");
+    let searches = it.shared.world.lock().stranger.as_ref().unwrap().searches;
+    assert!(searches.iter().all(|count| *count > 5), "{searches:?}");
+    it.settle_with_voters("a b c");
+}
+
 /// MEM-35. The stranger knows everything that the removed member knew.
 #[test]
 fn a_leaderless_member_ignores_views_from_a_former_member() {
-    let it = MemberScenario::new(4);
+    let it = MemberScenario::with(4, without_autopilot);
     it.remove("a", "d");
-    it.await_halt("d", &MemberState::Removed);
+    it.await_halt("d", MemberState::Removed);
     it.put("c", 2);
     it.settle().unwrap();
     ["a", "b"].into_iter().for_each(|name| it.crash(name).unwrap());
@@ -86,16 +108,16 @@ fn a_former_member_does_not_halt_the_last_voter() {
     let it = MemberScenario::new(1);
     it.add("a", "b");
     it.remove("a", "b");
-    it.join(it.finish(it.at("a").invite_learner("c", "c")).unwrap()).unwrap();
+    it.add_learner("a", "c");
     attack(&it);
     it.advance(ELECTION * 5);
     it.settle_with_voters("a");
 }
 
-/// MEM-35. `c` knows a secret, and none of the members that run when it returns.
+/// MEM-35. `c` knows the secret of the removal, and none of the members that run when it returns.
 #[test]
 fn a_member_reconnects_despite_forged_views_of_a_former_member() {
-    let it = MemberScenario::new(4);
+    let it = MemberScenario::with(4, without_autopilot);
     it.remove("a", "d");
     it.put("c", 2);
     it.settle().unwrap();
@@ -103,14 +125,14 @@ fn a_member_reconnects_despite_forged_views_of_a_former_member() {
     for (through, old, new) in [("a", "b", "e"), ("e", "a", "f")] {
         it.replace(through, old, new);
         it.await_voter(new);
-        it.await_halt(old, &MemberState::Removed);
+        it.await_halt(old, MemberState::Removed);
     }
     // The remaining member needs the vote of `c`.
     it.crash("e").unwrap();
     attack(&it);
     it.start_and_wait("c");
-    assert_eq!(it.inspect("c", |replica| replica.inspector().known_view().secrets.len()), 1);
-    it.await_state("c", &MemberState::Active);
+    assert_eq!(it.inspect("c", |replica| replica.inspector().known_view().secrets.len()), 2);
+    it.await_state("c", MemberState::Active);
     it.wait_for_leader().unwrap();
     it.put("c", 1);
     it.settle_with_voters("c e f");

@@ -1,13 +1,10 @@
 //! The operator empties disks and restores old copies of them, but leaves a quorum intact.
 
 use super::Operator;
-use super::repair::knows_a_member;
-use crate::checker::is_active;
 use crate::coverage::RarePath;
 use crate::node::SimNode;
 use crate::world::World;
 use crate::world::machines::running_members;
-use quorate::InitialState;
 use quorate::internals::{RaftRole, Replica};
 use quorate::members::MemberInfo;
 
@@ -15,22 +12,20 @@ use quorate::members::MemberInfo;
 const MAX_CONDITION_CHECKS: usize = 20;
 
 impl Operator {
-    /// Starts a member with an empty disk, and waits until it has halted or rejoined.
+    /// Starts a member with an empty disk, or leaves it off so that another one replaces it.
     pub(super) async fn wipe(&mut self) -> Option<()> {
         let member = self.pick_when(may_lose_disk).await?;
-        // A sole founder with an empty disk would found a second cluster with `InitialState::New`.
-        let is_existing = self.founders == 1 || self.rng.chance(250_000);
-        let rejoin = is_existing || self.rng.chance(400_000);
-        let state = if is_existing { InitialState::Existing } else { InitialState::New };
-        self.set_activity(&format!("wipes {} (rejoin: {rejoin}, {state:?})", member.name));
+        self.set_activity(&format!("wipes {}", member.name));
         self.cluster.wipe(&member.name).ok()?;
-        self.cluster.configure(&member.name, |config| config.initial_state(state)).ok()?;
         self.cluster.record_rare_path(RarePath::DiskWiped);
-        self.start_without_data(&member, rejoin)?;
-        self.await_recovery(&member, rejoin).await
+        if self.rng.chance(300_000) {
+            self.cluster.switch_off(&member.name).ok()
+        } else {
+            self.start_without_data(&member)
+        }
     }
 
-    /// Starts a member with an old copy of its disk, and waits until it has halted or rejoined.
+    /// Starts a member with an old copy of its disk, and waits until it has halted or healed.
     ///
     /// The other members detect the old copy from state that is only in their memory, so crashes
     /// are suspended until the copy is detected.
@@ -57,11 +52,10 @@ impl Operator {
             may_lose_disk(world, node) && running_members(&world.nodes).all(knows)
         };
         self.wait_for(&member, is_recognized).await?;
-        let rejoin = self.rng.chance(600_000);
-        self.set_activity(&format!("restores the disk of {} (rejoin: {rejoin})", member.name));
+        self.set_activity(&format!("restores the disk of {}", member.name));
         self.cluster.restore_disk(&member.name, &copy).ok()?;
         self.cluster.record_rare_path(RarePath::DiskRestored);
-        self.start_without_data(&member, rejoin)?;
+        self.start_without_data(&member)?;
         self.world().suspends_crashes = true;
         self.world().nodes.iter().for_each(|node| node.disk.clear_faults());
         let is_waiting = |node: &mut SimNode| node.can_run() && node.member == member.id;
@@ -69,36 +63,14 @@ impl Operator {
             && self.pause().await.is_some()
         {}
         self.world().suspends_crashes = false;
-        self.await_recovery(&member, rejoin).await
+        Some(())
     }
 
-    fn start_without_data(&self, member: &MemberInfo, rejoin: bool) -> Option<()> {
+    /// Starts a machine with the address that the cluster knows, which a new directory lacks.
+    fn start_without_data(&self, member: &MemberInfo) -> Option<()> {
         let MemberInfo { name, address, .. } = member;
-        self.cluster.configure(name, |config| config.rejoin(rejoin)).ok()?;
-        if address != name {
-            self.cluster.configure(name, |config| config.address(address)).ok()?;
-        }
+        self.cluster.configure(name, |config| config.address(address)).ok()?;
         self.cluster.start(name).ok()
-    }
-
-    /// Waits until a member without its data has halted or rejoined. Returns early if the member
-    /// knows the address of no current member.
-    async fn await_recovery(&mut self, member: &MemberInfo, rejoin: bool) -> Option<()> {
-        let position = self.cluster.position(&member.name).ok()?;
-        loop {
-            self.pause().await?;
-            let list = self.list().await?;
-            let mut world = self.world();
-            let is_listed = list.named(&member.name).is_some();
-            if rejoin && is_listed && world.nodes.get(position)?.is_retired() {
-                world.fail(format!("{} halts instead of rejoining", member.name));
-            }
-            let node = world.nodes.get(position).filter(|node| node.can_run())?;
-            let is_done = |it: &Replica| is_active(it) || !knows_a_member(&world, &list, node);
-            if node.replica().is_some_and(is_done) {
-                return Some(());
-            }
-        }
     }
 
     /// Finishes all changes, and returns a random member as soon as it meets a condition.
@@ -135,7 +107,7 @@ impl Operator {
 }
 
 /// Returns whether all members run, and no change of the members is in the log of the leader.
-fn is_idle(world: &World) -> bool {
+pub(super) fn is_idle(world: &World) -> bool {
     let replicas = || world.nodes.iter().filter_map(SimNode::replica);
     let term = replicas().map(Replica::term).max();
     let is_idle_leader = |replica: &Replica| {
@@ -148,7 +120,7 @@ fn is_idle(world: &World) -> bool {
 }
 
 /// Returns whether the disk of `node` is intact, and the other intact disks form a quorum.
-fn may_lose_disk(world: &World, node: &SimNode) -> bool {
+pub(super) fn may_lose_disk(world: &World, node: &SimNode) -> bool {
     !node.is_damaged && world.has_quorum_of(|other| other.id != node.id && !other.is_damaged)
 }
 

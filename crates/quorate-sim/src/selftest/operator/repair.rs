@@ -3,17 +3,20 @@
 use super::Operator;
 use crate::node::{ProcessState, SimNode};
 use crate::world::World;
-use crate::world::process::{InterruptedIo, PowerFailure};
 use quorate::members::{MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay};
 
 /// The next step that the operator takes to finish the changes of the members.
 enum Repair {
     /// The operator waits for this event, which needs no action.
     Await(String),
-    /// This member has lost its data.
+    /// This member has lost its data, and no node is about to take its place.
     Replace(MemberInfo),
-    /// The node on this machine cannot learn that it was removed, so the operator stops it.
+    /// The node on this machine has no place and cannot learn that, so the operator stops it.
     SwitchOff(usize),
+    /// The node on this machine does not heal a second time, so the operator empties its disk.
+    Wipe(String),
+    /// The autopilot removes a dead voter only if another replica takes its place.
+    AddMachine,
 }
 
 impl Operator {
@@ -21,7 +24,8 @@ impl Operator {
     pub(super) async fn repair(&mut self) -> Option<MemberList> {
         loop {
             let list = self.list().await?;
-            let next = next_repair(&self.world(), &list);
+            let find = if self.plan.has_autopilot { next_physical_repair } else { next_repair };
+            let next = find(&self.world(), &list);
             match next {
                 None => return Some(list),
                 Some(Repair::Await(event)) => self.set_activity(&format!("waits until {event}")),
@@ -30,12 +34,9 @@ impl Operator {
                     let (name, address) = spare.unwrap_or((lost.name, lost.address));
                     self.replace(lost.id, &name, &address).await;
                 }
-                Some(Repair::SwitchOff(position)) => {
-                    let mut world = self.world();
-                    world.stop(position, InterruptedIo::Nothing, PowerFailure::None);
-                    world.nodes.get_mut(position)?.state =
-                        ProcessState::Retired(MemberState::Removed);
-                }
+                Some(Repair::SwitchOff(position)) => self.world().switch_off(position),
+                Some(Repair::Wipe(name)) => self.restart_empty(&name)?,
+                Some(Repair::AddMachine) => self.add_machine(&list)?,
             }
             self.pause().await?;
         }
@@ -44,19 +45,24 @@ impl Operator {
 
 fn next_repair(world: &World, list: &MemberList) -> Option<Repair> {
     let is_running = |member: &MemberInfo| world.machine_of(member.id).is_some();
+    let is_coming = |member: &MemberInfo| {
+        let is_there = |it: &SimNode| it.name == member.name && claims(it, &member.address);
+        is_running(member) || world.nodes.iter().any(|node| node.can_run() && is_there(node))
+    };
     let is_being_replaced = |old: &MemberInfo| {
-        list.members.iter().any(|new| new.replaces == Some(old.id) && is_running(new))
+        list.members.iter().any(|new| new.replaces == Some(old.id) && is_coming(new))
     };
     let is_lost = |it: &&MemberInfo| {
-        it.role != MemberRole::Invited && !is_running(it) && !is_being_replaced(it)
+        it.role != MemberRole::Invited && !is_coming(it) && !is_being_replaced(it)
     };
     if let Some(lost) = list.members.iter().find(is_lost) {
         return Some(Repair::Replace(lost.clone()));
     }
     for member in &list.members {
         let event = match member.promotion_delay {
-            Some(PromotionDelay::Manual) => continue,
             Some(PromotionDelay::NotStarted) => "uses its invitation, or that expires",
+            _ if !is_running(member) => "is replaced",
+            Some(PromotionDelay::Manual) => continue,
             Some(_) => "catches up",
             None if member.replaces.is_some() => "has replaced the last voter",
             None => continue,
@@ -73,10 +79,47 @@ fn next_repair(world: &World, list: &MemberList) -> Option<Repair> {
     })
 }
 
-/// Returns whether a running node knows the id and the address of a current member.
-pub(super) fn knows_a_member(world: &World, list: &MemberList, node: &SimNode) -> bool {
-    let peers = node.running().into_iter().flat_map(|running| &running.queues.peers);
-    peers.filter(|(id, _)| list.get(**id).is_some()).any(|(id, address)| {
-        world.machine_of(*id).is_some_and(|it| it.addresses.iter().any(|own| **own == **address))
-    })
+/// Returns the next step towards a cluster in which exactly the machines in use are voters.
+fn next_physical_repair(world: &World, list: &MemberList) -> Option<Repair> {
+    if let Some(node) = world.nodes.iter().find(|node| needs_empty_disk(node)) {
+        return Some(Repair::Wipe(node.name.clone()));
+    }
+    let mut in_use = world.nodes.iter().filter(|node| node.can_run());
+    let dead = list.members.iter().find(|member| world.machine_of(member.id).is_none());
+    let has_machine = |dead: &MemberInfo| in_use.clone().any(|node| node.name == dead.name);
+    if dead.is_some_and(|it| !has_machine(it)) && in_use.clone().count() < list.min_voters {
+        return Some(Repair::AddMachine);
+    }
+    let votes = |node: &SimNode| {
+        let member = list.get(node.member).filter(|_| !world.lost.contains(&node.member));
+        member.is_some_and(|it| {
+            it.role == MemberRole::Voter && it.replaces.is_none() && node.has_address(&it.address)
+        })
+    };
+    match (in_use.find(|node| !votes(node)), dead) {
+        (Some(node), _) => Some(Repair::Await(format!("{} votes at its address", node.name))),
+        (None, dead) => dead.map(|dead| Repair::Await(format!("{} is removed", dead.name))),
+    }
+}
+
+/// Returns whether a node has refused to heal.
+pub(super) fn needs_empty_disk(node: &SimNode) -> bool {
+    matches!(node.state, ProcessState::Refused | ProcessState::Retired(MemberState::DataLost))
+}
+
+/// Returns whether a node searches from an address, or may do so when it has opened.
+pub(super) fn claims(node: &SimNode, address: &str) -> bool {
+    match node.replica() {
+        Some(replica) => !replica.inspector().is_member() && replica.own_address() == address,
+        None => node.settings.address.as_ref().unwrap_or(&node.name) == address,
+    }
+}
+
+/// Returns whether a running member knows the id and the address of a current member.
+fn knows_a_member(world: &World, list: &MemberList, node: &SimNode) -> bool {
+    let running = node.running().filter(|it| it.driver.replica.inspector().is_member());
+    let peers = running.into_iter().flat_map(|running| &running.queues.peers);
+    peers
+        .filter(|(id, _)| list.get(**id).is_some())
+        .any(|(id, address)| world.machine_of(*id).is_some_and(|it| it.has_address(address)))
 }

@@ -4,14 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shuttle::future::block_on;
+use shuttle::rand::Rng;
 
-use super::manual_node::{ManualNode, write};
+use super::disk::BlockingDisk;
+use super::manual_node::{ManualNode, NullTransport, config, write};
 use super::{LONG_TIMEOUT, assert_responded, join, spawn, while_time_passes};
 use crate::node::node_api::SubmitMode;
-use crate::{NodeId, Result, WriteOutcome};
+use crate::{NodeId, Result, WriteOutcome, sync};
 
 /// The timeout of `close`, which is shorter than all other timeouts.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(10);
+
+/// More steps than a node needs to found a cluster and to acknowledge a write.
+const FOUNDING_STEPS: usize = 400;
 
 /// Returns whether a call succeeded. If not, checks that it failed because the node is closed.
 fn has_succeeded<T>(response: Result<T>) -> bool {
@@ -156,4 +161,37 @@ pub fn a_node_halts_while_it_closes() {
     callers.into_iter().for_each(join);
     join(failure_injector);
     disk.check();
+}
+
+/// Closes a node while its snapshot thread may be creating the directory of a founder.
+///
+/// The directory has the cluster if `found` has succeeded, and the write if it was acknowledged.
+pub fn a_node_closes_while_it_founds_a_cluster() {
+    sync::begin();
+    let disk = BlockingDisk::default();
+    let open = || ManualNode::open(&disk, config("a", &disk), Box::new(NullTransport));
+    let node = open().run();
+    let (found, put) = (node.found(), node.store().put("a", "v"));
+    let (found, put) = (spawn(move || found.wait()), spawn(move || has_succeeded(put.wait())));
+    // Close the node at any point of the founding.
+    for _ in 0..shuttle::rand::thread_rng().gen_range(0..FOUNDING_STEPS) {
+        sync::thread::yield_now();
+    }
+    while_time_passes(move || node.close(LONG_TIMEOUT).wait()).expect("the node can be closed");
+    let (found, is_acknowledged) = (assert_responded(join(found)), join(put));
+    assert!(disk.is_free(), "the directory is still locked");
+    disk.check();
+    let has_cluster = open().shared.ids.cluster().get() != 0;
+    match found {
+        Ok(()) => assert!(has_cluster),
+        Err(error) => {
+            let may_exist = error.outcome() != WriteOutcome::NotApplied;
+            assert!(error.is_closed() && (may_exist || !has_cluster), "{error:?}");
+        }
+    }
+    if is_acknowledged {
+        assert!(has_cluster, "a write was acknowledged without a cluster");
+        let read = ManualNode::reopen_leader(&disk).store().get("a").serializable().wait();
+        assert!(read.expect("the node is open").kv.is_some(), "an acknowledged write is missing");
+    }
 }

@@ -10,6 +10,7 @@ use super::disk::BlockingDisk;
 use super::manual_node::{ManualNode, write};
 use super::{LONG_TIMEOUT, assert_responded, assert_response_counts, join, spawn};
 use crate::ids::Index;
+use crate::node::driver::snapshot_head;
 use crate::node::node_api::SubmitMode;
 
 /// The size of a value that takes more than a third of a segment, in bytes.
@@ -58,7 +59,7 @@ fn versions(disk: &BlockingDisk, key: &'static str) -> u64 {
 
 /// Releases segments while another thread uses the log. The log thread must still release them.
 pub fn segments_are_released_while_the_log_is_busy() {
-    let manual = ManualNode::leader();
+    let manual = ManualNode::leader_with(|config| config.max_snapshots(1));
     let (disk, store, shared) = (manual.disk.clone(), manual.store(), Arc::clone(&manual.shared));
     for _ in 0..3 {
         let put = spawn({
@@ -67,6 +68,12 @@ pub fn segments_are_released_while_the_log_is_busy() {
         });
         join(put).expect("the node leads");
     }
+    // The log releases only the entries that a snapshot covers.
+    let state = shared.with_replica(|replica| replica.machine().snapshot());
+    shared
+        .snapshots
+        .write(&snapshot_head(&state), state.sections().map(Ok))
+        .expect("the disk works");
     let node = manual.run();
     let blocking = spawn(move || store.put("a", "v").wait());
     let releaser = spawn(move || shared.log.release(Index::new(u64::MAX)));

@@ -7,15 +7,21 @@ use std::time::Duration;
 use super::LONG_TIMEOUT;
 use super::disk::BlockingDisk;
 use crate::api::Store;
+use crate::entry::{ConfState, SnapshotMetadata};
+use crate::ids::{BootId, ClusterId, Incarnation, Index, Term};
+use crate::node::driver::directory::{create_member, first_state};
 use crate::node::node_api::{NodeApi, Request, SubmitMode};
 use crate::node::shared::NodeShared;
+use crate::replication::NodeIdentity;
+use crate::replication::members::{MemberPlan, OldFiles};
 use crate::state_machine::txn::PutCommand;
-use crate::state_machine::{Command, CommandResponse};
+use crate::state_machine::{Command, CommandResponse, Genesis, Member};
+use crate::storage::{LockedDirs, StorageOptions};
 use crate::sync::oneshot::{self, Receiver};
 use crate::{Config, Inbox, Lane, Node, NodeId, Peer, Result, Transport, sync};
 
 /// A transport that drops all envelopes, because no other member is running.
-struct NullTransport;
+pub(super) struct NullTransport;
 
 impl Transport for NullTransport {
     fn start(&self, _inbox: Inbox) {}
@@ -23,6 +29,8 @@ impl Transport for NullTransport {
     fn members_changed(&self, _peers: &[Peer]) {}
 
     fn send(&self, _to: NodeId, _lane: Lane, _envelope: bytes::Bytes) {}
+
+    fn send_to(&self, _address: &str, _message: bytes::Bytes) {}
 }
 
 /// A node whose threads are not running.
@@ -31,13 +39,47 @@ pub(super) struct ManualNode {
     pub(super) disk: BlockingDisk,
 }
 
-/// Returns the configuration of the member `name` in a cluster with these members.
-pub(super) fn config(name: &str, members: &[&str], disk: &BlockingDisk) -> Config {
+/// Returns the configuration of the node `name`.
+pub(super) fn config(name: &str, disk: &BlockingDisk) -> Config {
     Config::new(name, format!("/{name}"))
-        .initial_cluster(members.iter().map(|member| (*member, *member)))
         .segment_bytes(64 << 10)
         .request_timeout(LONG_TIMEOUT)
         .vfs(Arc::new(disk.clone()))
+}
+
+/// Creates the directory of a member of the cluster of "a" and "b", and returns its configuration.
+pub(super) fn one_of_two(name: &str, disk: &BlockingDisk) -> Config {
+    let members = [(1, "a"), (2, "b")].map(|(number, name)| Member {
+        id: NodeId::new(number),
+        name: name.to_owned(),
+        address: name.to_owned(),
+        incarnation: Some(Incarnation::new(number)),
+        ..Member::default()
+    });
+    let node = members.iter().find(|it| it.name == name).expect("the name is that of a member").id;
+    let identity =
+        NodeIdentity { node, incarnation: Incarnation::new(node.get()), boot: BootId::new(1) };
+    let conf =
+        ConfState { voters: members.iter().map(|it| it.id).collect(), ..ConfState::default() };
+    let genesis = Genesis {
+        cluster: ClusterId::new(7),
+        members: members.into(),
+        metadata: SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf },
+        min_voters: 2,
+        secret: 1,
+    };
+    let plan = MemberPlan { identity, genesis, backup: None, old_files: OldFiles::None };
+    let config = config(name, disk).voters(2);
+    let options = StorageOptions {
+        data_dir: config.data_dir.clone(),
+        wal_dir: config.effective_wal_dir(),
+        segment_bytes: config.segment_bytes,
+        max_snapshots: config.max_snapshots,
+    };
+    let dirs = LockedDirs::lock(Arc::new(disk.clone()), options).expect("the directory is free");
+    let state = first_state(disk, &plan).expect("there is no backup to read");
+    create_member(&dirs, name, &plan, state.as_ref()).expect("the disk works");
+    config
 }
 
 impl ManualNode {
@@ -50,12 +92,12 @@ impl ManualNode {
     pub(super) fn leader_with(set: impl FnOnce(Config) -> Config) -> Self {
         sync::begin();
         let disk = BlockingDisk::default();
-        Self::leader_on(&disk, set(config("a", &["a"], &disk)))
+        Self::leader_on(&disk, set(config("a", &disk).found_if_all_empty(true)))
     }
 
     /// Like [`leader`](Self::leader), but continues the current run, and uses an existing disk.
     pub(super) fn reopen_leader(disk: &BlockingDisk) -> Self {
-        Self::leader_on(disk, config("a", &["a"], disk))
+        Self::leader_on(disk, config("a", disk))
     }
 
     fn leader_on(disk: &BlockingDisk, config: Config) -> Self {
@@ -70,7 +112,7 @@ impl ManualNode {
     pub(super) fn without_quorum() -> Self {
         sync::begin();
         let disk = BlockingDisk::default();
-        Self::open(&disk, config("a", &["a", "b"], &disk), Box::new(NullTransport))
+        Self::open(&disk, one_of_two("a", &disk), Box::new(NullTransport))
     }
 
     pub(super) fn open(disk: &BlockingDisk, config: Config, transport: Box<dyn Transport>) -> Self {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use shuttle::future::block_on;
 
 use super::disk::BlockingDisk;
-use super::manual_node::{ManualNode, config};
+use super::manual_node::{ManualNode, config, one_of_two};
 use super::{TICK, assert_responded, assert_response_counts, join, spawn, while_time_passes};
 use crate::replication::Replica;
 use crate::sync::{self, time};
@@ -25,15 +25,30 @@ struct DirectTransport {
     inbox: OnceLock<Inbox>,
 }
 
+impl DirectTransport {
+    fn new(inboxes: &Inboxes) -> Box<Self> {
+        Box::new(Self { inboxes: Arc::clone(inboxes), inbox: OnceLock::new() })
+    }
+
+    fn register(&self, inbox: &Inbox) {
+        // Reading the id can switch to another thread.
+        let id = inbox.id();
+        self.inboxes.lock().unwrap_or_else(PoisonError::into_inner).insert(id, inbox.clone());
+    }
+}
+
 impl Transport for DirectTransport {
     fn start(&self, inbox: Inbox) {
-        let mut inboxes = self.inboxes.lock().unwrap_or_else(PoisonError::into_inner);
-        inboxes.insert(inbox.id(), inbox.clone());
-        drop(inboxes);
+        self.register(&inbox);
         drop(self.inbox.set(inbox));
     }
 
-    fn members_changed(&self, _peers: &[Peer]) {}
+    /// Registers the node again, because its id may have changed.
+    fn members_changed(&self, _peers: &[Peer]) {
+        if let Some(inbox) = self.inbox.get() {
+            self.register(inbox);
+        }
+    }
 
     fn send(&self, to: NodeId, _lane: Lane, envelope: Bytes) {
         let sender = self.inbox.get().expect("the node has started its transport");
@@ -44,6 +59,15 @@ impl Transport for DirectTransport {
             sender.report_unreachable(to);
         }
     }
+
+    /// The address of a node is its name.
+    fn send_to(&self, address: &str, message: Bytes) {
+        let sender = self.inbox.get().expect("the node has started its transport");
+        let inboxes = self.inboxes.lock().unwrap_or_else(PoisonError::into_inner);
+        let receiver = inboxes.values().find(|inbox| inbox.name() == address).cloned();
+        drop(inboxes);
+        drop(receiver.map(|it| it.deliver_from(sender.name(), sender.name(), message)));
+    }
 }
 
 /// Starts a run with two members, one of which is the leader.
@@ -52,8 +76,7 @@ fn pair() -> [ManualNode; 2] {
     let inboxes = Inboxes::default();
     let nodes = ["a", "b"].map(|name| {
         let disk = BlockingDisk::default();
-        let transport = DirectTransport { inboxes: Arc::clone(&inboxes), inbox: OnceLock::new() };
-        ManualNode::open(&disk, config(name, &["a", "b"], &disk), Box::new(transport))
+        ManualNode::open(&disk, one_of_two(name, &disk), DirectTransport::new(&inboxes))
     });
     while !nodes.iter().all(|node| {
         let status = node.shared.with_replica(|replica| replica.status());
@@ -84,6 +107,30 @@ pub fn both_nodes_serve_concurrent_calls() {
     assert_response_counts(0);
     // Drop the nodes instead of closing them, because closing transfers the leadership and takes
     // time.
+    drop(nodes);
+    disks.iter().for_each(BlockingDisk::check);
+}
+
+/// Starts two empty nodes, and writes through both while they found and join a cluster.
+///
+/// Each snapshot thread creates the log of its node, while the other threads are already running.
+pub fn writes_wait_while_two_nodes_form_a_cluster() {
+    sync::begin();
+    let inboxes = Inboxes::default();
+    let pair = ["a", "b"].map(|name| {
+        let disk = BlockingDisk::default();
+        let config = config(name, &disk).seeds(["a", "b"]).voters(2).found_if_all_empty(true);
+        ManualNode::open(&disk, config, DirectTransport::new(&inboxes))
+    });
+    let disks = pair.each_ref().map(|node| node.disk.clone());
+    let stores = pair.each_ref().map(ManualNode::store);
+    let nodes = pair.map(ManualNode::run);
+    let writes = stores.map(|store| spawn(move || store.put("a", "v").wait()));
+    let mut revisions = while_time_passes(|| {
+        writes.map(|write| join(write).expect("the cluster opens").header.revision.get())
+    });
+    revisions.sort_unstable();
+    assert_eq!(revisions, [2, 3]);
     drop(nodes);
     disks.iter().for_each(BlockingDisk::check);
 }

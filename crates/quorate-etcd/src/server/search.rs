@@ -1,0 +1,61 @@
+//! Accompanies a node that has no data yet, while it looks for its cluster.
+
+use anyhow::{Result, bail};
+use quorate::Node;
+use quorate::members::MemberState;
+use tokio::time::interval;
+
+use crate::settings::ServerSettings;
+
+/// After this many election timeouts without a cluster, the log says what an operator can do.
+const HINT_TIMEOUTS: usize = 3;
+
+/// After this many election timeouts, a member that cannot join its cluster fails.
+const JOIN_TIMEOUTS: usize = 60;
+
+/// The starts of the obstacles of a node that has heard of no cluster, and of one that a leader
+/// refuses. The status has no other sign of this, so the tests of the program check both texts.
+const WAITING_OBSTACLE: &str = "a new cluster needs";
+const REFUSED_OBSTACLE: &str = "the leader of cluster";
+
+/// Waits until the node has founded or joined a cluster. Fails if it cannot join a running one.
+pub(super) async fn wait_for_cluster(node: &Node, settings: &ServerSettings) -> Result<()> {
+    let member = &settings.member;
+    // The members take turns, because all but one of several founders must discard their clusters.
+    let turn = 1 + member.initial_cluster.keys().filter(|name| **name < member.name).count();
+    let mut ticks = interval(settings.service.election_timeout);
+    for timeouts in 0.. {
+        ticks.tick().await;
+        let status = node.status();
+        if status.state != MemberState::Searching {
+            break;
+        }
+        let reason = status.obstacle.unwrap_or_default();
+        let is_for_joiner = settings.joins || reason.starts_with(REFUSED_OBSTACLE);
+        let may_begin = reason.starts_with(WAITING_OBSTACLE) && member.initial_cluster.len() > 2;
+        match (settings.joins, settings.founds_with_majority) {
+            (true, _) | (_, false) if timeouts == HINT_TIMEOUTS && is_for_joiner => tracing::warn!(
+                reason,
+                "cannot join the cluster yet: was this member added with `etcdctl member add`?"
+            ),
+            (true, _) if timeouts == JOIN_TIMEOUTS => bail!(
+                "cannot join the cluster: {reason}: was {} added with `etcdctl member add`?",
+                member.listed_address()?
+            ),
+            (false, true) if timeouts == turn => match node.found().await {
+                Err(error) if !error.is_cluster_exists() => return Err(error.into()),
+                _ => {}
+            },
+            (false, false) if timeouts == HINT_TIMEOUTS && may_begin => {
+                tracing::warn!(
+                    reason,
+                    "a new cluster waits for all members of initial-cluster: only if this cluster \
+                     has never run, start one member with --found-with-majority to begin without \
+                     the others"
+                );
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}

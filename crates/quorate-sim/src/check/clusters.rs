@@ -1,0 +1,69 @@
+//! Gives each cluster its own checker.
+//!
+//! Several replicas can found clusters, whose indexes and terms have nothing in common. A machine
+//! can change from one to another.
+
+use std::collections::BTreeMap;
+
+use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
+use quorate::internals::Replica;
+use quorate::{ClusterId, Error, NodeId};
+
+/// Passes the events of each machine to the checker of its current cluster.
+#[derive(Debug, Default)]
+pub struct PerCluster<C> {
+    checkers: BTreeMap<ClusterId, C>,
+    /// The cluster of each machine that has ever known one.
+    machines: BTreeMap<NodeId, ClusterId>,
+}
+
+impl<C> PerCluster<C> {
+    fn checker_of(&mut self, node: NodeId) -> Option<&mut C> {
+        self.checkers.get_mut(self.machines.get(&node)?)
+    }
+}
+
+impl<C: Checker + Default> Checker for PerCluster<C> {
+    fn name(&self) -> &'static str {
+        C::default().name()
+    }
+
+    fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
+        let checker = match *event {
+            MemberEvent::Opened { replica, .. } | MemberEvent::Iterated { replica, .. }
+                if replica.address().cluster == ClusterId::default() =>
+            {
+                None
+            }
+            MemberEvent::Opened { node, replica } | MemberEvent::Created { node, replica } => {
+                self.machines.insert(node, replica.address().cluster);
+                Some(self.checkers.entry(replica.address().cluster).or_default())
+            }
+            MemberEvent::Iterated { node, .. }
+            | MemberEvent::Creating { node, .. }
+            | MemberEvent::Durable { node, .. }
+            | MemberEvent::Ended { node } => self.checker_of(node),
+        };
+        checker.map_or(Ok(()), |checker| checker.on_event(event, clocks))
+    }
+
+    fn on_disk_damaged(&mut self, node: NodeId) {
+        self.checkers.values_mut().for_each(|checker| checker.on_disk_damaged(node));
+    }
+
+    fn on_disk_replaced(&mut self, node: NodeId) {
+        self.checkers.values_mut().for_each(|checker| checker.on_disk_replaced(node));
+    }
+
+    fn on_retired(&mut self, node: NodeId, error: &Error) -> CheckOutcome {
+        self.checker_of(node).map_or(Ok(()), |checker| checker.on_retired(node, error))
+    }
+
+    fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckOutcome {
+        self.checkers.iter_mut().try_for_each(|(cluster, checker)| {
+            let mut own = members.to_vec();
+            own.retain(|(_, replica)| replica.address().cluster == *cluster);
+            if own.is_empty() { Ok(()) } else { checker.end(&own) }
+        })
+    }
+}

@@ -1,0 +1,214 @@
+//! Checks when a node may found a cluster, search, heal, and replace its files.
+//!
+//! These are the invariants 10, 11 and 14 of `members.rs`. They concern all clusters together.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
+use crate::node::SimNode;
+use quorate::internals::{MemberPlan, OldFiles, Replica};
+use quorate::members::MemberState;
+use quorate::{ClusterId, Error, Incarnation, Index, NodeId, Revision};
+
+/// Checks the beginnings of clusters and of data directories. See the module documentation.
+#[derive(Debug, Default)]
+pub struct LifecycleChecker {
+    clusters: BTreeMap<ClusterId, ObservedCluster>,
+    /// The directory on each machine that has ever opened.
+    directories: BTreeMap<NodeId, ObservedDirectory>,
+    /// Whether any node has run. Until then, the nodes that open show the prepared cluster.
+    has_iterated: bool,
+}
+
+#[derive(Debug, Default)]
+struct ObservedCluster {
+    is_open: bool,
+    /// The revision of its first state.
+    first_revision: Option<Revision>,
+    /// The newest version of its members that any node has applied.
+    version: Index,
+    /// The members that were ever committed, each with its directory.
+    bound: BTreeSet<(NodeId, Incarnation)>,
+    /// The members at `version`.
+    current: BTreeSet<NodeId>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct ObservedDirectory {
+    /// Whether the directory certainly contains the files of a member.
+    has_files: bool,
+    /// The cluster of which it has a state.
+    state_of: Option<ClusterId>,
+    /// Whether that state is open.
+    is_open: bool,
+    /// Whether the simulation has damaged or replaced the disk since the node created it.
+    is_damaged: bool,
+    is_replaced: bool,
+}
+
+impl LifecycleChecker {
+    fn on_opened(&mut self, machine: &SimNode, replica: &Replica) -> CheckOutcome {
+        let cluster = replica.address().cluster;
+        if cluster != ClusterId::default() && !self.clusters.contains_key(&cluster) {
+            if self.has_iterated && !machine.settings.found_if_all_empty {
+                return Err(format!("invariant 10: the cluster {cluster} begins without a call"));
+            }
+            self.clusters.insert(cluster, ObservedCluster::default());
+        }
+        let directory = self.directories.entry(machine.id).or_default();
+        let status = replica.status();
+        if status.state == MemberState::Searching && directory.has_files {
+            return Err("invariant 14: a directory with data opens as an empty one".to_owned());
+        }
+        // An interrupted creation may have set the old state aside.
+        let has_no_state = status.last_index.get() == 0 && status.state != MemberState::Healing;
+        if !directory.has_files && has_no_state {
+            (directory.state_of, directory.is_open) = (None, false);
+        }
+        Ok(())
+    }
+
+    fn observe(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
+        let (own, machine) = (replica.address(), replica.machine());
+        let directory = self.directories.entry(node).or_default();
+        let cluster = self.clusters.entry(own.cluster).or_default();
+        if !replica.inspector().is_member() {
+            let is_removed = cluster.bound.contains(&(own.node, own.incarnation))
+                && !cluster.current.contains(&own.node);
+            let has_cause = directory.is_damaged || directory.is_replaced || is_removed;
+            if !has_cause && replica.status().state == MemberState::Healing {
+                let obstacle = replica.status().obstacle.unwrap_or_default();
+                return Err(format!("invariant 11: a member with intact data heals: {obstacle}"));
+            }
+            return Ok(());
+        }
+        directory.has_files = true;
+        let members = machine.members();
+        if members.get(own.node).is_none() {
+            return Ok(());
+        }
+        (directory.state_of, directory.is_open) = (Some(own.cluster), members.is_open());
+        if members.version() > cluster.version {
+            cluster.version = members.version();
+            cluster.bound.extend(members.iter().filter_map(|it| Some((it.id, it.incarnation?))));
+            cluster.current = members.iter().map(|member| member.id).collect();
+        }
+        cluster.check_opening(replica)
+    }
+
+    fn on_creating(&mut self, node: &SimNode, plan: &MemberPlan, all: &[SimNode]) -> CheckOutcome {
+        let old = *self.directories.entry(node.id).or_default();
+        let (id, cluster) = (plan.identity.node, plan.genesis.cluster);
+        let is_set_aside = matches!(plan.old_files, OldFiles::SetAside { .. });
+        if old.state_of.is_some() && !is_set_aside {
+            return Err(format!("invariant 14: member {id} deletes the data of its predecessor"));
+        }
+        if plan.genesis.members.is_empty() {
+            let bound = self.clusters.get(&cluster).map(|cluster| &cluster.bound);
+            if !bound.is_some_and(|bound| bound.contains(&(id, plan.identity.incarnation))) {
+                return Err(format!(
+                    "invariant 14: member {id} is created before its id is committed"
+                ));
+            }
+            // A node cannot read the cluster of a damaged identity file.
+            if old.is_open && old.state_of != Some(cluster) && !old.is_damaged {
+                return Err(format!(
+                    "invariant 10: a member leaves its open cluster for {cluster}"
+                ));
+            }
+        } else if is_set_aside {
+            return Err("invariant 10: a node with data founds a cluster".to_owned());
+        } else {
+            self.check_founder(node, all)?;
+            self.clusters.insert(cluster, ObservedCluster::default());
+        }
+        self.directories.entry(node.id).or_default().has_files = false;
+        Ok(())
+    }
+
+    /// Checks that a node founds because of a call, or because all of its seeds are empty.
+    fn check_founder(&self, founder: &SimNode, all: &[SimNode]) -> CheckOutcome {
+        if founder.running().is_some_and(|running| running.may_found) {
+            return Ok(());
+        }
+        if !founder.settings.found_if_all_empty {
+            return Err("invariant 10: a cluster begins without a call".to_owned());
+        }
+        let seeds = &founder.settings.seeds;
+        for seed in all.iter().filter(|it| seeds.iter().any(|seed| it.is_behind_seed(seed))) {
+            let problem = match self.directories.get(&seed.id) {
+                None => "has never answered",
+                Some(directory) if directory.state_of.is_some() => "has data",
+                Some(_) => continue,
+            };
+            return Err(format!("invariant 10: a cluster begins although {} {problem}", seed.name));
+        }
+        Ok(())
+    }
+}
+
+impl ObservedCluster {
+    /// Checks that the cluster opens with a majority of its voters, and applies no write before.
+    fn check_opening(&mut self, replica: &Replica) -> CheckOutcome {
+        if self.is_open {
+            return Ok(());
+        }
+        let machine = replica.machine();
+        let (revision, voters) = (machine.mvcc().revision(), machine.conf().voters.len());
+        if *self.first_revision.get_or_insert(revision) != revision {
+            return Err("invariant 10: a write is applied before the cluster opens".to_owned());
+        }
+        let min_voters = machine.members().min_voters();
+        self.is_open = is_open(replica);
+        if self.is_open && voters <= min_voters / 2 {
+            return Err(format!(
+                "invariant 10: the cluster opens with {voters} of {min_voters} voters"
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl Checker for LifecycleChecker {
+    fn name(&self) -> &'static str {
+        "lifecycle"
+    }
+
+    fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
+        let machine = |id| clocks.nodes.iter().find(|it| it.id == id).expect("the machine exists");
+        match *event {
+            MemberEvent::Opened { node, replica } => {
+                self.on_opened(machine(node), replica)?;
+                self.observe(node, replica)
+            }
+            MemberEvent::Creating { node, plan } => {
+                self.on_creating(machine(node), plan, clocks.nodes)
+            }
+            MemberEvent::Created { node, .. } => {
+                self.directories.insert(node, ObservedDirectory::default());
+                Ok(())
+            }
+            MemberEvent::Iterated { node, replica } => {
+                self.has_iterated = true;
+                self.observe(node, replica)
+            }
+            MemberEvent::Durable { .. } | MemberEvent::Ended { .. } => Ok(()),
+        }
+    }
+
+    fn on_disk_damaged(&mut self, node: NodeId) {
+        self.directories.entry(node).or_default().is_damaged = true;
+    }
+
+    fn on_disk_replaced(&mut self, node: NodeId) {
+        let directory = ObservedDirectory { is_replaced: true, ..ObservedDirectory::default() };
+        self.directories.entry(node).and_modify(|old| *old = directory);
+    }
+
+    fn on_retired(&mut self, node: NodeId, error: &Error) -> CheckOutcome {
+        if error.is_data_lost() && !self.directories.get(&node).is_some_and(|it| it.is_replaced) {
+            return Err(format!("invariant 11: a member with intact data halts: {error}"));
+        }
+        Ok(())
+    }
+}

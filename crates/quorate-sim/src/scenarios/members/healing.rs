@@ -1,0 +1,97 @@
+//! Members with damaged directories.
+
+use std::time::Duration;
+
+use super::{ELECTION, MemberScenario};
+use crate::Seed;
+use crate::rng::SimRng;
+use crate::world::process::PowerFailure;
+use quorate::members::MemberState;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+impl MemberScenario {
+    /// Returns the contents of the files of a machine whose paths contain `text`.
+    fn contents(&self, name: &str, text: &str) -> Vec<Vec<u8>> {
+        let files = self.files(name).into_iter();
+        let files = files.filter(|(path, _)| path.to_string_lossy().contains(text));
+        files.map(|(_, bytes)| bytes).collect()
+    }
+
+    fn damage_and_heal(&self, name: &str) {
+        self.damage(name);
+        self.start_and_wait(name);
+        self.await_voter(name);
+    }
+}
+
+#[test]
+fn bst_22_damaged_files_stay_in_place_until_a_quorum_has_agreed() {
+    let it = MemberScenario::new(3);
+    it.put("c", 3);
+    it.damage("c");
+    let (old, before, log) = (it.id_of("c"), it.files("c"), it.contents("c", ".wal"));
+    it.start_and_wait("c");
+    // The leader receives the request, and cannot commit it.
+    it.wait_until(|| it.satisfies("a", |replica| replica.inspector().pending_writes() > 0));
+    it.cut_and_drop("a", "b");
+    it.advance(ELECTION * 10);
+    assert_eq!(it.state("c").unwrap(), MemberState::Healing);
+    assert!(it.files("c") == before);
+    it.settle_with_voters("a b c");
+    assert!(it.id_of("c") != old && it.contents("c", ".wal.aside-") == log);
+    assert_eq!(it.inspect("c", |replica| replica.status().healings), 1);
+}
+
+#[test]
+fn bst_22_a_crash_at_each_disk_operation_of_a_healing_loses_no_file() {
+    let random = |seed| PowerFailure::LoseRandom(SimRng::new(Seed::new(seed)));
+    for power in [|_| PowerFailure::None, |_| PowerFailure::LoseAll, random] {
+        let heals_after = |operations: &u64| {
+            let it = MemberScenario::new(3);
+            it.put("c", 3);
+            it.damage("c");
+            let (log, snapshots) = (it.contents("c", ".wal"), it.contents("c", ".snap"));
+            it.start_and_wait("c");
+            let is_interrupted = it.interrupt_creation("c", *operations, power(*operations));
+            it.settle_with_voters("a b c");
+            assert!(it.contents("c", ".wal.aside-") == log, "after {operations}");
+            assert!(it.contents("c", ".snap.aside-") == snapshots, "after {operations}");
+            is_interrupted
+        };
+        assert!((0..).take_while(heals_after).count() > 20);
+    }
+}
+
+#[test]
+fn bst_23_a_member_heals_again_only_after_it_has_run_for_an_hour() {
+    for (pause, heals) in [(HOUR - ELECTION * 60, false), (HOUR + ELECTION * 60, true)] {
+        // Long timers make the hour cheap.
+        let it = MemberScenario::with(3, |config| {
+            config.heartbeat_interval(ELECTION).election_timeout(ELECTION * 5)
+        });
+        it.damage_and_heal("c");
+        it.advance(pause);
+        it.damage("c");
+        it.start("c").unwrap();
+        it.advance(ELECTION);
+        assert_eq!(it.refuses("c").unwrap(), !heals);
+        if !heals {
+            it.wipe("c").unwrap();
+        }
+        it.settle_with_voters("a b c");
+    }
+}
+
+#[test]
+fn bst_23_an_old_copy_halts_if_the_member_has_just_healed() {
+    let it = MemberScenario::new(3);
+    it.damage_and_heal("c");
+    let copy = it.copy_disk("c").unwrap();
+    it.put("c", 3);
+    it.advance(ELECTION);
+    it.restore_disk("c", &copy).unwrap();
+    it.start_and_wait("c");
+    it.await_halt("c", MemberState::DataLost);
+    it.put("a", 1);
+}

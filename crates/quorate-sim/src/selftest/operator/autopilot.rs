@@ -1,0 +1,165 @@
+//! The physical events from which a cluster with the autopilot must recover without any call.
+
+use std::time::Duration;
+
+use super::disks::{is_idle, may_lose_disk};
+use super::repair::needs_empty_disk;
+use super::{MAX_MEMBERS, Operator};
+use crate::coverage::RarePath;
+use crate::node::SimNode;
+use crate::world::World;
+use quorate::internals::with_name;
+use quorate::members::MemberList;
+
+/// The machine that runs a second replica with the name of another one.
+const TWIN_MACHINE: &str = "twin";
+
+impl Operator {
+    pub(super) async fn cause_event(&mut self) -> Option<()> {
+        let names = self.cluster.names();
+        match self.rng.below(16) {
+            0 | 1 if names.len() < MAX_MEMBERS => {
+                let list = self.list().await?;
+                self.add_machine(&list)
+            }
+            0..=2 => self.switch_off().await,
+            3 | 4 => self.leave().await,
+            5 | 6 => self.wipe().await,
+            7 => {
+                let member = self.pick_when(may_lose_disk).await?;
+                self.move_away(&member.name)?;
+                self.restart_empty(&member.name)
+            }
+            8 => {
+                let name = self.rng.pick(&names)?;
+                self.cluster.record_rare_path(RarePath::MemberMoved);
+                self.move_away(name)
+            }
+            9 => {
+                self.cluster.record_rare_path(RarePath::AllMoved);
+                names.iter().try_for_each(|name| self.move_away(name))
+            }
+            10 => self.swap_addresses(&names),
+            11 => self.restore().await,
+            12 => self.duplicate_name().await,
+            13 => self.update_in_turn().await,
+            _ if names.len() < MAX_MEMBERS => self.start_removed(),
+            _ => None,
+        }
+    }
+
+    pub(super) fn add_machine(&self, list: &MemberList) -> Option<()> {
+        let (name, address) = self.unused_machine(list)?;
+        self.set_activity(&format!("starts the new replica {name}"));
+        self.cluster.join(&name, &address).ok()
+    }
+
+    pub(super) fn restart_empty(&self, name: &str) -> Option<()> {
+        self.set_activity(&format!("starts {name} with an empty disk"));
+        self.cluster.wipe(name).and_then(|()| self.cluster.start(name)).ok()
+    }
+
+    /// Switches a machine off, without a word to the cluster.
+    async fn switch_off(&mut self) -> Option<()> {
+        let member = self.pick_when(may_lose_disk).await?;
+        self.set_activity(&format!("switches {} off", member.name));
+        self.cluster.switch_off(&member.name).ok()?;
+        let list = self.repair().await?;
+        let is_removed = list.get(member.id).is_none();
+        is_removed.then(|| self.cluster.record_rare_path(RarePath::SilentMemberRemoved))
+    }
+
+    /// Lets a member leave. It stops even if that fails, so the others need a quorum without it.
+    async fn leave(&mut self) -> Option<()> {
+        (!self.plan.has_holders).then_some(())?;
+        let member = self.pick_when(may_lose_disk).await?;
+        self.set_activity(&format!("lets {} leave", member.name));
+        self.cluster.clone().leave(&member.name, self.plan.election * 4).await.ok()?;
+        self.cluster.record_rare_path(RarePath::MemberLeft);
+        Some(())
+    }
+
+    fn move_away(&mut self, name: &str) -> Option<()> {
+        let address = self.new_address(name);
+        self.restart_at(name, &address)
+    }
+
+    fn restart_at(&self, name: &str, address: &str) -> Option<()> {
+        self.set_activity(&format!("moves {name} to {address}"));
+        self.cluster.move_to(name, address).and_then(|()| self.cluster.start(name)).ok()
+    }
+
+    fn swap_addresses(&mut self, names: &[String]) -> Option<()> {
+        let (one, other) = (self.rng.pick(names)?, self.rng.pick(names)?);
+        (one != other).then_some(())?;
+        let address = |name| self.cluster.with_machine(name, |node| node.addresses[0].clone()).ok();
+        let (first, second) = (address(one)?, address(other)?);
+        self.cluster.record_rare_path(RarePath::AddressesSwapped);
+        self.restart_at(one, &second).and_then(|()| self.restart_at(other, &first))
+    }
+
+    /// Runs a second replica with the name of a member for a while.
+    ///
+    /// The twin takes the place of the member if that is silent, so it may stop only when the
+    /// others have a quorum without it.
+    async fn duplicate_name(&mut self) -> Option<()> {
+        let has_spare = |world: &World, node: &SimNode| {
+            may_lose_disk(world, node)
+                && world.newest().is_some_and(|it| it.machine().members().min_voters() >= 3)
+        };
+        let member = self.pick_when(has_spare).await?;
+        self.set_activity(&format!("starts a twin of {}", member.name));
+        self.cluster.join(TWIN_MACHINE, TWIN_MACHINE).ok()?;
+        let rename = |config| with_name(config, member.name.clone()).address(TWIN_MACHINE);
+        self.cluster.configure(TWIN_MACHINE, rename).ok()?;
+        self.cluster.record_rare_path(RarePath::NameDuplicated);
+        self.cluster.clock().sleep(self.rng.duration(Duration::ZERO, self.plan.election * 4)).await;
+        let position = self.cluster.position(TWIN_MACHINE).ok()?;
+        let may_stop = |world: &World| {
+            let twin = world.nodes[position].id;
+            is_idle(world) && world.has_quorum_of(|it| it.id != twin && !it.is_damaged)
+        };
+        while !may_stop(&self.world()) && self.wipe_halted().await.is_some() {}
+        self.cluster.wipe(TWIN_MACHINE).and_then(|()| self.cluster.switch_off(TWIN_MACHINE)).ok()
+    }
+
+    /// Restarts one machine after the other with an empty disk, and waits only for readiness.
+    async fn update_in_turn(&mut self) -> Option<()> {
+        let list = self.repair().await?;
+        (list.min_voters >= 3 && list.members.len() >= 3).then_some(())?;
+        let is_ready = |node: &SimNode| node.replica().is_some_and(|it| it.status().is_ready);
+        for name in self.cluster.names() {
+            self.set_activity(&format!("waits until all are ready, to update {name}"));
+            while !self.world().nodes.iter().filter(|it| !it.is_retired()).all(is_ready) {
+                self.wipe_halted().await?;
+            }
+            let mut world = self.world();
+            // Readiness cannot know of damage that no node has read yet.
+            let has_damage = world.nodes.iter().any(|it| it.is_damaged && it.can_run());
+            (world.faults_enabled && !has_damage).then_some(())?;
+            if !world.has_quorum_of(|other| other.name != name) {
+                world.fail(format!("invariant 16: all are ready, but the quorum needs {name}"));
+            }
+            drop(world);
+            self.cluster.record_rare_path(RarePath::RollingUpdate);
+            self.restart_empty(&name)?;
+        }
+        Some(())
+    }
+
+    /// Restarts a node that has refused to heal, if there is one, and waits a moment.
+    async fn wipe_halted(&mut self) -> Option<()> {
+        let halted =
+            self.world().nodes.iter().find(|it| needs_empty_disk(it)).map(|it| it.name.clone());
+        halted.map_or(Some(()), |name| self.restart_empty(&name))?;
+        self.pause().await
+    }
+
+    /// Raises the minimum to the number of voters, because the final checks stop members for long.
+    pub(super) async fn keep_all_voters(&mut self) -> Option<()> {
+        let count = self.cluster.names().len();
+        self.set_activity(&format!("sets the minimum to {count} voters"));
+        self.call_with_retries(None, |members| members.set_voters(count)).await?;
+        self.repair().await.map(drop)
+    }
+}

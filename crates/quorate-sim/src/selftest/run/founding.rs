@@ -1,0 +1,129 @@
+//! How the cluster of a run begins. The clients and the faults do not wait for it.
+
+use std::time::Duration;
+
+use super::{MEMBER_CHANGE_ELECTIONS, RunSettings};
+use crate::checker::{has_final_role, is_open};
+use crate::cluster::Cluster;
+use crate::cluster::builder::Builder;
+use crate::failure::Failure;
+use crate::node::SimNode;
+use crate::rng::{Seed, SimRng};
+use quorate::Config;
+
+/// The beginning of a cluster.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Founding {
+    method: FoundingMethod,
+    members: usize,
+    election: Duration,
+    /// Whether the seeds are the addresses of the replicas, and not one name.
+    lists_seeds: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FoundingMethod {
+    /// All members are voters from the start.
+    Prepared,
+    /// This number of replicas call `found`.
+    Calls(usize),
+    IfAllEmpty,
+}
+
+impl Founding {
+    pub(super) fn draw(seed: Seed, settings: &RunSettings, changes_members: bool) -> Self {
+        let mut rng = SimRng::for_component(seed, "founding");
+        // Founders with a second member never join each other. So the replicas that remain must be
+        // enough to open one of the clusters, and must be able to give up an invitation.
+        let max_founders = match settings.members {
+            2 | 3 if settings.autopilot => settings.members,
+            5 if settings.autopilot => 2,
+            _ => 1,
+        };
+        let method = match rng.below(10) {
+            0..=4 => FoundingMethod::Prepared,
+            5 => FoundingMethod::Calls(1),
+            6 | 7 => FoundingMethod::Calls(max_founders),
+            _ => FoundingMethod::IfAllEmpty,
+        };
+        // Without the autopilot, a founder invites the addresses of its seeds.
+        let lists_seeds = !settings.autopilot || (!changes_members && rng.chance(500_000));
+        Self { method, members: settings.members, election: settings.election, lists_seeds }
+    }
+
+    /// Returns a builder whose members have these settings, and those of the founding.
+    pub(super) fn builder(
+        self,
+        seed: Seed,
+        settings: impl Fn(Config) -> Config + Send + 'static,
+    ) -> Builder {
+        let builder = Builder::new(seed).members(self.members).config(move |config| {
+            let addresses = ('a'..='z').take(self.members).map(String::from);
+            let config = if self.lists_seeds { config.seeds(addresses) } else { config };
+            settings(config).found_if_all_empty(self.method == FoundingMethod::IfAllEmpty)
+        });
+        if self.method == FoundingMethod::Prepared { builder } else { builder.unfounded() }
+    }
+
+    /// Delays some replicas by up to half of `duration`, and starts the calls of `found`.
+    pub(super) fn start(self, cluster: &Cluster, duration: Duration) -> Result<(), Failure> {
+        if self.method == FoundingMethod::Prepared {
+            return Ok(());
+        }
+        let (mut rng, mut names) =
+            (SimRng::for_component(cluster.seed(), "founders"), cluster.names());
+        let mut world = cluster.shared.world.lock();
+        world.is_founding = true;
+        for position in 0..self.members {
+            if rng.chance(200_000) {
+                world.crash(position, false);
+                world.open_after(position, rng.duration(Duration::ZERO, duration / 2));
+            }
+        }
+        drop(world);
+        let founders = if let FoundingMethod::Calls(count) = self.method { count } else { 0 };
+        for _ in 0..founders {
+            let name = names.swap_remove(rng.position(names.len()));
+            cluster.spawn(self.call_found(cluster.clone(), name));
+        }
+        cluster.spawn(self.watch(cluster.clone()));
+        cluster.failure().map_or(Ok(()), Err)
+    }
+
+    /// Repeats the call until the founding is complete. Most calls are refused.
+    async fn call_found(self, cluster: Cluster, name: String) {
+        while cluster.shared.world.lock().is_founding {
+            if let Ok(call) = cluster.found(&name) {
+                drop(call.await);
+            }
+            cluster.clock().sleep(self.election).await;
+        }
+    }
+
+    /// Ends the founding when all replicas vote in an open cluster.
+    async fn watch(self, cluster: Cluster) {
+        let votes =
+            |node: &SimNode| node.replica().is_some_and(|it| is_open(it) && has_final_role(it));
+        while !cluster.shared.world.lock().nodes.iter().all(votes) {
+            cluster.clock().sleep(self.election / 4).await;
+        }
+        let mut world = cluster.shared.world.lock();
+        world.is_founding = false;
+        let mut clusters =
+            world.nodes.iter().filter_map(|it| Some(it.replica()?.address().cluster));
+        let first = clusters.next();
+        if clusters.any(|other| Some(other) != first) {
+            world.fail("invariant 10: two clusters have opened".to_owned());
+        }
+    }
+}
+
+/// Checks that all replicas soon vote, after the faults have ended.
+pub(super) fn wait_for_members(cluster: &Cluster, settings: &RunSettings) -> Result<(), Failure> {
+    let bound = settings.election * MEMBER_CHANGE_ELECTIONS;
+    if !cluster.run_until(bound, |it| !it.shared.world.lock().is_founding)? {
+        cluster
+            .fail(format!("invariant 17: the founding is incomplete {bound:?} after the faults"));
+    }
+    cluster.failure().map_or(Ok(()), Err)
+}

@@ -1,0 +1,226 @@
+//! What happens to a fleet, and how long it needs to recover.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+
+use super::cluster::{MEMBERS, ProcessCluster};
+
+/// The event that can only be the first one of a cluster.
+pub(crate) const LATE: &str = "late";
+
+/// The other events, with their names.
+pub(crate) const EVENTS: [(&str, FleetEvent); 9] = [
+    ("scale", FleetRound::scale),
+    ("empty-disk", |round| round.restart_one("empty disk", Loss::Disk)),
+    ("new-address", |round| round.restart_one("new address", Loss::Address)),
+    ("both", |round| round.restart_one("empty disk and new address", Loss::Both)),
+    ("all-move", FleetRound::move_all),
+    ("swap", FleetRound::swap_addresses),
+    ("new-name", FleetRound::replace_with_new_name),
+    ("flipped-bit", FleetRound::flip_bit),
+    ("rolling-update", FleetRound::update_without_volumes),
+];
+
+pub(crate) const TABLE_HEAD: &str =
+    "event                             hits      healthy after  longest pause  terms  checked";
+
+/// The number of writes that must be acknowledged before each event.
+const WRITES_PER_EVENT: u64 = 100;
+/// The offset of the first record in a log segment.
+const FIRST_RECORD: usize = 4_096;
+
+type FleetEvent = fn(&mut FleetRound);
+
+/// The life of one cluster.
+pub(crate) struct FleetRound {
+    cluster: ProcessCluster,
+    rng: Rng,
+    /// The start of the current event, and the Raft term before it.
+    began: (Instant, u64),
+}
+
+/// What a replica loses when it restarts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Loss {
+    Disk,
+    Address,
+    Both,
+}
+
+impl FleetRound {
+    /// Founds the cluster. If `is_one_late`, the third replica starts after the first writes.
+    pub(crate) fn start(cluster: ProcessCluster, rng: Rng, is_one_late: bool) -> Self {
+        let mut round = Self { cluster, rng, began: (Instant::now(), 0) };
+        if is_one_late {
+            round.cluster.found_with(MEMBERS - 1);
+            round.finish("first start of two", "-");
+            round.begin();
+            round.add_replica();
+            round.finish("the third is late", "-");
+        } else {
+            round.cluster.found_with(MEMBERS);
+            round.finish("first start", "-");
+        }
+        round
+    }
+
+    /// Checks all replicas for the last time, and returns a summary.
+    pub(crate) fn end(mut self) -> String {
+        self.cluster.finish_writes();
+        for member in self.cluster.running() {
+            self.cluster.check_everything_at(member);
+        }
+        self.cluster.check_hashes();
+        self.cluster.check_leaders();
+        self.cluster.summary()
+    }
+
+    fn scale(&mut self) {
+        self.begin();
+        self.add_replica();
+        self.add_replica();
+        self.finish("3 to 5", "-");
+
+        let (victims, hits) = self.begin_with_victims::<2>();
+        victims.into_iter().for_each(|victim| self.cluster.stop(victim));
+        self.finish("5 to 3 (removal)", hits);
+    }
+
+    fn restart_one(&mut self, event: &str, loss: Loss) {
+        let ([victim], hits) = self.begin_with_victims();
+        let [address] = self.choose_free_addresses();
+        self.cluster.kill(&[victim]);
+        if loss != Loss::Address {
+            self.cluster.delete_disk(victim);
+        }
+        if loss != Loss::Disk {
+            self.cluster.machines[victim].address = address;
+        }
+        self.cluster.restart(&[victim]);
+        self.finish(event, hits);
+    }
+
+    fn move_all(&mut self) {
+        let (victims, hits) = self.begin_with_victims::<MEMBERS>();
+        let addresses = self.choose_free_addresses();
+        self.restart_at(victims, addresses);
+        self.finish("all move (no quorum)", hits);
+    }
+
+    fn swap_addresses(&mut self) {
+        let ([one, other], hits) = self.begin_with_victims();
+        let addresses = [other, one].map(|it| self.cluster.machines[it].address.clone());
+        self.restart_at([one, other], addresses);
+        self.finish("two swap addresses (no quorum)", hits);
+    }
+
+    fn replace_with_new_name(&mut self) {
+        let ([victim], hits) = self.begin_with_victims();
+        self.cluster.kill(&[victim]);
+        self.add_replica();
+        self.finish("another name (removal)", hits);
+    }
+
+    fn flip_bit(&mut self) {
+        let ([victim], hits) = self.begin_with_victims();
+        self.cluster.kill(&[victim]);
+        let log_dir = self.cluster.data_dir(victim).join("wal");
+        damage_log(&log_dir, &mut self.rng);
+        self.cluster.machines[victim].needs_new_id = true;
+        self.cluster.restart(&[victim]);
+        self.finish("flipped bit in a log", hits);
+        let mut files = fs::read_dir(log_dir).expect("cannot list a log").map(Result::unwrap);
+        let is_kept = files.any(|file| file.file_name().to_string_lossy().contains(".wal.aside-"));
+        assert!(is_kept, "the damaged log was not set aside");
+    }
+
+    /// Replaces one replica after the other. Each step waits only until the new one is ready.
+    fn update_without_volumes(&mut self) {
+        let (victims, hits) = self.begin_with_victims::<MEMBERS>();
+        let mut steps = Vec::new();
+        for victim in victims {
+            let (began, [address]) = (Instant::now(), self.choose_free_addresses());
+            self.cluster.stop(victim);
+            self.cluster.delete_disk(victim);
+            self.cluster.machines[victim].address = address;
+            self.cluster.restart(&[victim]);
+            self.cluster.run_command(victim, "ready");
+            steps.push(format!("{:.1} s", began.elapsed().as_secs_f64()));
+        }
+        self.finish("rolling update without volumes", hits);
+        println!("  its replicas were ready after {}", steps.join(", "));
+    }
+
+    /// Waits for some writes, and starts the measurement of an event.
+    fn begin(&mut self) {
+        self.cluster.run_until_acknowledged(WRITES_PER_EVENT);
+        let term = self.cluster.find_term();
+        // The checks after the last event have delayed writes too.
+        self.cluster.run_until_all_write();
+        self.cluster.longest_pause = Duration::ZERO;
+        self.began = (Instant::now(), term);
+    }
+
+    /// Like `begin`, but also chooses replicas, and returns whether the leader is among them.
+    fn begin_with_victims<const COUNT: usize>(&mut self) -> ([usize; COUNT], &'static str) {
+        let (leader, mut victims) = (self.cluster.find_leader(), self.cluster.running());
+        victims.retain(|it| *it != leader);
+        self.rng.shuffle(&mut victims);
+        // The leader is a victim in half of the events.
+        let position = if self.rng.bool() { self.rng.usize(..COUNT) } else { victims.len() };
+        victims.insert(position, leader);
+        self.begin();
+        (
+            std::array::from_fn(|it| victims[it]),
+            if position < COUNT { "leader" } else { "follower" },
+        )
+    }
+
+    /// Waits for full health, checks all writes on one replica, and prints a row of the table.
+    fn finish(&mut self, event: &str, hits: &str) {
+        self.cluster.wait_for_health();
+        let (time, pause) = (self.began.0.elapsed(), self.cluster.longest_pause);
+        let (seconds, pause_ms) = (time.as_secs_f64(), pause.as_millis());
+        let terms = self.cluster.find_term() - self.began.1;
+        let member = self.rng.choice(self.cluster.running()).expect("replicas are running");
+        let checked = self.cluster.check_everything_at(member);
+        println!(
+            "{event:32}  {hits:8}  {seconds:11.1} s  {pause_ms:10} ms  {terms:5}  {checked:7}"
+        );
+    }
+
+    fn add_replica(&mut self) {
+        let [address] = self.choose_free_addresses();
+        self.cluster.add(address);
+    }
+
+    fn restart_at<const COUNT: usize>(&mut self, members: [usize; COUNT], to: [String; COUNT]) {
+        self.cluster.kill(&members);
+        for (member, address) in members.into_iter().zip(to) {
+            self.cluster.machines[member].address = address;
+        }
+        self.cluster.restart(&members);
+    }
+
+    fn choose_free_addresses<const COUNT: usize>(&mut self) -> [String; COUNT] {
+        let mut free = self.cluster.free_addresses();
+        self.rng.shuffle(&mut free);
+        std::array::from_fn(|it| free[it].clone())
+    }
+}
+
+/// Flips a bit in the first half of the records of the newest segment, which are synced.
+fn damage_log(dir: &Path, rng: &mut Rng) {
+    let files = fs::read_dir(dir).expect("cannot list a log").map(|file| file.unwrap().path());
+    let segments = files.filter(|path| path.extension().is_some_and(|end| end == "wal"));
+    let path = segments.max().expect("the log has no segment");
+    let mut bytes = fs::read(&path).expect("cannot read a log");
+    let end = bytes.iter().rposition(|byte| *byte != 0).expect("the segment has records");
+    // The amount of data depends on the timing, and must not change later random numbers.
+    let mut rng = rng.fork();
+    bytes[rng.usize(FIRST_RECORD..=FIRST_RECORD.midpoint(end))] ^= 1 << rng.u8(..8);
+    fs::write(&path, bytes).expect("cannot write a log");
+}

@@ -1,0 +1,103 @@
+//! Kills the processes of a cluster during writes, and checks that no acknowledged write is lost
+//! (`DUR-9`, `DUR-11`, `LIN-10`, `LIN-15`, `INV-6`).
+//!
+//! The cluster consists of three processes of `examples/replica.rs`. Each of them always has a
+//! few pending writes, and each write has its own key. Fifty times, at a random moment, one, two or
+//! all three processes receive a SIGKILL and are restarted. At the end:
+//!
+//! - An acknowledged write exists at the acknowledged revision, with version 1.
+//! - A write that was reported as not applied does not exist.
+//! - A write with an unknown outcome, or whose response was lost with its process, exists with
+//!   version 1 or does not exist.
+//! - There are no other keys, and all members have the same data.
+//!
+//! A failure prints its seed. With `QUORATE_KILL_SEED=<seed>`, the test repeats the same kills. The
+//! timing of the processes does not depend on the seed.
+
+use std::time::Duration;
+
+use fastrand::Rng;
+
+use crate::binary;
+use crate::cluster::{MEMBERS, ProcessCluster, ProcessOptions};
+
+const KILLS: usize = 50;
+const DEFAULT_SEED: u64 = 0x71_756f_7261_7465;
+
+#[test]
+fn acknowledged_writes_survive_sigkill_once() {
+    let seed = std::env::var("QUORATE_KILL_SEED").ok();
+    let seed = seed.map_or(DEFAULT_SEED, |seed| seed.parse().expect("a decimal seed"));
+    println!("QUORATE_KILL_SEED={seed}");
+    let mut rng = Rng::with_seed(seed);
+    let mut cluster = start();
+    for _ in 0..KILLS {
+        wait_randomly(&mut cluster, &mut rng);
+        kill(&mut cluster, &mut rng);
+    }
+    cluster.finish_writes();
+    let all: Vec<usize> = (0..MEMBERS).collect();
+    cluster.kill(&all);
+    cluster.restart(&all);
+    for member in all {
+        cluster.check_everything_at(member);
+    }
+    cluster.check_hashes();
+    cluster.check_leaders();
+    println!("{}", cluster.summary());
+}
+
+fn start() -> ProcessCluster {
+    let settings = &[
+        "heartbeat_interval=20",
+        "election_timeout=200",
+        // Small limits, so that kills also interrupt snapshots and segment changes.
+        "snapshot_count=400",
+        "segment_bytes=131072",
+    ];
+    let mut cluster = ProcessCluster::new(ProcessOptions {
+        // One seed is enough. With such short timers, more would cause many handshakes.
+        arguments: |address, seeds| vec![address.to_owned(), seeds[0].clone()],
+        // The size of several log blocks.
+        max_value_bytes: 5_000,
+        ..ProcessOptions::for_replica(binary::build("replica"), settings)
+    });
+    cluster.found_with(MEMBERS);
+    cluster.wait_for_health();
+    cluster
+}
+
+/// Waits for a random time. Usually, this first waits until some writes are acknowledged.
+/// Otherwise, the time is so short that a kill can interrupt a recovery or an election.
+fn wait_randomly(cluster: &mut ProcessCluster, rng: &mut Rng) {
+    if rng.u8(..4) == 0 {
+        cluster.run_for(Duration::from_millis(rng.u64(..60)));
+    } else {
+        cluster.run_until_acknowledged(5 + rng.u64(..300));
+        cluster.run_for(Duration::from_micros(rng.u64(..3_000)));
+    }
+}
+
+fn kill(cluster: &mut ProcessCluster, rng: &mut Rng) {
+    let first = rng.usize(..MEMBERS);
+    let victims: Vec<usize> = (first..MEMBERS).chain(0..first).collect();
+    match rng.u64(..6) {
+        0 => {
+            cluster.kill(&victims);
+            cluster.restart(&victims);
+            cluster.check_everything_at(first);
+        }
+        1 => {
+            cluster.kill(&victims[..2]);
+            cluster.restart(&victims[..2]);
+        }
+        _ => {
+            cluster.kill(&victims[..1]);
+            // Let the other members continue alone, in half of the cases.
+            if rng.bool() {
+                cluster.run_until_acknowledged(1 + rng.u64(..80));
+            }
+            cluster.restart(&victims[..1]);
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Loses the quorum of a cluster of processes, and follows the remedy that the replicas name.
+
+use crate::binary;
+use crate::cluster::{MEMBERS, ProcessCluster, ProcessOptions};
+
+const REMEDY: &str = "found a new cluster from the backup";
+
+/// `BST-25`
+#[test]
+fn two_wiped_replicas_accept_no_write_until_an_operator_founds_from_the_third() {
+    let settings = &["request_timeout=1000"];
+    let options = ProcessOptions::for_replica(binary::build("replica"), settings);
+    let mut cluster = ProcessCluster::new(options);
+    cluster.found_with(MEMBERS);
+    cluster.wait_for_health();
+    cluster.run_until_acknowledged(200);
+    cluster.finish_writes();
+    // The third has applied all writes when it goes down, so its backup must contain them.
+    cluster.check_everything_at(2);
+    cluster.stop(2);
+
+    cluster.kill(&[0, 1]);
+    [0, 1].into_iter().for_each(|member| cluster.delete_disk(member));
+    cluster.restart(&[0, 1]);
+    assert_all_refuse_writes(&mut cluster);
+
+    cluster.restart(&[2]);
+    for member in cluster.running() {
+        cluster.retry(|cluster| {
+            let texts = [cluster.run_command(member, "status"), cluster.log(member)];
+            let has_remedy = texts.iter().all(|text| text.contains(REMEDY));
+            has_remedy.then_some(()).ok_or(format!("the remedy in {texts:#?}"))
+        });
+    }
+    assert_all_refuse_writes(&mut cluster);
+    let log = cluster.log(2);
+    assert!(log.contains("have lost their data"), "{log}");
+    let error = cluster.try_command(0, "found").unwrap_err();
+    assert!(error.contains("\"store-2\" at"), "{error}");
+
+    // The path is relative to the working directories of the replicas.
+    cluster.run_command(2, "backup ../backup");
+    cluster.kill(&[0, 1, 2]);
+    (0..MEMBERS).for_each(|member| cluster.delete_disk(member));
+    cluster.restart(&[0, 1, 2]);
+    cluster.try_command(0, "found ../backup").unwrap();
+    cluster.is_writing = true;
+    cluster.wait_for_health();
+    cluster.finish_writes();
+    for member in cluster.running() {
+        cluster.check_everything_at(member);
+        assert_eq!(cluster.run_command(member, "get refused"), "none");
+    }
+    cluster.check_hashes();
+    cluster.check_leaders();
+}
+
+fn assert_all_refuse_writes(cluster: &mut ProcessCluster) {
+    for member in cluster.running() {
+        cluster.try_command(member, "put refused x").unwrap_err();
+        cluster.try_command(member, "ready").unwrap_err();
+    }
+}

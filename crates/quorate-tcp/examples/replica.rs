@@ -1,0 +1,160 @@
+//! A replica of a service whose cluster looks after itself. The example `fleet` runs several.
+//!
+//! ```sh
+//! replica NAME ADDRESS SEED,SEED.. [SETTING=NUMBER]..
+//! ```
+//!
+//! [`open`] and [`operate`] are **all of its code for membership: 13 lines**. The rest is the work
+//! of the service: it campaigns in an election, and executes the commands in its input. It stops at
+//! the end of the input.
+//!
+//! The data is in the directory `data`. The directory `TLS_DIR` contains `ca.pem`, `NAME.pem` and
+//! `NAME.key`.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::indexing_slicing,
+    clippy::print_stdout,
+    reason = "a program, which uses its environment and the terminal"
+)]
+
+use std::env;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::election::Leadership;
+use quorate::members::MemberInfo;
+use quorate::{Config, KeyRange, KeyValue, Node, Op};
+use quorate_tcp::{TcpTransport, Tls};
+use tokio::io::{AsyncBufReadExt, BufReader, stdin};
+use tokio::time::{MissedTickBehavior, interval};
+
+/// How often the leader of the election writes.
+const JOB_INTERVAL: Duration = Duration::from_millis(200);
+
+type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+async fn open(name: &str, address: &str, seeds: &str, tls: Tls) -> Fallible<Node> {
+    let config = Config::new(name, "data").address(address).seeds(seeds.split(',')).voters(3);
+    Ok(Node::open(with_settings(config)?, TcpTransport::bind(address, tls)?).await?)
+}
+
+async fn operate(node: &Node, request: &[&str]) -> Fallible<()> {
+    match request {
+        ["ready"] => Ok(node.wait_ready(Duration::from_secs(1)).await?),
+        ["found"] => Ok(node.found().await?),
+        ["found", backup] => Ok(node.found_from(backup).await?),
+        ["backup", path] => Ok(node.backup(path).await.map(drop)?),
+        _ => Err(format!("unknown request: {request:?}").into()),
+    }
+}
+
+#[tokio::main]
+pub(crate) async fn main() -> Fallible<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let args: Vec<String> = env::args().skip(1).collect();
+    let [name, address, seeds, ..] = &args[..] else {
+        return Err("usage: replica NAME ADDRESS SEED,SEED.. [SETTING=NUMBER]..".into());
+    };
+    let dir = env::var("TLS_DIR").map_err(|error| format!("TLS_DIR: {error}"))?;
+    let [certificate, key] = ["pem", "key"].map(|end| format!("{dir}/{name}.{end}"));
+    let tls = Tls::from_pem_files(format!("{dir}/ca.pem"), certificate, key)?;
+
+    let node = Arc::new(open(name, address, seeds, tls).await?);
+    tokio::select! {
+        result = serve(&node, name) => result?,
+        error = node.halted() => return Err(error.into()),
+    }
+    Ok(node.close(Duration::from_secs(10)).await?)
+}
+
+/// Applies the settings on the command line. Times are in milliseconds.
+fn with_settings(config: Config) -> Fallible<Config> {
+    env::args().skip(4).try_fold(config, |config, arg| {
+        let (setting, number) = arg.split_once('=').ok_or("a setting has the form NAME=NUMBER")?;
+        let number = number.parse()?;
+        let time = Duration::from_millis(number);
+        Ok(match setting {
+            "heartbeat_interval" => config.heartbeat_interval(time),
+            "election_timeout" => config.election_timeout(time),
+            "request_timeout" => config.request_timeout(time),
+            "promotion_delay" => config.promotion_delay(time),
+            "remove_after" => config.remove_after(time),
+            "snapshot_count" => config.snapshot_count(number),
+            "segment_bytes" => config.segment_bytes(number),
+            _ => return Err(format!("unknown setting: {setting}").into()),
+        })
+    })
+}
+
+/// Does the work of the service, until the input ends.
+async fn serve(node: &Arc<Node>, name: &str) -> Fallible<()> {
+    println!("{name} is open: it reads commands");
+    // The TTL is raised to the minimum.
+    let lead = node.store().election("jobs").lead(Duration::ZERO, name.to_owned(), run_jobs);
+    tokio::select! {
+        result = lead => Ok(result?),
+        result = read_commands(node) => result,
+    }
+}
+
+/// Writes as the leader of the election, and prints the token and the revision of each write.
+async fn run_jobs(leadership: &Leadership) -> quorate::Result<()> {
+    let mut ticks = interval(JOB_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let done = leadership.txn().then(Op::put("last-job", "done")).await?;
+        println!("job: {} {}", leadership.token(), done.header.revision);
+    }
+}
+
+async fn read_commands(node: &Arc<Node>) -> Fallible<()> {
+    let mut lines = BufReader::new(stdin()).lines();
+    while let Some(line) = lines.next_line().await? {
+        let node = Arc::clone(node);
+        // The next command does not wait for this one.
+        tokio::spawn(async move {
+            let words: Vec<&str> = line.splitn(3, ' ').collect();
+            let result = execute(&node, &words).await.unwrap_or_else(|error| {
+                let is_unknown = error.downcast_ref().is_some_and(quorate::Error::is_unknown);
+                format!("{}: {error}", if is_unknown { "unknown" } else { "failed" })
+            });
+            println!("{}: {result}", words[..words.len().min(2)].join(" "));
+        });
+    }
+    Ok(())
+}
+
+async fn execute(node: &Node, words: &[&str]) -> Fallible<String> {
+    let store = node.store();
+    let show = |kv: &KeyValue| {
+        let (key, value) = (kv.key().escape_ascii(), kv.value().escape_ascii());
+        format!("{key}={value} (revision {}, version {})", kv.mod_revision(), kv.version())
+    };
+    Ok(match *words {
+        ["put", key, value] => {
+            let put = store.put(key.to_owned(), value.to_owned()).await?;
+            format!("revision {}", put.header.revision)
+        }
+        ["get", key] => store.get(key.to_owned()).await?.kv.as_ref().map_or("none".into(), show),
+        ["range", prefix] => {
+            let found = store.range(KeyRange::prefix(prefix.to_owned())).await?;
+            let lines: String = found.kvs.iter().map(|kv| format!("\n  {}", show(kv))).collect();
+            format!("{} keys{lines}", found.count)
+        }
+        ["status"] => format!("{:?}", node.status()),
+        ["term"] => node.status().term.to_string(),
+        ["hash"] => format!("{:?}", node.hash().await?),
+        ["members"] => {
+            let list = node.members().list().await?;
+            let show = |it: &MemberInfo| {
+                let is_leader = list.leader == Some(it.id);
+                let role = if is_leader { "leader".into() } else { it.role.to_string() };
+                format!("\n  {} {} {} {role}", it.name, it.id, it.address)
+            };
+            let lines: String = list.members.iter().map(show).collect();
+            format!("{} members{lines}", list.members.len())
+        }
+        _ => operate(node, words).await.map(|()| "done")?.into(),
+    })
+}

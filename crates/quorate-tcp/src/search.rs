@@ -1,0 +1,260 @@
+//! Sends the messages with which nodes search for each other. They go to an address.
+//!
+//! Only a node without a leader causes such messages, a few in each second. So each message has its
+//! own short connection to each socket address, and a healthy cluster has no such connections.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+use std::task::Poll;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::io::AsyncWriteExt;
+
+use crate::address::{has_host_and_port, hosts, hosts_with_ports};
+use crate::codec::{SearchHello, invalid_data};
+use crate::dial::{DialedConnection, ExpectedNode, check_accepted, dial, is_rejection, run_step};
+use crate::endpoint::Endpoint;
+use crate::frames::write_frame;
+use crate::logging::{RecentReasons, log_event};
+use crate::resolver::HostResolver;
+
+/// The maximum number of messages on their way. Each has a task, and up to 64 KiB.
+pub(crate) const MAX_SEARCH_MESSAGES: usize = 256;
+/// The maximum number of connections for these messages.
+const MAX_CONNECTIONS: usize = 256;
+/// The maximum number of connections to one socket address, so that a dead one cannot use all.
+const MAX_CONNECTIONS_PER_ADDRESS: usize = 8;
+/// The maximum number of hosts whose addresses are remembered.
+const MAX_RESOLVERS: usize = 128;
+
+/// Implements [`Transport::send_to`](quorate::Transport::send_to).
+pub(crate) struct SearchSender {
+    endpoint: Arc<Endpoint>,
+    /// The least recently used one is the first.
+    resolvers: Mutex<VecDeque<Arc<HostResolver>>>,
+    /// The remote address of each connection, which is open as long as the value exists.
+    connections: Mutex<Vec<Weak<SocketAddr>>>,
+    logged_rejections: RecentReasons,
+    logged_failures: RecentReasons,
+}
+
+/// A message, and what all of its connections share.
+struct AddressedMessage {
+    /// The address as the node has named it.
+    address: String,
+    /// Whether `address` is a list of several ways to reach one node.
+    is_list: bool,
+    hello: Bytes,
+    content: Bytes,
+}
+
+impl SearchSender {
+    pub(crate) fn new(endpoint: Arc<Endpoint>) -> Self {
+        Self {
+            endpoint,
+            resolvers: Mutex::default(),
+            connections: Mutex::default(),
+            logged_rejections: RecentReasons::default(),
+            logged_failures: RecentReasons::default(),
+        }
+    }
+
+    /// Sends a message to all socket addresses behind `address` at the same time.
+    pub(crate) async fn send(self: Arc<Self>, address: String, content: Bytes) {
+        let own = self.endpoint.inbox.address();
+        if own.is_empty() {
+            return; // the node is closed
+        }
+        if let Err(error) = check_addresses(&own, &address) {
+            return self.report_failure(&address, &error);
+        }
+        let hello = SearchHello { name: self.endpoint.name.clone(), address: own }.encode();
+        let message = AddressedMessage { is_list: address.contains(','), address, hello, content };
+        if message.is_list {
+            self.endpoint.inbox.report_nodes(&message.address, 1);
+        }
+        let parts = hosts_with_ports(&message.address).filter(|part| has_host_and_port(part));
+        let sends: Vec<_> = parts.map(|part| self.send_to_host(part, &message)).collect();
+        let results: Vec<_> = join_all(sends).await.into_iter().flatten().collect();
+        if message.is_list && results.iter().all(Result::is_err) {
+            for error in results.iter().filter_map(|result| result.as_ref().err()) {
+                self.report_failure(&message.address, error);
+            }
+        }
+    }
+
+    /// Resolves `HOST:PORT`, and returns the result of each connection that the limits allow.
+    async fn send_to_host(&self, host: &str, message: &AddressedMessage) -> Vec<io::Result<()>> {
+        let Some(resolver) = self.resolver_for(host) else { return Vec::new() };
+        let remotes = BTreeSet::from_iter(resolver.resolve().await.addresses);
+        if !message.is_list && !remotes.is_empty() {
+            self.endpoint.inbox.report_nodes(&message.address, count_nodes(&remotes));
+        }
+        let send = |remote: Arc<SocketAddr>| async move {
+            let result = self.send_to_socket(*remote, host, message).await;
+            // Each socket address can be another node, so this does not wait for the others.
+            if let (Err(error), false) = (&result, message.is_list) {
+                self.report_failure(&message.address, error);
+            }
+            result
+        };
+        let reserved = remotes.into_iter().filter_map(|remote| self.reserve_connection(remote));
+        let sends: Vec<_> = reserved.map(send).collect();
+        join_all(sends).await
+    }
+
+    async fn send_to_socket(
+        &self,
+        remote: SocketAddr,
+        host: &str,
+        message: &AddressedMessage,
+    ) -> io::Result<()> {
+        let expected = ExpectedNode::Any { host: hosts(host).next().unwrap_or_default() };
+        let DialedConnection { mut reader, mut writer, .. } =
+            dial(remote, expected, self.endpoint.tls.as_ref()).await?;
+        let exchange = async {
+            write_frame(&mut writer, &message.hello).await?;
+            write_frame(&mut writer, &message.content).await?;
+            writer.flush().await?;
+            check_accepted(&reader.next().await?)
+        };
+        run_step("message to", remote, exchange).await
+    }
+
+    /// Returns the resolver of `HOST:PORT`, unless it is new and all others are busy.
+    ///
+    /// A resolver stays while its lookup runs, so a dead name server blocks only a limited number
+    /// of threads.
+    fn resolver_for(&self, host: &str) -> Option<Arc<HostResolver>> {
+        // The host of a member has one resolver, so that a failure is logged once.
+        if let Some(peers) = &*self.endpoint.peers.borrow()
+            && let Some(shared) =
+                peers.known.values().flat_map(|it| &it.hosts).find(|it| it.host() == host)
+        {
+            return Some(Arc::clone(shared));
+        }
+        let mut resolvers = self.resolvers.lock();
+        let known = resolvers.iter().position(|resolver| resolver.host() == host);
+        let known = known.and_then(|at| resolvers.remove(at));
+        if resolvers.len() == MAX_RESOLVERS {
+            let is_idle = |it: &Arc<HostResolver>| Arc::strong_count(it) == 1 && !it.is_busy();
+            let unused = resolvers.iter().position(is_idle)?;
+            resolvers.remove(unused);
+        }
+        let new = || Arc::new(HostResolver::with_lookup(host, Arc::clone(&self.endpoint.lookup)));
+        resolvers.push_back(known.unwrap_or_else(new));
+        resolvers.back().cloned()
+    }
+
+    /// Counts a connection until the result is dropped. Returns `None` if there are too many.
+    fn reserve_connection(&self, remote: SocketAddr) -> Option<Arc<SocketAddr>> {
+        let mut open = self.connections.lock();
+        open.retain(|connection| connection.strong_count() > 0);
+        let to_remote = open.iter().filter_map(Weak::upgrade).filter(|it| **it == remote).count();
+        (open.len() < MAX_CONNECTIONS && to_remote < MAX_CONNECTIONS_PER_ADDRESS).then(|| {
+            let reserved = Arc::new(remote);
+            open.push(Arc::downgrade(&reserved));
+            reserved
+        })
+    }
+
+    /// Logs a failure once while it lasts. Tells the node each time if a person must resolve it.
+    fn report_failure(&self, address: &str, error: &io::Error) {
+        let (cluster, member) = (self.endpoint.inbox.cluster(), &*self.endpoint.name);
+        let reason = error.to_string();
+        if is_rejection(error) {
+            if self.logged_rejections.allows_event(&reason) {
+                log_event(|| {
+                    tracing::warn!(
+                        %cluster, member, address, %reason,
+                        "the connection to an address was rejected"
+                    );
+                });
+            }
+            self.endpoint.inbox.report_rejection(address, &reason);
+        } else if self.logged_failures.allows_event(&reason) {
+            log_event(|| {
+                tracing::info!(%cluster, member, address, %reason, "cannot connect to an address");
+            });
+        }
+    }
+}
+
+/// Fails if the message cannot reach `address`, or if its answer cannot reach this node at `own`.
+fn check_addresses(own: &str, address: &str) -> io::Result<()> {
+    let is_usable = |address| hosts_with_ports(address).any(has_host_and_port);
+    if !is_usable(own) {
+        return Err(invalid_data(format!(
+            "the address of this node is {own:?}, which is not HOST:PORT: set address to the host \
+             and the port at which the other nodes reach this one"
+        )));
+    }
+    if !is_usable(address) {
+        return Err(invalid_data(format!(
+            "the address {address:?} is not HOST:PORT: write each seed with its port"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the number of nodes at these addresses. A node can have one address of each IP version.
+fn count_nodes(addresses: &BTreeSet<SocketAddr>) -> usize {
+    let v4 = addresses.iter().filter(|address| address.is_ipv4()).count();
+    v4.max(addresses.len() - v4)
+}
+
+/// Runs futures concurrently in this task, and returns their results in the order of their ends.
+async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
+    let mut pending: Vec<_> = futures.into_iter().map(Box::pin).collect();
+    let mut results = Vec::new();
+    poll_fn(|context| {
+        pending
+            .retain_mut(|it| it.as_mut().poll(context).map(|end| results.push(end)).is_pending());
+        if pending.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+    results
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use quorate::NodeId;
+
+    use super::*;
+    use crate::tests::endpoint;
+
+    #[test]
+    fn the_connections_are_limited_for_each_socket_address_and_in_total() {
+        let sender = SearchSender::new(Arc::new(endpoint(NodeId::new(1))));
+        let reserve = |port| sender.reserve_connection(SocketAddr::from(([10, 0, 0, 1], port)));
+        let to_one: Vec<_> = (0..100).filter_map(|_| reserve(1)).collect();
+        let to_others: Vec<_> = (2..1_000).filter_map(reserve).collect();
+        assert_eq!((to_one.len(), to_others.len()), (8, 248));
+        drop(to_one);
+        assert!(reserve(1).is_some());
+    }
+
+    #[tokio::test]
+    async fn a_new_resolver_replaces_the_least_recently_used_one_that_has_no_lookup() {
+        let (_respond, responses) = channel();
+        let responses = Mutex::new(responses);
+        let lookup = Arc::new(move |_: &str| responses.lock().recv().map_err(io::Error::other));
+        let sender = SearchSender::new(Arc::new(Endpoint { lookup, ..endpoint(NodeId::new(1)) }));
+        let get = |number: usize| sender.resolver_for(&format!("m{number}.example:7000"));
+        assert!(get(0).unwrap().resolve().await.is_stale);
+        let first: Vec<_> =
+            (0..MAX_RESOLVERS).map(|it| Arc::downgrade(&get(it).unwrap())).collect();
+        drop((get(1), get(1_000)));
+        let is_kept = [0, 1, 2, 3].map(|number| first[number].strong_count() > 0);
+        assert_eq!(is_kept, [true, true, false, true]);
+
+        let in_use: Vec<_> = (2_000..3_000).filter_map(get).collect();
+        assert_eq!(in_use.len(), MAX_RESOLVERS - 1);
+    }
+}

@@ -1,0 +1,10 @@
+# An eviction waits until all other pods are ready, which means that they vote.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: store
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app: store

@@ -1,0 +1,98 @@
+# The replicas of a service that embeds quorate. docs/kubernetes.md describes what it must provide.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: store
+spec:
+  replicas: 3
+  serviceName: store
+  # No pod is ready without a quorum, so a pod must not wait for the previous one to start.
+  # Rolling updates still replace one pod at a time, and wait until it is ready.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      app: store
+  template:
+    metadata:
+      labels:
+        app: store
+    spec:
+      # Longer than the timeout of `close`.
+      terminationGracePeriodSeconds: 30
+      affinity:
+        podAntiAffinity:
+          # One machine must not run a majority. Remove this to try the files on a single machine.
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app: store
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10000
+        runAsGroup: 10000
+        fsGroup: 10000
+        fsGroupChangePolicy: OnRootMismatch
+      containers:
+        - name: store
+          image: registry.example/your-service:1.0
+          # The name, the address and the seeds. With IPv6, the address is "[$(POD_IP)]:7000".
+          args: ["$(POD_NAME)", "$(POD_IP):7000", "store:7000"]
+          workingDir: /var/lib/store
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            - name: POD_IP
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.podIP
+          ports:
+            - name: members
+              containerPort: 7000
+            - name: probes
+              containerPort: 8080
+          # Allows 10 minutes for `open`, which reads all data.
+          startupProbe:
+            httpGet:
+              path: /live
+              port: probes
+            periodSeconds: 2
+            failureThreshold: 300
+          # Must not depend on a quorum: a restart cannot restore one.
+          livenessProbe:
+            httpGet:
+              path: /live
+              port: probes
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          # The timeout is longer than that of `wait_ready`.
+          readinessProbe:
+            httpGet:
+              path: /ready
+              port: probes
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 3
+          volumeMounts:
+            - name: data
+              mountPath: /var/lib/store
+            # Without `subPath`, so that running pods receive renewed certificates.
+            - name: tls
+              mountPath: /etc/store/tls
+              readOnly: true
+      volumes:
+        - name: tls
+          secret:
+            secretName: store-tls
+            defaultMode: 0440
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests:
+            storage: 10Gi

@@ -1,0 +1,77 @@
+//! What a transport passes to its node through an [`Inbox`](crate::Inbox).
+
+use bytes::Bytes;
+
+use super::shared::NodeShared;
+use crate::error::Result;
+use crate::ids::{Incarnation, NodeId};
+use crate::node::node_api::NodeApi;
+use crate::replication::envelope::{Envelope, EnvelopeAddress};
+use crate::replication::io::Input;
+use crate::replication::members::{Contact, MemberInput, SearchInput, SearchMessage};
+use crate::sync::atomic::Ordering;
+use crate::transport::EnvelopeReceiver;
+
+/// The maximum number of characters of a reason from the transport that the node keeps.
+const MAX_REASON_CHARS: usize = 2_000;
+
+impl NodeShared {
+    fn count_rejection(&self) {
+        self.rejected_envelopes.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn push_search_input(&self, input: SearchInput) {
+        self.mailbox.push_hint(MemberInput::Search(input).into());
+        self.run_event_loop();
+    }
+}
+
+impl EnvelopeReceiver for NodeShared {
+    fn deliver(&self, from: NodeId, bytes: Bytes) -> Result<()> {
+        if self.has_ended() {
+            return Err(self.shutdown_error());
+        }
+        let own = EnvelopeAddress {
+            cluster: self.ids.cluster(),
+            node: self.ids.node(),
+            // The event loop checks the incarnation.
+            incarnation: Incarnation::default(),
+            max_message_bytes: self.max_message_bytes,
+        };
+        let size = bytes.len();
+        let envelope = Envelope::open(&own, from, bytes).inspect_err(|_| self.count_rejection())?;
+        self.mailbox.push_envelope(envelope, size);
+        self.run_event_loop();
+        Ok(())
+    }
+
+    fn report_unreachable(&self, peer: NodeId) {
+        self.mailbox.push_hint(Input::Unreachable(peer));
+        self.run_event_loop();
+    }
+
+    fn deliver_from(&self, name: &str, address: &str, message: Bytes) -> Result<()> {
+        if self.has_ended() {
+            return Err(self.shutdown_error());
+        }
+        let from = Contact { name: name.to_owned(), address: address.to_owned() };
+        let message =
+            SearchMessage::open(&from, &message).inspect_err(|_| self.count_rejection())?;
+        self.push_search_input(SearchInput::Message(from, Box::new(message)));
+        Ok(())
+    }
+
+    fn report_nodes(&self, address: &str, nodes: usize) {
+        self.push_search_input(SearchInput::Resolved { address: address.to_owned(), nodes });
+    }
+
+    fn report_rejection(&self, address: &str, reason: &str) {
+        let (address, reason) =
+            (address.to_owned(), reason.chars().take(MAX_REASON_CHARS).collect());
+        self.push_search_input(SearchInput::Rejected { address, reason });
+    }
+
+    fn address(&self) -> String {
+        self.with_replica(|replica| replica.own_address().to_owned())
+    }
+}

@@ -1,0 +1,94 @@
+//! Executes the effects of consensus: sends its messages, writes its log, and applies its entries.
+
+use super::Replica;
+use super::consensus::{ConsensusEffect, RoleInfo};
+use super::envelope::EnvelopeBody;
+use super::io::Output;
+use crate::entry::SnapshotMetadata;
+use crate::error::Result;
+
+impl Replica {
+    pub(super) fn execute_effects(&mut self) -> Result<()> {
+        while let Some(effect) = self.effects.pop_front() {
+            let Self { cx, reads, snapshots, .. } = self;
+            match effect {
+                ConsensusEffect::Send { to, message } => cx.send(to, &EnvelopeBody::Raft(message)),
+                ConsensusEffect::Persist(log_write) => {
+                    if log_write.install_snapshot.is_some() {
+                        snapshots.on_accepted();
+                    }
+                    cx.push(Output::Persist(log_write));
+                }
+                ConsensusEffect::Committed { entries } => {
+                    self.apply_queue.extend(entries);
+                    self.apply_committed()?;
+                }
+                ConsensusEffect::ReadReady { round, index } => {
+                    reads.on_round_confirmed(cx, round, index);
+                }
+                ConsensusEffect::SendSnapshot { to, term, metadata } => {
+                    snapshots.send(cx, to, term, &metadata);
+                }
+                ConsensusEffect::CreateSnapshot => snapshots.is_requested = true,
+                ConsensusEffect::DiscardEntries { entries } => {
+                    cx.push(Output::DiscardEntries(entries));
+                }
+                ConsensusEffect::InstallSnapshot { metadata } => {
+                    self.install_snapshot(&metadata)?;
+                }
+                ConsensusEffect::RoleChanged(role) => self.on_role_changed(role),
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies committed entries in order, until this iteration has done enough work.
+    pub(super) fn apply_committed(&mut self) -> Result<()> {
+        while let Some(outcome) = self.apply_handler().apply_next()? {
+            if outcome.has_changed_members {
+                self.on_members_changed();
+            }
+            if let Some((owner, response)) = outcome.completed {
+                self.complete_write(owner, response);
+            }
+            if outcome.has_ended_restored_command {
+                self.complete_recorded_writes();
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the state machine after consensus has installed a received snapshot.
+    fn install_snapshot(&mut self, metadata: &SnapshotMetadata) -> Result<()> {
+        let machine = self.snapshots.install(&mut self.cx, &mut self.consensus, metadata)?;
+        self.apply_handler().replace_state(machine);
+        self.on_members_changed();
+        self.complete_recorded_writes();
+        self.leases.on_state_replaced(&mut self.cx, self.machine.leases());
+        Ok(())
+    }
+
+    fn complete_recorded_writes(&mut self) {
+        for (owner, response) in self.apply_handler().take_recorded_writes() {
+            self.complete_write(owner, response);
+        }
+    }
+
+    fn on_role_changed(&mut self, role: RoleInfo) {
+        let previous = std::mem::replace(&mut self.cx.role, role);
+        assert!(role.term >= previous.term, "the term went back from {previous:?} to {role:?}");
+        self.leader_history.on_role_changed(&self.cx);
+        if (previous.leader, previous.term) != (role.leader, role.term) {
+            self.writes.on_leader_changed();
+            self.reads.requeue_round(&mut self.cx);
+            self.leases.clock.stop();
+            self.on_leader_changed();
+        }
+        if !self.cx.is_leader() {
+            self.reads.drop_peer_requests();
+            // Consensus needs no report of these transfers.
+            self.snapshots.outgoing.clear();
+        }
+        self.leadership_handler().on_role_changed(previous.term);
+    }
+}

@@ -1,0 +1,183 @@
+//! Why this node takes no part in a cluster, for its status, its log and its timeout errors.
+
+use std::collections::BTreeSet;
+
+use super::super::Replica;
+use super::admission::{AdmissionStage, SearchCause};
+use super::probe::{Contact, NodeReport};
+use crate::membership::MemberState;
+use crate::time::Instant;
+
+/// For how many election timeouts an obstacle must last before it is logged.
+const LOG_TIMEOUTS: u32 = 3;
+
+const LOST_QUORUM_REMEDY: &str = "start the missing members with their data; if that is lost, back \
+                                  up a member that has data, empty all directories, and found a \
+                                  new cluster from the backup";
+
+/// The current obstacle, so that a lasting one is logged once.
+#[derive(Debug, Default)]
+pub(super) struct ObstacleLog {
+    current: Option<String>,
+    /// When to log it. `None` if that is done.
+    due_at: Option<Instant>,
+}
+
+impl Replica {
+    pub(in crate::replication) fn member_state(&self) -> MemberState {
+        match &self.admission.stage {
+            AdmissionStage::Searching(SearchCause::Empty) => MemberState::Searching,
+            AdmissionStage::Searching(_) => MemberState::Healing,
+            AdmissionStage::Halted(state) => *state,
+            AdmissionStage::Creating => MemberState::Joining,
+            _ if !self.has_own_state() => MemberState::Joining,
+            _ if !self.cx.is_open => MemberState::Founding,
+            AdmissionStage::Checking(_) => MemberState::Starting,
+            AdmissionStage::Admitted => MemberState::Active,
+        }
+    }
+
+    /// Returns why this node takes no part in a cluster, and what to do, if that is so.
+    pub(in crate::replication) fn obstacle(&self) -> Option<String> {
+        let members = self.machine.members();
+        match (&self.admission.stage, self.member_state()) {
+            (AdmissionStage::Halted(_) | AdmissionStage::Creating, _) => None,
+            (AdmissionStage::Searching(SearchCause::Empty), _) => Some(self.search_obstacle()),
+            (AdmissionStage::Searching(cause), _) => Some(format!(
+                "this node needs a new id, because {cause}: {}",
+                self.search_obstacle()
+            )),
+            _ if self.cluster_to_join().is_some() => Some(self.search_obstacle()),
+            (_, MemberState::Founding) if !self.has_contact() => Some(
+                "the new cluster has not opened, and has no leader: start its founder; if that has \
+                 lost its data, empty this directory"
+                    .to_owned(),
+            ),
+            (_, MemberState::Founding) => Some(format!(
+                "the new cluster has {} of {} voters, and opens with {}: start the other replicas",
+                members.voter_count(),
+                members.min_voters(),
+                members.min_voters() / 2 + 1
+            )),
+            _ if self.has_contact() => None,
+            (_, state) => self.lost_quorum().or_else(|| self.seed_problem()).or_else(|| {
+                let text = match state {
+                    MemberState::Starting => "too few other members have responded since the start",
+                    MemberState::Joining if !self.admission.is_admitted() => {
+                        "no member has confirmed this one: if it was removed, empty its directory"
+                    }
+                    _ => return None,
+                };
+                Some(text.to_owned())
+            }),
+        }
+    }
+
+    /// Returns why a node that searches has not joined or founded a cluster.
+    fn search_obstacle(&self) -> String {
+        let settings = &self.cx.settings;
+        if let Some((cluster, _)) = self.cluster_to_join() {
+            let refusal = self.search.refusal.as_ref().or(self.search.rejection.as_ref());
+            let refusal = refusal.map(|(_, reason)| format!(": {reason}")).unwrap_or_default();
+            return format!("the leader of cluster {cluster} has not accepted this node{refusal}");
+        }
+        if let Some(problem) = self.seed_problem() {
+            return problem;
+        }
+        let (silent, replicas) = (self.silent_seeds(), self.known_replicas().len());
+        let silence = format!(
+            "the seeds {silent:?} have not answered: check that they run, and that they can reach \
+             this node at {:?}",
+            self.own_address()
+        );
+        let has_data = |(contact, report): &(&Contact, &NodeReport)| {
+            !report.is_empty && contact.name != settings.name
+        };
+        if let Some((contact, report)) = self.search.answers().find(has_data) {
+            return match report.cluster {
+                cluster if cluster.get() == 0 => {
+                    format!("{:?} is creating its directory, or cannot read it", contact.name)
+                }
+                cluster if !silent.is_empty() => format!(
+                    "{silence}; if they are down, cluster {cluster} has no leader: \
+                     {LOST_QUORUM_REMEDY}"
+                ),
+                cluster => format!("cluster {cluster} has no leader: {LOST_QUORUM_REMEDY}"),
+            };
+        }
+        if self.is_empty() && settings.seeds.is_empty() && !settings.found_if_all_empty {
+            return "this node has no data and no seeds: set seeds to join a cluster; if the \
+                    cluster is new, call found"
+                .into();
+        }
+        match (settings.found_if_all_empty && self.is_empty(), silent.is_empty()) {
+            (true, false) => format!("a new cluster needs all of its replicas once, and {silence}"),
+            (true, true) if replicas < settings.voters => format!(
+                "a new cluster needs {} replicas with different names, and has {replicas}",
+                settings.voters
+            ),
+            (true, true) => "the replica with the lowest name has not founded the cluster".into(),
+            (false, false) if replicas == 1 || !self.is_empty() => {
+                format!("no cluster was found, and {silence}")
+            }
+            (false, _) if !self.is_empty() => {
+                format!("no other replica has data: {LOST_QUORUM_REMEDY}")
+            }
+            (false, _) => "no replica that has answered has data: if the cluster is new, call \
+                           found on one of them"
+                .into(),
+        }
+    }
+
+    /// Returns the problem if the seeds are in another cluster, or reject this node.
+    fn seed_problem(&self) -> Option<String> {
+        let (own, token) = (self.cx.peers.address.cluster, &self.cx.settings.token);
+        let foreign = self.search.answers().find_map(|(Contact { name, address }, report)| {
+            let is_known = own.get() != 0 && report.cluster.get() != 0 && !report.is_empty;
+            let difference = match report.cluster {
+                other if is_known && other != own => {
+                    format!("is in cluster {other}, and the data of this node is of cluster {own}")
+                }
+                _ if !report.accepts(token) => {
+                    format!("has the cluster_token {:?}, and this node has {token:?}", report.token)
+                }
+                _ => return None,
+            };
+            Some(format!(
+                "the seeds lead to another cluster: {name:?} at {address:?} {difference}: correct \
+                 seeds, cluster_token or data_dir"
+            ))
+        });
+        foreign.or_else(|| self.search.rejection.as_ref().map(|(_, reason)| reason.clone()))
+    }
+
+    /// Returns the remedy if too many voters for a quorum have answered without their data.
+    fn lost_quorum(&self) -> Option<String> {
+        let lost = self.search.answers().filter(|(_, report)| report.is_empty);
+        let lost: BTreeSet<_> = lost.map(|(contact, _)| contact.name.as_str()).collect();
+        let voters = self.cx.peers.view.members.iter().filter(|member| member.is_voter);
+        let names: BTreeSet<_> = voters.map(|member| member.name.as_str()).collect();
+        let lost: Vec<_> = names.intersection(&lost).collect();
+        (!lost.is_empty() && lost.len() * 2 >= names.len()).then(|| {
+            format!(
+                "the voters {lost:?} have lost their data, so the cluster has no quorum: \
+                 {LOST_QUORUM_REMEDY}"
+            )
+        })
+    }
+
+    /// Logs an obstacle once it has lasted for a while.
+    pub(super) fn report_obstacle(&mut self) {
+        let (obstacle, now) = (self.obstacle(), self.cx.now);
+        let log = &mut self.search.obstacle_log;
+        if log.current != obstacle {
+            let due_at = now.after(self.cx.settings.election * LOG_TIMEOUTS);
+            *log = ObstacleLog { current: obstacle, due_at: Some(due_at) };
+        } else if let Some(reason) = obstacle.filter(|_| log.due_at.is_some_and(|at| at <= now)) {
+            log.due_at = None;
+            self.cx.report(move |cluster, member| {
+                tracing::warn!(%cluster, member, reason, "this node cannot serve requests");
+            });
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! The files of a member that cannot use its data any more.
+//!
+//! | file | meaning |
+//! |---|---|
+//! | `data/outdated-<id>` | the data of this member is an old copy |
+//! | `data/healed` | the member has replaced damaged or old data recently |
+//! | `<file>.aside-<cluster>` | a log segment, snapshot or identity that was set aside |
+//! | `data/setting-aside-<cluster>` | the renaming is incomplete, and the next open finishes it |
+//!
+//! Files are renamed in their own directories, because the log may be on another disk. One set is
+//! kept for each cluster: a newer set replaces the older one, and a quorum of that cluster has all
+//! committed entries of both.
+
+use std::path::Path;
+
+use super::identity::{self, IDENTITY_FILE};
+use super::vfs::OpenMode;
+use super::{LockedDirs, io_context, is_data_file, list};
+use crate::error::Result;
+use crate::ids::{ClusterId, NodeId};
+
+const OUTDATED_PREFIX: &str = "outdated-";
+const SETTING_ASIDE_PREFIX: &str = "setting-aside-";
+const HEALED_FILE: &str = "healed";
+
+impl LockedDirs {
+    /// Records durably that the data of the member `id` is an old copy.
+    pub fn mark_outdated(&self, id: NodeId) -> Result<()> {
+        self.create_mark(&format!("{OUTDATED_PREFIX}{id}"))
+    }
+
+    pub fn is_outdated(&self, id: NodeId) -> Result<bool> {
+        self.has_mark(&format!("{OUTDATED_PREFIX}{id}"))
+    }
+
+    /// Records durably whether the member has healed recently.
+    pub fn set_healed(&self, has_healed: bool) -> Result<()> {
+        if has_healed {
+            return self.create_mark(HEALED_FILE);
+        }
+        self.remove_where(&self.options.data_dir, |name| name == HEALED_FILE)
+    }
+
+    pub fn has_healed(&self) -> Result<bool> {
+        self.has_mark(HEALED_FILE)
+    }
+
+    /// Renames all data, which is that of `cluster`. The directories then count as empty.
+    pub fn set_aside(&self, cluster: ClusterId) -> Result<()> {
+        let suffix = aside_suffix(&cluster.to_string());
+        for dir in self.directories() {
+            self.remove_where(dir, |name| name.ends_with(&suffix))?;
+        }
+        self.create_mark(&format!("{SETTING_ASIDE_PREFIX}{cluster}"))?;
+        self.finish_setting_aside()
+    }
+
+    /// Lets the directories count as empty. Only for a member that has never had a state.
+    pub fn discard(&self) -> Result<()> {
+        let Some(mut found) = self.identity()? else { return Ok(()) };
+        // First, because nothing completes this step after a crash.
+        self.remove_where(&self.options.wal_dir, is_spare)?;
+        found.owner.boot = 0;
+        identity::write(&*self.vfs, &self.options.data_dir, &found)
+    }
+
+    /// Completes [`set_aside`](Self::set_aside), if it has begun.
+    pub(super) fn finish_setting_aside(&self) -> Result<()> {
+        let (vfs, data_dir) = (&*self.vfs, &self.options.data_dir);
+        let names = list(vfs, data_dir)?;
+        let cluster = names.iter().find_map(|name| name.strip_prefix(SETTING_ASIDE_PREFIX));
+        let Some(suffix) = cluster.map(aside_suffix) else { return Ok(()) };
+        // The mark may be only in the page cache, if the process was killed after creating it.
+        vfs.sync_dir(data_dir).map_err(io_context("sync", data_dir))?;
+        for dir in self.directories() {
+            for name in list(vfs, dir)? {
+                if name == IDENTITY_FILE || is_data_file(&name) {
+                    let (from, to) = (dir.join(&name), dir.join(format!("{name}{suffix}")));
+                    vfs.rename(&from, &to).map_err(io_context("rename", &from))?;
+                }
+            }
+            // The new log must not reuse a file with sectors of the old one.
+            self.remove_where(dir, |name| is_spare(name) || name.starts_with(OUTDATED_PREFIX))?;
+        }
+        self.remove_where(data_dir, |name| name.starts_with(SETTING_ASIDE_PREFIX))
+    }
+
+    fn directories(&self) -> [&Path; 3] {
+        [&self.options.wal_dir, &self.snapshot_dir, &self.options.data_dir]
+    }
+
+    /// Removes the selected files, and makes all names in the directory durable.
+    fn remove_where(&self, dir: &Path, is_selected: impl Fn(&str) -> bool) -> Result<()> {
+        let names = list(&*self.vfs, dir)?;
+        for path in names.iter().filter(|name| is_selected(name)).map(|name| dir.join(name)) {
+            self.vfs.remove(&path).map_err(io_context("remove", &path))?;
+        }
+        // A damaged directory may lack its snapshots.
+        if names.is_empty() {
+            return Ok(());
+        }
+        self.vfs.sync_dir(dir).map_err(io_context("sync", dir))
+    }
+
+    fn create_mark(&self, name: &str) -> Result<()> {
+        let (dir, path) = (&self.options.data_dir, self.options.data_dir.join(name));
+        let mode = if self.has_mark(name)? { OpenMode::Write } else { OpenMode::Create };
+        let file = self.vfs.open(&path, mode).map_err(io_context("create", &path))?;
+        file.sync().map_err(io_context("sync", &path))?;
+        self.vfs.sync_dir(dir).map_err(io_context("sync", dir))
+    }
+
+    fn has_mark(&self, name: &str) -> Result<bool> {
+        Ok(list(&*self.vfs, &self.options.data_dir)?.iter().any(|found| found == name))
+    }
+}
+
+fn aside_suffix(cluster: &str) -> String {
+    format!(".aside-{cluster}")
+}
+
+pub(super) fn is_spare(name: &str) -> bool {
+    name.ends_with(".spare")
+}
+
+#[cfg(test)]
+mod tests;

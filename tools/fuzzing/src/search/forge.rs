@@ -1,0 +1,126 @@
+//! Creates forged probes and answers. With zeros, the fields are those that the receiver accepts.
+
+use super::super::input::CaseReader;
+use super::super::members::CLUSTER;
+use quorate::internals::{
+    Answer, BootId, ClusterView, Contact, Input, JoinRequest, MemberInput, NodeReport, Probe,
+    Replica, SearchInput, SearchMessage, ViewMember,
+};
+use quorate::{ClusterId, Incarnation, Index, NodeId};
+
+/// The names and the addresses: of a stranger, and of the members.
+const TEXTS: [&str; 4] = ["d", "a", "b", "c"];
+
+/// The default of `cluster_token`.
+const TOKEN: &str = "quorate";
+
+/// A valid message and its sender.
+pub(in super::super) struct ForgedSearch {
+    pub(super) from: Contact,
+    pub(super) message: SearchMessage,
+    /// Whether no member that the receiver knows has the name and the address of the sender.
+    pub(in super::super) is_from_stranger: bool,
+}
+
+impl ForgedSearch {
+    /// Creates a message for a replica that has last sent the probe `asked`.
+    ///
+    /// Returns `None` if the message is invalid, so that the node would not pass it to the replica.
+    pub(in super::super) fn new(
+        input: &mut CaseReader<'_>,
+        replica: &Replica,
+        asked: Option<&Probe>,
+    ) -> Option<Self> {
+        let (places, shape) = (usize::from(input.byte()), input.byte());
+        let (name, address) = (TEXTS[places % 4], TEXTS[(places + places / 4) % 4]);
+        let from = Contact { name: name.to_owned(), address: address.to_owned() };
+        let sender = report(input, replica);
+        let message = if shape & 1 == 0 {
+            let id = NodeId::new(input.number());
+            let incarnation = match input.number() {
+                0 => sender.member.map(|(_, (incarnation, _))| incarnation).unwrap_or_default(),
+                number => Incarnation::new(number),
+            };
+            let join = (shape & 2 == 0).then_some(JoinRequest {
+                cluster: sender.cluster,
+                id,
+                incarnation,
+            });
+            SearchMessage::Probe(Probe { nonce: 1, target: "a".to_owned(), sender, join })
+        } else {
+            let nonce = asked.map_or(0, |probe| probe.nonce) ^ u64::from(shape == 0xff);
+            let join = asked.and_then(|probe| probe.join).filter(|_| shape & 4 == 0);
+            let view = (shape & 2 == 0).then(|| view(input, replica, join));
+            let refusal = (shape & 8 != 0).then(|| "refused".to_owned());
+            let target = TEXTS[(places + usize::from(shape >> 4)) % 4].to_owned();
+            SearchMessage::Answer(Answer { nonce, target, sender, view, refusal })
+        };
+        let opened = SearchMessage::open(&from, &message.seal()).ok()?;
+        assert_eq!(opened, message);
+        Some(Self::of(from, message, replica))
+    }
+
+    /// Removes the secrets of the receiver from the message if it is from a stranger.
+    pub(super) fn of(from: Contact, mut message: SearchMessage, replica: &Replica) -> Self {
+        let known = replica.inspector().known_view();
+        let is_sender = |it: &ViewMember| it.name == from.name && it.address == from.address;
+        let applied = replica.machine().members().view();
+        let is_from_stranger = !known.members.iter().chain(&applied.members).any(is_sender);
+        if let SearchMessage::Answer(Answer { view: Some(view), .. }) = &mut message {
+            view.secrets.retain(|secret| !is_from_stranger || !known.secrets.contains(secret));
+        }
+        Self { from, message, is_from_stranger }
+    }
+
+    pub(in super::super) fn into_input(self) -> Input {
+        MemberInput::Search(SearchInput::Message(self.from, Box::new(self.message))).into()
+    }
+}
+
+/// Returns a report, by default that of a member of an open cluster with a leader.
+fn report(input: &mut CaseReader<'_>, replica: &Replica) -> NodeReport {
+    let (flags, choice) = (input.byte(), input.byte());
+    let own = Some(replica.address().cluster).filter(|it| it.get() != 0).unwrap_or(CLUSTER).get();
+    let cluster = [own, own.wrapping_sub(1), own.wrapping_add(1), 0][usize::from(choice % 4)];
+    let known = replica.inspector().known_view().members.get(usize::from(choice >> 2 & 3));
+    let boot = BootId { count: u32::from(choice >> 4 & 3), random: u32::from(choice >> 6) };
+    NodeReport {
+        token: if flags & 0x0f == 0x0f { "other" } else { TOKEN }.to_owned(),
+        is_empty: flags & 0x10 != 0,
+        cluster: ClusterId::new(cluster),
+        is_open: flags & 0x20 == 0,
+        leader: (flags & 0x40 == 0).then(|| TEXTS[usize::from(flags % 4)].to_owned()),
+        member: known
+            .filter(|_| flags & 0x80 == 0)
+            .map(|it| (it.id, (it.incarnation.unwrap_or_default(), boot))),
+    }
+}
+
+/// Returns a variation of the view of the receiver, which accepts `join`.
+fn view(input: &mut CaseReader<'_>, replica: &Replica, join: Option<JoinRequest>) -> ClusterView {
+    let mut view = replica.inspector().known_view().clone();
+    view.version = Index::new(view.version.get().wrapping_add(input.number()));
+    view.members.truncate(view.members.len().saturating_sub(input.below(4)));
+    for _ in 0..input.below(4) {
+        let (id, shape) = (NodeId::new(input.number()), usize::from(input.byte()));
+        let (name, address) = (TEXTS[shape % 4].to_owned(), TEXTS[shape / 4 % 4].to_owned());
+        let incarnation = (shape & 0x10 == 0).then(|| Incarnation::new(input.number()));
+        let is_voter = shape & 0x20 == 0;
+        view.members.insert(0, ViewMember { id, name, address, incarnation, is_voter });
+    }
+    if let Some(join) = join {
+        accept(&mut view, join, input.number(), input.flag());
+    }
+    view.members.sort_by_key(|member| member.id);
+    view.members.dedup_by_key(|member| member.id);
+    view
+}
+
+/// Lists the node "a" with the incarnation of its request, and with the id `id` unless that is 0.
+pub(super) fn accept(view: &mut ClusterView, join: JoinRequest, id: u64, is_voter: bool) {
+    let id = if id == 0 { join.id } else { NodeId::new(id) };
+    let (name, address, incarnation) = ("a".to_owned(), "a".to_owned(), Some(join.incarnation));
+    view.members.retain(|member| member.id != id);
+    view.members.push(ViewMember { id, name, address, incarnation, is_voter });
+    view.members.sort_by_key(|member| member.id);
+}

@@ -1,0 +1,297 @@
+//! Probes and answers for a single node in any stage, for the targets `deliver` and `envelope`.
+//!
+//! The case reads the probes of the node, so it can forge an answer that accepts it.
+//!
+//! This is checked:
+//! - No message makes the node panic or halt, and each message that it sends is valid.
+//! - Without the autopilot, a stranger does not change a member of an open cluster, and receives
+//!   neither its view nor its id (`MEM-43`).
+//! - The node opens again afterwards. If it has left a state, it has set it aside (`BST-22`).
+
+mod forge;
+#[cfg(test)]
+pub(super) mod tests;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+pub(super) use self::forge::ForgedSearch;
+use super::disk;
+use super::input::CaseReader;
+use super::members::{CLUSTER, VOTERS, genesis, incarnation};
+use quorate::internals::{
+    Answer, ClusterView, Contact, ErrorKind, Genesis, Input, Instant, MAX_CHANGES, MemberInput,
+    MemberPlan, NodeIdentity, OldFiles, OpenedMember, Output, Probe, Replica, SearchInput,
+    SearchMessage, SecretSeed, checksum, create, open,
+};
+use quorate::members::MemberState;
+use quorate::{Config, Index, Term};
+use quorate_sim::MemoryDisk;
+
+const MAX_STEPS: usize = 100;
+/// The version and the checksum of a message.
+const SEARCH_HEADER_BYTES: usize = 5;
+/// Half the default election timeout, after which a node sends its probes again.
+const ROUND: Duration = Duration::from_millis(500);
+
+/// The kinds of steps, by their byte. All other kinds are forged messages.
+const PASS_TIME: u8 = 0;
+const TOGGLE_JOBS: u8 = 1;
+const REPORT: u8 = 2;
+const STEP_KINDS: u8 = 8;
+
+/// What the directory of the node contains when it opens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FirstStage {
+    Empty,
+    /// Nothing, and `found_if_all_empty` is set.
+    MayFound,
+    /// One of three voters, whose log is missing.
+    Damaged,
+    /// A member that has not received a snapshot.
+    Joining,
+    /// The only voter of a cluster that has not opened.
+    Founder,
+    SoleVoter,
+    /// One of three voters.
+    Starting,
+}
+
+const FIRST_STAGES: [FirstStage; 7] = [
+    FirstStage::Empty,
+    FirstStage::MayFound,
+    FirstStage::Damaged,
+    FirstStage::Joining,
+    FirstStage::Founder,
+    FirstStage::SoleVoter,
+    FirstStage::Starting,
+];
+
+/// Runs a case, which consists of a byte for the stage, followed by steps.
+pub(super) fn run(input: &mut CaseReader<'_>, autopilot: bool) {
+    let mut node = LoneNode::open(FIRST_STAGES[input.below(FIRST_STAGES.len())], autopilot);
+    for _ in 0..MAX_STEPS {
+        if input.is_empty() {
+            break;
+        }
+        node.step(input);
+    }
+    node.finish();
+}
+
+/// Opens bytes as a message. If they are valid, a node in each stage receives them.
+pub(super) fn check_bytes(data: &[u8]) {
+    let from = Contact { name: "d".to_owned(), address: "d".to_owned() };
+    let decode = |bytes: Bytes| {
+        let opened = SearchMessage::open(&from, &bytes).inspect_err(|error| {
+            let kinds = [ErrorKind::Invalid, ErrorKind::Corrupt, ErrorKind::NewerFormat];
+            assert!(kinds.contains(&error.kind()) && error.to_string().contains("search"));
+        });
+        opened.ok().inspect(|message| assert_eq!(message.seal(), bytes, "{message:?}"))
+    };
+    decode(Bytes::copy_from_slice(data));
+    // Decode the body again with a valid header, because random headers are almost never valid.
+    let body = data.get(SEARCH_HEADER_BYTES..).unwrap_or_default();
+    let with_valid_header = [&[1], &checksum(1, body).to_le_bytes()[..], body].concat();
+    let Some(message) = decode(with_valid_header.into()) else { return };
+    for (stage, autopilot) in FIRST_STAGES.into_iter().flat_map(|it| [(it, true), (it, false)]) {
+        let mut node = LoneNode::open(stage, autopilot);
+        // The first answer makes the node ask for a place, and the second one accepts it.
+        for _ in 0..3 {
+            let mut message = message.clone();
+            if let (SearchMessage::Answer(answer), Some(asked)) = (&mut message, &node.asked) {
+                answer.nonce = asked.nonce;
+                if let (Some(view), Some(join)) = (&mut answer.view, asked.join) {
+                    forge::accept(
+                        view,
+                        join,
+                        view.members.first().map_or(0, |it| it.id.get()),
+                        true,
+                    );
+                }
+            }
+            node.deliver(ForgedSearch::of(from.clone(), message, node.replica()));
+            node.pass_time(ROUND);
+        }
+        node.finish();
+    }
+}
+
+/// Returns the parts of a member that a stranger must not change.
+pub(super) fn observe(replica: &Replica) -> (MemberState, Term, Index, usize, ClusterView) {
+    let (status, view) = (replica.status(), replica.inspector().known_view().clone());
+    (status.state, status.term, status.last_index, status.pending_writes, view)
+}
+
+/// The node "a" with the seeds "b" and "c". It receives only what the case forges.
+struct LoneNode {
+    member: OpenedMember,
+    config: Config,
+    disk: MemoryDisk,
+    first_stage: FirstStage,
+    has_autopilot: bool,
+    now: Instant,
+    jobs: VecDeque<Output>,
+    /// Whether the jobs wait, so that messages arrive while the node creates a member.
+    holds_jobs: bool,
+    /// The last probe and the last answer that the node has sent.
+    asked: Option<Probe>,
+    answered: Option<Answer>,
+}
+
+impl LoneNode {
+    fn open(first_stage: FirstStage, has_autopilot: bool) -> Self {
+        let (disk, now) = (MemoryDisk::new(), Instant::default());
+        let config = Config::new("a", "data").seeds(["b", "c"]).autopilot(has_autopilot);
+        let config = config.found_if_all_empty(first_stage == FirstStage::MayFound);
+        let config = config.segment_bytes(64 << 10).vfs(Arc::new(disk.clone()));
+        if let Some(genesis) = first_stage.genesis() {
+            let (node, boot) = (VOTERS[0], SecretSeed(0).boot(1));
+            let identity = NodeIdentity { node, incarnation: incarnation(node), boot };
+            let plan = MemberPlan { identity, genesis, backup: None, old_files: OldFiles::None };
+            create(&config, &plan).unwrap();
+        }
+        if first_stage == FirstStage::Damaged {
+            disk::segments(&disk).iter().for_each(|path| disk.delete(path));
+        }
+        let mut node = Self {
+            member: open(&config, now, MAX_CHANGES, SecretSeed(1)).unwrap(),
+            config,
+            disk,
+            first_stage,
+            has_autopilot,
+            now,
+            jobs: VecDeque::new(),
+            holds_jobs: false,
+            asked: None,
+            answered: None,
+        };
+        node.handle(Input::Time);
+        node
+    }
+
+    fn step(&mut self, input: &mut CaseReader<'_>) {
+        match input.byte() % STEP_KINDS {
+            PASS_TIME => self.pass_time(ROUND / 10 * u32::from(input.byte())),
+            TOGGLE_JOBS => {
+                self.holds_jobs = !self.holds_jobs;
+                self.handle(Input::Time);
+            }
+            REPORT => {
+                let address = ["b", "c", "d"][input.below(3)].to_owned();
+                let report = match usize::try_from(input.number()) {
+                    Ok(nodes @ 1..) => SearchInput::Resolved { address, nodes },
+                    _ => SearchInput::Rejected { address, reason: "rejected".to_owned() },
+                };
+                self.handle(MemberInput::Search(report).into());
+            }
+            _ => {
+                let forged = ForgedSearch::new(input, self.replica(), self.asked.as_ref());
+                forged.into_iter().for_each(|forged| self.deliver(forged));
+            }
+        }
+    }
+
+    fn deliver(&mut self, forged: ForgedSearch) {
+        let is_in_open_cluster =
+            [FirstStage::SoleVoter, FirstStage::Starting].contains(&self.first_stage);
+        // A member that lies can empty the view, and a node without a view believes its seeds.
+        let has_view = !self.replica().inspector().known_view().members.is_empty();
+        let is_harmless =
+            forged.is_from_stranger && !self.has_autopilot && is_in_open_cluster && has_view;
+        let before = observe(self.replica());
+        self.answered = None;
+        self.handle(forged.into_input());
+        if is_harmless {
+            assert_eq!(observe(self.replica()), before, "a stranger has changed a member");
+            let reveals = |it: &Answer| it.view.is_some() || it.sender.member.is_some();
+            assert!(!self.answered.as_ref().is_some_and(reveals), "{:?}", self.answered);
+        }
+    }
+
+    fn pass_time(&mut self, span: Duration) {
+        self.now = self.now.after(span);
+        self.handle(Input::Time);
+    }
+
+    /// Passes an input to the replica, and executes the outputs until there are no more.
+    fn handle(&mut self, input: Input) {
+        let mut inputs = VecDeque::from([input]);
+        while let Some(input) = inputs.pop_front() {
+            self.member.driver.replica.handle(self.now, input).unwrap();
+            while let Some(output) = self.member.driver.replica.poll().unwrap() {
+                inputs.extend(self.execute(output));
+            }
+            while let Some(job) = (!self.holds_jobs).then(|| self.jobs.pop_front()).flatten() {
+                inputs.extend(self.member.worker.run_job(job, || false).unwrap());
+            }
+        }
+    }
+
+    fn execute(&mut self, output: Output) -> Option<Input> {
+        match output {
+            Output::Persist(write) => {
+                let ticket = write.ticket;
+                self.member.log.write(&[write]).unwrap();
+                return Some(Input::Persisted(ticket));
+            }
+            Output::SendTo { message, .. } => {
+                let own = Contact { name: "a".to_owned(), address: "a".to_owned() };
+                match SearchMessage::open(&own, &message).unwrap() {
+                    SearchMessage::Probe(probe) => self.asked = Some(probe),
+                    SearchMessage::Answer(answer) => self.answered = Some(answer),
+                }
+            }
+            Output::CreateMember(_) | Output::MarkOutdated(_) => self.jobs.push_back(output),
+            _ => {}
+        }
+        None
+    }
+
+    /// Completes all jobs, and checks the directory.
+    fn finish(mut self) {
+        self.holds_jobs = false;
+        self.pass_time(ROUND);
+        let Self { member, config, disk, first_stage, now, .. } = self;
+        let (address, is_member) =
+            (*member.driver.replica.address(), member.driver.replica.inspector().is_member());
+        drop(member);
+        let had_state = first_stage.genesis().is_some_and(|genesis| !genesis.members.is_empty());
+        if had_state && is_member && address.incarnation != incarnation(VOTERS[0]) {
+            let aside = format!("data/identity.aside-{CLUSTER}");
+            assert!(!disk::read(&disk, aside.as_ref()).is_empty(), "the old files are lost");
+        }
+        let reopened = open(&config, now, MAX_CHANGES, SecretSeed(2)).unwrap().address;
+        assert_eq!(reopened.cluster, address.cluster);
+        assert!(!is_member || reopened.incarnation == address.incarnation);
+    }
+
+    fn replica(&self) -> &Replica {
+        &self.member.driver.replica
+    }
+}
+
+impl FirstStage {
+    /// Returns the state in the directory, or `None` if the directory is empty.
+    fn genesis(self) -> Option<Genesis> {
+        let (voters, min_voters) = match self {
+            Self::Empty | Self::MayFound => return None,
+            Self::Joining => return Some(Genesis { cluster: CLUSTER, ..Genesis::default() }),
+            Self::Founder => (1, 3),
+            Self::SoleVoter => (1, 1),
+            Self::Damaged | Self::Starting => (3, 3),
+        };
+        let mut genesis = Genesis { min_voters, ..genesis() };
+        genesis.members.truncate(voters);
+        genesis.metadata.conf.voters.truncate(voters);
+        genesis.metadata.conf.learners.clear();
+        for (member, name) in genesis.members.iter_mut().zip(["a", "b", "c"]) {
+            (member.name, member.address) = (name.to_owned(), name.to_owned());
+            member.incarnation = Some(incarnation(member.id));
+        }
+        Some(genesis)
+    }
+}

@@ -63,7 +63,7 @@ impl SearchSender {
         }
     }
 
-    /// Sends a message to all socket addresses behind `address` at the same time.
+    /// Resolves `address`, and sends a message to all of its socket addresses at the same time.
     pub(crate) async fn send(self: Arc<Self>, address: String, content: Bytes) {
         let own = self.endpoint.inbox.address();
         if own.is_empty() {

@@ -66,7 +66,7 @@ pub fn open(
     let has_seeds = config.seeds.iter().any(|seed| seed != address);
     let founds_alone = config.found_if_all_empty && !has_seeds && settings.voters == 1;
     if founds_alone && dirs.identity()?.is_none() {
-        // The replica counts its directories from 0.
+        // The replica numbers its own directories from 0, so this number never repeats.
         let plan = MemberPlan::founder(&settings, address, seed, u64::MAX);
         create_in(&dirs, config, &plan)?;
         let (cluster, member, id) = (plan.genesis.cluster, &*config.name, plan.identity.node);

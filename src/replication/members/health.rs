@@ -170,7 +170,7 @@ impl Replica {
             }
             None => PromotionDelay::CatchingUp,
             Some(_) if member.stays_learner => PromotionDelay::Manual,
-            // Below the minimum, one more voter is worth more than the proof that it is stable.
+            // Below the minimum, the cluster needs the voter at once.
             Some(_) if self.working_voters(member) < members.min_voters() => return None,
             Some(since) if self.cx.now.since(since) < self.cx.settings.promotion_delay => {
                 PromotionDelay::Stabilizing
@@ -221,7 +221,7 @@ impl Replica {
         let has_spare_voter = members.voter_count() > members.min_voters();
         let is_due = |member: &&Member| {
             let peer = self.cx.peers.by_id.get(&member.id);
-            // A learner that is meant to stay one would return as a voter.
+            // A permanent learner is never removed, because it would return as a voter.
             member.incarnation.is_some()
                 && !member.stays_learner
                 && (member.learner || has_spare_voter)

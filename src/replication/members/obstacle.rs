@@ -151,7 +151,7 @@ impl Replica {
         foreign.or_else(|| self.search.rejection.as_ref().map(|(_, reason)| reason.clone()))
     }
 
-    /// Returns the remedy if too many voters for a quorum have answered without their data.
+    /// Returns the remedy if half of the voters or more have answered that they are empty.
     fn lost_quorum(&self) -> Option<String> {
         let lost = self.search.answers().filter(|(_, report)| report.is_empty);
         let lost: BTreeSet<_> = lost.map(|(contact, _)| contact.name.as_str()).collect();

@@ -7,7 +7,7 @@
 //! | is in an unopened cluster | an open cluster; while it is alone, one with a lower id |
 //! | is in an open cluster | no other: the answers tell it only where its members are |
 //!
-//! The third row lets all replicas end in one cluster, even if several of them were told to found.
+//! The third row merges the clusters of several founders, unless each of them has a second member.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +34,7 @@ const REPORT_TIMEOUTS: u32 = 3;
 #[derive(Debug)]
 pub struct Search {
     pub(super) seed: SecretSeed,
-    /// The number of directories that this boot has begun to create.
+    /// The number of directories that this boot has created.
     pub(super) generation: u64,
     /// Increases whenever earlier answers must no longer count.
     round: u64,
@@ -47,7 +47,7 @@ pub struct Search {
     pub(super) refusal: Option<(Instant, String)>,
     pub(super) rejection: Option<(Instant, String)>,
     next_round_at: Instant,
-    /// An answer of the leader brings this forward, so requests do not pile up at a slow leader.
+    /// When to repeat the request to join. It is soon only after an answer, to spare a slow leader.
     next_request_at: Instant,
     pub(super) founding: Option<PendingFounding>,
     pub(super) creation: Option<PendingCreation>,

@@ -84,7 +84,7 @@ impl World {
         }
     }
 
-    /// Returns the machines at an address, and reports the number behind a name to the sender.
+    /// Returns the machines at an address. For a DNS name, reports their number to the sender.
     fn resolve(&self, from: usize, address: &str) -> Vec<usize> {
         if address != SEED_NAME {
             return self.machine_at(address).into_iter().collect();

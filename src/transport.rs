@@ -162,8 +162,9 @@ pub trait Transport: Send + Sync + 'static {
     /// Sends a message of at most 64 KiB to every node at `address`, without blocking.
     ///
     /// A node without a leader sends such messages to its [seeds](crate::Config::seeds) a few times
-    /// in each election timeout, and answers those of other nodes. They can be lost like envelopes,
-    /// and the rules of [`send`](Self::send) for threads and panics apply.
+    /// in each election timeout. Members also send them to silent members, and every node answers.
+    /// They can be lost like envelopes, and the rules of [`send`](Self::send) for threads and
+    /// panics apply.
     ///
     /// Send [`Inbox::name`] and [`Inbox::address`] along. The receiver may be in any cluster or in
     /// none. Its transport checks that the sender has proved the name or the address, and then

@@ -119,6 +119,10 @@ pub struct InitialSnapshot<'a> {
 }
 
 /// The recovered state, and the log and snapshots for further writes.
+#[cfg_attr(
+    not(any(test, feature = "internals")),
+    expect(dead_code, reason = "only tests read `snapshots`, `metadata` and `lock`")
+)]
 pub struct OpenedStorage {
     pub identity: Identity,
     pub wal: Wal,

@@ -79,15 +79,17 @@ fn bst_19_the_wiped_first_member_of_a_grown_cluster_founds_nothing() {
     for name in ["b", "c"] {
         cluster.add_voter(name);
     }
+    cluster.stop("b");
+    cluster.stop("c");
     cluster.wipe("a");
-    cluster.start("a", first.clone());
-    cluster.store("b").put("l", "v").wait().unwrap();
+    cluster.start("a", first);
     assert_unavailable(&cluster, "a", "if the cluster is new, call found");
     assert_eq!(cluster.node("a").status().state, MemberState::Searching);
     assert_no_data(&cluster.path("a"));
 
-    cluster.stop("a");
-    cluster.start("a", first.seeds(["b:1"]).voters(1));
+    // It has no seeds, but the others probe it (MEM-37).
+    cluster.start_replica("b");
+    cluster.start_replica("c");
     cluster.settle(3);
     assert_eq!(value(&cluster.store("a"), "k").unwrap(), b"v");
     assert_eq!(value(&cluster.store("a"), "refused"), None);

@@ -2,11 +2,11 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use quorate::{ClusterId, Lane, NodeId, Peer};
+use quorate::{Lane, NodeId, Peer};
 use tokio::io::{AsyncWriteExt, copy, sink, split};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -49,7 +49,6 @@ pub(crate) struct Incoming {
     /// Whether the node has halted. Its member may then start elsewhere, so the other members must
     /// not stay connected to this one.
     has_halted: watch::Sender<bool>,
-    first_hello_cluster: Arc<OnceLock<ClusterId>>,
 }
 
 /// The accepted sender of a connection.
@@ -85,17 +84,13 @@ impl From<io::Error> for HandshakeFailure {
 type RejectedConnection = (HandshakeFailure, Box<dyn Connection>);
 
 impl Incoming {
-    pub(crate) fn new(
-        endpoint: Arc<Endpoint>,
-        first_hello_cluster: Arc<OnceLock<ClusterId>>,
-    ) -> Self {
+    pub(crate) fn new(endpoint: Arc<Endpoint>) -> Self {
         Self {
             endpoint,
             logged_rejections: RecentReasons::default(),
             unlisted: ConnectionLimit::new(MAX_UNLISTED),
             searches: ConnectionLimit::new(MAX_SEARCHES),
             has_halted: watch::Sender::new(false),
-            first_hello_cluster,
         }
     }
 
@@ -217,7 +212,6 @@ impl Incoming {
             return Ok(IdentifiedSender::Search(sender));
         }
         let hello = Hello::decode(&first)?;
-        self.first_hello_cluster.get_or_init(|| hello.cluster);
         let sender = self.check(hello, certificate).await?;
         if sender.hello.to != sender.own.node {
             let text = self.describe_wrong_receiver(&sender.hello, sender.own.node);

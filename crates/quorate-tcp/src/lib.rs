@@ -57,7 +57,7 @@
 //! vanished. A connection that has reached the wrong node ends within half a second, and a node
 //! that has halted closes its port.
 //!
-//! A node without a leader also searches: it sends messages to its seeds, and other nodes answer.
+//! Nodes also search: they send messages to seeds and to silent members, and the receivers answer.
 //! Each of these messages has a short connection of its own, to the same port. The sender accepts
 //! every certificate of the authority, because it does not know which node it will find. The
 //! receiver checks the name or the address that the sender claims.
@@ -98,7 +98,6 @@ pub mod internals {
     #[cfg(any(test, feature = "test-util"))]
     pub use crate::test_authority::TestAuthority;
     pub use crate::tls::{PeerCertificate, TlsContext, TlsOptions, wait_for_distrust};
-    pub use crate::transport::first_hello_cluster;
 }
 
 /// Compiles the program in `docs/running-a-cluster.md` as a test.

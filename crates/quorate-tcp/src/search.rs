@@ -1,16 +1,15 @@
 //! Sends the messages with which nodes search for each other. They go to an address.
 //!
-//! Only a node without a leader causes such messages, a few in each second. So each message has its
-//! own short connection to each socket address, and a healthy cluster has no such connections.
+//! Nodes send a few in each second, and only while they have no leader or a member is silent. So
+//! each message has its own short connection to each socket address.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
-use std::task::Poll;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 
@@ -205,19 +204,6 @@ fn check_addresses(own: &str, address: &str) -> io::Result<()> {
 fn count_nodes(addresses: &BTreeSet<SocketAddr>) -> usize {
     let v4 = addresses.iter().filter(|address| address.is_ipv4()).count();
     v4.max(addresses.len() - v4)
-}
-
-/// Runs futures concurrently in this task, and returns their results in the order of their ends.
-async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
-    let mut pending: Vec<_> = futures.into_iter().map(Box::pin).collect();
-    let mut results = Vec::new();
-    poll_fn(|context| {
-        pending
-            .retain_mut(|it| it.as_mut().poll(context).map(|end| results.push(end)).is_pending());
-        if pending.is_empty() { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await;
-    results
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use quorate::{ClusterId, Inbox, Lane, NodeId, Peer, Transport};
+use quorate::{Inbox, Lane, NodeId, Peer, Transport};
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 
 use crate::endpoint::{Endpoint, KnownPeer, OwnIds, PeerTable};
@@ -39,7 +39,6 @@ pub struct TcpTransport {
     /// Taken when the node starts the transport.
     listener: Mutex<Option<tokio::net::TcpListener>>,
     started: OnceLock<StartedTransport>,
-    first_hello_cluster: Arc<OnceLock<ClusterId>>,
     runtime: Handle,
     /// `None` if the transport uses the runtime of the application.
     own_runtime: Option<Runtime>,
@@ -151,7 +150,6 @@ impl TcpTransport {
             tls,
             listener: Mutex::new(Some(tokio::net::TcpListener::from_std(listener)?)),
             started: OnceLock::new(),
-            first_hello_cluster: Arc::default(),
             runtime: runtime.clone(),
             own_runtime,
         })
@@ -176,7 +174,7 @@ impl TcpTransport {
     pub(crate) fn start_endpoint(&self, endpoint: Endpoint) {
         let Some(listener) = self.listener.lock().take() else { return };
         let endpoint = Arc::new(endpoint);
-        let incoming = Arc::new(Incoming::new(Arc::clone(&endpoint), first_hello_cluster(self)));
+        let incoming = Arc::new(Incoming::new(Arc::clone(&endpoint)));
         let accept = incoming.accept(listener, self.runtime.clone());
         #[cfg(feature = "metrics")]
         let metrics = MetricsPublisher::new(Arc::clone(&endpoint)).run();
@@ -214,13 +212,6 @@ impl TcpTransport {
         });
         PeerLink { own, known, urgent, bulk, _tasks: tasks }
     }
-}
-
-/// Returns the cell that receives the cluster of the first member that connects to `transport`.
-///
-/// The member counts even if the transport rejects it. With TLS, it needs a trusted certificate.
-pub fn first_hello_cluster(transport: &TcpTransport) -> Arc<OnceLock<ClusterId>> {
-    Arc::clone(&transport.first_hello_cluster)
 }
 
 impl Transport for TcpTransport {

@@ -46,8 +46,19 @@ pub(super) enum Purpose {
 impl SecretSeed {
     /// Returns the `nth` number for a purpose. It is never 0, and the hash hides the seed.
     pub(super) fn number(self, purpose: Purpose, nth: u64) -> u64 {
-        let input = [self.0, purpose as u64, nth].map(u64::to_le_bytes);
-        let hash = Sha1::from(input.as_flattened()).digest().bytes();
+        self.hash(purpose, nth, "")
+    }
+
+    /// Returns the nonce of the probes to `target` in a round of the search.
+    pub(super) fn nonce(self, round: u64, target: &str) -> u64 {
+        self.hash(Purpose::Nonce, round, target)
+    }
+
+    fn hash(self, purpose: Purpose, nth: u64, text: &str) -> u64 {
+        let numbers = [self.0, purpose as u64, nth].map(u64::to_le_bytes);
+        let mut hasher = Sha1::from(numbers.as_flattened());
+        hasher.update(text.as_bytes());
+        let hash = hasher.digest().bytes();
         u64::from_le_bytes(*hash.first_chunk().expect("the hash has 20 bytes")).max(1)
     }
 
@@ -174,7 +185,7 @@ impl Replica {
 
     /// Returns whether enough nodes are empty, none has data, and this one has the lowest name.
     ///
-    /// A node records each probe that it answers. So of two nodes of which one is a seed of the
+    /// A seed records each probe that it answers. So of two nodes of which one is a seed of the
     /// other, at most one finds that it is the first.
     fn is_first_of_empty_nodes(&self) -> bool {
         let own = (self.cx.settings.name.as_str(), self.own_address());

@@ -70,7 +70,7 @@ impl Replica {
         self.machine.members().check(&change).map_err(|rejection| rejection.to_string())?;
         // The transport may have verified only the name, which an invitation need not contain.
         if matches!(change, MemberChange::Bind { .. }) && !self.search.has_answered(from) {
-            self.probe(from.address.clone(), None);
+            self.probe(Probe { target: from.address.clone(), ..Probe::default() });
         } else if self.machine.members().pending().is_none() {
             self.request_change(change);
         }

@@ -3,7 +3,7 @@
 //! | file | content |
 //! |---|---|
 //! | `probe.rs` | the messages with which nodes find each other by address |
-//! | `search.rs` | this node asks its seeds, and chooses a cluster |
+//! | `search.rs` | this node asks its seeds and silent members, and chooses a cluster |
 //! | `joining.rs` | a member answers, and the leader gives a searching node an id |
 //! | `founding.rs` | this node begins a new cluster |
 //! | `creation.rs` | this node continues as a new member, with a new data directory |

@@ -39,7 +39,6 @@ impl Replica {
 
     /// Returns why this node takes no part in a cluster, and what to do, if that is so.
     pub(in crate::replication) fn obstacle(&self) -> Option<String> {
-        let members = self.machine.members();
         match (&self.admission.stage, self.member_state()) {
             (AdmissionStage::Halted(_) | AdmissionStage::Creating, _) => None,
             (AdmissionStage::Searching(SearchCause::Empty), _) => Some(self.search_obstacle()),
@@ -53,12 +52,7 @@ impl Replica {
                  lost its data, empty this directory"
                     .to_owned(),
             ),
-            (_, MemberState::Founding) => Some(format!(
-                "the new cluster has {} of {} voters, and opens with {}: start the other replicas",
-                members.voter_count(),
-                members.min_voters(),
-                members.min_voters() / 2 + 1
-            )),
+            (_, MemberState::Founding) => Some(self.founding_obstacle()),
             _ if self.has_contact() => None,
             (_, state) => self.lost_quorum().or_else(|| self.seed_problem()).or_else(|| {
                 let text = match state {
@@ -71,6 +65,28 @@ impl Replica {
                 Some(text.to_owned())
             }),
         }
+    }
+
+    /// Returns why a new cluster that has a leader has not opened.
+    fn founding_obstacle(&self) -> String {
+        let (members, own) = (self.machine.members(), self.cx.peers.address.cluster);
+        let (voters, min_voters) = (members.voter_count(), members.min_voters());
+        let is_rival = |(_, it): &(&Contact, &NodeReport)| {
+            it.leader.is_some() && it.cluster != own && it.accepts(&self.cx.settings.token)
+        };
+        let rival = self.search.answers().find(is_rival).map(|(contact, report)| {
+            format!(
+                "; cluster {} of {:?} has not opened either: if all replicas run, empty the \
+                 directories of one of the two clusters",
+                report.cluster, contact.name
+            )
+        });
+        format!(
+            "the new cluster has {voters} of {min_voters} voters, and opens with {}: start the \
+             other replicas{}",
+            min_voters / 2 + 1,
+            rival.unwrap_or_default()
+        )
     }
 
     /// Returns why a node that searches has not joined or founded a cluster.
@@ -105,6 +121,17 @@ impl Replica {
                 cluster => format!("cluster {cluster} has no leader: {LOST_QUORUM_REMEDY}"),
             };
         }
+        if let Some((_, (Contact { name, address }, cluster))) = &self.search.prober
+            && self.is_empty()
+            && !settings.autopilot
+            && !settings.seeds.contains(address)
+        {
+            let silence = if silent.is_empty() { String::new() } else { format!("{silence}; ") };
+            return format!(
+                "{silence}{name:?} at {address:?} lists this node as a member of cluster \
+                 {cluster}: if that is the right cluster, add that address to the seeds"
+            );
+        }
         if self.is_empty() && settings.seeds.is_empty() && !settings.found_if_all_empty {
             return "this node has no data and no seeds: set seeds to join a cluster; if the \
                     cluster is new, call found"
@@ -132,7 +159,7 @@ impl Replica {
     /// Returns the problem if the seeds are in another cluster, or reject this node.
     fn seed_problem(&self) -> Option<String> {
         let (own, token) = (self.cx.peers.address.cluster, &self.cx.settings.token);
-        let foreign = self.search.answers().find_map(|(Contact { name, address }, report)| {
+        let foreign = self.seed_answers().find_map(|(Contact { name, address }, report)| {
             let is_known = own.get() != 0 && report.cluster.get() != 0 && !report.is_empty;
             let difference = match report.cluster {
                 other if is_known && other != own => {

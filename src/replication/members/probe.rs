@@ -9,7 +9,7 @@
 //!
 //! The transport proves the name or the address of each sender. An answer goes to that address, so
 //! a node that is not reachable there never learns of a cluster. It repeats the nonce of the probe,
-//! so only a node that was asked can answer.
+//! so only a node that was asked at an address can answer for it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -81,6 +81,8 @@ pub struct Probe {
     pub nonce: u64,
     /// The address that the probe was sent to. It can lead to many nodes.
     pub target: String,
+    /// The name of the member at `target`, if the sender knows the address only from its view.
+    pub expected_name: Option<String>,
     pub sender: NodeReport,
     pub join: Option<JoinRequest>,
 }
@@ -108,7 +110,7 @@ pub struct Answer {
 
 impl_encode!(enum SearchMessage { 1: Probe(probe), 2: Answer(answer) });
 impl_encode!(struct NodeReport { token, is_empty, cluster, is_open, leader, member });
-impl_encode!(struct Probe { nonce, target, sender, join });
+impl_encode!(struct Probe { nonce, target, expected_name, sender, join });
 impl_encode!(struct JoinRequest { cluster, id, incarnation });
 impl_encode!(struct Answer { nonce, target, sender, view, refusal });
 
@@ -150,9 +152,11 @@ impl SearchMessage {
 
     fn is_valid(&self) -> bool {
         match self {
-            Self::Probe(Probe { target, sender, join, .. }) => {
+            Self::Probe(Probe { target, expected_name, sender, join, .. }) => {
                 let is_complete = |it: JoinRequest| it.id.get() != 0 && it.incarnation.get() != 0;
-                fits("", target) && sender.is_valid() && join.is_none_or(is_complete)
+                fits(expected_name.as_deref().unwrap_or_default(), target)
+                    && sender.is_valid()
+                    && join.is_none_or(is_complete)
             }
             Self::Answer(Answer { target, sender, view, refusal, .. }) => {
                 fits("", target)

@@ -1,4 +1,4 @@
-//! A node without a leader asks its seeds, and chooses a cluster from their answers.
+//! A node without a leader asks its seeds and the known members, and chooses a cluster.
 //!
 //! | this node | joins |
 //! |---|---|
@@ -8,15 +8,19 @@
 //! | is in an open cluster | no other: the answers tell it only where its members are |
 //!
 //! The third row merges the clusters of several founders, unless each of them has a second member.
+//!
+//! The seeds of a node can all have moved or left. So the leader probes silent members too, and
+//! each probe to a member contains its name. With the autopilot, a node that has this name asks the
+//! sender like a seed.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::super::Replica;
 use super::super::io::Output;
 use super::admission::{AdmissionStage, SearchCause};
 use super::creation::PendingCreation;
-use super::founding::{PendingFounding, Purpose, SecretSeed};
+use super::founding::{PendingFounding, SecretSeed};
 use super::obstacle::ObstacleLog;
 use super::probe::{Answer, Contact, JoinRequest, NodeReport, Probe, SearchInput, SearchMessage};
 use crate::ids::ClusterId;
@@ -29,6 +33,9 @@ pub const MAX_REPORTS: usize = 4 * MAX_LISTED_MEMBERS;
 
 /// For how many election timeouts a report or a refusal counts.
 const REPORT_TIMEOUTS: u32 = 3;
+
+/// The addresses to probe, each with the name of the member that is recorded there.
+type ProbeTargets = BTreeMap<String, Option<String>>;
 
 /// What this node has learned from probes and answers.
 #[derive(Debug)]
@@ -46,6 +53,8 @@ pub struct Search {
     /// Why the leader has refused this node, and why a transport has.
     pub(super) refusal: Option<(Instant, String)>,
     pub(super) rejection: Option<(Instant, String)>,
+    /// A member that has probed this node by name, and its cluster.
+    pub(super) prober: Option<(Instant, (Contact, ClusterId))>,
     next_round_at: Instant,
     /// When to repeat the request to join. It is soon only after an answer, to spare a slow leader.
     next_request_at: Instant,
@@ -64,6 +73,7 @@ impl Search {
             seed_sizes: BTreeMap::new(),
             refusal: None,
             rejection: None,
+            prober: None,
             next_round_at: now,
             next_request_at: now,
             founding: None,
@@ -84,8 +94,9 @@ impl Search {
         (self.refusal, self.next_round_at) = (None, Instant::default());
     }
 
-    fn nonce(&self) -> u64 {
-        self.seed.number(Purpose::Nonce, self.round)
+    /// Each target has its own nonce, so that a node cannot answer for another address.
+    fn nonce(&self, target: &str) -> u64 {
+        self.seed.nonce(self.round, target)
     }
 
     /// Returns the reports from probes and from answers.
@@ -175,44 +186,71 @@ impl Replica {
     /// Forgets old reports, founds a cluster if that is due, and sends the probes that are due.
     pub(super) fn advance_search(&mut self) {
         let (now, max_age) = (self.cx.now, self.cx.settings.election * REPORT_TIMEOUTS);
-        let Search { reports, refusal, rejection, .. } = &mut self.search;
+        let Search { reports, refusal, rejection, prober, .. } = &mut self.search;
         reports.retain(|_, (at, _)| now.since(*at) < max_age);
         refusal.take_if(|(at, _)| now.since(*at) >= max_age);
         rejection.take_if(|(at, _)| now.since(*at) >= max_age);
+        prober.take_if(|(at, _)| now.since(*at) >= max_age);
         self.advance_founding();
-        let is_settled = self.cx.is_open && self.has_contact() && self.admission.is_admitted();
-        if is_settled || !self.admission.may_search() {
+        if !self.admission.may_search() {
             return;
         }
-        let mut targets = BTreeSet::new();
+        let mut targets = ProbeTargets::new();
         if now >= self.search.next_round_at {
-            self.search.next_round_at = now.after(self.cx.settings.election / 2);
             targets = self.search_targets();
+        }
+        // An empty round does not count, so a node that loses its leader probes at once.
+        if !targets.is_empty() {
+            self.search.next_round_at = now.after(self.cx.settings.election / 2);
         }
         let chosen = self.cluster_to_join();
         if let Some((_, leader)) = chosen.as_ref().filter(|_| now >= self.search.next_request_at) {
             self.search.next_request_at = now.after(self.cx.settings.election / 2);
-            targets.insert(leader.clone());
+            targets.insert(leader.clone(), None);
         }
-        let NodeIdentity { node: id, incarnation, .. } = self.search.next_identity();
-        let join = chosen.map(|(cluster, _)| JoinRequest { cluster, id, incarnation });
-        for target in targets {
-            self.probe(target, join);
+        let join = chosen.map(|(cluster, _)| {
+            let NodeIdentity { node: id, incarnation, .. } = self.search.next_identity();
+            JoinRequest { cluster, id, incarnation }
+        });
+        for (target, expected_name) in targets {
+            self.probe(Probe { target, expected_name, join, ..Probe::default() });
         }
     }
 
-    pub(super) fn probe(&mut self, target: String, join: Option<JoinRequest>) {
-        let (nonce, sender) = (self.search.nonce(), self.own_report());
-        let probe = Probe { nonce, target: target.clone(), sender, join };
-        self.send_to(target, &SearchMessage::Probe(probe));
+    /// Sends a probe, with the nonce and the report of this node.
+    pub(super) fn probe(&mut self, probe: Probe) {
+        let nonce = self.search.nonce(&probe.target);
+        let probe = Probe { nonce, sender: self.own_report(), ..probe };
+        self.send_to(probe.target.clone(), &SearchMessage::Probe(probe));
     }
 
-    /// Returns the seeds, and the known members if hellos cannot lead this node to their cluster.
-    fn search_targets(&self) -> BTreeSet<String> {
-        let known = self.cx.peers.view.members.iter().map(|member| &member.address);
-        let known = known.filter(|_| !self.admission.is_member() || !self.cx.is_open);
-        let targets = self.cx.settings.seeds.iter().chain(known);
-        targets.filter(|target| *target != self.own_address()).cloned().collect()
+    /// Returns the addresses to probe: without a leader, those of all members and the seeds.
+    ///
+    /// The leader probes the silent members.
+    fn search_targets(&self) -> ProbeTargets {
+        let is_settled = self.cx.is_open && self.has_contact() && self.admission.is_admitted();
+        let is_silent = |id| self.cx.is_leader() && !self.is_responding(id);
+        let others = self.cx.peers.view.members.iter().filter(|it| it.id != self.cx.identity.node);
+        let members = others.filter(|member| !is_settled || is_silent(member.id));
+        let mut targets: ProbeTargets =
+            members.map(|it| (it.address.clone(), Some(it.name.clone()))).collect();
+        if !is_settled {
+            // Without the autopilot, a stranger must not choose the cluster of this node.
+            let prober = self.search.prober.as_ref().filter(|_| self.cx.settings.autopilot);
+            let prober = prober.map(|(_, (contact, _))| &contact.address);
+            let seeds = self.cx.settings.seeds.iter().chain(prober);
+            targets.extend(seeds.map(|address| (address.clone(), None)));
+        }
+        targets.remove(self.own_address());
+        targets
+    }
+
+    /// Returns the answers to the probes that went to a seed.
+    pub(super) fn seed_answers(&self) -> impl Iterator<Item = (&Contact, &NodeReport)> {
+        let is_seed = |target: &String| self.cx.settings.seeds.contains(target);
+        let reports = self.search.reports.iter();
+        let answers = reports.filter(move |((_, target), _)| target.as_ref().is_some_and(is_seed));
+        answers.map(|((contact, _), (_, report))| (contact, report))
     }
 
     pub(super) fn send_to(&mut self, address: String, message: &SearchMessage) {
@@ -244,9 +282,16 @@ impl Replica {
             AdmissionStage::Searching(_) => report.cluster == own,
             _ => !self.cx.is_open && (report.is_open || (report.cluster < own && is_alone())),
         };
+        // A member that has probed this node counts only if no seed leads to another cluster.
+        let has_cluster = |it: &&NodeReport| {
+            !it.is_empty && it.cluster.get() != 0 && it.accepts(&self.cx.settings.token)
+        };
+        let of_seeds = self.seed_answers().map(|(_, report)| report).filter(has_cluster);
+        let of_seeds: Vec<_> = of_seeds.map(|report| report.cluster).collect();
+        let is_eligible = |id| id == own || of_seeds.is_empty() || of_seeds.contains(&id);
         let reports = self.search.answers().map(|(_, report)| report);
         let best = reports
-            .filter(|report| report.leader.is_some() && may_join(report))
+            .filter(|it| it.leader.is_some() && may_join(it) && is_eligible(it.cluster))
             .max_by_key(|report| (report.is_open, Reverse(report.cluster)))?;
         let has_place = best.cluster == own && self.admission.is_member();
         let is_busy = self.search.founding.is_some() || !self.admission.may_search();
@@ -281,6 +326,19 @@ impl Replica {
         }
         let answer = self.answer(&from, &probe);
         self.send_to(from.address.clone(), &SearchMessage::Answer(answer));
+        if let Some(name) = &probe.expected_name {
+            // Another cluster may still list an address that this node has taken over. An
+            // invitation without a name is for any node.
+            let is_own_name = name.is_empty() || *name == self.cx.settings.name;
+            if !is_own_name || !probe.sender.accepts(&self.cx.settings.token) {
+                return;
+            }
+            // Several members probe in turn, and an obstacle that alternates is never logged.
+            let is_first = self.search.prober.as_ref().is_none_or(|(_, (known, _))| *known == from);
+            if is_first && !probe.sender.is_empty {
+                self.search.prober = Some((self.cx.now, (from.clone(), probe.sender.cluster)));
+            }
+        }
         // A node that has just started can answer now, so do not wait for the next round.
         if self.search.record((from, None), probe.sender, self.cx.now) {
             self.search.next_round_at = self.cx.now;
@@ -289,7 +347,7 @@ impl Replica {
 
     fn on_answer(&mut self, from: &Contact, answer: Answer) {
         let Answer { nonce, target, sender, view, refusal } = answer;
-        if nonce != self.search.nonce() {
+        if nonce != self.search.nonce(&target) {
             return;
         }
         let cluster = sender.cluster;

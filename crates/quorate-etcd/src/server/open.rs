@@ -4,13 +4,11 @@ use std::fs::{self, DirBuilder, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use quorate::members::MemberState;
-use quorate::{ClusterId, Config, Node};
-use quorate_tcp::internals::first_hello_cluster;
+use quorate::{Config, Node};
 use quorate_tcp::{TcpTransport, Tls};
 
 use super::{CLOSE_TIMEOUT, listener};
@@ -18,10 +16,13 @@ use crate::gateway::Gateway;
 use crate::restore::RestoreMark;
 use crate::settings::{MemberSettings, ServerSettings};
 
-/// How long a sole founder waits for members of an existing cluster to connect.
+/// For how many election timeouts a sole founder waits for a probe of an existing cluster.
 ///
-/// `quorate-tcp` pauses at most 500 ms between its attempts to connect to a member.
-const LISTEN_TIME: Duration = Duration::from_millis(1_500);
+/// The members notice its silence after one timeout, and then probe it twice in each.
+const LISTEN_TIMEOUTS: u32 = 2;
+
+/// With short timeouts, the wait must still allow for a connection on a busy machine.
+const MIN_LISTEN_TIME: Duration = Duration::from_millis(1_500);
 
 /// Creates a data directory that only its owner can read. Refuses the directories of an etcd.
 pub(crate) fn prepare_directories(member: &MemberSettings) -> Result<()> {
@@ -60,54 +61,45 @@ pub(crate) fn restrict_data_dir(dir: &Path) {
 pub(super) async fn open_node(settings: &ServerSettings) -> Result<Node> {
     let (member, tls) = (&settings.member, crate::tls::for_peers(settings)?);
     let open = async |config: Config| {
-        let transport = bind_transport(settings, tls.as_ref())?;
-        let existing = first_hello_cluster(&transport);
-        anyhow::Ok((Node::open(config, transport).await?, existing))
+        anyhow::Ok(Node::open(config, bind_transport(settings, tls.as_ref())?).await?)
     };
     let mut opened = None;
     if member.data_dir.join("identity").exists() {
         let mark = RestoreMark::read(&member.data_dir);
-        let (node, existing) = open(settings.config_with_data(mark.is_some())).await?;
+        let node = open(settings.config_with_data(mark.is_some())).await?;
         if let Some(mark) = mark {
             mark.check_members(&node, member).await?;
         }
-        opened = Some((node, existing));
+        opened = Some(node);
     }
-    if let Some((node, _)) = opened.take_if(|(node, _)| needs_initial_flags(node, settings)) {
+    if let Some(node) = opened.take_if(|node| needs_initial_flags(node, settings)) {
         node.close(CLOSE_TIMEOUT).await?;
     }
-    let (node, existing) = match opened {
-        Some(opened) => opened,
+    let node = match opened {
+        Some(node) => node,
         None => open(settings.config_without_data()?).await?,
     };
     restrict_data_dir(&member.data_dir);
     forward_other_peer_urls(settings)?;
     if settings.listens_before_founding() && node.status().state == MemberState::Searching {
-        found_alone(&node, member, &existing).await?;
+        found_alone(&node, settings).await?;
     }
     Ok(node)
 }
 
-/// Founds a cluster of one member, unless a member of an `existing` cluster connects first.
-async fn found_alone(
-    node: &Node,
-    member: &MemberSettings,
-    existing: &OnceLock<ClusterId>,
-) -> Result<()> {
+/// Founds a cluster of one member, unless a member of an existing cluster looks for it.
+async fn found_alone(node: &Node, settings: &ServerSettings) -> Result<()> {
     tracing::info!("this member has no data: listening for members of an existing cluster first");
-    tokio::time::sleep(LISTEN_TIME).await;
-    let evidence = match existing.get() {
-        Some(cluster) => format!("a member of cluster {cluster} connects to this one"),
-        None => match node.found().await {
-            Err(error) if error.is_cluster_exists() => error.to_string(),
-            result => return Ok(result?),
-        },
-    };
-    bail!(
-        "{} has no data, but its cluster exists ({evidence}): check data-dir, or set \
-         initial-cluster-state to existing and list the running members in initial-cluster",
-        member.data_dir.display()
-    )
+    let listen_time = settings.service.election_timeout * LISTEN_TIMEOUTS;
+    tokio::time::sleep(listen_time.max(MIN_LISTEN_TIME)).await;
+    match node.found().await {
+        Err(error) if error.is_cluster_exists() => bail!(
+            "{} has no data, but its cluster exists ({error}): check data-dir, or set \
+             initial-cluster-state to existing and list the running members in initial-cluster",
+            settings.member.data_dir.display()
+        ),
+        result => Ok(result?),
+    }
 }
 
 /// Returns whether a used directory does not record the address of its member.

@@ -158,7 +158,7 @@ impl ServerSettings {
         Ok(config.found_if_all_empty(!self.joins && !self.listens_before_founding()))
     }
 
-    /// Returns whether a member without data founds alone, unless another member connects first.
+    /// Returns whether a member without data founds alone, unless a member probes it first.
     ///
     /// It has no seeds to ask, but its cluster may have grown since `initial-cluster` was written.
     pub(crate) fn listens_before_founding(&self) -> bool {

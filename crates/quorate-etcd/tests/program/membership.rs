@@ -164,7 +164,7 @@ async fn a_member_with_a_certificate_stops_a_sole_founder() {
 }
 
 #[test]
-fn health_checks_and_members_without_a_certificate_do_not_stop_a_sole_founder() {
+fn health_checks_and_stray_connections_do_not_stop_a_sole_founder() {
     let dir = tempfile::tempdir().unwrap();
     let start_and_send = |member: &MemberAddresses, flags: &str, messages: &[&[u8]]| {
         let mut program = member.start(dir.path(), flags);
@@ -179,8 +179,7 @@ fn health_checks_and_members_without_a_certificate_do_not_stop_a_sole_founder() 
     };
     let (plain, secure) = (MemberAddresses::new("a", "http"), MemberAddresses::new("b", "https"));
     let hello = [&b"\x21\0\0\0quorate\x01"[..], &[7; 24], &[0]].concat();
-    start_and_send(&plain, "", &[&hello]).fails_with(REMEDY);
-    start_and_send(&plain, "", &[b"", b"GET / HTTP/1.1\r\n\r\n", &[0; 64]]).wait_for(READY);
+    start_and_send(&plain, "", &[b"", b"GET / HTTP/1.1\r\n\r\n", &[0; 64], &hello]).wait_for(READY);
     make_certificates(dir.path(), &[&secure]);
     start_and_send(&secure, &tls_flags("b"), &[b"", &hello]).wait_for(READY);
 }

@@ -1,13 +1,13 @@
 //! A hostile node that the transport authenticates, but that is not a member.
 //!
-//! The stranger knows as much as a member that was just removed, and more: all ids, incarnations
-//! and boots, and all secrets except the newest one. It copies the envelopes of members under its
-//! own ids, and sends hellos with every verdict and with views that list itself. Members must
-//! reject these envelopes, and must send no information about the cluster to the stranger's
-//! address.
+//! The stranger knows at least as much as a member that was just removed: all ids, incarnations and
+//! boots, and all secrets except the newest one. It resends the envelopes of members with one of
+//! its own ids as the sender. It also sends hellos with every kind of verdict, and with views that
+//! list it as a member. Members must reject these envelopes, and must send no information about the
+//! cluster to the stranger's address.
 //!
-//! With the autopilot, every authenticated node may join. So the stranger sends probes and answers
-//! only to nodes without the autopilot, where they must achieve nothing either.
+//! With the autopilot, every authenticated node may join. The stranger therefore sends probes and
+//! answers only to nodes that have the autopilot disabled. These messages must also have no effect.
 
 use std::collections::BTreeMap;
 
@@ -28,17 +28,17 @@ use quorate::{Incarnation, Index, NodeId, Term};
 /// The name and the address of the stranger. Its certificate is valid only for these.
 pub(crate) const STRANGER_NAME: &str = "stranger";
 
-/// How many envelopes in a million cause an attack in a run with a stranger.
+/// The chance, in parts per million, that an envelope triggers an attack in a run with a stranger.
 pub(crate) const ATTACK_RATE: u32 = 50_000;
 
-/// The default cluster token, which is no secret.
+/// The default cluster token, which is not a secret.
 const TOKEN: &str = "quorate";
 
 /// Forges envelopes. See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Stranger {
     pub(crate) rng: SimRng,
-    /// How many envelopes in a million cause an attack on their sender and their receiver.
+    /// The chance, in parts per million, that an envelope triggers an attack on both its endpoints.
     rate: u32,
     /// The number of forged envelopes that the transport has delivered, by their kind.
     pub(crate) delivered: BTreeMap<u8, u64>,
@@ -82,7 +82,7 @@ impl Stranger {
         Some((node, EnvelopeBody::Hello(Box::new(hello)).seal(&from, own.node, own.incarnation)))
     }
 
-    /// Forges what a member says about itself. The transport verifies only the address.
+    /// Forges a member's report about itself. The transport verifies only the sender's address.
     fn forge_report(&mut self, newest: &Replica) -> Option<(Contact, NodeReport)> {
         let (members, rng) = (newest.machine().members(), &mut self.rng);
         let imitated = members.iter().nth(rng.position(members.iter().len().max(1)))?;
@@ -102,7 +102,7 @@ impl Stranger {
         Some((Contact { name: name.to_owned(), address: STRANGER_NAME.to_owned() }, report))
     }
 
-    /// Forges a probe that asks for a place, or for the place of a member.
+    /// Forges a probe that usually asks to join, either as a new member or under an existing id.
     fn forge_probe(&mut self, newest: &Replica) -> Option<(Contact, SearchMessage)> {
         let (contact, sender) = self.forge_report(newest)?;
         let (id, incarnation) = match sender.member.filter(|_| self.rng.chance(300_000)) {
@@ -112,13 +112,18 @@ impl Stranger {
         let join = JoinRequest { cluster: sender.cluster, id, incarnation };
         let join = self.rng.chance(700_000).then_some(join);
         self.searches[0] += 1;
-        Some((contact, SearchMessage::Probe(Probe { sender, join, ..Probe::default() })))
+        // An empty name matches every receiver.
+        let expected_name = self.rng.chance(300_000).then(String::new);
+        let probe = Probe { expected_name, sender, join, ..Probe::default() };
+        Some((contact, SearchMessage::Probe(probe)))
     }
 
     /// Forges an answer to a probe of `victim`, with a view that accepts its request to join.
     ///
-    /// A node without data has to trust its seeds. The stranger is no seed, so it knows the nonce
-    /// only of members with data, like a former member that still runs at its address.
+    /// The answer has the correct nonce only if `victim` is a member of an open cluster. This
+    /// models a former member that still runs at its old address and receives probes there. Other
+    /// nodes have to trust their seeds, but the stranger is not a seed, so it must guess their
+    /// nonces.
     fn forge_answer(
         &mut self,
         probe: &Probe,
@@ -146,7 +151,7 @@ fn view_entry(id: NodeId, incarnation: Incarnation) -> ViewMember {
     ViewMember { id, name, address, incarnation: Some(incarnation), is_voter: true }
 }
 
-/// Returns a view that claims to be newer than `known`, without its newest secret.
+/// Returns a view that claims to be newer than `known`, but lacks the newest secret of `known`.
 fn forged_view(rng: &mut SimRng, known: &ClusterView, stranger_entry: ViewMember) -> ClusterView {
     let mut view = ClusterView { version: Index::new(u64::MAX), ..known.clone() };
     view.secrets.pop();
@@ -184,9 +189,10 @@ impl World {
     pub(crate) fn attack(&mut self, from: usize, to: usize, envelope: &Bytes) {
         let Some(mut stranger) = self.stranger.take() else { return };
         if stranger.rng.chance(stranger.rate) {
-            // The stranger cannot read a hello, which contains the secrets.
+            // Do not copy hellos: they contain the secrets, which the stranger must not learn.
             let is_hello = envelope.get(1) == Some(&EnvelopeBody::Hello(Box::default()).kind());
-            // The stranger's hellos also use id 1, so the receiver may already know that id.
+            // Send copies with the sender ids 1 and 4. The receiver may already know id 1 from the
+            // stranger's hellos, which never use id 4.
             let ids = [1, 4].map(NodeId::new).into_iter().filter(|_| !is_hello);
             let copies = ids.map(|id| Some((to, (id, with_sender(envelope, id)?))));
             let hellos = [from, to].map(|position| {
@@ -224,7 +230,7 @@ impl World {
         self.stranger = Some(stranger);
     }
 
-    /// Checks that a message of the search to the stranger is an answer without members.
+    /// Checks that a search message sent to the stranger is an answer that reveals no member.
     pub(crate) fn check_search_disclosure(&mut self, from: usize, message: &SearchMessage) {
         let is_bare = |it: &Answer| it.view.is_none() && it.sender.member.is_none();
         if !self.nodes[from].settings.autopilot
@@ -235,7 +241,7 @@ impl World {
         }
     }
 
-    /// Delivers an envelope of the stranger, unless the transport knows its id at another address.
+    /// Delivers an envelope from the stranger, unless the transport maps `id` to another address.
     pub(crate) fn deliver_from_stranger(&mut self, id: NodeId, to: usize, envelope: Bytes) -> bool {
         let Some(running) = self.nodes.get(to).and_then(SimNode::running) else { return false };
         // A transport accepts no connection before it has the list of peers.

@@ -96,5 +96,16 @@ fn a_node_takes_an_invitation_only_after_it_has_answered_at_the_address() {
     let Some(Output::SendTo { address, message }) = leader.cx.next_output() else { panic!() };
     assert_eq!(address, "invited");
     let Ok(SearchMessage::Probe(probe)) = SearchMessage::open(&from, &message) else { panic!() };
+
+    leader.probe(Probe { target: "elsewhere".to_owned(), ..Probe::default() });
+    let mut outputs = std::iter::from_fn(|| leader.cx.next_output());
+    let elsewhere = outputs.find_map(|output| match output {
+        Output::SendTo { address, message } if address == "elsewhere" => Some(message),
+        _ => None,
+    });
+    let Ok(SearchMessage::Probe(other)) = SearchMessage::open(&from, &elsewhere.unwrap()) else {
+        panic!()
+    };
+    assert!(!answer_with(&mut leader, other.nonce), "that nonce is for another address");
     assert!(answer_with(&mut leader, probe.nonce));
 }

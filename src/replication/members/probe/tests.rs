@@ -25,7 +25,8 @@ fn largest_probe() -> Probe {
         member: Some((id, (incarnation, BootId::new(u64::MAX)))),
     };
     let join = Some(JoinRequest { cluster, id, incarnation });
-    Probe { nonce: u64::MAX, target: "s".repeat(MAX_ADDRESS_BYTES), sender, join }
+    let (target, expected_name) = ("s".repeat(MAX_ADDRESS_BYTES), Some("n".repeat(MAX_NAME_BYTES)));
+    Probe { nonce: u64::MAX, target, expected_name, sender, join }
 }
 
 /// Returns the largest valid answer that accepts a node.
@@ -77,7 +78,8 @@ fn the_smallest_and_the_largest_messages_fit_and_open_unchanged() {
 
 #[test]
 fn a_probe_beyond_the_limits_is_rejected() {
-    let changes: [fn(&mut Probe); 6] = [
+    let changes: [fn(&mut Probe); 7] = [
+        |it| it.expected_name.as_mut().unwrap().push('x'),
         |it| it.target.push('x'),
         |it| it.sender.token.push('x'),
         |it| it.sender.leader.as_mut().unwrap().push('x'),

@@ -1,4 +1,6 @@
-//! Creates forged probes and answers. With zeros, the fields are those that the receiver accepts.
+//! Creates forged probes and answers.
+//!
+//! Zero bytes in the case select field values that the receiver accepts.
 
 use super::super::input::CaseReader;
 use super::super::members::CLUSTER;
@@ -8,7 +10,7 @@ use quorate::internals::{
 };
 use quorate::{ClusterId, Incarnation, Index, NodeId};
 
-/// The names and the addresses: of a stranger, and of the members.
+/// The strings used as names and addresses. The first is a stranger's, the others are the members'.
 const TEXTS: [&str; 4] = ["d", "a", "b", "c"];
 
 /// The default of `cluster_token`.
@@ -18,14 +20,14 @@ const TOKEN: &str = "quorate";
 pub(in super::super) struct ForgedSearch {
     pub(super) from: Contact,
     pub(super) message: SearchMessage,
-    /// Whether no member that the receiver knows has the name and the address of the sender.
+    /// Whether the sender's name and address match none of the members that the receiver knows.
     pub(in super::super) is_from_stranger: bool,
 }
 
 impl ForgedSearch {
-    /// Creates a message for a replica that has last sent the probe `asked`.
+    /// Creates a message for `replica`, whose most recent probe is `asked`.
     ///
-    /// Returns `None` if the message is invalid, so that the node would not pass it to the replica.
+    /// Returns `None` if the message is invalid. A node never passes such a message to its replica.
     pub(in super::super) fn new(
         input: &mut CaseReader<'_>,
         replica: &Replica,
@@ -46,13 +48,23 @@ impl ForgedSearch {
                 id,
                 incarnation,
             });
-            SearchMessage::Probe(Probe { nonce: 1, target: "a".to_owned(), sender, join })
+            let expected_name = (shape & 4 != 0).then(|| TEXTS[usize::from(shape >> 6)].to_owned());
+            SearchMessage::Probe(Probe {
+                nonce: 1,
+                target: "a".to_owned(),
+                expected_name,
+                sender,
+                join,
+            })
         } else {
             let nonce = asked.map_or(0, |probe| probe.nonce) ^ u64::from(shape == 0xff);
             let join = asked.and_then(|probe| probe.join).filter(|_| shape & 4 == 0);
             let view = (shape & 2 == 0).then(|| view(input, replica, join));
             let refusal = (shape & 8 != 0).then(|| "refused".to_owned());
-            let target = TEXTS[(places + usize::from(shape >> 4)) % 4].to_owned();
+            // The nonce is valid only for the target of the probe.
+            let other = TEXTS[(places + usize::from(shape >> 4)) % 4];
+            let asked = asked.filter(|_| shape >> 4 != 0xe);
+            let target = asked.map_or(other, |probe| &probe.target).to_owned();
             SearchMessage::Answer(Answer { nonce, target, sender, view, refusal })
         };
         let opened = SearchMessage::open(&from, &message.seal()).ok()?;
@@ -60,7 +72,7 @@ impl ForgedSearch {
         Some(Self::of(from, message, replica))
     }
 
-    /// Removes the secrets of the receiver from the message if it is from a stranger.
+    /// Wraps a message, and removes the receiver's secrets from it if the sender is a stranger.
     pub(super) fn of(from: Contact, mut message: SearchMessage, replica: &Replica) -> Self {
         let known = replica.inspector().known_view();
         let is_sender = |it: &ViewMember| it.name == from.name && it.address == from.address;
@@ -77,7 +89,7 @@ impl ForgedSearch {
     }
 }
 
-/// Returns a report, by default that of a member of an open cluster with a leader.
+/// Returns a node report. Zero bytes describe a member of an open cluster that has a leader.
 fn report(input: &mut CaseReader<'_>, replica: &Replica) -> NodeReport {
     let (flags, choice) = (input.byte(), input.byte());
     let own = Some(replica.address().cluster).filter(|it| it.get() != 0).unwrap_or(CLUSTER).get();
@@ -96,7 +108,7 @@ fn report(input: &mut CaseReader<'_>, replica: &Replica) -> NodeReport {
     }
 }
 
-/// Returns a variation of the view of the receiver, which accepts `join`.
+/// Returns a modified copy of the receiver's view. The copy accepts the request `join`, if any.
 fn view(input: &mut CaseReader<'_>, replica: &Replica, join: Option<JoinRequest>) -> ClusterView {
     let mut view = replica.inspector().known_view().clone();
     view.version = Index::new(view.version.get().wrapping_add(input.number()));
@@ -116,7 +128,9 @@ fn view(input: &mut CaseReader<'_>, replica: &Replica, join: Option<JoinRequest>
     view
 }
 
-/// Lists the node "a" with the incarnation of its request, and with the id `id` unless that is 0.
+/// Adds the node "a" to `view`, as if the cluster had accepted its request `join`.
+///
+/// The new entry has the id `id`, or the requested id if `id` is 0.
 pub(super) fn accept(view: &mut ClusterView, join: JoinRequest, id: u64, is_voter: bool) {
     let id = if id == 0 { join.id } else { NodeId::new(id) };
     let (name, address, incarnation) = ("a".to_owned(), "a".to_owned(), Some(join.incarnation));

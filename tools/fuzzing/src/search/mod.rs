@@ -1,12 +1,14 @@
 //! Probes and answers for a single node in any stage, for the targets `deliver` and `envelope`.
 //!
-//! The case reads the probes of the node, so it can forge an answer that accepts it.
+//! The target sees the probes that the node sends, so it can forge an answer that lets the node
+//! join.
 //!
-//! This is checked:
+//! The target checks that:
 //! - No message makes the node panic or halt, and each message that it sends is valid.
-//! - Without the autopilot, a stranger does not change a member of an open cluster, and receives
-//!   neither its view nor its id (`MEM-43`).
-//! - The node opens again afterwards. If it has left a state, it has set it aside (`BST-22`).
+//! - Without the autopilot, a stranger does not change a member of an open cluster, and learns
+//!   neither the member's view nor its id (`MEM-43`).
+//! - The node opens again afterwards. If it has replaced its earlier state, it has set the old
+//!   files aside (`BST-22`).
 
 mod forge;
 #[cfg(test)]
@@ -32,7 +34,7 @@ use quorate::{Config, Index, Term};
 use quorate_sim::MemoryDisk;
 
 const MAX_STEPS: usize = 100;
-/// The version and the checksum of a message.
+/// The size of a message header, which holds the version and the checksum.
 const SEARCH_HEADER_BYTES: usize = 5;
 /// Half the default election timeout, after which a node sends its probes again.
 const ROUND: Duration = Duration::from_millis(500);
@@ -47,7 +49,7 @@ const STEP_KINDS: u8 = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FirstStage {
     Empty,
-    /// Nothing, and `found_if_all_empty` is set.
+    /// The directory is empty, and `found_if_all_empty` is set.
     MayFound,
     /// One of three voters, whose log is missing.
     Damaged,
@@ -82,7 +84,7 @@ pub(super) fn run(input: &mut CaseReader<'_>, autopilot: bool) {
     node.finish();
 }
 
-/// Opens bytes as a message. If they are valid, a node in each stage receives them.
+/// Decodes bytes as a search message and, if it is valid, delivers it to a node in each stage.
 pub(super) fn check_bytes(data: &[u8]) {
     let from = Contact { name: "d".to_owned(), address: "d".to_owned() };
     let decode = |bytes: Bytes| {
@@ -99,11 +101,12 @@ pub(super) fn check_bytes(data: &[u8]) {
     let Some(message) = decode(with_valid_header.into()) else { return };
     for (stage, autopilot) in FIRST_STAGES.into_iter().flat_map(|it| [(it, true), (it, false)]) {
         let mut node = LoneNode::open(stage, autopilot);
-        // The first answer makes the node ask for a place, and the second one accepts it.
+        // Deliver the message several times. The first answer makes the node ask to join, and the
+        // second answer accepts that request.
         for _ in 0..3 {
             let mut message = message.clone();
             if let (SearchMessage::Answer(answer), Some(asked)) = (&mut message, &node.asked) {
-                answer.nonce = asked.nonce;
+                (answer.nonce, answer.target) = (asked.nonce, asked.target.clone());
                 if let (Some(view), Some(join)) = (&mut answer.view, asked.join) {
                     forge::accept(
                         view,
@@ -135,7 +138,7 @@ struct LoneNode {
     has_autopilot: bool,
     now: Instant,
     jobs: VecDeque<Output>,
-    /// Whether the jobs wait, so that messages arrive while the node creates a member.
+    /// Whether jobs are held back, so that messages can arrive while the node creates a member.
     holds_jobs: bool,
     /// The last probe and the last answer that the node has sent.
     asked: Option<Probe>,
@@ -198,7 +201,8 @@ impl LoneNode {
     fn deliver(&mut self, forged: ForgedSearch) {
         let is_in_open_cluster =
             [FirstStage::SoleVoter, FirstStage::Starting].contains(&self.first_stage);
-        // A member that lies can empty the view, and a node without a view believes its seeds.
+        // Skip the check if the node's view is empty, because such a node trusts its seeds. A
+        // forged message from a member can empty the view.
         let has_view = !self.replica().inspector().known_view().members.is_empty();
         let is_harmless =
             forged.is_from_stranger && !self.has_autopilot && is_in_open_cluster && has_view;

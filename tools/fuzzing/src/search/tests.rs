@@ -4,7 +4,7 @@ use super::*;
 use quorate_sim::Seed;
 use quorate_sim::rng::SimRng;
 
-/// A step in which "b" answers that it is in an open cluster, and accepts a request of the node.
+/// A step in which "b" answers that it is in an open cluster, and accepts the node's join request.
 const ANSWER: [u8; 10] = [3, 2, 1, 0, 0, 0, 0, 0, 0, 0];
 
 fn answer(node: &mut LoneNode, flags: u8, cluster: u8) {

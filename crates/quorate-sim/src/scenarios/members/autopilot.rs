@@ -1,4 +1,4 @@
-//! Replicas come, go and move without any call of the application.
+//! Replicas join, leave and move without any calls from the application.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use quorate::members::MemberState;
 
 const REMOVE_AFTER: Duration = Duration::from_secs(10);
 
-/// Keeps three voters, and removes further ones soon.
+/// Sets a minimum of three voters, and removes other members after a short silence.
 fn with_removal(config: Config) -> Config {
     config.voters(3).remove_after(REMOVE_AFTER)
 }
@@ -43,6 +43,48 @@ fn mem_37_a_cluster_grows_to_five_and_shrinks_to_three_by_itself() {
     it.start("d").unwrap();
     it.settle_with_voters("a b c d");
     assert_ne!(it.id_of("d"), old);
+}
+
+/// Wipes `c`, and restarts it with a seed address where no node listens.
+fn wipe_with_outdated_seeds(it: &MemberScenario, change: fn(Config) -> Config) {
+    it.join("c", "c").unwrap();
+    it.configure("c", |config| change(config.seeds(["gone"]))).unwrap();
+}
+
+#[test]
+fn mem_37_the_leader_finds_an_empty_replica_whose_seeds_are_outdated() {
+    let it = MemberScenario::new(3);
+    wipe_with_outdated_seeds(&it, |config| config);
+    it.await_voter("c");
+    it.settle_with_voters("a b c");
+}
+
+/// MEM-37, BST-19.
+#[test]
+fn without_the_autopilot_a_probe_by_name_only_prevents_a_second_cluster() {
+    // In the cluster of two, the remaining member has no quorum and therefore no leader.
+    for members in [2, 3] {
+        let it = MemberScenario::with(members, without_autopilot);
+        it.join("b", "b").unwrap();
+        it.configure("b", |config| config.seeds(["gone"])).unwrap();
+        it.configure("a", |config| config.seeds(["gone"])).unwrap();
+        it.restart("a");
+        it.advance(ELECTION * 10);
+        it.assert_obstacle("b", "add that address to the seeds");
+        assert!(it.finish(it.found("b").unwrap()).unwrap_err().is_cluster_exists());
+    }
+}
+
+/// MEM-37, BST-24.
+#[test]
+fn a_replica_of_another_cluster_ignores_the_probes_for_the_previous_owner_of_its_address() {
+    let other_name = |config| with_name(config, "other".to_owned()).address("c");
+    for change in [other_name, |config: Config| config.cluster_token("other")] {
+        let it = MemberScenario::new(3);
+        wipe_with_outdated_seeds(&it, change);
+        it.advance(ELECTION * 10);
+        it.assert_obstacle("c", "no cluster was found");
+    }
 }
 
 #[test]
@@ -120,7 +162,7 @@ fn mem_40_a_silent_voter_stays_until_another_replica_can_take_its_place() {
 fn mem_40_the_silence_of_a_member_survives_changes_of_the_leader() {
     let it = MemberScenario::with(4, with_removal);
     it.switch_off("d").unwrap();
-    // No member leads for more than a third of the time, in all.
+    // No member leads for more than a third of `REMOVE_AFTER` in total.
     for name in ["b", "c", "a"] {
         it.advance(REMOVE_AFTER / 3 - ELECTION * 3 / 2);
         it.lead(name);
@@ -130,7 +172,7 @@ fn mem_40_the_silence_of_a_member_survives_changes_of_the_leader() {
     assert_eq!(it.voters("a"), "a b c");
 }
 
-/// MEM-40. The directory has no state, so neither it nor a view tells the node its own address.
+/// MEM-40. The joiner has no state yet, so it cannot find its address on disk or in a view.
 #[test]
 fn a_joiner_that_was_removed_before_its_first_snapshot_joins_again() {
     for name in ["c", "d"] {
@@ -181,7 +223,7 @@ fn mem_43_without_the_autopilot_members_join_and_leave_only_by_calls() {
     assert_eq!((it.state("e").unwrap(), &*it.voters("a")), (MemberState::Searching, "a b c d"));
     it.assert_obstacle("e", "the autopilot is off");
 
-    // The name of a silent member is not enough either.
+    // A node with the name of a silent member but another address cannot join either.
     it.join("d", "elsewhere").unwrap();
     it.advance(ELECTION * 5);
     it.assert_obstacle("d", "the autopilot is off");

@@ -36,7 +36,8 @@ fn bst_19_empty_replicas_wait_for_the_call_and_a_second_call_is_refused() {
     it.settle_with_voters("a b c");
     assert!(it.found_at("b").unwrap_err().is_cluster_exists());
 
-    // The seeds reveal the data, even while no leader can accept the empty replica.
+    // An empty replica learns from its seeds that a cluster exists, even while there is no leader
+    // that could add the replica.
     it.crash("a").unwrap();
     it.wipe("c").unwrap();
     it.start_and_wait("c");
@@ -63,7 +64,24 @@ fn bst_20_a_cluster_serves_nothing_until_a_majority_of_its_replicas_vote() {
     it.settle_with_voters("a b c d e");
 }
 
-/// The replicas of each group found a cluster while they cannot reach the other groups.
+/// Partitions the replicas into `groups`, founds a cluster in each, and heals the network.
+fn found_in_groups(count: usize, groups: &[&str]) -> MemberScenario {
+    let it = MemberScenario::unfounded(count, |config| config);
+    let (names, group_of) =
+        (it.names(), |name: &str| groups.iter().position(|it| it.contains(name)));
+    for (from, to) in names.iter().flat_map(|from| names.iter().map(move |to| (from, to))) {
+        if group_of(from) != group_of(to) {
+            it.cut(from, to).unwrap();
+        }
+    }
+    let founders = || groups.iter().map(|group| group.split_at(1).0);
+    founders().for_each(|name| it.found_at(name).unwrap());
+    it.advance(ELECTION * 3);
+    assert_ne!(it.cluster_of("a"), it.cluster_of("c"));
+    it.heal();
+    it
+}
+
 #[test]
 fn bst_20_several_founders_end_in_one_cluster() {
     let cases: [(usize, &[&str]); 5] = [
@@ -74,26 +92,24 @@ fn bst_20_several_founders_end_in_one_cluster() {
         (5, &["ab", "cde"]),
     ];
     for (count, groups) in cases {
-        let it = MemberScenario::unfounded(count, |config| config);
-        let (names, group_of) =
-            (it.names(), |name: &str| groups.iter().position(|it| it.contains(name)));
-        for (from, to) in names.iter().flat_map(|from| names.iter().map(move |to| (from, to))) {
-            if group_of(from) != group_of(to) {
-                it.cut(from, to).unwrap();
-            }
-        }
-        let founders = || groups.iter().map(|group| group.split_at(1).0);
-        founders().for_each(|name| it.found_at(name).unwrap());
-        it.advance(ELECTION * 3);
-        assert_ne!(it.cluster_of("a"), it.cluster_of("c"));
-        it.heal();
+        let it = found_in_groups(count, groups);
+        let names = it.names();
         it.put("a", 1);
         it.settle_with_voters(&names.join(" "));
         assert!(names.iter().all(|name| it.cluster_of(name) == it.cluster_of("a")), "{groups:?}");
     }
 }
 
-/// Three replicas are enough for `voters`, but the seeds lead to a fourth one.
+#[test]
+fn bst_20_two_clusters_with_half_of_the_replicas_each_report_the_remedy() {
+    let it = found_in_groups(4, &["ab", "cd"]);
+    it.advance(ELECTION * 3);
+    it.names().iter().for_each(|name| it.assert_obstacle(name, "has not opened either"));
+    ["c", "d"].into_iter().for_each(|name| it.join(name, name).unwrap());
+    it.settle_with_voters("a b c d");
+}
+
+/// Three replicas satisfy `voters`, but must still wait for a fourth that the seeds point to.
 #[test]
 fn bst_21_the_lowest_name_founds_once_every_seed_has_answered() {
     let lists_seeds = |config| if_all_empty(config).voters(3).seeds(["a", "b", "c", "d"]);
@@ -127,6 +143,7 @@ fn bst_24_a_damaged_member_does_not_join_the_cluster_of_wrong_seeds() {
     it.join("d", "d").unwrap();
     it.configure("d", |config| if_all_empty(config).seeds(["d"]).voters(1)).unwrap();
     it.await_voter("d");
+    ["a", "b"].into_iter().for_each(|name| it.crash(name).unwrap());
     it.damage("c");
     it.configure("c", |config| config.seeds(["d"])).unwrap();
     let before = it.files("c");
@@ -134,8 +151,26 @@ fn bst_24_a_damaged_member_does_not_join_the_cluster_of_wrong_seeds() {
     it.advance(ELECTION * 5);
     it.assert_obstacle("c", "the seeds lead to another cluster");
     assert!(it.files("c") == before);
-    assert_eq!(it.voters("d"), "d");
+
+    // The members of its own cluster probe it by name (MEM-37).
+    ["a", "b"].into_iter().for_each(|name| it.start_and_wait(name));
+    it.await_voter("c");
+    assert_eq!(it.cluster_of("c"), it.cluster_of("a"));
     assert_eq!(it.list("d").members.len(), 1);
+}
+
+/// The cluster of the seed is unopened and refuses the replica, so the other one would be better.
+#[test]
+fn mem_37_an_empty_replica_prefers_the_cluster_of_its_seeds_to_one_that_lists_it() {
+    let it = MemberScenario::new(3);
+    it.join("d", "d").unwrap();
+    it.configure("d", |config| config.seeds(["d"]).autopilot(false)).unwrap();
+    it.wait_until(|| it.is_up("d").unwrap());
+    it.found_at("d").unwrap();
+    it.join("c", "c").unwrap();
+    it.configure("c", |config| config.seeds(["d"])).unwrap();
+    it.advance(ELECTION * 10);
+    it.assert_obstacle("c", "the autopilot is off");
 }
 
 #[test]
@@ -161,7 +196,7 @@ fn bst_25_a_wiped_majority_founds_no_second_cluster_and_reports_the_remedy() {
     }
 }
 
-/// The founder has either an empty directory afterwards, or the complete one.
+/// After the power loss, the founder's directory is either empty or complete.
 #[test]
 fn a_founder_loses_power_at_each_disk_operation() {
     let mut outcomes = Vec::new();
@@ -180,7 +215,7 @@ fn a_founder_loses_power_at_each_disk_operation() {
     assert!(outcomes.len() > 10 && outcomes[0] && outcomes.last() == Some(&false), "{outcomes:?}");
 }
 
-/// The quorum is lost only while `c` is one of two voters.
+/// Wiping `c` destroys the quorum only if `c` is one of exactly two voters at that moment.
 #[test]
 fn a_disk_is_wiped_at_each_step_of_the_founding() {
     let mut outcomes = Vec::new();

@@ -1,6 +1,7 @@
 //! Copies the source that each test compiles to a folder of `OUT_DIR`, and changes the copy.
 //!
-//! `src/lib.rs` describes the format of the bugs, and `tests/threads/main.rs` the replaced modules.
+//! `src/lib.rs` describes the format of the bug files. `tests/threads/main.rs` describes the
+//! modules that the thread tests replace.
 #![allow(clippy::disallowed_methods, reason = "reads the files of the repository")]
 
 use std::collections::BTreeMap;
@@ -33,7 +34,8 @@ const BUG_TEST_SOURCES: &[Folder] = &[
 /// The source that `tests/threads/main.rs` compiles. That file declares `sync` and `clock` itself.
 const THREAD_TEST_SOURCES: &[Folder] = &[
     ("src", &[WITHOUT_UNIT_TESTS, WITHOUT_INTERNALS, ("\nmod sync;", "\n")]),
-    // Replaces the first copy of this folder. The scenarios use the private parts of a node.
+    // Copy this folder again with wider visibility, overwriting the first copy. The scenarios need
+    // access to the private items of a node.
     (
         "src/node",
         &[
@@ -58,7 +60,7 @@ struct BugPatch<'a> {
     new: Vec<&'a str>,
 }
 
-/// The changes of each file.
+/// The bug patches, grouped by the path of the file that they change.
 type Changes<'a> = BTreeMap<&'a str, Vec<BugPatch<'a>>>;
 
 fn main() -> Result<()> {
@@ -79,7 +81,7 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// Copies folders of the repository to `out`, and adds the changes of each file.
+/// Copies folders of the repository to `out`, and applies the bug patches in `changes`.
 fn copy(folders: &[Folder], out: &Path, mut changes: Changes<'_>) -> Result<()> {
     let root = Path::new("../..");
     // Files that no longer exist in the repository must not stay in `out`.
@@ -122,7 +124,7 @@ fn find_files(root: &Path, folder: &str, paths: &mut Vec<String>) -> Result<()> 
     Ok(())
 }
 
-/// Returns the changes of each file, and the source of a test for each bug.
+/// Returns the bug patches grouped by file, and the source code of one test for each bug.
 fn parse(descriptions: &str) -> (Changes<'_>, String) {
     let (mut files, mut tests) = (BTreeMap::<_, Vec<_>>::new(), String::new());
     for description in descriptions.split("=== ").skip(1) {

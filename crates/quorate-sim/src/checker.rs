@@ -12,13 +12,13 @@ pub(crate) type CheckOutcome = Result<(), String>;
 
 /// An event of a member. The checkers receive the events in the order in which they happened.
 ///
-/// `node` identifies a machine. The id of the member on it, and its cluster, can change.
+/// `node` identifies a machine. The member id and the cluster of a machine can change.
 pub(crate) enum MemberEvent<'a> {
     /// The member opened. Its replica has the state that was on the disk.
     Opened { node: NodeId, replica: &'a Replica },
-    /// The disk begins to replace its files with those of a new member. It may never finish.
+    /// The node begins to replace its files with those of a new member. It may never finish.
     Creating { node: NodeId, plan: &'a MemberPlan },
-    /// The node continues as that member. An `Iterated` event with the same state follows.
+    /// The node continues as the new member. An `Iterated` event with the same state follows.
     Created { node: NodeId, replica: &'a Replica },
     /// These log writes are synced to the disk. The replica has not been notified yet.
     Durable { node: NodeId, batch: &'a [LogWrite] },
@@ -29,7 +29,7 @@ pub(crate) enum MemberEvent<'a> {
 }
 
 impl<'a> MemberEvent<'a> {
-    /// Returns the machine and its replica, if the event shows one.
+    /// Returns the machine and its replica, if the event contains a replica.
     pub(crate) fn replica(&self) -> Option<(NodeId, &'a Replica)> {
         match *self {
             Self::Opened { node, replica }
@@ -69,7 +69,7 @@ pub(crate) trait Checker: Send {
     /// Returns the short name of the checker, which appears in failure messages.
     fn name(&self) -> &'static str;
 
-    /// Checks an event. The error contains the guarantee and what happened instead.
+    /// Checks an event. An error names the violated guarantee and describes what happened.
     fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome;
 
     /// Notes that the disk of this member was damaged deliberately, so its data may be lost.
@@ -78,7 +78,7 @@ pub(crate) trait Checker: Send {
     /// Notes that the disk of this member was deliberately replaced by an empty one or an old copy.
     fn on_disk_replaced(&mut self, _node: NodeId) {}
 
-    /// Checks that a member that halts as removed, or with lost data, really is in that state.
+    /// Checks that a member that halts as removed or with lost data has given the true reason.
     fn on_retired(&mut self, _node: NodeId, _error: &Error) -> CheckOutcome {
         Ok(())
     }
@@ -111,7 +111,7 @@ pub(super) fn is_open(replica: &Replica) -> bool {
     replica.machine().members().is_open()
 }
 
-/// Returns whether a node is a voter in place of no other, or is meant to stay a learner.
+/// Returns whether a node is a permanent learner, or a voter with no replacement in progress.
 pub(super) fn has_final_role(replica: &Replica) -> bool {
     let own = replica.machine().members().get(replica.address().node);
     own.is_some_and(Member::has_final_role) && replica.inspector().is_member()

@@ -81,7 +81,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// None at present, because such a cluster is within all limits.
+    /// This function currently never fails, because such a cluster is within all limits.
     pub fn new(seed: Seed) -> Result<Self> {
         Builder::new(seed).build()
     }
@@ -105,7 +105,7 @@ impl Cluster {
         Clock { shared: Arc::downgrade(&self.shared) }
     }
 
-    /// Returns a handle to the store through a running member.
+    /// Returns a handle that accesses the store through a running member.
     ///
     /// The handle is closed when the member stops. After the member has restarted, get a new
     /// handle.
@@ -143,6 +143,8 @@ impl Cluster {
     }
 
     /// Returns the name of the leader with the highest term; `None` if no running member leads.
+    ///
+    /// The leader of an open cluster takes precedence over the leader of an unopened one.
     pub fn leader(&self) -> Option<String> {
         let world = self.shared.world.lock();
         let leads = |node: &SimNode| {
@@ -164,7 +166,9 @@ impl Cluster {
         Ok(world.nodes.get(position).is_some_and(|node| node.running().is_some()))
     }
 
-    /// Returns the id of a member. It changes when the node continues as a new member.
+    /// Returns the id of a member.
+    ///
+    /// The id changes when the node continues as a new member.
     ///
     /// # Errors
     ///
@@ -311,7 +315,7 @@ impl Cluster {
         self.shared.world.lock().failure().cloned()
     }
 
-    /// Reports a failure, for checkers of your own.
+    /// Reports a failure that one of your own checks has found.
     pub fn fail(&self, message: impl Into<String>) {
         self.shared.world.lock().fail(message.into());
     }
@@ -321,7 +325,7 @@ impl Cluster {
         self.shared.world.lock().trace.hash()
     }
 
-    /// Adds a line of your own to the event log.
+    /// Adds a custom line to the event log.
     pub fn note(&self, text: impl Into<String>) {
         self.shared.world.lock().add(TraceEvent::Note { text: text.into() });
     }
@@ -354,12 +358,12 @@ impl Cluster {
 
     /// Returns whether the members have converged and all pauses and stalls have ended.
     ///
-    /// The members need not converge if too few of them can start for a quorum.
+    /// If too few members can start to form a quorum, the members need not converge.
     pub(super) fn is_settled(&self) -> bool {
         self.shared.world.lock().is_settled()
     }
 
-    /// Returns whether enough members can run for a quorum.
+    /// Returns whether enough members can run to form a quorum.
     pub(super) fn has_quorum(&self) -> bool {
         self.shared.world.lock().has_quorum()
     }

@@ -1,4 +1,4 @@
-//! Control of a cluster in single steps, for golden scripts and fuzz targets.
+//! Runs a cluster step by step, for golden scripts and fuzz targets.
 //!
 //! In a controlled cluster, time passes only when the test advances a clock. Envelopes on held
 //! links wait until the test delivers them, and operations of stalled disks wait until the test
@@ -20,9 +20,10 @@ use quorate::{NodeId, Result};
 pub(super) const NEVER: u64 = u64::MAX;
 
 impl World {
-    /// Stalls a disk for the rest of the test, unless a script resumes it. Until then, only
-    /// [`write`](Self::write) and [`run_snapshot_job`](Self::run_snapshot_job) complete its
-    /// operations.
+    /// Stalls a disk until a script resumes it.
+    ///
+    /// While the disk is stalled, its operations complete only when the test calls
+    /// [`write`](Self::write) or [`run_snapshot_job`](Self::run_snapshot_job).
     pub(super) fn stall_until_resumed(&mut self, position: usize) {
         if let Some(node) = self.nodes.get_mut(position) {
             node.stalled_until = NEVER;
@@ -134,7 +135,7 @@ impl ControlledCluster {
         self.cluster.shared.world.lock().nodes.get(member).and_then(SimNode::replica).map(inspect)
     }
 
-    /// Returns the address of a member that has been opened.
+    /// Returns the envelope address of a member, or `None` if the member has never opened.
     pub fn address(&self, member: usize) -> Option<EnvelopeAddress> {
         self.cluster.shared.world.lock().trace.address(member)
     }
@@ -150,15 +151,16 @@ impl ControlledCluster {
         self.run_until_idle();
     }
 
-    /// Delivers an envelope of a node that is not a member, if a transport would accept its id.
+    /// Delivers an envelope from a non-member, if a real transport would accept the id `from`.
     pub fn deliver_from_stranger(&self, from: NodeId, to: usize, envelope: Bytes) {
         self.cluster.shared.world.lock().deliver_from_stranger(from, to, envelope);
         self.run_until_idle();
     }
 
-    /// Allows members to halt, and ends all checks, because a member received a forged message.
+    /// Disables all checks, and allows members to halt.
     ///
-    /// Raft cannot protect the log from members that lie.
+    /// Call this when a member receives a forged message, because Raft cannot protect the log from
+    /// members that lie.
     pub fn allow_byzantine(&self) {
         self.cluster.shared.world.lock().allow_byzantine();
     }

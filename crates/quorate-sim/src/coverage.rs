@@ -44,9 +44,9 @@ macro_rules! coverage {
 
             /// Returns whether runs of one kind can reach this path.
             ///
-            /// `holders` selects the runs whose clients hold leases
-            /// ([`Run::holders`](crate::selftest::run::Run)). `false` selects the runs whose
-            /// clients read and write.
+            /// Pass `true` as `holders` for runs whose clients hold leases
+            /// ([`Run::holders`](crate::selftest::run::Run)), and `false` for runs whose clients
+            /// read and write.
             pub const fn is_reachable(self, holders: bool) -> bool {
                 let clients = match self {
                     $($(Self::$path)|+ => ClientKind::$group,)+
@@ -67,7 +67,7 @@ macro_rules! coverage {
     };
 }
 
-/// The clients of the runs that can reach a path.
+/// The kind of clients that a run needs in order to reach a path.
 enum ClientKind {
     All,
     /// Clients that read and write.
@@ -176,7 +176,7 @@ impl fmt::Display for RarePath {
     }
 }
 
-/// Returns the indexes of all snapshots that this member has found damaged.
+/// Returns the indexes of the snapshots on `disk` that the member has marked as damaged.
 pub(super) fn broken_snapshots(disk: &MemoryDisk, config: &Config) -> BTreeSet<Index> {
     let names = disk.list(&Settings::new(config).data_dir.join("snapshots")).unwrap_or_default();
     let broken = names.iter().filter_map(|name| {
@@ -208,7 +208,7 @@ impl CoverageCounts {
 
 // ---- results of clients
 
-/// A successful compaction, with the positions of its start and its end in the order of all events.
+/// A successful compaction, with the sequence numbers of its start and its end in the history.
 struct CompactionCall {
     invoked: u64,
     returned: u64,

@@ -26,7 +26,7 @@ pub struct Failure {
     /// The command that reproduces the failure, if [`Builder::replay`](crate::Builder::replay) has
     /// set one.
     pub replay: Option<String>,
-    /// The calls of the clients and their results, if a run of `selftest` records them.
+    /// The calls of the clients and their results, if a `selftest` run recorded them.
     #[doc(hidden)]
     pub history: String,
 }

@@ -45,11 +45,13 @@ pub enum Fault {
     FailedRead,
     /// A disk becomes full.
     FullDisk,
-    /// A bit changes in synced data. The number of affected disks is limited, so that a quorum
-    /// keeps every record.
+    /// A bit flips in synced data.
+    ///
+    /// The simulation limits the number of affected disks, so that a quorum keeps every record.
     BitRot,
-    /// A bit changes in synced data, on any number of disks. Members may then refuse to open, but
-    /// must keep all other guarantees.
+    /// A bit flips in synced data, on any number of disks.
+    ///
+    /// Members may then refuse to open, but must keep all other guarantees.
     BitRotAnywhere,
     /// A member's clock jumps ahead by the duration of the fault, or almost stops for that long.
     ClockJump,
@@ -197,7 +199,7 @@ impl Faults {
         self
     }
 
-    /// Sets how many envelopes in a million take longer, by up to `longest`.
+    /// Sets how many envelopes in a million have an additional delay of up to `longest`.
     pub fn stragglers(mut self, per_million: u32, longest: Duration) -> Self {
         self.stragglers = per_million;
         self.max_straggler_delay = longest;
@@ -210,7 +212,7 @@ impl Faults {
         self
     }
 
-    /// Adds a fault that occurs about once per `every`, for a random duration within `duration`.
+    /// Adds a fault with an average interval of `every` and a random length within `duration`.
     pub fn with(mut self, fault: Fault, every: Duration, duration: Range<Duration>) -> Self {
         self.schedules.insert(fault, FaultSchedule { every, duration });
         self
@@ -265,15 +267,18 @@ pub enum Profile {
     Network,
     /// Crashes of processes, and power failures.
     Crash,
-    /// Slow, stalled, failing and full disks, and changed bits.
+    /// Slow, stalled, failing and full disks, and bit flips.
     Disk,
     /// Clocks that run at different rates, jump or stand still, and paused processes.
     Clock,
-    /// Changed bits on any number of disks, crashes and power failures. Members may refuse to open,
-    /// but must keep all other guarantees.
+    /// Crashes, power failures, and bit flips on any number of disks.
+    ///
+    /// Members may refuse to open, but must keep all other guarantees.
     BitRot,
-    /// Members join, leave, move and lose their data, with a random selection of the faults of
-    /// `Network` and `Crash`. Half of the runs of `Swarm` change their members too.
+    /// Members join, leave, move and lose their data.
+    ///
+    /// This profile also injects a random selection of the `Network` and `Crash` faults. The
+    /// members change in half of the `Swarm` runs too.
     Members,
 }
 

@@ -34,8 +34,8 @@ pub struct History {
 
 /// A call of a client.
 ///
-/// A write without a response may have taken effect once at any time since the call began, or may
-/// still do so (`INV-6`).
+/// A write without a response takes effect at most once. That can happen at any time after the call
+/// began, even in the future (`INV-6`).
 #[derive(Clone, Debug)]
 pub struct RecordedCall {
     pub client: u32,
@@ -51,7 +51,7 @@ pub struct RecordedCall {
     pub end: Option<CallEnd>,
 }
 
-/// How new a state is: its revision, and the revision to which it is compacted.
+/// The version of a store's state: its current revision and its compaction revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StateVersion {
     pub(crate) revision: Revision,
@@ -68,13 +68,13 @@ impl StateVersion {
 /// The state of the cluster when a call began.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CallStart {
-    /// How often the member had been restarted before.
+    /// The number of times that the member had restarted before the call.
     pub boot: u32,
-    /// The last entry that any member had applied.
+    /// The highest log index that any member had applied.
     pub(crate) applied: Index,
     /// The state of the member that receives the call.
     pub(crate) member: StateVersion,
-    /// The newest state in any response to a client.
+    /// The newest state that any client had seen in a response.
     pub(crate) acknowledged: StateVersion,
 }
 
@@ -87,7 +87,7 @@ pub struct CallEnd {
     pub response: CallResponse,
 }
 
-/// The request of a call, with the types of the store.
+/// The request of a call, expressed in the store's own command and query types.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
     Put(PutCommand),
@@ -157,7 +157,7 @@ pub enum CallError {
     Compacted(Revision),
     /// The requested revision does not exist yet. Contains the newest revision.
     FutureRevision(Revision),
-    /// A put should keep the value or the lease of a key that does not exist (`KV-34`, `KV-35`).
+    /// A put asked to keep the value or the lease of a key that does not exist (`KV-34`, `KV-35`).
     KeyNotFound,
     Timeout,
     Unavailable,
@@ -241,7 +241,7 @@ impl fmt::Display for RecordedCall {
     }
 }
 
-/// Returns the revision that a read requests. 0 means the newest, like `None`.
+/// Returns the revision that a read requests, or `None` for the newest (`at` is `None` or 0).
 pub fn requested(at: Option<Revision>) -> Option<Revision> {
     at.filter(|at| at.get() > 0)
 }
@@ -266,8 +266,10 @@ impl Operation {
         }
     }
 
-    /// Returns the revisions that a read requests explicitly. If there is a response, this includes
-    /// only the branch of a transaction that ran.
+    /// Returns the revisions that a read requests explicitly.
+    ///
+    /// For a transaction, only the branch that ran counts. If `response` does not show which branch
+    /// ran, both count.
     pub fn requested(&self, response: Option<&CallResponse>) -> Vec<Revision> {
         let in_txn = |op: &OpCommand| match op {
             OpCommand::Range(query) => requested(query.at),
@@ -288,7 +290,7 @@ impl Operation {
         }
     }
 
-    /// Converts a log command to the client call that proposes it. Other commands give `None`.
+    /// Returns the client call that proposes `command`, or `None` if histories do not record it.
     pub fn of_command(command: Command) -> Option<Self> {
         match command {
             Command::Put(put) => Some(Self::Put(put)),
@@ -368,7 +370,8 @@ impl CallResponse {
             OpResponse::Range(range) => range.into(),
             OpResponse::Delete(delete) => delete.into(),
             OpResponse::Txn(nested) => Self::of_branch(Revision::default(), nested),
-            // No operation has such a response, so the checkers reject it.
+            // Map an unknown variant to `Compacted`. No operation in a transaction has that
+            // response, so the checkers reject it.
             _ => Self::Compacted { revision: Revision::default() },
         });
         let responses = responses.collect();

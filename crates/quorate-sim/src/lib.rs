@@ -9,9 +9,10 @@
 //! ```
 //!
 //! A [`Seed`] determines everything that happens in a [`Cluster`]. Each member runs on a simulated
-//! machine, and a [`Store`](quorate::Store) is the real handle. Programs run as tasks in the
-//! cluster, and wait with its [`Clock`]. A test can inject single faults ([`Cluster::isolate`],
-//! [`Cluster::crash`], [`Cluster::cut_power`]), or random ones as often as [`Faults`] specifies.
+//! machine, and programs access it through the real [`Store`](quorate::Store) handle. Programs run
+//! as tasks in the cluster, and use its [`Clock`] to sleep. A test can inject single faults
+//! ([`Cluster::isolate`], [`Cluster::crash`], [`Cluster::cut_power`]), or random faults at the
+//! rates that [`Faults`] specifies.
 //! Replicas can also [found](Cluster::found) the cluster, [join](Cluster::join) or
 //! [leave](Cluster::leave) it, [move](Cluster::move_to) and [lose their disks](Cluster::wipe).
 //!

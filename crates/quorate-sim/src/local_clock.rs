@@ -29,7 +29,7 @@ impl LocalClock {
     /// Returns the earliest simulation time at which this clock reaches `local`.
     ///
     /// The result is never earlier than the last jump or change of rate.
-    pub(super) fn when(&self, local: Instant) -> u64 {
+    pub(super) fn simulation_time_at(&self, local: Instant) -> u64 {
         let ahead = i128::from(local.nanos().saturating_sub(self.local));
         let rate = MILLION + i128::from(self.rate);
         let passed = (ahead * MILLION + rate - 1) / rate;
@@ -79,10 +79,14 @@ mod tests {
         assert_eq!(clock.at(3_000), Instant::from_nanos(100_000));
         clock.set_rate(3_000, -333_333);
         for local in [100_000, 100_001, 100_002, 123_456] {
-            let true_time = clock.when(Instant::from_nanos(local));
+            let true_time = clock.simulation_time_at(Instant::from_nanos(local));
             assert!(clock.at(true_time).nanos() >= local, "shows less than {local} at {true_time}");
             assert!(true_time == 3_000 || clock.at(true_time - 1).nanos() < local);
         }
-        assert_eq!(clock.when(Instant::from_nanos(5)), 3_000, "the time of the last change");
+        assert_eq!(
+            clock.simulation_time_at(Instant::from_nanos(5)),
+            3_000,
+            "the time of the last change"
+        );
     }
 }

@@ -9,7 +9,7 @@ use crate::faults::Faults;
 use crate::rng::SimRng;
 use quorate::{ClusterId, NodeId};
 
-/// The offset of the id of the cluster in an envelope.
+/// The byte offset of the cluster id in an envelope.
 const CLUSTER_OFFSET: usize = 8;
 
 /// The offsets of the ids of the sender and the receiver in an envelope.
@@ -37,7 +37,7 @@ pub(super) enum Delivery {
 }
 
 impl Delivery {
-    /// Returns the delays of the copies that arrive without the help of a test.
+    /// Returns the delay of each copy that the network delivers. A lost or held envelope has none.
     pub(super) fn delays(self) -> [Option<Duration>; 2] {
         match self {
             Self::Lost | Self::Held => [None, None],

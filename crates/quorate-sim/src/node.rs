@@ -15,12 +15,14 @@ use quorate::internals::{
 use quorate::members::MemberState;
 use quorate::{Config, Index, NodeId, Result};
 
-/// The address that leads to all machines that are in use, like the name of a headless service.
+/// The address that resolves to all machines in use, like a headless service in Kubernetes.
 pub(super) const SEED_NAME: &str = "cluster";
 
 /// A member and its machine. All times are simulated times in nanoseconds.
 pub(super) struct SimNode {
-    /// The id by which the checkers know the machine. A prepared member has this id too.
+    /// The id by which the checkers identify the machine.
+    ///
+    /// If the builder creates the cluster already founded, the machine's first member has this id.
     pub(super) id: NodeId,
     /// The id of the member that runs on this machine, or that ran on it last.
     pub(super) member: NodeId,
@@ -32,16 +34,19 @@ pub(super) struct SimNode {
     pub(super) settings: Settings,
     pub(super) disk: MemoryDisk,
     pub(super) clock: LocalClock,
-    /// Increases with every start and end of the process. Events of earlier generations are
-    /// ignored.
+    /// A counter that increases whenever the process starts or ends.
+    ///
+    /// The simulation ignores events that were scheduled in an earlier generation.
     pub(super) generation: u64,
     pub(super) state: ProcessState,
-    /// The time of the next event loop iteration, if one is planned.
+    /// The time of the next event loop iteration, if one is scheduled.
     pub(super) iteration_at: Option<u64>,
     /// The time at which the member must run again even if it receives no input.
     pub(super) wake_at: u64,
-    /// The time of the scheduled alarm, which wakes the member. An alarm that fires before
-    /// `wake_at` is rescheduled. Scheduling a new alarm in each iteration would fill the queue.
+    /// The time of the scheduled alarm, which wakes the member.
+    ///
+    /// When `wake_at` moves to a later time, the simulation keeps the old alarm and reschedules it
+    /// when it fires. Scheduling a new alarm in each iteration would fill the event queue.
     pub(super) alarm: Option<u64>,
     /// The time at which the pause of the process ends.
     pub(super) paused_until: u64,
@@ -62,8 +67,9 @@ pub(super) enum ProcessState {
     Up(Box<RunningProcess>),
     /// The member refuses to open because its disk is damaged. An operator would have to act.
     Refused,
-    /// The member has halted for this reason, or its machine is no longer in use. Only the test can
-    /// restart it.
+    /// The member has halted in the given state, or its machine is no longer in use.
+    ///
+    /// Only the test can restart the member.
     Retired(MemberState),
 }
 
@@ -90,7 +96,9 @@ pub(super) struct RunningProcess {
     pub(super) is_job_running: bool,
     /// Whether the test has called `found` on this process.
     pub(super) may_found: bool,
-    /// Whether the disk has created a member, as which the next iteration continues.
+    /// Whether a job has just created the data directory of a new member.
+    ///
+    /// The node becomes that member in its next iteration.
     pub(super) has_new_directory: bool,
     pub(super) _lock: Arc<DirLock>,
 }
@@ -103,7 +111,7 @@ pub(super) struct OutputQueues {
     pub(super) jobs: VecDeque<Output>,
     /// Each envelope, with the address of its receiver.
     pub(super) sends: Vec<(Arc<str>, Bytes)>,
-    /// Each probe and each answer, with the address to which it goes.
+    /// Each probe and each answer to a probe, with the address of its receiver.
     pub(super) searches: Vec<(String, Bytes)>,
     /// The addresses of the other members, as a transport knows them.
     pub(super) peers: BTreeMap<NodeId, Arc<str>>,
@@ -145,7 +153,7 @@ impl SimNode {
         self.addresses.iter().any(|own| own == address)
     }
 
-    /// Returns whether a seed with this address leads to the machine, whether it runs or not.
+    /// Returns whether the address `seed` resolves to this machine, even if its process is down.
     pub(super) fn is_behind_seed(&self, seed: &str) -> bool {
         !self.is_retired() && (seed == SEED_NAME || self.has_address(seed))
     }
@@ -154,7 +162,7 @@ impl SimNode {
         matches!(self.state, ProcessState::Retired(_))
     }
 
-    /// Returns whether the process runs, or runs again when the faults end.
+    /// Returns whether the process is running, or will be restarted when the faults end.
     pub(super) fn can_run(&self) -> bool {
         matches!(self.state, ProcessState::Down | ProcessState::Up(_))
     }
@@ -188,10 +196,13 @@ impl SimNode {
     /// Returns the time at which the current log write exceeds `slow_disk_timeout`.
     pub(super) fn overdue_at(&self) -> Option<u64> {
         let running = self.running().filter(|running| running.writing.is_some())?;
-        Some(self.clock.when(self.clock.at(running.since).after(running.slow_disk_timeout)))
+        Some(
+            self.clock
+                .simulation_time_at(self.clock.at(running.since).after(running.slow_disk_timeout)),
+        )
     }
 
-    /// Returns the member that the running job creates, if it creates one.
+    /// Returns the plan of the new member, if the running job is creating a member.
     pub(super) fn running_plan(&self) -> Option<&MemberPlan> {
         match self.running().filter(|running| running.is_job_running)?.queues.jobs.front()? {
             Output::CreateMember(plan) => Some(plan),
@@ -217,7 +228,8 @@ impl OutputQueues {
             }
             Output::Persist(write) => self.writes.push(write),
             Output::ReleaseLog(upto) => self.release = Some(upto),
-            // Discarding entries takes long only if there are many, and a simulation has few.
+            // Drop the entries here instead of queuing a job. Dropping is slow only if there are
+            // many entries, and a simulation has few.
             Output::DiscardEntries(_) => {}
             _ if self.jobs.len() >= MAX_SNAPSHOT_JOBS => return Err(stuck_worker_error()),
             job => self.jobs.push_back(job),

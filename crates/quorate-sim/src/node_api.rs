@@ -14,8 +14,9 @@ use quorate::internals::{
 };
 use quorate::{ClusterId, Error, Index, NodeId, Result, Term};
 
-/// The operations of the simulation that [`SimNodeApi`] needs. The trait avoids a dependency on
-/// that higher layer.
+/// The operations of the simulation that [`SimNodeApi`] needs.
+///
+/// With this trait, this module does not depend on `simulation`, which is a higher layer.
 pub(super) trait Runtime: Send + Sync {
     /// Returns the time of a member's own clock, or `None` while the world is locked.
     fn try_local_now(&self, position: usize) -> Option<Instant>;
@@ -69,7 +70,7 @@ pub(super) struct SimNodeApi {
 
 /// The members that received a request while the world was locked, for example from a callback.
 ///
-/// The world plans an event loop iteration for them after its current step.
+/// After its current step, the world schedules an event loop iteration for each of these members.
 #[derive(Default)]
 pub(super) struct Wakeups(Mutex<Vec<usize>>);
 
@@ -180,12 +181,13 @@ impl NodeApi for SimNodeApi {
 
     fn run_log_io(&self, done: &mut dyn FnMut() -> bool) {
         let Some(runtime) = self.runtime.upgrade() else { return };
-        // A blocking call from outside the simulation runs the simulation until it has a response.
+        // A blocking call from outside the simulation runs the simulation until the call completes.
         while !done() && runtime.step() {}
     }
 
     fn defer(&self, job: Box<dyn FnOnce() + Send>) {
-        // Responses are sent while the world is locked, and the job may need to lock the world.
+        // Run the job later, as a task. Responses are sent while the world is locked, and the job
+        // may need to lock the world itself.
         let Some(runtime) = self.runtime.upgrade() else { return };
         runtime.defer(job);
     }

@@ -219,7 +219,7 @@ fn lse_12_sessions_outlive_a_long_deletion() {
 
 const LONG_TTL: Duration = Duration::from_secs(60);
 
-/// Acquires a lock and waits until just before its lease is renewed, at a third of the TTL.
+/// Acquires a lock and waits until just before the first renewal, due after a third of the TTL.
 fn hold_until_renewal_is_due(scenario: &Scenario) -> (Session, LockGuard) {
     let [one, _] = &scenario.others;
     let own_session = scenario.wait(scenario.store(one).session(LONG_TTL)).unwrap();
@@ -228,16 +228,17 @@ fn hold_until_renewal_is_due(scenario: &Scenario) -> (Session, LockGuard) {
     (own_session, guard)
 }
 
-/// Returns whether another session acquires the lock on time after its lease has expired.
+/// Returns whether another session acquires the lock soon after the holder's lease expires.
 ///
-/// The lock must not be acquired earlier.
+/// Panics if the other session acquires the lock too early.
 fn passes_to_next_holder(scenario: &Scenario, guard: &LockGuard) -> bool {
     let [_, other] = &scenario.others;
     let session = scenario.session(other);
     let waiter = scenario.waiter(other, &session);
     scenario.run(LONG_TTL / 2);
     assert!(waiter.lock().is_none(), "the lease has not expired yet");
-    // The lease may expire late by ten election timeouts (between two ticks) and an election.
+    // The lease may expire late, by up to ten election timeouts (the interval between two ticks of
+    // the lease clock) plus the duration of an election.
     scenario.run(LONG_TTL / 6 + Duration::from_secs(12));
     let next = waiter.lock().take();
     next.is_some_and(|next| next.unwrap().token() > guard.token())
@@ -258,7 +259,7 @@ fn lse_18_a_lock_survives_a_full_restart_until_its_lease_expires() {
     assert!(passes_to_next_holder(&scenario, &guard));
 }
 
-/// `SNP-14`: in a cluster from a backup, a lease has the time that was left at the backup.
+/// `SNP-14`: after a restore, a lease has the time that it had left when the backup was taken.
 #[test]
 fn snp_14_a_lock_survives_a_restore_until_its_lease_expires() {
     let old = Scenario::new();
@@ -303,7 +304,7 @@ fn snp_13_a_cluster_starts_from_a_backup_despite_faults() {
     }
 }
 
-/// REC-41: the urgent item is in the log first, even if the consumer has not seen it yet.
+/// REC-41: the urgent item precedes the dequeue in the log, even if the consumer has not seen it.
 #[test]
 fn rec_41_a_dequeue_returns_an_urgent_item_enqueued_concurrently() {
     for steps in 0..10 {

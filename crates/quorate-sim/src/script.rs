@@ -1,8 +1,8 @@
 //! Golden scripts for clusters: real members on simulated machines, controlled by a script.
 //!
-//! Envelopes arrive at once, syncs complete at once, and everything that follows from a command
-//! happens before the next command. Time passes only during the commands for time. A script can
-//! hold back envelopes, disk writes and processes, to run them step by step:
+//! Envelopes arrive at once, syncs complete at once, and all effects of a command happen before the
+//! next command. Time passes only during time commands such as `tick` and `run`. A script can hold
+//! back envelopes, disk writes and processes, to run them step by step:
 //!
 //! - On a *held* link, envelopes wait until the script delivers, drops or duplicates them.
 //! - On a *stalled* disk, batches wait until the script syncs them one by one.
@@ -12,9 +12,9 @@
 //! link.
 //!
 //! Held envelopes are printed when they are sent and when they arrive. Otherwise, a script prints
-//! only what a user would notice: results, leaders, starts and ends, snapshots. During `run` and
-//! `settle`, each line begins with the time. All checkers run during a script, and a violation
-//! fails it. `tests/scripts/README.md` describes the commands.
+//! only what a user would notice: results, leader changes, members that start or stop, and
+//! snapshots. During `run` and `settle`, each line begins with the time. All checkers run during a
+//! script, and a violation fails it. `tests/scripts/README.md` describes the commands.
 
 mod calls;
 mod machines;
@@ -42,7 +42,7 @@ use quorate::{Config, Session};
 /// Half a heartbeat interval.
 const TICK: Duration = Duration::from_millis(50);
 
-/// More ticks than any member waits before it campaigns.
+/// An upper bound on the number of ticks that a member waits before it campaigns.
 const CAMPAIGN_TICKS: u64 = 60;
 
 /// The maximum number of simulation steps for one command. The limit detects endless loops.
@@ -88,9 +88,9 @@ pub(crate) struct ClusterScript {
     processed_events: u64,
     /// The last printed state of each member.
     printed: Vec<output::PrintedState>,
-    /// Whether lines begin with the time, because time passes during the current command.
+    /// Whether each line begins with the time, as it does during `run` and `settle`.
     prints_time: bool,
-    /// Whether `elect` is running, which does not print votes.
+    /// Whether `elect` is running. Votes are not printed during that command.
     is_electing: bool,
     /// Whether all events are printed.
     prints_all: bool,
@@ -170,7 +170,7 @@ impl ClusterScript {
             .build()?;
         let mut world = cluster.shared.world.lock();
         (world.is_manual, world.holds_hellos) = (true, false);
-        // The members confirm each other before the first command.
+        // Run each member once, so that the members admit each other before the first command.
         (0..members).for_each(|member| world.schedule_iteration(member));
         drop(world);
         self.printed = vec![output::PrintedState::default(); cluster.names().len()];
@@ -198,7 +198,7 @@ impl ClusterScript {
         Err("the events of this command do not end".into())
     }
 
-    /// Lets time pass for all members.
+    /// Advances the time of all members by `duration`.
     fn advance(&mut self, duration: Duration) -> ScriptResult {
         let end = self.cluster()?.clock().now() + duration;
         for _ in 0..MAX_STEPS {
@@ -269,8 +269,10 @@ impl ClusterScript {
         Ok(replica.map(|replica| replica.status().role))
     }
 
-    /// Makes a member the leader: time passes for the other followers until they accept a new
-    /// leader, and then for this member. Held links deliver messages about votes meanwhile.
+    /// Tries to make `member` the leader, and returns whether it was elected.
+    ///
+    /// First advances the clocks of the other followers until they are willing to vote. Then
+    /// advances the clock of `member`, and delivers vote requests and responses even on held links.
     fn elect(&mut self, member: usize) -> ScriptResult<bool> {
         for other in self.members(&[])?.into_iter().filter(|other| *other != member) {
             let is_follower = self.role(other)? == Some(RaftRole::Follower);

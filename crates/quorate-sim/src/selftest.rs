@@ -1,4 +1,4 @@
-//! The randomized test of quorate itself. A test of another program needs nothing from here.
+//! The randomized test of quorate itself. Tests of other programs do not need this module.
 //!
 //! One seed determines the clients, faults and settings of a [`Run`], and checkers verify all
 //! results that the clients receive. `examples/simulate/` runs many seeds. Semantic versioning does

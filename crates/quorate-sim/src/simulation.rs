@@ -13,9 +13,10 @@ use quorate::internals::Instant;
 
 /// The simulation and its tasks.
 ///
-/// Invariant: while the world is locked, no task is polled and no value of a user is dropped,
-/// because both may call a handle, which locks the world. Only callbacks of responses may run while
-/// the world is locked. [`SimNodeApi`](crate::node_api::SimNodeApi) relies on this invariant.
+/// Invariant: the simulation never polls a task or drops a user-supplied value while the world is
+/// locked. Either action may call a handle, which would lock the world again and deadlock. Only
+/// response callbacks may run while the world is locked.
+/// [`SimNodeApi`](crate::node_api::SimNodeApi) relies on this invariant.
 pub(super) struct Simulation {
     pub(super) world: Mutex<World>,
     pub(super) tasks: Tasks,
@@ -64,7 +65,7 @@ impl Simulation {
         })
     }
 
-    /// Calls `run`, unless the caller is a task. A panic becomes a failure.
+    /// Calls `run`, unless the caller is a task. If `run` panics, the simulation fails.
     fn run_unless_nested(&self, run: impl FnOnce() -> bool) -> bool {
         if self.running.swap(true, Ordering::Relaxed) {
             return false;

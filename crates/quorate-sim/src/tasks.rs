@@ -20,7 +20,7 @@ pub(super) struct Tasks {
 
 #[derive(Default)]
 struct TaskSlots {
-    /// The tasks by id. `None` while a task is polled, and after it has ended.
+    /// The tasks by id. A slot is `None` while its task is being polled and after the task ends.
     tasks: Vec<Option<(SimTask, Waker)>>,
     /// The ids of ended tasks, which new tasks reuse.
     free: Vec<usize>,
@@ -94,8 +94,7 @@ impl Tasks {
         let Some((mut task, waker)) = taken else { return true };
         let ended = task.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
         if ended {
-            // Drop the task before locking: its values may call the simulation when they are
-            // dropped.
+            // Drop the task before locking, because its destructors may call into the simulation.
             drop(task);
             self.slots.lock().free.push(position);
         } else if let Some(slot) = self.slots.lock().tasks.get_mut(position) {
@@ -115,7 +114,7 @@ impl Tasks {
         slots.tasks.len() - slots.free.len()
     }
 
-    /// Drops all tasks, without holding the lock: their values may call the simulation.
+    /// Drops all tasks outside the lock, because their destructors may call into the simulation.
     pub(super) fn clear(&self) {
         let tasks = std::mem::take(&mut *self.slots.lock());
         drop(tasks);

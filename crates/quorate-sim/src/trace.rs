@@ -88,7 +88,7 @@ pub(super) enum TraceEvent {
 pub(super) struct Trace {
     names: Vec<(String, EnvelopeAddress)>,
     last: VecDeque<(u64, TraceEvent)>,
-    /// The hash of all events so far, which is equal for equal runs.
+    /// The hash of all events so far. Identical runs have the same hash.
     hash: u64,
     count: u64,
     /// The text of each event, if all events are kept.
@@ -128,7 +128,7 @@ impl Trace {
         self.names.get(node).map(|(_, address)| *address)
     }
 
-    /// Returns the text of the last event in which a member has halted.
+    /// Returns the reason for the member's latest halt, if that is among the recent events.
     pub(super) fn halt_reason(&self, member: usize) -> Option<String> {
         self.last.iter().rev().find_map(|(_, event)| match event {
             TraceEvent::Halted { node, why } if *node == member => Some(why.clone()),
@@ -163,7 +163,7 @@ impl Trace {
         self.lines.clone().unwrap_or_else(|| self.tail(usize::MAX))
     }
 
-    /// Returns the text of up to `count` last events.
+    /// Returns the text of the most recent events, up to `count` of them.
     pub(super) fn tail(&self, count: usize) -> Vec<String> {
         let skip = self.last.len().saturating_sub(count);
         let lines = self.last.iter().skip(skip);

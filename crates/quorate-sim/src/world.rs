@@ -36,8 +36,8 @@ const DRIVER_CHECK_INTERVAL: u32 = 16;
 
 /// A future event.
 ///
-/// An event of a member contains the index of the member, and the generation of the process to
-/// which the event belongs.
+/// An event that concerns a member carries the member's index and the generation of its process.
+/// The generation lets the simulation ignore events for a process that has ended.
 pub(super) enum SimEvent {
     Arrive {
         from: usize,
@@ -111,7 +111,7 @@ impl Ord for QueuedEvent {
 /// The limits on the work that a member does for its watchers in one step.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WatchLimits {
-    /// The limits of one read of a watcher, or `None` for the limits of production.
+    /// The limits on a single read by a watcher, or `None` to use the production limits.
     pub(super) step: Option<ReadStep>,
     /// The maximum number of records, and of watchers, to examine in one round of notifications.
     pub(super) notify_budget: usize,
@@ -142,11 +142,14 @@ pub(super) struct World {
     pub(super) delayed_until: u64,
     /// Whether the random faults that end a process are suspended.
     pub(super) suspends_crashes: bool,
-    /// Whether a run is still founding its cluster. No bits change meanwhile: a damaged member of a
-    /// cluster that never opens would need an operator.
+    /// Whether a run is still founding its cluster.
+    ///
+    /// No bit rot is injected during that time, because a damaged member would need an operator if
+    /// its cluster never opens.
     pub(super) is_founding: bool,
-    /// Whether hellos and progress reports wait on held links like other envelopes. Probes and
-    /// answers are then lost there.
+    /// Whether hellos and progress reports wait on held links like other envelopes.
+    ///
+    /// If so, probes and answers on held links are lost. Otherwise, all of these bypass the hold.
     pub(super) holds_hellos: bool,
     pub(super) network: Network,
     pub(super) rng: SimRng,
@@ -156,7 +159,10 @@ pub(super) struct World {
     /// Increases when the random faults are replaced. Scheduled faults of earlier generations are
     /// ignored.
     pub(super) fault_generation: u64,
-    /// The number of calls of `heal`. The end of a cut restores no links if this count has changed.
+    /// The number of calls of `heal`.
+    ///
+    /// When a fault that cut links ends, it restores them only if this count has not changed since
+    /// the cut.
     pub(super) heal_count: u64,
     /// Whether a script controls the time. Operations then have no latency.
     pub(super) is_manual: bool,
@@ -166,7 +172,7 @@ pub(super) struct World {
     pub(super) max_changes: usize,
     /// Envelopes on links that are held, oldest first.
     pub(super) held: Vec<HeldEnvelope>,
-    /// Whether members may halt, because one of them received a forged message.
+    /// Whether a member has received a forged message, in which case members are allowed to halt.
     pub(super) is_byzantine: bool,
     /// The attacker, if there is one.
     pub(super) stranger: Option<Stranger>,
@@ -311,7 +317,7 @@ impl World {
         self.fail_on_violation(position, violation);
     }
 
-    /// Like [`notify`](Self::notify), for an event that does not borrow the machine.
+    /// Works like [`notify`](Self::notify), but for an event that does not borrow the machine.
     pub(super) fn notify_of<'a>(
         &mut self,
         position: usize,
@@ -363,7 +369,7 @@ impl World {
         self.fail_on_violation(position, violation);
     }
 
-    /// Ends all checks, and allows members to halt.
+    /// Removes all checkers, and allows members to halt.
     pub(super) fn allow_byzantine(&mut self) {
         self.is_byzantine = true;
         self.checkers.clear();
@@ -371,7 +377,7 @@ impl World {
 
     // ---- time
 
-    /// Draws the duration of an operation: at least `from`, less than `to`. Zero in a script.
+    /// Returns a random latency in `from..to`, or zero if a script controls the time.
     pub(super) fn draw_latency(&mut self, from: Duration, to: Duration) -> Duration {
         if self.is_manual { Duration::ZERO } else { self.rng.duration(from, to) }
     }
@@ -462,8 +468,7 @@ impl World {
 
     // ---- event loops
 
-    /// Schedules an iteration of the event loop after a short delay, in which more inputs may
-    /// arrive.
+    /// Schedules an event loop iteration after a short delay, during which more inputs may arrive.
     pub(super) fn schedule_iteration(&mut self, position: usize) {
         let gap = self.draw_latency(Duration::ZERO, Duration::from_micros(10));
         let at = self.now + nanos(gap);

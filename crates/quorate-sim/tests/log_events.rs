@@ -1,4 +1,4 @@
-//! The events of simulated clusters: each change of state is reported once.
+//! Tests that a simulated cluster logs each change of state exactly once.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::io;
@@ -41,7 +41,7 @@ fn events_of(builder: Builder, scenario: impl FnOnce(&Cluster)) -> Vec<String> {
     text.lines().map(|line| line.trim().to_owned()).collect()
 }
 
-/// Asserts that the events contain exactly these messages, each as often as given.
+/// Asserts that the events contain exactly these messages, each the given number of times.
 #[track_caller]
 fn assert_counts(events: &[String], expected: &[(&str, usize)]) {
     for (message, count) in expected {
@@ -90,7 +90,8 @@ fn a_lost_member_is_reported_once_and_receives_a_snapshot() {
     });
     let expected = [
         ("INFO opened the member", 3),
-        // Each member reports the leader once, and the isolated member again after its return.
+        // Each member reports the leader once, and the isolated member does so again when it
+        // reconnects.
         ("INFO the cluster has a leader", 4),
         ("INFO saved a snapshot", 2),
         ("INFO a member no longer responds to the leader", 1),

@@ -70,7 +70,7 @@ fn leases_and_locks_with_every_profile() {
     }
 }
 
-/// Describes a few runs, one in each line, by hashes of their events and of the client results.
+/// Returns one line for each of a few runs, with hashes of the run's events and client results.
 fn describe_runs() -> String {
     let mut text = String::new();
     for seed in 0..5 {
@@ -92,7 +92,7 @@ fn a_run_is_the_same_each_time() {
     assert_ne!(hash(0), hash(1));
 }
 
-/// Another process has different addresses, hash keys and environment variables.
+/// A run must not depend on the memory addresses, hash keys or environment of its process.
 #[test]
 fn a_run_is_the_same_in_another_process() {
     let tests = std::env::current_exe().unwrap();

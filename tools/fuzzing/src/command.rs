@@ -1,6 +1,6 @@
 //! Fuzz target: the encoding of commands in the log, and their effect on a state machine.
 //!
-//! This is checked:
+//! The target checks that:
 //! - A payload is rejected with a reason, or is exactly the encoding of its command.
 //! - A state machine applies every valid command, and rejects every other one as corrupt. The
 //!   target `deliver` relies on this. A state machine never panics.
@@ -30,7 +30,7 @@ const CONFIGURE: u8 = 0;
 const RESTORE: u8 = 1;
 const KINDS: u8 = 16;
 
-/// Generated commands use revisions close to the two in this window.
+/// Generated commands use revisions close to the two ends of this window.
 const REVISION_WINDOW: RevisionWindow =
     RevisionWindow { compacted: None, newest: Revision::new(4) };
 
@@ -249,7 +249,7 @@ fn command(input: &mut CaseReader<'_>, kind: u8) -> Command {
     }
 }
 
-/// Returns a member or attribute command. Names and addresses come from a small set.
+/// Returns a membership or attribute command. Names and addresses come from a small set.
 fn member_command(input: &mut CaseReader<'_>) -> Command {
     let id = NodeId::new(1 + u64::from(input.byte() % 5));
     let (name, address) = (format!("n{}", input.byte() % 6), format!("host:{}", input.byte() % 6));

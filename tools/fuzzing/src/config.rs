@@ -1,6 +1,6 @@
 //! Fuzz target: configurations from files and from code.
 //!
-//! This is checked:
+//! The target checks that:
 //! - A file is rejected with an error message, or becomes a `Config` (feature `serde`).
 //! - `validate` rejects a `Config` that violates a rule, with an error message. A valid `Config`
 //!   results in settings within the limits that the core relies on. A node can open with that
@@ -88,7 +88,9 @@ fn count(input: &mut CaseReader<'_>) -> usize {
     usize::try_from(input.number()).unwrap_or(usize::MAX)
 }
 
-/// Reads a string. One-letter strings cause duplicates, and long strings exceed the limits.
+/// Reads a string.
+///
+/// Some strings have one letter, to make duplicates likely. Others are long, to exceed the limits.
 fn text(input: &mut CaseReader<'_>) -> String {
     match input.byte() {
         short @ 0..64 => char::from(b'a' + short % 4).to_string(),

@@ -3,13 +3,13 @@
 //! It tests rule R13 of `src/replication/consensus/mod.rs`. Guarantees:
 //! - An envelope with an invalid header is rejected with an error that mentions the envelope.
 //!   Otherwise its body is decoded, or rejected with the name of the invalid part.
-//! - A decoded body encodes to the same bytes again, so every content has only one encoding.
+//! - A decoded body encodes to the same bytes again, so each body has exactly one encoding.
 //! - A new follower that receives the envelope twice does not panic. It remains a follower, its
 //!   term never decreases and grows only by a limited amount, and it survives an election timeout.
 //!   The exception is an envelope that proves that acknowledged entries are lost or that the logs
 //!   have diverged. The follower then halts with an error that says so.
 //! - The same bytes are also opened as a probe or an answer. They are rejected, or encode to the
-//!   same bytes again. A node in any stage then receives them (`search/mod.rs`).
+//!   same bytes again. Valid messages are then delivered to a node in each stage (`search/mod.rs`).
 
 use bytes::Bytes;
 
@@ -26,7 +26,7 @@ use quorate::{Error, Incarnation, NodeId, Term};
 const SENDER_OFFSET: usize = 16;
 /// The maximum amount by which one message can increase the term of a member.
 const MAX_TERM_INCREASE: u64 = 1 << 32;
-/// More ticks than a follower waits before it asks for votes.
+/// A number of ticks that is large enough for a follower to start an election.
 const ELECTION_TICKS: usize = 24;
 
 /// Runs a case, which consists of the bytes of an envelope, a probe or an answer.

@@ -1,7 +1,7 @@
 //! The target `frames`: what a member receives from a connection of `quorate-tcp`.
 //!
 //! Guarantees:
-//! - The frames do not depend on how the network divides the data.
+//! - The frames do not depend on how the network splits the byte stream into reads.
 //! - The frames contain exactly the received data, up to an incomplete or invalid frame.
 //! - No frame is larger than the limit.
 //! - A decoded hello of either kind encodes to the same bytes again.

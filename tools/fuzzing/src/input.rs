@@ -1,9 +1,9 @@
 //! Reads values from the bytes of a case.
 
-/// The bytes of a case that are not read yet. After their end, all values are zero.
+/// The unread bytes of a case. Reads past the end return zeros.
 ///
-/// Values are encoded one after the other, and each byte string has a length prefix. If
-/// the fuzzer copies a part of one case into another, the part therefore keeps its meaning.
+/// Values are encoded one after the other, and each byte string has a length prefix. As a result, a
+/// part of one case keeps its meaning when the fuzzer copies it into another case.
 #[derive(Clone, Debug)]
 pub(super) struct CaseReader<'a>(&'a [u8]);
 

@@ -23,7 +23,7 @@
 //! Invariants:
 //! - A target depends only on its bytes, and uses no clock, no random numbers and no files. A case
 //!   that fails once therefore always fails, and can be added to the corpus.
-//! - Any bytes are a valid case. Reads past the end of a case return zeros (`input.rs`).
+//! - Every byte string is a valid case. Reads past the end of a case return zeros (`input.rs`).
 //! - The cost of a case is bounded, whatever it contains.
 //!
 //! The targets do not check how much memory a case uses. The fuzzer limits it (`-malloc_limit_mb`,

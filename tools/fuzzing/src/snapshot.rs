@@ -1,4 +1,4 @@
-//! The target `snapshot_read`: received snapshots, damaged snapshots, and state machines from them.
+//! The target `snapshot_read`: restores state machines from received and damaged snapshots.
 //!
 //! Guarantees:
 //! - Received bytes are rejected if they are not an intact snapshot file. Otherwise the bytes
@@ -102,7 +102,7 @@ fn check_received_file(input: &mut CaseReader<'_>) {
     assert_eq!((node.metadata.index, node.snapshots.list().len()), (genesis().metadata.index, 0));
 }
 
-/// Checks that the state snapshot of a state machine restores the same state.
+/// Checks that taking a snapshot of `machine` and restoring it yields the same state.
 fn check_round_trip(machine: &StateMachine) {
     let snapshot = machine.snapshot();
     let restored = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata()).unwrap();

@@ -33,7 +33,7 @@ pub fn injected() -> &'static str {
     INJECTED.get()
 }
 
-/// Runs a function with a bug. Returns its result, or the value with which it panicked.
+/// Calls `run` with the named bug injected, and returns its result or its panic payload.
 ///
 /// # Errors
 ///

@@ -59,7 +59,7 @@ pub(crate) struct LoadOptions {
     /// The length of the warm-up
     #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = seconds)]
     pub(crate) warm: Duration,
-    /// The repetitions of each measurement
+    /// How many times to run each measurement
     #[arg(long, default_value_t = 1)]
     pub(crate) repeat: usize,
     /// The number of keys that the workload `load` writes, overwrites, compacts and counts
@@ -111,7 +111,7 @@ pub(crate) enum CallerKind {
 pub(crate) enum WriterKind {
     /// Always as threads
     Threads,
-    /// Like the callers
+    /// The same way as the callers
     Callers,
 }
 
@@ -134,7 +134,7 @@ pub(crate) enum NetworkKind {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Compaction {
-    /// Before each repetition, not measured
+    /// Before each repetition, outside the measured time
     Before,
     Never,
 }
@@ -144,6 +144,9 @@ impl LoadOptions {
     pub(crate) fn validate(&self) -> Result<(), &'static str> {
         if self.rate.is_nan() || self.rate <= 0.0 {
             return Err("--rate must be greater than 0");
+        }
+        if self.leases == 0 || self.watchers(&[]).contains(&0) {
+            return Err("--leases and --watchers must be greater than 0");
         }
         let needs_followers = |name: &String| {
             matches!(name.as_str(), "failover" | "member-changes" | "resize" | "load")

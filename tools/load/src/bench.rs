@@ -292,7 +292,7 @@ impl Bench {
 
     fn reopen(&mut self) -> BoxResult<()> {
         for _ in 0..self.options.repeat {
-            let begun = Instant::now();
+            let (meter, begun) = (Meter::start(&self.cluster), Instant::now());
             self.cluster.stop()?;
             let mut extra_fields = ResultRecord::new();
             extra_fields.seconds("stop_s", begun.elapsed());
@@ -318,7 +318,7 @@ impl Bench {
                 elapsed,
                 latencies: None,
             };
-            Meter::start(&self.cluster).emit(&self.cluster, &self.options, &summary, extra_fields);
+            meter.emit(&self.cluster, &self.options, &summary, extra_fields);
         }
         Ok(())
     }
@@ -363,7 +363,7 @@ impl Bench {
                 let mut ratios = Vec::new();
                 for pair in 0..self.options.repeat.max(MIN_COMPARISONS) {
                     let mut rates = [0.0; 2];
-                    // The order changes with each pair.
+                    // Alternate which measurement of the pair runs first.
                     for turn in 0..2 {
                         let with_watchers = (turn + pair) % 2;
                         let idle = self.start_idle_watchers(watchers * with_watchers)?;
@@ -457,8 +457,8 @@ impl Bench {
     ///
     /// - The `apart_` fields exclude the time that the logs of the members spend in disk calls.
     /// - `log_max_us` is the longest disk call of a log.
-    /// - `away_s` is the time in which the hypervisor had taken a processor away.
-    /// - `own_max_us` is the longest put without disk calls and without the time in `away_s`.
+    /// - `away_s` is the total time during which the hypervisor had taken a processor away.
+    /// - `own_max_us` is the highest put latency after subtracting both kinds of time.
     fn measure_puts_without_disk(
         &self,
         name: &str,
@@ -527,7 +527,7 @@ impl Bench {
 fn compact(store: &Store) -> quorate::Result<Revision> {
     let revision = store.get(key(0)).wait()?.header.revision;
     match store.compact(revision).physical().wait_timeout(COMPACTION_TIMEOUT) {
-        // After a large delete, the automatic compaction can be faster.
+        // Ignore a "compacted" error: after a large delete, automatic compaction may run first.
         Err(error) if !error.is_compacted() => Err(error),
         _ => Ok(revision),
     }

@@ -29,7 +29,8 @@ pub(crate) const NO_LIMIT: Duration = Duration::from_secs(86_400);
 /// The number of operations after which a task yields to the other tasks of its thread.
 ///
 /// A read completes immediately. Without this limit, one task would therefore occupy its thread
-/// during the whole measurement. Go preempts goroutines by time instead.
+/// during the whole measurement. The Go benchmark needs no such limit, because Go preempts
+/// long-running goroutines.
 const OPERATIONS_PER_YIELD: u64 = 32;
 
 /// A request that a task can await, or that can block a thread until it completes.
@@ -99,7 +100,7 @@ pub(crate) struct Window {
     pub(crate) end: Instant,
     /// The pause of each caller before an operation.
     pause: Duration,
-    /// Whether to record the period of each operation.
+    /// Whether to record the start and end time of each operation.
     records_periods: bool,
     is_stopped: AtomicBool,
 }
@@ -108,7 +109,7 @@ pub(crate) struct Window {
 #[derive(Debug)]
 pub(crate) struct CallerResults {
     pub(crate) latencies: LatencyHistogram,
-    /// The period of each operation, if the window records them.
+    /// The start and end time of each operation, if the window records them.
     pub(crate) periods: Vec<Period>,
     pub(crate) last: Option<Instant>,
     pub(crate) errors: u64,
@@ -147,7 +148,7 @@ impl Callers {
         for caller in callers {
             let (window, workload, done) =
                 (Arc::clone(window), Arc::clone(workload), Sender::clone(&done));
-            // Sending fails if the benchmark has failed elsewhere.
+            // Ignore send errors, which occur only if the benchmark has already failed.
             if self.are_threads() {
                 thread::spawn(move || drop(done.send(loop_blocking(caller, &window, &*workload))));
             } else {
@@ -244,7 +245,7 @@ impl CallerResults {
     }
 }
 
-/// Creates callers that use these stores in turn.
+/// Creates `concurrency` callers, and assigns `stores` to them round-robin.
 pub(crate) fn create_callers(
     stores: &[Store],
     concurrency: usize,

@@ -64,7 +64,7 @@ pub(crate) struct LoadCluster {
 }
 
 impl LoadCluster {
-    /// Deletes old data, opens the members and waits until all of them vote.
+    /// Deletes old data, opens the members and waits until all of them are voters.
     pub(crate) fn open(options: &LoadOptions) -> BoxResult<Self> {
         let dir = cluster_dir(options);
         match fs::remove_dir_all(&dir) {
@@ -101,7 +101,7 @@ impl LoadCluster {
         Ok(cluster)
     }
 
-    /// Waits until all members vote and have announced their boots, also those in other processes.
+    /// Waits until every member, in any process, is a voter and has announced its boot.
     fn wait_for_voters(&self) -> BoxResult<()> {
         let is_voter = |member: &&MemberInfo| member.has_final_role && member.version.is_some();
         for node in &self.nodes {
@@ -131,9 +131,10 @@ impl LoadCluster {
         member_config(&self.options, name).vfs(Arc::new(RecordingDisk(self.log.clone())))
     }
 
-    /// Invites and opens a new member, and returns its index. It may replace an existing member.
+    /// Invites and opens a new member, and returns its index.
     ///
-    /// The member does not vote yet, and its node gets the id of the invitation when it joins.
+    /// If `replaces` is set, the new member replaces that member. The new member is not a voter
+    /// yet. When its node joins, the node gets the id that the invitation reserved.
     pub(crate) fn add_member(&mut self, replaces: Option<NodeId>) -> BoxResult<usize> {
         let name = format!("m{}", self.created_count);
         self.created_count += 1;
@@ -342,7 +343,7 @@ pub(crate) fn member_config(options: &LoadOptions, name: &str) -> Config {
     }
 }
 
-/// Adds the settings with which these names and addresses found a cluster.
+/// Configures a member to found a cluster of `founders`, which are pairs of name and address.
 pub(crate) fn with_founders(config: Config, founders: &[(String, String)]) -> Config {
     let seeds = founders.iter().map(|(_, address)| address);
     config.seeds(seeds).voters(founders.len()).found_if_all_empty(true)

@@ -1,4 +1,4 @@
-//! Compare and set: reads a key and replaces its value, unless it has changed meanwhile.
+//! Compare and set: reads a key and replaces its value, unless the key has changed since the read.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -69,7 +69,7 @@ impl CompareAndSet {
 }
 
 impl CompareAndSetResponse {
-    /// Returns `None` if the key has changed, so that the write failed.
+    /// Returns `None` if the write failed because the key had changed.
     fn if_succeeded(written: &TxnResponse<PutResponse, ()>, tries: u64) -> Option<Self> {
         written.succeeded().then_some(Self { revision: written.header.revision, tries })
     }

@@ -29,7 +29,7 @@ fn campaign(store: &Store) -> quorate::Result<(Session, Leadership)> {
     Ok((session, leadership))
 }
 
-/// Waits for the leadership, writes a key as the leader, and returns the time after the write.
+/// Wins the election, writes a key as its leader, and returns the time when the write completed.
 fn lead_and_write(store: &Store) -> quorate::Result<Instant> {
     store.election(ELECTION).lead_blocking(Duration::ZERO, "", |leadership| {
         leadership.txn().then(Op::put(LEADER_KEY, "x")).wait()?;
@@ -69,11 +69,11 @@ fn start_candidates(stores: Vec<Store>) -> BoxResult<Receiver<quorate::Result<In
 impl Bench {
     /// Measures how long writes and elections are unavailable after the leader fails.
     ///
-    /// The leader is isolated at once, which looks to the others like a killed process or a lost
-    /// machine. `failover-kill` is the time until another member acknowledges a put. For this, the
-    /// benchmark sends a new put to each other member every few milliseconds. `failover-election`
-    /// is the time until the next leader of an [`Election`](quorate::election::Election) has
-    /// written a key.
+    /// The benchmark abruptly isolates the leader, which looks to the other members like a killed
+    /// process or a lost machine. `failover-kill` is the time until another member acknowledges a
+    /// put. To measure it, the benchmark sends a new put to each other member every few
+    /// milliseconds. `failover-election` is the time until the next leader of an
+    /// [`Election`](quorate::election::Election) has written a key.
     pub(crate) fn failovers(&mut self) -> BoxResult<()> {
         self.fail_over("failover-kill", |bench, leader| {
             let survivors = bench.cluster.stores_except(leader);
@@ -90,7 +90,7 @@ impl Bench {
         })
     }
 
-    /// Runs the failover `run_once` `--failovers` times, and prints the durations.
+    /// Calls `run_once` as many times as `--failovers` specifies, and prints the durations.
     pub(crate) fn fail_over(
         &mut self,
         name: &str,

@@ -12,7 +12,7 @@ use quorate::{Call, KeyRange, LeaseId, Session, Store};
 
 use crate::BoxResult;
 use crate::bench::Bench;
-use crate::callers::{LoadCaller, LoadWorkload, Window, merge_results};
+use crate::callers::{LoadCaller, LoadWorkload, NO_LIMIT, Window, merge_results};
 use crate::histogram::LatencyHistogram;
 use crate::report::{MeasurementSummary, Meter, ResultRecord};
 
@@ -21,7 +21,7 @@ const CALLERS: [usize; 2] = [1, 64];
 const LONG_TTL: Duration = Duration::from_secs(3600);
 /// The TTL of the leases that expire.
 const SHORT_TTL: Duration = Duration::from_secs(10);
-/// How long after its TTL the last lease may expire.
+/// The time limit for all leases to expire, counted from the end of the last TTL.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The TTLs of idle sessions: 60 s as in the lock workloads, and a shorter one.
 const IDLE_SESSION_TTLS: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(10)];
@@ -97,7 +97,7 @@ impl Bench {
         for concurrency in self.options.concurrency(&CALLERS) {
             self.repeat("lease-grant", concurrency, &grants)?;
         }
-        // Keep some leases for the renewals, about as many as the Go program has.
+        // Keep some leases for the renewal measurement, about as many as the Go program uses.
         let mut ids = std::mem::take(&mut *grants.ids.lock());
         let kept = usize::try_from(self.options.leases)?.min(ids.len());
         let left = ids.split_off(ids.len() - kept);
@@ -126,7 +126,7 @@ impl Bench {
         let mut ids = store.leases().wait()?.leases;
         ids.retain(|id| !kept.contains(id));
         let revokes = Arc::new(Revokes { ids, next: AtomicU64::new(0) });
-        let window = Arc::new(Window::new(Instant::now(), EXPIRY_TIMEOUT));
+        let window = Arc::new(Window::new(Instant::now(), NO_LIMIT));
         let receiver = self.callers.run(self.create_callers(CALLERS[1])?, &window, &revokes);
         match merge_results(receiver.iter()).first_error {
             Some(error) => Err(format!("cannot revoke the leases: {error}").into()),
@@ -213,7 +213,7 @@ impl Bench {
                     }
                 };
                 let result: quorate::Result<()> = result.await;
-                // Sending fails if another task has failed.
+                // Ignore send errors, which occur only if another task has already failed.
                 drop(done.send(result));
             });
         }
@@ -252,8 +252,8 @@ impl Bench {
             let summary = MeasurementSummary {
                 workload: "idle-sessions",
                 concurrency: 0,
-                ops: count * 3,
-                elapsed: ttl,
+                ops: 0,
+                elapsed: span,
                 latencies: None,
             };
             meter.emit(&self.cluster, &self.options, &summary, extra_fields);

@@ -20,7 +20,7 @@ impl LogCallRecorder {
         *self.0.lock() = Some(Vec::new());
     }
 
-    /// Stops recording, and returns the periods of the completed calls.
+    /// Stops recording, and returns the start and end times of the completed calls.
     pub(crate) fn end(&self) -> Vec<Period> {
         self.0.lock().take().unwrap_or_default()
     }

@@ -13,12 +13,12 @@ use rustix::thread::CpuSet;
 const TICKS: f64 = 100.0;
 const MIB: f64 = 1_048_576.0;
 
-/// The CPU time in seconds since the process and the machine started.
+/// The total CPU times of the process and of the machine since each started, in seconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CpuTimes {
     /// The CPU time of this process and of its child processes that run members.
     pub(crate) process: f64,
-    /// The time in which the cores were not idle, for all processes, including stolen time.
+    /// The time that all cores spent on any process, plus the stolen time.
     pub(crate) busy: f64,
     /// The stolen time, which the hypervisor used for other virtual machines.
     pub(crate) steal: f64,
@@ -82,7 +82,7 @@ pub(crate) fn file_system(dir: &Path) -> String {
     found.1.to_owned()
 }
 
-/// Returns the disk space of the files below `dir` in MiB, for all paths that `counts` accepts.
+/// Returns the disk usage in MiB of all files below `dir` for which `counts` returns true.
 pub(crate) fn disk_mb(dir: &Path, counts: &dyn Fn(&Path) -> bool) -> f64 {
     let mut bytes = 0;
     let mut todo = vec![dir.to_owned()];

@@ -1,4 +1,4 @@
-//! A load benchmark of clusters in this process, comparable with etcd embedded in a Go program.
+//! A load benchmark of in-process clusters, for comparison with etcd embedded in a Go program.
 //!
 //! ```text
 //! cargo run --release -p quorate-load -- put,get-lin --members 3 --concurrency 1,64 --seconds 5
@@ -14,27 +14,27 @@
 //! `threads`, a caller is a blocking thread. With 64 or more callers, the latency consists mostly
 //! of waiting for other callers.
 //!
-//! Every response is checked. Examples are that an existing key was found, that a range is
-//! complete, and that a delete removed one key. A wrong response counts as an error, and the JSON
+//! Every response is checked. For example, a get must find an existing key, a range must be
+//! complete, and a delete must remove one key. A wrong response counts as an error, and the JSON
 //! line contains the number of errors.
 //!
 //! `watch-same` and `watch-distinct` measure watchers while writers put the watched keys. All
 //! watchers watch the same key in `watch-same`, and each watches its own key in `watch-distinct`.
 //! In the `-paced` variants, one writer sends puts at a fixed rate. Each received event counts as
 //! an operation, and its latency is the time from the start of the put to the event. The `ack_`
-//! fields contain the time from the response to the put until the event, or 0 if the event arrived
+//! fields contain the time between the put's response and the event, or 0 if the event arrived
 //! first. Each watcher has its own task or thread. With `--streams`, the watchers are distributed
 //! over several watch sets, each with its own task or thread. `watch-idle` compares the rate of
 //! puts with and without many idle watchers.
 //!
-//! The Go program has no `watch-distinct`, `watch-idle` or `transact-contended`, which is
-//! `txn-cas-contended` with `Store::transact`. `put-during-compaction-N` first overwrites all N
-//! keys, so that there are as many old versions to collect as keys.
+//! The Go program has no `watch-distinct`, `watch-idle` or `transact-contended`. The last of these
+//! is `txn-cas-contended` implemented with `Store::transact`. `put-during-compaction-N` first
+//! overwrites all N keys, so that there are as many old versions to collect as keys.
 //!
-//! The Go program also has no workloads that change the members. `join` measures the time until
-//! a new member votes. `member-changes` and `resize` measure puts during each change, and report
-//! the same load without a change in the `without_` fields. A new member is promoted as soon as it
-//! has caught up: `promotion_delay` is zero.
+//! The Go program also has no workloads that change the members. `join` measures the time until a
+//! new member becomes a voter. `member-changes` and `resize` measure puts during each change, and
+//! their `without_` fields report the results of the same load without a change. A new member is
+//! promoted as soon as it has caught up, because `promotion_delay` is zero.
 //!
 //! With `--network processes`, this process contains the leader and the callers, and each follower
 //! has its own process. The CPU time includes the followers; the memory and the syncs do not.

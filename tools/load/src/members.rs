@@ -1,4 +1,4 @@
-//! Measures changes of the members: how long they take, and how they affect writes.
+//! Measures membership changes: how long they take, and how they affect writes.
 
 use std::sync::Arc;
 use std::thread;
@@ -21,14 +21,14 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// An action on the cluster. The second argument is the id of the member to change.
 type ClusterAction = fn(&mut LoadCluster, NodeId) -> BoxResult<()>;
 
-/// A change of the members during puts.
+/// A membership change that runs while callers send puts.
 struct MeasuredChange {
     name: &'static str,
     /// If true, the change affects the leader, and the callers use a follower. If false, it affects
     /// a follower if there is one, and the callers use the leader.
     concerns_leader: bool,
     change: ClusterAction,
-    /// Prepares the cluster for the measurement without a change.
+    /// Runs after the change, to prepare the cluster for the baseline measurement.
     afterwards: ClusterAction,
 }
 
@@ -70,7 +70,7 @@ const RESIZES: [MeasuredChange; 4] = [
 ];
 
 impl Bench {
-    /// Measures the time from the invitation of a member until it serves reads, and until it votes.
+    /// Measures how long an invited member takes to serve reads, and to become a voter.
     ///
     /// The cluster has no other load. The time does not include a `promotion_delay`.
     pub(crate) fn joins(&mut self) -> BoxResult<()> {
@@ -171,7 +171,9 @@ impl Bench {
         Ok((self.cluster.node(subject)?.id(), self.cluster.store(callers)?))
     }
 
-    /// Runs `action` during puts, which last at least `span`. Returns their results and duration.
+    /// Runs `action` while callers send puts for at least `span`.
+    ///
+    /// Returns the results of the callers and the duration of the measurement.
     fn put_during(
         &mut self,
         store: Store,
@@ -194,7 +196,7 @@ impl Bench {
     }
 }
 
-/// Lets members join at the same time, and waits until they vote.
+/// Adds `count` members that join concurrently, and waits until they are voters.
 fn add_voters(cluster: &mut LoadCluster, count: usize) -> BoxResult<()> {
     let added: BoxResult<Vec<_>> = (0..count).map(|_| cluster.add_member(None)).collect();
     added?.iter().try_for_each(|index| wait_for_voter(cluster, *index))
@@ -227,7 +229,7 @@ fn set_address(cluster: &mut LoadCluster, id: NodeId) -> BoxResult<()> {
     Ok(members.set_address(id, address).wait()?)
 }
 
-/// Waits until a member knows that it votes, and that the member which it replaces has left.
+/// Waits until a member knows that it is a voter, and that any member it replaces has left.
 fn wait_for_voter(cluster: &LoadCluster, index: usize) -> BoxResult<()> {
     Ok(cluster.node(index)?.wait_ready(JOIN_TIMEOUT).wait()?)
 }

@@ -36,7 +36,7 @@ impl Pacer {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Sends `rate` puts per second, as tasks beside the callers, until [`stop`](Self::stop).
+    /// Sends `rate` puts per second, each in its own task, until [`stop`](Self::stop) is called.
     pub(crate) fn run(
         self: &Arc<Self>,
         rate: u32,

@@ -45,7 +45,7 @@ impl MemberProcess {
         Ok(process)
     }
 
-    /// Asks the member to transfer the leadership to `to`, if it leads. Returns at once.
+    /// Asks this member, if it is the leader, to transfer the leadership to `to`. Does not wait.
     pub(crate) fn request_transfer(&self, to: NodeId) -> BoxResult<()> {
         Ok(writeln!(self.0.stdin.as_ref().ok_or("no input")?, "{to}")?)
     }
@@ -65,7 +65,7 @@ impl Drop for MemberProcess {
 
 /// Runs the member that the first line of the input describes, until the input ends.
 ///
-/// Each further line is the id of a member that should lead.
+/// Each further line asks for a leadership transfer, and contains the id of the new leader.
 #[cfg(feature = "tcp")]
 pub(crate) fn run(options: &LoadOptions) -> BoxResult<()> {
     let mut lines = std::io::stdin().lines();
@@ -78,8 +78,8 @@ pub(crate) fn run(options: &LoadOptions) -> BoxResult<()> {
     let node = crate::tcp::open(config, &name, address, &tls_dir)?;
     println!("open");
     for line in lines {
-        // The transfer fails on a follower. The parent process repeats the line until its member
-        // leads.
+        // The transfer fails on a follower. Ignore the error: the parent process repeats the
+        // request until its own member is the leader.
         drop(node.transfer_leader(line?.parse::<NodeId>()?).wait());
     }
     Ok(())

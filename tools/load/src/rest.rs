@@ -13,9 +13,9 @@
 //! | `rest-overwrite` | overwrites large values | `overwritten_disk_mib` |
 //! | `rest-start-overwritten` | starts with that data | `overwritten_start_mib` |
 //!
-//! `start_peak_ratio` is the higher peak memory of the two starts, divided by `loaded_rss_mib`. A
-//! start lasts from the creation of the process to the first linearizable read. Backups run back to
-//! back, and a backup writes the same file as a snapshot.
+//! `start_peak_ratio` is the higher peak memory of the two starts, divided by `loaded_rss_mib`. The
+//! start time is measured from the creation of the process to the first linearizable read. Backups
+//! run back to back, and a backup writes the same file as a snapshot.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -136,7 +136,7 @@ fn remove(dir: &Path) -> BoxResult<()> {
     }
 }
 
-/// Writes each key `times` times, and measures the member when it is at rest.
+/// Writes each key `times` times, and measures memory and disk usage once they are stable.
 fn write_all(
     options: &LoadOptions,
     node: &Node,

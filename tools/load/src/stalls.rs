@@ -4,10 +4,10 @@
 //! repeatedly sleeps for a short time. If the thread wakes up late, although no other thread of
 //! this machine was using the processor, the hypervisor had taken the processor away.
 //!
-//! The time in which the thread waits for other threads does not count. If the hypervisor takes the
-//! processor away during this time, the stall is not detected. The result is thus too small rather
-//! than too large. The error is smaller if the threads can have a high priority, which requires
-//! root privileges.
+//! Time that the thread spends waiting for other threads does not count as a stall. If the
+//! hypervisor takes the processor away during this time, the stall is not detected. The detector
+//! therefore tends to underestimate the stolen time. The error is smaller if the threads can have a
+//! high priority, which requires root privileges.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +27,7 @@ const TIMER_TOLERANCE: Duration = Duration::from_micros(200);
 
 /// The union of periods, which may overlap.
 pub(crate) struct PeriodUnion {
-    /// The periods, merged and in order, each with the total length of all earlier ones.
+    /// The merged periods in order, each paired with the total length of all earlier periods.
     parts: Vec<(Period, Duration)>,
 }
 

@@ -11,7 +11,7 @@ use quorate_tcp::{TcpTransport, Tls};
 use crate::BoxResult;
 use crate::cluster::{LoadMember, MemberNetwork};
 
-/// The ports of this machine, and an authority for the certificates.
+/// A network of loopback sockets, with a certificate authority for the members.
 pub(crate) struct TlsNetwork(TestAuthority);
 
 impl TlsNetwork {
@@ -28,7 +28,7 @@ impl TlsNetwork {
 impl MemberNetwork for TlsNetwork {
     fn addresses(&self, names: &[String]) -> BoxResult<Vec<String>> {
         names.iter().for_each(|name| self.0.issue(name, 2090));
-        // All ports are bound at the same time, so that they differ.
+        // Keep all listeners open at the same time, so that each gets a different port.
         let ports: io::Result<Vec<_>> =
             names.iter().map(|_| TcpListener::bind("127.0.0.1:0")).collect();
         ports?.iter().map(|port| Ok(port.local_addr()?.to_string())).collect()

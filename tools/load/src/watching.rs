@@ -39,7 +39,7 @@ pub(crate) struct WatchPlan {
     /// Whether all watchers watch the same key.
     pub(crate) is_same_key: bool,
     pub(crate) watchers: usize,
-    /// The number of watch sets with a task each. With 0, each watcher has its own task instead.
+    /// The number of watch sets, each read by one task. If 0, each watcher has its own task.
     pub(crate) streams: usize,
     pub(crate) writers: usize,
     /// Puts per second of the only writer. `None` means a closed loop.
@@ -50,7 +50,7 @@ pub(crate) struct WatchPlan {
 struct MeasurementState {
     plan: WatchPlan,
     epoch: Instant,
-    /// Puts that start before `from` are part of the warm-up, and none starts after `to`.
+    /// Puts that start before `from` are part of the warm-up. No put starts after `to`.
     from: u64,
     to: u64,
     /// The number of events that all watchers together have received.
@@ -112,8 +112,9 @@ impl EventSource {
         }
     }
 
-    /// Returns the canceller of a single watcher. A watch set ends with a put of [`STOP_KEY`]
-    /// instead.
+    /// Returns the canceller of a single watcher, or `None` for a watch set.
+    ///
+    /// The task that reads a watch set is stopped by a put of [`STOP_KEY`] instead.
     fn canceller(&self) -> Option<WatchCanceller> {
         match self {
             Self::One(watcher) => Some(watcher.canceller()),
@@ -261,7 +262,7 @@ fn start_consumers(
     let (done, seen) = channel();
     for mut source in sources {
         let (state, done) = (Arc::clone(state), done.clone());
-        // Sending fails if the benchmark has failed elsewhere.
+        // Ignore send errors, which occur only if the benchmark has already failed.
         if callers.are_threads() {
             thread::spawn(move || {
                 let mut seen = ReceivedEvents::new();
@@ -348,7 +349,7 @@ impl Bench {
         let stores = self.cluster.stores()?;
         let store = |position: usize| stores.get(position % stores.len().max(1)).ok_or("no member");
         let epoch = Instant::now();
-        // The watchers start within the first 200 ms. Even 1,000 watchers start much faster.
+        // Allow 200 ms for the watchers to start. Even 1,000 watchers need much less time.
         let lead_time = Duration::from_millis(200) + self.options.warm;
         let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
         let (from, to) = (nanos(lead_time), nanos(lead_time + self.options.span));
@@ -453,7 +454,7 @@ pub(crate) struct IdleWatchers {
 }
 
 impl IdleWatchers {
-    /// Cancels the watchers. Returns an error if one of them received anything before.
+    /// Cancels the watchers. Returns an error if any of them received an event or ended early.
     pub(crate) fn end(self) -> BoxResult<()> {
         self.cancellers.iter().for_each(WatchCanceller::cancel);
         if self.ended.iter().all(|stayed_idle| stayed_idle) {

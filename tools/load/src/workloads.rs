@@ -112,8 +112,10 @@ impl LoadWorkload for Gets {
 pub(crate) struct Ranges {
     pub(crate) keys: u64,
     pub(crate) serializable: bool,
-    /// Whether the range has no end but only a limit. The member then also has to count the keys
-    /// after the limit, because the response contains the number of keys in the range.
+    /// Whether the range has no end key, so that only the limit bounds the result.
+    ///
+    /// The member then also has to count the keys after the limit, because the response contains
+    /// the number of keys in the range.
     pub(crate) open_end: bool,
 }
 

@@ -3,7 +3,7 @@
 //! The result includes everything that a watcher needs: its key, its entry in the index of watched
 //! ranges, its state in the node, and its state in the watch set. The test measures the resident
 //! memory of the process. Nothing else runs in the process meanwhile, and the allocator returns no
-//! memory to the system, so the result is too high rather than too low.
+//! memory to the system, so the result tends to overestimate the memory of a watcher.
 #![allow(clippy::disallowed_methods, reason = "reads the memory usage from the system")]
 #![allow(
     clippy::print_stdout,

@@ -1,8 +1,9 @@
 //! Generates the messages of the `raft` crate without `protoc`.
 //!
-//! The build script of `raft-proto` calls the crate `protobuf-build`, which runs a `protoc` that
-//! exists for only some platforms. This crate has the same name and the methods that the script
-//! calls. It parses the `.proto` file in Rust, and uses the same code generator.
+//! The build script of `raft-proto` calls the crate `protobuf-build`, which runs a `protoc` binary
+//! that is available on only some platforms. This crate replaces `protobuf-build`: it has the same
+//! name, and provides the methods that the script calls. It parses the `.proto` file in Rust, and
+//! uses the same code generator.
 #![allow(clippy::disallowed_methods, reason = "part of a build script, which writes files")]
 
 use std::path::PathBuf;
@@ -35,7 +36,7 @@ impl Builder {
         self
     }
 
-    /// Does nothing, because the parser contains these files.
+    /// Does nothing, because Google's standard `.proto` files are built into the parser.
     pub fn include_google_protos(&mut self) -> &mut Self {
         self
     }

@@ -58,7 +58,7 @@ pub(crate) struct Options {
     /// The number of calls of all clients together [default: 2000]
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
     pub(crate) calls: Option<u64>,
-    /// How long clients call and faults occur, in ticks of a member [default: random]
+    /// The length of the phase with faults, in ticks (half a heartbeat interval) [default: random]
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
     pub(crate) ticks: Option<u64>,
 }

@@ -128,7 +128,7 @@ fn describe(report: &Report, profile: Profile) -> String {
     text
 }
 
-/// Prints a text. Ends the program if the output is closed, for example by `| head`.
+/// Prints `text`. Ends the program if the output is closed, for example by `| head`.
 fn print(text: &str) {
     if io::stdout().lock().write_all(text.as_bytes()).is_err() {
         std::process::exit(0);
@@ -139,7 +139,7 @@ fn print(text: &str) {
 mod tests {
     use super::*;
 
-    /// The command that a failure prints selects the same run.
+    /// The command in a failure message repeats the run that failed.
     #[test]
     fn a_failure_names_the_command_that_shows_it_again() {
         let options = Options { holders: true, calls: Some(50), ..Options::default() };

@@ -217,7 +217,7 @@ impl Summary {
             "calls": { "all": calls, "answered": succeeded, "unknown": unknown },
             "ticks": ticks,
             "events": events,
-            // Every history is decided while it is recorded.
+            // Always 0, because the checkers verify each history while it is recorded.
             "undecided": 0,
             "simulated_seconds": duration.as_secs_f64(),
             "faults": faults.collect::<serde_json::Map<_, _>>(),

@@ -1,9 +1,9 @@
-//! Checks barriers against the event log.
+//! Checks barriers against the reference model.
 //!
 //! ```text
 //!   double barrier for 2   4 put a   6 put b   7 put ready   9 delete a   11 delete b
 //!                                              a and b enter              both have left
-//!   barrier                4 put               9 delete: a client that waits since 5 passes
+//!   barrier                4 put               9 delete: a client waiting since 5 passes
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,8 +37,10 @@ pub fn was_absent(model: &Model, key: &[u8], when: RangeInclusive<Revision>) -> 
 }
 
 impl BarrierRounds {
-    /// Checks that a client may have entered a double barrier for `count` participants, and returns
-    /// the round. `since` is the revision at which the client's key was created.
+    /// Checks that a client was allowed to enter a double barrier, and returns the round.
+    ///
+    /// The barrier is for `count` participants. `since` is the revision at which the client's key
+    /// was created.
     pub fn check_entered(
         &mut self,
         model: &Model,

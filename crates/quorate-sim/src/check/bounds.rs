@@ -1,9 +1,9 @@
 //! Checks that no data structure of a member grows without limit.
 //!
-//! All pending, running and remembered items of a member are limited by a setting or a constant.
+//! A setting or a constant limits every collection of pending, running or cached items in a member.
 //! Members report the current size and the limit of each collection ([`Replica::inspector`],
 //! [`Driver::sizes`]), and this checker compares them. A collection that grows without limit stays
-//! large, so it is enough to check from time to time.
+//! large, so a periodic check is enough.
 //!
 //! The part of the log that stays in memory has no fixed limit, but must meet two conditions:
 //!
@@ -59,7 +59,7 @@ impl BoundsChecker {
             return Ok(());
         }
         member.countdown = CHECK_INTERVAL - 1;
-        // A node that heals takes no snapshots of its old state.
+        // Skip a node that is healing, because it takes no snapshots of its old state.
         if replica.inspector().is_member() {
             member.check_retained_log(node, &retained)?;
         }

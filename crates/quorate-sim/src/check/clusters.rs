@@ -1,7 +1,7 @@
 //! Gives each cluster its own checker.
 //!
-//! Several replicas can found clusters, whose indexes and terms have nothing in common. A machine
-//! can change from one to another.
+//! Several replicas can each found a cluster, and the indexes and terms of different clusters are
+//! unrelated. A machine can move from one cluster to another.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use quorate::{ClusterId, Error, NodeId};
 #[derive(Debug, Default)]
 pub struct PerCluster<C> {
     checkers: BTreeMap<ClusterId, C>,
-    /// The cluster of each machine that has ever known one.
+    /// The last known cluster of each machine.
     machines: BTreeMap<NodeId, ClusterId>,
 }
 

@@ -1,16 +1,16 @@
-//! Checks the observers of elections against the event log.
+//! Checks the observers of elections against the reference model.
 //!
 //! ```text
 //!   candidates    2 put a    5 put b    7 delete a    8 put b = "y"    9 delete b
 //!   leader        a "x"                 b "-"         b "y"            none
-//!   an observer                  ^ starts, and returns b "-" and b "y", or these and a "x"
 //!   an observer                  ^ starts, and returns for example: b "-", b "y"
+//! ```
 //!
-//! An observer reports when it has skipped changes. Between two such reports it returns consecutive
-//! states of the election, and only real ones. The first state is not older than the observer's
-//! start, and an observer never returns to an older state (`REC-23`). `selftest/run/holders/`
-//! checks that the observer reaches the final state. It does so after the faults end, because the
-//! observer's member may lag until then.
+//! An observer reports when it has skipped changes. Between two such reports, it must return
+//! consecutive states that the election really had. The first state is not older than the
+//! observer's start, and an observer never goes back to an older state (`REC-23`).
+//! `selftest/run/holders/` checks that the observer reaches the final state. That check runs after
+//! the faults end, because the observer's member may lag until then.
 
 use std::collections::BTreeMap;
 
@@ -20,15 +20,16 @@ use super::model::Model;
 use crate::checker::CheckOutcome;
 use quorate::Revision;
 
-/// The fencing token of the leader and the value that it proclaims, or `None` without a leader.
+/// The fencing token of the leader and the value that it proclaims, or `None` if there is none.
 pub type ObservedLeader = Option<(Revision, Bytes)>;
 
 /// The states of an election that one observer has returned.
 #[derive(Debug)]
 pub struct ObserverHistory {
     directory: Bytes,
-    /// The newest revision at the start of the observer. The first state is from this revision or
-    /// a later one.
+    /// The newest revision when the observer started.
+    ///
+    /// The first state is from this revision or a later one.
     since: Revision,
     /// The states in the order in which the observer returned them. `None` stands for a report of
     /// skipped changes.
@@ -50,7 +51,7 @@ impl ObserverHistory {
         self.directory == directory && self.all.last() != Some(&Some(leader.clone()))
     }
 
-    /// Checks that the returned states are those of the event log.
+    /// Checks that the returned states match the history in the reference model.
     pub fn check(&self, model: &Model) -> CheckOutcome {
         let all = leader_changes(model, &self.directory);
         let mut from = all.partition_point(|(at, _)| *at <= self.since).saturating_sub(1);

@@ -1,6 +1,7 @@
-//! Checks when a node may found a cluster, search, heal, and replace its files.
+//! Checks that a node founds a cluster, searches, heals or replaces its files only when allowed.
 //!
-//! These are the invariants 10, 11 and 14 of `members.rs`. They concern all clusters together.
+//! This module checks invariants 10, 11 and 14 of `members.rs`. They span all clusters, so there is
+//! only one instance of this checker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,24 +11,26 @@ use quorate::internals::{MemberPlan, OldFiles, Replica};
 use quorate::members::MemberState;
 use quorate::{ClusterId, Error, Incarnation, Index, NodeId, Revision};
 
-/// Checks the beginnings of clusters and of data directories. See the module documentation.
+/// Checks how clusters and data directories are created. See the module documentation.
 #[derive(Debug, Default)]
 pub struct LifecycleChecker {
     clusters: BTreeMap<ClusterId, ObservedCluster>,
-    /// The directory on each machine that has ever opened.
+    /// The data directory of each machine on which a node has ever opened.
     directories: BTreeMap<NodeId, ObservedDirectory>,
-    /// Whether any node has run. Until then, the nodes that open show the prepared cluster.
+    /// Whether any node has run an iteration of its event loop.
+    ///
+    /// Until then, a node may open with an unknown cluster: the one that the simulation prepared.
     has_iterated: bool,
 }
 
 #[derive(Debug, Default)]
 struct ObservedCluster {
     is_open: bool,
-    /// The revision of its first state.
+    /// The revision of the cluster's initial state.
     first_revision: Option<Revision>,
-    /// The newest version of its members that any node has applied.
+    /// The newest version of the member list that any node has applied.
     version: Index,
-    /// The members that were ever committed, each with its directory.
+    /// Every member that was ever committed, with the incarnation of its data directory.
     bound: BTreeSet<(NodeId, Incarnation)>,
     /// The members at `version`.
     current: BTreeSet<NodeId>,
@@ -35,13 +38,13 @@ struct ObservedCluster {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct ObservedDirectory {
-    /// Whether the directory certainly contains the files of a member.
+    /// Whether the directory is known to contain the files of a member.
     has_files: bool,
-    /// The cluster of which it has a state.
+    /// The cluster whose state the directory contains.
     state_of: Option<ClusterId>,
-    /// Whether that state is open.
+    /// Whether the cluster is open in that state.
     is_open: bool,
-    /// Whether the simulation has damaged or replaced the disk since the node created it.
+    /// Whether the simulation has damaged or replaced the disk since the directory was created.
     is_damaged: bool,
     is_replaced: bool,
 }
@@ -60,7 +63,8 @@ impl LifecycleChecker {
         if status.state == MemberState::Searching && directory.has_files {
             return Err("invariant 14: a directory with data opens as an empty one".to_owned());
         }
-        // An interrupted creation may have set the old state aside.
+        // A node that was interrupted while it created a new member may have set its old state
+        // aside. Forget that state if the node opens without it.
         let has_no_state = status.last_index.get() == 0 && status.state != MemberState::Healing;
         if !directory.has_files && has_no_state {
             (directory.state_of, directory.is_open) = (None, false);
@@ -110,7 +114,8 @@ impl LifecycleChecker {
                     "invariant 14: member {id} is created before its id is committed"
                 ));
             }
-            // A node cannot read the cluster of a damaged identity file.
+            // A damaged disk is exempt: the node cannot read its cluster id from a damaged identity
+            // file.
             if old.is_open && old.state_of != Some(cluster) && !old.is_damaged {
                 return Err(format!(
                     "invariant 10: a member leaves its open cluster for {cluster}"
@@ -126,7 +131,7 @@ impl LifecycleChecker {
         Ok(())
     }
 
-    /// Checks that a node founds because of a call, or because all of its seeds are empty.
+    /// Checks that a node founds a cluster only if `found` was called or all its seeds are empty.
     fn check_founder(&self, founder: &SimNode, all: &[SimNode]) -> CheckOutcome {
         if founder.running().is_some_and(|running| running.may_found) {
             return Ok(());
@@ -148,7 +153,7 @@ impl LifecycleChecker {
 }
 
 impl ObservedCluster {
-    /// Checks that the cluster opens with a majority of its voters, and applies no write before.
+    /// Checks that the cluster opens with a majority of `min_voters`, and before its first write.
     fn check_opening(&mut self, replica: &Replica) -> CheckOutcome {
         if self.is_open {
             return Ok(());

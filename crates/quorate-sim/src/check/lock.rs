@@ -1,4 +1,4 @@
-//! Checks locks and everything else with a wait queue against the event log.
+//! Checks locks and the other primitives that use a wait queue against the reference model.
 //!
 //! ```text
 //!   revision   wait queue k/locks/0/               fenced key k/fenced/k/locks/0
@@ -12,7 +12,7 @@
 //!
 //! Locks, reader-writer locks and semaphores differ only in which entries may hold the lock
 //! together ([`HoldMode`]). The mode determines which older entries block an entry, which tokens
-//! must rise, and which holders may rely on the lock at the same time.
+//! must increase, and which holders may rely on the lock at the same time.
 //!
 //! These checks do not depend on the clocks. Mutual exclusion in time does depend on them, so the
 //! workload checks it when its clients use their locks (`selftest/workload/`).
@@ -103,8 +103,10 @@ struct GuardedWrite {
 }
 
 impl WaitQueues {
-    /// Checks an acquisition that was reported to a client. `is_excused` is set if the client's
-    /// lease may have ended without its knowledge.
+    /// Checks an acquisition that was reported to a client.
+    ///
+    /// `is_excused` is set if the client's lease may have ended without the client's knowledge. The
+    /// client may then receive its token after another client has received a higher one.
     pub fn check_acquired(
         &mut self,
         model: &Model,
@@ -127,8 +129,9 @@ impl WaitQueues {
         Ok(())
     }
 
-    /// Checks a leadership that was reported as resumed with its earlier token. The key must still
-    /// have existed at `since`, the newest revision at the time of the request.
+    /// Checks a response that says that a client resumed its leadership with its earlier token.
+    ///
+    /// The key must still have existed at `since`, the newest revision at the time of the request.
     pub fn check_resumed(
         model: &Model,
         name: &QueueName,
@@ -205,8 +208,10 @@ fn entries<'a>(
     model.generations(name.directory())
 }
 
-/// Checks that the entry `key` could hold the lock at some revision: the entry existed, and no more
-/// older conflicting entries existed than its mode tolerates.
+/// Checks that the entry `key` could hold the lock at some revision.
+///
+/// At that revision, the entry must exist, and the number of older conflicting entries must be
+/// within the limit of its mode.
 fn check_could_hold(
     model: &Model,
     name: &QueueName,

@@ -10,16 +10,17 @@
 //! A crash never undoes anything that the cluster relies on (`DUR-9`):
 //!
 //! - When a member considers an entry committed, the entry is synced on the disks of a quorum of
-//!   the voters. When a member has applied an entry, and so may have acknowledged it, the entry is
-//!   synced on its own disk.
+//!   the voters. When a member has applied an entry, the entry is synced on that member's own disk,
+//!   because the member may already have acknowledged it.
 //! - The leader of a term has the votes of a quorum, and these votes are synced.
 //! - A member that opens finds everything that was synced: entries, term, vote and the installed
-//!   snapshot (`DUR-8`). A snapshot may have replaced the first entries. Unfinished writes may be
-//!   present completely or in part, and the entries that they replaced are then missing.
+//!   snapshot (`DUR-8`). A snapshot may have replaced the first entries. All or part of an
+//!   unfinished write may also be on the disk. In that case, the entries that the write replaced
+//!   are missing.
 //! - No disk loses a committed entry, unless it has a snapshot that contains the entry.
 //!
 //! An entry counts as committed as soon as a member reports it as committed. The checker inspects a
-//! member before any result of its decisions leaves the member. So the member that commits an entry
+//! member before any output leaves the member. So the member that commits an entry
 //! is always the first to report it.
 //!
 //! # Damage
@@ -35,8 +36,8 @@
 //!
 //! *A member that opens has all its synced data.* A damaged log is rejected, and never opened as a
 //! shorter log (`DUR-12`). A damaged snapshot is skipped only if the log reaches back to an older
-//! snapshot (`DUR-18`). A member that fails to open, or opens without its data to heal, is not
-//! checked.
+//! snapshot (`DUR-18`). This condition does not apply to a member that fails to open, or that opens
+//! without its data in order to heal.
 
 mod quorum;
 
@@ -65,8 +66,9 @@ pub struct LogChecker {
 #[derive(Debug, Default)]
 struct CommittedLog {
     terms: TermLog,
-    /// For each term, the highest entry that a member in this term was the first to report. The
-    /// leader that committed the entry is in that term, or has just left it.
+    /// For each term, the highest index that was first reported as committed in that term.
+    ///
+    /// The leader that committed the entry is in that term, or has just left it.
     highest: BTreeMap<Term, Index>,
 }
 
@@ -125,8 +127,10 @@ struct SyncedDisk {
     stored_vote: TermAndVote,
     /// The index of the newest snapshot that was received. The log has no entries before it.
     installed: Index,
-    /// The first entry of each unfinished write that replaces entries on disk or in other
-    /// unfinished writes. After a power failure, the disk may contain the old or the new entries.
+    /// The first entry of each unfinished write that overwrites other entries.
+    ///
+    /// The overwritten entries are on the disk or in another unfinished write. After a power
+    /// failure, the disk may contain the old or the new entries.
     replacing: VecDeque<LogPosition>,
     damaged: bool,
     /// Whether the contents are unknown, because the simulation or the node has replaced the files.
@@ -166,7 +170,7 @@ impl LogChecker {
         self.record_commits(node, view, base.index)
     }
 
-    /// Starts to observe a new member, whose directory contains only its first state.
+    /// Starts to observe a new member, whose directory contains only its initial state.
     fn on_created(&mut self, node: NodeId, replica: &Replica) {
         let view = replica.inspect();
         let stored_vote = TermAndVote { term: view.log.base.term, vote: NodeId::default() };
@@ -212,8 +216,8 @@ impl LogChecker {
             return Err(format!("its snapshot is at {now}, but there was a snapshot at {was}"));
         }
         if base.index > begin.index && disk.log.term(base.index) != Some(base.term) {
-            // The log starts at a received snapshot whose installation was not synced yet. Before,
-            // the log was shorter or had other entries from this position on.
+            // The log starts at a received snapshot whose installation was not synced yet. The
+            // previous log was shorter, or had different entries from this position on.
             let known = self.committed.terms.contains(base);
             let text = "its snapshot ends at an entry that was never committed";
             return if known {
@@ -276,8 +280,9 @@ impl LogChecker {
         }
         for entry in view.log.entries.iter_from(new.get()) {
             let before = member.log.term(Index::new(entry.index.get().saturating_sub(1)));
-            // A member that is the only voter leads before the new term is on its disk. Until then
-            // it sends its entries to no other member (R4), so a crash may replace them.
+            // Register an entry only if its term is synced. A sole voter becomes leader before its
+            // new term is on disk. Until then it sends no entries to other members (R4), so after a
+            // crash it may write different entries with the same index and term.
             if entry.term <= member.disk.stored_vote.term {
                 self.known.record_entries(node, before, entry)?;
             }
@@ -425,7 +430,8 @@ impl MemberLog {
                 self.commit, self.applied
             ));
         }
-        // A new member keeps the state of its predecessor until its first snapshot is installed.
+        // An unchanged applied index may exceed the commit index, because a new member keeps the
+        // state of its predecessor until it installs its first snapshot.
         if applied > commit && applied != self.applied {
             return Err(format!(
                 "member {node} has applied entry {applied}, but its commit index is only {commit}"
@@ -443,7 +449,7 @@ impl MemberLog {
 }
 
 impl SyncedDisk {
-    /// Records that the write with this first entry is synced, and so are all earlier writes.
+    /// Records that the write that starts at `first` and all earlier writes are synced.
     fn mark_synced(&mut self, first: LogPosition) {
         if let Some(at) = self.replacing.iter().position(|new| *new == first) {
             self.replacing.drain(..=at);
@@ -461,7 +467,7 @@ fn first_new_index(
     let new = member.log.first_new(view);
     let end = member.log.last().index;
     let replaced = new <= member.commit;
-    // If the old log had diverged, the new snapshot may end before it.
+    // Installing a snapshot may shorten the log, if the old log had diverged.
     let installed = base > member.log.base().index && !member.log.contains(view.log.base);
     if replaced || (last < end && new > last && !installed) {
         return Err(format!(

@@ -4,30 +4,33 @@
 //!
 //! 1. The leader proposes one change at a time, after it has committed an entry of its own term.
 //! 2. A new member is a learner. It becomes a voter only after it has caught up.
-//! 3. A replacement is one joint change, so the quorum never grows because of an absent member.
-//!    Only a joint change affects several voters, and no change stays unfinished.
-//! 4. The voters that have acknowledged the request are a quorum of the new voters too.
-//! 5. No id is used twice: every state after a removal contains the removed id.
-//! 6. The version of the member list is the log index of its last change, also after a snapshot is
+//! 3. Replacing a member is a single joint change, so an absent member never increases the quorum
+//!    size. Only a joint change affects several voters, and every change eventually completes.
+//! 4. The leader proposes a change only after a quorum of the new voters has stored the request.
+//! 5. No id is used twice: every state after a removal records the id as removed.
+//! 6. The version of the member list is the log index of its last change, even after a snapshot is
 //!    installed.
 //! 7. A member halts as removed only after its removal is complete.
 //! 8. The leader transfers its leadership before it is removed or demoted. If that member is
 //!    elected again after the proposal, it steps down when it applies the change.
 //! 9. A member's address changes only after the member has run there with its data directory.
-//! 10. A cluster begins only with a call of `found`, or with `found_if_all_empty` if all seeds have
-//!     answered and are empty. It opens with a majority of its minimum number of voters, applies no
-//!     write before, and keeps its members afterwards (`lifecycle.rs`).
+//! 10. A node founds a cluster only if `found` is called, or if `found_if_all_empty` is set and all
+//!     seeds have answered that they are empty. The cluster opens with a majority of its minimum
+//!     number of voters, and applies no write until then. After it has opened, no member leaves it
+//!     for another cluster (`lifecycle.rs`).
 //! 11. A member that has lost its data never takes part with its old id again. A member with intact
 //!     data neither heals nor reports its data as lost, unless it was removed (`lifecycle.rs`).
 //! 12. A node that is not a member receives only a rejection without details (`world/stranger.rs`).
 //! 13. A node accepts envelopes only from its own cluster, and its view contains only nodes that
 //!     this cluster has listed.
-//! 14. A node sets its files aside only after a committed entry has given it a new id. It deletes
-//!     no state, and a directory with data never counts as empty (`lifecycle.rs`).
-//! 15. Only the autopilot removes a silent member, and never below the minimum number of voters.
-//! 16. A ready member counts for the quorum, unless it is meant to stay a learner. So stopping a
+//! 14. A node sets its files aside only after a committed entry has given it a new id. The node
+//!     never deletes its old state, and a directory with data never counts as empty
+//!     (`lifecycle.rs`).
+//! 15. Only the autopilot removes an unresponsive member, and such a removal never takes the number
+//!     of voters below the minimum.
+//! 16. A ready member counts toward the quorum, unless it is meant to stay a learner. So stopping a
 //!     member while all others are ready keeps the quorum (`selftest/operator/autopilot.rs`).
-//! 17. While a quorum keeps its disks, all replicas vote in the end (`selftest/run.rs`).
+//! 17. If a quorum keeps its disks, every replica eventually becomes a voter (`selftest/run.rs`).
 
 mod changes;
 
@@ -62,7 +65,7 @@ pub struct MembersChecker {
     directories: BTreeMap<Incarnation, Vec<String>>,
     /// The members whose data the simulation has destroyed.
     lost: BTreeSet<NodeId>,
-    /// Whether any node of the cluster has had the autopilot.
+    /// Whether any node of the cluster has ever had the autopilot enabled.
     has_autopilot: bool,
 }
 
@@ -73,7 +76,7 @@ struct ObservedNode {
     /// The version of the member list and the number of installed snapshots at the last check.
     checked: Option<(Index, u64)>,
     last: LogPosition,
-    /// The version of the view that it believed at the last check.
+    /// The version of the node's view at the last check.
     believed: Option<Index>,
 }
 
@@ -105,7 +108,7 @@ impl MembersChecker {
     fn record_new_entries(&mut self, replica: &Replica) -> CheckOutcome {
         let (view, members) = (replica.inspect(), replica.machine().members());
         if self.members.is_empty() {
-            // The first state contains the first list.
+            // No entry creates the first member list: it is part of the initial state.
             self.membership_entries.insert(members.version());
         }
         let new = view.log.entries.iter_from(self.committed.next().get());
@@ -179,7 +182,7 @@ impl MembersChecker {
         Ok(())
     }
 
-    /// Checks that a node believes in no member that the cluster has never had.
+    /// Checks that a node's view contains only current or former members of the cluster.
     fn check_view(&self, view: &ClusterView) -> CheckOutcome {
         let is_listed = |id| self.members.get(id).is_some() || self.removed.contains_key(&id);
         match view.members.iter().find(|member| !is_listed(member.id)) {
@@ -203,7 +206,7 @@ impl MembersChecker {
     }
 }
 
-/// Checks that a node with the state of its member is ready only if it counts for the quorum.
+/// Checks that a node in its own member list is ready only if it counts toward the quorum.
 fn check_readiness(replica: &Replica) -> CheckOutcome {
     let (id, machine) = (replica.address().node, replica.machine());
     let Some(own) = machine.members().get(id).filter(|own| !own.stays_learner) else {
@@ -211,7 +214,8 @@ fn check_readiness(replica: &Replica) -> CheckOutcome {
     };
     let conf = machine.conf();
     let counts = conf.voters.contains(&id) && own.replaces.is_none_or(|old| !conf.is_voter(old));
-    // A member that leaves is listed as a voter until its joint configuration ends.
+    // An outgoing voter may be ready too: it is listed as a voter until the joint configuration
+    // ends.
     if !counts && !conf.voters_outgoing.contains(&id) && replica.status().is_ready {
         return Err(format!("invariant 16: member {id} is ready in {conf:?}"));
     }

@@ -1,7 +1,7 @@
 //! Checkers. Each checker verifies some guarantees, independently of the code that provides them.
 //!
 //! Some checkers inspect a member after each event ([`Checker`]), and compare it with the other
-//! members, with its own past and with its disk:
+//! members, with its own earlier states and with its disk:
 //!
 //! ```text
 //!   log.rs        the guarantees of Raft: logs, terms and votes, in memory and on the disks
@@ -9,12 +9,12 @@
 //!   lifecycle.rs  when a node may found a cluster, search, heal, and replace its files
 //!   state.rs      members that have applied the same entries have the same state (INV-11)
 //!   bounds.rs     nothing grows without limit
-//!   clusters.rs   gives each cluster its own checkers, because several can begin
+//!   clusters.rs   gives each cluster its own checkers, because a run can have several
 //! ```
 //!
 //! The others check what clients observe. All members apply the same log entries in the same order,
 //! so [`replay`] executes them on the [reference model](model), and compares all responses with it.
-//! Watchers ([`watch`]), locks and everything else with a wait queue ([`lock`]), observers of
+//! Watchers ([`watch`]), locks and other users of wait queues ([`lock`]), observers of
 //! elections ([`election`]), queues ([`queue`]) and barriers ([`barrier`]) are compared with the
 //! same model. The deadline of a lease is compared with the time on its holder's clock when the
 //! first member ended the lease ([`lease`]).

@@ -22,7 +22,7 @@ use quorate::{KeyRange, LeaseId, Order, Revision, SortBy, WriteOutcome};
 pub struct Model {
     revision: Revision,
     compacted: Option<Revision>,
-    /// In ascending order of their positions.
+    /// All changes, in ascending order of their positions.
     changes: Vec<Change>,
     /// For each key, the indexes of its changes.
     keys: BTreeMap<Bytes, Vec<usize>>,
@@ -161,9 +161,9 @@ impl Model {
         }
     }
 
-    /// Returns the response that a read had at revision `now`, even if `now` is compacted.
+    /// Returns the response to a read that executes at revision `now`, even if `now` is compacted.
     ///
-    /// The header contains `now`, also if the read requests an older revision (`SEL-7`).
+    /// The header contains `now`, even if the read requests an older revision (`SEL-7`).
     pub fn read(&self, op: &Operation, now: Revision) -> CallResponse {
         match op {
             Operation::Get { key, at, .. } => {

@@ -1,4 +1,4 @@
-//! Checks queues against the event log.
+//! Checks queues against the reference model.
 //!
 //! ```text
 //!   revision   queue k/jobs/0/
@@ -9,22 +9,7 @@
 //!   9          a deleted and "done a" written: acknowledged by the consumer with the claim
 //! ```
 //!
-//! When a claim ends without an acknowledgement, the item is available again at its old position. A
-//! consumer that read the queue before that may skip the item. The checker does not know when a
-//! consumer read the queue, but it knows two lower bounds. One is the revision of the consumer's
-//! member at the time of the request. The other is the revision of the received item. If an earlier
-//! item was available from the higher bound on, the consumer should have received that item:
-//!
-//! ```text
-//!   2 a enqueued   3 a claimed   5 b enqueued   6 claim of a ended   9 b taken
-//!
-//!   the consumer's member had revision 5: correct, the consumer may have read the queue then
-//!   the consumer's member had revision 6: violation, the consumer should have received a
-//! ```
-//!
-//! In a priority queue, a consumer that met several conflicts takes the item that it saw, even if a
-//! more urgent item was just enqueued (`REC-41`). The checker accepts this if the queue changed
-//! often enough in the meantime.
+//! When a claim ends without an acknowledgement, the item is available again at its old position.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,10 +18,6 @@ use bytes::Bytes;
 use super::model::{Change, Model};
 use crate::checker::CheckOutcome;
 use quorate::Revision;
-
-/// The maximum number of changes to a queue during a request for which priorities are checked.
-/// After more changes, repeated conflicts may make the consumer take a less urgent item.
-const MAX_CHANGES_BEFORE_OVERTAKING: usize = 8;
 
 /// The name of a queue. The keys of its items begin with the name and "/".
 pub type WorkQueueName = Bytes;
@@ -53,7 +34,7 @@ pub struct ReceivedItem {
 /// What is known about the outcome of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallOutcome<T> {
-    /// The call may have taken effect or not.
+    /// The call may or may not have taken effect.
     Unknown,
     /// The call did not take effect.
     NotApplied,
@@ -91,11 +72,11 @@ struct AckRequest {
     outcome: CallOutcome<()>,
 }
 
-/// An item in the event log, with its creation and deletion.
+/// An item in the reference model, with its creation and deletion.
 ///
 /// An item that was dequeued but not delivered is created again, so it has several generations.
 struct ItemGeneration<'a> {
-    /// The revision at which the item was enqueued, from its key.
+    /// The revision at which the item was enqueued, as encoded in its key.
     enqueued: Revision,
     created: &'a Change,
     deleted_at: Option<Revision>,
@@ -130,13 +111,8 @@ impl WorkQueues {
         *self.unknown_dequeues.entry(queue.clone()).or_default() += 1;
     }
 
-    /// Checks an item that a consumer dequeued. The consumer read the queue at `since` or later.
-    pub fn check_taken(
-        &mut self,
-        model: &Model,
-        item: &ReceivedItem,
-        since: Revision,
-    ) -> CheckOutcome {
+    /// Checks an item that a consumer dequeued.
+    pub fn check_taken(&mut self, model: &Model, item: &ReceivedItem) -> CheckOutcome {
         let generation = find_generation(model, item, Revision::new(u64::MAX))?;
         let Some(at) = generation.deleted_at else {
             return Err(format!("REC-40: {item:?} was taken, but still exists"));
@@ -147,20 +123,11 @@ impl WorkQueues {
         if let Some(ack) = self.ack_at(model, at) {
             return Err(format!("REC-40: {item:?} was taken, but also acknowledged: {ack:?}"));
         }
-        // The consumer may have taken over an earlier dequeue of its member, so the item may have
-        // been deleted before `since`.
-        let since = since.min(Revision::new(at.get() - 1));
-        check_was_first(model, &generation, item, at, since)
+        check_was_first(model, &generation, item, at)
     }
 
-    /// Checks an item that a consumer claimed at revision `token`. The consumer read the queue at
-    /// `since` or later.
-    pub fn check_claimed(
-        model: &Model,
-        item: &ReceivedItem,
-        token: Revision,
-        since: Revision,
-    ) -> CheckOutcome {
+    /// Checks an item that a consumer claimed at revision `token`.
+    pub fn check_claimed(model: &Model, item: &ReceivedItem, token: Revision) -> CheckOutcome {
         let generation = find_generation(model, item, token)?;
         let key = claim_key(&item.queue, &generation.created.key);
         if model.find(&key, token).is_none_or(|change| change.kv.is_none()) {
@@ -169,7 +136,7 @@ impl WorkQueues {
         if !generation.existed_before(token) {
             return Err(format!("REC-40: {item:?} was claimed at {token}, but did not exist"));
         }
-        check_was_first(model, &generation, item, token, since)
+        check_was_first(model, &generation, item, token)
     }
 
     /// Returns whether the item was already claimed before revision `token`.
@@ -197,8 +164,10 @@ impl WorkQueues {
         changes.find_map(|change| self.acks.get(&change.kv.as_ref()?.value))
     }
 
-    /// Checks all items and acknowledgements at the end of the run. `is_emptied` is set if
-    /// consumers have emptied all queues, which is impossible without a quorum.
+    /// Checks all items and acknowledgements at the end of the run.
+    ///
+    /// `is_emptied` is set if consumers have emptied all queues. They cannot do so if the cluster
+    /// has lost its quorum.
     pub fn check_end(&self, model: &Model, is_emptied: bool) -> CheckOutcome {
         let queues: BTreeSet<&WorkQueueName> = self.puts.values().map(|put| &put.queue).collect();
         let mut seen: BTreeMap<&Bytes, Revision> = BTreeMap::new();
@@ -253,8 +222,11 @@ impl WorkQueues {
 }
 
 impl AckRequest {
-    /// Checks that an applied acknowledgement ended its claim, deleted the item and wrote `done` at
-    /// one revision. It also succeeds if a `leased` item was already deleted with its lease.
+    /// Checks that an applied acknowledgement took effect atomically.
+    ///
+    /// It must end its claim, delete the item and write `done` at one revision.
+    ///
+    /// The check also passes if a `leased` item was already deleted with its lease.
     fn check_end(&self, model: &Model, done: &Bytes, leased: bool) -> CheckOutcome {
         let (Self { item, token, outcome }, key) = (self, done_key(&self.item.queue));
         let is_own = |change: &&Change| change.kv.as_ref().is_some_and(|kv| kv.value == done);
@@ -340,21 +312,17 @@ fn find_generation<'a>(
     found.ok_or_else(|| format!("REC-40: {item:?} was delivered, but never enqueued"))
 }
 
-/// Checks that an item was the first available one when it was taken or claimed. An earlier item
-/// counts as available if it had no claim since the consumer read the queue.
+/// Checks that an item was the first available one when it was taken or claimed.
 fn check_was_first(
     model: &Model,
     generation: &ItemGeneration<'_>,
     item: &ReceivedItem,
     at: Revision,
-    since: Revision,
 ) -> CheckOutcome {
-    // The consumer saw the item, so it read the queue after the item was enqueued.
-    let seen = since.max(item.revision);
     let is_free = |other: &ItemGeneration<'_>| {
         let mut claims = model.generations(claim_key(&item.queue, &other.created.key));
         claims.all(|(created, deleted_at)| {
-            created.at.0 >= at || deleted_at.is_some_and(|deleted_at| deleted_at <= seen)
+            created.at.0 >= at || deleted_at.is_some_and(|deleted_at| deleted_at < at)
         })
     };
     let first = item_generations(model, &item.queue)
@@ -363,13 +331,6 @@ fn check_was_first(
         .min_by_key(ItemGeneration::rank);
     let Some(first) = first else { return Ok(()) };
     if first.priority < generation.priority {
-        let directory = directory(&item.queue);
-        let between = model.between(since..=at).iter();
-        if between.filter(|change| change.key.starts_with(&directory)).count()
-            > MAX_CHANGES_BEFORE_OVERTAKING
-        {
-            return Ok(());
-        }
         let rank = first.rank();
         return Err(format!(
             "REC-41: {item:?} was delivered at revision {at}, but the item with priority and \

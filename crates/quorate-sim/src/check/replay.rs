@@ -1,7 +1,8 @@
 //! Replays the log entries that members apply on the reference model, and checks all responses.
 //!
-//! All members apply the same entries in the same order. So the order of all writes is known, and
-//! need not be found by a search. The first member that applies an entry adds it to the replay:
+//! All members apply the same entries in the same order. So the checker knows the order of all
+//! writes, and need not search for a linearization. The first member that applies an entry adds it
+//! to the replay:
 //!
 //! ```text
 //!   index  entry                       reference model     response to the client
@@ -44,14 +45,17 @@ pub struct Replay {
     pub model: Model,
     /// Applies the same entries as the model. `None` until a cluster has opened.
     machine: Option<StateMachine>,
-    /// The first cluster that has opened. The others have no writes, except in some scenarios.
+    /// The cluster that is replayed, which is the first one that opened.
+    ///
+    /// Other clusters receive no writes, except in some scenarios.
     cluster: Option<ClusterId>,
-    /// The committed entries that are not replayed yet. A leader can remove an entry from its log
-    /// before it has applied it.
+    /// The committed entries that are not replayed yet.
+    ///
+    /// They are copied here because a leader can remove an entry from its log before applying it.
     committed: BTreeMap<Index, Entry>,
     /// The maximum number of changes that one log entry makes.
     max_changes: usize,
-    /// A command with too many changes for its entry. It takes effect with a later entry.
+    /// A command that makes too many changes for one entry, so a later entry completes it.
     unfinished: Option<Command>,
     /// The proposals that have taken effect.
     applied: BTreeSet<(Proposer, u64)>,
@@ -95,7 +99,7 @@ impl Replay {
         self.members.insert(node, member);
     }
 
-    /// Replays the entries that a member is the first to apply, and records its state.
+    /// Records the state of a member, and replays the entries that it is the first to apply.
     fn observe(&mut self, node: NodeId, replica: &Replica, opens: bool) -> CheckOutcome {
         let (mvcc, before) = (replica.machine().mvcc(), self.member(node));
         let state = ReplayedMember {
@@ -141,7 +145,9 @@ impl Replay {
         Ok(())
     }
 
-    /// Copies the initial state of a cluster that opens. Only a restored one starts with data.
+    /// Copies the initial state of a cluster when it opens.
+    ///
+    /// The store is empty unless the cluster was restored from a backup.
     fn initialize(&mut self, replica: &Replica) -> CheckOutcome {
         let snapshot = replica.machine().snapshot();
         let restored = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata());
@@ -170,7 +176,8 @@ impl Replay {
         let command = match (command, &applied.response) {
             (Command::Continue, CommandResponse::Unfinished) => return Ok(()),
             (Command::Continue, _) => self.unfinished.take(),
-            // A change of the members ends with a later entry, but other commands do not wait.
+            // A membership change also completes in a later entry. It is not stored in
+            // `unfinished`, because other commands do not wait for it.
             (Command::ChangeMembers(_), CommandResponse::Unfinished) => return Ok(()),
             (command, CommandResponse::Unfinished) => {
                 self.unfinished = Some(command);
@@ -195,8 +202,10 @@ impl Replay {
         Ok(())
     }
 
-    /// Returns whether a proposal may take effect: at most once, and only while its member waits
-    /// for the result. A leader's internal proposals have sequence number 0, and are exempt.
+    /// Returns whether a proposal may take effect.
+    ///
+    /// A proposal takes effect at most once, and only while its member waits for the result. A
+    /// leader's internal proposals have sequence number 0, and are exempt.
     fn may_apply(&mut self, origin: &Origin) -> bool {
         let Origin { node, incarnation, boot, sequence, watermark } = *origin;
         let newest = self.watermarks.entry((node, incarnation)).or_default();
@@ -260,19 +269,22 @@ impl Replay {
         }
     }
 
-    /// Copies changes up to `revision` from the state machine, for a command that the model lacks.
+    /// Copies the changes up to `revision` from the state machine to the model.
+    ///
+    /// This handles the commands that the model does not implement.
     fn copy_changes(&mut self, revision: Revision) {
         let next = self.model.revision().next();
         let Some(machine) = self.machine.as_ref().filter(|_| next <= revision) else { return };
         let mut changes = Vec::new();
-        // If this fails, the revision of the model is too low, which `apply` detects.
+        // Ignore errors: after an error the model's revision is too low, which `apply` detects.
         let add = |record: &_| changes.push(Change::from(record));
         machine.reader().replay((next, 0), usize::MAX, add).ok();
         changes.into_iter().for_each(|change| self.model.add(change));
     }
 
-    /// Compares the final state of a member with the model. All members have the same state, which
-    /// `state.rs` checks.
+    /// Compares the final state of a member with the model.
+    ///
+    /// One member is enough, because `state.rs` checks that all members have the same state.
     fn check_end(&self, replica: &Replica) -> CheckOutcome {
         let snapshot = replica.machine().snapshot();
         let (stored, kept) = (snapshot.records().map(Change::from), self.model.retained_changes());

@@ -3,9 +3,9 @@
 //! After each iteration of a member's event loop, the checker compares what is cheap to compare:
 //! the term of the last applied entry, the revision of the store and its compacted revision. At
 //! some indexes it compares the whole state: keys with their history, dedup windows, members and
-//! configuration. This requires a hash, which reads all of the state. The selection depends only on
-//! the index, so all members are hashed at the same indexes. A member that restarts applies some
-//! entries again, and must have the same state as before.
+//! configuration. This requires a hash, which reads all of the state. Whether the checker computes
+//! the hash depends only on the index, so all members are hashed at the same indexes. A member that
+//! restarts applies some entries again, and must have the same state as before.
 //!
 //! At the end, when all members have applied the same entries, all members are hashed.
 
@@ -127,7 +127,8 @@ impl Checker for StateChecker {
             _ => return Ok(()),
         };
         let machine = replica.machine();
-        // Nodes without a state differ in whether they know their cluster.
+        // Skip nodes that have no state yet. They can differ, because only some of them know their
+        // cluster id.
         if machine.members().is_empty() {
             return Ok(());
         }

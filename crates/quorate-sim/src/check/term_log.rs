@@ -51,8 +51,8 @@ impl TermLog {
 
     /// Writes an entry, which replaces the entry at its index and all later ones.
     ///
-    /// Returns false and changes nothing if the entry would leave a gap, or if a snapshot covers
-    /// it.
+    /// Returns false and changes nothing if the entry would leave a gap or is covered by a
+    /// snapshot.
     pub(super) fn put(&mut self, LogPosition { index, term }: LogPosition) -> bool {
         let Some(at) = index.get().checked_sub(self.base.index.next().get()) else { return false };
         let at = usize::try_from(at).unwrap_or(usize::MAX);

@@ -24,8 +24,9 @@ impl TermAndVote {
         Self { term: state.term, vote: state.vote }
     }
 
-    /// Describes the violation if the same member must not go from `before` to `self`. A member
-    /// never lowers its term, and never changes its vote within a term.
+    /// Returns an error message if the change from `before` to `self` is illegal.
+    ///
+    /// A member never lowers its term, and never changes its vote within a term.
     pub(super) fn violation_of(self, before: Self) -> Option<String> {
         let no_vote = NodeId::default();
         if self.term < before.term {

@@ -1,4 +1,4 @@
-//! Backups of simulated members, as byte vectors, because a simulation has no real files.
+//! Backups of simulated members, which are byte vectors because a simulation has no real files.
 
 use std::io;
 use std::path::Path;
@@ -14,8 +14,10 @@ use quorate::{Error, Incarnation, OpenMode, Result, Vfs};
 pub(crate) const PATH: &str = "/backup";
 
 impl Builder {
-    /// Starts the cluster from this backup of a real member
-    /// ([`Node::backup`](quorate::Node::backup)) or of a [simulated one](Cluster::backup).
+    /// Starts the cluster from a backup.
+    ///
+    /// The backup can come from a real member ([`Node::backup`](quorate::Node::backup)) or from a
+    /// [simulated one](Cluster::backup).
     ///
     /// In an [`unfounded`](Self::unfounded) cluster, [`Cluster::found`] uses the backup.
     ///
@@ -35,8 +37,10 @@ impl Builder {
 }
 
 impl Cluster {
-    /// Returns the backup that [`Node::backup`](quorate::Node::backup) of this member would write
-    /// now. [`Builder::backup`] starts a cluster from it.
+    /// Returns a backup of the current state of a member.
+    ///
+    /// The bytes have the format that [`Node::backup`](quorate::Node::backup) writes. Pass them to
+    /// [`Builder::backup`] to start a cluster from the backup.
     ///
     /// ```
     /// # use quorate_sim::{Cluster, Seed};

@@ -22,14 +22,15 @@ const DEFAULT_MEMBERS: usize = 3;
 /// The maximum number of members.
 const MAX_MEMBERS: usize = 16;
 
-/// The index of the first state of a prepared cluster.
+/// The log index of the initial state of a cluster that the builder creates already founded.
 pub(crate) const GENESIS_INDEX: u64 = 2;
 
 /// Builds a simulated [`Cluster`].
 ///
-/// The cluster exists from the start, unless it is [`unfounded`](Self::unfounded): all members are
-/// voters, and none leads yet. Their only [seed](Config::seeds) is a name that leads to all
-/// machines, and [`voters`](Config::voters) is their number.
+/// By default, the cluster is already founded: all members are voters, but there is no leader yet.
+/// Use [`unfounded`](Self::unfounded) to start with empty disks instead. The only
+/// [seed](Config::seeds) of each member is a name that resolves to all machines, and
+/// [`voters`](Config::voters) is set to the number of members.
 ///
 /// ```
 /// use quorate_sim::{Builder, Faults, Seed};
@@ -78,8 +79,9 @@ impl Builder {
         self
     }
 
-    /// Starts the replicas with empty disks, so that they search until one [founds](Cluster::found)
-    /// the cluster.
+    /// Starts the replicas with empty disks.
+    ///
+    /// The replicas search for a cluster until one of them [founds](Cluster::found) it.
     ///
     /// ```
     /// # use quorate_sim::{Builder, Seed};
@@ -108,14 +110,15 @@ impl Builder {
 
     /// Changes the configuration of each member, including members that join later.
     ///
-    /// The files remain on simulated disks.
+    /// The members always store their files on simulated disks, regardless of the configuration.
     pub fn config(mut self, change: impl Fn(Config) -> Config + Send + 'static) -> Self {
         self.config = Box::new(change);
         self
     }
 
-    /// Lowers the maximum number of changes in one log entry, so that small commands also need
-    /// several entries.
+    /// Lowers the maximum number of changes in one log entry.
+    ///
+    /// With a low limit, even small commands need several entries.
     pub(crate) fn max_changes(mut self, count: usize) -> Self {
         self.max_changes = count;
         self
@@ -169,7 +172,7 @@ impl Builder {
     }
 }
 
-/// Creates the directories of a cluster in which all machines are voters.
+/// Creates a data directory on each machine, for a cluster in which every member is a voter.
 fn prepare_directories(world: &World) -> Result<()> {
     let mut rng = SimRng::for_component(world.seed, "genesis");
     let seed = SecretSeed(rng.number());

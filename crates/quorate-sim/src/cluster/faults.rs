@@ -7,8 +7,10 @@ use crate::faults::Faults;
 use crate::node::ProcessState;
 use quorate::Result;
 
-/// Faults. The methods that name a member fail with [`is_invalid`](quorate::Error::is_invalid) if
-/// no member has that name, and with no other error.
+/// These methods inject and end faults.
+///
+/// A method that takes the name of a member fails with [`is_invalid`](quorate::Error::is_invalid)
+/// if no member has that name. There are no other errors.
 #[allow(clippy::missing_errors_doc, reason = "the errors are described once, above")]
 impl Cluster {
     /// Replaces the random faults that the simulation injects.
@@ -60,7 +62,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a member that is down. The member opens when the simulation runs next.
+    /// Starts a member that is down. The member opens the next time the simulation runs.
     pub fn start(&self, member: &str) -> Result<()> {
         let position = self.position(member)?;
         let mut world = self.shared.world.lock();
@@ -87,7 +89,8 @@ impl Cluster {
 
     /// Returns whether a member has refused to open because its data is damaged.
     ///
-    /// Usually it heals instead. It refuses if it has no seeds, or has healed within the last hour.
+    /// A member with damaged data usually heals: it continues as a new member with a new data
+    /// directory. It refuses to open if it has no seeds, or has healed within the last hour.
     pub fn refuses(&self, member: &str) -> Result<bool> {
         let position = self.position(member)?;
         let world = self.shared.world.lock();

@@ -9,12 +9,14 @@ use quorate::internals::{ErrorInternals, ErrorKind};
 use quorate::members::{MemberState, Members};
 use quorate::{Call, Config, Error, Result};
 
-/// Changes of the members. The methods that name a member fail with
-/// [`is_invalid`](Error::is_invalid) if no machine has this name.
+/// These methods change the members of the cluster.
 ///
-/// A replica without its data heals. One that was removed for good, or that cannot heal, halts and
-/// stays down until the test [starts](Self::start) it. The simulation fails if a member reports a
-/// removal or a data loss that has not happened.
+/// A method that takes the name of a member fails with [`is_invalid`](Error::is_invalid) if no
+/// machine has that name.
+///
+/// A replica that has lost its data heals: it rejoins as a new member. If a replica was removed
+/// permanently or cannot heal, it halts and stays down until the test [starts](Self::start) it. The
+/// simulation fails if a member reports a removal or a data loss that has not happened.
 ///
 /// ```
 /// use quorate_sim::{Cluster, Seed};
@@ -36,7 +38,7 @@ use quorate::{Call, Config, Error, Result};
 /// ```
 #[allow(clippy::missing_errors_doc, reason = "the common error is described once, above")]
 impl Cluster {
-    /// Returns the handle of a running member that lists and changes the members.
+    /// Returns a handle for listing and changing the members through a running member.
     ///
     /// Fails with [`is_closed`](Error::is_closed) while the member is down.
     pub fn members(&self, member: &str) -> Result<Members> {
@@ -54,8 +56,10 @@ impl Cluster {
         })?
     }
 
-    /// Returns the call of [`Node::found`](quorate::Node::found) on a running replica, or of
-    /// `found_from` if the builder has a [backup](crate::Builder::backup).
+    /// Returns a call that founds the cluster on a running replica.
+    ///
+    /// The call behaves like [`Node::found`](quorate::Node::found), or like `found_from` if the
+    /// builder was given a [backup](crate::Builder::backup).
     ///
     /// Fails with [`is_closed`](Error::is_closed) while the replica is down.
     pub fn found(&self, member: &str) -> Result<Call<()>> {
@@ -64,18 +68,19 @@ impl Cluster {
         Ok(quorate::internals::found(&node, has_backup.then(|| backup::PATH.into())))
     }
 
-    /// Starts a replica with an empty disk. Without the autopilot, it needs an
-    /// [invitation](Members::invite) for its address.
+    /// Starts a replica with an empty disk.
+    ///
+    /// If the autopilot is off, the replica needs an [invitation](Members::invite) for its address.
     ///
     /// If a machine already has the name, the replica takes over that machine, and the old data is
-    /// lost. Otherwise it gets a new machine. Fails if there are 32 machines already.
+    /// lost. Otherwise the simulation adds a machine, which fails if there are already 32.
     pub fn join(&self, name: &str, address: &str) -> Result<()> {
         self.shared.world.lock().join(name, address)
     }
 
     /// Removes a member like [`Node::leave`](quorate::Node::leave), and switches its machine off.
     ///
-    /// After an error of the removal, the machine is switched off nevertheless.
+    /// The machine is switched off even if the removal fails.
     pub async fn leave(self, member: impl AsRef<str>, timeout: Duration) -> Result<()> {
         let left = quorate::internals::leave(self.node_api(member.as_ref())?, timeout).await;
         self.switch_off(member.as_ref()).and(left)
@@ -83,14 +88,14 @@ impl Cluster {
 
     /// Kills a member, and takes its machine out of use until the test [starts](Self::start) it.
     ///
-    /// The seeds no longer lead to the machine, and the end of the faults does not restart it.
+    /// The seeds no longer resolve to the machine, and `end_faults` does not restart it.
     pub fn switch_off(&self, member: &str) -> Result<()> {
         let position = self.position(member)?;
         self.shared.world.lock().switch_off(position);
         Ok(())
     }
 
-    /// Changes the configuration of a member from its next start on.
+    /// Changes the configuration that a member uses when it is next started.
     pub fn configure(&self, member: &str, change: impl FnOnce(Config) -> Config) -> Result<()> {
         let config = change(self.with_machine(member, |node| node.config.clone())?);
         self.with_machine(member, |node| node.set_config(config))
@@ -122,8 +127,8 @@ impl Cluster {
 
     /// Kills a member, and resets its disk to a copy. [Start](Self::start) it afterwards.
     ///
-    /// The simulation fails if the member takes part with its old id again, so use only a copy that
-    /// the other members can recognize as outdated.
+    /// Use only a copy that the other members can recognize as outdated. The simulation fails if
+    /// the member takes part in the cluster again under its old id.
     pub fn restore_disk(&self, member: &str, copy: &MemoryDisk) -> Result<()> {
         let position = self.position(member)?;
         self.shared.world.lock().replace_disk(position, copy.fork());

@@ -12,7 +12,7 @@ use quorate::internals::{
 };
 use quorate::{Index, NodeId, Term};
 
-/// A period in which a member led although another member led in a higher term.
+/// A period in which a member still acted as leader while a higher term had another leader.
 ///
 /// The times are simulated times in nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(crate) struct Coverage {
     candidates_by_term: BTreeMap<Term, u64>,
     /// The member that was elected last.
     leader: Option<usize>,
-    /// The target of the last leadership transfer, which may not be elected yet.
+    /// The target of the last leadership transfer. The next successful election clears this field.
     handover: Option<usize>,
     /// Whether all members were down at the same time and no leader was elected since.
     is_after_blackout: bool,
@@ -48,7 +48,7 @@ struct ObservedMember {
     is_voter: bool,
     role: RaftRole,
     term: Term,
-    /// The position of the last log entry: in memory, and on the disk.
+    /// The position of the last log entry in memory (`last`) and on the disk (`durable`).
     last: LogPosition,
     durable: LogPosition,
     /// The number of pending writes.
@@ -64,7 +64,7 @@ struct ObservedMember {
     /// Whether the disk was full, and the member has applied no entry since space was freed.
     awaits_recovery: bool,
     applied: Index,
-    /// The time at which the member became a stale leader: another member leads a higher term.
+    /// The time since which both this member and a member in a higher term have been leaders.
     stale_since: Option<u64>,
 }
 
@@ -242,7 +242,8 @@ impl Coverage {
     fn on_elected(&mut self, now: u64, position: usize, replica: &Replica) {
         let view = replica.inspect();
         let (term, commit) = (view.log.term, view.log.commit);
-        // The last entry from before the election. The log already has an entry of the new term.
+        // Find the last entry from before the election. The log already ends with an entry of the
+        // new term, so the search skips that term.
         let inherited = view.log.entries.iter().rev().find(|entry| entry.term < term);
         let inherited = inherited.map_or(view.log.base.index, |entry| entry.index);
         if inherited > commit {
@@ -319,7 +320,8 @@ impl Coverage {
             EnvelopeBody::Raft(message) if message.is_leadership_transfer() => {
                 self.handover = Some(to);
             }
-            // The first acknowledgement of a transfer contains the size that is already stored.
+            // The first acknowledgement of a transfer reports how many bytes the receiver already
+            // has. If it has any, the transfer resumes an earlier one.
             EnvelopeBody::ChunkAck { transfer, stored_bytes, stage: TransferStage::Receiving } => {
                 let Some(member) = self.members.get_mut(from) else { return };
                 let known = std::mem::replace(&mut member.transfer, *transfer) == *transfer;
@@ -359,7 +361,7 @@ impl Coverage {
 }
 
 impl ObservedMember {
-    /// Adds the changes of the member's own counters since its last event loop iteration.
+    /// Adds to `counts` how much the member's own counters have grown since its last iteration.
     fn count_counter_changes(&mut self, now: ReplicaCounters, counts: &mut CoverageCounts) {
         let before = std::mem::replace(&mut self.counters, now);
         if before == now {

@@ -76,15 +76,15 @@ impl fmt::Display for CallResponse {
 
 /// Assigns Jepsen process numbers to clients, in order of appearance.
 ///
-/// A process that has a call without a known outcome makes no further calls, so its client
-/// continues as another process.
+/// In Jepsen's model, a process makes no further calls after a call with an unknown outcome. The
+/// client of such a call therefore gets a new process number.
 #[derive(Default)]
 struct Processes {
     /// The number of processes so far.
     count: u64,
     /// The process of each client that has no pending call.
     idle: BTreeMap<u32, u64>,
-    /// The process of each pending call, by the position of its beginning.
+    /// The process of each pending call, keyed by the sequence number of the call's start.
     pending: BTreeMap<u64, u64>,
 }
 
@@ -126,7 +126,7 @@ fn write_call(out: &mut String, call: &RecordedCall) -> fmt::Result {
     write!(out, ", :serializable {serializable}, :op {}", AsEdn(&call.op))
 }
 
-/// Writes the reads and writes of a call as Jepsen's checkers for transactions expect them.
+/// Formats the reads and writes of a call in the form that Jepsen's transaction checkers expect.
 fn write_reads_and_writes(
     out: &mut String,
     op: &Operation,
@@ -217,7 +217,7 @@ where
     }
 }
 
-/// A range becomes `[start end]` with an exclusive end, also if it is a single key.
+/// A range becomes `[start end]` with an exclusive end, even if it is a single key.
 impl fmt::Display for AsEdn<'_, KeyRange> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let start = Bytes::copy_from_slice(self.0.start());

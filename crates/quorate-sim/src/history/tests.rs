@@ -13,7 +13,7 @@ fn failed(outcome: WriteOutcome, error: CallError) -> CallResponse {
     CallResponse::Failed { outcome, error }
 }
 
-/// A history that is written by hand. Each event is one nanosecond after the previous one.
+/// Builds a history by hand. Each event is one nanosecond after the previous one.
 #[derive(Default)]
 struct HistoryBuilder(History);
 
@@ -63,7 +63,7 @@ fn every_kind() -> History {
     builder.call(1, get("a", Some(2), false), got(3, Some(first.clone())));
     builder.call(1, get("a", None, true), got(2, Some(first)));
     builder.end(lost, failed(WriteOutcome::Unknown, CallError::Timeout));
-    // After an unknown outcome, the client continues as another process.
+    // After an unknown outcome, the export gives the client a new Jepsen process number.
     builder.call(2, get("none", None, false), got(3, None));
     let delete = |range: KeyRange, prev| Operation::Delete(DeleteCommand { range, prev });
     builder.begin(3, 1, delete(("q".."r").into(), false));
@@ -128,8 +128,9 @@ fn every_option() -> TxnCommand {
     }
 }
 
-/// The expected export of [`every_kind`]. Knossos and Elle read this format, so a change of this
-/// file is a change of the format.
+/// The expected export of [`every_kind`].
+///
+/// Any change to this file changes the format that the Knossos and Elle checkers read.
 const EDN: &str = include_str!("tests/every_kind.edn");
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::Scenario;
 use quorate::{KeyRange, Store};
 
-/// Enough for a write, and for the write that undoes it.
+/// Enough time to commit a write and a second write that undoes it.
 const CLEANUP: Duration = Duration::from_secs(1);
 
 const ITEMS: [&str; 3] = ["a", "b", "c"];
@@ -43,7 +43,7 @@ fn rec_48_the_item_of_a_dropped_dequeue_returns_to_its_position() {
     }
 }
 
-/// The loop behaves like a `select!` with a new handle and a timer of 1 ms.
+/// The loop behaves like a `select!` that races a dequeue on a new handle against a 1 ms timer.
 #[test]
 fn rec_48_a_loop_that_drops_each_pending_dequeue_receives_all_items() {
     let (scenario, store) = with_items();

@@ -65,7 +65,8 @@ impl OpenSessions {
                 let to = cluster.names().into_iter().find(|name| *name != leader).unwrap();
                 let transfer =
                     || cluster.block_on(cluster.transfer_leader(&leader, &to).unwrap()).unwrap();
-                // After each check of its quorum, a leader knows no member to be reachable.
+                // Retry once. After each quorum check, a leader treats every member as unreachable
+                // until it hears from that member again.
                 if let Err(error) = transfer() {
                     assert!(error.is_unavailable(), "{error}");
                     cluster.run_for(*ttl / 20).unwrap();

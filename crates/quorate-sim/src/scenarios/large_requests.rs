@@ -13,7 +13,7 @@ fn jobs() -> KeyRange {
     KeyRange::prefix("jobs/")
 }
 
-/// Creates a cluster with `keys` keys. An entry examines 16 keys for each of `max_changes`.
+/// Creates a cluster with `keys` keys, in which a log entry examines up to `16 * max_changes` keys.
 fn filled(max_changes: usize, keys: usize, value: &[u8]) -> (Scenario, Store) {
     let scenario = Scenario::of(Builder::new(Seed::new(7)).max_changes(max_changes));
     let store = scenario.store(&scenario.leader);
@@ -23,7 +23,7 @@ fn filled(max_changes: usize, keys: usize, value: &[u8]) -> (Scenario, Store) {
     (scenario, store)
 }
 
-/// Returns the number of log entries that a put with a true condition takes.
+/// Runs a put guarded by `condition`, which must hold, and returns how many log entries it takes.
 fn count_entries(scenario: &Scenario, store: &Store, condition: Compare) -> u64 {
     let applied = || {
         let index = scenario
@@ -51,7 +51,10 @@ fn count_polls<T>(scenario: &Scenario, call: impl Future<Output = Result<T>>) ->
     panic!("the call is not complete after 100 polls");
 }
 
-/// Returns 100 reads of all keys. With 100 keys, they need three steps on the caller's thread.
+/// Returns 100 reads of all keys.
+///
+/// If the store has 100 keys, the caller's thread runs the reads in three parts, and yields between
+/// them.
 fn many_reads() -> Vec<RangeRead<()>> {
     (0..100).map(|_| Op::range(jobs())).collect()
 }

@@ -51,7 +51,7 @@ impl MemberScenario {
         scenario
     }
 
-    /// Creates replicas with empty disks, which have opened, but have not sent anything yet.
+    /// Creates replicas with empty disks. The replicas have opened, but have not sent anything yet.
     fn unfounded(replicas: usize, change: fn(Config) -> Config) -> Self {
         Self::build(Builder::new(Seed::new(7)).members(replicas).unfounded(), change)
     }
@@ -77,7 +77,7 @@ impl MemberScenario {
         self.run_for(duration).unwrap();
     }
 
-    /// Runs the cluster until the first event after which a condition holds.
+    /// Runs the cluster until a condition holds, checking the condition after each event.
     #[track_caller]
     fn wait_until(&self, holds: impl Fn() -> bool) {
         assert!(self.run_until(ELECTION * 60, |_| holds()).unwrap(), "the condition never holds");
@@ -98,7 +98,7 @@ impl MemberScenario {
         self.spawn(async move { drop(call.await) });
     }
 
-    /// Starts a replica with an empty disk, and waits until it has become a member without a state.
+    /// Starts a replica with an empty disk, and waits until it is a member, but not for its data.
     #[track_caller]
     fn start_empty(&self, name: &str) {
         self.join(name, name).unwrap();
@@ -111,7 +111,7 @@ impl MemberScenario {
         self.start_empty(name);
     }
 
-    /// Adds a member that stays a learner, and waits until it has a state.
+    /// Adds a member that stays a learner, and waits until it is active.
     fn add_learner(&self, through: &str, name: &str) {
         self.finish(self.at(through).invite_learner(name, name)).unwrap();
         self.start_empty(name);
@@ -167,7 +167,7 @@ impl MemberScenario {
         self.start_and_wait(name);
     }
 
-    /// Kills a member, and changes a bit in its log. It stays down.
+    /// Kills a member, and flips a bit in its log. The member stays down.
     fn damage(&self, name: &str) {
         self.crash(name).unwrap();
         let disk = self.disk(name);
@@ -178,7 +178,9 @@ impl MemberScenario {
         self.shared.world.lock().notify_damaged(position);
     }
 
-    /// Stops a process while it creates a member. Returns whether any disk operation was missing.
+    /// Stops a process while it creates a member, after up to `operations` disk operations.
+    ///
+    /// Returns whether the stop prevented any disk operation from completing.
     fn interrupt_creation(&self, name: &str, operations: u64, power: PowerFailure) -> bool {
         self.wait_until(|| self.with_machine(name, |node| node.running_plan().is_some()).unwrap());
         let position = self.position(name).unwrap();
@@ -201,7 +203,7 @@ impl MemberScenario {
         }
     }
 
-    /// Starts a client that writes without a pause. Returns the duration of its longest write.
+    /// Starts a client that writes continuously, and returns a slot with its longest write latency.
     fn write_load(&self, through: &str) -> Arc<Mutex<Duration>> {
         let longest = Arc::new(Mutex::new(Duration::ZERO));
         let (cluster, measured) = (self.0.clone(), Arc::clone(&longest));

@@ -93,7 +93,7 @@ fn a_member_with_smaller_envelopes_receives_a_snapshot() {
     cluster.settle().unwrap();
 }
 
-/// One of ten envelopes is lost. Each attempt to send this write consists of 65 envelopes.
+/// One in ten envelopes is lost. Each attempt to send this write consists of 65 envelopes.
 #[test]
 fn a_large_write_passes_a_link_that_loses_envelopes() {
     let change = |config: Config| {

@@ -17,7 +17,7 @@ use quorate::{Compare, KeyRange, LeaseId, Op, Revision, Store};
 /// A timeout that is longer than any script takes.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The key of a command, or the range from it up to the argument `to=`.
+/// The key argument of a command, or the range from that key up to the argument `to=`.
 struct KeyArg {
     text: String,
     range: KeyRange,

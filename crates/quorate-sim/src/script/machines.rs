@@ -31,7 +31,7 @@ const ENVELOPE_KINDS: [(&str, &str); 16] = [
     ("have", "stored"),
 ];
 
-/// The beginning of the text of vote requests and their responses.
+/// The text prefixes that identify vote requests and their responses.
 pub(super) const VOTE_KINDS: [&str; 4] =
     ["pre-vote request", "vote request", "vote granted", "vote rejected"];
 
@@ -143,7 +143,9 @@ impl ClusterScript {
         Ok(removed.map(|(count, position)| world.held.remove(position - count)).collect())
     }
 
-    /// Delivers the held envelopes that match, and returns their number. Prints them if `prints`.
+    /// Delivers the held envelopes that match, and returns how many there were.
+    ///
+    /// Also prints each envelope if `prints` is true.
     pub(super) fn deliver(&mut self, filter: &EnvelopeFilter, prints: bool) -> ScriptResult<usize> {
         let taken = self.take_held(filter)?;
         let count = taken.len();

@@ -14,7 +14,7 @@ use quorate::members::MemberState;
 use quorate::watch::{WatchBatch, WatchEnd};
 use quorate::{Event as Change, EventKind, KeyValue, NodeId, Revision};
 
-/// The state of a member that was printed last.
+/// The most recently printed state of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct PrintedState {
     /// The term in which the member leads.
@@ -57,8 +57,8 @@ impl PrintedState {
 
 /// Returns whether an event is printed without `trace on`.
 ///
-/// Held envelopes are printed, except heartbeats that confirm no read, and votes while `elect`
-/// runs.
+/// Held envelopes are printed, with two exceptions: heartbeats that are not part of a read round,
+/// and votes during `elect`.
 fn is_notable(world: &World, event: &TraceEvent, is_electing: bool) -> bool {
     match event {
         TraceEvent::Sent { .. }
@@ -118,7 +118,7 @@ impl ClusterScript {
 
     /// Runs a command that prints one line for each of the named members, or for all.
     pub(super) fn print_members(&mut self, name: &str, args: &mut ScriptArgs<'_>) -> ScriptResult {
-        // `sizes a NAME` prints the sizes whose name contains this text.
+        // `sizes a of=TEXT` prints only the sizes whose names contain `TEXT`.
         let size_name = if name == "sizes" { args.key::<String>("of")? } else { None };
         for member in self.members(&args.rest())? {
             let world = self.world()?.lock();

@@ -68,7 +68,7 @@ impl ScriptWatchers {
         Self { watch_checks: Some(WatchChecks::new(cluster, max_pinned)), all: Vec::new() }
     }
 
-    /// Returns what a followed watcher still has to receive, if anything.
+    /// Describes the first followed watcher that has not received everything yet, if any.
     pub(super) fn first_missing(&self) -> Option<String> {
         let follows = |id| self.all.iter().any(|watcher| watcher.is_followed && watcher.id == id);
         self.watch_checks.as_ref()?.first_missing(follows)

@@ -27,8 +27,8 @@ use crate::failure::Failure;
 use crate::local_clock::system_time;
 use crate::node::SimNode;
 use crate::rng::SimRng;
-use quorate::internals::{Instant, MvccReader, RaftRole, Replica, StoreInternals};
-use quorate::{Index, KeyRange, LeaseId, NodeId, Revision, Store, Term};
+use quorate::internals::{Instant, RaftRole, Replica};
+use quorate::{Index, KeyRange, LeaseId, NodeId, Revision, Term};
 
 /// The prefixes of all entries in wait queues. No other keys have these prefixes.
 const WAIT_QUEUE_PREFIXES: [&str; 4] = ["k/locks/", "k/roles/", "k/rwlock/", "k/permits/"];
@@ -47,7 +47,7 @@ pub(crate) struct HolderChecks {
 pub(crate) struct HolderRecords {
     pub(crate) wait_queues: WaitQueues,
     pub(crate) queues: WorkQueues,
-    /// The states that each observer of an election has returned, by the number of its client.
+    /// The states that each election observer has returned, keyed by client number.
     pub(crate) observers: BTreeMap<u64, ObserverHistory>,
     rounds: BarrierRounds,
     guards: Vec<GuardRecord>,
@@ -93,8 +93,7 @@ impl HolderChecks {
         Self { cluster, replay, leases, records: Arc::default() }
     }
 
-    /// Calls `check` with the records and the replayed log. An error is a violation, which fails
-    /// the run.
+    /// Calls `check` with the records and the replayed log, and fails the run on an error.
     pub(crate) fn check<T: Default>(
         &self,
         check: impl FnOnce(&mut HolderRecords, &Model) -> Result<T, String>,
@@ -155,8 +154,9 @@ impl HolderChecks {
         self.add_guard(name, mode, holder, guard);
     }
 
-    /// Checks and records that a client resumed a leadership. `since` was the newest revision when
-    /// the client made the call.
+    /// Checks and records that a client resumed a leadership.
+    ///
+    /// `since` is the revision that was newest when the client made the call.
     pub(crate) fn check_resumed(
         &self,
         name: &QueueName,
@@ -173,12 +173,11 @@ impl HolderChecks {
     pub(crate) fn check_claimed(
         &self,
         item: &ReceivedItem,
-        since: Revision,
         holder: LeaseHolder,
         claim: &Arc<dyn Guard>,
     ) {
         let is_claimed_again = self.check(|_, model| {
-            WorkQueues::check_claimed(model, item, claim.token(), since)?;
+            WorkQueues::check_claimed(model, item, claim.token())?;
             Ok(WorkQueues::is_claimed_again(model, item, claim.token()))
         });
         if is_claimed_again {
@@ -208,8 +207,7 @@ impl HolderChecks {
         Some(round)
     }
 
-    /// Checks that all participants have left a double barrier, and that none of them still relies
-    /// on it.
+    /// Checks that all participants have left a double barrier and hold no valid guard for it.
     pub(crate) fn check_left(&self, round: &BarrierRound) {
         let valid = self.valid_guards().remove(&QueueName::of(&round.name, '@', round.opened_at));
         self.check(|_, model| match (barrier::remaining_participant(model, round), valid) {
@@ -234,8 +232,7 @@ impl HolderChecks {
         self.check_conflicts();
     }
 
-    /// Checks that no two valid guards conflict. Each guard's validity is measured on its member's
-    /// clock.
+    /// Checks that no two guards conflict that are both valid on their own members' clocks.
     ///
     /// Guards are exempt if their lease may have been revoked, or if the clocks are unreliable.
     pub(crate) fn check_conflicts(&self) {
@@ -248,8 +245,9 @@ impl HolderChecks {
         }
     }
 
-    /// Checks that no other client has a valid guard of `name` while `holder` owns it. Skips the
-    /// check if `until`, the deadline of `holder`, has passed.
+    /// Checks that no other client has a valid guard for `name` while `holder` owns it.
+    ///
+    /// Skips the check if the holder's deadline `until` has passed, or if its lease may end early.
     pub(crate) fn check_alone(
         &self,
         name: &QueueName,
@@ -290,7 +288,7 @@ impl HolderChecks {
 
     // ---- other observations
 
-    /// Checks that the key of a barrier was absent at one or more revisions from `since` on.
+    /// Checks that a barrier's key was absent at some revision at or after `since`.
     pub(crate) fn was_absent(&self, name: &[u8], since: Revision) {
         self.check(|_, model| {
             let newest = model.revision();
@@ -302,7 +300,7 @@ impl HolderChecks {
         });
     }
 
-    /// Returns a violation if an observer of this election has not seen its current state yet.
+    /// Returns an error message if an observer of this election has not seen its current state yet.
     pub(crate) fn find_lagging_observer(
         &self,
         directory: &[u8],
@@ -341,11 +339,6 @@ impl HolderChecks {
     }
 }
 
-/// Returns the revision that a member has applied. Later reads from it return no older state.
-pub(crate) fn applied_revision(store: &Store) -> Revision {
-    store.node().reader().map(MvccReader::revision).unwrap_or_default()
-}
-
 /// Methods for clients with leases.
 impl Cluster {
     /// Returns the current process of a member, or `None` if the member is not running.
@@ -380,8 +373,10 @@ impl Cluster {
         replica.map_or(<(Index, Term)>::default(), |replica| replica.machine().applied())
     }
 
-    /// Advances the clock of each member by a random time, because the clocks of real machines have
-    /// different start times too. Call this before the cluster runs.
+    /// Advances the clock of each member by a random offset.
+    ///
+    /// This models real machines, whose clocks start at different times. Call this method before
+    /// the cluster runs.
     pub(crate) fn randomize_clock_offsets(&self, rng: &mut SimRng) {
         let mut world = self.shared.world.lock();
         let now = world.now();

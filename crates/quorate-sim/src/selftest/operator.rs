@@ -1,9 +1,10 @@
 //! The operator of a run: a task that changes the machines at random, and destroys their data.
 //!
-//! With the autopilot, it causes only physical events (`autopilot.rs`). Without it, the operator
-//! also makes the calls that change the members. It works while faults occur, so any call can be
-//! refused or have an unknown outcome. The operator therefore relies only on the member list:
-//! `repair.rs` finishes each change that the list shows as incomplete.
+//! If the autopilot is on, the operator causes only physical events, such as moving or wiping a
+//! machine (`autopilot.rs`). Otherwise, it also calls the membership API. The operator runs while
+//! faults occur, so any call can be refused or have an unknown outcome. The operator therefore
+//! relies only on the member list: `repair.rs` finishes each change that the list shows as
+//! incomplete.
 
 mod autopilot;
 mod disks;
@@ -32,20 +33,20 @@ const MACHINE_NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", 
 /// What the operator is doing. `None` when it has finished.
 pub(crate) type Activity = Arc<Mutex<Option<String>>>;
 
-/// What an operator must know about its run.
+/// The parameters of the run that the operator needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OperatorPlan {
     pub(crate) election: Duration,
-    /// The time after which the operator begins no change.
+    /// The time after which the operator starts no new changes.
     pub(crate) duration: Duration,
     pub(crate) has_autopilot: bool,
-    /// Whether clients rely on their sessions, so that no node may end them early.
+    /// Whether clients hold leases. If so, no member calls `leave`, which would end its sessions.
     pub(crate) has_holders: bool,
 }
 
 /// Changes the members of a cluster. See the module documentation.
 ///
-/// Its methods return `None` if a step is refused or impossible, or the quorum is lost for ever.
+/// Its methods return `None` if a step is refused or impossible, or if the quorum is lost for good.
 pub(crate) struct Operator {
     cluster: Cluster,
     rng: SimRng,
@@ -95,7 +96,9 @@ impl Operator {
         *self.activity.lock() = None;
     }
 
-    /// Gives all replicas the seed that follows their addresses. A stranger attacks some runs.
+    /// Sets the seed of all replicas to `SEED_NAME`, and adds an attacking stranger to some runs.
+    ///
+    /// `SEED_NAME` resolves to all machines in use, so it stays valid when their addresses change.
     fn take_over(&mut self) {
         let has_stranger = self.rng.chance(300_000);
         let stranger = has_stranger.then(|| Stranger::new(self.rng.fork(), ATTACK_RATE));
@@ -169,7 +172,8 @@ impl Operator {
         self.set_activity(&format!("replaces {old} by {name}"));
         let id =
             self.call_with_retries(None, |members| members.replace(old, name, address)).await?;
-        // A node that searches at this address uses the invitation by itself.
+        // Do not start a node if one is already searching for its cluster from this address. That
+        // node accepts the invitation by itself.
         let may_use = |it: &SimNode| {
             it.name == name && it.can_run() && (it.member == id || repair::claims(it, address))
         };
@@ -235,8 +239,9 @@ impl Operator {
         self.cluster.crash(name).and_then(|()| self.cluster.start(name)).ok()
     }
 
-    /// Restarts a member at another address. The member must have stored the newest member list, so
-    /// that it can find its peers.
+    /// Restarts a member at another address.
+    ///
+    /// The member must have stored the newest member list, so that it can find its peers.
     async fn move_machine(&mut self) -> Option<()> {
         let member = self.pick_when(disks::has_stored_members).await?;
         let address = self.new_address(&member.name);
@@ -267,7 +272,8 @@ impl Operator {
         let is_used = |name: &str| world.nodes.iter().any(|it| it.name == name && it.can_run());
         let name =
             MACHINE_NAMES.into_iter().find(|name| list.named(name).is_none() && !is_used(name))?;
-        // After a swap, another machine can have the first address of this one.
+        // The default address is the machine's name, but after an address swap another machine may
+        // have that address.
         let mut address = name.to_owned();
         while world.nodes.iter().any(|it| it.name != name && it.addresses.contains(&address)) {
             address.push('+');
@@ -282,8 +288,9 @@ impl Operator {
 
     // ---- calls and waiting
 
-    /// Retries a call through random members until it succeeds or is refused. The first attempt
-    /// uses the member `first`, if given.
+    /// Retries a call through random members until it succeeds or is refused.
+    ///
+    /// The first attempt uses the member `first`, if given.
     async fn call_with_retries<T: Send + 'static>(
         &mut self,
         mut first: Option<&str>,

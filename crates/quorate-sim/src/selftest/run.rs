@@ -38,7 +38,7 @@ const RECOVERY_ELECTIONS: u32 = 20;
 /// invitations to expire does not count.
 const MEMBER_CHANGE_ELECTIONS: u32 = 150;
 
-/// For how many election timeouts a member is silent before the autopilot removes it.
+/// The number of election timeouts after which the autopilot removes a silent member.
 const REMOVAL_ELECTIONS: u32 = 5;
 
 /// The time after which an unused invitation expires.
@@ -145,7 +145,7 @@ impl Run {
         self
     }
 
-    /// Sets the faults, in place of those of a profile. The members then do not change.
+    /// Sets custom faults, which replace the profile's faults and disable membership changes.
     pub fn faults(mut self, faults: Faults) -> Self {
         self.faults = Some(faults);
         self
@@ -163,15 +163,18 @@ impl Run {
         self
     }
 
-    /// Makes the clients hold leases instead of reading and writing. The clock errors are then
-    /// within the limits that lease holders rely on. With clock faults, some runs exceed these
-    /// limits, and do not check deadlines.
+    /// Makes the clients hold leases instead of reading and writing.
+    ///
+    /// Clock errors then normally stay within the limits that lease holders rely on. Some runs with
+    /// clock faults exceed these limits, and those runs do not check lease deadlines.
     pub fn holders(mut self) -> Self {
         self.holders = true;
         self
     }
 
-    /// Sets the duration of the first phase in ticks of a member. By default, it is random.
+    /// Sets the duration of the first phase in ticks. By default, it is random.
+    ///
+    /// A tick is half a heartbeat interval.
     pub fn ticks(mut self, ticks: u64) -> Self {
         self.ticks = Some(ticks);
         self
@@ -183,15 +186,18 @@ impl Run {
         self
     }
 
-    /// Keeps the calls of the clients and their results, in [`Report::history`] or
-    /// [`Failure::history`]. The format is EDN with one event in each line, as Jepsen uses it.
+    /// Keeps the clients' calls and results in [`Report::history`] or [`Failure::history`].
+    ///
+    /// The format is the one that Jepsen uses: EDN, with one event per line.
     pub fn history(mut self) -> Self {
         self.history = true;
         self
     }
 
-    /// Returns the command that repeats this run and prints its events. There is no such command
-    /// for custom faults and members: such a run needs the program that created it.
+    /// Returns the command that repeats this run and prints its events.
+    ///
+    /// There is no such command for a run with custom faults or a custom number of members. Only
+    /// the program that created such a run can repeat it.
     ///
     /// ```
     /// # use quorate_sim::selftest::Run;
@@ -378,8 +384,9 @@ impl Run {
     }
 }
 
-/// Ends the faults, and checks that the cluster soon works and that all clients get a result.
-/// Returns the number of ticks until all members that can open read and write again.
+/// Ends the faults, and checks that the cluster soon recovers and that all clients get a result.
+///
+/// Returns the number of ticks until reads and writes succeed on every member that can open.
 fn check_recovery(
     cluster: &Cluster,
     settings: &RunSettings,
@@ -438,13 +445,14 @@ fn check_recovery(
     cluster.failure().map_or_else(|| Ok(count_ticks(took, settings.heartbeat / 2)), Err)
 }
 
-/// Returns a running node that is not a member with its final role.
+/// Returns the name of a running node that has not joined or not reached its final role yet.
 fn find_joining(cluster: &Cluster) -> Option<String> {
     let is_joining = |node: &&SimNode| node.replica().is_some_and(|it| !has_final_role(it));
     cluster.shared.world.lock().nodes.iter().find(is_joining).map(|node| node.name.clone())
 }
 
-/// Checks that all watchers soon receive the remaining events, when there are no more writes.
+/// Checks that all watchers receive the remaining events soon after the last write.
+///
 /// Each watcher must then report the newest revision on request.
 fn check_watchers_catch_up(
     cluster: &Cluster,
@@ -463,7 +471,7 @@ fn check_watchers_catch_up(
     cluster.failure().map_or(Ok(()), Err)
 }
 
-/// Waits until `find_problem` returns `None`. Returns the remaining problem after the timeout.
+/// Waits until `find_problem` returns `None`, or returns its last result after a timeout.
 fn retry_until_none(
     cluster: &Cluster,
     settings: &RunSettings,

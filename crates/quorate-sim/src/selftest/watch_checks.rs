@@ -79,8 +79,9 @@ impl WatchChecks {
         self.state.lock().phase
     }
 
-    /// Returns true if the phase differs from `phase`. Otherwise registers `waker` for the next
-    /// change of the phase.
+    /// Returns whether the current phase differs from `phase`.
+    ///
+    /// If it does not, registers `waker` to be woken when the phase changes.
     pub(crate) fn poll_phase_change(&self, phase: WatchPhase, waker: &Waker) -> bool {
         let mut state = self.state.lock();
         if state.phase == phase && !state.waiting.iter().any(|it| it.will_wake(waker)) {
@@ -128,8 +129,7 @@ impl WatchChecks {
         id
     }
 
-    /// Calls `check` with a recorded watcher and the replayed log. An error is a violation and
-    /// fails the run.
+    /// Calls `check` with a recorded watcher and the replayed log, and fails the run on an error.
     fn check_watcher<T: Default>(
         &self,
         cluster: &Cluster,
@@ -147,7 +147,7 @@ impl WatchChecks {
         })
     }
 
-    /// Checks an update of a watcher. Returns the reason of the end if the watcher has ended.
+    /// Checks an update of a watcher, and returns the reason if the watcher has ended.
     pub(crate) fn check_update(
         &self,
         cluster: &Cluster,
@@ -228,7 +228,8 @@ impl WatchChecks {
 
     /// Records a new watcher of a watch set.
     ///
-    /// A watch set does not report the created revision, so the revision of the member is used.
+    /// A watch set does not report the revision at which it created a watcher, so this method uses
+    /// the member's current revision.
     pub(crate) fn begin_in_set(
         &self,
         cluster: &Cluster,
@@ -278,7 +279,7 @@ impl WatchChecks {
         watcher.find_map(|watcher| Some(format!("{watcher}: {}", watcher.missing(&replay)?)))
     }
 
-    /// Describes the first watcher that has not reported the newest revision, as requested.
+    /// Describes the first watcher that has not reported the newest revision on request.
     pub(crate) fn first_without_progress(&self) -> Option<String> {
         let (state, replay) = (self.state.lock(), self.replay.lock());
         // A watch set reports no progress while a watcher in it waits for a future revision

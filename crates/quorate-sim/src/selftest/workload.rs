@@ -55,8 +55,9 @@ struct CallMix {
     compactions: u32,
     /// Transactions: random ones, read-only ones and compare-and-set.
     txns: u32,
-    /// The probability of each rarely used option of a read. Puts use a quarter of this
-    /// probability.
+    /// The probability of each rarely used read option.
+    ///
+    /// A put sets `ignore_value` with a quarter of this probability.
     options: u32,
     /// The probability that a client transfers the leadership before a call.
     leader_transfers: u32,

@@ -48,7 +48,7 @@ impl World {
 
     /// Ends all faults, injects no more, and starts the members that are down.
     ///
-    /// Pauses of processes and stalls of disks last as long as planned.
+    /// Process pauses and disk stalls are not cut short: they end at their scheduled time.
     pub(crate) fn end_faults(&mut self) {
         self.faults_enabled = false;
         self.stranger = None;
@@ -65,7 +65,7 @@ impl World {
         }
     }
 
-    /// Removes all cuts and delays of links.
+    /// Restores all cut links and removes all added link delays.
     pub(crate) fn heal(&mut self) {
         self.heal_count += 1;
         self.network.heal();
@@ -136,7 +136,8 @@ impl World {
     pub(crate) fn end_fault(&mut self, active: ActiveFault) {
         let (fault, message) = match active {
             ActiveFault::CutLinks(fault, links, heal_count) => {
-                // If `heal` was called since, these links may have been cut for another reason.
+                // Leave the links alone if `heal` was called after this fault began. They may have
+                // been cut again for another reason.
                 if heal_count == self.heal_count {
                     for (from, to) in links {
                         self.network.restore(from, to);
@@ -175,7 +176,7 @@ impl World {
         if count < 2 {
             return None;
         }
-        // A random set of members that is neither empty nor complete.
+        // Choose a random subset that contains at least one member, but not all of them.
         let chosen = 1 + self.rng.below((1 << count.min(16)) - 2);
         let side = |position: usize| chosen >> position & 1 == 1;
         let mut links = Vec::new();
@@ -243,7 +244,7 @@ impl World {
         Some(format!("the clock of {} {how}", self.name(position)))
     }
 
-    /// Sets a random rate for a clock, within the limits of the faults.
+    /// Gives a clock a random rate, within the drift that the configured faults allow.
     fn set_rate(&mut self, position: usize) {
         let max_rate = u64::from(self.faults.clock_rate);
         let drawn = i64::try_from(self.rng.below(2 * max_rate + 1)).unwrap_or_default();

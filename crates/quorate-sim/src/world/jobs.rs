@@ -1,4 +1,4 @@
-//! The jobs of the snapshot worker: snapshots, and the directory of a new member.
+//! Runs the snapshot worker's jobs, which handle snapshots and create new member directories.
 
 use super::process::{InterruptedIo, SYNC_LATENCY};
 use super::{SimEvent, World};
@@ -34,7 +34,8 @@ impl World {
         if now < retry_at {
             return self.schedule_at(retry_at, SimEvent::JobDone { node: position, generation });
         }
-        // A creation is short, so the random crashes would hardly ever interrupt it.
+        // Sometimes crash while the job creates a member. Creation is so short that the regular
+        // random crashes would hardly ever interrupt it.
         if node.running_plan().is_some()
             && let Some((within, power)) = self.draw_open_crash()
         {
@@ -81,7 +82,7 @@ impl World {
         });
     }
 
-    /// Notifies the checkers that a node has continued as a new member in its last iteration.
+    /// Notifies the checkers that a node became a new member in its last event loop iteration.
     pub(super) fn on_created(&mut self, position: usize) {
         self.update_ids(position);
         let Some(node) = self.nodes.get_mut(position) else { return };

@@ -49,7 +49,7 @@ impl World {
         Ok(position)
     }
 
-    /// Returns the configuration of a new replica, which searches at [`SEED_NAME`].
+    /// Returns the configuration of a new replica, which uses [`SEED_NAME`] as its seed.
     pub(crate) fn new_config(&self, name: &str, address: &str) -> Result<Config> {
         let config = Config::new(name, format!("/{name}")).seeds([SEED_NAME]);
         let config =
@@ -57,7 +57,7 @@ impl World {
         config.validate().map(|()| config)
     }
 
-    /// Starts a replica with an empty disk, on the machine with its name or on a new machine.
+    /// Starts a replica with an empty disk on the machine `name`, adding that machine if necessary.
     pub(crate) fn join(&mut self, name: &str, address: &str) -> Result<()> {
         let config = self.new_config(name, address)?;
         let Some(position) = self.nodes.iter().position(|node| node.name == name) else {
@@ -72,13 +72,13 @@ impl World {
         Ok(())
     }
 
-    /// Kills the process of a machine, and takes the machine out of use. Its disk stays.
+    /// Kills the process of a machine, and takes the machine out of use. The disk is kept.
     pub(crate) fn switch_off(&mut self, position: usize) {
         self.stop(position, InterruptedIo::Nothing, PowerFailure::None);
         self.nodes[position].state = ProcessState::Retired(MemberState::Removed);
     }
 
-    /// Kills the process of a machine, and gives it another disk. The process stays down.
+    /// Kills the process of a machine, and replaces the machine's disk. The process stays down.
     pub(crate) fn replace_disk(&mut self, position: usize, disk: MemoryDisk) {
         if self.nodes.get(position).and_then(SimNode::running).is_some() {
             self.stop(position, InterruptedIo::Nothing, PowerFailure::None);
@@ -99,7 +99,9 @@ impl World {
         self.trace.set_address(position, address);
     }
 
-    /// Returns the running member that has applied the most entries. An open cluster comes first.
+    /// Returns the running member that has applied the most entries.
+    ///
+    /// Members of an open cluster take precedence over all others.
     pub(crate) fn newest(&self) -> Option<&Replica> {
         newest(&self.nodes)
     }
@@ -111,17 +113,17 @@ impl World {
             .find(|node| node.member == id && node.can_run() && !self.lost.contains(&id))
     }
 
-    /// Returns whether the voters that can run with their data are a quorum.
+    /// Returns whether the voters that still have their data and are able to run form a quorum.
     pub(crate) fn has_quorum(&self) -> bool {
         self.has_quorum_of(|_| true)
     }
 
-    /// Like [`has_quorum`](Self::has_quorum), but counts only the machines that `counts` selects.
-    pub(crate) fn has_quorum_of(&self, counts: impl Fn(&SimNode) -> bool) -> bool {
+    /// Works like [`has_quorum`](Self::has_quorum), but only for machines that `filter` selects.
+    pub(crate) fn has_quorum_of(&self, filter: impl Fn(&SimNode) -> bool) -> bool {
         let Some(conf) = self.newest().map(|replica| replica.machine().conf()) else {
             return false;
         };
-        is_quorum(conf, |id| self.machine_of(id).is_some_and(&counts))
+        is_quorum(conf, |id| self.machine_of(id).is_some_and(&filter))
     }
 
     /// Returns whether any process is down and can be restarted.
@@ -132,8 +134,8 @@ impl World {
     /// Returns whether the cluster is stable.
     ///
     /// In a stable cluster, all nodes that can open are up, have their final roles and have applied
-    /// the same entries, one member leads, and no change of the members is pending. If no quorum is
-    /// possible, the members only need to be up and not paused or stalled.
+    /// the same entries. The cluster also has a leader and no pending membership change. If no
+    /// quorum is possible, the members only need to be up and not paused or stalled.
     pub(crate) fn is_settled(&self) -> bool {
         if self.is_any_down() || !self.is_unblocked() {
             return false;
@@ -157,7 +159,7 @@ fn newest(nodes: &[SimNode]) -> Option<&Replica> {
     replicas.max_by_key(|replica| (is_open(replica), replica.machine().applied().0))
 }
 
-/// Returns the running nodes with the ids of their machines, except those removed for good.
+/// Returns the machine id and replica of each running node that was not permanently removed.
 pub(crate) fn running_members(nodes: &[SimNode]) -> impl Iterator<Item = (NodeId, &Replica)> {
     let members = newest(nodes).map(|replica| replica.machine().members());
     let is_member = move |node: &&SimNode| {

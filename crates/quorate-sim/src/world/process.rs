@@ -18,7 +18,7 @@ use quorate::Error;
 use quorate::internals::{Input, LogRoom, LogWrite, NotifyBudget, SecretSeed, nanos};
 use quorate::members::MemberState;
 
-/// The range of the duration of a sync on a disk without faults.
+/// The minimum and maximum duration of a sync on a healthy disk.
 pub(super) const SYNC_LATENCY: (Duration, Duration) =
     (Duration::from_micros(50), Duration::from_micros(300));
 
@@ -26,20 +26,20 @@ pub(super) const SYNC_LATENCY: (Duration, Duration) =
 /// several steps.
 const GC_STEP_RECORDS: usize = 4;
 
-/// The range of the time between two GC steps.
+/// The minimum and maximum time between two GC steps.
 const GC_STEP_INTERVAL: (Duration, Duration) =
     (Duration::from_micros(100), Duration::from_millis(5));
 
 /// The interval at which a full disk is checked for free space.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The range of the time until a person or a supervisor restarts a process that ended by itself.
+/// The minimum and maximum delay before a simulated supervisor restarts a process that has exited.
 const RESTART_DELAY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 /// The maximum number of disk operations that a write completes before a crash.
 const MAX_OPS_BEFORE_CRASH: u64 = 12;
 
-/// How many processes in a million crash while they open, if the faults include crashes.
+/// The chance, in parts per million, that a process crashes while opening, if crashes are enabled.
 const OPEN_CRASH_RATE: u32 = 150_000;
 
 /// The maximum number of disk operations before a crash while a member opens or is created.
@@ -47,7 +47,7 @@ const MAX_OPS_BEFORE_OPEN_CRASH: u64 = 40;
 
 /// The disk I/O that the end of a process interrupts.
 ///
-/// The number is the count of disk operations that still complete.
+/// The field of a variant is the number of disk operations that complete before the process ends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum InterruptedIo {
     Nothing,
@@ -137,9 +137,10 @@ impl World {
         self.schedule_iteration(position);
     }
 
-    /// Decides at random whether the process crashes while it opens or creates a member: after how
-    /// many disk operations, and whether the machine loses power. Returns `None` if the current
-    /// faults include no crashes.
+    /// Decides at random whether the process crashes while it opens or creates a member.
+    ///
+    /// Returns the number of disk operations before the crash, and whether the machine loses power.
+    /// Returns `None` if the process does not crash, which is always so if crashes are disabled.
     pub(super) fn draw_open_crash(&mut self) -> Option<(u64, PowerFailure)> {
         let has = |fault| self.faults_enabled && !self.suspends_crashes && self.faults.has(fault);
         let (killed, loses_power) = (has(Fault::Crash), has(Fault::PowerLoss));
@@ -226,7 +227,8 @@ impl World {
             self.on_created(position);
         }
         self.add(TraceEvent::Iterated { node: position, term, applied });
-        // Before garbage collection, so that the checkers see every version of each key.
+        // Notify the checkers before garbage collection, so that they see every version of each
+        // key.
         self.notify(position, |node, it| {
             Some(MemberEvent::Iterated { node, replica: it.replica()? })
         });
@@ -236,7 +238,7 @@ impl World {
         running.driver.assist_gc();
         let has_unapplied = running.driver.replica.has_unapplied();
         let has_more_garbage = running.driver.collect_garbage(GC_STEP_RECORDS);
-        let wake_at = clock.when(running.driver.wake_at());
+        let wake_at = clock.simulation_time_at(running.driver.wake_at());
         for (address, envelope) in sends {
             self.send(position, &address, envelope);
         }
@@ -289,8 +291,9 @@ impl World {
         self.schedule_write_done(position, generation, done);
     }
 
-    /// Schedules the end of the current batch. If the batch takes too long, also schedules a report
-    /// to the replica.
+    /// Schedules the end of the current batch.
+    ///
+    /// If the batch will take too long, also schedules a `DiskOverdue` report to the replica.
     fn schedule_write_done(&mut self, position: usize, generation: u64, done: u64) {
         let overdue_at = self.nodes.get(position).and_then(SimNode::overdue_at).unwrap_or(done);
         if overdue_at < done {
@@ -309,7 +312,8 @@ impl World {
         }
         let now = self.now;
         let Some(node) = self.nodes.get_mut(position) else { return };
-        // The batch of this event may be complete, and the disk may be writing a newer batch.
+        // Check the deadline again. The batch for which this event was scheduled may have
+        // completed, and the disk may be writing a newer batch.
         let is_late = node.overdue_at().is_some_and(|overdue_at| overdue_at <= now);
         let Some(running) = node.running_mut() else { return };
         if is_late && !running.is_write_overdue {
@@ -416,7 +420,8 @@ impl World {
         let Some(node) = self.nodes.get_mut(position) else { return };
         let may_halt =
             retired.is_some() || self.is_byzantine && (error.is_halted() || error.is_corrupt());
-        // A full disk halts only a node whose new directory is incomplete.
+        // A full disk must not halt a member. It may only halt a node that is still creating its
+        // new directory.
         let is_member = node.replica().is_some_and(|replica| replica.inspector().is_member());
         if !may_halt && (!is_explained_by_fault(node, &error) || is_full(&error) && is_member) {
             let name = node.name.clone();
@@ -486,7 +491,8 @@ impl World {
             }
             node.disk.plan(Plan::Nothing);
             running.api.end(None);
-            // Handles keep the mailbox alive. Drop its pending requests, or they would never end.
+            // Handles keep the mailbox alive. Drop its pending requests, or their callers would
+            // wait forever.
             let api = &running.api;
             running.driver.take_unanswered(&api.mailbox, || api.end_error()).drop_silently();
         }

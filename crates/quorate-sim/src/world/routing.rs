@@ -84,7 +84,9 @@ impl World {
         }
     }
 
-    /// Returns the machines at an address. For a DNS name, reports their number to the sender.
+    /// Returns the machines at an address.
+    ///
+    /// For the DNS name [`SEED_NAME`], also reports the number of machines to the sender.
     fn resolve(&self, from: usize, address: &str) -> Vec<usize> {
         if address != SEED_NAME {
             return self.machine_at(address).into_iter().collect();
@@ -96,7 +98,7 @@ impl World {
         machines
     }
 
-    /// Schedules the arrival of each copy of a message. Returns the time of the first copy.
+    /// Schedules the arrival of each copy of a message. Returns the first copy's arrival time.
     fn transmit(&mut self, delivery: Delivery, arrival: impl Fn() -> SimEvent) -> Option<u64> {
         let times = delivery.delays().map(|delay| Some(self.now.saturating_add(nanos(delay?))));
         for at in times.into_iter().flatten() {
@@ -108,14 +110,14 @@ impl World {
         times[0]
     }
 
-    /// Delivers a probe or an answer of a sender that the transport has verified.
+    /// Delivers a probe or an answer from a sender that the transport has authenticated.
     pub(crate) fn deliver_search(&mut self, from: Contact, to: usize, message: Box<SearchMessage>) {
         if self.report_search(to, SearchInput::Message(from, message)) {
             self.schedule_iteration(to);
         }
     }
 
-    /// Queues an input of the search. Returns whether the receiver is running.
+    /// Queues an input for a node's cluster search. Returns whether the receiver is running.
     fn report_search(&self, to: usize, input: SearchInput) -> bool {
         let running = self.nodes.get(to).and_then(SimNode::running);
         running.map(|it| it.api.mailbox.push_hint(MemberInput::Search(input).into())).is_some()
@@ -128,7 +130,7 @@ impl World {
         machines.min_by_key(|(_, node)| node.running().is_none()).map(|(position, _)| position)
     }
 
-    /// Delivers an envelope of a member. Returns whether the receiver is running.
+    /// Delivers an envelope from a member. Returns whether the receiver is running.
     pub(crate) fn deliver_from_member(&mut self, from: usize, to: usize, envelope: Bytes) -> bool {
         if self.nodes.get(to).and_then(SimNode::running).is_none() {
             return false;

@@ -51,7 +51,7 @@ impl Forger {
         let to = self.addresses[self.to];
         let stranger = EnvelopeAddress { node: STRANGER, ..to };
         let from = self.addresses.get(sender).copied().unwrap_or(stranger);
-        // No envelope has the kind 0.
+        // The result can be 0, which tests an invalid kind: no real envelope has the kind 0.
         let kind = match shape % 16 {
             8 | 12.. => HELLO,
             10 => PIECE,
@@ -77,7 +77,7 @@ impl Forger {
                 }
             }
         }
-        // The sender may have lost its disk, or the envelope may be for a lost incarnation.
+        // Sometimes use a wrong incarnation, as if the sender or the receiver had lost its disk.
         let lost = |incarnation: Incarnation| Incarnation::new(incarnation.get() ^ 1_000);
         let has_lost_disk = shape & 0x10 != 0;
         let incarnation = if has_lost_disk { lost(from.incarnation) } else { from.incarnation };
@@ -138,7 +138,9 @@ impl Forger {
         parts(&body.seal(replica.address(), STRANGER, Incarnation::default())).1
     }
 
-    /// Writes commands that a follower forwards to the leader. Most name the sender as origin.
+    /// Writes commands that a follower forwards to the leader.
+    ///
+    /// Most have the sender as their origin.
     fn forward(&self, input: &mut CaseReader<'_>, from: &EnvelopeAddress, body: &mut BytesMut) {
         let count = input.below(6);
         body.put_u32_le(u32::try_from(count).unwrap());
@@ -168,7 +170,7 @@ fn plausible_number(input: &mut CaseReader<'_>, replica: &Replica) -> u64 {
         6 => status.first_index.get(),
         _ => return input.number(),
     };
-    // From 8 below the base to 23 above it. If the base is 0, from 0 to 31.
+    // The result ranges from `base - 8` to `base + 23`, or from 0 to 31 for the first match arm.
     base.wrapping_add(u64::from(byte & 0x1f)).wrapping_sub(8 * u64::from(byte >> 5 != 0))
 }
 

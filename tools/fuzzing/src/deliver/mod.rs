@@ -6,13 +6,13 @@
 //!     c ◄─────┘  └── forger    starts; a disk completes a write, or is too slow.
 //! ```
 //!
-//! This is checked:
+//! The target checks that:
 //! - No step makes a member panic or send more than a limited number of envelopes.
-//! - A *Byzantine* message is a forged or changed message about consensus or the members. Without
+//! - A *Byzantine* message is a forged or changed message about consensus or membership. Without
 //!   such a message, no member halts, and the checkers of the simulator find no violation.
 //! - No message from a node outside the cluster counts as Byzantine. Such a message does not change
-//!   the stage, the view, the term or the log of a member, and the response reveals nothing.
-//!   Without the autopilot, this includes its probes and answers.
+//!   the stage, the view, the term or the log of a member, and the response reveals nothing. If the
+//!   autopilot is off, the same holds for probes and answers from such a node.
 //! - After a Byzantine message, a member may halt with an error that describes the contradiction,
 //!   but must not panic. Raft cannot protect the log from a Byzantine member (R13 in
 //!   `replication/consensus/mod.rs`).
@@ -46,7 +46,7 @@ const MAX_IN_FLIGHT: usize = 300;
 /// The limits are high enough to send the whole state to two empty followers.
 const BURST_ENVELOPES: usize = 200;
 const BURST_BYTES: usize = 4 << 20;
-/// More ticks than a member waits before it campaigns.
+/// A number of ticks that is large enough for a member to start an election.
 const ELECTION_TICKS: usize = 24;
 
 /// An option in the first byte of a case: the first member is elected before the first step.
@@ -55,7 +55,7 @@ const ELECT_FIRST: u8 = 1;
 const MANUAL_SNAPSHOT_JOBS: u8 = 2;
 /// An option in the first byte of a case: the autopilot is off.
 const WITHOUT_AUTOPILOT: u8 = 4;
-/// An option in the first byte of a case: there is no cluster, but a single node.
+/// An option in the first byte of a case: the case runs a single node instead of a cluster.
 const LONE_NODE: u8 = 8;
 
 /// The kinds of steps, by their byte.
@@ -178,7 +178,7 @@ impl FuzzedCluster {
         self.finish_jobs();
     }
 
-    /// Passes the message of a stranger to the member `to`, and checks that it changes nothing.
+    /// Delivers a stranger's message to the member `to`, and checks that the member is unchanged.
     fn run_without_effect(&mut self, to: usize, deliver: impl FnOnce(&ControlledCluster)) {
         // Run the event loop first, so that pending work does not look like the stranger's effect.
         self.run_and_check(|members| members.report(to, ReplicaInput::Time));
@@ -221,8 +221,8 @@ impl FuzzedCluster {
     /// Advances the clocks until `member` is the leader. Gives up after [`ELECTION_TICKS`] ticks.
     fn elect(&mut self, member: usize) {
         for other in (0..MEMBERS).filter(|other| *other != member) {
-            // A member that has recently heard from a leader rejects candidates, so advance its
-            // clock.
+            // Advance this member's clock until it is willing to vote. A member rejects candidates
+            // if it has recently heard from a leader.
             let ticks = self
                 .members
                 .inspect(other, |replica| replica.inspector().ticks_until_vote())
@@ -354,12 +354,13 @@ impl FuzzedCluster {
         if is_harmless {
             return self.run_without_effect(member, deliver);
         }
-        // The sender may become a member that the simulator does not know.
+        // Disable the checkers, because the sender may become a member that the simulator does not
+        // know.
         self.members.allow_byzantine();
         self.run_and_check(deliver);
     }
 
-    /// Starts a call of a client. Its result does not matter.
+    /// Starts a client call, and ignores its result.
     fn call(&mut self, member: usize, step: u8, input: &mut CaseReader<'_>) {
         let cluster = self.members.cluster().clone();
         let Ok(store) = cluster.store(NAMES[member]) else { return };
@@ -424,7 +425,7 @@ mod tests {
     #[test]
     fn without_the_autopilot_a_stranger_does_not_join() {
         for (options, members) in [(0, MEMBERS + 1), (WITHOUT_AUTOPILOT, MEMBERS)] {
-            // The stranger asks the leader for a place, with the id 9 and the incarnation 9.
+            // The stranger sends the leader a request to join, with id 9 and incarnation 9.
             let case = [ELECT_FIRST | options, step::SETTLE, step::SEARCH, 0, 0, 0, 0, 0, 9, 9];
             let network = run(&case).unwrap();
             let count = network.members.inspect(0, |it| it.machine().members().iter().len());

@@ -61,7 +61,7 @@ const MAX_PINNED: u64 = 6;
 /// A repeated proposal below the latest watermark is rejected.
 const DEDUP_WINDOW: u64 = 6;
 
-/// The number of proposals that a step can repeat. The oldest ones are outside the dedup window.
+/// The number of recent proposals kept for repeating. The oldest ones are outside the dedup window.
 const REPEATABLE_PROPOSALS: usize = 12;
 
 /// The maximum number of long reads. Their complete results are checked after every step.
@@ -171,7 +171,7 @@ impl ModelledStores {
     }
 
     fn call(&mut self, op: &Operation) -> CallResponse {
-        let expected = match op {
+        let result = match op {
             Operation::Put(put) => Ok(self.write(&Command::Put(put.clone()))),
             Operation::Delete(delete) => Ok(self.write(&Command::Delete(delete.clone()))),
             Operation::Compact { revision } => {
@@ -198,7 +198,7 @@ impl ModelledStores {
                 page.map(|page| CallResponse::of_page(&page, self.reader.revision()))
             }
         };
-        expected.unwrap_or_else(|error| (&error).into())
+        result.unwrap_or_else(|error| (&error).into())
     }
 
     fn write(&mut self, command: &Command) -> CallResponse {

@@ -73,7 +73,7 @@ impl ModelStep {
                     serializable: false,
                 })
             }
-            // Pinning a revision must succeed exactly if a get at that revision succeeds.
+            // Pinning a revision must succeed if and only if a get at that revision succeeds.
             Self::Pin(at) => {
                 let key = Bytes::from_static(b"a");
                 Some(Operation::Get { key, at: *at, serializable: true })

@@ -129,7 +129,7 @@ fn any_record(
     (CraftedHeader { kind, index, term }, payload)
 }
 
-/// Returns the header of a segment, from the magic to the length, which is 0.
+/// Returns a segment header, from the magic number up to the length field, which is set to 0.
 fn header(sequence: u64, base_index: u64, base_term: u64, previous: u32) -> Bytes {
     let mut out = BytesMut::from(b"QUORWAL\n".as_slice());
     out.put_u32_le(2);
@@ -139,7 +139,7 @@ fn header(sequence: u64, base_index: u64, base_term: u64, previous: u32) -> Byte
         out.put_u64_le(number);
     }
     let seed = checksum(0, &out);
-    // The file is new, so its id is the seed of this segment.
+    // Write the seed twice. The second field is the file id, which equals the seed in a new file.
     out.put_u32_le(seed);
     out.put_u32_le(seed);
     out.put_u64_le(0);
@@ -159,7 +159,7 @@ fn log_start_payload(index: u64, term: u64, genesis: bool) -> Bytes {
     out.freeze()
 }
 
-/// Appends a record, and returns its checksum, which continues `chain`.
+/// Appends a record and returns its checksum, which is chained to the previous checksum `chain`.
 fn put_record(out: &mut BytesMut, chain: u32, head: CraftedHeader, payload: &[u8]) -> u32 {
     let mut covered = BytesMut::new();
     covered.put_u32_le(u32::try_from(payload.len()).unwrap());

@@ -63,7 +63,7 @@ fn file_operations(seed: u64) -> u64 {
     log.disk.counters().operations
 }
 
-/// Checks recovery from the failure `first`, and from further failures, also during recovery.
+/// Checks recovery from the failure `first` and from later ones, which may interrupt recovery.
 fn check_recovery(seed: u64, first: Plan, rng: &mut SimRng) {
     let mut log = LogHistory::new(seed);
     log.disk.plan(first);

@@ -15,7 +15,7 @@ use super::history::{
 pub(super) struct LogDamage<'a> {
     log: &'a LogHistory,
     before: BTreeMap<PathBuf, Vec<u8>>,
-    /// Whether a checksum was forged. Only the first guarantee in `wal/mod.rs` holds then.
+    /// Whether a checksum was forged. If so, only the first guarantee in `wal/mod.rs` holds.
     forged: bool,
 }
 
@@ -38,17 +38,17 @@ impl<'a> LogDamage<'a> {
         let mut bytes = disk::read(&self.log.disk, &path);
         let sector = input.below(bytes.len() / SECTOR) * SECTOR;
         match kind {
-            // Some sectors are zeros.
+            // Overwrite some sectors with zeros.
             1 => {
                 let count = 1 + input.below(4);
                 bytes.iter_mut().skip(sector).take(count * SECTOR).for_each(|byte| *byte = 0);
             }
-            // A sector has an earlier content.
+            // Revert a sector to its earlier contents.
             2 => {
                 let old = self.log.old.get(&path).and_then(|old| old.get(sector..sector + SECTOR));
                 overwrite_sector(old.map(<[u8]>::to_vec), &mut bytes, sector);
             }
-            // A sector has the content of another sector.
+            // Overwrite a sector with a copy of another sector.
             3 => {
                 let from = input.below(bytes.len() / SECTOR) * SECTOR;
                 overwrite_sector(
@@ -57,7 +57,7 @@ impl<'a> LogDamage<'a> {
                     sector,
                 );
             }
-            // A changed sector has a valid checksum. A disk never does this.
+            // Change a sector and give it a valid checksum. A real disk never does this.
             5 => {
                 self.forged = true;
                 let mut content = bytes.get(sector..).unwrap_or_default().to_vec();

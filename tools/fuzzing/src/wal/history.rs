@@ -24,7 +24,7 @@ pub(crate) mod operation {
     pub(crate) const RELEASE: u8 = 4;
     pub(crate) const REOPEN: u8 = 5;
     pub(crate) const SAVE_FILE_CONTENTS: u8 = 6;
-    /// The number of operations in the cases of the fuzzer. Each of them syncs what it writes.
+    /// The number of operation kinds that fuzz cases use. In a fuzz case, every write is synced.
     pub(crate) const COUNT: u8 = 7;
     pub(crate) const SYNC: u8 = 7;
     pub(crate) const INSTALL: u8 = 8;
@@ -93,7 +93,9 @@ pub(super) struct LogHistory {
     states: Vec<LogState>,
     /// The state that the last sync made durable.
     durable: StateIndex,
-    /// The commit index. Operations never replace committed entries, and snapshot only those.
+    /// The commit index.
+    ///
+    /// Committed entries are never replaced, and snapshots cover only committed entries.
     commit: Index,
     /// The index of the newest snapshot.
     snapshot: Index,
@@ -161,7 +163,8 @@ impl LogHistory {
         let node = disk::open(&self.disk, SEGMENT_BYTES, self.max_snapshots)?;
         let found = self.find_state(&node, self.durable);
         assert!(node.metadata.index >= self.snapshot, "DUR-18: a snapshot is missing");
-        // Up to two regular snapshots, a received one, and one for each failed removal.
+        // Allow up to two regular snapshots, one received snapshot, and one more for each failed
+        // removal.
         let (snapshots, counters) = (node.snapshots.list(), self.disk.counters());
         assert!(snapshots.len() as u64 <= 3 + counters.failed_operations, "{snapshots:?}");
         for info in snapshots {
@@ -269,8 +272,9 @@ impl LogHistory {
     /// Writes the records that lead to these states.
     fn write(&mut self, entries: &[Entry], states: Vec<LogState>) -> Result<()> {
         let before = self.newest().hard_state;
-        // Replace a full segment before the new states are added, so that the end of its seal
-        // belongs to the last state in that segment.
+        // Switch to a new segment, if the current one is full, before adding the new states.
+        // `record_ends` then maps the end of the old segment's seal to the last state in that
+        // segment.
         self.node().wal.prepare(0)?;
         self.record_ends();
         self.states.extend(states);
@@ -328,7 +332,7 @@ impl LogHistory {
         Ok(())
     }
 
-    /// Assigns the newest state to each end of a segment that was not recorded before.
+    /// Maps each segment's current end offset to the newest state, unless it is already mapped.
     fn record_ends(&mut self) {
         let (Some(ends), state_index) = (&mut self.ends, self.states.len() - 1) else { return };
         for path in disk::segments(&self.disk) {

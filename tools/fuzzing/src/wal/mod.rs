@@ -1,20 +1,20 @@
 //! The target `wal_scan`: opens a log with damaged or generated files.
 //!
 //! Guarantees (`docs/on-disk.md`, `DUR-11`, `DUR-12`):
-//! - Whatever the files contain, the directory opens or is rejected as corrupt, foreign or newer,
-//!   with the name of a file. The entries of an opened log have no gaps, their terms do not
-//!   decrease, and the commit index is within the log. The log accepts another entry, and still has
-//!   it after the next open. The exception is a log with a wrong synced end in a sector with a
-//!   valid checksum.
+//! - Whatever the files contain, the directory opens or is rejected as corrupt, foreign or of a
+//!   newer format, with an error that names a file. The entries of an opened log have no gaps,
+//!   their terms do not decrease, and the commit index is within the log. The log accepts another
+//!   entry, and still has it after the next open. Appending is not checked if a sector has a valid
+//!   checksum but a wrong synced end (the offset up to which the segment was durable).
 //! - Realistic disk damage to a synced and closed log never creates content: the reopened log
 //!   consists of a prefix of the written records. How much may be missing depends on the damage:
 //!   - A checksum reveals changed sectors, including sectors that were copied from another offset.
 //!     After such damage, and after the removal or truncation of a file, nothing may be missing.
-//!   - A sector may have lost a whole write, so that it has zeros or an older content. Nothing may
-//!     be missing before the synced end of any remaining sector. If a sector after the loss
-//!     remains, the loss is reported.
-//! - A disk never changes sectors or records and gives them valid checksums. After such changes,
-//!   only the first guarantee holds.
+//!   - A sector may have lost a whole write, so that it contains zeros or older data. Nothing may
+//!     be missing before the synced end of any remaining sector. If a later sector survives,
+//!     recovery reports the loss.
+//! - If sectors or records are changed and given valid checksums, only the first guarantee holds. A
+//!   real disk never causes such damage.
 //!
 //! `history.rs` writes a log and records its states. `damage.rs` damages its files and determines
 //! how much may be missing. `crafted.rs` generates files with arbitrary records. `crashes.rs`

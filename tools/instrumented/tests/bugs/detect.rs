@@ -1,4 +1,4 @@
-//! The ways to detect a bug.
+//! Assertions that a simulation, a script, a fuzz case or a unit test detects an injected bug.
 
 use std::fmt::Debug;
 use std::ops::Range;
@@ -39,9 +39,10 @@ impl Bug {
         self.assert_detected(seeds, &texts, |run| run.profile(profile).calls(0).holders());
     }
 
-    /// Like [`Self::fails_runs`], with envelopes that arrive twice or a second too late.
+    /// Like [`Self::fails_runs`], but some envelopes arrive twice or up to one second late.
     ///
-    /// The simulation injects `fault` often. `ms` is the range of its duration in milliseconds.
+    /// The simulation injects `fault` often. Each time, the fault lasts for a number of
+    /// milliseconds in the range `ms`.
     pub fn fails_late_runs<const N: usize>(
         &self,
         seeds: u64,

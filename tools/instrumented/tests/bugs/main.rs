@@ -1,6 +1,6 @@
 //! Verifies that the tests of this repository detect each bug in `bugs/`.
 //!
-//! The library, the simulator and a fuzz target are compiled here as a single crate. So the
+//! The library, the simulator and a fuzz target are compiled here as a single crate. This way, the
 //! compiler generates code only for the functions that the tests use.
 #![allow(warnings, clippy::all, reason = "other packages check the copied source")]
 

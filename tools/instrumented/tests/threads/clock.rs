@@ -1,4 +1,4 @@
-//! The simulated clock of a node. `sync/time.rs` determines its time.
+//! The simulated clock of a node. It reads the time from `sync/time.rs`.
 
 use crate::sync::time;
 use crate::time::Instant;

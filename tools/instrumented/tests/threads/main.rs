@@ -1,4 +1,4 @@
-//! Tests the library with locks, atomics and threads that a test schedules.
+//! Tests the library under shuttle, which controls how the threads interleave.
 //!
 //! ```text
 //!   src/**              a copy that `build.rs` makes, except for two modules:
@@ -7,8 +7,8 @@
 //! ```
 //!
 //! The library therefore needs no feature and no `cfg` for these tests, and they run the released
-//! code. Each function in [`scenario`] is a short test with one or two nodes, in which threads
-//! interact at one point. It runs with thousands of schedules from a fixed seed.
+//! code. Each function in [`scenario`] is a short test of one interaction between threads, with one
+//! or two nodes. Each test runs with thousands of schedules from a fixed seed.
 //!
 //! `docs/testing.md` describes what the tests cover, and how to replay a failure.
 #![allow(

@@ -27,9 +27,9 @@ fn run(scenario: fn(), schedules: usize) {
     let given = var("SHUTTLE_SCHEDULES")
         .map(|text| text.parse().expect("SHUTTLE_SCHEDULES must be a number"));
     let schedules = given.unwrap_or(schedules);
-    // At each step, run any thread that is not blocked.
+    // At each step, run a random thread that is not blocked.
     run_with(RandomScheduler::new_from_seed(SEED, schedules), scenario);
-    // Run one thread until it blocks, except for a few steps (PCT).
+    // Run each thread until it blocks, but force a thread switch at a few random steps (PCT).
     run_with(PctScheduler::new_from_seed(SEED, PCT_DEPTH, schedules), scenario);
 }
 
@@ -41,7 +41,7 @@ fn config() -> Config {
     let mut config = Config::new();
     // Without optimization, the `raft` crate needs a large stack.
     config.stack_size = 1 << 20;
-    // This detects threads that never stop running. No scenario needs as many steps.
+    // The step limit detects threads that never stop running. No scenario needs this many steps.
     config.max_steps = MaxSteps::FailAfter(100_000);
     config.silence_warnings = true;
     config.failure_persistence = FailurePersistence::File(Some(env!("CARGO_TARGET_TMPDIR").into()));

@@ -76,7 +76,7 @@ fn run(case: &str) -> Result<(), Box<dyn Error>> {
             store.begin().delete(&KeyRange::key(key(number)));
             store.publish();
         }
-        // Write once more, because a compaction keeps the tombstones at its own revision.
+        // Write once more, because a compaction keeps any tombstones at the compacted revision.
         put(&mut store, 0);
         store.compact(store.revision())?;
         let step = GcLimits { work: 256, max_pinned_revisions: 0, oldest_watched: None };

@@ -1,9 +1,9 @@
 //! Checks that no lease ends while its holder still relies on it.
 //!
-//! Members are checked after each of their event-loop iterations. A lease ends when the first
-//! member no longer has it. The checker stores the readings of all clocks at that moment, and
-//! compares every deadline with them, including deadlines that a holder receives later. "True time"
-//! is the simulation's clock:
+//! The checker inspects a member after each iteration of its event loop. A lease counts as ended as
+//! soon as any member has expired or revoked it. The checker stores the readings of all clocks at
+//! that moment, and compares every deadline with them, including deadlines that a holder receives
+//! later. "True time" is the simulation's clock:
 //!
 //! ```text
 //!   true time          ─────────────────────────┼─────────────►  the first member ends lease 7
@@ -66,13 +66,13 @@ struct LeaseEnd {
 struct LeaseClaim {
     node: NodeId,
     lease: LeaseId,
-    /// The lease that is being renewed. `None` once the holder can receive no later deadline.
+    /// The lease that is being renewed, or `None` once the deadline can no longer be extended.
     managed: Option<Weak<ManagedLease>>,
-    /// The latest deadline that the holder received, by the clock of its member.
+    /// The latest deadline that the holder received, on the clock of its member.
     latest: Instant,
 }
 
-/// How long a holder relies on a lease, by the clock of its member.
+/// How long a holder relies on a lease, measured on the clock of its member.
 #[derive(Debug)]
 pub enum Reliance {
     /// The holder relies on the lease as long as it is renewed.
@@ -155,7 +155,7 @@ impl Leases {
         ended.is_some_and(|ended| ended.true_time < at)
     }
 
-    /// Returns how many leases expired in a later term than that of their grant.
+    /// Returns the number of leases that were granted in one term and expired in a later term.
     pub fn expired_in_later_term(&self) -> usize {
         self.expired_in_later_term
     }
@@ -226,7 +226,7 @@ impl LeaseChecker {
         let leases = replica.machine().leases();
         let (applied, term) = replica.machine().applied();
         let all = || (clocks.true_time(), clocks.all().collect());
-        // An expired lease may be deleted later, but can no longer be used.
+        // Treat an expired lease as ended: it is unusable even if it is not deleted yet.
         let exists = |lease| leases.get(lease).is_some_and(|lease| leases.is_alive(lease));
         self.0.lock().observe(node, applied, term, exists, all)
     }
@@ -238,7 +238,7 @@ impl Checker for LeaseChecker {
     }
 
     fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
-        // The indexes of a cluster that never opens mean nothing here.
+        // Skip clusters that are not open: their log indexes are unrelated to the recorded leases.
         let shown = event.replica().filter(|(_, replica)| is_open(replica));
         shown.map_or(Ok(()), |(node, replica)| self.on_iteration(node, replica, clocks))
     }

@@ -73,7 +73,7 @@ impl LogChecker {
         each.collect::<Vec<_>>().join(", ")
     }
 
-    /// Returns the disk of a member, and its contents before each replacement.
+    /// Returns the current disk of a member, followed by its disks that were replaced.
     fn disks_of(&self, id: NodeId) -> impl Iterator<Item = &SyncedDisk> {
         let current = self.members.values().filter(move |member| member.id == id);
         current.map(|member| &member.disk).chain(self.replaced.get(&id).into_iter().flatten())

@@ -1,4 +1,4 @@
-//! Checks the changes of the configuration: when a leader proposes them, and when they are applied.
+//! Checks each configuration change when a leader proposes it, and again when it is applied.
 
 use super::{CheckOutcome, MembersChecker};
 use quorate::NodeId;
@@ -7,7 +7,7 @@ use quorate::internals::{
 };
 
 impl MembersChecker {
-    /// Checks the role of a leader, and the changes that it has appended after the entry `last`.
+    /// Checks that a leader is a voter, and checks the changes that it appended after `last`.
     pub(super) fn check_leader(&self, replica: &Replica, last: LogPosition) -> CheckOutcome {
         let (id, view) = (replica.address().node, replica.inspect());
         if view.log.role != RaftRole::Leader {
@@ -82,7 +82,8 @@ impl MembersChecker {
             if !old.learners.contains(id) {
                 return fail("invariant 2: a new voter was not a learner");
             }
-            // The only voter must stay until it has handed over to its replacement.
+            // A sole voter is exempt: it must stay until it has transferred its leadership to its
+            // replacement.
             let replaced = self.members.get(*id).and_then(|member| member.replaces);
             if replaced.is_some_and(|it| new.voters.contains(&it) && old.voters != [it]) {
                 return fail("invariant 3: a replacement votes together with the old member");

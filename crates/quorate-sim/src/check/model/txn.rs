@@ -1,7 +1,8 @@
 //! Transactions, implemented directly from their rules.
 //!
 //! The model chooses the branches, checks that all operations in them can succeed, and then
-//! executes the operations. The first two steps examine the previous state and change nothing.
+//! executes the operations. The first two steps examine the state before the transaction, and
+//! change nothing.
 
 use super::{CallError, CallResponse, Kv, Model, TxnCommand};
 use quorate::Revision;
@@ -34,13 +35,15 @@ impl Model {
         let ChosenBranch { succeeded, steps } = self.choose_branch(txn, now);
         let responses = steps.iter().map(|step| match step {
             ChosenOp::Op(OpCommand::Range(query)) => self.read_range(query, now),
-            _ => CallResponse::Compacted { revision: now }, // a write: fails the comparison
+            _ => CallResponse::Compacted { revision: now }, // a write: matches no response
         });
         CallResponse::Txn { revision: now, succeeded, responses: responses.collect() }
     }
 
-    /// Chooses the branches. All conditions are evaluated on the previous state, including those of
-    /// nested transactions (`TXN-5`). The success branch runs if all conditions hold (`TXN-1`).
+    /// Chooses the branches.
+    ///
+    /// All conditions are evaluated on the state before the transaction, including the conditions
+    /// of nested transactions (`TXN-5`). The success branch runs if all conditions hold (`TXN-1`).
     fn choose_branch<'a>(&self, txn: &'a TxnCommand, now: Revision) -> ChosenBranch<'a> {
         let succeeded = txn.compares.iter().all(|compare| self.holds(compare, now));
         let branch = if succeeded { &txn.success } else { &txn.failure };

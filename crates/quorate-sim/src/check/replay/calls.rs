@@ -10,7 +10,7 @@ use quorate::{Index, NodeId, WriteOutcome};
 /// A write that has taken effect.
 #[derive(Debug)]
 pub(super) struct AppliedWrite {
-    /// The entry with which the write took effect.
+    /// The index of the entry at which the write took effect.
     pub(super) index: Index,
     /// The member that received the call.
     pub(super) member: NodeId,
@@ -28,7 +28,7 @@ impl AppliedWrite {
 }
 
 impl Replay {
-    /// Returns the current state, for a call to `node` that begins now.
+    /// Returns the state to record at the start of a call to `node`.
     pub fn begin_call(&self, node: NodeId) -> CallStart {
         let member = self.member(node);
         CallStart {
@@ -69,8 +69,8 @@ impl Replay {
 
     /// Finds the applied write that explains the response, and removes it from `unconfirmed`.
     fn confirm_write(&mut self, call: &RecordedCall, response: &CallResponse) -> CheckOutcome {
-        // Equal writes are interchangeable. Take the earliest write, because calls that began later
-        // need a later entry.
+        // Equal writes are interchangeable. Take the earliest write, because a call that began
+        // later may match only the later entries.
         let explains_response =
             |write: &AppliedWrite| write.matches_call(call) && write.response == *response;
         if let Some(at) = self.unconfirmed.iter().position(explains_response) {
@@ -85,8 +85,7 @@ impl Replay {
         })
     }
 
-    /// Checks that a read returns the state of the model at the revision in its header, and that
-    /// this state is new enough.
+    /// Checks that a read matches the model at the revision in its header, and is not stale.
     fn check_read(
         &self,
         call: &RecordedCall,

@@ -28,12 +28,13 @@ use quorate::{Event, EventKind, KeyRange, KeyValue, NodeId, Revision};
 /// The options of a watcher.
 #[derive(Clone, Debug)]
 pub struct WatcherSpec {
-    /// The key prefix of the scoped handle that started the watcher. All watched keys start with
-    /// it, but the events contain the keys without it.
+    /// The key prefix of the scoped handle that started the watcher.
+    ///
+    /// All watched keys start with this prefix, but the keys in the events omit it.
     pub scope: Bytes,
     /// The watched range, without the scope.
     pub range: KeyRange,
-    /// The start revision. With `None`, only changes after the start are delivered.
+    /// The start revision. With `None`, the watcher delivers only changes made after its creation.
     pub from: Option<Revision>,
     pub no_puts: bool,
     pub no_deletes: bool,
@@ -95,7 +96,7 @@ impl DeliveredEvent {
     }
 }
 
-/// Converts a record from a handle with this scope, and adds the scope to its key.
+/// Converts a record to a `Kv`, and prepends `scope` to its key, which a scoped handle omits.
 pub fn with_scope(scope: &[u8], kv: &KeyValue) -> Kv {
     let kv = Kv::from(kv);
     Kv { key: Bytes::from([scope, kv.key.as_ref()].concat()), ..kv }
@@ -128,7 +129,7 @@ pub struct WatcherCheck {
     installs: u64,
     /// Whether the watcher's first revision was not compacted yet when the watcher started.
     start_was_readable: bool,
-    /// The maximum lag of the watcher, in revisions, up to which garbage collection waits for it.
+    /// Garbage collection waits for the watcher if it lags by at most this many revisions.
     max_pinned: u64,
     /// The first revision that the watcher may deliver.
     first: Revision,
@@ -204,7 +205,7 @@ impl WatcherCheck {
         self.check_batch(replay, &[], upto, false)
     }
 
-    /// Checks a batch that claims to complete the watcher's events up to revision `upto`.
+    /// Checks a batch, after which the watcher must have delivered all events up to `upto`.
     pub fn check_batch(
         &mut self,
         replay: &Replay,
@@ -343,8 +344,10 @@ impl WatcherCheck {
         Ok(())
     }
 
-    /// Returns the events that a batch must contain. For a fragment, the result also has all events
-    /// of the revision after `upto`, although the fragment contains only the first of them.
+    /// Returns the events that a batch must contain.
+    ///
+    /// For a fragment, the result also has all events of the revision after `upto`, although the
+    /// fragment contains only a prefix of those events.
     fn expected_events<'a>(
         &self,
         replay: &'a Replay,
@@ -445,8 +448,9 @@ impl WatcherCheck {
         Err(format!("justified (WAT-8, WAT-11, WAT-30, WAT-33): ends with {ended:?}, but {why}"))
     }
 
-    /// Describes what the watcher still has to deliver at the end of a run: an event, or the error
-    /// that its node has stopped.
+    /// Returns an error message if the watcher still has something to deliver at the end of a run.
+    ///
+    /// That is either an event, or the error that reports that its node has stopped.
     pub fn missing(&self, replay: &Replay) -> Option<String> {
         let member = replay.member(self.node);
         if self.ended.is_some() {

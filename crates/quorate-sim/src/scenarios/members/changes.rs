@@ -113,7 +113,7 @@ fn a_learner_that_lags_is_not_promoted() {
     scenario.settle_with_voters("a b c");
 }
 
-/// The new leader has the pending change, but not the configuration that its predecessor proposed.
+/// The new leader knows of the pending change, but lacks the old leader's configuration entry.
 #[test]
 fn a_new_leader_continues_a_change() {
     let scenario = MemberScenario::new(5);

@@ -26,7 +26,8 @@ fn restart_c_with_disk(scenario: &MemberScenario, disk: &MemoryDisk) {
 fn a_write_through_an_old_disk_copy_gets_no_stale_response() {
     let scenario = MemberScenario::new(3);
     let copy = copy_between_writes(&scenario, true);
-    // Only the number of the boot can reveal the copy: the others forget what `c` has acknowledged.
+    // Restart the other members, so that they forget which entries `c` has acknowledged. Then only
+    // the boot number can reveal the old copy.
     scenario.crash("c").unwrap();
     scenario.restart("a");
     scenario.restart("b");
@@ -41,7 +42,7 @@ fn a_write_through_an_old_disk_copy_gets_no_stale_response() {
     scenario.settle_with_voters("a b c");
 }
 
-/// The boot count of the copy soon exceeds the one that the others know.
+/// After a few restarts, the copy's boot count exceeds the count that the other members know.
 #[test]
 fn restarts_do_not_make_a_recognized_copy_look_current() {
     let scenario = MemberScenario::new(3);
@@ -77,7 +78,7 @@ fn a_copy_from_the_latest_boot_is_recognized_while_the_leader_is_down() {
     scenario.settle_with_voters("a b c");
 }
 
-/// MEM-38, BST-22. Without the autopilot, the node needs the name and the address of its member.
+/// MEM-38, BST-22. Without the autopilot, the node must keep the old member's name and address.
 #[test]
 fn a_member_heals_from_an_empty_disk_and_from_both_kinds_of_copies() {
     for configure in [|config| config, without_autopilot] {

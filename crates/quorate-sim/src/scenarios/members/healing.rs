@@ -11,7 +11,7 @@ use quorate::members::MemberState;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 impl MemberScenario {
-    /// Returns the contents of the files of a machine whose paths contain `text`.
+    /// Returns the contents of each file on machine `name` whose path contains `text`.
     fn contents(&self, name: &str, text: &str) -> Vec<Vec<u8>> {
         let files = self.files(name).into_iter();
         let files = files.filter(|(path, _)| path.to_string_lossy().contains(text));
@@ -32,7 +32,7 @@ fn bst_22_damaged_files_stay_in_place_until_a_quorum_has_agreed() {
     it.damage("c");
     let (old, before, log) = (it.id_of("c"), it.files("c"), it.contents("c", ".wal"));
     it.start_and_wait("c");
-    // The leader receives the request, and cannot commit it.
+    // Let the leader receive the request from `c`, then cut the link so that it cannot commit.
     it.wait_until(|| it.satisfies("a", |replica| replica.inspector().pending_writes() > 0));
     it.cut_and_drop("a", "b");
     it.advance(ELECTION * 10);
@@ -66,7 +66,7 @@ fn bst_22_a_crash_at_each_disk_operation_of_a_healing_loses_no_file() {
 #[test]
 fn bst_23_a_member_heals_again_only_after_it_has_run_for_an_hour() {
     for (pause, heals) in [(HOUR - ELECTION * 60, false), (HOUR + ELECTION * 60, true)] {
-        // Long timers make the hour cheap.
+        // Use long timeouts, so that simulating an hour takes few events.
         let it = MemberScenario::with(3, |config| {
             config.heartbeat_interval(ELECTION).election_timeout(ELECTION * 5)
         });

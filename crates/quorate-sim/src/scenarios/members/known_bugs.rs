@@ -24,8 +24,9 @@ fn members_that_never_start_do_not_delay_writes() {
     scenario.settle_with_voters("a");
 }
 
-/// Isolates `a` while its log has the uncommitted removal of `c`. The next leader refuses that
-/// removal.
+/// Isolates `a` while its log contains the uncommitted removal of `c`.
+///
+/// The next leader refuses that removal.
 fn isolate_leader_during_removal(scenario: &MemberScenario) {
     scenario.begin(scenario.at("a").remove(scenario.id_of("c")));
     scenario.wait_until(|| scenario.satisfies("a", has_uncommitted_change));
@@ -162,8 +163,8 @@ fn a_slow_joiner_does_not_remove_itself_because_of_older_entries() {
     scenario.add("a", "d");
     scenario.remove("a", "d");
     scenario.put("a", 30);
-    // Neither `c` nor the snapshot of the leader lists the new `d`, and both know that an earlier
-    // `d` was removed.
+    // The new `d` is missing from the member list of `c` and from the leader's snapshot. Both
+    // record that an earlier `d` was removed.
     scenario.cut("a", "c").unwrap();
     scenario.cut("b", "c").unwrap();
     scenario.invite("a", "d");

@@ -47,8 +47,7 @@ fn a_large_delete_ends_if_the_quorum_depends_on_a_member_that_needs_a_new_snapsh
     scenario.settle_with_voters("a b c");
 }
 
-/// SEL-14. The snapshot makes the caller's member skip the steps that contain the transaction's
-/// read.
+/// SEL-14. The caller's member installs a snapshot, so it never executes the transaction's read.
 #[test]
 fn a_caller_gets_no_partial_response_if_its_member_installs_a_snapshot_during_its_command() {
     let scenario = with_small_steps(with_snapshots);
@@ -64,7 +63,7 @@ fn a_caller_gets_no_partial_response_if_its_member_installs_a_snapshot_during_it
     });
     scenario.wait_until(|| scenario.satisfies("a", has_unfinished_command));
     let first_step = scenario.inspect("a", |replica| replica.machine().applied().0);
-    // The put is postponed, but its entry makes a snapshot due.
+    // This put waits for the transaction, but its log entry is large enough to trigger a snapshot.
     let put = scenario.store("a").unwrap().put("large", vec![0; 500 << 10]);
     scenario.spawn(async move { drop(put.await) });
     scenario.wait_until(|| {

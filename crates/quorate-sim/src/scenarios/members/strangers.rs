@@ -63,8 +63,7 @@ fn a_stranger_cannot_affect_founders_or_invited_members() {
     it.settle_with_voters("a b c d");
 }
 
-/// MEM-34, MEM-43. The stranger asks for the place of a silent member, and claims to be that
-/// member.
+/// MEM-34, MEM-43. The stranger asks to replace a silent member, and claims to be that member.
 #[test]
 fn probes_and_answers_of_a_stranger_achieve_nothing_without_the_autopilot() {
     let it = MemberScenario::with(3, without_autopilot);
@@ -114,7 +113,7 @@ fn a_former_member_does_not_halt_the_last_voter() {
     it.settle_with_voters("a");
 }
 
-/// MEM-35. `c` knows the secret of the removal, and none of the members that run when it returns.
+/// MEM-35. When `c` restarts, it knows no running member, but has the secret from `d`'s removal.
 #[test]
 fn a_member_reconnects_despite_forged_views_of_a_former_member() {
     let it = MemberScenario::with(4, without_autopilot);
@@ -138,7 +137,9 @@ fn a_member_reconnects_despite_forged_views_of_a_former_member() {
     it.settle_with_voters("c e f");
 }
 
-/// MEM-34. The transport would reject a new member while its id is listed with another name.
+/// MEM-34. A stranger must not be able to bind an unknown id to a name.
+///
+/// Otherwise, the transport would reject a new member that has this id and a different name.
 #[test]
 fn a_stranger_cannot_block_an_unknown_id_at_a_member_without_a_leader() {
     let it = MemberScenario::new(3);

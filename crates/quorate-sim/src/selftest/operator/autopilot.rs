@@ -1,4 +1,4 @@
-//! The physical events from which a cluster with the autopilot must recover without any call.
+//! Physical events from which the autopilot must recover without any membership calls.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::world::World;
 use quorate::internals::with_name;
 use quorate::members::MemberList;
 
-/// The machine that runs a second replica with the name of another one.
+/// The machine that runs a duplicate replica, which has the name of an existing member.
 const TWIN_MACHINE: &str = "twin";
 
 impl Operator {
@@ -59,7 +59,7 @@ impl Operator {
         self.cluster.wipe(name).and_then(|()| self.cluster.start(name)).ok()
     }
 
-    /// Switches a machine off, without a word to the cluster.
+    /// Switches a machine off without notifying the cluster.
     async fn switch_off(&mut self) -> Option<()> {
         let member = self.pick_when(may_lose_disk).await?;
         self.set_activity(&format!("switches {} off", member.name));
@@ -69,7 +69,10 @@ impl Operator {
         is_removed.then(|| self.cluster.record_rare_path(RarePath::SilentMemberRemoved))
     }
 
-    /// Lets a member leave. It stops even if that fails, so the others need a quorum without it.
+    /// Makes a member leave the cluster.
+    ///
+    /// The member stops even if its removal fails, so the operator picks only a member that the
+    /// quorum does not need.
     async fn leave(&mut self) -> Option<()> {
         (!self.plan.has_holders).then_some(())?;
         let member = self.pick_when(may_lose_disk).await?;
@@ -100,8 +103,8 @@ impl Operator {
 
     /// Runs a second replica with the name of a member for a while.
     ///
-    /// The twin takes the place of the member if that is silent, so it may stop only when the
-    /// others have a quorum without it.
+    /// If the original member becomes silent, the duplicate replaces it. The operator therefore
+    /// stops the duplicate only when the other members have a quorum without it.
     async fn duplicate_name(&mut self) -> Option<()> {
         let has_spare = |world: &World, node: &SimNode| {
             may_lose_disk(world, node)
@@ -134,7 +137,8 @@ impl Operator {
                 self.wipe_halted().await?;
             }
             let mut world = self.world();
-            // Readiness cannot know of damage that no node has read yet.
+            // Stop the update if a disk is damaged. A node reports that it is ready until it reads
+            // the damaged data.
             let has_damage = world.nodes.iter().any(|it| it.is_damaged && it.can_run());
             (world.faults_enabled && !has_damage).then_some(())?;
             if !world.has_quorum_of(|other| other.name != name) {
@@ -147,7 +151,7 @@ impl Operator {
         Some(())
     }
 
-    /// Restarts a node that has refused to heal, if there is one, and waits a moment.
+    /// Wipes and restarts a node that has refused to heal, if there is one, and waits a moment.
     async fn wipe_halted(&mut self) -> Option<()> {
         let halted =
             self.world().nodes.iter().find(|it| needs_empty_disk(it)).map(|it| it.name.clone());
@@ -155,7 +159,9 @@ impl Operator {
         self.pause().await
     }
 
-    /// Raises the minimum to the number of voters, because the final checks stop members for long.
+    /// Raises the minimum number of voters to the current number of members.
+    ///
+    /// The final checks stop members for a long time, and the autopilot must not remove them.
     pub(super) async fn keep_all_voters(&mut self) -> Option<()> {
         let count = self.cluster.names().len();
         self.set_activity(&format!("sets the minimum to {count} voters"));

@@ -8,11 +8,11 @@ use crate::world::machines::running_members;
 use quorate::internals::{RaftRole, Replica};
 use quorate::members::MemberInfo;
 
-/// How often the operator checks the condition of a step before it gives up.
+/// The number of times that the operator checks the precondition of a step before it gives up.
 const MAX_CONDITION_CHECKS: usize = 20;
 
 impl Operator {
-    /// Starts a member with an empty disk, or leaves it off so that another one replaces it.
+    /// Wipes a member's disk, then either restarts the member or leaves it off to be replaced.
     pub(super) async fn wipe(&mut self) -> Option<()> {
         let member = self.pick_when(may_lose_disk).await?;
         self.set_activity(&format!("wipes {}", member.name));
@@ -66,7 +66,9 @@ impl Operator {
         Some(())
     }
 
-    /// Starts a machine with the address that the cluster knows, which a new directory lacks.
+    /// Starts a machine, configured with the address under which the cluster knows the member.
+    ///
+    /// The address must come from the configuration because a new directory does not contain it.
     fn start_without_data(&self, member: &MemberInfo) -> Option<()> {
         let MemberInfo { name, address, .. } = member;
         self.cluster.configure(name, |config| config.address(address)).ok()?;
@@ -106,7 +108,7 @@ impl Operator {
     }
 }
 
-/// Returns whether all members run, and no change of the members is in the log of the leader.
+/// Returns whether no member is down and the leader has no unapplied entry or pending change.
 pub(super) fn is_idle(world: &World) -> bool {
     let replicas = || world.nodes.iter().filter_map(SimNode::replica);
     let term = replicas().map(Replica::term).max();

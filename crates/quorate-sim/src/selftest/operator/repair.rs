@@ -1,26 +1,29 @@
-//! The operator finishes all changes: every member runs with its data, and no other node runs.
+//! Finishes all membership changes, until every member runs with its data and no other node runs.
 
 use super::Operator;
 use crate::node::{ProcessState, SimNode};
 use crate::world::World;
+use quorate::NodeId;
 use quorate::members::{MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay};
 
 /// The next step that the operator takes to finish the changes of the members.
 enum Repair {
-    /// The operator waits for this event, which needs no action.
+    /// The operator only has to wait for the described event.
     Await(String),
     /// This member has lost its data, and no node is about to take its place.
     Replace(MemberInfo),
-    /// The node on this machine has no place and cannot learn that, so the operator stops it.
+    /// This replacement was demoted, so it replaces the old voter only after a call to `promote`.
+    Promote(NodeId),
+    /// The node on this machine is not a member and cannot find out, so the operator stops it.
     SwitchOff(usize),
-    /// The node on this machine does not heal a second time, so the operator empties its disk.
+    /// The node on this machine refuses to heal a second time, so the operator wipes its disk.
     Wipe(String),
-    /// The autopilot removes a dead voter only if another replica takes its place.
+    /// The operator adds a machine, because the autopilot needs a replacement for a dead voter.
     AddMachine,
 }
 
 impl Operator {
-    /// Returns the list of the members when no change is left to finish.
+    /// Finishes all incomplete membership changes, and returns the resulting member list.
     pub(super) async fn repair(&mut self) -> Option<MemberList> {
         loop {
             let list = self.list().await?;
@@ -33,6 +36,10 @@ impl Operator {
                     let spare = self.unused_machine(&list).filter(|_| self.rng.chance(500_000));
                     let (name, address) = spare.unwrap_or((lost.name, lost.address));
                     self.replace(lost.id, &name, &address).await;
+                }
+                Some(Repair::Promote(id)) => {
+                    self.set_activity(&format!("promotes the replacement {id}"));
+                    self.call_with_retries(None, |members| members.promote(id)).await;
                 }
                 Some(Repair::SwitchOff(position)) => self.world().switch_off(position),
                 Some(Repair::Wipe(name)) => self.restart_empty(&name)?,
@@ -57,6 +64,12 @@ fn next_repair(world: &World, list: &MemberList) -> Option<Repair> {
     };
     if let Some(lost) = list.members.iter().find(is_lost) {
         return Some(Repair::Replace(lost.clone()));
+    }
+    let is_demoted = |it: &&MemberInfo| {
+        it.replaces.is_some() && it.promotion_delay == Some(PromotionDelay::Manual)
+    };
+    if let Some(demoted) = list.members.iter().find(is_demoted) {
+        return Some(Repair::Promote(demoted.id));
     }
     for member in &list.members {
         let event = match member.promotion_delay {
@@ -107,7 +120,7 @@ pub(super) fn needs_empty_disk(node: &SimNode) -> bool {
     matches!(node.state, ProcessState::Refused | ProcessState::Retired(MemberState::DataLost))
 }
 
-/// Returns whether a node searches from an address, or may do so when it has opened.
+/// Returns whether a node is searching for its cluster from `address`, or may do so once it opens.
 pub(super) fn claims(node: &SimNode, address: &str) -> bool {
     match node.replica() {
         Some(replica) => !replica.inspector().is_member() && replica.own_address() == address,

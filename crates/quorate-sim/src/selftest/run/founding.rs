@@ -1,4 +1,4 @@
-//! How the cluster of a run begins. The clients and the faults do not wait for it.
+//! Founds the cluster of a run, while the clients and the faults are already active.
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use crate::node::SimNode;
 use crate::rng::{Seed, SimRng};
 use quorate::Config;
 
-/// The beginning of a cluster.
+/// The parameters that determine how a cluster is founded.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Founding {
     method: FoundingMethod,
     members: usize,
     election: Duration,
-    /// Whether the seeds are the addresses of the replicas, and not one name.
+    /// Whether the seeds list each replica's address, instead of one name that resolves to all.
     lists_seeds: bool,
 }
 
@@ -25,7 +25,7 @@ pub(super) struct Founding {
 enum FoundingMethod {
     /// All members are voters from the start.
     Prepared,
-    /// This number of replicas call `found`.
+    /// The given number of replicas call `found`.
     Calls(usize),
     IfAllEmpty,
 }
@@ -33,8 +33,9 @@ enum FoundingMethod {
 impl Founding {
     pub(super) fn draw(seed: Seed, settings: &RunSettings, changes_members: bool) -> Self {
         let mut rng = SimRng::for_component(seed, "founding");
-        // Founders with a second member never join each other. So the replicas that remain must be
-        // enough to open one of the clusters, and must be able to give up an invitation.
+        // Limit the number of founders, because two unopened clusters never merge once each has a
+        // second member. The remaining replicas must be enough to open one of the clusters, and
+        // must be able to give up an invitation.
         let max_founders = match settings.members {
             2 | 3 if settings.autopilot => settings.members,
             5 if settings.autopilot => 2,
@@ -51,7 +52,7 @@ impl Founding {
         Self { method, members: settings.members, election: settings.election, lists_seeds }
     }
 
-    /// Returns a builder whose members have these settings, and those of the founding.
+    /// Returns a builder that configures each member with `settings` and the founding method.
     pub(super) fn builder(
         self,
         seed: Seed,
@@ -90,7 +91,7 @@ impl Founding {
         cluster.failure().map_or(Ok(()), Err)
     }
 
-    /// Repeats the call until the founding is complete. Most calls are refused.
+    /// Calls `found` repeatedly until the founding is complete. Most calls are refused.
     async fn call_found(self, cluster: Cluster, name: String) {
         while cluster.shared.world.lock().is_founding {
             if let Ok(call) = cluster.found(&name) {
@@ -100,7 +101,7 @@ impl Founding {
         }
     }
 
-    /// Ends the founding when all replicas vote in an open cluster.
+    /// Marks the founding as complete once all replicas are voters of an open cluster.
     async fn watch(self, cluster: Cluster) {
         let votes =
             |node: &SimNode| node.replica().is_some_and(|it| is_open(it) && has_final_role(it));
@@ -118,7 +119,7 @@ impl Founding {
     }
 }
 
-/// Checks that all replicas soon vote, after the faults have ended.
+/// Checks that all replicas become voters soon after the faults have ended.
 pub(super) fn wait_for_members(cluster: &Cluster, settings: &RunSettings) -> Result<(), Failure> {
     let bound = settings.election * MEMBER_CHANGE_ELECTIONS;
     if !cluster.run_until(bound, |it| !it.shared.world.lock().is_founding)? {

@@ -59,7 +59,9 @@ pub(super) fn check_after_faults(
     check_sessions(cluster, settings, checks)
 }
 
-/// Checks that no session is lost without a fault (`REC-1`), and no lease outlives it (`REC-3`).
+/// Checks that no session is lost without a fault (`REC-1`).
+///
+/// Also checks that no lease outlives its session (`REC-3`).
 ///
 /// The sessions have the shortest TTL.
 fn check_sessions(

@@ -43,8 +43,9 @@ use quorate::{LeaseId, Result, Session, Store};
 /// The number of the client that enqueues items.
 const PRODUCER: u64 = 1;
 
-/// The maximum time from the loss of a session until a task that awaits the loss wakes, measured on
-/// the member's clock.
+/// The maximum delay between the loss of a session and the wake-up of a task that awaits it.
+///
+/// The delay is measured on the member's clock.
 const MAX_WAKE_DELAY: Duration = Duration::from_millis(50);
 
 /// The parameters of the clients that use leases in one run.
@@ -122,7 +123,7 @@ struct SharedByHolders {
     abandoned: Mutex<Vec<AbandonedLeadership>>,
     /// The guards of the abandoned leaderships. Dropping them would delete the keys.
     abandoned_guards: Mutex<Vec<Arc<dyn Guard>>>,
-    /// The number of clients that have not ended, without observers and the client that enqueues.
+    /// The number of clients that are still running, not counting observers and the producer.
     active_clients: AtomicUsize,
     /// The queues and barriers at which clients wait, once for each waiting client.
     waiting: Mutex<Vec<Bytes>>,
@@ -156,17 +157,20 @@ struct HeldSession {
     session: Session,
     member: MemberHandle,
     view: SessionView,
-    /// The session has a key that is never released. Other clients wait for that key until the
-    /// session ends.
+    /// Whether the session has a key that is never released.
+    ///
+    /// Other clients wait for that key until the session ends.
     has_leaked_key: bool,
-    /// The session has waited in a queue, so its lease is not offered to other clients.
+    /// Whether the session has waited in a queue, in which case its lease is not offered to others.
     ///
     /// A client that adopts the lease could otherwise wait for a key of the same lease that the
     /// previous process has not deleted yet.
     has_waited: bool,
-    /// The client that adopts the lease can resume a leadership, so the lease must not be revoked.
+    /// Whether the session has left a leadership for another client to resume.
+    ///
+    /// That client adopts the lease, so the lease must not be revoked.
     is_abandoned: bool,
-    /// The session has resumed a leadership, which its previous client may still release.
+    /// Whether the session has resumed a leadership, which the previous client may still release.
     has_resumed: bool,
 }
 
@@ -227,8 +231,9 @@ impl Holder {
         Some(MemberHandle { name, process, store })
     }
 
-    /// Draws a TTL. Some TTLs are below the minimum, and the cluster raises them to the minimum
-    /// (`LSE-4`).
+    /// Draws a TTL.
+    ///
+    /// Some TTLs are below the minimum, and the cluster raises them to the minimum (`LSE-4`).
     fn ttl(&mut self) -> Duration {
         if self.rng.chance(200_000) {
             return Duration::ZERO;
@@ -512,8 +517,8 @@ struct SessionView {
 impl SessionView {
     /// Checks a session, and returns whether it is lost.
     ///
-    /// `now` is the time of the member's clock. `is_alive` is true if the lease and the member
-    /// still exist, so that the session can end only because its time is over.
+    /// `now` is the time of the member's clock. `is_alive` is true if the lease still exists and
+    /// the member is still running. In that case, the session may be lost only after its deadline.
     fn check(&mut self, session: &Session, now: Instant, is_alive: bool) -> Result<bool, String> {
         let deadline = session.managed_lease().deadline();
         let (lost, remaining) = (session.is_lost(), session.remaining());

@@ -80,8 +80,9 @@ macro_rules! with_query_options {
     }};
 }
 
-/// Applies the options of a put. This is a macro because single puts and puts in transactions have
-/// different builders.
+/// Applies the options of a put.
+///
+/// This is a macro because single puts and puts in transactions have different builders.
 macro_rules! with_put_options {
     ($call_builder:expr, $put:expr) => {{
         let (put, call_builder) = ($put, $call_builder);
@@ -159,7 +160,8 @@ fn to_public_op(op: &OpCommand) -> quorate::Op {
             let nested = nested.fold(quorate::Op::txn(), TxnOp::when);
             nested.then(to_public_ops(&txn.success)).or_else(to_public_ops(&txn.failure)).into()
         }
-        // Random calls contain no enqueue operation: `holder/queue.rs` enqueues in transactions.
+        // Random calls never contain an enqueue, so this arm returns an empty transaction.
+        // `holder/queue.rs` tests enqueues in transactions.
         OpCommand::Enqueue(_) => quorate::Op::from(
             quorate::Op::txn().then(to_public_ops(&[])).or_else(to_public_ops(&[])),
         ),

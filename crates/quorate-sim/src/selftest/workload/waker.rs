@@ -60,7 +60,7 @@ pub(super) struct Timeout<F> {
     sleep: Sleep,
 }
 
-/// Waits for `future` for up to `limit`. The output is `None` if the time is over.
+/// Waits for `future` for up to `limit`. The output is `None` if the limit expires first.
 pub(super) fn with_timeout<F: Future>(clock: &Clock, limit: Duration, future: F) -> Timeout<F> {
     Timeout { future: Box::pin(future), waker: WakeTracker::new(), sleep: clock.sleep(limit) }
 }

@@ -91,7 +91,7 @@ impl WatchWorkload {
     }
 }
 
-/// A consumer. It usually continues where its previous watcher has ended.
+/// A client that reads from watchers, usually resuming where its previous watcher ended.
 struct Consumer {
     cluster: Cluster,
     rng: SimRng,
@@ -100,7 +100,7 @@ struct Consumer {
     keys: u64,
     /// The highest revision that the consumer has received.
     newest: Revision,
-    /// The member of the previous watcher.
+    /// The member on which the previous watcher ran.
     last_member: Option<NodeId>,
 }
 
@@ -116,7 +116,7 @@ struct ConsumerBehavior {
     requests_progress: bool,
 }
 
-/// The member of a watcher.
+/// The member on which a watcher runs.
 struct WatchedMember {
     node: NodeId,
     store: Store,
@@ -150,7 +150,7 @@ impl Consumer {
 
     // ---- beginning
 
-    /// Starts a single watcher, a watcher after a list, or a watch set, at a random running member.
+    /// Starts a single watcher, a list-and-watch, or a watch set on a random running member.
     async fn begin(&mut self, options: &WatcherSpec) -> Option<(WatchedMember, WatchClient)> {
         let mut names = self.cluster.names();
         names.retain(|name| self.cluster.is_up(name).unwrap_or_default());
@@ -235,8 +235,7 @@ impl Consumer {
         Some(WatchClient::one(listing.watcher, id, options))
     }
 
-    /// Lists a range. Returns the options of a watcher that starts directly after the revision of
-    /// the list.
+    /// Lists a range, and returns options for a watcher that starts at the next revision.
     async fn list(&mut self, target: &WatchedMember, options: &WatcherSpec) -> Option<WatcherSpec> {
         let read = scoped_store(&target.store, options).range(options.range.clone()).serializable();
         let listed = read.timeout(LIST_TIMEOUT).await.ok()?;
@@ -324,7 +323,7 @@ impl Consumer {
                     }
                 }
                 WakeReason::Time if self.cancel_or_add(client, target) => {
-                    if client.is_set() {
+                    if client.is_watch_set() {
                         behavior.until = self.draw_deadline();
                     }
                 }
@@ -348,7 +347,7 @@ impl Consumer {
 
     /// Passes an update to the checkers.
     ///
-    /// Breaks if a watcher has ended. The value is the point from which to resume, if any.
+    /// Returns `Break` if a watcher has ended, with the point from which to resume, if any.
     fn handle_update(
         &mut self,
         client: &mut WatchClient,
@@ -414,7 +413,8 @@ impl Consumer {
         target: &WatchedMember,
         resume: Option<&ResumePoint>,
     ) -> bool {
-        let Some(resume) = resume.filter(|_| client.is_set() && !client.watchers.is_empty()) else {
+        let Some(resume) = resume.filter(|_| client.is_watch_set() && !client.watchers.is_empty())
+        else {
             return false;
         };
         if self.rng.chance(500_000) {
@@ -429,8 +429,9 @@ impl Consumer {
         true
     }
 
-    /// May cancel or add a watcher at the consumer's deadline. Returns false if the consumer should
-    /// drop the client instead.
+    /// Randomly cancels or adds a watcher when the consumer's deadline has passed.
+    ///
+    /// Returns false if the consumer should drop the client instead.
     fn cancel_or_add(&mut self, client: &mut WatchClient, target: &WatchedMember) -> bool {
         let chance = self.rng.below(10);
         if chance < 3 {
@@ -440,7 +441,7 @@ impl Consumer {
             }
             return active.is_some();
         }
-        if chance < 6 && client.is_set() {
+        if chance < 6 && client.is_watch_set() {
             let other = self.draw();
             return self.add(client, target, &other).is_some();
         }

@@ -15,7 +15,7 @@ use crate::{NodeId, Result, WriteOutcome, sync};
 /// The timeout of `close`, which is shorter than all other timeouts.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// More steps than a node needs to found a cluster and to acknowledge a write.
+/// An upper bound on the scheduler steps needed to found a cluster and acknowledge a write.
 const FOUNDING_STEPS: usize = 400;
 
 /// Returns whether a call succeeded. If not, checks that it failed because the node is closed.
@@ -63,7 +63,8 @@ pub fn closing_responds_to_all_callers() {
 
 /// Closes a node while the disk blocks a write for longer than the timeout.
 ///
-/// When the disk continues, the directory is unlocked, although handles of the node still exist.
+/// Once the write completes, the directory must be unlocked, even though handles to the node still
+/// exist.
 pub fn the_directory_is_unlocked_after_a_blocked_write() {
     let manual = ManualNode::leader();
     let (disk, store) = (manual.disk.clone(), manual.store());
@@ -92,14 +93,13 @@ pub fn the_directory_is_unlocked_after_a_blocked_write() {
 
 /// Closes a node while the disk blocks the preparation of the next segment.
 ///
-/// The directory must be unlocked when the disk continues.
+/// The directory must be unlocked once the disk is no longer blocked.
 pub fn the_directory_is_unlocked_after_blocked_housekeeping() {
     let manual = ManualNode::leader();
     let (disk, store) = (manual.disk.clone(), manual.store());
     let node = manual.run();
     disk.block_housekeeping();
-    // This write fills the segment. Its caller awaits the response, so the log thread does the
-    // work.
+    // This write fills the segment. The caller is async, so the log thread performs the disk I/O.
     block_on(store.put("a", vec![0; 70 << 10])).expect("the node leads");
     disk.wait_for_blocked_sync();
     let error = while_time_passes(move || node.close(CLOSE_TIMEOUT).wait())
@@ -165,7 +165,8 @@ pub fn a_node_halts_while_it_closes() {
 
 /// Closes a node while its snapshot thread may be creating the directory of a founder.
 ///
-/// The directory has the cluster if `found` has succeeded, and the write if it was acknowledged.
+/// If `found` succeeded, the directory must contain the cluster. If the write was acknowledged, the
+/// directory must also contain the write.
 pub fn a_node_closes_while_it_founds_a_cluster() {
     sync::begin();
     let disk = BlockingDisk::default();
@@ -173,7 +174,7 @@ pub fn a_node_closes_while_it_founds_a_cluster() {
     let node = open().run();
     let (found, put) = (node.found(), node.store().put("a", "v"));
     let (found, put) = (spawn(move || found.wait()), spawn(move || has_succeeded(put.wait())));
-    // Close the node at any point of the founding.
+    // Close the node at a random point while it founds the cluster.
     for _ in 0..shuttle::rand::thread_rng().gen_range(0..FOUNDING_STEPS) {
         sync::thread::yield_now();
     }

@@ -1,7 +1,8 @@
 //! An in-memory disk for scenarios. Its syncs can block or fail.
 //!
-//! It also detects two violations: threads that write the log at the same time, and writes to the
-//! log after a failure. It never loses data, because the simulator covers power failures.
+//! The disk also detects two violations: threads that write the log at the same time, and writes to
+//! the log after a failure. It never loses data; power failures are tested in the simulator
+//! instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -40,7 +41,7 @@ enum BlockedSyncs {
     Nothing,
     /// Syncs of segments that receive entries.
     Segments,
-    /// Syncs of the log's directory, which are a part of the preparation of the next segment.
+    /// Syncs of the log's directory, which happen while the next segment is prepared.
     Directories,
 }
 

@@ -1,4 +1,4 @@
-//! The log queue: any thread that finds the log idle writes all queued writes.
+//! The log queue: any thread that finds the log idle performs all queued writes.
 //!
 //! Only one thread at a time uses the log, and no write is stuck because of a lost wake-up.
 
@@ -16,7 +16,7 @@ use crate::node::node_api::SubmitMode;
 /// The size of a value that takes more than a third of a segment, in bytes.
 const LARGE_VALUE_BYTES: usize = 30 << 10;
 
-/// Writes with the callers' threads and the log thread at the same time.
+/// Makes the callers' threads and the log thread compete to write the log.
 ///
 /// All writes must be acknowledged, and the directory must contain them after the node is closed.
 pub fn acknowledged_writes_are_durable() {
@@ -50,7 +50,7 @@ pub fn acknowledged_writes_are_durable() {
     }
 }
 
-/// Opens the directory, and returns how often the key was written.
+/// Opens the directory, and returns the number of times that `key` was written.
 fn versions(disk: &BlockingDisk, key: &'static str) -> u64 {
     let reopened = ManualNode::reopen_leader(disk);
     let read = reopened.store().get(key).serializable().wait().expect("the node is open");
@@ -85,7 +85,7 @@ pub fn segments_are_released_while_the_log_is_busy() {
     disk.check();
 }
 
-/// Lets a sync fail while other writes are queued. Their callers must get an error.
+/// Makes a sync fail while other writes are queued. Their callers must get an error.
 ///
 /// Nothing may be written to the log after the failure.
 pub fn nothing_is_written_after_a_failed_sync() {

@@ -11,7 +11,7 @@ use crate::sync::oneshot::Receiver;
 use crate::transport::EnvelopeReceiver;
 use crate::{Error, NodeId, Result};
 
-/// Submits requests to a node without threads. When all callers are done, no input may be left.
+/// Submits requests to a node without threads. The mailbox must be empty afterwards.
 pub fn every_request_is_processed() {
     let manual = ManualNode::leader();
     let shared = &manual.shared;
@@ -34,7 +34,7 @@ pub fn every_request_is_processed() {
         }),
         spawn({
             let shared = Arc::clone(shared);
-            // This thread holds the driver lock for another purpose.
+            // This thread holds the driver lock, but only to inspect the replica.
             move || shared.with_replica(|replica| assert!(replica.leads_alone()))
         }),
     ];
@@ -86,7 +86,7 @@ pub fn a_concurrent_halt_responds_to_all_requests() {
     assert_all_responded(responses.into_iter().collect());
 }
 
-/// Lets an iteration of the event loop fail.
+/// Makes an iteration of the event loop fail.
 ///
 /// The thread that runs the iteration must respond to all pending requests, including those that
 /// were submitted meanwhile.

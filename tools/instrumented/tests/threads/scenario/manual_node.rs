@@ -1,5 +1,7 @@
-//! A node that starts no threads by itself. A scenario drives the node from the scenario's threads,
-//! or starts the node's threads explicitly.
+//! A node that does not start its threads automatically.
+//!
+//! A scenario either drives the node from the scenario's own threads, or starts the node's threads
+//! explicitly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +49,7 @@ pub(super) fn config(name: &str, disk: &BlockingDisk) -> Config {
         .vfs(Arc::new(disk.clone()))
 }
 
-/// Creates the directory of a member of the cluster of "a" and "b", and returns its configuration.
+/// Creates the directory of `name` in a cluster of "a" and "b", and returns the member's config.
 pub(super) fn one_of_two(name: &str, disk: &BlockingDisk) -> Config {
     let members = [(1, "a"), (2, "b")].map(|(number, name)| Member {
         id: NodeId::new(number),
@@ -108,7 +110,7 @@ impl ManualNode {
         manual
     }
 
-    /// Starts a run with one of two members. Its peer is not running, so there is no leader.
+    /// Starts a run with only one member of a two-member cluster, so there is no leader.
     pub(super) fn without_quorum() -> Self {
         sync::begin();
         let disk = BlockingDisk::default();

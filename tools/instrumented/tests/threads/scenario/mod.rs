@@ -1,4 +1,4 @@
-//! Short tests with one or two nodes, each for one point at which threads interact.
+//! Short tests with one or two nodes, each of which covers one interaction between threads.
 //!
 //! A scenario is a function. It creates a node with files in memory, starts threads that use the
 //! node, joins them and checks the result. Each scenario runs with thousands of schedules, to find
@@ -15,9 +15,9 @@
 //!   watch.rs     watchers that become idle while other threads write and notify them
 //! ```
 //!
-//! There are two kinds of nodes. A [`manual_node::ManualNode`] has only the threads of the
-//! scenario, and is already the leader when they start. A run then has few steps, so a few
-//! schedules cover most interleavings. If the node's own threads matter, the scenario uses a
+//! There are two kinds of nodes. A [`manual_node::ManualNode`] runs only on the scenario's threads,
+//! and is already the leader when those threads start. A run then has few steps, so a few schedules
+//! cover most interleavings. If the node's own threads matter, the scenario uses a
 //! [`Node`](crate::Node) and its public methods.
 //!
 //! No scenario panics on purpose: the destructors of a panicking thread would call the scheduler,
@@ -46,7 +46,9 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The interval at which a node's clock ticks.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The number of steps of other threads between two ticks. With fewer, timeouts expire too early.
+/// The number of times that [`while_time_passes`] yields to other threads between two ticks.
+///
+/// With a smaller number, timeouts expire too early.
 const STEPS_PER_TICK: usize = 30;
 
 /// Starts a thread of the scenario.
@@ -101,7 +103,7 @@ fn wait_for_all_responses() {
     }
 }
 
-/// Checks that a failed call got a response, and that its request was not just dropped.
+/// Checks that a call did not fail because the node dropped its request without responding.
 fn assert_responded<T>(response: Result<T>) -> Result<T> {
     if let Err(error) = &response {
         assert!(!error.to_string().contains("before it responded"), "{error:?}");

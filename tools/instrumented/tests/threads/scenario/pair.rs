@@ -31,7 +31,7 @@ impl DirectTransport {
     }
 
     fn register(&self, inbox: &Inbox) {
-        // Reading the id can switch to another thread.
+        // Read the id before taking the lock, because the read can switch to another thread.
         let id = inbox.id();
         self.inboxes.lock().unwrap_or_else(PoisonError::into_inner).insert(id, inbox.clone());
     }
@@ -60,7 +60,7 @@ impl Transport for DirectTransport {
         }
     }
 
-    /// The address of a node is its name.
+    /// Delivers `message` to the node whose name is `address`.
     fn send_to(&self, address: &str, message: Bytes) {
         let sender = self.inbox.get().expect("the node has started its transport");
         let inboxes = self.inboxes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -90,7 +90,7 @@ fn pair() -> [ManualNode; 2] {
 
 /// Writes and reads through both nodes, on several threads at the same time.
 ///
-/// Both nodes exchange envelopes for each request. No time passes, so no timeout hides a lost
+/// The two nodes exchange envelopes for each request. No time passes, so no timeout hides a lost
 /// envelope or wake-up.
 pub fn both_nodes_serve_concurrent_calls() {
     let pair = pair();

@@ -21,7 +21,8 @@ const SHORTER_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// Submits requests that expire before the node thread would wake.
 ///
-/// Time passes only up to their deadlines, and no other thread runs the event loop.
+/// The clock advances only to the deadlines of the requests, and no other thread runs the event
+/// loop afterwards. The requests therefore time out only if the node thread wakes early.
 pub fn an_earlier_deadline_wakes_the_node_thread() {
     let manual = ManualNode::without_quorum();
     manual.settle();
@@ -41,7 +42,7 @@ pub fn an_earlier_deadline_wakes_the_node_thread() {
     assert_response_counts(0);
 }
 
-/// A chain of requests: each response submits the next request, on the thread that delivers it.
+/// A chain of requests in which the thread that delivers a response submits the next request.
 ///
 /// This thread therefore finds new input in the mailbox after every iteration of the event loop.
 struct RequestChain {
@@ -52,7 +53,7 @@ struct RequestChain {
     receivers: Monitor<Vec<AsyncReceiver<Result<()>>>>,
 }
 
-/// The length of the chain: more than the maximum number of iterations on a caller's thread.
+/// The length of the chain, which exceeds the limit of event loop iterations on a caller's thread.
 const CHAIN_LENGTH: usize = 20;
 
 impl RequestChain {
@@ -69,7 +70,7 @@ impl RequestChain {
                 submit_read(&self.shared, SubmitMode::Batched).expect("the node is open");
             let mut response = response.into_future();
             if Pin::new(&mut response).poll(&mut Context::from_waker(&waker)).is_pending() {
-                // Without the receiver, the node could not respond.
+                // Keep the receiver alive, so that the node can respond.
                 return self.receivers.change(|receivers| receivers.push(response));
             }
         }

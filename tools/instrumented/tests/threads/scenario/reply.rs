@@ -23,7 +23,7 @@ fn poll_once(put: &mut Put) {
     }
 }
 
-/// Waits for responses in all ways at the same time.
+/// Runs callers that wait for their responses in different ways at the same time.
 ///
 /// Some callers write the log while they wait, some await a future, and one drops its call.
 pub fn responses_reach_blocking_and_async_callers() {
@@ -97,7 +97,7 @@ pub fn a_polled_call_can_then_block() {
     assert_response_counts(0);
 }
 
-/// Unblocks the disk while a write expires.
+/// Unblocks the disk at about the time when a write times out.
 ///
 /// The caller must get the response or a timeout error, and later requests must work as usual.
 pub fn a_write_completes_or_times_out() {
@@ -137,7 +137,7 @@ pub fn completed_requests_no_longer_count_as_pending() {
             response
         })
     });
-    // Write what the callers' threads have not written.
+    // Join the callers, and then write any entries that they left in the log queue.
     let responses = callers.map(join);
     manual.settle();
     assert!(responses.iter().all(|response| response.has_message()), "a request got no response");

@@ -28,7 +28,8 @@ fn put(store: &Store, key: &'static str) -> Revision {
 
 /// Writes on two threads, which also notify the watchers.
 ///
-/// Two threads block on watchers in two different groups, and a third one awaits the next change.
+/// Two other threads block on watchers in different watch groups. A third watcher awaits the
+/// changes asynchronously.
 pub fn no_change_is_missed() {
     let manual = ManualNode::leader();
     let store = manual.store();

@@ -33,7 +33,7 @@ impl<T> Mutex<T> {
         }
     }
 
-    /// Tries to lock the mutex until a timeout.
+    /// Tries to lock the mutex, and returns `None` if `span` elapses first.
     ///
     /// The function polls, because shuttle has no waits with a timeout.
     pub(crate) fn try_lock_for(&self, span: Duration) -> Option<MutexGuard<'_, T>> {

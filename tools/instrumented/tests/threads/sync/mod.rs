@@ -1,5 +1,6 @@
-//! Replaces `src/sync/mod.rs` with shuttle. At every call, the scheduler may switch to another
-//! thread.
+//! Replaces `src/sync/mod.rs` with primitives that are built on shuttle.
+//!
+//! At every call to a primitive, the scheduler may switch to another thread.
 //!
 //! ```text
 //!   src/sync/mod.rs              here
@@ -13,11 +14,11 @@
 //! ```
 //!
 //! Everything that waits for another thread uses [`monitor::Monitor`]. Waits with a timeout also
-//! use [`time`], which advances only when a scenario says so. No timeout can therefore hide a lost
-//! wake-up: all threads wait, and shuttle reports a deadlock.
+//! use [`time`], and expire only when a scenario advances the clock. A timeout therefore cannot
+//! hide a lost wake-up. Instead, all threads block, and shuttle reports a deadlock.
 //!
-//! Weak memory is not covered. The fences of the main package have no effect here, so the tests do
-//! not detect a missing fence.
+//! The tests do not model weak memory ordering. The fences of the main package have no effect here,
+//! so the tests do not detect a missing fence.
 
 pub(crate) mod channel;
 mod lock;
@@ -33,7 +34,7 @@ pub(crate) use self::once::OnceLock;
 pub(crate) use self::park::{Parker, Unparker};
 pub(crate) use shuttle::sync::atomic;
 
-/// Resets the state of the previous run. One thread executes many runs, one after the other.
+/// Resets the thread-local state, because one OS thread executes many runs in sequence.
 pub(crate) fn begin() {
     time::begin();
     oneshot::begin();

@@ -49,7 +49,7 @@ impl<T> Monitor<T> {
 }
 
 impl<T: Send + 'static> Monitor<T> {
-    /// Like [`wait`](Self::wait), but returns `None` if there is no result at the time `until`.
+    /// Like [`wait`](Self::wait), but returns `None` if there is no result by the deadline `until`.
     pub(crate) fn wait_until<R>(
         self: &Arc<Self>,
         until: Instant,

@@ -20,8 +20,8 @@ pub(crate) fn park_timeout(span: Duration) {
     let until = time::after(span);
     let sleeper: Arc<dyn Sleeper> = Arc::new(Parked(current()));
     time::enter(until, &sleeper);
-    // From now on, the deadline unparks this thread. If the deadline comes before the thread parks,
-    // `park` returns at once.
+    // The thread is now registered, so `time::pass` unparks it at the deadline. If that happens
+    // before the thread parks, `park` returns at once.
     if time::now() < until {
         park();
     }

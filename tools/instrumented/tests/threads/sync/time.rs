@@ -1,7 +1,8 @@
-//! The simulated time. It advances when a scenario says so, and a little whenever a node reads it.
+//! The simulated time, which a scenario advances explicitly.
 //!
-//! The small steps let a polling loop with a limit of some microseconds terminate. The steps
-//! are far too short to end a wait with a timeout: only [`pass`] does that.
+//! The time also advances by a small step whenever a node reads it, so that a loop that polls for a
+//! few microseconds terminates. The steps are far too short to end a wait with a timeout: only
+//! [`pass`] does that.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::check::queue::ReceivedItem;
 use crate::cluster::Cluster;
 use crate::failure::Failure;
-use crate::selftest::holder_checks::{HolderChecks, applied_revision};
+use crate::selftest::holder_checks::HolderChecks;
 use crate::selftest::run::{RunSettings, retry_until_none};
 use crate::selftest::workload::{is_priority_queue, queue_names};
 
@@ -63,7 +63,6 @@ pub(super) fn drain_queues(
 ) -> Result<(), Failure> {
     for queue in queue_names() {
         loop {
-            let since = applied_revision(store);
             let item = match try_dequeue(cluster, store, &queue)? {
                 Ok(None) => break,
                 Ok(Some(item)) => item,
@@ -74,7 +73,7 @@ pub(super) fn drain_queues(
             };
             let QueueItem { revision, priority, value, .. } = item;
             let item = ReceivedItem { queue: queue.clone(), revision, priority, value };
-            checks.check(|it, model| it.queues.check_taken(model, &item, since));
+            checks.check(|it, model| it.queues.check_taken(model, &item));
         }
     }
     cluster.failure().map_or(Ok(()), Err)

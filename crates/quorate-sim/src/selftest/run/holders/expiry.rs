@@ -13,13 +13,15 @@ use crate::selftest::holder_checks::HolderChecks;
 use crate::selftest::run::{RECOVERY_ELECTIONS, RunSettings};
 use quorate::internals::deadline;
 
-/// The maximum number of election timeouts between two ticks, which replicate the lease clock.
+/// The maximum number of election timeouts between two ticks.
+///
+/// A tick is a log entry that replicates the lease clock.
 const CHECKPOINT_ELECTIONS: u32 = 10;
 
-/// The age of a lease at a restart of all members, and its remaining TTL, in election timeouts.
+/// The age and the remaining TTL of a lease when all members restart, in election timeouts.
 ///
-/// The age exceeds the lease time that a restart may lose. Otherwise, a lease that wrongly got its
-/// full TTL again would still expire in time.
+/// The age is greater than the time by which a restart may set the lease clock back. Otherwise, the
+/// check would not detect a restart that wrongly resets the lease to its full TTL.
 const RESTART_TIMING: (u32, u32) = (2 * CHECKPOINT_ELECTIONS, CHECKPOINT_ELECTIONS);
 
 /// The maximum number of entries to write until a member needs a snapshot.
@@ -32,8 +34,7 @@ enum LeaderChange {
     Transfer,
     /// All members stop and start again.
     Restart,
-    /// The leadership moves to a member that was down, and has caught up from a snapshot or the
-    /// log.
+    /// The leadership moves to a member that was down and caught up from a snapshot or the log.
     ReturningMember,
 }
 
@@ -44,7 +45,7 @@ impl LeaderChange {
     }
 }
 
-/// Checks that all leases expire on time although another member leads (`LSE-16`).
+/// Checks that all leases expire on time even if the leader changes (`LSE-16`).
 ///
 /// A lease may expire late by one election timeout, plus the time between the last tick and the
 /// moment at which the new leader received it. This lag is at most the time that the members take
@@ -109,7 +110,7 @@ pub(super) fn check_expiry(
     Ok(())
 }
 
-/// Grants a lease that is not renewed, and that must last as long as promised.
+/// Grants a lease that is never renewed, and records that it must last for its full TTL.
 ///
 /// A tick precedes the grant in the log, so all members have that tick once they have settled.
 fn grant(cluster: &Cluster, ttl: Duration, checks: &HolderChecks) -> Result<(), Failure> {

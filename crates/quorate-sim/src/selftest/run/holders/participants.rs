@@ -1,6 +1,6 @@
 //! Checks of queues, barriers and elections with several participants, without faults.
 //!
-//! No call may return too early, and every call must return in the end.
+//! No call may return too early, and every call must eventually return.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -81,7 +81,7 @@ pub(super) fn check_barrier(
     passed.expect_returned(settings, participants.len(), "REC-37: waiting for a released barrier")
 }
 
-/// Checks that each added item of a queue goes to one waiting consumer (`REC-40`).
+/// Checks that each enqueued item goes to exactly one waiting consumer (`REC-40`).
 pub(super) fn check_queue(
     cluster: &Cluster,
     settings: &RunSettings,
@@ -146,8 +146,7 @@ pub(super) fn check_double_barrier(
     left.expect_returned(settings, count, "REC-38: leaving a double barrier with all participants")
 }
 
-/// Checks that a candidate with a higher priority is elected before an earlier candidate
-/// (`REC-17`).
+/// Checks that a higher-priority candidate is elected before an earlier candidate (`REC-17`).
 pub(super) fn check_priority(
     cluster: &Cluster,
     settings: &RunSettings,
@@ -229,7 +228,7 @@ fn check_observed(
     Ok(())
 }
 
-/// Checks that a leader is notified if a preferred candidate waits, and only then.
+/// Checks that a leader is notified if and only if a higher-priority candidate is waiting.
 fn check_outranked(
     cluster: &Cluster,
     settings: &RunSettings,

@@ -53,8 +53,10 @@ impl Holder {
         }
     }
 
-    /// Releases a barrier. If the call succeeds, checks that the barrier's key was absent at some
-    /// moment during the call.
+    /// Releases a barrier.
+    ///
+    /// If the call succeeds, checks that the barrier's key was absent at some moment during the
+    /// call.
     pub(super) async fn release_barrier(&mut self, member: &MemberHandle, name: &Bytes) {
         let since = self.checks.newest();
         let released = barrier_handle(member, name).release().timeout(self.workload.timeout).await;
@@ -140,8 +142,9 @@ impl Holder {
         }
     }
 
-    /// Releases `name` if it is a barrier, so that waiting clients pass. Returns false if `name` is
-    /// a queue.
+    /// Releases `name` if it is a barrier, so that waiting clients pass.
+    ///
+    /// Returns false if `name` is a queue.
     pub(super) async fn release_if_barrier(&mut self, member: &MemberHandle, name: &Bytes) -> bool {
         let is_barrier = name.starts_with(BARRIER_PREFIX);
         if is_barrier {

@@ -28,7 +28,7 @@ pub(super) struct AbandonedLeadership {
     pub(super) key: Bytes,
     pub(super) token: Revision,
     pub(super) lease: LeaseId,
-    /// The leadership was also released, so resuming it may fail.
+    /// Whether the client also dropped the guard, in which case resuming may fail.
     is_released: bool,
 }
 
@@ -88,7 +88,7 @@ impl LeaderWork {
 }
 
 impl Holder {
-    /// Works as a leader for up to a random time.
+    /// Works as a leader until the work ends or a random time limit expires.
     pub(super) async fn run_work(
         &mut self,
         held: &mut HeldSession,
@@ -219,7 +219,7 @@ impl Holder {
         }
     }
 
-    /// Receives events for a while, or until the member ends.
+    /// Receives events for a random time, or until the member stops.
     async fn receive_leaders(&mut self, mut observer: Observer) {
         let clock = self.cluster.clock();
         let until = clock.now() + self.rng.duration(Duration::ZERO, self.workload.max_session_time);

@@ -12,10 +12,10 @@ use super::request::MAX_WAIT;
 use super::{HeldSession, Holder, MemberHandle, SharedByHolders};
 use crate::check::queue::{CallOutcome, ReceivedItem, done_key};
 use crate::coverage::RarePath;
-use crate::selftest::holder_checks::{Guard, ProcessId, applied_revision};
+use crate::selftest::holder_checks::{Guard, ProcessId};
 use crate::selftest::workload::waker::with_timeout;
 use quorate::queue::{ClaimedItem, PriorityQueue, Queue, QueueItem};
-use quorate::{Error, Op, Result, Revision, Session};
+use quorate::{Error, Op, Result, Session};
 
 /// The number of queues of each kind.
 const QUEUES_PER_KIND: u64 = 2;
@@ -28,9 +28,6 @@ const PRIORITIES: u64 = 4;
 pub(super) struct SharedQueueHandle {
     process: ProcessId,
     queue: Bytes,
-    /// The revision of the member when the handle was created. No read through the handle returns
-    /// an older state.
-    since: Revision,
     inner: EitherQueue,
 }
 
@@ -158,8 +155,8 @@ impl Holder {
         if let Some(handle) = handles.iter().find(same).filter(|_| self.rng.chance(700_000)) {
             return handle.clone();
         }
-        let (since, inner) = (applied_revision(&member.store), open_queue(member, &queue));
-        let handle = SharedQueueHandle { process: member.process, queue, since, inner };
+        let inner = open_queue(member, &queue);
+        let handle = SharedQueueHandle { process: member.process, queue, inner };
         handles.push(handle.clone());
         handle
     }
@@ -177,35 +174,30 @@ impl Holder {
     }
 
     async fn dequeue(&mut self, handle: SharedQueueHandle) {
-        let SharedQueueHandle { queue, since, inner, .. } = handle;
+        let SharedQueueHandle { queue, inner, .. } = handle;
         let waits = self.rng.chance(700_000);
         let call = inner.dequeue(waits, self.workload.timeout);
-        if waits && since.get() % 4 == 0 {
-            // Gives up while the write is pending, so that the member puts the item back or passes
-            // it to a later dequeue.
+        if waits && self.rng.chance(250_000) {
+            // Drop the call while its write is pending. The member must then put the item back or
+            // pass it to a later dequeue.
             let call = with_timeout(&self.cluster.clock(), Duration::from_micros(200), call).await;
-            return self.check_dequeued(&queue, since, call);
+            return self.check_dequeued(&queue, call);
         }
         let result = self.wait_for_item(&queue, call).await;
-        self.check_dequeued(&queue, since, result);
+        self.check_dequeued(&queue, result);
     }
 
     /// Checks the result of a dequeue, which is `None` if the call was dropped.
-    fn check_dequeued(
-        &self,
-        queue: &Bytes,
-        since: Revision,
-        result: Option<Result<Option<QueueItem>>>,
-    ) {
+    fn check_dequeued(&self, queue: &Bytes, result: Option<Result<Option<QueueItem>>>) {
         match result {
             Some(Ok(Some(item))) => {
                 let item = item_of(queue, item);
-                self.checks.check(|it, model| it.queues.check_taken(model, &item, since));
+                self.checks.check(|it, model| it.queues.check_taken(model, &item));
             }
             Some(Ok(None)) => {}
             Some(Err(error)) if !error.is_unknown() => {}
-            // An item may have been dequeued. It is lost if the member crashes before it has
-            // returned the item, or does not learn the outcome of its write.
+            // The call may have dequeued an item. That item is lost if the member crashes before
+            // returning it, or if the member never learns the outcome of the write.
             Some(Err(_)) | None => {
                 self.cluster.record_rare_path(RarePath::DequeueUnknown);
                 self.checks.record(|it| it.queues.record_unknown_dequeue(queue));
@@ -230,9 +222,6 @@ impl Holder {
 
     async fn claim(&mut self, held: &mut HeldSession, handle: SharedQueueHandle) {
         let SharedQueueHandle { queue, inner, .. } = handle;
-        // A claim returns only an item that this call has taken. A dequeue may also return an item
-        // that an earlier, dropped call at the same member has taken.
-        let since = applied_revision(&held.member.store);
         let waits = self.rng.chance(700_000);
         let call = inner.claim(&held.session, waits, self.workload.timeout);
         let claimed = match self.wait_for_item(&queue, call).await {
@@ -244,7 +233,7 @@ impl Holder {
         self.note(|| format!("has claimed {item:?} with token {token}"));
         let holder = held.holder();
         let shared_guard: Arc<dyn Guard> = Arc::<ClaimedItem>::clone(&claimed);
-        self.checks.check_claimed(&item, since, holder, &shared_guard);
+        self.checks.check_claimed(&item, holder, &shared_guard);
         drop(shared_guard);
         self.process_item(held, item, claimed).await;
     }
@@ -325,7 +314,7 @@ fn item_of(queue: &Bytes, item: QueueItem) -> ReceivedItem {
     ReceivedItem { queue: queue.clone(), revision, priority, value }
 }
 
-/// Returns the result of a call, or whether a failed call had an effect.
+/// Classifies the result of a call as applied, not applied or unknown.
 fn outcome_of<T>(done: Result<T, Error>) -> CallOutcome<T> {
     match done {
         Ok(done) => CallOutcome::Applied(done),

@@ -30,7 +30,7 @@ pub(super) struct GuardRequest {
 /// Starts a request for a guard. The string is the candidate's value, which only elections use.
 type StartRequest = Box<dyn Fn(&Session, String, WaitLimit) -> GuardCall + Send + Sync>;
 
-/// Returns a function that requests a guard through these methods of a lock.
+/// Returns a function that requests a guard by calling the `$try` or `$wait` method of `$lock`.
 macro_rules! start_request {
     ($lock:expr, $try:ident, $wait:ident) => {{
         let lock = $lock;

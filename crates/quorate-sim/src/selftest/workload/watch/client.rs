@@ -71,7 +71,7 @@ impl WatchClient {
         Self { source, watchers, waker: WakeTracker::new() }
     }
 
-    pub(super) fn is_set(&self) -> bool {
+    pub(super) fn is_watch_set(&self) -> bool {
         matches!(self.source, WatchSource::Set { .. })
     }
 
@@ -168,7 +168,7 @@ impl WatchClient {
         watch_checks.progress(cluster, self.watchers.iter().map(|active| active.id), upto);
     }
 
-    /// Waits until another phase begins, the time is over, or there is an update.
+    /// Waits until another phase begins, the deadline `until` passes, or an update arrives.
     pub(super) async fn wait(
         &mut self,
         cluster: &Cluster,
@@ -192,7 +192,8 @@ impl WatchClient {
         if watch_checks.poll_phase_change(phase, context.waker()) {
             return Poll::Ready(WakeReason::WatchPhase);
         }
-        // Methods that change the source mark the waker as called, so the source is polled again.
+        // Poll the source only if it has called its waker. Methods that change the source call
+        // `mark_woken` to force another poll.
         let source = &mut self.source;
         if let Poll::Ready(update) =
             self.waker.poll_if_woken(context, |context| source.poll(context))

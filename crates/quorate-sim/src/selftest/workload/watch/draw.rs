@@ -1,4 +1,4 @@
-//! Draws what consumers watch, and how fast they read.
+//! Chooses at random what each consumer watches and how fast it reads.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ impl Consumer {
         (Bytes::new(), self.range_around(key, 4))
     }
 
-    /// Draws a range that contains `key`. A prefix has the first `shared` bytes of the key.
+    /// Draws a range that contains `key`. A prefix range uses its first `shared` bytes.
     fn range_around(&mut self, key: Bytes, shared: usize) -> KeyRange {
         match self.rng.below(5) {
             0 | 1 => KeyRange::key(key),
@@ -79,7 +79,7 @@ impl Consumer {
     }
 }
 
-/// Applies the options of a watcher, except its first revision and its progress notifications.
+/// Applies a watcher's options, except for the start revision and progress notifications.
 macro_rules! with_options {
     ($watch:expr, $options:expr) => {{
         let (mut watch, options) = ($watch, $options);
@@ -99,12 +99,12 @@ macro_rules! with_options {
     }};
 }
 
-/// Returns the handle with the scope of a watcher.
+/// Returns a store handle that is restricted to the watcher's scope.
 pub(super) fn scoped_store(store: &Store, options: &WatcherSpec) -> Store {
     if options.scope.is_empty() { store.clone() } else { store.scoped(options.scope.clone()) }
 }
 
-/// Returns the request for a watcher, without an interval of progress notifications.
+/// Builds the watch request for `options`, but does not set a progress notification interval.
 pub(crate) fn watch(store: &Store, options: &WatcherSpec) -> Watch {
     let watch = scoped_store(store, options).watch(options.range.clone());
     with_options!(watch.from_revision(options.from.unwrap_or_default()), options)

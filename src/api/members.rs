@@ -169,7 +169,7 @@ impl Members {
     /// Fails with [`is_unavailable`](Error::is_unavailable) if the learner does not catch up within
     /// two election timeouts.
     pub fn promote(&self, id: NodeId) -> Call<()> {
-        self.change(MemberChange::Promote { id, is_automatic: false })
+        self.change(MemberChange::Promote { id, is_automatic: false, evicts: None })
     }
 
     /// Changes the address of a member that is running, and reachable at the new address.

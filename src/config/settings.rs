@@ -208,6 +208,9 @@ define_config! {
     /// count. If the replica starts again later, it joins as a new member. Use the same value on
     /// all members. A learner that is meant to stay one is never removed. Default: 5 minutes.
     /// Minimum: 1 ms.
+    ///
+    /// A replica that joins with a new name takes the place of a silent voter earlier: when that
+    /// voter has been silent for [`promotion_delay`](Self::promotion_delay).
     remove_after(Duration): Duration = ms(300_000), range (ms(1), Duration::MAX);
 
     /// Sets how long a new member must keep up with the leader before it becomes a voter.

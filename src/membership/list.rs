@@ -115,6 +115,8 @@ pub enum PromotionDelay {
     /// It is receiving a snapshot, or lacks many entries.
     CatchingUp,
     /// It has caught up, but less than [`promotion_delay`](crate::Config::promotion_delay) ago.
+    ///
+    /// The leader also waits for that long whether a silent voter returns.
     Stabilizing,
 }
 

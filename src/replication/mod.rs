@@ -226,7 +226,13 @@ impl Replica {
                 self.disk.set_full(cx, is_full);
                 self.report_disk();
             }
-            Input::SnapshotFailed { received, reason } => snapshots.on_failed(cx, received, reason),
+            Input::SnapshotFailed { received, reason } => {
+                snapshots.on_failed(cx, received, reason);
+                // A follower waits for this snapshot, and another leader may be able to write it.
+                if received.is_none() && snapshots.is_requested {
+                    self.leadership_handler().hand_over();
+                }
+            }
             Input::SnapshotTaken { file, oldest_retained } => {
                 snapshots.on_taken(cx, &mut self.consensus, file);
                 cx.push(Output::ReleaseLog(oldest_retained));

@@ -163,6 +163,13 @@ impl Membership {
             pending.steps.clear();
             pending.is_configured = true;
             self.by_id.extend(pending.invited.take().map(|member| (member.id, member)));
+            // The new voter is not ready until the other one has left.
+            if let MemberChange::Promote { id, evicts: Some(evicted), .. } = pending.change
+                && conf.voters_outgoing.contains(&evicted)
+                && !conf.voters.contains(&evicted)
+            {
+                self.by_id.entry(id).and_modify(|member| member.replaces = Some(evicted));
+            }
         }
         for id in conf.members() {
             self.by_id.entry(id).or_insert_with(|| Member { id, ..Member::default() });

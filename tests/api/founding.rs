@@ -167,8 +167,8 @@ fn bst_21_replicas_found_by_themselves_only_if_all_are_empty() {
 /// `BST-25`, `BST-8`
 #[test]
 fn two_wiped_members_leave_no_quorum_until_an_operator_founds_anew() {
-    const REMEDY: &str = "back up a member that has data, empty all directories, and found a new \
-                          cluster from the backup";
+    const REMEDY: &str = "back up the member that has applied the most before you stop it, empty \
+                          all directories, and found a new cluster from the backup";
     let mut cluster = RoutedCluster::found(&NAMES);
     let old = cluster.store("c").put("k", "v").wait().unwrap().header.cluster;
     cluster.node("c").close(TIMEOUT).wait().unwrap();

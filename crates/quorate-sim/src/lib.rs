@@ -5,7 +5,7 @@
 //!
 //! ```toml
 //! [dev-dependencies]
-//! quorate-sim = "0.1"
+//! quorate-sim = { path = "../quorate/crates/quorate-sim" }
 //! ```
 //!
 //! A [`Seed`] determines everything that happens in a [`Cluster`]. Each member runs on a simulated

@@ -229,7 +229,7 @@ impl Replica {
         }
     }
 
-    fn on_removed(&mut self, may_return: bool) {
+    pub(super) fn on_removed(&mut self, may_return: bool) {
         // The only voter cannot be removed, so this is a copy, and may have accepted writes.
         if may_return && self.is_only_voter() {
             return self.on_outdated();

@@ -11,12 +11,10 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use sha1_smol::Sha1;
-
 use super::super::io::{RequestId, Response};
 use super::super::{NodeIdentity, Replica, ReplicaSettings};
 use super::creation::{MemberPlan, OldFiles};
-use super::probe::{Contact, NodeReport};
+use super::probe::{Contact, NodeReport, hash};
 use crate::entry::{ConfState, SnapshotMetadata};
 use crate::error::{Error, ErrorKind};
 use crate::ids::{BootId, ClusterId, Incarnation, Index, NodeId, Term};
@@ -46,20 +44,12 @@ pub(super) enum Purpose {
 impl SecretSeed {
     /// Returns the `nth` number for a purpose. It is never 0, and the hash hides the seed.
     pub(super) fn number(self, purpose: Purpose, nth: u64) -> u64 {
-        self.hash(purpose, nth, "")
+        hash(&[self.0, purpose as u64, nth], "")
     }
 
     /// Returns the nonce of the probes to `target` in a round of the search.
     pub(super) fn nonce(self, round: u64, target: &str) -> u64 {
-        self.hash(Purpose::Nonce, round, target)
-    }
-
-    fn hash(self, purpose: Purpose, nth: u64, text: &str) -> u64 {
-        let numbers = [self.0, purpose as u64, nth].map(u64::to_le_bytes);
-        let mut hasher = Sha1::from(numbers.as_flattened());
-        hasher.update(text.as_bytes());
-        let hash = hasher.digest().bytes();
-        u64::from_le_bytes(*hash.first_chunk().expect("the hash has 20 bytes")).max(1)
+        hash(&[self.0, Purpose::Nonce as u64, round], target)
     }
 
     /// Returns the id of this boot, in a directory that has been opened `count` times.
@@ -149,10 +139,14 @@ impl Replica {
             }
             return;
         };
-        let conflict = self.existing_data();
-        if conflict.is_none() && self.cx.now < pending.until && !self.silent_seeds().is_empty() {
+        // A report without a cluster can be from an earlier call that has failed, so wait for the
+        // answer that replaces it.
+        let knows_cluster = |(_, it): (_, &NodeReport)| !it.is_empty && it.cluster.get() != 0;
+        let is_decided = !self.is_empty() || self.search.all_reports().any(knows_cluster);
+        if !is_decided && self.cx.now < pending.until && !self.silent_seeds().is_empty() {
             return;
         }
+        let conflict = self.existing_data();
         let request = self.search.founding.take().expect("a call is pending").request;
         match conflict {
             Some(error) => self.cx.respond(request.request_id, Response::Failed(error)),
@@ -169,9 +163,13 @@ impl Replica {
         } else {
             ("this node".to_owned(), self.cx.peers.address.cluster)
         };
+        let data = match cluster.get() {
+            0 => "is creating its directory, or cannot read it".to_owned(),
+            _ => format!("has the data of cluster {cluster}"),
+        };
         let text = format!(
-            "cannot found a cluster: {holder} has the data of cluster {cluster}: a new cluster \
-             needs empty directories on all replicas"
+            "cannot found a cluster: {holder} {data}: a new cluster needs empty directories on all \
+             replicas"
         );
         Some(Error::new(ErrorKind::ClusterExists, text))
     }

@@ -160,7 +160,7 @@ impl Replica {
 
     /// Returns why a member is not a voter yet. `None` for a voter, and if its promotion is due.
     fn promotion_delay(&self, member: &Member) -> Option<PromotionDelay> {
-        let members = self.machine.members();
+        let (members, delay) = (self.machine.members(), self.cx.settings.promotion_delay);
         let since = self.health.learners.get(&member.id).and_then(|round| round.keeps_up_since);
         Some(match since {
             _ if !member.learner => return None,
@@ -170,13 +170,36 @@ impl Replica {
             }
             None => PromotionDelay::CatchingUp,
             Some(_) if member.stays_learner => PromotionDelay::Manual,
+            // An open cluster may be about to elect a leader, and this one must then give way.
+            Some(_) if self.awaited_cluster().is_some() => PromotionDelay::Stabilizing,
             // Below the minimum, the cluster needs the voter at once.
             Some(_) if self.working_voters(member) < members.min_voters() => return None,
-            Some(since) if self.cx.now.since(since) < self.cx.settings.promotion_delay => {
+            Some(since) if self.cx.now.since(since) < delay => PromotionDelay::Stabilizing,
+            // The silent voter may only be restarting.
+            Some(_)
+                if self.voter_to_displace(member).is_some_and(|(absence, _)| absence < delay) =>
+            {
                 PromotionDelay::Stabilizing
             }
             Some(_) => return None,
         })
+    }
+
+    /// Returns the silent voter whose place a new replica takes, and for how long it is absent.
+    ///
+    /// If both voted, a rolling replacement with new names would lose the quorum, although it
+    /// waits until each new replica is ready.
+    fn voter_to_displace(&self, learner: &Member) -> Option<(Duration, NodeId)> {
+        let members = self.machine.members();
+        let may_displace = self.cx.settings.autopilot
+            && learner.has_joined_itself
+            && learner.replaces.is_none()
+            && members.voter_count() >= members.min_voters();
+        let is_replaced = |id| members.iter().any(|member| member.replaces == Some(id));
+        let voters = members.iter().filter(|it| may_displace && !it.learner && !is_replaced(it.id));
+        let absence =
+            |id| self.cx.peers.by_id.get(&id).filter(|it| it.is_lost).map(|it| it.absence);
+        voters.filter_map(|voter| Some((absence(voter.id)?, voter.id))).max()
     }
 
     /// Returns the number of voters, without the former member of a replica that has healed.
@@ -196,16 +219,15 @@ impl Replica {
             return Some(MemberChange::Remove { id });
         }
         let is_ready = |member: &&Member| member.learner && self.promotion_delay(member).is_none();
-        if let Some(id) = members.iter().find(is_ready).map(|member| member.id) {
+        if let Some(learner) = members.iter().find(is_ready) {
+            let (id, evicts) = (learner.id, self.voter_to_displace(learner).map(|(_, id)| id));
             // If the promotion is refused, the learner must prove itself again.
             self.health.learners.remove(&id);
-            return Some(MemberChange::Promote { id, is_automatic: true });
+            evicts.into_iter().for_each(|id| self.report_eviction(id));
+            return Some(MemberChange::Promote { id, is_automatic: true, evicts });
         }
         if let Some(id) = self.member_to_evict() {
-            let peer = self.cx.peers.name(id);
-            self.cx.report(move |cluster, member| {
-                tracing::warn!(%cluster, member, peer, %id, "removing a member that stays silent");
-            });
+            self.report_eviction(id);
             return Some(MemberChange::Evict { id });
         }
         let is_expired =
@@ -213,6 +235,13 @@ impl Replica {
         let (&(id, invited_at), _) =
             self.health.invitations.iter().find(|(_, it)| is_expired(it))?;
         Some(MemberChange::Expire { id, invited_at })
+    }
+
+    fn report_eviction(&self, id: NodeId) {
+        let peer = self.cx.peers.name(id);
+        self.cx.report(move |cluster, member| {
+            tracing::warn!(%cluster, member, peer, %id, "removing a member that stays silent");
+        });
     }
 
     /// Returns a member that has been silent for `remove_after`, and that the cluster can spare.

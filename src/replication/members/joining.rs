@@ -10,7 +10,9 @@
 //! The node repeats its request until an answer shows that the change is committed.
 
 use super::super::Replica;
-use super::probe::{Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe};
+use super::probe::{
+    Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe, removal_proof,
+};
 use crate::ids::Incarnation;
 use crate::membership::ClusterView;
 use crate::state_machine::{InviteCommand, Member, MemberChange};
@@ -33,7 +35,20 @@ impl Replica {
         };
         // A reason can list many addresses. A character has up to 4 bytes.
         let refusal = refusal.map(|reason| reason.chars().take(MAX_REASON_BYTES / 4).collect());
-        Answer { nonce: probe.nonce, target: probe.target.clone(), sender, view, refusal }
+        let removal_proofs =
+            if view.is_none() { self.removal_proofs(&probe.sender) } else { Vec::new() };
+        let (nonce, target) = (probe.nonce, probe.target.clone());
+        Answer { nonce, target, sender, view, refusal, removal_proofs }
+    }
+
+    /// Returns the proofs for a removed member, which may know none of the current members.
+    fn removal_proofs(&self, report: &NodeReport) -> Vec<u64> {
+        let members = self.machine.members();
+        let Some((id, _)) = report.member.filter(|(id, _)| members.is_removed(*id)) else {
+            return Vec::new();
+        };
+        let prove = |secret: &u64| removal_proof(*secret, id, members.may_return(id));
+        self.cx.peers.view.secrets.iter().map(prove).collect()
     }
 
     /// Returns the view if a committed entry has bound a member at this place to `incarnation`.

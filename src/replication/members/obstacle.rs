@@ -12,8 +12,8 @@ use crate::time::Instant;
 const LOG_TIMEOUTS: u32 = 3;
 
 const LOST_QUORUM_REMEDY: &str = "start the missing members with their data; if that is lost, back \
-                                  up a member that has data, empty all directories, and found a \
-                                  new cluster from the backup";
+                                  up the member that has applied the most before you stop it, \
+                                  empty all directories, and found a new cluster from the backup";
 
 /// The current obstacle, so that a lasting one is logged once.
 #[derive(Debug, Default)]
@@ -53,6 +53,9 @@ impl Replica {
                     .to_owned(),
             ),
             (_, MemberState::Founding) => Some(self.founding_obstacle()),
+            (AdmissionStage::Admitted, MemberState::Joining) if self.waits_for_state() => {
+                self.lost_quorum().or_else(|| Some(self.joining_obstacle()))
+            }
             _ if self.has_contact() => None,
             (_, state) => self.lost_quorum().or_else(|| self.seed_problem()).or_else(|| {
                 let text = match state {
@@ -67,35 +70,64 @@ impl Replica {
         }
     }
 
+    /// Returns whether the first snapshot of this member has not begun to arrive.
+    fn waits_for_state(&self) -> bool {
+        !self.has_state() && self.snapshots.incoming.is_none()
+    }
+
+    fn joining_obstacle(&self) -> String {
+        let others = self.cx.peers.view.members.iter().filter(|it| it.id != self.cx.identity.node);
+        let addresses: BTreeSet<_> = others.map(|member| &member.address).collect();
+        format!(
+            "this node has joined, but receives no snapshot: check that it can reach \
+             {addresses:?}, and read the log of the leader"
+        )
+    }
+
     /// Returns why a new cluster that has a leader has not opened.
     fn founding_obstacle(&self) -> String {
-        let (members, own) = (self.machine.members(), self.cx.peers.address.cluster);
+        if let Some((Contact { name, .. }, NodeReport { cluster, .. })) = self.awaited_cluster() {
+            return format!(
+                "{name:?} still runs cluster {cluster}: unless that cluster elects a leader, the \
+                 new one opens without its data"
+            );
+        }
+        let members = self.machine.members();
         let (voters, min_voters) = (members.voter_count(), members.min_voters());
-        let is_rival = |(_, it): &(&Contact, &NodeReport)| {
-            it.leader.is_some() && it.cluster != own && it.accepts(&self.cx.settings.token)
-        };
-        let rival = self.search.answers().find(is_rival).map(|(contact, report)| {
-            format!(
-                "; cluster {} of {:?} has not opened either: if all replicas run, empty the \
-                 directories of one of the two clusters",
-                report.cluster, contact.name
-            )
-        });
         format!(
-            "the new cluster has {voters} of {min_voters} voters, and opens with {}: start the \
-             other replicas{}",
+            "the new cluster has {voters} of {min_voters} voters, and opens with {}: {}",
             min_voters / 2 + 1,
-            rival.unwrap_or_default()
+            self.founding_advice()
         )
+    }
+
+    fn founding_advice(&self) -> String {
+        let is_rival = |(_, it): &(&Contact, &NodeReport)| {
+            let is_other = it.cluster != self.cx.peers.address.cluster;
+            is_other && it.leader.is_some() && it.accepts(&self.cx.settings.token)
+        };
+        let advice = format!(
+            "start the other replicas, and check that they can reach this node at {:?}",
+            self.own_address()
+        );
+        match (self.search.answers().find(is_rival), &self.search.rejection) {
+            (Some((Contact { name, .. }, NodeReport { cluster, .. })), _) => format!(
+                "cluster {cluster} of {name:?} has not opened either: if all replicas run, empty \
+                 the directories of one of the two clusters"
+            ),
+            (None, Some((_, rejection))) => format!("{advice}; {rejection}"),
+            (None, None) => advice,
+        }
     }
 
     /// Returns why a node that searches has not joined or founded a cluster.
     fn search_obstacle(&self) -> String {
         let settings = &self.cx.settings;
-        if let Some((cluster, _)) = self.cluster_to_join() {
+        if let Some((cluster, leader)) = self.cluster_to_join() {
             let refusal = self.search.refusal.as_ref().or(self.search.rejection.as_ref());
-            let refusal = refusal.map(|(_, reason)| format!(": {reason}")).unwrap_or_default();
-            return format!("the leader of cluster {cluster} has not accepted this node{refusal}");
+            let advice = || format!("check that this node can reach it at {leader:?}");
+            let reason = refusal.map_or_else(advice, |(_, reason)| reason.clone());
+            return format!("the leader of cluster {cluster} has not accepted this node: {reason}");
         }
         if let Some(problem) = self.seed_problem() {
             return problem;
@@ -111,8 +143,11 @@ impl Replica {
         };
         if let Some((contact, report)) = self.search.answers().find(has_data) {
             return match report.cluster {
+                cluster if cluster.get() == 0 && !report.is_healing => {
+                    format!("{:?} is creating its directory", contact.name)
+                }
                 cluster if cluster.get() == 0 => {
-                    format!("{:?} is creating its directory, or cannot read it", contact.name)
+                    format!("{:?} cannot read its data: {LOST_QUORUM_REMEDY}", contact.name)
                 }
                 cluster if !silent.is_empty() => format!(
                     "{silence}; if they are down, cluster {cluster} has no leader: \
@@ -137,6 +172,7 @@ impl Replica {
                     cluster is new, call found"
                 .into();
         }
+        let has_heard_of_data = self.search.all_reports().any(|report| has_data(&report));
         match (settings.found_if_all_empty && self.is_empty(), silent.is_empty()) {
             (true, false) => format!("a new cluster needs all of its replicas once, and {silence}"),
             (true, true) if replicas < settings.voters => format!(
@@ -144,7 +180,7 @@ impl Replica {
                 settings.voters
             ),
             (true, true) => "the replica with the lowest name has not founded the cluster".into(),
-            (false, false) if replicas == 1 || !self.is_empty() => {
+            (false, false) if replicas == 1 || !self.is_empty() || has_heard_of_data => {
                 format!("no cluster was found, and {silence}")
             }
             (false, _) if !self.is_empty() => {
@@ -162,25 +198,26 @@ impl Replica {
         let foreign = self.seed_answers().find_map(|(Contact { name, address }, report)| {
             let is_known = own.get() != 0 && report.cluster.get() != 0 && !report.is_empty;
             let difference = match report.cluster {
-                other if is_known && other != own => {
-                    format!("is in cluster {other}, and the data of this node is of cluster {own}")
-                }
-                _ if !report.accepts(token) => {
-                    format!("has the cluster_token {:?}, and this node has {token:?}", report.token)
-                }
+                other if is_known && other != own => format!(
+                    "is in cluster {other}, and the data of this node is of cluster {own}: correct \
+                     seeds or data_dir; if that cluster has replaced this one, back this node up, \
+                     and empty its directory"
+                ),
+                _ if !report.accepts(token) => format!(
+                    "has the cluster_token {:?}, and this node has {token:?}: correct seeds, \
+                     cluster_token or data_dir",
+                    report.token
+                ),
                 _ => return None,
             };
-            Some(format!(
-                "the seeds lead to another cluster: {name:?} at {address:?} {difference}: correct \
-                 seeds, cluster_token or data_dir"
-            ))
+            Some(format!("the seeds lead to another cluster: {name:?} at {address:?} {difference}"))
         });
         foreign.or_else(|| self.search.rejection.as_ref().map(|(_, reason)| reason.clone()))
     }
 
-    /// Returns the remedy if half of the voters or more have answered that they are empty.
+    /// Returns the remedy if half of the voters or more have answered that they have lost their data.
     fn lost_quorum(&self) -> Option<String> {
-        let lost = self.search.answers().filter(|(_, report)| report.is_empty);
+        let lost = self.search.answers().filter(|(_, it)| it.is_empty || it.is_healing);
         let lost: BTreeSet<_> = lost.map(|(contact, _)| contact.name.as_str()).collect();
         let voters = self.cx.peers.view.members.iter().filter(|member| member.is_voter);
         let names: BTreeSet<_> = voters.map(|member| member.name.as_str()).collect();

@@ -12,12 +12,13 @@
 //! so only a node that was asked at an address can answer for it.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use sha1_smol::Sha1;
 
 use crate::codec::{ByteReader, Encode, checksum, decode_all, impl_encode};
 use crate::config::MIN_MESSAGE_BYTES;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{BootId, ClusterId, Incarnation, NodeId};
-use crate::membership::{ClusterView, MAX_LISTED_MEMBERS, fits};
+use crate::membership::{ClusterView, MAX_LISTED_MEMBERS, MAX_SECRETS, fits};
 
 /// The version of the format, which is the first byte. A checksum of the rest follows.
 const VERSION: u8 = 1;
@@ -67,6 +68,8 @@ pub struct NodeReport {
     pub token: String,
     /// Whether it has no data of any cluster, not even damaged data.
     pub is_empty: bool,
+    /// Whether it has data that it cannot use.
+    pub is_healing: bool,
     /// The cluster of its data, or 0 if it does not know one.
     pub cluster: ClusterId,
     pub is_open: bool,
@@ -106,13 +109,15 @@ pub struct Answer {
     pub view: Option<ClusterView>,
     /// Why the leader does not accept the join now.
     pub refusal: Option<String>,
+    /// If the asking member was removed, a [`removal_proof`] with each secret of the cluster.
+    pub removal_proofs: Vec<u64>,
 }
 
 impl_encode!(enum SearchMessage { 1: Probe(probe), 2: Answer(answer) });
-impl_encode!(struct NodeReport { token, is_empty, cluster, is_open, leader, member });
+impl_encode!(struct NodeReport { token, is_empty, is_healing, cluster, is_open, leader, member });
 impl_encode!(struct Probe { nonce, target, expected_name, sender, join });
 impl_encode!(struct JoinRequest { cluster, id, incarnation });
-impl_encode!(struct Answer { nonce, target, sender, view, refusal });
+impl_encode!(struct Answer { nonce, target, sender, view, refusal, removal_proofs });
 
 impl SearchMessage {
     pub fn seal(&self) -> Bytes {
@@ -158,14 +163,31 @@ impl SearchMessage {
                     && sender.is_valid()
                     && join.is_none_or(is_complete)
             }
-            Self::Answer(Answer { target, sender, view, refusal, .. }) => {
+            Self::Answer(Answer { target, sender, view, refusal, removal_proofs, .. }) => {
                 fits("", target)
                     && sender.is_valid()
+                    && removal_proofs.len() <= MAX_SECRETS
                     && view.as_ref().is_none_or(ClusterView::is_valid)
                     && refusal.as_ref().is_none_or(|reason| reason.len() <= MAX_REASON_BYTES)
             }
         }
     }
+}
+
+/// Returns a number that shows the member `id` that a node with `secret` knows of its removal.
+///
+/// A stranger cannot compute the number, and learns nothing from it that another member accepts.
+pub(super) fn removal_proof(secret: u64, id: NodeId, may_return: bool) -> u64 {
+    hash(&[secret, id.get(), may_return.into()], "removed")
+}
+
+/// Returns a number that does not reveal the input. It is never 0.
+pub(super) fn hash(numbers: &[u64], text: &str) -> u64 {
+    let mut hasher = Sha1::new();
+    numbers.iter().for_each(|number| hasher.update(&number.to_le_bytes()));
+    hasher.update(text.as_bytes());
+    let hash = hasher.digest().bytes();
+    u64::from_le_bytes(*hash.first_chunk().expect("the hash has 20 bytes")).max(1)
 }
 
 impl NodeReport {

@@ -22,9 +22,11 @@ use super::admission::{AdmissionStage, SearchCause};
 use super::creation::PendingCreation;
 use super::founding::{PendingFounding, SecretSeed};
 use super::obstacle::ObstacleLog;
-use super::probe::{Answer, Contact, JoinRequest, NodeReport, Probe, SearchInput, SearchMessage};
+use super::probe::{
+    Answer, Contact, JoinRequest, NodeReport, Probe, SearchInput, SearchMessage, removal_proof,
+};
 use crate::ids::ClusterId;
-use crate::membership::{ClusterView, MAX_LISTED_MEMBERS};
+use crate::membership::{ClusterView, MAX_LISTED_MEMBERS, MemberState};
 use crate::replication::NodeIdentity;
 use crate::time::Instant;
 
@@ -33,6 +35,9 @@ pub const MAX_REPORTS: usize = 4 * MAX_LISTED_MEMBERS;
 
 /// For how many election timeouts a report or a refusal counts.
 const REPORT_TIMEOUTS: u32 = 3;
+
+/// For how many election timeouts a new cluster waits whether an open one elects a leader.
+const ELECTION_WAIT_TIMEOUTS: u32 = 10;
 
 /// The addresses to probe, each with the name of the member that is recorded there.
 type ProbeTargets = BTreeMap<String, Option<String>>;
@@ -55,6 +60,8 @@ pub struct Search {
     pub(super) rejection: Option<(Instant, String)>,
     /// A member that has probed this node by name, and its cluster.
     pub(super) prober: Option<(Instant, (Contact, ClusterId))>,
+    /// Since when this member of an unopened cluster has had answers from an open one.
+    rival_seen_at: Option<Instant>,
     next_round_at: Instant,
     /// When to repeat the request to join. It is soon only after an answer, to spare a slow leader.
     next_request_at: Instant,
@@ -74,6 +81,7 @@ impl Search {
             refusal: None,
             rejection: None,
             prober: None,
+            rival_seen_at: None,
             next_round_at: now,
             next_request_at: now,
             founding: None,
@@ -176,6 +184,7 @@ impl Replica {
         NodeReport {
             token: self.cx.settings.token.clone(),
             is_empty: self.is_empty(),
+            is_healing: self.member_state() == MemberState::Healing,
             cluster: self.cx.peers.address.cluster,
             is_open: self.cx.is_open,
             leader: leader.filter(|_| self.has_contact()).and_then(address_of),
@@ -191,6 +200,8 @@ impl Replica {
         refusal.take_if(|(at, _)| now.since(*at) >= max_age);
         rejection.take_if(|(at, _)| now.since(*at) >= max_age);
         prober.take_if(|(at, _)| now.since(*at) >= max_age);
+        self.search.rival_seen_at =
+            self.open_rival().map(|_| self.search.rival_seen_at.unwrap_or(now));
         self.advance_founding();
         if !self.admission.may_search() {
             return;
@@ -257,6 +268,24 @@ impl Replica {
         self.cx.push(Output::SendTo { address, message: message.seal() });
     }
 
+    /// Returns a member of an open cluster that has answered this member of an unopened one.
+    fn open_rival(&self) -> Option<(&Contact, &NodeReport)> {
+        let (own, token) = (self.cx.peers.address.cluster, &self.cx.settings.token);
+        let is_rival = |it: &NodeReport| it.is_open && it.cluster != own && it.accepts(token);
+        let is_founding = self.has_own_state() && !self.cx.is_open;
+        self.search.answers().find(|(_, report)| is_founding && is_rival(report))
+    }
+
+    /// Returns the open cluster for whose election this new one waits before it opens.
+    ///
+    /// Two members that were restored from a backup could otherwise open a second cluster while
+    /// the others elect a new leader. The wait ends, because a restore also follows a lost quorum.
+    pub(super) fn awaited_cluster(&self) -> Option<(&Contact, &NodeReport)> {
+        let wait = self.cx.settings.election * ELECTION_WAIT_TIMEOUTS;
+        let is_recent = self.cx.now.since(self.search.rival_seen_at?) < wait;
+        self.open_rival().filter(|(_, report)| is_recent || report.leader.is_some())
+    }
+
     /// Returns the seeds from which an answer is missing.
     pub(super) fn silent_seeds(&self) -> Vec<&str> {
         let Search { reports, seed_sizes, .. } = &self.search;
@@ -288,7 +317,7 @@ impl Replica {
         };
         let of_seeds = self.seed_answers().map(|(_, report)| report).filter(has_cluster);
         let of_seeds: Vec<_> = of_seeds.map(|report| report.cluster).collect();
-        let is_eligible = |id| id == own || of_seeds.is_empty() || of_seeds.contains(&id);
+        let is_eligible = |id| of_seeds.is_empty() || of_seeds.contains(&id);
         let reports = self.search.answers().map(|(_, report)| report);
         let best = reports
             .filter(|it| it.leader.is_some() && may_join(it) && is_eligible(it.cluster))
@@ -346,7 +375,7 @@ impl Replica {
     }
 
     fn on_answer(&mut self, from: &Contact, answer: Answer) {
-        let Answer { nonce, target, sender, view, refusal } = answer;
+        let Answer { nonce, target, sender, view, refusal, removal_proofs } = answer;
         if nonce != self.search.nonce(&target) {
             return;
         }
@@ -365,6 +394,7 @@ impl Replica {
             self.learn_view(&view);
         }
         self.learn_route(from, &sender);
+        self.learn_removal(&removal_proofs);
         self.advance_search();
     }
 
@@ -377,6 +407,20 @@ impl Replica {
         if is_trusted && self.admission.is_member() && !self.has_contact() {
             self.cx.peers.adopt(view);
             self.on_members_changed();
+        }
+    }
+
+    /// Accepts that this member was removed, if a node proves it with the newest known secret.
+    fn learn_removal(&mut self, proofs: &[u64]) {
+        let Some(&secret) = self.cx.peers.view.secrets.last() else { return };
+        let id = self.cx.identity.node;
+        let is_proved =
+            |may_return: &bool| proofs.contains(&removal_proof(secret, id, *may_return));
+        if self.admission.is_member()
+            && !self.has_contact()
+            && let Some(may_return) = [false, true].into_iter().find(is_proved)
+        {
+            self.on_removed(may_return);
         }
     }
 

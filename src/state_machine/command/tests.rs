@@ -143,7 +143,7 @@ fn member_samples() -> Vec<Command> {
     let changes = [
         MemberChange::Invite(invite),
         MemberChange::Bind { id, incarnation, name: text() },
-        MemberChange::Promote { id, is_automatic: true },
+        MemberChange::Promote { id, is_automatic: true, evicts: None },
         MemberChange::Demote { id },
         MemberChange::Remove { id },
         MemberChange::Expire { id, invited_at: index },

@@ -43,6 +43,8 @@ pub enum MemberChange {
         /// Whether the leader requests this by itself. It then has no effect on a learner that was
         /// demoted meanwhile.
         is_automatic: bool,
+        /// A silent voter that leaves in the same step. Its replica may return.
+        evicts: Option<NodeId>,
     },
     Demote {
         id: NodeId,
@@ -81,7 +83,7 @@ pub enum MemberChange {
 impl_encode!(enum MemberChange {
     1: Invite(invite),
     2: Bind { id, incarnation, name },
-    3: Promote { id, is_automatic },
+    3: Promote { id, is_automatic, evicts },
     4: Demote { id },
     5: Remove { id },
     6: Expire { id, invited_at },
@@ -157,7 +159,9 @@ impl PendingChange {
 pub enum MemberRejection {
     #[error("no member has the id {0}: list the members to find their ids")]
     NotFound(NodeId),
-    #[error("member {id} has the name {name:?} already: use another name, or replace that member")]
+    #[error(
+        "member {id} has the name {name:?} already: use another, or replace or remove that member"
+    )]
     NameInUse { id: NodeId, name: String },
     #[error("member {name:?} has the address {address:?} already: use another address")]
     AddressInUse { name: String, address: String },
@@ -284,8 +288,12 @@ impl Membership {
             self.version = index;
         }
         let is_member = |id: &NodeId| conf.contains(*id);
-        let is_temporary =
-            matches!(pending.change, MemberChange::Evict { .. } | MemberChange::Leave { .. });
+        let is_temporary = matches!(
+            pending.change,
+            MemberChange::Evict { .. }
+                | MemberChange::Leave { .. }
+                | MemberChange::Promote { evicts: Some(_), .. }
+        );
         match (pending.change, self.by_id.get_mut(&pending.member)) {
             (MemberChange::Move { address, .. }, Some(member)) => member.address = address,
             (MemberChange::Demote { .. }, Some(member)) => member.stays_learner = true,
@@ -372,12 +380,13 @@ impl Membership {
                 (member.incarnation, self.version) = (Some(incarnation), index);
                 None
             }
-            MemberChange::Promote { is_automatic, .. }
+            MemberChange::Promote { is_automatic, evicts, .. }
                 if member.learner && !(is_automatic && member.stays_learner) =>
             {
                 // The only voter is the leader, and must transfer its leadership before it leaves.
                 // It requests its removal after this change.
-                let replaced = member.replaces.filter(|replaced| voters != [*replaced]);
+                let replaced = member.replaces.or(evicts.filter(|it| voters.contains(it)));
+                let replaced = replaced.filter(|replaced| voters != [*replaced]);
                 let removal = replaced.map(ConfStep::Remove);
                 Some([ConfStep::Voter(id)].into_iter().chain(removal).collect())
             }

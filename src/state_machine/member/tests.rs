@@ -124,7 +124,7 @@ impl TestLog {
             name: String::new(),
         })
         .unwrap();
-        self.change(MemberChange::Promote { id, is_automatic: true }).unwrap();
+        self.change(MemberChange::Promote { id, is_automatic: true, evicts: None }).unwrap();
     }
 
     fn restored(&self) -> StateMachine {
@@ -188,7 +188,7 @@ fn a_request_waits_for_the_pending_one_and_is_applied_once() {
     assert_eq!(log.request(MemberChange::Remove { id: TWO }).response, CommandResponse::Postponed);
     log.configure();
     log.finish(None);
-    log.change(MemberChange::Promote { id: THREE, is_automatic: false }).unwrap();
+    log.change(MemberChange::Promote { id: THREE, is_automatic: false, evicts: None }).unwrap();
     assert_eq!(log.apply(&origin, &demote).response, CommandResponse::MemberChanged(THREE));
     assert!(!log.members().get(THREE).unwrap().learner, "the copy has changed nothing");
 }
@@ -334,7 +334,11 @@ fn any_change(members: &Membership, (kind, pick, text): (u8, usize, u8)) -> Memb
         3 => {
             MemberChange::Bind { id, incarnation: Incarnation::new(id.get()), name: String::new() }
         }
-        4 | 5 => MemberChange::Promote { id, is_automatic: kind == 4 },
+        4 | 5 => MemberChange::Promote {
+            id,
+            is_automatic: kind == 4,
+            evicts: (kind == 4).then_some(THREE),
+        },
         6 => MemberChange::Demote { id },
         7 => MemberChange::Remove { id },
         8 => MemberChange::Move { id, address },

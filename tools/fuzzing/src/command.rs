@@ -262,7 +262,11 @@ fn member_command(input: &mut CaseReader<'_>) -> Command {
             MemberChange::Invite(InviteCommand { name, address, replaces, stays_learner, joining })
         }
         2 => MemberChange::Bind { id, incarnation: Incarnation::new(input.number()), name },
-        3 => MemberChange::Promote { id, is_automatic: flag },
+        3 => MemberChange::Promote {
+            id,
+            is_automatic: flag,
+            evicts: flag.then(|| NodeId::new(index.get() % 4)),
+        },
         4 => MemberChange::Demote { id },
         5 => MemberChange::Remove { id },
         6 => MemberChange::Expire { id, invited_at: index },

@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate::members::MemberState;
 use quorate::{Config, Node};
 use quorate_tcp::{TcpTransport, Tls};
@@ -66,7 +66,8 @@ pub(super) async fn open_node(settings: &ServerSettings) -> Result<Node> {
     let mut opened = None;
     if member.data_dir.join("identity").exists() {
         let mark = RestoreMark::read(&member.data_dir);
-        let node = open(settings.config_with_data(mark.is_some())).await?;
+        let opened_with_data = open(settings.config_with_data(mark.is_some())).await;
+        let node = opened_with_data.map_err(|error| add_healing_advice(error, member))?;
         if let Some(mark) = mark {
             mark.check_members(&node, member).await?;
         }
@@ -85,6 +86,14 @@ pub(super) async fn open_node(settings: &ServerSettings) -> Result<Node> {
         found_alone(&node, settings).await?;
     }
     Ok(node)
+}
+
+/// Adds to the error of a damaged directory how a member that knows no others can heal.
+fn add_healing_advice(error: anyhow::Error, member: &MemberSettings) -> anyhow::Error {
+    if member.has_others() || !error.downcast_ref().is_some_and(quorate::Error::is_corrupt) {
+        return error;
+    }
+    anyhow!("{error}: if the cluster has other members, list them in initial-cluster to heal")
 }
 
 /// Founds a cluster of one member, unless a member of an existing cluster looks for it.

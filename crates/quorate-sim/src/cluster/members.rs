@@ -74,6 +74,8 @@ impl Cluster {
     ///
     /// If a machine already has the name, the replica takes over that machine, and the old data is
     /// lost. Otherwise the simulation adds a machine, which fails if there are already 32.
+    ///
+    /// As after [`start`](Self::start), the replica is down until the simulation has run.
     pub fn join(&self, name: &str, address: &str) -> Result<()> {
         self.shared.world.lock().join(name, address)
     }

@@ -94,6 +94,7 @@ impl Stranger {
         let report = NodeReport {
             token: TOKEN.to_owned(),
             is_empty: rng.chance(500_000),
+            is_healing: rng.chance(200_000),
             cluster: newest.address().cluster,
             is_open: true,
             leader: Some(STRANGER_NAME.to_owned()),
@@ -140,6 +141,7 @@ impl Stranger {
             sender,
             view: Some(forged_view(&mut self.rng, victim.inspector().known_view(), entry)),
             refusal: None,
+            removal_proofs: vec![self.rng.number()],
         };
         self.searches[1] += 1;
         Some((contact, SearchMessage::Answer(answer)))

@@ -19,6 +19,7 @@ fn largest_probe() -> Probe {
     let sender = NodeReport {
         token: "t".repeat(MAX_NAME_BYTES),
         is_empty: true,
+        is_healing: true,
         cluster,
         is_open: true,
         leader: Some("l".repeat(MAX_ADDRESS_BYTES)),
@@ -44,11 +45,17 @@ fn largest_acceptance() -> Answer {
         members: (0..MAX_LISTED_MEMBERS).rev().map(member).collect(),
     };
     let Probe { nonce, target, sender, .. } = largest_probe();
-    Answer { nonce, target, sender, view: Some(view), refusal: None }
+    Answer { nonce, target, sender, view: Some(view), ..Answer::default() }
 }
 
 fn largest_refusal() -> Answer {
-    Answer { view: None, refusal: Some("r".repeat(MAX_REASON_BYTES)), ..largest_acceptance() }
+    let removal_proofs = vec![u64::MAX; MAX_SECRETS];
+    Answer {
+        view: None,
+        refusal: Some("r".repeat(MAX_REASON_BYTES)),
+        removal_proofs,
+        ..largest_acceptance()
+    }
 }
 
 fn small_messages() -> [SearchMessage; 3] {

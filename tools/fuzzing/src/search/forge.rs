@@ -65,7 +65,14 @@ impl ForgedSearch {
             let other = TEXTS[(places + usize::from(shape >> 4)) % 4];
             let asked = asked.filter(|_| shape >> 4 != 0xe);
             let target = asked.map_or(other, |probe| &probe.target).to_owned();
-            SearchMessage::Answer(Answer { nonce, target, sender, view, refusal })
+            SearchMessage::Answer(Answer {
+                nonce,
+                target,
+                sender,
+                view,
+                refusal,
+                ..Answer::default()
+            })
         };
         let opened = SearchMessage::open(&from, &message.seal()).ok()?;
         assert_eq!(opened, message);
@@ -99,6 +106,7 @@ fn report(input: &mut CaseReader<'_>, replica: &Replica) -> NodeReport {
     NodeReport {
         token: if flags & 0x0f == 0x0f { "other" } else { TOKEN }.to_owned(),
         is_empty: flags & 0x10 != 0,
+        is_healing: flags & 0x08 != 0,
         cluster: ClusterId::new(cluster),
         is_open: flags & 0x20 == 0,
         leader: (flags & 0x40 == 0).then(|| TEXTS[usize::from(flags % 4)].to_owned()),

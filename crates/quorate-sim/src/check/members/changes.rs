@@ -75,7 +75,11 @@ impl MembersChecker {
         }
         let change = self.members.pending().map(|pending| &pending.change);
         let is_short = dropped > 0 && new.voters.len() < self.members.min_voters();
-        if matches!(change, Some(MemberChange::Evict { .. })) && (is_short || !self.has_autopilot) {
+        let is_eviction = matches!(
+            change,
+            Some(MemberChange::Evict { .. } | MemberChange::Promote { evicts: Some(_), .. })
+        );
+        if is_eviction && (is_short || !self.has_autopilot) {
             return fail("invariant 15: the leader removes a silent member that must stay");
         }
         for id in added {

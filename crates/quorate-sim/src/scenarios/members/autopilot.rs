@@ -158,6 +158,58 @@ fn mem_40_a_silent_voter_stays_until_another_replica_can_take_its_place() {
     it.settle_with_voters("a b d");
 }
 
+/// MEM-40. An autoscaling group gives each new machine a new name, and waits only for readiness.
+#[test]
+fn a_rolling_replacement_with_new_names_keeps_the_quorum() {
+    for starts_first in [false, true] {
+        let it = MemberScenario::with(3, |config| config.promotion_delay(ELECTION * 3));
+        for (old, new) in [("c", "d"), ("b", "e"), ("a", "f")] {
+            if !starts_first {
+                it.switch_off(old).unwrap();
+            }
+            it.join(new, new).unwrap();
+            it.wait_until(|| it.satisfies(new, |replica| replica.status().is_ready));
+            it.switch_off(old).unwrap();
+            it.put(new, 1);
+        }
+        assert_eq!(it.voters("f"), if starts_first { "a d e f" } else { "d e f" });
+    }
+}
+
+/// MEM-40.
+#[test]
+fn a_new_replica_does_not_take_the_place_of_a_voter_that_restarts() {
+    let it = MemberScenario::with(3, |config| config.promotion_delay(ELECTION * 6));
+    let before = it.id_of("c");
+    it.start_empty("d");
+    it.advance(ELECTION * 3);
+    it.crash("c").unwrap();
+    it.advance(ELECTION * 5);
+    it.start("c").unwrap();
+    it.settle_with_voters("a b c d");
+    assert_eq!(it.id_of("c"), before);
+}
+
+/// MEM-38. The log of the leader still has room in its current segment.
+#[test]
+fn a_leader_that_cannot_write_a_snapshot_lets_another_member_send_it() {
+    let it = MemberScenario::new(3);
+    it.with_machine("a", |node| node.disk.set_capacity(Some(node.disk.used()))).unwrap();
+    it.join("c", "c").unwrap();
+    it.await_voter("c");
+    assert_eq!(it.leader().unwrap(), "b");
+}
+
+/// MEM-37. The request to join reaches the leader, but no later message of the replica does.
+#[test]
+fn a_replica_that_receives_no_snapshot_reports_the_addresses_of_the_members() {
+    let it = MemberScenario::new(3);
+    it.start_empty("d");
+    it.cut_and_drop("d", "a");
+    it.advance(ELECTION * 3);
+    it.assert_obstacle("d", r#"receives no snapshot: check that it can reach {"a", "b", "c"}"#);
+}
+
 #[test]
 fn mem_40_the_silence_of_a_member_survives_changes_of_the_leader() {
     let it = MemberScenario::with(4, with_removal);

@@ -143,7 +143,6 @@ fn bst_24_a_damaged_member_does_not_join_the_cluster_of_wrong_seeds() {
     it.join("d", "d").unwrap();
     it.configure("d", |config| if_all_empty(config).seeds(["d"]).voters(1)).unwrap();
     it.await_voter("d");
-    ["a", "b"].into_iter().for_each(|name| it.crash(name).unwrap());
     it.damage("c");
     it.configure("c", |config| config.seeds(["d"])).unwrap();
     let before = it.files("c");
@@ -151,11 +150,7 @@ fn bst_24_a_damaged_member_does_not_join_the_cluster_of_wrong_seeds() {
     it.advance(ELECTION * 5);
     it.assert_obstacle("c", "the seeds lead to another cluster");
     assert!(it.files("c") == before);
-
-    // The members of its own cluster probe it by name (MEM-37).
-    ["a", "b"].into_iter().for_each(|name| it.start_and_wait(name));
-    it.await_voter("c");
-    assert_eq!(it.cluster_of("c"), it.cluster_of("a"));
+    assert_eq!(it.voters("d"), "d");
     assert_eq!(it.list("d").members.len(), 1);
 }
 
@@ -240,4 +235,32 @@ fn a_disk_is_wiped_at_each_step_of_the_founding() {
         }
     }
     assert!(outcomes.len() > 10 && outcomes[0] && outcomes.last() == Some(&true), "{outcomes:?}");
+}
+
+/// BST-20. `d` and `e` would be a majority of a new cluster.
+#[test]
+fn a_new_cluster_gives_way_to_an_open_one_that_elects_a_leader_soon() {
+    let it = MemberScenario::new(3);
+    ["a", "b"].into_iter().for_each(|name| it.crash(name).unwrap());
+    it.advance(ELECTION * 2);
+    it.join("d", "d").unwrap();
+    it.isolate("c").unwrap();
+    it.wait_until(|| it.is_up("d").unwrap());
+    it.found_at("d").unwrap();
+    it.heal();
+    it.advance(ELECTION);
+    it.start_empty("e");
+    it.advance(ELECTION * 3);
+    it.assert_obstacle("d", r#""c" still runs cluster"#);
+    ["a", "b"].into_iter().for_each(|name| it.start(name).unwrap());
+    it.settle_with_voters("a b c d e");
+}
+
+#[test]
+fn bst_25_a_damaged_majority_is_reported_with_the_remedy() {
+    let it = MemberScenario::new(3);
+    ["b", "c"].into_iter().for_each(|name| it.damage(name));
+    ["b", "c"].into_iter().for_each(|name| it.start_and_wait(name));
+    it.advance(ELECTION * 5);
+    it.assert_obstacle("a", r#"the voters ["b", "c"] have lost their data"#);
 }

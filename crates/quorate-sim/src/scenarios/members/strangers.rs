@@ -158,3 +158,19 @@ fn a_stranger_cannot_block_an_unknown_id_at_a_member_without_a_leader() {
     }
     it.settle_with_voters("a b c");
 }
+
+/// MEM-35. Without the autopilot, a seed does not reveal the members to a removed one.
+#[test]
+fn a_removed_member_that_knows_no_current_member_learns_of_its_removal_from_a_seed() {
+    let it = MemberScenario::with(3, without_autopilot);
+    it.crash("c").unwrap();
+    it.remove("a", "c");
+    it.add("a", "d");
+    for old in ["a", "b"] {
+        it.remove("d", old);
+        it.await_halt(old, MemberState::Removed);
+    }
+    it.configure("c", |config| config.seeds(["d"])).unwrap();
+    it.start_and_wait("c");
+    it.await_halt("c", MemberState::Removed);
+}

@@ -95,8 +95,8 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     ),
     (
         &["sha1_smol::"],
-        &["src/replication/members/founding.rs"],
-        "only to derive random numbers from a secret seed; use CRCs as checksums",
+        &["src/replication/members/probe.rs"],
+        "only to derive numbers from a secret; use CRCs as checksums",
     ),
     (
         &["twox_hash::"],

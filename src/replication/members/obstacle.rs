@@ -215,7 +215,7 @@ impl Replica {
         foreign.or_else(|| self.search.rejection.as_ref().map(|(_, reason)| reason.clone()))
     }
 
-    /// Returns the remedy if half of the voters or more have answered that they have lost their data.
+    /// Returns the remedy if half of the voters or more have answered that their data is lost.
     fn lost_quorum(&self) -> Option<String> {
         let lost = self.search.answers().filter(|(_, it)| it.is_empty || it.is_healing);
         let lost: BTreeSet<_> = lost.map(|(contact, _)| contact.name.as_str()).collect();

@@ -114,6 +114,8 @@ fn a_member_that_has_missed_a_move_does_not_mislead_a_wiped_member() {
 }
 
 /// The peers of the removed member keep their names and addresses, but have new ids.
+///
+/// They are replaced 33 times, so they no longer have a secret that the removed member knows.
 #[test]
 fn a_removed_member_halts_although_all_members_that_it_knows_have_rejoined() {
     for configure in [|config| config, without_autopilot] {
@@ -121,7 +123,7 @@ fn a_removed_member_halts_although_all_members_that_it_knows_have_rejoined() {
         scenario.put("d", 1);
         scenario.crash("d").unwrap();
         scenario.remove("a", "d");
-        for name in ["a", "b", "c"] {
+        for name in ["a", "b", "c"].repeat(11) {
             scenario.start_empty(name);
             scenario.await_voter(name);
             scenario.advance(ELECTION);

@@ -10,6 +10,7 @@
 //! is an error that names the value being read.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -338,6 +339,8 @@ macro_rules! impl_encode_as {
 impl_encode_as! {
     u64:
     u16: number => u64::from(*number), Self::try_from(number).ok();
+    u32: number => u64::from(*number), Self::try_from(number).ok();
+    Duration: span => crate::time::nanos(*span), Some(Self::from_nanos(span));
     usize: number => *number as u64, Self::try_from(number).ok();
     BootId: id => id.get(), Some(Self::new(id));
     ClusterId: id => id.get(), Some(Self::new(id));

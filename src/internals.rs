@@ -2,6 +2,10 @@
 //!
 //! They are not part of the API, and change in any release.
 
+pub use crate::backend::{
+    Backend, BackendInfo, Limits, LocalData, Lookup, Request, Response, Scheduler, Submission,
+    SubmitMode,
+};
 pub use crate::codec::{ByteReader, checksum, put_bytes};
 pub use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, TICKS_PER_HEARTBEAT};
 pub use crate::entry::{
@@ -14,16 +18,14 @@ pub use crate::managed_lease::{
 };
 pub use crate::membership::{ClusterView, ViewMember};
 pub use crate::mvcc::{
-    EventFilter, GcLimits, LongRead, Mvcc, MvccReader, Query, RangePage, RangeScan, Record,
-    RevisionBounds, RevisionPin,
+    EventFilter, GcLimits, LongRead, Mvcc, MvccReader, Query, RangePage, RangeScan, RangeSet,
+    Record, RevisionBounds, RevisionPin,
 };
 pub use crate::node::driver::{
     Driver, LogStorage, MAX_SNAPSHOT_JOBS, Mailbox, OpenedMember, SnapshotWorker, create,
     stuck_worker_error,
 };
-pub use crate::node::node_api::{
-    Limits, NodeApi, NodeInfo, Request, SubmitMode, next_unique_number,
-};
+pub use crate::remote::{Client, ClientFrame, ClientHost, ClientTick, MemberFrame, MemberMessage};
 pub use crate::replication::consensus::{Consensus, ConsensusInit, RaftRole, Ticket};
 pub use crate::replication::envelope::{
     Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, TransferStage, decode_if_rare,
@@ -41,11 +43,15 @@ pub use crate::replication::{
     NodeIdentity, Replica, ReplicaSettings, RestoredMember, RetentionPolicy,
 };
 pub use crate::simulated_disk::{disk, rng};
-pub use crate::state_machine::lease::{Lease, MAX_TTL_MS};
+pub use crate::state_machine::lease::{Lease, LeaseFilter, LeaseTerms, MAX_TTL_MS};
 pub use crate::state_machine::queue::{ClaimTag, EnqueueCommand, TakeCommand, UnclaimCommand};
 pub use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
     PutCommand, TxnCommand, TxnCommandResponse,
+};
+pub use crate::state_machine::{
+    CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, MAX_ORIGINS, Rejection, Restriction,
+    decode_proposal, decode_request,
 };
 pub use crate::state_machine::{
     Command, CommandResponse, Genesis, InviteCommand, MAX_CHANGES, Member, MemberChange,
@@ -57,7 +63,9 @@ pub use crate::storage::{
     SnapshotInfo, StorageOptions, WalStats, has_data, open_with_entries as open_storage,
 };
 pub use crate::time::{Instant, nanos};
-pub use crate::watch_hub::{CursorOutput, Notifier, NotifyBudget, ReadStep, WatchHub, WatchSpec};
+pub use crate::watch_hub::{
+    CursorOutput, EventCursor, Notifier, NotifyBudget, ReadStep, WatchHub, WatchSource, WatchSpec,
+};
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -131,18 +139,12 @@ impl KeyRangeInternals for KeyRange {
 }
 
 pub trait StoreInternals {
-    fn new(node: Arc<dyn NodeApi>) -> Store {
+    fn new(node: Arc<dyn Backend>) -> Store {
         Store::new(node)
     }
-
-    fn node(&self) -> &Arc<dyn NodeApi>;
 }
 
-impl StoreInternals for Store {
-    fn node(&self) -> &Arc<dyn NodeApi> {
-        Self::node(self)
-    }
-}
+impl StoreInternals for Store {}
 
 pub trait SessionInternals {
     fn managed_lease(&self) -> &Arc<ManagedLease>;
@@ -154,30 +156,32 @@ impl SessionInternals for Session {
     }
 }
 
-pub fn transfer_leader(node: &Arc<dyn NodeApi>, to: NodeId) -> Call<()> {
+pub fn transfer_leader(node: &Arc<dyn Backend>, to: NodeId) -> Call<()> {
     crate::api::transfer_leader(&Store::new(Arc::clone(node)), to)
 }
 
-pub fn found(node: &Arc<dyn NodeApi>, backup: Option<PathBuf>) -> Call<()> {
+pub fn found(node: &Arc<dyn Backend>, backup: Option<PathBuf>) -> Call<()> {
     crate::api::found(&Store::new(Arc::clone(node)), Ok(backup))
 }
 
-pub fn members(node: &Arc<dyn NodeApi>) -> crate::members::Members {
+pub fn client_server(node: &Arc<dyn Backend>) -> crate::client::ClientServer {
+    crate::client::ClientServer::new(Arc::clone(node))
+}
+
+pub fn members(node: &Arc<dyn Backend>) -> crate::members::Members {
     crate::members::Members::new(Store::new(Arc::clone(node)))
 }
 
 /// Ends the sessions of a node, as [`Node::close`](crate::Node::close) does, without waiting.
-pub fn end_sessions(node: &Arc<dyn NodeApi>) -> Result<()> {
-    let (response, _) = crate::sync::oneshot::channel();
-    node.submit(Request::EndSessions { response }, SubmitMode::Async)
+pub fn end_sessions(node: &Arc<dyn Backend>) -> Result<()> {
+    Store::new(Arc::clone(node)).start(Request::EndSessions, Duration::MAX).map(drop)
 }
 
 /// Removes the member of a node, as [`Node::leave`](crate::Node::leave) does, without closing it.
-pub async fn leave(node: Arc<dyn NodeApi>, timeout: Duration) -> Result<()> {
-    let (response, left) = crate::sync::oneshot::channel();
+pub async fn leave(node: Arc<dyn Backend>, timeout: Duration) -> Result<()> {
     end_sessions(&node)?;
-    node.submit(Request::Leave { timeout, response }, SubmitMode::Async)?;
-    let response = left.await.unwrap_or_else(|_| Err(node.shutdown_error()));
+    let response = Store::new(node).start(Request::Leave, timeout)?.await;
+    let response = response.and_then(crate::api::call::FromResponse::from_response);
     match response.and_then(crate::api::changed_member) {
         Err(error) if error.is_removed() => Ok(()),
         result => result.map(drop),

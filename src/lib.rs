@@ -164,6 +164,8 @@
 //! **Share a store**
 //!
 //! - Restrict a handle to the keys with a prefix: [`Store::scoped`]
+//! - Allow a handle only some keys: [`Store::restricted`], [`Access`]
+//! - Use the store from a process that is no member: [`client`], [`Node::client_server`]
 //! - Store Rust types as values: `Store::typed`, with the feature `serde`
 //!
 //! **Handle errors**
@@ -199,7 +201,7 @@
 //! Each module uses only the modules below it. See `docs/architecture.md` in the repository.
 //!
 //! ```text
-//!   coordination         sessions, locks, elections, semaphores, barriers and queues
+//!   coordination         locks, elections, semaphores, barriers and queues
 //!        │
 //!       api              `Store`, and a builder for each request
 //!        │
@@ -229,8 +231,10 @@
     )
 )]
 
+mod agent;
 mod api;
 mod application_code;
+mod backend;
 mod codec;
 mod config;
 mod coordination;
@@ -244,6 +248,7 @@ mod managed_lease;
 mod membership;
 mod mvcc;
 mod node;
+mod remote;
 mod replication;
 #[cfg(any(test, feature = "internals"))]
 mod simulated_disk;
@@ -252,12 +257,12 @@ mod storage;
 mod sync;
 mod time;
 mod transport;
+mod waker_set;
 mod watch_hub;
 
-pub use api::{Call, Compare, Header, Notice, Op, Store};
+pub use api::{Access, Call, Compare, Header, Notice, Op, Session, Store};
 pub use bytes::Bytes;
 pub use config::Config;
-pub use coordination::Session;
 pub use error::{Error, ErrorKind, Result, WriteOutcome};
 pub use ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term, WatchId};
 pub use mvcc::{Event, EventKind, IntoBytes, KeyRange, KeyValue, Order, SortBy};
@@ -304,6 +309,26 @@ pub mod barrier {
     pub use crate::coordination::{Barrier, BarrierGuard, DoubleBarrier};
 }
 
+/// Clients: the same [`Store`] in a process that neither votes nor holds the data.
+///
+/// The crate `quorate-tcp` connects clients over TCP with TLS. The items of this module are for
+/// other transports. A client has all calls of a store, within its [`Access`]. When its member
+/// fails, it continues on another one: each write is applied at most once and has its response,
+/// revisions never go back, and watchers miss nothing. `docs/clients.md` in the repository lists
+/// what differs from a node.
+///
+/// ```no_run
+/// # async fn example(connector: impl quorate::client::Connector) -> quorate::Result<()> {
+/// let store = quorate::client::connect(connector).await?;
+/// let job = store.queue("jobs").dequeue().await?;
+/// store.disconnect().await
+/// # }
+/// ```
+pub mod client {
+    pub use crate::node::connect;
+    pub use crate::remote::{ClientServer, Connector, Link};
+}
+
 /// Leader elections among the processes of an application.
 ///
 /// ```no_run
@@ -332,9 +357,9 @@ pub mod election {
 /// ```
 pub mod kv {
     pub use crate::api::{
-        Attributes, ChunkedRead, Compact, CompactResponse, Delete, DeleteResponse, Get,
-        GetResponse, HashRead, HashResponse, Operation, Put, PutResponse, RangeChunks, RangeRead,
-        RangeResponse,
+        Attributes, ChunkIter, ChunkedRead, Compact, CompactResponse, Delete, DeleteResponse, Get,
+        GetResponse, HashRead, HashResponse, NextChunk, Operation, Put, PutResponse, RangeChunks,
+        RangeRead, RangeResponse,
     };
 }
 
@@ -351,11 +376,11 @@ pub mod kv {
 /// # }
 /// ```
 pub mod lease {
+    pub use crate::api::OpenSession;
     pub use crate::api::{
         Grant, GrantResponse, KeepAliveResponse, LeasesResponse, RevokeResponse, TimeToLive,
         TimeToLiveResponse,
     };
-    pub use crate::coordination::OpenSession;
 }
 
 /// Locks, read-write locks and semaphores, whose holders have fencing tokens.
@@ -403,9 +428,8 @@ pub mod members {
 /// # }
 /// ```
 pub mod queue {
-    pub use crate::coordination::{
-        Ack, AckResponse, ClaimedItem, Enqueue, EnqueueResponse, PriorityQueue, Queue, QueueItem,
-    };
+    pub use crate::api::{Enqueue, EnqueueResponse, QueueItem};
+    pub use crate::coordination::{Ack, AckResponse, ClaimedItem, PriorityQueue, Queue};
 }
 
 /// Transactions: operations that take effect together, and only if all conditions hold.

@@ -5,9 +5,9 @@ use bytes::Bytes;
 use super::call::{Call, CallContext};
 use super::kv::write_error;
 use crate::api::Store;
+use crate::backend::{Lookup, Request};
 use crate::error::Result;
 use crate::mvcc::{IntoBytes, KeyRange};
-use crate::node::node_api::Request;
 use crate::state_machine::{Command, CommandResponse, check_attribute};
 
 /// A handle to the attributes: replicated data of the application that is not part of the keys.
@@ -84,14 +84,16 @@ impl Attributes {
 
 async fn list(context: &CallContext, range: KeyRange) -> Result<Vec<(Bytes, Bytes)>> {
     range.check()?;
-    context.submit(|response, timeout| Request::Read { timeout, response }).await?;
+    context.submit::<()>(Request::Read).await?;
     list_local(context, range).await
 }
 
 async fn list_local(context: &CallContext, range: KeyRange) -> Result<Vec<(Bytes, Bytes)>> {
     let scope = context.store.scope();
     let range = scope.full_range(range)?;
-    let found = context.submit(|response, _| Request::ListAttributes { range, response }).await?;
+    scope.check_maintenance("read attributes")?;
+    let found: Vec<(Bytes, Bytes)> =
+        context.submit(Request::lookup(Lookup::Attributes(range))).await?;
     Ok(found.into_iter().map(|(key, value)| (scope.strip_key(&key), value)).collect())
 }
 

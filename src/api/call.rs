@@ -11,6 +11,7 @@
 mod background;
 mod method_call;
 mod notice;
+mod response;
 mod steps;
 
 use std::fmt;
@@ -23,14 +24,14 @@ use std::time::Duration;
 pub(crate) use self::background::{on_delivery, on_response};
 pub(crate) use self::method_call::{Method, MethodCall, PlainMethod, SubmitContext, Submitted};
 pub use self::notice::Notice;
-pub(crate) use self::steps::{Steps, yield_now};
+pub(crate) use self::response::{FromResponse, PendingResponse, unexpected_response};
+pub(crate) use self::steps::{Steps, StepsLeft, yield_now};
 use super::kv::encode_command;
 use crate::api::Store;
+use crate::backend::{Request, Scheduler};
 use crate::error::{Error, ErrorKind, Result};
-use crate::node::node_api::{NodeApi, Request, ResponseSender, SubmitMode};
 use crate::state_machine::{Command, CommandResponse};
 use crate::sync::atomic::{AtomicBool, Ordering};
-use crate::sync::oneshot::{self, AsyncReceiver, RecvError};
 use crate::sync::thread::{self, Thread};
 
 /// How much longer than its timeout a blocking call waits for the timeout error of the node.
@@ -77,7 +78,7 @@ pub struct Call<T> {
 
 enum CallState<T> {
     New(Box<dyn FnOnce(CallContext) -> StepFuture<T> + Send>),
-    Running { steps: StepFuture<T>, timer: Option<AsyncReceiver<Result<()>>> },
+    Running { steps: StepFuture<T>, timer: Option<PendingResponse> },
     Ended,
 }
 
@@ -165,10 +166,11 @@ impl<T> Call<T> {
     /// The errors that are listed in the documentation of the method that has created the call.
     pub fn wait(mut self) -> Result<T> {
         self.start(true)?;
-        let node = Arc::clone(self.store.node());
+        let store = self.store.clone();
         let delay = if self.goal.is_some() { Duration::ZERO } else { MAX_RESPONSE_DELAY };
         let limit = self.timeout.map(|timeout| timeout.saturating_add(delay));
-        block_on(&*node, limit, |context| Pin::new(&mut self).poll(context))
+        store
+            .block_on(limit, |context| Pin::new(&mut self).poll(context))
             .unwrap_or_else(|| Err(self.no_result_error()))
     }
 
@@ -191,7 +193,7 @@ impl<T> Call<T> {
         // A blocking call does not need a timer, because its thread wakes at the deadline.
         let call_timeout = call_timeout.filter(|_| !is_blocking);
         let timer =
-            call_timeout.map(|timeout| start_timer(&**self.store.node(), timeout)).transpose()?;
+            call_timeout.map(|timeout| self.store.start(Request::Timer, timeout)).transpose()?;
         if let CallState::New(steps) = std::mem::replace(&mut self.state, CallState::Ended) {
             // Log I/O could block the thread beyond the timeout.
             let runs_log_io = is_blocking && self.timeout.is_none();
@@ -203,7 +205,7 @@ impl<T> Call<T> {
 
     fn no_result_error(&self) -> Error {
         match (self.timeout, self.goal) {
-            (None, _) => self.mark_outcome(self.store.node().shutdown_error()),
+            (None, _) => self.mark_outcome(self.store.shutdown_error()),
             (Some(_), Some(goal)) => {
                 let obstacle = self.obstacle.as_ref().map(|obstacle| format!(": {}", obstacle()));
                 self.mark_outcome(timeout_error(&[goal, &obstacle.unwrap_or_default()].concat()))
@@ -241,9 +243,8 @@ impl<T> Future for Call<T> {
             && let Poll::Ready(expired) = Pin::new(timer).poll(context)
         {
             let error = match expired {
-                Ok(Ok(())) => this.no_result_error(),
-                Ok(Err(error)) => this.mark_outcome(error),
-                Err(RecvError) => this.mark_outcome(this.store.node().shutdown_error()),
+                Ok(_) => this.no_result_error(),
+                Err(error) => this.mark_outcome(error),
             };
             result = Poll::Ready(Err(error));
         }
@@ -281,23 +282,17 @@ impl CallContext {
     /// Proposes a command.
     pub(crate) async fn write(&self, command: &Command) -> Result<CommandResponse> {
         let payload = encode_command(&self.store, command)?;
-        self.submit_write(|response, timeout| Request::Write { payload, timeout, response }).await
+        self.submit_write(Request::Write(payload)).await
     }
 
     /// Submits a request that may take effect even if no response arrives.
-    pub(super) async fn submit_write(
-        &self,
-        build: impl FnOnce(ResponseSender<CommandResponse>, Duration) -> Request + Send + 'static,
-    ) -> Result<CommandResponse> {
-        MethodCall::new(&self.store, PlainMethod::<_, true>::new(build)).complete(self).await
+    pub(super) async fn submit_write(&self, request: Request) -> Result<CommandResponse> {
+        MethodCall::new(&self.store, PlainMethod::<_, true>::new(request)).complete(self).await
     }
 
     /// Submits any other request.
-    pub(crate) async fn submit<R: Unpin>(
-        &self,
-        build: impl FnOnce(ResponseSender<R>, Duration) -> Request + Send + 'static,
-    ) -> Result<R> {
-        MethodCall::new(&self.store, PlainMethod::<_, false>::new(build)).complete(self).await
+    pub(crate) async fn submit<R: FromResponse>(&self, request: Request) -> Result<R> {
+        MethodCall::new(&self.store, PlainMethod::<_, false>::new(request)).complete(self).await
     }
 }
 
@@ -314,21 +309,14 @@ pub(super) fn polled_after_completion() -> Error {
     Error::invalid("future polled after completion")
 }
 
-/// Starts a timer of the node, which responds after `timeout`.
-fn start_timer(node: &dyn NodeApi, timeout: Duration) -> Result<AsyncReceiver<Result<()>>> {
-    let (response, receiver) = oneshot::channel();
-    node.submit(Request::Timer { timeout, response }, SubmitMode::Async)?;
-    Ok(receiver.into_future())
-}
-
-/// Waits for `span`, with a timer of the node. Fails if the node ends or has too many timers.
-pub(crate) async fn wait_for_timer(node: &dyn NodeApi, span: Duration) -> Result<()> {
-    start_timer(node, span)?.await.unwrap_or_else(|RecvError| Err(node.shutdown_error()))
+/// Waits for `span`, with a timer of the backend. Fails if that ends or has too many timers.
+pub(crate) async fn wait_for_timer(store: &Store, span: Duration) -> Result<()> {
+    store.start(Request::Timer, span)?.await.map(drop)
 }
 
 /// Blocks the thread until `poll` is ready. Returns `None` after `timeout` or if the node ended.
 pub(crate) fn block_on<T>(
-    node: &dyn NodeApi,
+    scheduler: &dyn Scheduler,
     timeout: Option<Duration>,
     mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
 ) -> Option<T> {
@@ -344,7 +332,7 @@ pub(crate) fn block_on<T>(
         }
     }
 
-    let deadline = timeout.map(|timeout| node.now().after(timeout));
+    let deadline = timeout.map(|timeout| scheduler.now().after(timeout));
     let thread_waker =
         Arc::new(ThreadWaker { thread: thread::current(), woken: AtomicBool::new(false) });
     let waker = Waker::from(Arc::clone(&thread_waker));
@@ -353,10 +341,10 @@ pub(crate) fn block_on<T>(
             return Some(value);
         }
         // `park` returns at once if the future always wakes itself, so check the deadline here too.
-        if deadline.is_some_and(|deadline| deadline <= node.now()) {
+        if deadline.is_some_and(|deadline| deadline <= scheduler.now()) {
             return None;
         }
-        if !node.park(&|| thread_waker.woken.load(Ordering::SeqCst), deadline) {
+        if !scheduler.park(&|| thread_waker.woken.load(Ordering::SeqCst), deadline) {
             return None;
         }
         thread_waker.woken.store(false, Ordering::SeqCst);

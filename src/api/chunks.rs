@@ -1,18 +1,27 @@
 //! Reads a range in chunks at one revision, for ranges that are too large to hold in memory.
 //!
-//! The request only determines the revision of all chunks. They are read on the caller's thread.
-//! Between two chunks the iterator keeps only the last key and a pin, which prevents the garbage
-//! collection of versions that are still to be read. The first chunk is small, so that it is
-//! available soon. The size then doubles with every chunk up to a limit.
+//! On a node, the request only determines the revision of all chunks. They are read on the caller's
+//! thread, and a pin prevents the garbage collection of versions that are still to be read. On a
+//! client, each chunk is a request, and the first one determines the revision.
+//!
+//! The first chunk is small, so that it is available soon. The size then doubles with every chunk
+//! up to a limit.
 
 #[cfg(test)]
 mod tests;
 
 use std::iter::FusedIterator;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::{fmt, mem};
+
+use bytes::Bytes;
+use futures_core::stream::{FusedStream, Stream};
 
 use super::operation::{Operation, Read, ReadQuery};
 use crate::api::Store;
-use crate::api::call::Steps;
+use crate::api::call::{FromResponse, PendingResponse, Steps};
+use crate::backend::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Response};
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::{KeyRange, KeyValue, MvccReader, RevisionPin};
@@ -28,7 +37,7 @@ const DEFAULT_CHUNK_BYTES: usize = 1 << 20;
 
 /// A request that reads a range in chunks, created by [`Store::chunks`].
 ///
-/// The response is an iterator over the chunks. The request determines the revision of all chunks.
+/// The response is a stream of the chunks. The request determines the revision of all chunks.
 /// By default it is linearizable. [`serializable`](Operation::serializable),
 /// [`at_least`](Operation::at_least) and [`max_staleness`](Operation::max_staleness) allow older
 /// data.
@@ -42,12 +51,9 @@ const DEFAULT_CHUNK_BYTES: usize = 1 << 20;
 /// use quorate::KeyRange;
 ///
 /// let mut bytes = 0;
-/// for chunk in store.chunks(KeyRange::prefix("jobs/")).chunk_bytes(64 << 10).await? {
+/// let mut chunks = store.chunks(KeyRange::prefix("jobs/")).chunk_bytes(64 << 10).await?;
+/// while let Some(chunk) = chunks.next().await {
 ///     bytes += chunk?.iter().map(|kv| kv.value().len()).sum::<usize>();
-/// }
-/// let now = store.get("color").await?.header.revision;
-/// for chunk in store.chunks(..).at(now).keys_only().chunk_keys(100).await? {
-///     println!("{} keys", chunk?.len());
 /// }
 /// # Ok(())
 /// # }
@@ -56,81 +62,105 @@ pub type ChunkedRead = Operation<RangeChunks, Read<ChunksQuery>>;
 
 #[derive(Debug)]
 pub struct ChunksQuery {
-    range: KeyRange,
-    /// `None` for the newest revision.
-    at: Option<Revision>,
-    limits: ChunkLimits,
-}
-
-/// The maximum size of a chunk, and whether it contains values.
-#[derive(Clone, Copy, Debug)]
-struct ChunkLimits {
+    /// The query for the first chunk.
+    first: ChunkQuery,
+    /// The maximum number of keys in any chunk.
     max_keys: usize,
-    max_bytes: usize,
-    keys_only: bool,
 }
 
-/// The chunks of a range, as an iterator. Created by [`Store::chunks`].
+/// The chunks of a range. Created by [`Store::chunks`].
+///
+/// It is a [`Stream`], but [`next`](Self::next) needs no other crate.
+/// [`into_iter`](IntoIterator::into_iter) returns a blocking iterator.
 ///
 /// All chunks are read at the same revision, in ascending order of the keys. Together they are
-/// equal to the result of [`Store::range`] at that revision. No chunk is empty. The iterator reads
-/// each chunk from the memory of this member. It never waits, so async code can use it too. It ends
+/// equal to the result of [`Store::range`] at that revision. No chunk is empty. The stream ends
 /// after the last key, or after the first error.
 ///
-/// The values in a chunk share the memory of the store. This memory is not freed before the chunk
-/// is dropped, even if the keys are overwritten meanwhile. Each value can also keep up to 64 KiB of
-/// other data in memory, because values share pages. So process a chunk and drop it. Copy the
-/// values that you keep.
+/// On a node, the values in a chunk share the memory of the store. This memory is not freed before
+/// the chunk is dropped, even if the keys are overwritten meanwhile. Each value can also keep up to
+/// 64 KiB of other data in memory, because values share pages. So process a chunk and drop it. Copy
+/// the values that you keep.
 ///
 /// # Errors
 ///
-/// After a compaction, this member keeps the versions that the iterator still needs. The iterator
-/// fails with [`is_compacted`](crate::Error::is_compacted) if its revision is more than
-/// `max_pinned_revisions` behind the current one, or if this member installs a snapshot that does
-/// not contain the revision. It fails with [`is_closed`](crate::Error::is_closed) after the node
-/// was closed.
-#[derive(Debug)]
+/// After a compaction, a node keeps the versions that the stream still needs. The stream fails with
+/// [`is_compacted`](crate::Error::is_compacted) if its revision is more than `max_pinned_revisions`
+/// behind the current one, or if the member installs a snapshot that does not contain the revision.
+/// It fails with [`is_closed`](crate::Error::is_closed) after the node was closed.
+///
+/// On a client, each chunk is a request with the `request_timeout` and the errors of
+/// [`Get`](crate::kv::Get). It fails with `is_compacted` as soon as the revision is compacted.
+///
+/// ```no_run
+/// # fn example(store: quorate::Store, revision: quorate::Revision) -> quorate::Result<()> {
+/// for chunk in store.chunks(..).at(revision).keys_only().chunk_keys(100).wait()? {
+///     println!("{} keys", chunk?.len());
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "streams do nothing unless they are polled"]
 pub struct RangeChunks {
     store: Store,
-    /// The range, with the prefix of the scope.
-    range: KeyRange,
-    limits: ChunkLimits,
     revision: Revision,
-    /// The last key of the previous chunk, with the prefix of the scope.
-    after: Option<Vec<u8>>,
-    /// The maximum number of keys in the next chunk.
-    next_keys: usize,
-    /// Keeps the revision readable. `None` after the last key.
+    /// The query for the next chunk. Its keys have the prefix of the scope.
+    query: ChunkQuery,
+    /// The maximum number of keys in any chunk.
+    max_keys: usize,
+    /// Keeps the revision readable on a node. `None` on a client, and after the last key.
     pin: Option<RevisionPin>,
+    state: ChunksState,
+}
+
+enum ChunksState {
+    /// A chunk was returned, and other tasks have not run since.
+    Returned,
+    /// The next chunk can be read or requested.
+    Idle,
+    Requested(PendingResponse),
+    Received(ChunkPage),
+    Ended,
 }
 
 impl ChunksQuery {
     pub(crate) fn new(range: KeyRange) -> Self {
-        let limits = ChunkLimits {
-            max_keys: DEFAULT_CHUNK_KEYS,
+        let first = ChunkQuery {
+            range,
+            at: None,
+            after: None,
+            max_keys: FIRST_CHUNK_KEYS,
             max_bytes: DEFAULT_CHUNK_BYTES,
             keys_only: false,
         };
-        Self { range, at: None, limits }
+        Self { first, max_keys: DEFAULT_CHUNK_KEYS }
+    }
+
+    fn stream(&self, store: &Store, revision: Revision, state: ChunksState) -> RangeChunks {
+        let query = ChunkQuery { at: Some(revision), ..self.first.clone() };
+        let (store, max_keys) = (store.clone(), self.max_keys);
+        RangeChunks { store, revision, query, max_keys, pin: None, state }
     }
 }
 
 impl ChunkedRead {
     /// Reads the state at `revision`, like [`Get::at`](crate::kv::Get::at).
     pub fn at(mut self, revision: Revision) -> Self {
-        self.method_mut().query.at = Some(revision);
+        self.method_mut().query.first.at = Some(revision);
         self
     }
 
     /// Returns keys without their values. Revisions, versions and leases are still returned.
     pub fn keys_only(mut self) -> Self {
-        self.method_mut().query.limits.keys_only = true;
+        self.method_mut().query.first.keys_only = true;
         self
     }
 
     /// Sets the maximum number of keys in a chunk. The default is 1,000, and 0 means 1.
     pub fn chunk_keys(mut self, keys: usize) -> Self {
-        self.method_mut().query.limits.max_keys = keys.max(1);
+        let query = &mut self.method_mut().query;
+        query.max_keys = keys.max(1);
+        query.first.max_keys = query.max_keys.min(FIRST_CHUNK_KEYS);
         self
     }
 
@@ -138,7 +168,7 @@ impl ChunkedRead {
     ///
     /// A chunk contains at least one key, even if that exceeds the limit.
     pub fn chunk_bytes(mut self, bytes: usize) -> Self {
-        self.method_mut().query.limits.max_bytes = bytes;
+        self.method_mut().query.first.max_bytes = bytes;
         self
     }
 }
@@ -147,25 +177,35 @@ impl ReadQuery for ChunksQuery {
     type Response = RangeChunks;
 
     fn prepare(&mut self, store: &Store) -> Result<()> {
-        self.range = store.scope().full_range(self.range.clone())?;
-        Ok(())
+        self.first.range = store.scope().full_range(self.first.range.clone())?;
+        store.scope().check_read(&self.first.range)
     }
 
     fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<RangeChunks>> {
-        let pin = reader.pin(self.at)?;
-        Ok(Steps::Done(RangeChunks {
-            store: store.clone(),
-            range: self.range.clone(),
-            limits: self.limits,
-            revision: pin.revision(),
-            after: None,
-            next_keys: self.limits.max_keys.min(FIRST_CHUNK_KEYS),
-            pin: Some(pin),
-        }))
+        let pin = reader.pin(self.first.at)?;
+        let chunks = self.stream(store, pin.revision(), ChunksState::Idle);
+        Ok(Steps::Done(RangeChunks { pin: Some(pin), ..chunks }))
+    }
+
+    fn to_lookup(&self, freshness: Freshness) -> Lookup {
+        Lookup::Chunk { query: self.first.clone(), freshness }
+    }
+
+    fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<RangeChunks>> {
+        let page = ChunkPage::from_response(response)?;
+        Ok(Steps::Done(self.stream(store, page.revision, ChunksState::Received(page))))
     }
 }
 
 impl RangeChunks {
+    /// Returns the next chunk, or `None` after the end.
+    ///
+    /// Await it, or call [`wait`](NextChunk::wait) to block. Dropping the future loses no chunk.
+    #[expect(clippy::should_implement_trait, reason = "returns a future")]
+    pub fn next(&mut self) -> NextChunk<'_> {
+        NextChunk { chunks: self }
+    }
+
     /// Returns the revision of all chunks.
     ///
     /// To receive the later changes, [watch](Store::watch) the range from the next revision on.
@@ -173,28 +213,68 @@ impl RangeChunks {
         self.revision
     }
 
-    fn read_chunk(&mut self) -> Result<Option<Vec<KeyValue>>> {
-        let Some(pin) = &self.pin else { return Ok(None) };
-        // Fails if the node has shut down.
-        self.store.node().intact_reader()?;
-        let mut kvs = pin.chunk(&self.range, self.after.as_deref(), self.next_keys)?;
-        if self.limits.keys_only {
-            kvs = kvs.into_iter().map(KeyValue::without_value).collect();
+    /// Returns the next page, or `None` after the end. The state is `Ended` if it is ready.
+    fn poll_page(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<ChunkPage>>> {
+        loop {
+            self.state = match mem::replace(&mut self.state, ChunksState::Ended) {
+                // A node never has to wait, so a long range would occupy the thread.
+                ChunksState::Returned if self.pin.is_some() => {
+                    self.state = ChunksState::Idle;
+                    context.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
+                ChunksState::Returned | ChunksState::Idle => self.start_read()?,
+                ChunksState::Requested(mut pending) => {
+                    let Poll::Ready(response) = Pin::new(&mut pending).poll(context) else {
+                        self.state = ChunksState::Requested(pending);
+                        return Poll::Pending;
+                    };
+                    ChunksState::Received(ChunkPage::from_response(response?)?)
+                }
+                ChunksState::Received(page) => return Poll::Ready(Ok(Some(page))),
+                ChunksState::Ended => return Poll::Ready(Ok(None)),
+            };
         }
-        let fitting_keys = count_fitting(&kvs, self.limits.max_bytes);
-        if fitting_keys < kvs.len() {
-            // Later keys are probably as large as these, so request fewer keys next time.
-            kvs.truncate(fitting_keys);
-            self.next_keys = fitting_keys;
-        } else {
-            if kvs.len() < self.next_keys {
-                self.pin = None;
-            }
-            self.next_keys = self.next_keys.saturating_mul(2).min(self.limits.max_keys);
-        }
-        self.after = kvs.last().map(|kv| kv.key().to_vec());
-        Ok((!kvs.is_empty()).then(|| self.store.scope().strip_kvs(kvs)))
     }
+
+    fn start_read(&self) -> Result<ChunksState> {
+        if let Some(pin) = &self.pin {
+            // Fails if the node has shut down.
+            self.store.local_reader()?;
+            return read_chunk(pin, &self.query).map(ChunksState::Received);
+        }
+        let freshness = Freshness { at_least: self.revision, ..Freshness::default() };
+        let request = Request::lookup(Lookup::Chunk { query: self.query.clone(), freshness });
+        self.store.start(request, self.store.limits().request_timeout).map(ChunksState::Requested)
+    }
+
+    /// Prepares the query for the chunk after `page`, and returns the keys of `page`.
+    fn advance(&mut self, page: ChunkPage) -> Option<Vec<KeyValue>> {
+        self.query.after = Some(Bytes::copy_from_slice(page.kvs.last()?.key()));
+        self.query.max_keys = if page.kvs.len() < self.query.max_keys {
+            // Later keys are probably as large as these, so request fewer keys next time.
+            page.kvs.len()
+        } else {
+            self.query.max_keys.saturating_mul(2).min(self.max_keys)
+        };
+        if page.more {
+            self.state = ChunksState::Returned;
+        }
+        Some(self.store.scope().strip_kvs(page.kvs))
+    }
+}
+
+/// Reads one chunk at the pinned revision.
+pub(crate) fn read_chunk(pin: &RevisionPin, query: &ChunkQuery) -> Result<ChunkPage> {
+    let max_keys = query.max_keys.max(1);
+    let mut kvs = pin.chunk(&query.range, query.after.as_deref(), max_keys)?;
+    if query.keys_only {
+        kvs = kvs.into_iter().map(KeyValue::without_value).collect();
+    }
+    let fitting_keys = count_fitting(&kvs, query.max_bytes);
+    let more = fitting_keys < kvs.len() || kvs.len() == max_keys;
+    kvs.truncate(fitting_keys);
+    Ok(ChunkPage { revision: pin.revision(), kvs, more })
 }
 
 /// Returns how many of the keys fit into `bytes`. At least 1, unless there are no keys.
@@ -207,16 +287,93 @@ fn count_fitting(kvs: &[KeyValue], bytes: usize) -> usize {
     kvs.iter().take_while(fits).count().max(1).min(kvs.len())
 }
 
-impl Iterator for RangeChunks {
+impl Stream for RangeChunks {
     type Item = Result<Vec<KeyValue>>;
 
-    fn next(&mut self) -> Option<Result<Vec<KeyValue>>> {
-        let chunk = self.read_chunk().transpose();
-        if !matches!(chunk, Some(Ok(_))) {
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let page = ready!(self.poll_page(context));
+        let chunk = page.map(|page| self.advance(page?)).transpose();
+        if self.is_terminated() {
             self.pin = None;
         }
-        chunk
+        Poll::Ready(chunk)
     }
 }
 
-impl FusedIterator for RangeChunks {}
+impl FusedStream for RangeChunks {
+    fn is_terminated(&self) -> bool {
+        matches!(self.state, ChunksState::Ended)
+    }
+}
+
+impl IntoIterator for RangeChunks {
+    type Item = Result<Vec<KeyValue>>;
+    type IntoIter = ChunkIter;
+
+    fn into_iter(self) -> ChunkIter {
+        ChunkIter { chunks: self }
+    }
+}
+
+impl fmt::Debug for RangeChunks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RangeChunks")
+            .field("query", &self.query)
+            .field("ended", &self.is_terminated())
+            .finish_non_exhaustive()
+    }
+}
+
+/// A future for the next chunk of [`RangeChunks`].
+///
+/// It returns `None` after the end. Dropping it loses no chunk.
+///
+/// ```no_run
+/// # fn example(mut chunks: quorate::kv::RangeChunks) {
+/// while let Some(Ok(chunk)) = chunks.next().wait() {
+///     println!("{} keys", chunk.len());
+/// }
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct NextChunk<'a> {
+    chunks: &'a mut RangeChunks,
+}
+
+impl NextChunk<'_> {
+    /// Blocks the thread until the next chunk arrives.
+    ///
+    /// Do not call this on a thread of an async runtime: await the future there.
+    pub fn wait(mut self) -> Option<Result<Vec<KeyValue>>> {
+        let store = self.chunks.store.clone();
+        store.block_on(None, |context| Pin::new(&mut self).poll(context)).unwrap_or_else(|| {
+            (self.chunks.state, self.chunks.pin) = (ChunksState::Ended, None);
+            Some(Err(store.shutdown_error()))
+        })
+    }
+}
+
+impl Future for NextChunk<'_> {
+    type Output = Option<Result<Vec<KeyValue>>>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut *self.chunks).poll_next(context)
+    }
+}
+
+/// A blocking iterator over [`RangeChunks`].
+#[derive(Debug)]
+pub struct ChunkIter {
+    chunks: RangeChunks,
+}
+
+impl Iterator for ChunkIter {
+    type Item = Result<Vec<KeyValue>>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.chunks.next().wait()
+    }
+}
+
+impl FusedIterator for ChunkIter {}

@@ -5,25 +5,20 @@ use std::time::Duration;
 
 use super::call::Call;
 use crate::api::{Members, Store};
+use crate::backend::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
-use crate::node::node_api::{Request, SubmitMode};
-use crate::sync::oneshot;
 use crate::time::Instant;
 
 /// Creates a call that transfers the leadership to another member.
 pub(crate) fn transfer_leader(store: &Store, to: NodeId) -> Call<()> {
-    Call::new(store, async move |context| {
-        context.submit(move |response, timeout| Request::Transfer { to, timeout, response }).await
-    })
+    Call::new(store, async move |context| context.submit(Request::Transfer(to)).await)
 }
 
 /// Creates a call that founds a cluster, from a backup if there is one.
 pub(crate) fn found(store: &Store, backup: Result<Option<PathBuf>>) -> Call<()> {
     let call = Call::new(store, async move |context| {
-        let (node, (response, founded)) = (context.store.node(), oneshot::channel());
-        node.submit(Request::Found { backup: backup?, response }, SubmitMode::Async)?;
-        founded.await.unwrap_or_else(|_| Err(node.shutdown_error()))
+        context.store.start(Request::Found(backup?), Duration::MAX)?.await.map(drop)
     });
     call.waits_until("the cluster was founded")
 }
@@ -31,8 +26,8 @@ pub(crate) fn found(store: &Store, backup: Result<Option<PathBuf>>) -> Call<()> 
 /// Creates a call that waits until a member is ready.
 pub(crate) fn wait_ready(store: &Store, timeout: Duration) -> Call<()> {
     let wait = Call::new(store, async move |context| {
-        let deadline = context.store.node().now().after(timeout);
-        context.submit(|response, timeout| Request::Read { timeout, response }).await?;
+        let deadline = context.store.now().after(timeout);
+        context.submit::<()>(Request::Read).await?;
         wait_for_final_role(&context.store, deadline).await
     });
     wait.timeout(timeout)
@@ -40,15 +35,15 @@ pub(crate) fn wait_ready(store: &Store, timeout: Duration) -> Call<()> {
 
 /// Waits until this member is a voter, unless it is meant to stay a learner.
 async fn wait_for_final_role(store: &Store, deadline: Instant) -> Result<()> {
-    let (node, members) = (store.node(), Members::new(store.clone()));
+    let members = Members::new(store.clone());
     let changes = members.watch();
     loop {
         let list = members.list_local().await?;
-        let own = list.get(node.node_info().member);
+        let own = list.get(store.info().member);
         if own.is_some_and(|own| own.has_final_role) {
             return Ok(());
         }
-        let left = deadline.since(node.now());
+        let left = deadline.since(store.now());
         if left.is_zero() {
             let delay = own.and_then(|own| own.promotion_delay);
             let reason = delay

@@ -14,11 +14,18 @@ use super::response::{DeleteResponse, PutResponse};
 use super::scope::Scope;
 use super::txn::{OpMethod, mismatch_error};
 use crate::api::Store;
+use crate::backend::Limits;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::LeaseId;
 use crate::mvcc::KeyRange;
 use crate::state_machine::txn::{DeleteCommand, OpCommand, OpCommandResponse, PutCommand};
-use crate::state_machine::{Command, CommandResponse};
+use crate::state_machine::{Command, CommandResponse, Restriction};
+
+/// An upper bound for what the stamp of a client adds to a command: a name and three numbers.
+const MAX_STAMP_BYTES: usize = 320;
+
+/// The number of operations that a client's transaction may have in any case.
+pub(crate) const MIN_RELAYED_TXN_OPS: usize = 8;
 
 /// Writes a value under a key. Created by [`Store::put`] and [`Op::put`](crate::Op::put).
 ///
@@ -243,18 +250,60 @@ impl OpMethod for DeleteMethod {
     }
 }
 
-/// Encodes a command. Fails if it is too large, or if the data that it adds exceeds the quota.
+/// Encodes a command, with the restriction of the handle.
+///
+/// Fails if the handle lacks the access, if the command is too large, or if the data that it adds
+/// exceeds the quota. The quota of a client is checked when its member encodes the command again.
 pub(crate) fn encode_command(store: &Store, command: &Command) -> Result<BytesMut> {
-    let (node, payload) = (&**store.node(), command.encode());
-    let max = node.limits().max_request_bytes;
-    if payload.len() > max {
-        let message = format!(
-            "request too large: {} bytes when encoded (max_request_bytes is {max})",
-            payload.len()
-        );
-        return Err(Error::new(ErrorKind::TooLarge, message));
+    let mut payload = command.encode();
+    let limits = store.limits();
+    if let Some(access) = store.scope().access() {
+        access.check_command(command)?;
+        access.restriction(command).append_to(&mut payload);
     }
-    quota::check(node, command)?;
+    check_request_size(payload.len(), &limits)?;
+    if let Some(reader) = store.local_reader()? {
+        quota::check(&limits, reader, command)?;
+    }
+    Ok(payload)
+}
+
+fn check_request_size(bytes: usize, limits: &Limits) -> Result<()> {
+    let max = limits.max_request_bytes;
+    if bytes <= max {
+        return Ok(());
+    }
+    let text =
+        format!("request too large: {bytes} bytes when encoded (max_request_bytes is {max})");
+    Err(Error::new(ErrorKind::TooLarge, text))
+}
+
+/// Encodes the command of a client for its member, with the same checks as [`encode_command`].
+///
+/// `sent` is the restriction that the client has sent, with its stamp. It can only narrow the
+/// access of `store`.
+pub(crate) fn encode_relayed(
+    store: &Store,
+    command: &Command,
+    mut sent: Restriction,
+) -> Result<BytesMut> {
+    let (access, limits) =
+        (store.scope().access().expect("a client is restricted"), store.limits());
+    access.check_command(command)?;
+    if !sent.attributes.is_empty() {
+        access.check_maintenance("read attributes")?;
+    }
+    if let Command::Txn(txn) = command {
+        // The calls of locks use more operations than the lowest limit allows.
+        txn.check(limits.max_txn_ops.max(MIN_RELAYED_TXN_OPS), 0)?;
+    }
+    if let Some(reader) = store.local_reader()? {
+        quota::check(&limits, reader, command)?;
+    }
+    sent.attributes.extend(access.restriction(command).attributes);
+    let mut payload = command.encode();
+    sent.append_to(&mut payload);
+    check_request_size(payload.len().saturating_sub(MAX_STAMP_BYTES), &limits)?;
     Ok(payload)
 }
 

@@ -1,14 +1,14 @@
 //! Compactions and hashes.
 
-use super::call::{Method, Steps, SubmitContext, Submitted, yield_now};
+use super::call::{Method, Steps, SubmitContext, Submitted, unexpected_response, yield_now};
 use super::kv::{encode_command, write_error};
 use super::operation::Operation;
 use super::response::{CompactResponse, HashResponse, Header};
 use crate::api::Store;
+use crate::backend::{KeyHash, Lookup, Request, Response};
 use crate::error::Result;
 use crate::ids::Revision;
-use crate::mvcc::{PinnedHistory, STEP_KEYS};
-use crate::node::node_api::Request;
+use crate::mvcc::STEP_KEYS;
 use crate::state_machine::{Command, CommandResponse};
 
 /// A request that discards old versions, created by [`Store::compact`](crate::Store::compact).
@@ -74,7 +74,7 @@ impl Method for CompactMethod {
             return context.write(&command);
         }
         let payload = encode_command(context.store, &command)?;
-        context.submit(|response, timeout| Request::Compact { payload, timeout, response })
+        context.submit(Request::Compact(payload))
     }
 
     fn finish(
@@ -138,17 +138,27 @@ impl HashRead {
 }
 
 impl Method for HashMethod {
-    type NodeResponse = PinnedHistory;
+    type NodeResponse = Response;
     type Response = HashResponse;
 
     const IS_WRITE: bool = false;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         context.store.scope().check_whole_store("a hash")?;
-        context.submit(|response, _| Request::Pin { response })
+        context.store.scope().check_maintenance("hash the store")?;
+        let is_local = context.store.backend().local().is_some();
+        context.submit(if is_local { Request::Pin } else { Request::lookup(Lookup::Hash(self.at)) })
     }
 
-    fn finish(&mut self, store: &Store, history: PinnedHistory) -> Result<Steps<HashResponse>> {
+    fn finish(&mut self, store: &Store, response: Response) -> Result<Steps<HashResponse>> {
+        let history = match response {
+            Response::Pinned(history) => history,
+            Response::Hash(KeyHash { current, value, revision, compacted }) => {
+                let header = Header::new(store, current);
+                return Ok(Steps::Done(HashResponse { header, hash: value, revision, compacted }));
+            }
+            _ => return Err(unexpected_response()),
+        };
         let (header, at) = (Header::new(store, history.revision()), self.at);
         Ok(Steps::of(async move {
             let mut progress = history.start_hash(at)?;

@@ -2,18 +2,18 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::call::{Call, CallContext};
 use super::kv::write_error;
 use crate::api::Store;
+use crate::backend::Request;
 use crate::config::check_text;
 use crate::error::{Error, Result};
 use crate::ids::{Index, NodeId};
 use crate::membership::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES, MemberList};
-use crate::node::node_api::{Request, SubmitMode};
 use crate::state_machine::{Command, CommandResponse, InviteCommand, MemberChange};
 use crate::sync::atomic::{AtomicU64, Ordering};
-use crate::sync::oneshot;
 
 /// A handle that lists and changes the members of a cluster: see [`Node::members`].
 ///
@@ -72,7 +72,7 @@ impl Members {
     /// Like a linearizable read, this needs a quorum.
     pub fn list(&self) -> Call<MemberList> {
         Call::new(&self.store, async move |context| {
-            context.submit(|response, timeout| Request::Read { timeout, response }).await?;
+            context.submit::<()>(Request::Read).await?;
             local_list(&context).await
         })
     }
@@ -148,7 +148,7 @@ impl Members {
     /// autopilot, its replica can still join as a new member, but only with an empty directory.
     pub fn remove(&self, id: NodeId) -> Call<()> {
         Call::new(&self.store, async move |context| {
-            let is_own = context.store.node().node_info().member == id;
+            let is_own = context.store.info().member == id;
             match change(&context, MemberChange::Remove { id }).await {
                 // A member learns of its own removal only from the reply that halts it.
                 Err(error) if is_own && error.is_removed() => Ok(()),
@@ -302,10 +302,8 @@ impl MemberWatcher {
     pub fn next(&self) -> Call<MemberList> {
         let seen = Arc::clone(&self.seen);
         let next = Call::new(&self.store, async move |context| {
-            let (node, after) = (context.store.node(), Index::new(seen.load(Ordering::Relaxed)));
-            let (response, changed) = oneshot::channel();
-            node.submit(Request::MembersChanged { after, response }, SubmitMode::Async)?;
-            changed.await.unwrap_or_else(|_| Err(node.shutdown_error()))?;
+            let after = Index::new(seen.load(Ordering::Relaxed));
+            context.store.start(Request::MembersChanged(after), Duration::MAX)?.await?;
             let list = local_list(&context).await?;
             seen.store(list.version.get(), Ordering::Relaxed);
             Ok(list)
@@ -324,8 +322,8 @@ impl fmt::Debug for MemberWatcher {
 async fn change(context: &CallContext, change: MemberChange) -> Result<NodeId> {
     // The size limit and the quota of the caller's data do not apply.
     let payload = Command::ChangeMembers(Box::new(change)).encode();
-    let write = |response, timeout| Request::Write { payload, timeout, response };
-    changed_member(context.submit_write(write).await?)
+
+    changed_member(context.submit_write(Request::Write(payload)).await?)
 }
 
 /// Returns the member that a change concerns, or the reason why the change was refused.
@@ -337,7 +335,7 @@ pub(crate) fn changed_member(response: CommandResponse) -> Result<NodeId> {
 }
 
 async fn local_list(context: &CallContext) -> Result<MemberList> {
-    context.submit(|response, _| Request::ListMembers { response }).await
+    context.submit(Request::ListMembers).await
 }
 
 fn check_argument(what: &str, value: &str, max_bytes: usize) -> Result<()> {

@@ -22,26 +22,32 @@
 //!   applied, at most once.
 //! - No builder reads, changes or returns a key that its scope has not translated (`scope.rs`).
 //! - This module has no threads, timers or locks of its own. It works with every
-//!   [`NodeApi`](crate::node::node_api::NodeApi).
+//!   [`Backend`](crate::backend::Backend).
 
+mod access;
 mod attributes;
 mod cache;
 pub(crate) mod call;
-mod chunks;
+pub(crate) mod chunks;
+mod cleanup;
 mod cluster;
 #[expect(private_bounds, reason = "no user implements these traits")]
 pub(crate) mod kv;
 pub(crate) mod lease;
 mod maintenance;
+mod member_names;
 mod members;
 #[expect(private_bounds, reason = "no user implements these traits")]
 pub(crate) mod operation;
+pub(crate) mod queue;
 mod quota;
 #[expect(private_bounds, reason = "no user implements these traits")]
 mod read;
 pub(crate) mod response;
 pub(crate) mod scope;
+mod session;
 mod store;
+mod store_backend;
 #[cfg(test)]
 pub(crate) mod tests;
 mod transact;
@@ -51,18 +57,25 @@ pub(crate) mod typed;
 pub(crate) mod watch;
 
 pub(crate) use self::members::changed_member;
+pub use access::Access;
+// `coordination/` sees the data types only through this module.
+pub(crate) use crate::mvcc::{Event, IntoBytes, KeyRange, KeyValue, Order, SortBy, decode_text};
 pub use attributes::Attributes;
+pub(crate) use cache::await_revision;
 pub use cache::{Cache, CacheBuilder, CacheChange, CacheQuery};
 pub(crate) use call::block_on;
 pub use call::{Call, Notice};
-pub use chunks::{ChunkedRead, ChunksQuery, RangeChunks};
+pub use chunks::{ChunkIter, ChunkedRead, ChunksQuery, NextChunk, RangeChunks};
+pub(crate) use cleanup::{KeyDeletion, TrackedTxn};
 pub(crate) use cluster::{found, transfer_leader, wait_ready};
 pub use kv::{Delete, DeleteMethod, Put, PutMethod};
 pub use lease::{Grant, GrantMethod, TimeToLive, TimeToLiveMethod};
 pub(crate) use lease::{keep_alive, leases, revoke};
 pub use maintenance::{Compact, CompactMethod, HashMethod, HashRead};
+pub(crate) use member_names::member_names;
 pub use members::{MemberWatcher, Members};
 pub use operation::Operation;
+pub use queue::{Enqueue, EnqueueResponse, QueueItem};
 pub(crate) use quota::is_at_quota;
 pub use read::{Get, GetQuery, RangeRead};
 pub use response::{
@@ -71,7 +84,10 @@ pub use response::{
     TimeToLiveResponse,
 };
 pub(crate) use scope::Scope;
+pub use session::{OpenMethod, OpenSession, Session};
+pub(crate) use session::{SessionRef, map_missing_lease, session_lease};
 pub use store::Store;
+pub(crate) use transact::transact;
 pub use transact::{Isolation, Transact, TransactResponse, Transaction};
 pub use txn::{Branch, Compare, Op, OpResponse, Operand, Txn, TxnOp, TxnOps, TxnResponse};
 #[cfg(feature = "serde")]

@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use super::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call, yield_now};
 use crate::api::Store;
+use crate::backend::{Freshness, LocalData, Lookup, Request, Response};
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::{LongRead, MvccReader, ReadInSteps, STEP_KEYS};
-use crate::node::node_api::NodeApi;
 
 /// A request to a [`Store`], or an operation of a [transaction](crate::txn::Txn).
 ///
@@ -124,7 +124,7 @@ pub struct Read<Q> {
     pub(super) freshness: Freshness,
 }
 
-/// A query that runs on the state of this member.
+/// A query that runs on the state of a member.
 pub(crate) trait ReadQuery: Unpin {
     type Response;
 
@@ -133,6 +133,12 @@ pub(crate) trait ReadQuery: Unpin {
 
     /// Runs the query. The state is as recent as the caller requires. Called once.
     fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<Self::Response>>;
+
+    /// Returns the request that a client sends instead of running the query.
+    fn to_lookup(&self, freshness: Freshness) -> Lookup;
+
+    /// Converts the response to that request.
+    fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<Self::Response>>;
 }
 
 /// Runs the first step of a read, and returns the others. `convert` receives the result.
@@ -153,7 +159,8 @@ where
     Ok(Steps::of(async move {
         loop {
             yield_now().await;
-            if let Some(output) = read.step(&query, store.node().response_reader()?, STEP_KEYS)? {
+            let local = store.backend().local().expect("the read has begun on a node");
+            if let Some(output) = read.step(&query, local.response_reader()?, STEP_KEYS)? {
                 return Ok(convert(&store, output));
             }
         }
@@ -167,60 +174,51 @@ impl<Q> Read<Q> {
 }
 
 impl<Q: ReadQuery> Method for Read<Q> {
-    type NodeResponse = ();
+    type NodeResponse = Response;
     type Response = Q::Response;
-
     const IS_WRITE: bool = false;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
-        self.query.prepare(context.store)?;
-        if self.freshness.allows_local_read(&**context.store.node())? {
-            context.store.node().intact_reader()?;
-            return self.finish(context.store, ()).map(Submitted::Ready);
+        let store = context.store;
+        self.query.prepare(store)?;
+        let Some(local) = store.backend().local() else {
+            return context.submit(Request::lookup(self.query.to_lookup(self.freshness)));
+        };
+        if is_fresh(local, &self.freshness)? {
+            return self.run(store, local.reader()?).map(Submitted::Ready);
         }
-        context.read()
+        context.submit(Request::Read)
     }
 
-    fn finish(&mut self, store: &Store, (): ()) -> Result<Steps<Q::Response>> {
-        let reader = store.node().response_reader()?;
-        self.freshness.check(reader)?;
+    fn finish(&mut self, store: &Store, response: Response) -> Result<Steps<Q::Response>> {
+        match store.backend().local() {
+            Some(local) => self.run(store, local.response_reader()?),
+            None => self.query.convert(store, response),
+        }
+    }
+}
+
+impl<Q: ReadQuery> Read<Q> {
+    /// Runs the query on a state that is recent enough, unless the required revision is missing.
+    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<Q::Response>> {
+        let current = reader.revision();
+        if current < self.freshness.at_least {
+            return Err(Error::future_revision(self.freshness.at_least, current));
+        }
         self.query.run(store, reader)
     }
 }
 
-/// How recent the state of a member must be for a read. By default, the read is linearizable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Freshness {
-    /// Whether a state of any age is accepted. Ignored if one of the two bounds below is set.
-    pub(crate) serializable: bool,
-    /// The revision that the state must have reached, or 0 for no bound.
-    pub(super) at_least: Revision,
-    pub(super) max_staleness: Option<Duration>,
-}
-
-impl Freshness {
-    /// Returns whether the state of this member can be read now, without a request to the leader.
-    fn allows_local_read(&self, node: &dyn NodeApi) -> Result<bool> {
-        if node.leads_alone() {
-            return Ok(true);
-        }
-        if self.at_least.get() == 0 && self.max_staleness.is_none() {
-            return Ok(self.serializable);
-        }
-        let has_reached = node.intact_reader()?.revision() >= self.at_least;
-        Ok(has_reached && self.max_staleness.is_none_or(|age| node.is_current_within(age)))
+/// Returns whether the state of a member can be read now, without a request to the leader.
+pub(crate) fn is_fresh(local: &dyn LocalData, freshness: &Freshness) -> Result<bool> {
+    if local.leads_alone() {
+        return Ok(true);
     }
-
-    /// Returns an error if the required revision does not exist yet.
-    ///
-    /// The caller must have made sure that `reader` has the newest state.
-    fn check(&self, reader: &MvccReader) -> Result<()> {
-        let current = reader.revision();
-        if current < self.at_least {
-            return Err(Error::future_revision(self.at_least, current));
-        }
-        Ok(())
+    if freshness.at_least.get() == 0 && freshness.max_staleness.is_none() {
+        return Ok(freshness.serializable);
     }
+    let has_reached = local.reader()?.revision() >= freshness.at_least;
+    Ok(has_reached && freshness.max_staleness.is_none_or(|age| local.is_current_within(age)))
 }
 
 impl<R, Q: ReadQuery<Response = R>> Operation<R, Read<Q>> {

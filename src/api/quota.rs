@@ -12,9 +12,9 @@
 #[cfg(test)]
 mod tests;
 
+use crate::backend::Limits;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MvccReader;
-use crate::node::node_api::{Limits, NodeApi};
 use crate::state_machine::queue::EnqueueCommand;
 use crate::state_machine::{Command, txn};
 
@@ -31,10 +31,10 @@ struct WriteCost {
 }
 
 /// Fails if the data that `command` adds does not fit into the quota.
-pub(super) fn check(node: &dyn NodeApi, command: &Command) -> Result<()> {
+pub(super) fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<()> {
     let WriteCost { bytes: cost, is_permanent } = match command {
-        Command::Put(put) => put_cost(node.reader()?, put),
-        Command::Txn(txn) => txn_cost(node.reader()?, txn),
+        Command::Put(put) => put_cost(reader, put),
+        Command::Txn(txn) => txn_cost(reader, txn),
         Command::Enqueue(enqueue) => enqueue_cost(enqueue),
         // A claim is a small key with a lease.
         Command::Take(take) if take.claim.is_some() => {
@@ -43,9 +43,9 @@ pub(super) fn check(node: &dyn NodeApi, command: &Command) -> Result<()> {
         Command::Grant { .. } => WriteCost { bytes: LEASE_BYTES, is_permanent: false },
         _ => return Ok(()),
     };
-    let (limits, reader) = (node.limits(), node.reader()?);
+
     let (quota, with_history) = (limits.quota_bytes, limits.quota_includes_history);
-    let bytes = used_bytes(&limits, reader);
+    let bytes = used_bytes(limits, reader);
     let limit = if is_permanent { quota } else { quota.saturating_add(quota / 8) };
     if cost == 0 || (bytes as u64 + cost as u64) < limit {
         return Ok(());

@@ -12,11 +12,12 @@ use super::response::{GetResponse, Header, RangeResponse};
 use super::scope::Scope;
 use super::txn::{OpMethod, mismatch_error};
 use crate::api::Store;
-use crate::api::call::Steps;
+use crate::api::call::{FromResponse, Steps, unexpected_response};
+use crate::backend::{Freshness, Lookup, Response};
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::{KeyRange, MvccReader, Order, Query, RangePage, SortBy};
-use crate::state_machine::txn::{OpCommand, OpCommandResponse};
+use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
 
 /// Reads one key. Created by [`Store::get`] and [`Op::get`](crate::Op::get).
 ///
@@ -76,7 +77,16 @@ impl ReadQuery for GetQuery {
 
     fn prepare(&mut self, store: &Store) -> Result<()> {
         self.key = store.scope().full_key(mem::take(&mut self.key))?;
-        Ok(())
+        store.scope().check_read_key(&self.key)
+    }
+
+    fn to_lookup(&self, freshness: Freshness) -> Lookup {
+        Query { at: self.at, ..Query::new(KeyRange::key(&self.key)) }.to_lookup(freshness)
+    }
+
+    fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<GetResponse>> {
+        let RangeResponse { header, mut kvs, .. } = convert_range(store, response)?;
+        Ok(Steps::Done(GetResponse { header, kv: kvs.pop() }))
     }
 
     fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<GetResponse>> {
@@ -229,12 +239,32 @@ fn range_response(store: &Store, revision: Revision, page: RangePage) -> RangeRe
     RangeResponse { header, kvs, more: page.more, count: page.count }
 }
 
+/// Converts the response to the lookup of one range.
+fn convert_range(store: &Store, response: Response) -> Result<RangeResponse> {
+    match TxnCommandResponse::from_response(response)?.responses.pop() {
+        Some(OpCommandResponse::Range { revision, page }) => {
+            Ok(range_response(store, revision, page))
+        }
+        _ => Err(unexpected_response()),
+    }
+}
+
 impl ReadQuery for Query {
     type Response = RangeResponse;
 
     fn prepare(&mut self, store: &Store) -> Result<()> {
         self.range = store.scope().full_range(self.range.clone())?;
-        Ok(())
+        store.scope().check_read(&self.range)
+    }
+
+    fn to_lookup(&self, freshness: Freshness) -> Lookup {
+        let txn =
+            TxnCommand { success: vec![OpCommand::Range(self.clone())], ..TxnCommand::default() };
+        Lookup::Keys { txn, freshness }
+    }
+
+    fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<RangeResponse>> {
+        convert_range(store, response).map(Steps::Done)
     }
 
     fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<RangeResponse>> {
@@ -258,5 +288,27 @@ impl OpMethod for Read<Query> {
             }
             other => Err(mismatch_error(&other)),
         }
+    }
+}
+
+/// Only for a transaction that is [read-only](TxnCommand::is_read_only).
+impl ReadQuery for TxnCommand {
+    type Response = TxnCommandResponse;
+
+    /// The keys have the prefix of the scope already.
+    fn prepare(&mut self, store: &Store) -> Result<()> {
+        store.scope().check_txn(self)
+    }
+
+    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<TxnCommandResponse>> {
+        read_in_steps(store, reader, self, |_, response| response)
+    }
+
+    fn to_lookup(&self, freshness: Freshness) -> Lookup {
+        Lookup::Keys { txn: self.clone(), freshness }
+    }
+
+    fn convert(&mut self, _: &Store, response: Response) -> Result<Steps<TxnCommandResponse>> {
+        TxnCommandResponse::from_response(response).map(Steps::Done)
     }
 }

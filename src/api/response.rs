@@ -25,7 +25,7 @@ pub struct Header {
 
 impl Header {
     pub(crate) fn new(store: &Store, revision: Revision) -> Self {
-        let info = store.node().node_info();
+        let info = store.info();
         Self { cluster: info.cluster, member: info.member, term: info.term, revision }
     }
 }

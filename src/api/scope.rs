@@ -13,28 +13,91 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::api::Access;
 use crate::error::{Error, Result};
 use crate::mvcc::{Event, KeyRange, KeyValue};
+use crate::state_machine::Command;
+use crate::state_machine::lease::LeaseFilter;
+use crate::state_machine::txn::TxnCommand;
 
-/// The key prefix of a handle.
+/// The key prefix of a handle, and its access.
 ///
 /// It is only as large as a pointer, because a `WatchSet` stores one for each of its watchers.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Scope {
-    /// Never empty. `None` for the whole store.
-    prefix: Option<Arc<Bytes>>,
+    /// `None` for the whole store without restrictions.
+    bounds: Option<Arc<ScopeBounds>>,
+}
+
+#[derive(PartialEq, Eq)]
+struct ScopeBounds {
+    prefix: Bytes,
+    /// Its keys include the prefix.
+    access: Option<Arc<Access>>,
 }
 
 impl Scope {
+    fn new(prefix: Bytes, access: Option<Arc<Access>>) -> Self {
+        let has_bounds = !prefix.is_empty() || access.is_some();
+        Self { bounds: has_bounds.then(|| Arc::new(ScopeBounds { prefix, access })) }
+    }
+
     /// Returns a narrower scope: the prefix of this one, followed by `prefix`.
     pub(crate) fn nested(&self, prefix: Bytes) -> Self {
-        let prefix = self.add_prefix(prefix);
-        Self { prefix: (!prefix.is_empty()).then(|| Arc::new(prefix)) }
+        Self::new(self.add_prefix(prefix), self.access().cloned())
+    }
+
+    /// Returns this scope with only what `access` allows too. Its keys lack the prefix.
+    pub(crate) fn restricted(&self, access: Access) -> Self {
+        let access = access.add_prefix(&self.lease_scope());
+        let access = match self.access() {
+            Some(outer) => outer.narrowed(&access),
+            None => access,
+        };
+        Self::new(self.lease_scope(), Some(Arc::new(access)))
     }
 
     /// Returns whether the scope is the whole store.
     pub(crate) fn is_whole_store(&self) -> bool {
-        self.prefix.is_none()
+        self.own_prefix().is_none()
+    }
+
+    pub(super) fn access(&self) -> Option<&Arc<Access>> {
+        self.bounds.as_ref()?.access.as_ref()
+    }
+
+    /// Fails unless the handle may read a range, which includes the prefix.
+    pub(crate) fn check_read(&self, full_range: &KeyRange) -> Result<()> {
+        self.access().map_or(Ok(()), |access| access.check_read(full_range))
+    }
+
+    /// Like [`check_read`](Self::check_read), for one key.
+    pub(crate) fn check_read_key(&self, full_key: &Bytes) -> Result<()> {
+        self.access().map_or(Ok(()), |access| access.check_read(&KeyRange::key(full_key)))
+    }
+
+    /// Fails unless the handle may run the transaction.
+    pub(crate) fn check_txn(&self, txn: &TxnCommand) -> Result<()> {
+        self.access().map_or(Ok(()), |access| access.check_txn(txn))
+    }
+
+    /// Fails unless the handle may propose the command.
+    pub(crate) fn check_command(&self, command: &Command) -> Result<()> {
+        self.access().map_or(Ok(()), |access| access.check_command(command))
+    }
+
+    /// Fails unless the handle may maintain the store. `action` completes "may not".
+    pub(crate) fn check_maintenance(&self, action: &str) -> Result<()> {
+        self.access().map_or(Ok(()), |access| access.check_maintenance(action))
+    }
+
+    /// Returns the leases that the handle may list.
+    pub(crate) fn lease_filter(&self) -> LeaseFilter {
+        let scope = self.lease_scope();
+        match self.access() {
+            Some(access) => access.lease_filter(scope),
+            None => LeaseFilter { scope, ..LeaseFilter::default() },
+        }
     }
 
     /// Adds the prefix to a key. Fails if `key` is empty.
@@ -50,7 +113,7 @@ impl Scope {
     /// Fails if the range starts with an empty key.
     pub(crate) fn full_range(&self, range: KeyRange) -> Result<KeyRange> {
         range.check()?;
-        Ok(match &self.prefix {
+        Ok(match self.own_prefix() {
             Some(prefix) => range.add_prefix(prefix),
             None => range,
         })
@@ -58,7 +121,7 @@ impl Scope {
 
     /// Returns the prefix for the `scope` field of lease requests. It is empty for the whole store.
     pub(crate) fn lease_scope(&self) -> Bytes {
-        self.prefix.as_deref().cloned().unwrap_or_default()
+        self.own_prefix().cloned().unwrap_or_default()
     }
 
     /// Returns whether a lease of `scope` can be attached to every key in this scope.
@@ -68,7 +131,7 @@ impl Scope {
 
     /// Removes the prefix from a range of this scope.
     pub(crate) fn strip_range(&self, range: &KeyRange) -> KeyRange {
-        match &self.prefix {
+        match self.own_prefix() {
             Some(prefix) => range.strip_prefix(prefix),
             None => range.clone(),
         }
@@ -76,7 +139,7 @@ impl Scope {
 
     /// Removes the prefix from the key of a key-value pair.
     pub(crate) fn strip_kv(&self, kv: KeyValue) -> KeyValue {
-        match &self.prefix {
+        match self.own_prefix() {
             Some(prefix) => kv.without_prefix(prefix),
             None => kv,
         }
@@ -92,7 +155,7 @@ impl Scope {
 
     /// Removes the prefix from the keys of events.
     pub(crate) fn strip_events(&self, events: Vec<Event>) -> Vec<Event> {
-        match &self.prefix {
+        match self.own_prefix() {
             Some(prefix) => events.into_iter().map(|event| event.without_prefix(prefix)).collect(),
             None => events,
         }
@@ -118,15 +181,19 @@ impl Scope {
     }
 
     fn add_prefix(&self, key: Bytes) -> Bytes {
-        let Some(prefix) = &self.prefix else { return key };
+        let Some(prefix) = self.own_prefix() else { return key };
         let mut joined = BytesMut::with_capacity(prefix.len() + key.len());
         joined.put_slice(prefix);
         joined.put_slice(&key);
         joined.freeze()
     }
 
+    fn own_prefix(&self) -> Option<&Bytes> {
+        self.bounds.as_ref().map(|bounds| &bounds.prefix).filter(|prefix| !prefix.is_empty())
+    }
+
     fn prefix(&self) -> &[u8] {
-        self.prefix.as_deref().map_or(&[], AsRef::as_ref)
+        self.own_prefix().map_or(&[], AsRef::as_ref)
     }
 }
 

@@ -4,25 +4,26 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::api::Access;
 use crate::api::{
     Attributes, CacheBuilder, CacheQuery, Call, ChunkedRead, ChunksQuery, Compact, CompactMethod,
     Delete, DeleteMethod, Get, GetQuery, Grant, GrantMethod, HashMethod, HashRead, Header,
-    KeepAliveResponse, LeasesResponse, Operation, Put, PutMethod, RangeRead, RevokeResponse, Scope,
-    TimeToLive, TimeToLiveMethod, Transact, Transaction, Txn, Watch, WatchSet, keep_alive, leases,
-    revoke,
+    KeepAliveResponse, LeasesResponse, OpenMethod, OpenSession, Operation, Put, PutMethod,
+    RangeRead, RevokeResponse, Scope, TimeToLive, TimeToLiveMethod, Transact, Transaction, Txn,
+    Watch, WatchSet, keep_alive, leases, revoke,
 };
+use crate::backend::{Backend, Request};
 use crate::coordination::{
-    Barrier, DoubleBarrier, Election, Lock, OpenMethod, OpenSession, PriorityQueue, Queue, RwLock,
-    Semaphore,
+    Barrier, DoubleBarrier, Election, Lock, PriorityQueue, Queue, RwLock, Semaphore,
 };
 use crate::error::{Error, Result};
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{IntoBytes, KeyRange, Query};
-use crate::node::node_api::NodeApi;
 
-/// A handle to the data of a cluster, created by [`Node::store`](crate::Node::store).
+/// A handle to the data of a cluster, created by [`Node::store`](crate::Node::store), or for a
+/// process that is no member by [`connect`](crate::client::connect).
 ///
-/// The handle reads and writes through that node. It is cheap to clone, and any thread can use it.
+/// The handle reads and writes through one member. It is cheap to clone, and any thread can use it.
 /// A request does nothing until it is awaited, on any async runtime, or until its `wait` method is
 /// called. After the node is closed, requests fail with [`is_closed`](crate::Error::is_closed).
 ///
@@ -45,33 +46,11 @@ use crate::node::node_api::NodeApi;
 /// ```
 #[derive(Clone)]
 pub struct Store {
-    node: Arc<dyn NodeApi>,
-    scope: Scope,
+    pub(super) backend: Arc<dyn Backend>,
+    pub(super) scope: Scope,
 }
 
 impl Store {
-    pub(crate) fn new(node: Arc<dyn NodeApi>) -> Self {
-        Self { node, scope: Scope::default() }
-    }
-
-    /// Returns a handle to the same node with another scope.
-    pub(crate) fn with_scope(&self, scope: Scope) -> Self {
-        Self { node: Arc::clone(&self.node), scope }
-    }
-
-    /// Returns whether both handles use the same node.
-    pub(crate) fn is_on_node_of(&self, other: &Self) -> bool {
-        Arc::ptr_eq(self.node.watch_hub(), other.node.watch_hub())
-    }
-
-    pub(crate) fn node(&self) -> &Arc<dyn NodeApi> {
-        &self.node
-    }
-
-    pub(crate) fn scope(&self) -> &Scope {
-        &self.scope
-    }
-
     /// Returns a handle to the keys that start with `prefix`. It omits the prefix from all keys.
     ///
     /// The handle works like a separate store. It never reads, changes or returns anything outside
@@ -106,6 +85,26 @@ impl Store {
     #[must_use]
     pub fn scoped(&self, prefix: impl IntoBytes) -> Self {
         self.with_scope(self.scope.nested(prefix.into_bytes()))
+    }
+
+    /// Returns a handle that can make only the requests that `access` allows.
+    ///
+    /// The keys of `access` are those of this handle, without the prefix of its scope. Restricting
+    /// a restricted handle never widens it. If that handle lacks
+    /// [`maintenance`](Access::maintenance), an access with a [condition](Access::only_while)
+    /// allows no keys. Locks, queues and all else that the new handle creates have its access.
+    ///
+    /// ```no_run
+    /// # fn example(store: quorate::Store) {
+    /// use quorate::{Access, KeyRange};
+    ///
+    /// let plugin = store.restricted(Access::none().read(KeyRange::prefix("config/")));
+    /// assert!(plugin.put("config/color", "red").wait().unwrap_err().is_permission_denied());
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn restricted(&self, access: Access) -> Self {
+        self.with_scope(self.scope.restricted(access))
     }
 
     /// Returns a handle whose values have the type `T` and are stored as JSON.
@@ -159,12 +158,15 @@ impl Store {
     }
 
     /// Runs a function as a transaction, and retries it after conflicts: see [`Transact`].
-    pub fn transact<F, T, E>(&self, body: F) -> Transact<F, T, E>
+    pub fn transact<F, T, E>(
+        &self,
+        body: F,
+    ) -> Transact<impl Future<Output = Result<super::TransactResponse<T>, E>> + use<F, T, E>>
     where
-        F: FnMut(&mut Transaction<'_>) -> Result<T, E>,
+        F: AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
         E: From<Error>,
     {
-        Transact::new(self, None, body)
+        super::transact(self, None, body)
     }
 
     /// Creates a lease, which expires `ttl` after it was last renewed: see [`Grant`].
@@ -332,13 +334,42 @@ impl Store {
     ///
     /// [`is_closed`](crate::Error::is_closed) and [`is_halted`](crate::Error::is_halted).
     pub fn header(&self) -> Result<Header> {
-        Ok(Header::new(self, self.node.intact_reader()?.revision()))
+        if self.local_reader()?.is_none() {
+            self.check_open()?;
+        }
+        Ok(Header::new(self, self.info().revision))
+    }
+
+    /// Ends the sessions of a [client](crate::client), and closes it for all its handles.
+    ///
+    /// Call this before the process exits, so that other clients can acquire its locks at once.
+    /// New requests fail with [`is_closed`](Error::is_closed). The call waits for pending writes,
+    /// for the revocations, and for the return of the items of dropped dequeues. Dropping the last
+    /// handle does the same in the background.
+    ///
+    /// # Errors
+    ///
+    /// - [`is_timeout`](Error::is_timeout) if this takes too long. The client is closed
+    ///   nevertheless, and its sessions expire.
+    /// - [`is_invalid`](Error::is_invalid) on the handle of a node, which
+    ///   [`Node::close`](crate::Node::close) closes, and on a scoped or restricted handle.
+    pub fn disconnect(&self) -> Call<()> {
+        Call::new(self, async |context| {
+            if context.store.backend.local().is_some() || context.store.scope != Scope::default() {
+                let text = "only the unscoped and unrestricted handle of a client can disconnect";
+                return Err(Error::invalid(text));
+            }
+            match context.submit(Request::EndSessions).await {
+                Err(error) if error.is_closed() => Ok(()),
+                result => result,
+            }
+        })
     }
 }
 
 impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let info = self.node.node_info();
+        let info = self.info();
         let mut store = f.debug_struct("Store");
         store.field("cluster", &info.cluster).field("member", &info.member);
         if !self.scope.is_whole_store() {

@@ -1,12 +1,12 @@
 //! Optimistic transactions: a function that reads and writes, repeated until it has no conflict.
 //!
-//! Each attempt reads one state of the store, the newest one that this member has, and buffers its
+//! Each attempt reads one state of the store, the newest one that the handle knows, and buffers its
 //! writes. Then one transaction applies the writes if nothing that was read has changed. If the
 //! function writes nothing or fails, a linearizable read-only transaction checks the reads. So the
 //! caller never receives a value or an error that is based on an old state, except with
 //! [`Isolation::ReadCommitted`], which disables the checks.
 //!
-//! A conflict is reported only after this member has applied the conflicting write, so the next
+//! The response that reports a conflict has a revision after the conflicting write, so the next
 //! attempt sees that write. Of several conflicting transactions one always commits, so there is
 //! always progress.
 
@@ -15,20 +15,21 @@ mod tests;
 mod transaction;
 
 use std::fmt;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 pub use self::transaction::Transaction;
-use super::operation::Freshness;
+use super::call::polled_after_completion;
 use super::response::Header;
-use super::txn::TxnRequest;
+use super::txn::{Fence, TxnRequest};
 use crate::api::Store;
-use crate::coordination::wait_queue::WaitQueueEntry;
+use crate::backend::Freshness;
 use crate::error::{Error, ErrorKind, Result};
-use crate::state_machine::txn::TxnCommandResponse;
+use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
+use crate::sync::Mutex;
 
 /// The default of [`Transact::max_attempts`].
 const MAX_ATTEMPTS: u32 = 256;
@@ -42,8 +43,8 @@ const MAX_ATTEMPTS: u32 = 256;
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
 /// use quorate::txn::Isolation;
 ///
-/// let seen = store.transact(|tx| tx.put("last-seen", "now")).isolation(Isolation::ReadCommitted);
-/// seen.await?;
+/// let seen = store.transact(async |tx| tx.put("last-seen", "now"));
+/// seen.isolation(Isolation::ReadCommitted).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -51,6 +52,8 @@ const MAX_ATTEMPTS: u32 = 256;
 #[non_exhaustive]
 pub enum Isolation {
     /// Checks that no key that the function reads or writes has changed since it started.
+    ///
+    /// A restricted handle must therefore be allowed to read the keys that it writes.
     #[default]
     SerializableSnapshot,
     /// Checks only the keys that were read. Keys that are only written may have changed.
@@ -59,31 +62,33 @@ pub enum Isolation {
     ReadCommitted,
 }
 
-/// A request that runs a function as one transaction.
+/// A request that runs an async function as one transaction.
 ///
 /// Created by [`Store::transact`](crate::Store::transact). If another client changes a key that the
 /// function has read, the function runs again from the start, until its writes can be applied.
 ///
 /// The function should only read and write through its [`Transaction`], because any other effect is
-/// repeated in each attempt. It runs on the thread that waits for the request or polls it. It does
-/// not block, because reads use the memory of this member.
+/// repeated in each attempt. It runs on the thread that waits for the request or polls it, so
+/// [`wait`](Self::wait) needs no async runtime.
+///
+/// Each attempt runs a clone of the function. So it can borrow variables or consume them, also in a
+/// spawned task, but it cannot borrow them mutably. Return what it computes instead.
 ///
 /// If the function returns an error, the request fails with this error and writes nothing. To write
 /// nothing and still return a value, call [`Transaction::rollback`].
 ///
 /// The error type `E` is the caller's own, such as `anyhow::Error`. It must convert from [`Error`].
-/// If the function only uses `?` and `Ok`, name the type: `|tx| -> anyhow::Result<_> { .. }`.
+/// The compiler cannot infer it from `?` alone. Name it once, for example with `anyhow::Ok` or
+/// `quorate::Result::Ok`.
 ///
-/// The timeout applies to each attempt separately. If the request is dropped, the function does not
-/// run again. An attempt that was submitted may still commit.
-///
-/// The compiler cannot infer the error type of the function from `?` alone. Name it once, for
-/// example with `anyhow::Ok` or `quorate::Result::Ok`.
+/// The timeout applies to each read and each commit separately. If the request is dropped, the
+/// function does not run again. An attempt that was submitted may still commit.
 ///
 /// # Errors
 ///
 /// - The error of the function.
 /// - [`is_conflict`](Error::is_conflict) if every attempt had a conflict.
+/// - The error of a read that has failed, even if the function ignores it.
 /// - The errors of [`Txn`](crate::txn::Txn).
 ///
 /// Before the request returns an error of the function, it checks the reads of the function. This
@@ -93,8 +98,8 @@ pub enum Isolation {
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> anyhow::Result<()> {
 /// let done = store
-///     .transact(|tx| {
-///         let visits: u64 = match tx.get("visits")? {
+///     .transact(async |tx| {
+///         let visits: u64 = match tx.get("visits").await? {
 ///             Some(text) => serde_json::from_slice(&text)?,
 ///             None => 0,
 ///         };
@@ -107,19 +112,21 @@ pub enum Isolation {
 /// # }
 /// ```
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
-pub struct Transact<F, T, E = Error> {
+pub struct Transact<F> {
     store: Store,
-    /// The lock that must be held when the transaction commits: see `LockGuard::transact`.
-    guard: Option<Arc<WaitQueueEntry>>,
-    timeout: Option<Duration>,
+    /// Shared with `attempts`, which exists before the caller sets them.
+    options: Arc<Mutex<TransactOptions>>,
+    /// `None` after the request has completed. A completed request never starts again.
+    attempts: Option<Pin<Box<F>>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct TransactOptions {
     isolation: Isolation,
     max_attempts: u32,
-    body: F,
-    attempts: u32,
-    /// The transaction that commits the current attempt, and the result of the function.
-    committing: Option<(TxnRequest, Result<T, E>)>,
-    /// Whether the request has completed. A completed request never starts again.
-    has_ended: bool,
+    timeout: Option<Duration>,
+    /// Whether the calling thread blocks, and so can write the log for the node.
+    is_blocking: bool,
 }
 
 /// The response to a [`Transact`].
@@ -135,36 +142,103 @@ pub struct TransactResponse<T> {
     pub attempts: u32,
 }
 
-impl<F: FnMut(&mut Transaction<'_>) -> Result<T, E>, T, E: From<Error>> Transact<F, T, E> {
-    pub(crate) fn new(store: &Store, guard: Option<Arc<WaitQueueEntry>>, body: F) -> Self {
-        Self {
-            store: store.clone(),
-            guard,
-            timeout: None,
-            isolation: Isolation::default(),
-            max_attempts: MAX_ATTEMPTS,
-            body,
-            attempts: 0,
-            committing: None,
-            has_ended: false,
+/// Creates a request that runs `body`. With a `fence`, it commits only while that holds.
+///
+/// The bound is not `AsyncFnMut`, because the compiler cannot prove that the future of such a
+/// closure is `Send` if it captures a reference.
+pub(crate) fn transact<F, T, E>(
+    store: &Store,
+    fence: Option<Arc<Fence>>,
+    body: F,
+) -> Transact<impl Future<Output = Result<TransactResponse<T>, E>> + use<F, T, E>>
+where
+    F: AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
+    E: From<Error>,
+{
+    let options = Arc::new(Mutex::new(TransactOptions {
+        isolation: Isolation::default(),
+        max_attempts: MAX_ATTEMPTS,
+        timeout: None,
+        is_blocking: false,
+    }));
+    let attempts = run_attempts(store.clone(), fence, Arc::clone(&options), body);
+    Transact { store: store.clone(), options, attempts: Some(Box::pin(attempts)) }
+}
+
+async fn run_attempts<F, T, E>(
+    store: Store,
+    fence: Option<Arc<Fence>>,
+    options: Arc<Mutex<TransactOptions>>,
+    body: F,
+) -> Result<TransactResponse<T>, E>
+where
+    F: AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
+    E: From<Error>,
+{
+    let TransactOptions { isolation, max_attempts, timeout, .. } = *options.lock();
+    let max_attempts = max_attempts.max(1);
+    for attempts in 1..=max_attempts {
+        let mut tx = Transaction::new(&store, timeout)?;
+        let attempt = body.clone();
+        let result = attempt(&mut tx).await;
+        if result.is_err() {
+            tx.rollback();
+        }
+        let Some(txn) = tx.into_txn(isolation).await? else { continue };
+        let response = commit(&store, fence.as_deref(), txn, &options).await?;
+        if response.succeeded {
+            let header = Header::new(&store, response.revision);
+            return result.map(|value| TransactResponse { header, value, attempts });
         }
     }
+    let text = format!("all attempts conflicted with other writes (limit {max_attempts})");
+    Err(Error::new(ErrorKind::Conflict, text).into())
+}
 
+/// Runs the transaction that checks the reads of an attempt and applies its writes.
+async fn commit(
+    store: &Store,
+    fence: Option<&Fence>,
+    txn: TxnCommand,
+    options: &Mutex<TransactOptions>,
+) -> Result<TxnCommandResponse> {
+    let txn = match fence {
+        Some(fence) => fence.guard_txn(txn),
+        None => Ok(txn),
+    };
+    let timeout = options.lock().timeout;
+    let mut request = TxnRequest::new(store, txn, Freshness::default(), timeout);
+    let response = poll_fn(|context| {
+        let is_blocking = options.lock().is_blocking;
+        if is_blocking { Poll::Ready(request.wait()) } else { request.poll(context) }
+    });
+    let response = response.await?;
+    match fence {
+        Some(fence) => fence.unwrap_guarded(response),
+        None => Ok(response),
+    }
+}
+
+impl<F, T, E> Transact<F>
+where
+    F: Future<Output = Result<TransactResponse<T>, E>>,
+    E: From<Error>,
+{
     /// Sets which changes by other clients are conflicts: see [`Isolation`].
-    pub fn isolation(mut self, isolation: Isolation) -> Self {
-        self.isolation = isolation;
+    pub fn isolation(self, isolation: Isolation) -> Self {
+        self.options.lock().isolation = isolation;
         self
     }
 
     /// Sets the maximum number of times that the function runs. The default is 256, the minimum 1.
-    pub fn max_attempts(mut self, attempts: u32) -> Self {
-        self.max_attempts = attempts;
+    pub fn max_attempts(self, attempts: u32) -> Self {
+        self.options.lock().max_attempts = attempts;
         self
     }
 
-    /// Sets the timeout of each attempt: see [`Call::timeout`](crate::Call::timeout).
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
+    /// Sets the timeout of each read and commit: see [`Call::timeout`](crate::Call::timeout).
+    pub fn timeout(self, timeout: Duration) -> Self {
+        self.options.lock().timeout = Some(timeout);
         self
     }
 
@@ -185,105 +259,37 @@ impl<F: FnMut(&mut Transaction<'_>) -> Result<T, E>, T, E: From<Error>> Transact
     ///
     /// The errors that are listed in the documentation of this type.
     pub fn wait(mut self) -> Result<TransactResponse<T>, E> {
-        loop {
-            let (mut request, body_result) = self.next_attempt()?;
-            if let Some(response) = self.finish_attempt(request.wait(), body_result) {
-                return response;
-            }
-        }
-    }
-
-    /// Returns the attempt that is being committed, or starts a new one.
-    fn next_attempt(&mut self) -> Result<(TxnRequest, Result<T, E>)> {
-        if self.has_ended {
-            let text = "future polled after completion";
-            return Err(Error::invalid(text).with_unknown_outcome());
-        }
-        let attempt = self.committing.take().map_or_else(|| self.start_attempt(), Ok);
-        self.has_ended = attempt.is_err();
-        attempt
-    }
-
-    /// Runs the function, and starts the transaction that checks its reads and applies its writes.
-    fn start_attempt(&mut self) -> Result<(TxnRequest, Result<T, E>)> {
-        loop {
-            if self.attempts >= self.max_attempts.max(1) {
-                let attempts = self.attempts;
-                let text = format!("all attempts conflicted with other writes (limit {attempts})");
-                return Err(Error::new(ErrorKind::Conflict, text));
-            }
-            self.attempts += 1;
-            let mut tx = Transaction::new(&self.store)?;
-            let body_result = (self.body)(&mut tx);
-            if body_result.is_err() {
-                tx.rollback();
-            }
-            let Some(txn) = tx.into_txn(self.isolation) else { continue };
-            let txn = match &self.guard {
-                Some(entry) => entry.guard_txn(txn),
-                None => Ok(txn),
-            };
-            let request = TxnRequest::new(&self.store, txn, Freshness::default(), self.timeout);
-            return Ok((request, body_result));
-        }
-    }
-
-    /// Returns the response to the caller, or `None` if there was a conflict.
-    fn finish_attempt(
-        &mut self,
-        txn_response: Result<TxnCommandResponse>,
-        body_result: Result<T, E>,
-    ) -> Option<Result<TransactResponse<T>, E>> {
-        let txn_response = match &self.guard {
-            Some(entry) => txn_response.and_then(|response| entry.unwrap_guarded(response)),
-            None => txn_response,
-        };
-        let response = match txn_response {
-            Ok(txn_response) if txn_response.succeeded => {
-                body_result.map(|value| TransactResponse {
-                    header: Header::new(&self.store, txn_response.revision),
-                    value,
-                    attempts: self.attempts,
-                })
-            }
-            Ok(_) => return None,
-            Err(error) => Err(error.into()),
-        };
-        self.has_ended = true;
-        Some(response)
+        self.options.lock().is_blocking = true;
+        let store = self.store.clone();
+        let result = store.block_on(None, |context| Pin::new(&mut self).poll(context));
+        result.unwrap_or_else(|| Err(store.shutdown_error().into()))
     }
 }
 
-impl<F, T, E> Future for Transact<F, T, E>
+impl<F, T, E> Future for Transact<F>
 where
-    F: FnMut(&mut Transaction<'_>) -> Result<T, E>,
+    F: Future<Output = Result<TransactResponse<T>, E>>,
     E: From<Error>,
 {
     type Output = Result<TransactResponse<T>, E>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        loop {
-            let (mut request, body_result) = self.next_attempt()?;
-            let Poll::Ready(txn_response) = request.poll(context) else {
-                self.committing = Some((request, body_result));
-                return Poll::Pending;
-            };
-            if let Some(response) = self.finish_attempt(txn_response, body_result) {
-                return Poll::Ready(response);
-            }
-        }
+        let Some(attempts) = &mut self.attempts else {
+            return Poll::Ready(Err(polled_after_completion().with_unknown_outcome().into()));
+        };
+        let result = ready!(attempts.as_mut().poll(context));
+        self.attempts = None;
+        Poll::Ready(result)
     }
 }
 
-/// The function and its result are never pinned.
-impl<F, T, E> Unpin for Transact<F, T, E> {}
-
-impl<F, T, E> fmt::Debug for Transact<F, T, E> {
+impl<F> fmt::Debug for Transact<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let TransactOptions { isolation, max_attempts, timeout, .. } = *self.options.lock();
         f.debug_struct("Transact")
-            .field("isolation", &self.isolation)
-            .field("attempts", &self.attempts)
-            .field("max_attempts", &self.max_attempts)
+            .field("isolation", &isolation)
+            .field("max_attempts", &max_attempts)
+            .field("timeout", &timeout)
             .finish_non_exhaustive()
     }
 }

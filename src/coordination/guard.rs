@@ -8,7 +8,9 @@ use bytes::Bytes;
 use super::wait_queue::{WaitQueueEntry, leave};
 use crate::api::call::{Call, CallContext, Notice};
 use crate::api::txn::Txn;
-use crate::api::{Store, Transact, Transaction};
+use crate::api::{
+    KeyDeletion, SessionRef, Store, Transact, TransactResponse, Transaction, transact,
+};
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 
@@ -46,11 +48,23 @@ pub struct LockGuard {
 }
 
 impl LockGuard {
-    pub(crate) fn new(entry: WaitQueueEntry) -> Self {
+    pub(super) fn new(entry: WaitQueueEntry) -> Self {
         Self { entry: Arc::new(entry) }
     }
 
-    pub(crate) fn entry(&self) -> &Arc<WaitQueueEntry> {
+    /// Guards a key that the caller has just created. After an error, the key is deleted.
+    pub(super) fn created(
+        store: &Store,
+        session_ref: SessionRef,
+        key: Bytes,
+        revision: Revision,
+    ) -> Result<Self> {
+        WaitQueueEntry::new(store, session_ref, key.clone(), revision)
+            .map(Self::new)
+            .inspect_err(|_| KeyDeletion::created_at(store, key, revision).run_in_background())
+    }
+
+    pub(super) fn entry(&self) -> &Arc<WaitQueueEntry> {
         &self.entry
     }
 
@@ -60,7 +74,7 @@ impl LockGuard {
     /// That system stores the greatest token that it has received, and rejects requests with a
     /// smaller one.
     pub fn token(&self) -> Revision {
-        self.entry.create_revision
+        self.entry.token()
     }
 
     /// Returns the key of this holder in the wait queue, without the prefix of the store handle.
@@ -78,7 +92,7 @@ impl LockGuard {
     /// The check counts as two operations and one nesting level towards the limits of a
     /// transaction.
     pub fn txn(&self) -> Txn {
-        Txn::guarded(&self.entry)
+        self.entry.txn()
     }
 
     /// Runs a function as a transaction that commits only while the lock is held.
@@ -88,8 +102,9 @@ impl LockGuard {
     ///
     /// ```no_run
     /// # async fn example(guard: quorate::lock::LockGuard) -> anyhow::Result<()> {
-    /// let sold = guard.transact(|tx| {
-    ///     let shoes: u32 = serde_json::from_slice(&tx.get("shoes")?.unwrap_or_default())?;
+    /// let sold = guard.transact(async |tx| {
+    ///     let text = tx.get("shoes").await?.unwrap_or_default();
+    ///     let shoes: u32 = serde_json::from_slice(&text)?;
     ///     anyhow::ensure!(shoes > 0, "sold out");
     ///     Ok(tx.put("shoes", (shoes - 1).to_string())?)
     /// });
@@ -97,12 +112,15 @@ impl LockGuard {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn transact<F, T, E>(&self, body: F) -> Transact<F, T, E>
+    pub fn transact<F, T, E>(
+        &self,
+        body: F,
+    ) -> Transact<impl Future<Output = Result<TransactResponse<T>, E>> + use<F, T, E>>
     where
-        F: FnMut(&mut Transaction<'_>) -> Result<T, E>,
+        F: AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
         E: From<Error>,
     {
-        Transact::new(&self.entry.store, Some(Arc::clone(&self.entry)), body)
+        transact(&self.entry.store, Some(Arc::clone(&**self.entry)), body)
     }
 
     /// Returns the store handle through which the lock was created.
@@ -130,8 +148,8 @@ impl LockGuard {
 
     /// Waits until the guard is lost.
     ///
-    /// This is when the deadline of the session passes, when this member learns that the lease or
-    /// the key is gone, when the guard is released, or when the node ends.
+    /// This is when the deadline of the session passes, when the node or the client learns that
+    /// the lease or the key is gone, when the guard is released, or when the node ends.
     pub fn lost(&self) -> Notice {
         self.entry.lost()
     }

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::ids::Revision;
 
 /// The result type of this crate.
@@ -54,6 +55,8 @@ pub enum ErrorKind {
     Conflict,
     /// A lock, a leadership or a session has been lost.
     Lost,
+    /// The request is outside the [`Access`](crate::Access) of the handle or the client.
+    PermissionDenied,
     /// The live data has reached the quota.
     NoSpace,
     /// A bounded queue is full.
@@ -129,6 +132,14 @@ impl Error {
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Invalid, message)
+    }
+
+    pub(crate) fn denied(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::PermissionDenied, message)
+    }
+
+    pub(crate) fn closed() -> Self {
+        Self::new(ErrorKind::Closed, "the node is closed")
     }
 
     pub(crate) fn config(message: impl Into<String>) -> Self {
@@ -315,6 +326,12 @@ impl Error {
         self.0.kind == ErrorKind::NoSpace
     }
 
+    /// Returns whether the request is outside the [`Access`](crate::Access) of the handle or the
+    /// client. The call changed nothing.
+    pub fn is_permission_denied(&self) -> bool {
+        self.0.kind == ErrorKind::PermissionDenied
+    }
+
     /// Returns whether a bounded queue is full. The call changed nothing: retry after a pause.
     pub fn is_overloaded(&self) -> bool {
         self.0.kind == ErrorKind::Overloaded
@@ -372,7 +389,7 @@ impl Error {
         cause.filter(|_| self.is_halted()).map_or(self.0.kind, |cause| cause.kind())
     }
 
-    /// Returns whether the node is closed.
+    /// Returns whether the node is closed, or the client is disconnected.
     pub fn is_closed(&self) -> bool {
         self.0.kind == ErrorKind::Closed
     }
@@ -450,3 +467,27 @@ impl fmt::Debug for Error {
 
 /// `source` returns `None`, because the text already contains every cause.
 impl std::error::Error for Error {}
+
+/// A client receives the kind, the text and the outcome of an error, but not its cause.
+impl Encode for Error {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.0.kind.encode_to(out);
+        self.0.message.encode_to(out);
+        self.is_unknown().encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        let (kind, (message, is_unknown)): (_, (String, _)) = Encode::decode_from(reader, what)?;
+        let error = Self::new(kind, message);
+        Ok(if is_unknown { error.with_unknown_outcome() } else { error })
+    }
+}
+
+impl_encode!(enum ErrorKind {
+    1: Invalid, 2: TooLarge, 3: Config, 4: Compacted(revision), 5: FutureRevision(revision),
+    6: LeaseNotFound, 7: LeaseExists, 8: KeyNotFound, 9: DuplicateKey, 10: Conflict, 11: Lost,
+    12: PermissionDenied, 13: NoSpace, 14: Overloaded, 15: Timeout, 16: Unavailable,
+    17: MemberNotFound, 18: MemberExists, 19: ClusterExists, 20: NoQuorum, 21: Removed,
+    22: DataLost, 23: Closed, 24: Halted, 25: Locked, 26: Foreign, 27: NewerFormat, 28: Corrupt,
+    29: Undecodable, 30: Io,
+});

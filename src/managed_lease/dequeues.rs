@@ -13,14 +13,18 @@
 //!
 //! Adoption guarantees progress to a loop that drops its dequeue faster than a write commits, if
 //! the next dequeue starts within [`RETURN_DELAY`]. A node that closes returns the items of owned
-//! requests too, because their futures may never be polled again.
+//! requests too, because their futures may never be polled again. On a client, a
+//! dequeue begins with an [`ItemWait`], which the next one adopts for the same reason.
 //!
 //! An item leaves the table once, under its lock: to a consumer or to the node. A consumer adopts a
 //! request before it starts one, so a queue has at most as many requests as it has had consumers at
 //! one time. The items were live data, so the quota limits their size.
 
 use std::collections::BTreeMap;
-use std::task::{Poll, Waker};
+use std::fmt;
+use std::future::{Future, ready};
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -52,6 +56,17 @@ struct DequeueTable {
     requests: BTreeMap<DequeueId, DequeueState>,
     /// The requests without a consumer, each with the time at which its item is returned.
     abandoned: BTreeMap<DequeueId, Instant>,
+    /// The wait without a consumer of each queue, with the time at which it is cancelled.
+    abandoned_waits: BTreeMap<Bytes, (Instant, ItemWait)>,
+}
+
+/// The request of a client that waits for the key of an available item. Dropping it cancels it.
+pub struct ItemWait(pub Box<dyn Future<Output = Result<Bytes>> + Send + Unpin>);
+
+impl fmt::Debug for ItemWait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ItemWait").finish_non_exhaustive()
+    }
 }
 
 /// Identifies a request. The requests of one queue are ordered by their start.
@@ -141,6 +156,23 @@ impl Dequeues {
         Some(oldest)
     }
 
+    /// Keeps the wait of a dropped consumer for [`RETURN_DELAY`].
+    pub fn abandon_wait(&self, now: Instant, queue: &Bytes, mut wait: ItemWait) {
+        // This replaces the waker, which would keep the handle of the consumer alive.
+        let polled = Pin::new(&mut wait.0).poll(&mut Context::from_waker(Waker::noop()));
+        if let Poll::Ready(result) = polled {
+            wait = ItemWait(Box::new(ready(result)));
+        }
+        let mut table = self.table.lock();
+        table.abandoned_waits.insert(queue.clone(), (now.after(RETURN_DELAY), wait));
+        self.may_return.store(true, Ordering::SeqCst);
+    }
+
+    /// Takes the wait that a dropped consumer of the queue has left, if there is one.
+    pub fn adopt_wait(&self, queue: &Bytes) -> Option<ItemWait> {
+        self.table.lock().abandoned_waits.remove(queue).map(|(_, wait)| wait)
+    }
+
     /// Handles the result of the [write](UndeliveredItem::command) that returns an item.
     ///
     /// If the write is known to have failed, the node tries again.
@@ -170,7 +202,7 @@ impl Dequeues {
         self.abandon(now, &id);
     }
 
-    /// Removes the items that the node must return to their queues now.
+    /// Removes the items that the node must return to their queues now, and cancels old waits.
     pub fn take_due(&self, now: Instant) -> Vec<UndeliveredItem> {
         if !self.may_return.load(Ordering::SeqCst) {
             return Vec::new();
@@ -186,7 +218,9 @@ impl Dequeues {
             table.abandoned.iter().filter(|(_, at)| **at <= now).map(|(id, _)| id.clone()).collect()
         };
         let items = due.into_iter().filter_map(|id| table.remove_item(id)).collect();
-        self.may_return.store(table.is_closed || !table.abandoned.is_empty(), Ordering::SeqCst);
+        table.abandoned_waits.retain(|_, (at, _)| *at > now);
+        let is_idle = table.abandoned.is_empty() && table.abandoned_waits.is_empty();
+        self.may_return.store(table.is_closed || !is_idle, Ordering::SeqCst);
         items
     }
 

@@ -13,8 +13,8 @@
 //!   deadline becomes the time of its end, so that no caller relies on it afterwards.
 //! - The code that ends the lease wakes all tasks that wait for its end, with no lock held.
 //!
-//! The replica decides when to renew a lease, with its own timers
-//! (`replication/managed_leases.rs`).
+//! The agent decides when to renew a lease, with its own timers
+//! (`agent/managed_leases.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,22 +22,22 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
+use crate::codec::impl_encode;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Index, LeaseId, Revision};
 use crate::state_machine::{Command, CommandResponse, LeaseKeys};
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::time::Instant;
+use crate::waker_set::WakerSet;
 
 mod dequeues;
 #[cfg(test)]
 mod tests;
-mod waker_set;
 
 #[cfg(test)]
 pub use self::dequeues::RETURN_DELAY;
-pub use self::dequeues::{DequeueId, Dequeues, UndeliveredItem};
-pub use self::waker_set::{WakerSet, WakerSlot};
+pub use self::dequeues::{DequeueId, Dequeues, ItemWait, UndeliveredItem};
 
 /// Returns how long before the end of the TTL a holder stops relying on its lease.
 ///
@@ -52,23 +52,14 @@ pub fn deadline(requested_at: Instant, ttl: Duration) -> Instant {
     requested_at.after(ttl.saturating_sub(margin(ttl)))
 }
 
-/// A request to the node to manage a lease, which means to renew it in the background.
-#[derive(Debug)]
-pub enum LeaseOpening {
-    /// Grants a new lease, with this encoded command.
-    Grant(BytesMut),
-    /// Adopts an existing lease, with this encoded command. The command renews only this lease, and
-    /// returns its TTL.
-    Adopt(LeaseId, BytesMut),
-}
-
-impl LeaseOpening {
-    /// Returns the size of the encoded command.
-    pub fn bytes(&self) -> usize {
-        match self {
-            Self::Grant(payload) | Self::Adopt(_, payload) => payload.len(),
-        }
-    }
+/// A request to manage a lease, which means to renew it in the background.
+#[derive(Debug, Default)]
+pub struct LeaseOpening {
+    /// The encoded command that grants a new lease, or that renews only the lease `adopted`.
+    pub payload: BytesMut,
+    pub adopted: Option<LeaseId>,
+    /// The scope of a new lease.
+    pub scope: Bytes,
 }
 
 /// The result of a [`LeaseOpening`].
@@ -86,6 +77,8 @@ pub struct LeaseInfo {
     /// The remaining TTL. If it is 0, the lease is about to expire.
     pub remaining_ttl: Duration,
 }
+
+impl_encode!(struct LeaseInfo { granted_ttl, remaining_ttl });
 
 /// A lease and its keys at one revision.
 #[derive(Debug)]
@@ -148,6 +141,8 @@ pub struct LeaseReleases {
     pending_count: AtomicUsize,
     /// The encoded size of all unfinished deletions.
     pending_bytes: AtomicUsize,
+    /// The last result of [`unique_number`](Self::unique_number).
+    last_number: AtomicU64,
     pub dequeues: Arc<Dequeues>,
 }
 
@@ -195,6 +190,14 @@ impl LeaseReleases {
 
     pub fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::SeqCst)
+    }
+
+    /// Returns a number of at least `least` that it has not returned before, for unique names.
+    pub fn unique_number(&self, least: u64) -> u64 {
+        let next = |last: u64| last.saturating_add(1).max(least);
+        let update = |last| Some(next(last));
+        let last = self.last_number.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
+        next(last.unwrap_or_else(|last| last))
     }
 
     fn push(&self, release: LeaseRelease) {

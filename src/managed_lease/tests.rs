@@ -84,3 +84,9 @@ fn all_registered_tasks_are_woken_once() {
     lease.wakers.wake();
     assert_eq!(signals.map(|bell| bell.take_count()), [1, 1, 0]);
 }
+
+#[test]
+fn numbers_are_unique_and_not_below_the_minimum() {
+    let releases = LeaseReleases::default();
+    assert_eq!([0, 7, 3, 0, 20].map(|least| releases.unique_number(least)), [1, 7, 8, 9, 20]);
+}

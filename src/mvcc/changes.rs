@@ -12,6 +12,7 @@ use super::history::HistoryChunk;
 use super::index::KeyIndex;
 use super::record::{Position, Record};
 use super::{KeyValue, MvccReader};
+use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::ids::Revision;
 use crate::mvcc::KeyRange;
 
@@ -138,6 +139,19 @@ impl Event {
     }
 }
 
+impl Encode for Event {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.kv.encode_to(out);
+        self.prev.encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        let (kv, prev): (KeyValue, Option<KeyValue>) = Encode::decode_from(reader, what)?;
+        let is_valid = prev.as_ref().is_none_or(|it| it.key() == kv.key() && it.version() > 0);
+        if is_valid { Ok(Self { kv, prev }) } else { Err(Malformed { what }) }
+    }
+}
+
 impl fmt::Debug for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.kv)?;
@@ -151,6 +165,8 @@ pub struct EventFilter {
     pub no_puts: bool,
     pub no_deletes: bool,
 }
+
+impl_encode!(struct EventFilter { no_puts, no_deletes });
 
 impl EventFilter {
     fn matches(self, record: &Record) -> bool {

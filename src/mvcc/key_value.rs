@@ -2,9 +2,10 @@
 
 use std::fmt;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 
 use super::record::{Position, Record, fmt_version};
+use crate::codec::{ByteReader, ByteWriter, Encode, IntegerFormat, Malformed, put_len};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
 
@@ -39,11 +40,25 @@ impl KeyValue {
         self
     }
 
-    /// Hides the first bytes of the key. The key must start with `prefix`.
+    /// Hides the first bytes of the key, which are `prefix`.
+    ///
+    /// Any other key stays whole. Only a faulty member sends such a key to a client.
     pub(crate) fn without_prefix(mut self, prefix: &[u8]) -> Self {
-        debug_assert!(self.record.key().starts_with(prefix), "a scope sees only its own keys");
-        self.hidden_prefix_len = u32::try_from(prefix.len()).expect("a key is shorter than 4 GiB");
+        let len = if self.record.key().starts_with(prefix) { prefix.len() } else { 0 };
+        self.hidden_prefix_len = u32::try_from(len).expect("a key is shorter than 4 GiB");
         self
+    }
+
+    /// Returns an upper bound for the encoded size, with a length of up to 5 bytes.
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        5 + self.visible_record().len() - self.hidden_prefix_len as usize
+    }
+
+    /// Returns the bytes of the record, without a hidden value.
+    fn visible_record(&self) -> &[u8] {
+        let bytes = self.record.as_bytes();
+        let hidden = if self.hides_value { self.record.value().len() } else { 0 };
+        &bytes[..bytes.len() - hidden]
     }
 
     /// Returns the position of the change that wrote this version.
@@ -184,6 +199,35 @@ pub(crate) fn decode_text<'a>(bytes: &'a [u8], what: fmt::Arguments<'_>) -> Resu
     std::str::from_utf8(bytes).map_err(|cause| {
         Error::new(ErrorKind::Undecodable, format!("{what} is not text")).because(cause)
     })
+}
+
+/// The encoding is a byte string with a record of the visible key and value.
+impl Encode for KeyValue {
+    const MIN_BYTES: usize = 14;
+
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        let header;
+        let parts: [&[u8]; 3] = if self.hidden_prefix_len == 0 {
+            [self.visible_record(), &[], &[]]
+        } else {
+            header = self.record.header_for_key(self.key().len());
+            [&header, self.key(), self.value()]
+        };
+        let len: usize = parts.iter().map(|part| part.len()).sum();
+        match out.format() {
+            IntegerFormat::Compact => len.encode_to(out),
+            IntegerFormat::FixedWidth => put_len(out.buffer(), len),
+        }
+        parts.iter().for_each(|part| out.buffer().put_slice(part));
+    }
+
+    /// Copies the record, so that it does not keep the whole input in memory.
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        let record = Record::detached_from_bytes(&Bytes::decode_from(reader, what)?).ok();
+        // Every change of a store has a next position.
+        let record = record.filter(|record| record.position().1 < u32::MAX);
+        record.map(Self::new).ok_or(Malformed { what })
+    }
 }
 
 impl PartialEq for KeyValue {

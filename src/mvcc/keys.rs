@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::error::{Error, Result};
 
 /// The smallest valid key. As the end of a range, it means "no end".
-const MIN_KEY: &[u8] = &[0];
+pub(super) const MIN_KEY: &[u8] = &[0];
 
 /// A range of keys: one key, a half-open interval, or all keys from a given key on.
 ///

@@ -5,6 +5,7 @@
 //! always covers the whole range.
 
 use super::{KeyValue, Record};
+use crate::codec::impl_encode;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::KeyRange;
@@ -77,6 +78,8 @@ pub struct RangePage {
     /// The number of live keys in the range, regardless of the limit and the filters.
     pub count: u64,
 }
+
+impl_encode!(struct RangePage { revision, kvs, more, count });
 
 impl Query {
     pub fn new(range: KeyRange) -> Self {

@@ -21,6 +21,9 @@ const UPDATES: usize = 2;
 const SUB: usize = 3;
 const LEASE: usize = 4;
 
+/// The maximum size of the part before the key. Each number has up to 10 bytes.
+const MAX_HEADER_BYTES: usize = NUMBERS_AT + 10 * (LEASE + 1);
+
 /// The position of a change in the history: main revision and index within the transaction.
 pub type Position = (Revision, u32);
 
@@ -208,23 +211,38 @@ impl Record {
     ///
     /// [`super::Mvcc::restore`] checks that a record is consistent with the records before it.
     pub fn from_bytes(pages: &mut RecordPages, bytes: &[u8]) -> Result<Self, &'static str> {
+        Self::check_length(bytes)?;
+        pages.store(&[bytes]).checked(&mut pages.header)
+    }
+
+    /// Like [`from_bytes`](Self::from_bytes), but the record has its own allocation.
+    pub(super) fn detached_from_bytes(bytes: &[u8]) -> Result<Self, &'static str> {
+        Self::check_length(bytes)?;
+        Self(BytesSlice::from_bytes(bytes)).checked(&mut BytesMut::with_capacity(MAX_HEADER_BYTES))
+    }
+
+    fn check_length(bytes: &[u8]) -> Result<(), &'static str> {
         if bytes.len() <= NUMBERS_AT {
             return Err("record is shorter than its header");
         }
         if u32::try_from(bytes.len()).is_err() {
             return Err("record is longer than 4 GiB");
         }
+        Ok(())
+    }
+
+    /// Returns the record if its bytes are valid. `header` is a buffer to reuse.
+    fn checked(self, header: &mut BytesMut) -> Result<Self, &'static str> {
+        let (record, bytes) = (&self, self.as_bytes());
         let malformed = "header of a record is malformed";
         let key_at = usize::from(bytes[0]);
         if !(NUMBERS_AT..=bytes.len()).contains(&key_at) {
             return Err(malformed);
         }
-        let record = pages.store(&[bytes]);
         // Every record has exactly one encoding.
-        let mut numbers = [0; LEASE + 1];
-        numbers.iter_mut().zip(record.numbers()).for_each(|(to, number)| *to = number);
-        write_header(&mut pages.header, record.tag(), numbers);
-        if !bytes.starts_with(&pages.header) || u32::try_from(numbers[SUB]).is_err() {
+        let numbers = record.all_numbers();
+        write_header(header, record.tag(), numbers);
+        if !bytes.starts_with(header) || u32::try_from(numbers[SUB]).is_err() {
             return Err(malformed);
         }
         if numbers[KEY_LEN] > (bytes.len() - key_at) as u64 {
@@ -245,7 +263,15 @@ impl Record {
         if main.get() < 2 || !is_consistent {
             return Err("revisions of a record are inconsistent");
         }
-        Ok(record)
+        Ok(self)
+    }
+
+    /// Returns the header that the record would have with a key of this length.
+    pub(super) fn header_for_key(&self, key_len: usize) -> BytesMut {
+        let (mut header, mut numbers) = (BytesMut::new(), self.all_numbers());
+        numbers[KEY_LEN] = key_len as u64;
+        write_header(&mut header, self.tag(), numbers);
+        header
     }
 
     /// Returns the size that counts toward the quota, in bytes.
@@ -269,6 +295,12 @@ impl Record {
         bytes.split_inclusive(|byte| byte & 0x80 == 0).map(|bytes| {
             bytes.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f))
         })
+    }
+
+    fn all_numbers(&self) -> [u64; LEASE + 1] {
+        let mut numbers = [0; LEASE + 1];
+        numbers.iter_mut().zip(self.numbers()).for_each(|(to, number)| *to = number);
+        numbers
     }
 
     /// Returns a number of variable length. Omitted numbers are 0.

@@ -6,11 +6,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use super::node_api::NodeApi;
 use super::shared::NodeShared;
 use crate::api::block_on;
 use crate::error::Error;
-use crate::managed_lease::WakerSlot;
+use crate::waker_set::WakerSlot;
 
 /// A future that returns why a node has stopped. Created by [`Node::halted`](crate::Node::halted).
 ///

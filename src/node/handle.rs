@@ -6,18 +6,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::api::call::FromResponse;
 use crate::api::{Call, Members, Store, changed_member, found, transfer_leader, wait_ready};
 use crate::application_code::panic_text;
+use crate::backend::{Backend, Request, Submission, SubmitMode};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::membership::MemberState;
-use crate::node::node_api::{NodeApi, Request, ResponseSender, SubmitMode};
+use crate::remote::ClientServer;
 use crate::replication::Replica;
 use crate::state_machine::StateSnapshot;
 use crate::storage::vfs::absolute;
 use crate::sync::atomic::Ordering;
-use crate::sync::oneshot;
 use crate::time::Instant;
 use crate::transport::Transport;
 
@@ -169,7 +170,15 @@ impl Node {
 
     /// Returns a handle to the data.
     pub fn store(&self) -> Store {
-        Store::new(Arc::clone(&self.shared) as Arc<dyn NodeApi>)
+        Store::new(Arc::clone(&self.shared) as Arc<dyn Backend>)
+    }
+
+    /// Returns a server for [clients](crate::client): processes that are no members.
+    ///
+    /// Create one server for a node, and clone it: it wakes one of its clients for each item of a
+    /// queue.
+    pub fn client_server(&self) -> ClientServer {
+        ClientServer::new(Arc::clone(&self.shared) as Arc<dyn Backend>)
     }
 
     /// Transfers leadership to another member.
@@ -462,15 +471,15 @@ impl NodeShared {
         if matches!(state, MemberState::Searching | MemberState::Healing) {
             return Ok(());
         }
-        let (response, receiver) = oneshot::channel();
-        let submitted = self.submit(Request::Leave { timeout, response }, SubmitMode::Async);
+        let (submission, receiver) = Submission::new(Request::Leave, timeout);
+        let submitted = self.submit(submission, SubmitMode::Async);
         // The request has a deadline of its own, but a transport that blocks can delay it.
         let late = || Error::new(ErrorKind::Timeout, "the member has not left in time");
         let result = submitted.and_then(|()| {
             let received = receiver.recv_timeout(timeout.saturating_add(self.slow_disk_timeout));
             received.unwrap_or_else(|_| Err(late().with_unknown_outcome()))
         });
-        match result.and_then(changed_member) {
+        match result.and_then(FromResponse::from_response).and_then(changed_member) {
             // A member learns of its own removal only from the reply that halts it.
             Err(error) if error.is_removed() => Ok(()),
             result => result.map(drop),
@@ -483,10 +492,9 @@ impl NodeShared {
         // The leadership comes first: a leader whose disk hangs can revoke no lease, but the next
         // leader can.
         if let Some(to) = self.with_replica(Replica::successor) {
-            let timeout = timeout / 4;
-            self.request(timeout, |response| Request::Transfer { to, timeout, response });
+            self.request(Request::Transfer(to), timeout / 4);
         }
-        self.request(timeout / 2, |response| Request::EndSessions { response });
+        self.request(Request::EndSessions, timeout / 2);
     }
 
     fn finish_close(&self, until: Instant) -> Result<()> {
@@ -500,9 +508,9 @@ impl NodeShared {
     /// Submits a request of the node itself, and waits for the response.
     ///
     /// Ignores a failure, because the other members elect a new leader anyway, and leases expire.
-    fn request(&self, timeout: Duration, request: impl FnOnce(ResponseSender<()>) -> Request) {
-        let (response, receiver) = oneshot::channel();
-        if self.submit(request(response), SubmitMode::Async).is_ok() {
+    fn request(&self, request: Request, timeout: Duration) {
+        let (submission, receiver) = Submission::new(request, timeout);
+        if self.submit(submission, SubmitMode::Async).is_ok() {
             drop(receiver.recv_timeout(timeout));
         }
     }

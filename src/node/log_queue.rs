@@ -13,12 +13,12 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+#[cfg(feature = "metrics")]
+use crate::agent::duration_histogram::DurationHistogram;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Index;
 use crate::node::driver::LogStorage;
 use crate::replication::Replica;
-#[cfg(feature = "metrics")]
-use crate::replication::duration_histogram::DurationHistogram;
 use crate::replication::io::{Input, LogWrite};
 use crate::storage::{LogRoom, WalStats};
 use crate::sync::channel::{self, Receiver, RecvTimeoutError, Sender};

@@ -13,8 +13,8 @@ use metrics::{Key, Label, Metadata, Recorder};
 
 use super::shared::NodeShared;
 use super::status::{Role, Status};
+use crate::agent::duration_histogram::DurationHistogram;
 use crate::ids::ClusterId;
-use crate::replication::duration_histogram::DurationHistogram;
 use crate::time::Instant;
 
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -13,9 +13,11 @@
 //! * After a failure the node is *halted*: all waiting callers receive an error, and the node
 //!   processes and writes nothing more. The process continues.
 
+mod backend;
 mod backup;
 mod backup_reader;
 mod blocking_call;
+mod client_thread;
 mod clock;
 pub(crate) mod driver;
 mod halted;
@@ -26,7 +28,6 @@ mod local_network;
 mod log_queue;
 #[cfg(feature = "metrics")]
 mod metrics_publisher;
-pub(crate) mod node_api;
 mod receiver;
 mod shared;
 mod snapshot_pace;
@@ -36,6 +37,7 @@ mod threads;
 pub use self::backup::Backup;
 pub use self::backup_reader::BackupReader;
 pub use self::blocking_call::BlockingCall;
+pub use self::client_thread::connect;
 pub use self::halted::Halted;
 pub use self::handle::Node;
 #[cfg(feature = "test-util")]

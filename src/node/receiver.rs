@@ -5,7 +5,6 @@ use bytes::Bytes;
 use super::shared::NodeShared;
 use crate::error::Result;
 use crate::ids::{Incarnation, NodeId};
-use crate::node::node_api::NodeApi;
 use crate::replication::envelope::{Envelope, EnvelopeAddress};
 use crate::replication::io::Input;
 use crate::replication::members::{Contact, MemberInput, SearchInput, SearchMessage};

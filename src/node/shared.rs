@@ -9,13 +9,13 @@ use bytes::Bytes;
 use crate::application_code::{
     contain_panic, contain_panics, log_event, panic_text, start_event_delay, stop_event_delay,
 };
+use crate::backend::Limits;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{NodeId, Term};
-use crate::managed_lease::{LeaseReleases, WakerSet};
+use crate::ids::NodeId;
+use crate::managed_lease::LeaseReleases;
 use crate::mvcc::MvccReader;
 use crate::node::driver::{self, Driver, MAX_SNAPSHOT_JOBS, Mailbox, stuck_worker_error};
-use crate::node::node_api::{Limits, NodeApi, NodeInfo, Request, SubmitMode, next_unique_number};
 use crate::replication::Replica;
 use crate::replication::io::Output;
 use crate::replication::members::SecretSeed;
@@ -24,9 +24,9 @@ use crate::storage::SnapshotStore;
 use crate::storage::vfs::absolute;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::channel::{self, Sender, TrySendError};
-use crate::sync::{Mutex, MutexGuard, OnceLock, Parker, Unparker, thread};
-use crate::time::Instant;
+use crate::sync::{Mutex, MutexGuard, OnceLock, Parker, Unparker};
 use crate::transport::{EnvelopeReceiver, Inbox, Lane, Peer, SharedIds, Transport};
+use crate::waker_set::WakerSet;
 use crate::watch_hub::{NotifyBudget, WatchHub};
 
 use super::clock::NodeClock;
@@ -39,9 +39,6 @@ const MAX_ITERATIONS: usize = 16;
 /// The maximum work for watchers after the event-loop iterations: some tens of microseconds. The
 /// node thread does the rest.
 const NOTIFY_BUDGET: NotifyBudget = NotifyBudget { records: 1024, watchers: 64 };
-
-/// How long a caller's thread polls for its response after its own sync, before it blocks.
-const POLL_AFTER_SYNC: Duration = Duration::from_micros(60);
 
 /// The name of the transport in the log, if it panics.
 const TRANSPORT: &str = "the transport";
@@ -71,7 +68,7 @@ pub(super) struct NodeShared {
     pub(super) backup_lock: Mutex<()>,
     pub(super) reader: MvccReader,
     pub(super) watch_hub: Arc<WatchHub>,
-    lease_releases: Arc<LeaseReleases>,
+    pub(super) lease_releases: Arc<LeaseReleases>,
     /// The reason why the node has halted. It is set at most once.
     pub(super) halted: OnceLock<Arc<Error>>,
     pub(super) is_closing: AtomicBool,
@@ -84,14 +81,12 @@ pub(super) struct NodeShared {
     pub(super) wake_at: AtomicU64,
     /// When the node thread wakes by itself, in nanoseconds; 0 while it is awake.
     pub(super) parked_until: AtomicU64,
-    /// See [`NodeApi::leads_alone`].
-    leads_alone: AtomicBool,
-    /// The last number that [`NodeApi::unique_number`] returned.
-    last_unique_number: AtomicU64,
+    /// See [`LocalData::leads_alone`](crate::backend::LocalData::leads_alone).
+    pub(super) leads_alone: AtomicBool,
     /// The published state contains all writes acknowledged before this time, in nanoseconds. 0 if
     /// no such time is known.
-    current_as_of: AtomicU64,
-    term: AtomicU64,
+    pub(super) current_as_of: AtomicU64,
+    pub(super) term: AtomicU64,
     /// The number of envelopes that were rejected because of an invalid header.
     pub(super) rejected_envelopes: AtomicU64,
     pub(super) deferred_tasks: DeferredTasks,
@@ -145,7 +140,15 @@ impl NodeShared {
             ..config
         };
         let clock = NodeClock::start();
-        let open = || driver::open(&config, clock.now(), MAX_CHANGES, read_ahead, random_seed()?);
+        let open = || {
+            driver::open(
+                &config,
+                clock.now(),
+                MAX_CHANGES,
+                read_ahead,
+                SecretSeed(random_number()?),
+            )
+        };
         let opened = catch_unwind(AssertUnwindSafe(open))
             .unwrap_or_else(|panic| Err(panic_error("opening the member", &*panic)))?;
         let (snapshot_jobs, jobs) = channel::bounded(MAX_SNAPSHOT_JOBS);
@@ -186,7 +189,7 @@ impl NodeShared {
             wake_at: AtomicU64::new(0),
             parked_until: AtomicU64::new(0),
             leads_alone: AtomicBool::new(false),
-            last_unique_number: AtomicU64::new(0),
+
             current_as_of: AtomicU64::new(0),
             rejected_envelopes: AtomicU64::new(0),
             deferred_tasks: DeferredTasks::default(),
@@ -231,6 +234,11 @@ impl NodeShared {
     pub(super) fn run_event_loop(&self) {
         self.process_mailbox_and_notify(|| self.event_loop.try_lock());
         self.log.wake_log_thread();
+    }
+
+    /// Like [`run_event_loop`](Self::run_event_loop), for a thread that writes the log itself.
+    pub(super) fn run_event_loop_for_log_io(&self) {
+        self.process_mailbox_and_notify(|| self.event_loop.try_lock());
     }
 
     /// Runs the event loop, but first waits until no other thread runs it. Only for the node
@@ -337,6 +345,11 @@ impl NodeShared {
         self.has_ended.load(Ordering::Acquire)
     }
 
+    /// Returns the error for requests to a node that is closed or halted.
+    pub(super) fn shutdown_error(&self) -> Error {
+        self.halted.get().map_or_else(Error::closed, Error::halted)
+    }
+
     /// Stops the node permanently after a failure, and responds to all waiting callers.
     pub(super) fn halt(&self, cause: Error) {
         let is_first_cause = self.begin_halt(cause);
@@ -391,152 +404,8 @@ pub(super) fn panic_error(operation: &str, panic: &(dyn std::any::Any + Send)) -
     Error::new(ErrorKind::Halted, format!("panic in {operation}: {}", panic_text(panic)))
 }
 
-fn random_seed() -> Result<SecretSeed> {
-    getrandom::u64().map(SecretSeed).map_err(|error| {
+pub(super) fn random_number() -> Result<u64> {
+    getrandom::u64().map_err(|error| {
         Error::new(ErrorKind::Io, format!("cannot get a random number from the system: {error}"))
     })
-}
-
-impl NodeApi for NodeShared {
-    fn submit(&self, request: Request, mode: SubmitMode) -> Result<()> {
-        let received_at = self.clock.now();
-        if self.has_ended() {
-            return Err(self.shutdown_error());
-        }
-        if let Err(error) = self.mailbox.push_request(request, received_at) {
-            return Err(if error.is_closed() { self.shutdown_error() } else { error });
-        }
-        match mode {
-            SubmitMode::Batched => {}
-            SubmitMode::Async => self.run_event_loop(),
-            SubmitMode::Blocking => self.process_mailbox_and_notify(|| self.event_loop.try_lock()),
-        }
-        Ok(())
-    }
-
-    fn is_busy(&self) -> bool {
-        self.mailbox.is_busy()
-    }
-
-    fn process_submitted(&self) {
-        // If the mailbox is empty, another thread has taken the input and processes it already.
-        if self.mailbox.has_input() {
-            self.run_event_loop();
-        }
-    }
-
-    fn run_log_io(&self, is_done: &mut dyn FnMut() -> bool) {
-        let mut synced_at: Option<Instant> = None;
-        while !is_done() {
-            match self.log.write_batch(self) {
-                Ok(true) => {
-                    self.process_mailbox_and_notify(|| self.event_loop.try_lock());
-                    synced_at = Some(self.clock.now());
-                }
-                Ok(false) => {
-                    // After this thread's own sync, its request waits only for the sync of another
-                    // member. That sync began at about the same time, so a short wait costs less
-                    // than blocking and being woken.
-                    if synced_at.is_none_or(|at| self.clock.now().since(at) >= POLL_AFTER_SYNC) {
-                        break;
-                    }
-                    thread::yield_now();
-                }
-                Err(error) => return self.halt(error),
-            }
-        }
-        // Other threads may have queued writes after the last batch of this thread.
-        self.log.wake_log_thread();
-    }
-
-    fn defer(&self, task: Box<dyn FnOnce() + Send>) {
-        self.deferred_tasks.push(task);
-        self.node_thread.unpark();
-    }
-
-    fn now(&self) -> Instant {
-        self.clock.now()
-    }
-
-    fn system_time(&self, at: Instant) -> std::time::Instant {
-        self.clock.system_time(at)
-    }
-
-    fn park(&self, is_woken: &dyn Fn() -> bool, deadline: Option<Instant>) -> bool {
-        while !is_woken() {
-            let Some(deadline) = deadline else {
-                thread::park();
-                continue;
-            };
-            let span = deadline.since(self.clock.now());
-            if span.is_zero() {
-                return false;
-            }
-            thread::park_timeout(span);
-        }
-        true
-    }
-
-    fn reader(&self) -> Result<&MvccReader> {
-        if self.has_ended() { Err(self.shutdown_error()) } else { Ok(&self.reader) }
-    }
-
-    fn intact_reader(&self) -> Result<&MvccReader> {
-        // After a panic, the state may be inconsistent.
-        let is_intact = self.halted.get().is_some_and(|cause| cause.is_io());
-        if is_intact && !self.is_closing.load(Ordering::Acquire) {
-            return Ok(&self.reader);
-        }
-        self.reader()
-    }
-
-    fn response_reader(&self) -> Result<&MvccReader> {
-        if self.halted.get().is_none() { Ok(&self.reader) } else { self.intact_reader() }
-    }
-
-    fn watch_hub(&self) -> &Arc<WatchHub> {
-        &self.watch_hub
-    }
-
-    fn lease_releases(&self) -> &LeaseReleases {
-        &self.lease_releases
-    }
-
-    fn shutdown_error(&self) -> Error {
-        match self.halted.get() {
-            Some(cause) => Error::halted(cause),
-            None => Error::new(ErrorKind::Closed, "the node is closed"),
-        }
-    }
-
-    fn leads_alone(&self) -> bool {
-        self.leads_alone.load(Ordering::Acquire)
-    }
-
-    fn is_current_within(&self, age: Duration) -> bool {
-        // Load this before reading the clock: a delay in between makes the state seem older, never
-        // newer.
-        let as_of = self.current_as_of.load(Ordering::Acquire);
-        as_of > 0 && self.clock.now().since(Instant::from_nanos(as_of)) <= age
-    }
-
-    fn node_info(&self) -> NodeInfo {
-        NodeInfo {
-            cluster: self.ids.cluster(),
-            member: self.ids.node(),
-            term: Term::new(self.term.load(Ordering::Acquire)),
-        }
-    }
-
-    fn member_name(&self, member: NodeId) -> Option<String> {
-        self.with_replica(|replica| Some(replica.machine().members().get(member)?.name.clone()))
-    }
-
-    fn limits(&self) -> Limits {
-        self.limits
-    }
-
-    fn unique_number(&self, least: u64) -> u64 {
-        next_unique_number(&self.last_unique_number, least)
-    }
 }

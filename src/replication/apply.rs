@@ -16,16 +16,20 @@
 
 use std::collections::VecDeque;
 
+use super::client_responses::ClientResponses;
 use super::context::Context;
 use super::io::{Output, Response};
-use super::leases::NodeLeases;
+use super::lease_clock::LeaseTicker;
 use super::log_cache::KEPT_QUEUE_ITEMS;
 use super::snapshots::Snapshots;
-use super::writes::{PendingWrites, WriteOwner};
+use crate::agent::{LeaseAgent, PendingWrites, WriteOwner};
 use crate::entry::{ConfState, Entry, EntryKind};
 use crate::error::Result;
 use crate::ids::{Revision, Term};
-use crate::state_machine::{CommandResponse, KEYS_PER_CHANGE, StateMachine};
+use crate::state_machine::{AppliedEntry, CommandResponse, KEYS_PER_CHANGE, StateMachine};
+
+/// Copying this many bytes of a response costs as much as examining one key.
+const COPIED_BYTES_PER_KEY: usize = 256;
 
 /// The committed entries that are not applied yet, and the progress of this iteration.
 #[derive(Debug, Default)]
@@ -95,8 +99,10 @@ pub struct ApplyHandler<'a> {
     pub apply_queue: &'a mut ApplyQueue,
     pub machine: &'a mut StateMachine,
     pub snapshots: &'a mut Snapshots,
+    pub client_responses: &'a mut ClientResponses,
     pub writes: &'a mut PendingWrites,
-    pub leases: &'a mut NodeLeases,
+    pub leases: &'a mut LeaseAgent,
+    pub lease_clock: &'a mut LeaseTicker,
 }
 
 impl ApplyHandler<'_> {
@@ -123,17 +129,34 @@ impl ApplyHandler<'_> {
         assert_eq!(entry.kind, EntryKind::Normal, "entry {} has no configuration", entry.index);
         let previous = self.machine.mvcc().revision();
         let version = self.machine.members().version();
-        let applied = self.machine.apply(entry)?;
+        let mut applied = self.machine.apply(entry)?;
         self.apply_queue.examined += self.machine.examined_keys();
         let has_changed_members = applied.response == CommandResponse::Announced
             || self.machine.members().version() != version;
         self.on_response(entry.term, previous, &applied.response);
+        self.exchange_client_response(entry, &mut applied);
         let has_ended_restored_command =
             self.apply_queue.is_command_restored && self.machine.unfinished_since().is_none();
         let origin = applied.origin.filter(|_| !has_ended_restored_command);
         let completed =
-            origin.and_then(|origin| self.writes.on_applied(self.cx, &origin, applied.response));
+            origin.filter(|origin| self.cx.identity.has_made(origin)).and_then(|origin| {
+                self.writes.on_applied(self.cx.now, origin.sequence, applied.response)
+            });
         Ok(ApplyOutcome { has_changed_members, completed, has_ended_restored_command })
+    }
+
+    /// Keeps the response to the write of a client, or replaces a repeat with the kept response.
+    fn exchange_client_response(&mut self, entry: &Entry, applied: &mut AppliedEntry) {
+        let AppliedEntry { origin, client: Some(write), response } = applied else { return };
+        let copied = self.client_responses.on_applied(self.cx.now, entry.index, write, response);
+        self.apply_queue.examined += copied / COPIED_BYTES_PER_KEY;
+        if matches!(response, CommandResponse::Repeated(_))
+            && origin.is_some_and(|origin| origin.node == self.cx.identity.node)
+            && let Some(whole) = self.client_responses.get(write)
+        {
+            self.apply_queue.examined += whole.data_bytes() / COPIED_BYTES_PER_KEY;
+            *response = whole;
+        }
     }
 
     /// Updates the components that depend on the state after an entry of `term` was applied.
@@ -142,7 +165,7 @@ impl ApplyHandler<'_> {
     fn on_response(&mut self, term: Term, previous: Revision, response: &CommandResponse) {
         match response {
             CommandResponse::Ticked { .. } | CommandResponse::Revoked { .. } => {
-                self.leases.on_applied(self.cx, self.machine.leases(), term, response);
+                self.update_leases(term, response);
             }
             // A put that is applied for the first time creates a newer revision.
             CommandResponse::Put { revision, .. } if *revision <= previous => {

@@ -1,6 +1,7 @@
 //! What the components of a replica share: settings, time, role, peers and the queue of outputs.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::consensus::{ConsensusInit, RaftRole, RoleInfo};
@@ -10,10 +11,12 @@ use super::log_cache::KEPT_QUEUE_ITEMS;
 use super::members::{DirectoryState, SecretSeed};
 use super::peers::Peers;
 use super::retention::RetentionPolicy;
+use crate::agent::{AgentContext, AgentEvent, AgentSettings, Deadlines};
 use crate::application_code::log_event;
 use crate::error::{Error, ErrorKind};
 use crate::ids::{BootId, ClusterId, Incarnation, NodeId};
-use crate::state_machine::StateMachine;
+use crate::managed_lease::ManagedLease;
+use crate::state_machine::{Origin, StateMachine};
 use crate::time::Instant;
 
 /// The part of the configuration that the replica uses.
@@ -77,6 +80,11 @@ pub struct NodeIdentity {
 }
 
 impl NodeIdentity {
+    /// Returns whether a write is from this boot of this member.
+    pub fn has_made(&self, origin: &Origin) -> bool {
+        (origin.node, origin.incarnation, origin.boot) == (self.node, self.incarnation, self.boot)
+    }
+
     /// Returns the seed for the ids of read rounds, which confirm the leader before reads.
     ///
     /// The seed differs between members and between boots of one member, so messages of an earlier
@@ -139,14 +147,9 @@ pub struct Context {
     pub counters: ReplicaCounters,
     /// Why this member takes no part in the cluster yet, for the errors of expired requests.
     pub obstacle: Option<String>,
-    /// A lower bound of the deadlines of all pending requests and writes. A value that is too low
-    /// costs only one extra check.
-    earliest_deadline: Instant,
+    pub deadlines: Deadlines,
     outputs: VecDeque<Output>,
 }
-
-/// The deadline if nothing is pending.
-const NO_DEADLINE: Instant = Instant::from_nanos(u64::MAX);
 
 impl Context {
     pub fn new(
@@ -165,7 +168,7 @@ impl Context {
             is_open: true,
             counters: ReplicaCounters::default(),
             obstacle: None,
-            earliest_deadline: NO_DEADLINE,
+            deadlines: Deadlines::default(),
             outputs: VecDeque::new(),
         }
     }
@@ -216,17 +219,6 @@ impl Context {
         self.peers.publish(&mut self.outputs);
     }
 
-    /// Returns the end of a timeout error, unless this member has a leader that accepts requests.
-    pub fn unavailability(&self) -> Option<String> {
-        let obstacle = self.obstacle.as_ref().map(|obstacle| format!(": {obstacle}"));
-        match (self.role.leader, obstacle) {
-            (None, obstacle) => {
-                Some(format!("while there was no leader{}", obstacle.unwrap_or_default()))
-            }
-            (Some(_), obstacle) => obstacle.map(|it| format!("before the cluster was ready{it}")),
-        }
-    }
-
     /// Logs an event with the id of the cluster and the name of this member.
     ///
     /// An event reports a change of state, never a single request. `docs/metrics.md` lists them.
@@ -236,36 +228,57 @@ impl Context {
         let member = self.settings.name.clone();
         log_event(move || event(cluster, member));
     }
+}
 
-    // ---- deadlines
-
-    /// Registers the deadline of a new request or write.
-    pub fn add_deadline(&mut self, deadline: Instant) {
-        self.earliest_deadline = self.earliest_deadline.min(deadline);
+impl AgentContext for Context {
+    fn now(&self) -> Instant {
+        self.now
     }
 
-    pub fn earliest_deadline(&self) -> Instant {
-        self.earliest_deadline
-    }
-
-    /// Returns whether a deadline may have passed.
-    ///
-    /// The caller must then check every pending deadline with [`has_passed`](Self::has_passed).
-    pub fn start_expiry(&mut self) -> bool {
-        let is_due = self.earliest_deadline <= self.now;
-        if is_due {
-            self.earliest_deadline = NO_DEADLINE;
+    fn agent_settings(&self) -> AgentSettings {
+        AgentSettings {
+            retry_interval: self.settings.retry_interval(),
+            stall_timeout: self.settings.stall_timeout(),
+            max_request_bytes: self.settings.max_request_bytes,
         }
-        is_due
     }
 
-    /// Returns whether a deadline has passed. If not, registers it again.
-    pub fn has_passed(&mut self, deadline: Instant) -> bool {
-        let has_passed = deadline <= self.now;
-        if !has_passed {
-            self.add_deadline(deadline);
+    fn origin(&self, sequence: u64, watermark: u64) -> Origin {
+        self.identity.origin(sequence, watermark)
+    }
+
+    fn route(&self) -> Option<u64> {
+        self.role.leader.map(|_| self.role.term.get())
+    }
+
+    fn unavailability(&self) -> Option<String> {
+        let obstacle = self.obstacle.as_ref().map(|obstacle| format!(": {obstacle}"));
+        match (self.role.leader, obstacle) {
+            (None, obstacle) => {
+                Some(format!("while there was no leader{}", obstacle.unwrap_or_default()))
+            }
+            (Some(_), obstacle) => obstacle.map(|it| format!("before the cluster was ready{it}")),
         }
-        has_passed
+    }
+
+    fn deadlines(&mut self) -> &mut Deadlines {
+        &mut self.deadlines
+    }
+
+    fn respond(&mut self, request_id: RequestId, response: Response) {
+        Self::respond(self, request_id, response);
+    }
+
+    fn report_lost(&mut self, lease: Arc<ManagedLease>) {
+        self.push(Output::LeaseLost(lease));
+    }
+
+    fn count(&mut self, event: AgentEvent) {
+        *match event {
+            AgentEvent::RetryAfterTimeout => &mut self.counters.write_retries.timed_out,
+            AgentEvent::RetryOnNewRoute => &mut self.counters.write_retries.leader_changed,
+            AgentEvent::Deletion => &mut self.counters.deletions,
+        } += 1;
     }
 }
 

@@ -64,7 +64,7 @@ impl Replica {
         self.apply_handler().replace_state(machine);
         self.on_members_changed();
         self.complete_recorded_writes();
-        self.leases.on_state_replaced(&mut self.cx, self.machine.leases());
+        self.on_leases_replaced();
         Ok(())
     }
 
@@ -79,9 +79,9 @@ impl Replica {
         assert!(role.term >= previous.term, "the term went back from {previous:?} to {role:?}");
         self.leader_history.on_role_changed(&self.cx);
         if (previous.leader, previous.term) != (role.leader, role.term) {
-            self.writes.on_leader_changed();
+            self.writes.rewind();
             self.reads.requeue_round(&mut self.cx);
-            self.leases.clock.stop();
+            self.lease_clock.stop();
             self.on_leader_changed();
         }
         if !self.cx.is_leader() {

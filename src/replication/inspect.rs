@@ -1,20 +1,21 @@
 //! Shows the internal state of a member to the checkers of the simulator.
 
 use super::Replica;
+use super::client_responses::MAX_CLIENT_RESPONSES_BYTES;
 use super::consensus::LogInspection;
 pub use super::context::ReplicaCounters;
-use super::managed_leases::MAX_MANAGED_LEASES;
 use super::members::MAX_REPORTS;
 use super::peers::{MAX_INCOMPLETE_MESSAGES, MAX_LARGE_MESSAGE_BYTES, MAX_STRANGERS};
-use super::pending_deletions::MAX_PROPOSED;
 use super::reads::ReadWaiter;
 use super::retention::TIME_SAMPLES;
 use super::snapshots::{MAX_PENDING_CHUNKS, MAX_PENDING_READS};
+use crate::agent::managed_leases::MAX_MANAGED_LEASES;
+use crate::agent::pending_deletions::MAX_PROPOSED;
 use crate::entry::{ConfState, Entry, LogPosition};
 use crate::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::managed_lease::MAX_PENDING_DELETIONS;
 use crate::membership::ClusterView;
-use crate::state_machine::MAX_WINDOW;
+use crate::state_machine::{CLIENT_WINDOW, MAX_ORIGINS, MAX_WINDOW};
 
 /// A view of a member's internal state at one moment.
 #[derive(Clone, Copy, Debug)]
@@ -166,8 +167,9 @@ impl<'a> ReplicaInspector<'a> {
         let idle = reads.confirmed.values().filter(|reads| reads.waiters.is_empty()).count();
         let (released, deletions) = leases.releases.sizes();
         // `settle` must leave none of these.
-        let unprocessed =
-            writes.forwarded.payloads.len() + self.replica.effects.len() + snapshots.results.len();
+        let unprocessed = self.replica.forwarded.payloads.len()
+            + self.replica.effects.len()
+            + snapshots.results.len();
         let sizes = [
             ("pending writes", writes.len(), MAX_WINDOW),
             ("members waiting for a read round", peer_reads(&reads.waiting), members),
@@ -213,6 +215,17 @@ impl<'a> ReplicaInspector<'a> {
             let limit = MAX_LARGE_MESSAGE_BYTES;
             out.push(BoundedSize::new("bytes of incomplete messages", bytes, limit));
         }
+        self.client_sizes(out);
         consensus.sizes(out);
+    }
+
+    fn client_sizes(&self, out: &mut Vec<BoundedSize>) {
+        let (origins, max_responses) = self.replica.machine.client_stats();
+        let bytes = self.replica.client_responses.bytes();
+        out.extend([
+            BoundedSize::new("client origins", origins, MAX_ORIGINS),
+            BoundedSize::new("stored responses of one client", max_responses, CLIENT_WINDOW),
+            BoundedSize::new("bytes of responses to clients", bytes, MAX_CLIENT_RESPONSES_BYTES),
+        ]);
     }
 }

@@ -13,20 +13,14 @@ pub use super::consensus::EntryBlocks;
 use super::consensus::Ticket;
 use super::envelope::Envelope;
 use super::members::{MemberInput, MemberPlan};
+pub use crate::agent::RequestId;
+pub use crate::backend::Response;
 use crate::entry::{Entry, HardState, SnapshotMetadata};
-use crate::error::Error;
-use crate::ids::{Index, LeaseId, NodeId, Revision};
-use crate::managed_lease::{LeaseOpened, LeaseOpening, LeaseState, ManagedLease};
-use crate::membership::MemberList;
-pub use crate::mvcc::PinnedHistory;
-use crate::state_machine::lease::LeasePage;
-use crate::state_machine::{CommandResponse, StateMachine, StateSnapshot};
+use crate::ids::{Index, LeaseId, NodeId};
+use crate::managed_lease::{LeaseOpening, ManagedLease};
+use crate::state_machine::{StateMachine, StateSnapshot};
 use crate::time::Instant;
 use crate::transport::{Lane, Peer};
-
-/// Identifies a pending request. The event loop chooses it, and the replica only returns it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RequestId(pub u64);
 
 /// A snapshot file, as a sender offers it and a receiver verifies it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,23 +136,4 @@ pub struct LogWrite {
     /// If set, first replace the log with the staged snapshot that has this metadata. The log then
     /// continues after the snapshot.
     pub install_snapshot: Option<SnapshotMetadata>,
-}
-
-/// The response to a request.
-#[derive(Debug)]
-pub enum Response {
-    /// The write was applied on this member, with this response.
-    Applied(CommandResponse),
-    /// The request has succeeded. After a read request, the local state may be read.
-    Done,
-    /// The result of opening a managed lease.
-    Opened(LeaseOpened),
-    /// The history of the published state, pinned so that it stays readable.
-    Pinned(PinnedHistory),
-    // The results of lookups. The event loop reads them from the state after `Done`.
-    Lease(LeaseState),
-    Leases((Revision, LeasePage)),
-    Attributes(Vec<(Bytes, Bytes)>),
-    Members(Box<MemberList>),
-    Failed(Error),
 }

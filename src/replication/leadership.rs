@@ -4,6 +4,7 @@ use super::consensus::Consensus;
 use super::context::Context;
 use super::disk::is_peer_full;
 use super::io::{RequestId, Response};
+use crate::agent::AgentContext;
 use crate::error::{Error, ErrorKind};
 use crate::ids::{NodeId, Term};
 use crate::time::Instant;

@@ -42,11 +42,11 @@
 //!   error: they are dropped and counted.
 
 mod apply;
+mod client_responses;
 pub mod consensus;
 mod context;
 mod disk;
-#[cfg(feature = "metrics")]
-pub(crate) mod duration_histogram;
+
 mod effects;
 pub mod envelope;
 mod inbound;
@@ -57,10 +57,8 @@ mod leadership;
 mod lease_clock;
 mod leases;
 mod log_cache;
-mod managed_leases;
 pub mod members;
 mod peers;
-mod pending_deletions;
 mod reads;
 mod retention;
 mod snapshots;
@@ -71,6 +69,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use self::apply::{ApplyHandler, ApplyQueue};
+use self::client_responses::ClientResponses;
 use self::consensus::{Consensus, ConsensusEffect};
 #[cfg(test)]
 pub use self::context::tests::test_settings;
@@ -81,7 +80,7 @@ use self::envelope::{Envelope, EnvelopeAddress};
 use self::inbound::{DroppedEnvelopes, EnvelopeHandler, ReplicaMessage};
 use self::io::{Input, Output, Response};
 use self::leadership::{LeaderHistory, LeadershipHandler, LeadershipTransfer};
-use self::leases::NodeLeases;
+use self::lease_clock::LeaseTicker;
 use self::log_cache::{KEPT_QUEUE_ITEMS, LogCache, LogCacheHandler};
 use self::members::{Admission, ChangeCoordinator, MemberHealth, Search};
 use self::peers::Peers;
@@ -90,11 +89,12 @@ pub use self::retention::RetentionPolicy;
 use self::retention::{GarbageCollector, Retention};
 use self::snapshots::Snapshots;
 use self::status::ReplicaStatus;
-use self::writes::{PendingWrites, WriteOwner};
+use self::writes::{ContinuedStep, ForwardedWrites};
+use crate::agent::{LeaseAgent, PendingWrites, WriteOwner};
 use crate::entry::HardState;
 use crate::error::Result;
-use crate::ids::{LeaseId, NodeId, Term};
-use crate::managed_lease::{LeaseInfo, LeaseReleases, ManagedLease};
+use crate::ids::{NodeId, Term};
+use crate::managed_lease::{LeaseReleases, ManagedLease};
 use crate::membership::ClusterView;
 use crate::mvcc::MvccReader;
 use crate::state_machine::StateMachine;
@@ -109,13 +109,17 @@ pub struct Replica {
     effects: VecDeque<ConsensusEffect>,
     machine: StateMachine,
     apply_queue: ApplyQueue,
+    client_responses: ClientResponses,
     admission: Admission,
     search: Search,
     health: MemberHealth,
     changes: ChangeCoordinator,
     writes: PendingWrites,
+    forwarded: ForwardedWrites,
+    continued: ContinuedStep,
     reads: PendingReads,
-    leases: NodeLeases,
+    leases: LeaseAgent,
+    lease_clock: LeaseTicker,
     snapshots: Snapshots,
     log_cache: LogCache,
     disk: DiskState,
@@ -150,13 +154,17 @@ impl Replica {
         let mut replica = Self {
             effects: VecDeque::new(),
             apply_queue: ApplyQueue::default(),
+            client_responses: ClientResponses::default(),
             admission: Admission::new(now),
             search: Search::new(restored.seed, now),
             health: MemberHealth::default(),
             changes: ChangeCoordinator::default(),
             writes: PendingWrites::new(),
+            forwarded: ForwardedWrites::default(),
+            continued: None,
             reads: PendingReads::new(boot),
-            leases: NodeLeases::new(now, settings.election, settings.heartbeat),
+            leases: LeaseAgent::new(settings.heartbeat),
+            lease_clock: LeaseTicker::new(now, settings.election),
             snapshots: Snapshots::new(boot),
             log_cache: LogCache::default(),
             disk: DiskState::default(),
@@ -271,8 +279,10 @@ impl Replica {
         if self.has_unapplied() {
             return self.cx.now;
         }
-        let next = self.timekeeper.next_tick.min(self.cx.earliest_deadline());
-        self.leases.next_due(self.machine.leases()).map_or(next, |due| due.min(next))
+        let next = self.timekeeper.next_tick.min(self.cx.deadlines.earliest());
+        let due =
+            [self.lease_clock.next_due(self.machine.leases()), self.leases.managed.next_due()];
+        due.into_iter().flatten().fold(next, Instant::min)
     }
 
     /// Returns a reader of the store's data. It can be used on any thread.
@@ -295,13 +305,6 @@ impl Replica {
 
     pub fn address(&self) -> &EnvelopeAddress {
         &self.cx.peers.address
-    }
-
-    /// Returns the state of a lease.
-    ///
-    /// `None` if there is no such lease in `scope`, the key prefix of the caller's store handle.
-    pub fn lease_info(&self, id: LeaseId, scope: &[u8]) -> Option<LeaseInfo> {
-        self.leases.info(&self.machine, id, scope, self.cx.now)
     }
 
     /// Ends all managed leases when the node stops. The caller must wake the waiters of each one.
@@ -342,7 +345,7 @@ impl Replica {
 
     /// Returns how long callers waited for the writes that were applied since the last call.
     #[cfg(feature = "metrics")]
-    pub fn take_write_durations(&mut self) -> duration_histogram::DurationHistogram {
+    pub fn take_write_durations(&mut self) -> crate::agent::duration_histogram::DurationHistogram {
         std::mem::take(&mut self.writes.durations)
     }
 
@@ -416,7 +419,7 @@ impl Replica {
             }
             self.advance_admission();
             self.advance_change();
-            self.leases.start_clock(&self.cx, &self.machine);
+            self.start_lease_clock();
             self.leases.maintain(&mut self.cx, &mut self.writes);
             self.continue_command();
             self.send_writes();
@@ -461,10 +464,11 @@ impl Replica {
         self.keep_contact();
         self.report_disk();
         self.snapshots.tick(&mut self.cx);
+        self.client_responses.expire(self.cx.now);
         if self.log_cache_handler().discard_old() {
             self.effects.shrink_to(KEPT_QUEUE_ITEMS);
             self.apply_queue.shrink();
-            self.writes.shrink();
+            self.writes.shrink(KEPT_QUEUE_ITEMS);
             self.cx.shrink_outputs();
         }
         self.cx.peers.expire_pieces(self.cx.now, self.cx.settings.stall_timeout());
@@ -481,7 +485,7 @@ impl Replica {
 
     /// Fails the requests and writes whose deadline has passed.
     fn expire(&mut self) {
-        if !self.cx.start_expiry() {
+        if !self.cx.deadlines.start_expiry(self.cx.now) {
             return;
         }
         self.cx.obstacle = self.obstacle();
@@ -505,8 +509,27 @@ impl Replica {
     }
 
     fn apply_handler(&mut self) -> ApplyHandler<'_> {
-        let Self { cx, apply_queue, machine, snapshots, writes, leases, .. } = self;
-        ApplyHandler { cx, apply_queue, machine, snapshots, writes, leases }
+        let Self {
+            cx,
+            apply_queue,
+            machine,
+            snapshots,
+            client_responses,
+            writes,
+            leases,
+            lease_clock,
+            ..
+        } = self;
+        ApplyHandler {
+            cx,
+            apply_queue,
+            machine,
+            snapshots,
+            client_responses,
+            writes,
+            leases,
+            lease_clock,
+        }
     }
 
     fn envelope_handler(&mut self) -> EnvelopeHandler<'_> {

@@ -22,6 +22,7 @@ use super::consensus::Consensus;
 use super::context::Context;
 use super::envelope::EnvelopeBody;
 use super::io::{RequestId, Response};
+use crate::agent::AgentContext;
 use crate::error::ErrorKind;
 use crate::ids::{BootId, Index, NodeId};
 use crate::time::Instant;

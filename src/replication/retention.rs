@@ -31,7 +31,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::context::Context;
-use super::writes::{PendingWrites, WriteOwner};
+use crate::agent::{PendingWrites, WriteOwner};
 use crate::application_code::log_event;
 use crate::ids::Revision;
 use crate::mvcc::{GcLimits, Mvcc};

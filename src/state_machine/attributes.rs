@@ -69,6 +69,10 @@ impl AttributeTable {
         self.range(range).map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 
+    pub(super) fn get(&self, key: &[u8]) -> Option<&Bytes> {
+        self.by_key.get(key)
+    }
+
     /// Returns the value of the first attribute in a range.
     pub(super) fn first_value(&self, range: &KeyRange) -> Option<&Bytes> {
         self.range(range).next().map(|(_, value)| value)

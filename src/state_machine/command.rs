@@ -2,16 +2,17 @@
 //!
 //! ```text
 //!   0         1      9             17     25         33          41
-//!   | version | node | incarnation | boot | sequence | watermark | command |
+//!   | version | node | incarnation | boot | sequence | watermark | command | restriction |
 //!   '------------------ header, little-endian --------------------'
 //! ```
 //!
 //! The header has a fixed length. So the caller's thread can encode the command, and the node fills
-//! in the header later, when it proposes the command.
+//! in the header later, when it proposes the command. The restriction is optional
+//! (`restriction.rs`).
 //!
-//! The version covers both the header and the command. A member that skipped an unknown field would
-//! silently diverge from the members that apply it, so every new field or variant needs a new
-//! version, and decoding accepts only bytes that encoding writes.
+//! The version covers all three parts. A member that skipped an unknown field would silently
+//! diverge from the members that apply it, so every new field or variant needs a new version, and
+//! decoding accepts only bytes that encoding writes.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -20,6 +21,7 @@ use super::command_response::CommandResponse;
 use super::lease::MAX_TTL_MS;
 use super::member::{MemberChange, MemberRejection};
 use super::queue::{EnqueueCommand, TakeCommand, UnclaimCommand};
+use super::restriction::Restriction;
 use super::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, MAX_DEPTH, MAX_ITEMS,
     OpCommand, PutCommand, TxnCommand,
@@ -90,7 +92,8 @@ pub enum Command {
     },
     /// Restarts the TTL of up to [`MAX_RENEWALS`] leases.
     Renew {
-        leases: Vec<LeaseId>,
+        /// Each id with the index of its grant, as in [`Revoke`](Self::Revoke).
+        leases: Vec<(LeaseId, Index)>,
         /// Renews only leases whose scope begins with this prefix.
         scope: Bytes,
     },
@@ -106,6 +109,11 @@ pub enum Command {
     SetAttribute {
         key: Bytes,
         value: Option<Bytes>,
+    },
+    /// Opens an origin for a client (`client_origins.rs`). A member proposes it as its own write.
+    OpenOrigin {
+        /// The name of the client, of 1 to 255 bytes.
+        name: Bytes,
     },
 }
 
@@ -129,6 +137,7 @@ impl_encode!(enum Command {
     15: ChangeMembers(change),
     16: FinishChange { requested_at, refusal, secret },
     17: SetAttribute { key, value },
+    18: OpenOrigin { name },
 });
 
 const GRANT_TAG: u8 = 9;
@@ -163,13 +172,26 @@ impl Command {
             (_, recorded @ (CommandResponse::Rejected(_) | CommandResponse::Superseded)) => {
                 Some(recorded)
             }
+            (Self::Take(_), recorded @ CommandResponse::Taken { .. })
+            | (Self::Delete(_), recorded @ CommandResponse::Deleted { count: 0, .. }) => {
+                Some(recorded)
+            }
             (Self::Txn(txn), CommandResponse::Txn(recorded)) => {
                 txn.rebuild_response(&recorded).map(CommandResponse::Txn)
             }
-            (Self::Put(put), _) if put.prev => None,
-            (Self::Delete(delete), _) if delete.prev => None,
-            (Self::Txn(_) | Self::Take(_) | Self::Renew { .. }, _) => None,
-            (_, recorded) => Some(recorded),
+            (Self::Txn(_) | Self::Renew { .. }, _) => None,
+            (_, recorded) => (!self.returns_data()).then_some(recorded),
+        }
+    }
+
+    /// Returns whether the response can contain more than a dedup window records.
+    pub(super) fn returns_data(&self) -> bool {
+        match self {
+            Self::Put(put) => put.prev,
+            Self::Delete(delete) => delete.prev,
+            Self::Txn(txn) => !txn.success.iter().chain(&txn.failure).all(OpCommand::is_plain_put),
+            Self::Take(_) => true,
+            _ => false,
         }
     }
 
@@ -207,6 +229,7 @@ impl Command {
             | Self::Revoke { .. }
             | Self::Tick { .. }
             | Self::Continue
+            | Self::OpenOrigin { .. }
             | Self::FinishChange { .. } => true,
         };
         if is_valid { Ok(()) } else { Err(Error::invalid("a field is out of range")) }
@@ -232,6 +255,7 @@ impl Command {
             | Self::Grant { .. }
             | Self::Renew { .. }
             | Self::Tick { .. }
+            | Self::OpenOrigin { .. }
             | Self::Continue => false,
         }
     }
@@ -239,6 +263,52 @@ impl Command {
     /// Returns whether only the leader may propose the command, directly to its own log.
     pub fn is_from_leader(&self) -> bool {
         matches!(self, Self::Tick { .. } | Self::Continue | Self::FinishChange { .. })
+    }
+
+    /// Returns whether only members may send the command, and no client.
+    pub fn is_for_members(&self) -> bool {
+        self.is_from_leader()
+            || matches!(
+                self,
+                Self::Announce { .. } | Self::ChangeMembers(_) | Self::OpenOrigin { .. }
+            )
+    }
+
+    /// Returns whether the command names an existing lease, in any branch and at any depth.
+    pub fn uses_leases(&self) -> bool {
+        let mut is_used =
+            matches!(self, Self::Revoke { .. } | Self::Renew { .. } | Self::Unclaim(_));
+        self.for_each_lease(&mut |_| is_used = true);
+        is_used
+    }
+
+    /// Visits the leases that the command attaches keys to, searches, renews or revokes.
+    pub(super) fn for_each_lease(&self, visit: &mut dyn FnMut(LeaseId)) {
+        let visit = &mut |lease: LeaseId| {
+            if lease != LeaseId::new(0) {
+                visit(lease);
+            }
+        };
+        match self {
+            Self::Put(PutCommand { lease, .. })
+            | Self::Enqueue(EnqueueCommand { lease, .. })
+            | Self::Revoke { lease, .. } => visit(*lease),
+            Self::Take(TakeCommand { claim: Some(claim), .. })
+            | Self::Unclaim(UnclaimCommand { claim, .. }) => visit(claim.lease),
+            Self::Txn(txn) => txn.for_each_lease(visit),
+            Self::Renew { leases, .. } => leases.iter().for_each(|(lease, _)| visit(*lease)),
+            Self::Take(_)
+            | Self::Delete(_)
+            | Self::Compact { .. }
+            | Self::Announce { .. }
+            | Self::ChangeMembers(_)
+            | Self::FinishChange { .. }
+            | Self::Grant { .. }
+            | Self::Tick { .. }
+            | Self::Continue
+            | Self::SetAttribute { .. }
+            | Self::OpenOrigin { .. } => {}
+        }
     }
 
     /// Returns whether the command starts the TTL of a lease.
@@ -253,6 +323,11 @@ impl Command {
     /// The payload must come from [`encode`](Self::encode).
     pub fn encoded_starts_lease_ttl(payload: &[u8]) -> bool {
         matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(GRANT_TAG | RENEW_TAG)))
+    }
+
+    /// Returns whether a payload from [`encode`](Self::encode) renews leases.
+    pub fn encoded_is_renewal(payload: &[u8]) -> bool {
+        payload.get(COMMAND_HEADER_BYTES) == Some(&RENEW_TAG)
     }
 
     /// Returns whether a payload from [`encode`](Self::encode) requests a change of the members.
@@ -278,10 +353,14 @@ pub fn set_origin(payload: &mut BytesMut, origin: &Origin) {
     header.put_u64_le(origin.watermark);
 }
 
-/// Decodes the header and the command. Keys and values are slices of `payload`, not copies.
+/// Like [`decode_proposal`], but drops the restriction.
 pub fn decode_command(payload: Bytes) -> Result<(Origin, Command), Malformed> {
-    // A transaction can contain `MAX_DEPTH` levels of other ones.
-    let mut reader = ByteReader::with_limits(payload, MAX_ITEMS, MAX_DEPTH + 1);
+    decode_proposal(payload).map(|(origin, command, _)| (origin, command))
+}
+
+/// Decodes the data of a log entry. Keys and values are slices of `payload`, not copies.
+pub fn decode_proposal(payload: Bytes) -> Result<(Origin, Command, Restriction), Malformed> {
+    let mut reader = ByteReader::new(payload);
     if reader.u8("command version")? != VERSION {
         return Err(Malformed { what: "command version" });
     }
@@ -295,9 +374,34 @@ pub fn decode_command(payload: Bytes) -> Result<(Origin, Command), Malformed> {
     if origin.node.get() == 0 || origin.watermark > origin.sequence {
         return Err(Malformed { what: "command origin" });
     }
-    let command: Command = decode_all(reader, "command")?;
+    // A member can append a restriction of any size, and all members must decode it.
+    let (command, restriction) = decode_body(reader.into_rest(), usize::MAX)?;
+    Ok((origin, command, restriction))
+}
+
+/// Decodes the write of a client: a payload without the header.
+///
+/// The restriction may have up to [`MAX_ITEMS`] attributes and ranges, which limits its memory.
+pub fn decode_request(body: Bytes) -> Result<(Command, Restriction), Malformed> {
+    decode_body(body, MAX_ITEMS)
+}
+
+/// Decodes a command, and a restriction with up to `max_items` attributes and ranges.
+fn decode_body(body: Bytes, max_items: usize) -> Result<(Command, Restriction), Malformed> {
+    // A transaction can contain `MAX_DEPTH` levels of other ones.
+    let mut reader = ByteReader::with_limits(body, MAX_ITEMS, MAX_DEPTH + 1);
+    let command = Command::decode_from(&mut reader, "command")?;
     command.check().map_err(|_| Malformed { what: "content of a command" })?;
-    Ok((origin, command))
+    if reader.remaining() == 0 {
+        return Ok((command, Restriction::default()));
+    }
+    let what = "restriction of a command";
+    let reader = ByteReader::with_limits(reader.into_rest(), max_items, 0);
+    let restriction: Restriction = decode_all(reader, what)?;
+    if restriction.is_empty() || (restriction.client.is_some() && command.is_for_members()) {
+        return Err(Malformed { what });
+    }
+    Ok((command, restriction))
 }
 
 impl_encode!(struct PutCommand { key, value, lease, prev, ignore_value, ignore_lease });

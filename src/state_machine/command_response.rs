@@ -1,18 +1,21 @@
 //! Responses to applied commands.
 
 use super::attributes::MAX_ATTRIBUTES_BYTES;
+use super::client_origins::CLIENT_WINDOW;
 use super::dedup::MAX_WINDOW;
+use super::lease::LeaseTerms;
 use super::member::MemberRejection;
 use super::txn::{MAX_TXN_KEYS, TxnCommandResponse};
 use crate::codec::impl_encode;
 use crate::error::{Error, ErrorKind};
-use crate::ids::{Incarnation, LeaseId, NodeId, Revision};
+use crate::ids::{Incarnation, Index, LeaseId, NodeId, Revision};
 use crate::mvcc::KeyValue;
 
 /// The result of applying an entry.
 ///
 /// All members compute the same result. However, only the node that proposed a transaction needs
-/// the responses to its operations, so the other members can leave them out.
+/// the responses to its operations, so the other members can leave them out. If the transaction is
+/// from a client, they do not, because the client can repeat it on any member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandResponse {
     /// The entry was the empty first entry of a new leader, or there was no command to continue.
@@ -50,15 +53,22 @@ pub enum CommandResponse {
     Granted {
         lease: LeaseId,
         ttl: u64,
+        /// The index of the entry that granted the lease.
+        granted_at: Index,
     },
     Revoked {
         lease: LeaseId,
         /// The revision that deleted the keys of the lease, or the current one if there were none.
         revision: Revision,
     },
-    /// The TTL of each renewed lease in milliseconds, in the order of the request. `None` for a
-    /// lease that does not exist or has expired.
-    Renewed(Vec<Option<u64>>),
+    /// The renewed leases, in the order of the request. `None` for a lease that does not exist or
+    /// has expired.
+    Renewed(Vec<Option<LeaseTerms>>),
+    /// A client has a new origin with this id.
+    OriginOpened(Index),
+    /// The entry changed nothing, because it repeats a write of a client. This is the recorded part
+    /// of the first response: see [`Command::rebuild_response`](super::Command::rebuild_response).
+    Repeated(Box<Self>),
     /// The lease clock advanced, and these leases expired, in this order.
     Ticked {
         expired: Vec<LeaseId>,
@@ -103,6 +113,14 @@ pub enum Rejection {
     AttributesFull(usize),
     /// The conditions of a transaction cover more than [`MAX_TXN_KEYS`] keys.
     TooManyCompared,
+    /// An attribute does not have the value that the restriction of the command requires.
+    AttributeChanged,
+    /// The lease has a key that the restriction of the command does not allow.
+    LeaseDenied(LeaseId),
+    /// The origin of a client was evicted or belongs to another name, or the name is invalid.
+    OriginUnknown,
+    /// The client has more writes in flight than its window can record responses for.
+    ClientWindowFull,
 }
 
 impl_encode!(enum Rejection {
@@ -118,15 +136,23 @@ impl_encode!(enum Rejection {
     10: Members(rejection),
     11: AttributesFull(bytes),
     12: TooManyCompared,
+    13: AttributeChanged,
+    14: LeaseDenied(lease),
+    15: OriginUnknown,
+    16: ClientWindowFull,
 });
 
 impl Rejection {
-    /// Returns whether another copy of the proposal is certain to be rejected too.
+    /// Returns whether it is certain that no other copy of the proposal succeeds.
     ///
-    /// After `NotMember` and `WindowFull`, another copy can succeed, because the state machine may
-    /// not have recorded the rejection. The outcome of the write is therefore unknown.
+    /// After `NotMember` and a full window, a later copy can succeed, because the state machine may
+    /// not have recorded the rejection. After `OriginUnknown`, an earlier copy may have succeeded.
+    /// The outcome of the write is therefore unknown.
     fn is_final(&self) -> bool {
-        !matches!(self, Self::NotMember(_) | Self::WindowFull(_))
+        !matches!(
+            self,
+            Self::NotMember(_) | Self::WindowFull(_) | Self::ClientWindowFull | Self::OriginUnknown
+        )
     }
 }
 
@@ -186,6 +212,22 @@ impl From<Rejection> for Error {
                     "the attributes would have {bytes} bytes (limit {MAX_ATTRIBUTES_BYTES}): \
                      delete some first"
                 ),
+            ),
+            Rejection::AttributeChanged => Self::new(
+                ErrorKind::Conflict,
+                "an attribute that the request depends on has changed: retry",
+            ),
+            Rejection::LeaseDenied(lease) => Self::new(
+                ErrorKind::PermissionDenied,
+                format!("lease {lease} has a key that the caller may not write"),
+            ),
+            Rejection::OriginUnknown => Self::new(
+                ErrorKind::Unavailable,
+                "the cluster has no record of the earlier writes of this client",
+            ),
+            Rejection::ClientWindowFull => Self::new(
+                ErrorKind::Overloaded,
+                format!("too many writes in flight from this client (limit {CLIENT_WINDOW})"),
             ),
         };
         if is_final { error } else { error.with_unknown_outcome() }

@@ -27,6 +27,8 @@
 //! empty window, and proposals of older boots are no longer applied. A data directory that went
 //! back in time repeats a boot count with another random number. Its proposals are rejected,
 //! because they would get the responses to older ones.
+//!
+//! Clients have windows too (`client_origins.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -34,7 +36,7 @@ use super::command::Origin;
 use super::command_response::{CommandResponse, Rejection};
 use super::txn::TxnCommandResponse;
 use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
-use crate::ids::{BootId, Incarnation, LeaseId, NodeId, Revision};
+use crate::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
 
 /// The maximum number of sequences in a window, which begins at the watermark.
 ///
@@ -42,8 +44,8 @@ use crate::ids::{BootId, Incarnation, LeaseId, NodeId, Revision};
 /// bounds the memory that a faulty node can use on every member.
 pub const MAX_WINDOW: usize = 65_536;
 
-/// The number of slots for which a window keeps its memory after a burst of proposals.
-const KEPT_SLOTS: usize = 4_096;
+/// After a burst of proposals, a window keeps the memory for this fraction of its maximum size.
+const KEPT_SLOTS_DIVISOR: usize = 16;
 
 /// The part of a response that a window records.
 ///
@@ -52,17 +54,37 @@ const KEPT_SLOTS: usize = 4_096;
 /// pairs or the read results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RecordedResponse {
-    Put { revision: Revision },
-    Deleted { revision: Revision, count: u64 },
-    Txn { revision: Revision, succeeded: bool },
-    Taken { revision: Revision },
-    Compacted { revision: Revision },
+    Put {
+        revision: Revision,
+    },
+    Deleted {
+        revision: Revision,
+        count: u64,
+    },
+    Txn {
+        revision: Revision,
+        succeeded: bool,
+    },
+    /// A take that has found no item.
+    NoItem {
+        revision: Revision,
+    },
+    Compacted {
+        revision: Revision,
+    },
     Announced,
-    AttributeSet { existed: bool },
+    AttributeSet {
+        existed: bool,
+    },
     MemberChanged(NodeId),
-    Granted { lease: LeaseId, ttl: u64 },
-    Revoked { lease: LeaseId, revision: Revision },
+    /// The lease, its TTL and the index of the grant. They would make every slot larger.
+    Granted(Box<(LeaseId, (u64, Index))>),
+    Revoked {
+        lease: LeaseId,
+        revision: Revision,
+    },
     Rejected(Rejection),
+    OriginOpened(Index),
 }
 
 impl RecordedResponse {
@@ -76,7 +98,13 @@ impl RecordedResponse {
             CommandResponse::Txn(TxnCommandResponse { revision, succeeded, .. }) => {
                 Some(Self::Txn { revision: *revision, succeeded: *succeeded })
             }
-            CommandResponse::Taken { revision, .. } => Some(Self::Taken { revision: *revision }),
+            CommandResponse::Taken { revision, item: None } => {
+                Some(Self::NoItem { revision: *revision })
+            }
+            // Without its item, the response would claim that the queue was empty.
+            CommandResponse::Taken { revision, item: Some(_) } => {
+                Some(Self::Deleted { revision: *revision, count: 1 })
+            }
             CommandResponse::Compacted { revision } => {
                 Some(Self::Compacted { revision: *revision })
             }
@@ -85,9 +113,11 @@ impl RecordedResponse {
                 Some(Self::AttributeSet { existed: *existed })
             }
             CommandResponse::MemberChanged(id) => Some(Self::MemberChanged(*id)),
-            CommandResponse::Granted { lease, ttl } => {
-                Some(Self::Granted { lease: *lease, ttl: *ttl })
+            CommandResponse::Granted { lease, ttl, granted_at } => {
+                Some(Self::Granted(Box::new((*lease, (*ttl, *granted_at)))))
             }
+            CommandResponse::OriginOpened(origin) => Some(Self::OriginOpened(*origin)),
+            CommandResponse::Repeated(recorded) => Self::from_response(recorded),
             CommandResponse::Revoked { lease, revision } => {
                 Some(Self::Revoked { lease: *lease, revision: *revision })
             }
@@ -113,12 +143,16 @@ impl RecordedResponse {
                 succeeded,
                 responses: Vec::new(),
             }),
-            Self::Taken { revision } => CommandResponse::Taken { revision, item: None },
+            Self::NoItem { revision } => CommandResponse::Taken { revision, item: None },
             Self::Compacted { revision } => CommandResponse::Compacted { revision },
             Self::Announced => CommandResponse::Announced,
             Self::AttributeSet { existed } => CommandResponse::AttributeSet { existed },
             Self::MemberChanged(id) => CommandResponse::MemberChanged(id),
-            Self::Granted { lease, ttl } => CommandResponse::Granted { lease, ttl },
+            Self::Granted(ref grant) => {
+                let (lease, (ttl, granted_at)) = **grant;
+                CommandResponse::Granted { lease, ttl, granted_at }
+            }
+            Self::OriginOpened(origin) => CommandResponse::OriginOpened(origin),
             Self::Revoked { lease, revision } => CommandResponse::Revoked { lease, revision },
             Self::Rejected(ref rejection) => CommandResponse::Rejected(rejection.clone()),
         }
@@ -129,53 +163,83 @@ impl_encode!(enum RecordedResponse {
     1: Put { revision },
     2: Deleted { revision, count },
     3: Txn { revision, succeeded },
-    4: Taken { revision },
+    4: NoItem { revision },
     5: Compacted { revision },
     6: Announced,
-    7: Granted { lease, ttl },
+    7: Granted(grant),
     8: Revoked { lease, revision },
     9: Rejected(rejection),
     10: MemberChanged(id),
     11: AttributeSet { existed },
+    12: OriginOpened(origin),
 });
 
-/// The recorded responses to the proposals of one node.
+/// The recorded responses to up to `MAX` sequences, from the watermark on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct DedupWindow {
-    /// The incarnation that the member is bound to.
-    pub(super) incarnation: Incarnation,
-    /// The newest boot seen.
-    pub(super) boot: BootId,
-    /// The sequence of the first slot: the highest watermark seen in this boot.
+pub(super) struct ResponseSlots<const MAX: usize> {
+    /// The sequence of the first slot: the highest watermark seen.
     pub(super) base: u64,
-    /// One slot per sequence, up to [`MAX_WINDOW`]. The last slot is never `None`.
+    /// One slot per sequence. The last slot is never `None`.
     pub(super) slots: VecDeque<Option<RecordedResponse>>,
 }
 
-impl_encode!(struct DedupWindow { incarnation, boot, base, slots });
+impl<const MAX: usize> Encode for ResponseSlots<MAX> {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.base.encode_to(out);
+        self.slots.encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        Encode::decode_from(reader, what).map(|(base, slots)| Self { base, slots })
+    }
+}
 
 /// Whether to apply a proposal.
 #[derive(Debug)]
 pub(super) enum Execution {
-    /// The proposal is new: apply it, then call [`DedupWindows::record`].
+    /// The proposal is new: apply it, then record its response.
     Apply,
+    /// The proposal was applied before. This is the recorded part of its response.
+    Repeat(CommandResponse),
     /// Do not apply the proposal, and return this response.
     Skip(CommandResponse),
 }
 
-impl DedupWindow {
-    fn new(origin: &Origin) -> Self {
-        Self {
-            incarnation: origin.incarnation,
-            boot: origin.boot,
-            base: origin.watermark,
-            slots: VecDeque::new(),
+impl<const MAX: usize> ResponseSlots<MAX> {
+    pub(super) fn new(base: u64) -> Self {
+        Self { base, slots: VecDeque::new() }
+    }
+
+    /// Advances the window, and decides whether to apply a sequence.
+    ///
+    /// `if_full` is the rejection of a sequence beyond the window.
+    pub(super) fn admit(&mut self, sequence: u64, watermark: u64, if_full: Rejection) -> Execution {
+        self.advance(watermark);
+        match self.slot_index(sequence) {
+            None => Execution::Skip(CommandResponse::Superseded),
+            Some(index) if index >= MAX => Execution::Skip(CommandResponse::Rejected(if_full)),
+            Some(_) => self.get(sequence).map_or(Execution::Apply, Execution::Repeat),
         }
     }
 
-    /// Returns whether the window has at most [`MAX_WINDOW`] slots, and the last one is not empty.
+    /// Records a response, unless the window has passed its sequence meanwhile.
+    pub(super) fn record(&mut self, sequence: u64, response: &CommandResponse) {
+        let Some(index) = self.slot_index(sequence).filter(|index| *index < MAX) else { return };
+        let Some(stored) = RecordedResponse::from_response(response) else { return };
+        if index >= self.slots.len() {
+            self.slots.resize(index + 1, None);
+        }
+        self.slots[index] = Some(stored);
+    }
+
+    /// Returns the recorded response to a sequence.
+    pub(super) fn get(&self, sequence: u64) -> Option<CommandResponse> {
+        self.slots.get(self.slot_index(sequence)?)?.as_ref().map(RecordedResponse::to_response)
+    }
+
+    /// Returns whether there are at most `MAX` slots, and the last one is not empty.
     pub(super) fn is_valid(&self) -> bool {
-        self.slots.len() <= MAX_WINDOW && self.slots.back() != Some(&None)
+        self.slots.len() <= MAX && self.slots.back() != Some(&None)
     }
 
     /// Moves the window forward to `watermark` and drops the responses below it.
@@ -185,7 +249,7 @@ impl DedupWindow {
         self.slots.drain(..step);
         self.base = watermark;
         if self.slots.len() < self.slots.capacity() / 4 {
-            self.slots.shrink_to(KEPT_SLOTS.max(self.slots.len() * 2));
+            self.slots.shrink_to((MAX / KEPT_SLOTS_DIVISOR).max(self.slots.len() * 2));
         }
     }
 
@@ -193,6 +257,26 @@ impl DedupWindow {
     fn slot_index(&self, sequence: u64) -> Option<usize> {
         let index = sequence.checked_sub(self.base)?;
         Some(usize::try_from(index).unwrap_or(usize::MAX))
+    }
+}
+
+/// The recorded responses to the proposals of one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct DedupWindow {
+    /// The incarnation that the member is bound to.
+    pub(super) incarnation: Incarnation,
+    /// The newest boot seen.
+    pub(super) boot: BootId,
+    /// The responses in this boot.
+    pub(super) responses: ResponseSlots<MAX_WINDOW>,
+}
+
+impl_encode!(struct DedupWindow { incarnation, boot, responses });
+
+impl DedupWindow {
+    fn new(origin: &Origin) -> Self {
+        let responses = ResponseSlots::new(origin.watermark);
+        Self { incarnation: origin.incarnation, boot: origin.boot, responses }
     }
 
     fn admit(&mut self, origin: &Origin) -> Execution {
@@ -207,27 +291,7 @@ impl DedupWindow {
         if origin.boot != self.boot {
             *self = Self::new(origin);
         }
-        self.advance(origin.watermark);
-        match self.slot_index(origin.sequence) {
-            None => Execution::Skip(CommandResponse::Superseded),
-            Some(index) if index >= MAX_WINDOW => {
-                Execution::Skip(CommandResponse::Rejected(Rejection::WindowFull(origin.node)))
-            }
-            Some(index) => match self.slots.get(index) {
-                Some(Some(stored)) => Execution::Skip(stored.to_response()),
-                Some(None) | None => Execution::Apply,
-            },
-        }
-    }
-
-    fn record(&mut self, sequence: u64, stored: RecordedResponse) {
-        let Some(index) = self.slot_index(sequence).filter(|index| *index < MAX_WINDOW) else {
-            return;
-        };
-        if index >= self.slots.len() {
-            self.slots.resize(index + 1, None);
-        }
-        self.slots[index] = Some(stored);
+        self.responses.admit(origin.sequence, origin.watermark, Rejection::WindowFull(origin.node))
     }
 }
 
@@ -266,12 +330,11 @@ impl DedupWindows {
 
     /// Records the response to a proposal that [`admit`](Self::admit) accepted.
     pub(super) fn record(&mut self, origin: &Origin, response: &CommandResponse) {
-        let Some(stored) = RecordedResponse::from_response(response) else { return };
         // The origin may have restarted while its command was unfinished. Its window then has a
         // newer boot, and no caller waits for the response.
         let window = self.by_node.get_mut(&origin.node);
         if let Some(window) = window.filter(|window| window.boot == origin.boot) {
-            window.record(origin.sequence, stored);
+            window.responses.record(origin.sequence, response);
         }
     }
 
@@ -288,10 +351,10 @@ impl DedupWindows {
         if window.boot != boot {
             return Some(CommandResponse::Superseded);
         }
-        let Some(index) = window.slot_index(sequence) else {
+        if sequence < window.responses.base {
             return Some(CommandResponse::Superseded);
-        };
-        window.slots.get(index)?.as_ref().map(RecordedResponse::to_response)
+        }
+        window.responses.get(sequence)
     }
 
     /// Removes the windows of nodes that are no longer members.

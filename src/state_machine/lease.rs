@@ -64,6 +64,11 @@
 //!     8     "a/"    "a/k"           "" and "a/"
 //!     9     "a/b/"  "a/b/k"         "", "a/" and "a/b/"
 //! ```
+//!
+//! # Owners
+//!
+//! A lease that a client grants has the name of that client as its *owner*. Unless a client may use
+//! all leases, those of other owners and of the members do not exist for it (`restriction.rs`).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,7 +79,7 @@ use bytes::Bytes;
 use super::command_response::Rejection;
 use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::ids::{Index, LeaseId, Term};
-use crate::mvcc::{KeyRange, KeyValue, STEP_KEYS};
+use crate::mvcc::{KeyRange, KeyValue, RangeSet, STEP_KEYS};
 
 /// The maximum TTL of a lease, in milliseconds: 9,000,000,000 seconds.
 pub const MAX_TTL_MS: u64 = 9_000_000_000_000;
@@ -109,9 +114,44 @@ pub struct LeasePage {
     pub leases: Vec<(u64, LeaseId)>,
     /// The id after which the next page begins, or `None` if this is the last page.
     pub last: Option<LeaseId>,
-    /// The number of leases that were examined, including those of other scopes.
+    /// The number of leases and keys that were examined, including those that the filter hides.
     pub examined: usize,
 }
+
+impl_encode!(struct LeasePage { leases, last, examined });
+
+/// Selects the leases that a caller can see. The default selects all.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LeaseFilter {
+    /// The scope of a lease must begin with this prefix.
+    pub scope: Bytes,
+    /// If set, a client with this name must have granted the lease.
+    pub owner: Option<Bytes>,
+    /// If set, all keys of the lease must be in this set.
+    pub keys: Option<RangeSet>,
+}
+
+impl_encode!(struct LeaseFilter { scope, owner, keys });
+
+impl LeaseFilter {
+    /// Returns whether the filter selects a lease, and adds the searches for keys to `lookups`.
+    fn matches(&self, lease: &Lease, lookups: &mut usize) -> bool {
+        lease.scope.starts_with(&self.scope)
+            && self.owner.as_ref().is_none_or(|owner| lease.is_owned_by(owner))
+            && lease.has_only_keys_in(self.keys.as_ref(), lookups)
+    }
+}
+
+/// The fields of a [`Lease`] that its holder needs. They never change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeaseTerms {
+    /// In milliseconds.
+    pub ttl: u64,
+    pub granted_at: Index,
+    pub scope: Bytes,
+}
+
+impl_encode!(struct LeaseTerms { ttl, granted_at, scope });
 
 /// A lease and its attached keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,6 +166,8 @@ pub struct Lease {
     pub until: Option<u64>,
     /// Every key of the lease begins with this prefix and is longer.
     pub scope: Bytes,
+    /// The name of the client that granted the lease, or empty if a member did.
+    pub owner: Bytes,
     /// The keys whose live version names this lease.
     keys: BTreeSet<Box<[u8]>>,
 }
@@ -171,24 +213,39 @@ impl LeaseTable {
         self.by_expiry.iter().map(|(_, id)| *id)
     }
 
-    /// Returns those of the next [`STEP_KEYS`] leases after `after` that are visible in a scope.
-    pub fn page(&self, scope: &[u8], after: LeaseId) -> LeasePage {
+    /// Returns the next leases after `after` that a filter selects.
+    ///
+    /// The page ends with the lease at which [`STEP_KEYS`] leases and keys have been examined.
+    pub fn page(&self, filter: &LeaseFilter, after: LeaseId) -> LeasePage {
         let mut page = LeasePage::default();
         for (id, lease) in self.by_id.range((Excluded(after), Unbounded)) {
             page.examined += 1;
-            if lease.scope.starts_with(scope) {
+            if filter.matches(lease, &mut page.examined) {
                 page.leases.push((lease.expiry_key(), *id));
             }
-            if page.examined == STEP_KEYS {
+            if page.examined >= STEP_KEYS {
                 return LeasePage { last: Some(*id), ..page };
             }
         }
         page
     }
 
-    /// Returns a lease if it is visible in the scope.
-    pub fn get_visible(&self, id: LeaseId, scope: &[u8]) -> Option<&Lease> {
-        self.get(id).filter(|lease| lease.scope.starts_with(scope))
+    /// Returns a lease if the filter selects it.
+    pub fn find(&self, id: LeaseId, filter: &LeaseFilter) -> Option<&Lease> {
+        self.get(id).filter(|lease| filter.matches(lease, &mut 0))
+    }
+
+    /// Returns a lease if it is visible in the scope, and the entry at `granted_at` has granted it.
+    ///
+    /// Index 0 matches any grant.
+    pub(super) fn find_grant(
+        &self,
+        id: LeaseId,
+        granted_at: Index,
+        scope: &[u8],
+    ) -> Option<&Lease> {
+        let lease = self.get(id).filter(|lease| lease.scope.starts_with(scope))?;
+        (granted_at == Index::default() || granted_at == lease.granted_at).then_some(lease)
     }
 
     /// Returns the value of the lease clock at which the next lease expires.
@@ -235,13 +292,15 @@ impl LeaseTable {
         index: Index,
         ttl: u64,
         scope: &[u8],
+        owner: &[u8],
         term: Term,
     ) -> Result<LeaseId, Rejection> {
         let id = if id == LeaseId::new(0) { self.generate_id(index) } else { id };
         if self.by_id.contains_key(&id) {
             return Err(Rejection::LeaseExists(id));
         }
-        self.by_id.insert(id, Lease::new(ttl, index, None, scope));
+        let owner = Bytes::copy_from_slice(owner);
+        self.by_id.insert(id, Lease { owner, ..Lease::new(ttl, index, None, scope) });
         self.start_ttl(id, term);
         Ok(id)
     }
@@ -253,12 +312,11 @@ impl LeaseTable {
         ids.find(|id| !self.by_id.contains_key(id)).expect("there are more ids than leases")
     }
 
-    /// Restarts the TTL of a lease, and returns the TTL in milliseconds.
-    ///
-    /// Returns `None` if the lease has expired or is not visible in the scope.
-    pub(super) fn renew(&mut self, id: LeaseId, scope: &[u8], term: Term) -> Option<u64> {
-        let found = self.get_visible(id, scope).is_some_and(|lease| self.is_alive(lease));
-        found.then(|| self.start_ttl(id, term))
+    /// Restarts the TTL of a lease. Returns `None` if the lease does not exist or has expired.
+    pub(super) fn renew(&mut self, id: LeaseId, term: Term) -> Option<LeaseTerms> {
+        self.get(id).filter(|lease| self.is_alive(lease))?;
+        let Lease { ttl, granted_at, scope, .. } = self.start_ttl(id, term);
+        Some(LeaseTerms { ttl: *ttl, granted_at: *granted_at, scope: scope.clone() })
     }
 
     /// Returns whether the lease has not expired.
@@ -269,13 +327,13 @@ impl LeaseTable {
     }
 
     /// Starts the TTL of a lease now, or at the first tick of the term if there was none yet.
-    fn start_ttl(&mut self, id: LeaseId, term: Term) -> u64 {
+    fn start_ttl(&mut self, id: LeaseId, term: Term) -> &Lease {
         let lease = self.by_id.get_mut(&id).expect("the caller has found the lease");
         self.by_expiry.remove(&(lease.expiry_key(), id));
         let has_started = term <= self.last_tick_term;
         lease.until = has_started.then(|| self.clock + lease.ttl);
         self.by_expiry.insert((lease.expiry_key(), id));
-        lease.ttl
+        lease
     }
 
     /// Detaches the first key of a lease and returns it. The caller deletes it.
@@ -368,6 +426,7 @@ impl Encode for LeaseTable {
         for lease in by_id.values_mut() {
             // A slice would keep the whole input in memory.
             lease.scope = Bytes::copy_from_slice(&lease.scope);
+            lease.owner = Bytes::copy_from_slice(&lease.owner);
         }
         let is_valid = |(id, lease): (&LeaseId, &Lease)| {
             let last = clock.saturating_add(lease.ttl);
@@ -382,7 +441,7 @@ impl Encode for LeaseTable {
     }
 }
 
-impl_encode!(struct Lease { ttl, granted_at, until, scope; skip keys });
+impl_encode!(struct Lease { ttl, granted_at, until, scope, owner; skip keys });
 
 /// Converts a number to a lease id: a one-to-one function of numbers below [`GENERATED_ID_BIT`].
 fn generated_id(number: u64) -> u64 {
@@ -396,11 +455,21 @@ fn generated_id(number: u64) -> u64 {
 const GENERATED_ID_BIT: u64 = 1 << 62;
 
 impl Lease {
-    /// Creates a lease without keys.
+    /// Creates a lease without keys and without an owner.
     pub fn new(ttl: u64, granted_at: Index, until: Option<u64>, scope: &[u8]) -> Self {
         // Copy the scope: a slice would keep the whole log entry or snapshot section in memory.
         let scope = Bytes::copy_from_slice(scope);
-        Self { ttl, granted_at, until, scope, keys: BTreeSet::new() }
+        Self { ttl, granted_at, until, scope, owner: Bytes::new(), keys: BTreeSet::new() }
+    }
+
+    /// Returns whether a client with this name has granted the lease.
+    pub(super) fn is_owned_by(&self, name: &[u8]) -> bool {
+        !name.is_empty() && self.owner == name
+    }
+
+    /// Returns whether all keys are in the set, if there is one. Adds the searches to `lookups`.
+    pub(super) fn has_only_keys_in(&self, set: Option<&RangeSet>, lookups: &mut usize) -> bool {
+        set.is_none_or(|set| set.contains_all(&self.keys, lookups))
     }
 
     /// Returns whether the key begins with the scope of the lease and is longer.

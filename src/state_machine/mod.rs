@@ -50,6 +50,8 @@
 //! 6. A state snapshot contains everything that a later `apply` depends on (`state_snapshot.rs`).
 //! 7. An entry makes at most [`MAX_CHANGES`] changes to the store, and examines a limited number
 //!    of keys.
+//! 8. A write of a client is applied at most once, whichever members propose it
+//!    (`client_origins.rs`). The exception is a renewal of leases.
 //!
 //! # Errors
 //!
@@ -64,13 +66,17 @@
 
 mod attributes;
 mod backup;
+mod client_origins;
 mod command;
 mod command_response;
 mod dedup;
+mod execute;
 pub mod lease;
 mod lease_keys;
 mod member;
 pub mod queue;
+mod response_codec;
+mod restriction;
 mod state_snapshot;
 #[cfg(test)]
 mod tests;
@@ -81,24 +87,31 @@ use std::fmt;
 
 pub use attributes::{AttributeTable, check_attribute};
 pub use backup::{BackupHead, BackupLease, BackupVersion};
-#[cfg(test)]
-pub use command::COMMAND_HEADER_BYTES;
-pub use command::{Command, MAX_RENEWALS, Origin, decode_command, encoded_sequence, set_origin};
+#[cfg(any(test, feature = "internals"))]
+pub use client_origins::MAX_ORIGINS;
+pub use client_origins::{CLIENT_WINDOW, ClientWrite};
+pub use command::{
+    COMMAND_HEADER_BYTES, Command, MAX_RENEWALS, Origin, decode_command, decode_proposal,
+    decode_request, encoded_sequence, set_origin,
+};
 pub use command_response::{CommandResponse, Rejection};
 pub use dedup::MAX_WINDOW;
 pub use lease_keys::LeaseKeys;
 pub use member::{InviteCommand, Member, MemberChange, MemberRejection, Membership, PendingChange};
+pub use restriction::{ClientStamp, Restriction};
 pub use state_snapshot::{StateSnapshot, decode_sections, encode_sections};
 pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};
 
 use crate::codec::impl_encode;
 use crate::entry::{ConfState, Entry, EntryKind, Section, SnapshotMetadata};
-use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{BootId, ClusterId, Index, NodeId, Revision, Term};
+use crate::error::{Error, Result};
+use crate::ids::{BootId, ClusterId, Index, NodeId, Term};
 use crate::mvcc::{GcLimits, KeyValue, Mvcc, MvccReader};
-use dedup::{DedupWindows, Execution};
+use client_origins::ClientOrigins;
+use dedup::DedupWindows;
+use execute::ProposalEntry;
 use lease::LeaseTable;
-use unfinished::{ChangeStep, CommandProgress, CommandSource, LargeCommand, UnfinishedCommand};
+use unfinished::{CommandProgress, UnfinishedCommand};
 
 /// How far a restore from a backup advances the revision and the log index.
 ///
@@ -122,8 +135,9 @@ pub struct Genesis {
 pub struct StateMachine {
     state: MachineState,
     mvcc: Mvcc,
-    /// If set, only transactions from this member and boot run their reads and return responses. No
-    /// caller on this node waits for other transactions. This affects only what `apply` returns.
+    /// If set, only transactions from clients, and from this member and boot, run their reads and
+    /// return responses. No caller on this node waits for other transactions. This affects only
+    /// what `apply` returns.
     respond_to: Option<(NodeId, BootId)>,
     /// A command with too many changes for one entry. The next entries continue it.
     unfinished: Option<UnfinishedCommand>,
@@ -146,9 +160,12 @@ struct MachineState {
     windows: DedupWindows,
     leases: LeaseTable,
     attributes: AttributeTable,
+    clients: ClientOrigins,
 }
 
-impl_encode!(struct MachineState { cluster, metadata, members, windows, leases, attributes });
+impl_encode!(struct MachineState {
+    cluster, metadata, members, windows, leases, attributes, clients
+});
 
 /// The result of applying one entry.
 #[derive(Debug)]
@@ -156,7 +173,15 @@ pub struct AppliedEntry {
     /// The proposal that `response` belongs to: the one in the entry, or an earlier one that the
     /// entry has completed. `None` if no member waits for a response.
     pub origin: Option<Origin>,
+    /// The write of a client that `response` belongs to, if its origin has accepted it.
+    pub client: Option<ClientWrite>,
     pub response: CommandResponse,
+}
+
+impl AppliedEntry {
+    fn new(origin: Option<Origin>, response: CommandResponse) -> Self {
+        Self { origin, client: None, response }
+    }
 }
 
 impl fmt::Debug for StateMachine {
@@ -170,8 +195,9 @@ impl StateMachine {
     pub fn new(genesis: Genesis) -> Self {
         let (members, windows) = (Membership::from_genesis(&genesis), DedupWindows::default());
         let Genesis { cluster, metadata, .. } = genesis;
-        let (leases, attributes) = Default::default();
-        let state = MachineState { cluster, metadata, members, windows, leases, attributes };
+        let (leases, attributes, clients) = Default::default();
+        let state =
+            MachineState { cluster, metadata, members, windows, leases, attributes, clients };
         Self::from_parts(state, Mvcc::new())
     }
 
@@ -193,6 +219,8 @@ impl StateMachine {
     }
 
     /// Makes `apply` skip the reads and responses of transactions from all other nodes and boots.
+    ///
+    /// Those of clients are never skipped.
     pub fn respond_only_to(&mut self, node: NodeId, boot: BootId) {
         self.respond_to = Some((node, boot));
     }
@@ -239,16 +267,15 @@ impl StateMachine {
         self.check_order(entry, EntryKind::Normal)?;
         self.examined = 0;
         let applied = if entry.data.is_empty() {
-            AppliedEntry { origin: None, response: CommandResponse::Empty }
+            AppliedEntry::new(None, CommandResponse::Empty)
         } else {
             match decode_committed(entry)? {
-                (_, Command::Continue) => self.continue_command(entry.index)?,
-                (_, Command::FinishChange { requested_at, refusal, secret }) => {
+                (_, Command::Continue, _) => self.continue_command(entry.index)?,
+                (_, Command::FinishChange { requested_at, refusal, secret }, _) => {
                     self.finish_change(requested_at, refusal.map(|it| *it), secret, entry.index)
                 }
-                (origin, command) => {
-                    let response = self.execute_once(&origin, command, entry)?;
-                    AppliedEntry { origin: Some(origin), response }
+                (origin, command, restriction) => {
+                    self.execute_once(&ProposalEntry { entry, origin, restriction }, command)?
                 }
             }
         };
@@ -373,8 +400,15 @@ impl StateMachine {
     /// Returns the number of dedup windows and the length of the longest one.
     #[cfg(any(test, feature = "internals"))]
     pub fn dedup_stats(&self) -> (usize, usize) {
-        let lengths = self.state.windows.iter().map(|(_, window)| window.slots.len());
+        let lengths = self.state.windows.iter().map(|(_, window)| window.responses.slots.len());
         (self.state.windows.iter().len(), lengths.max().unwrap_or(0))
+    }
+
+    /// Returns the number of client origins and the length of their longest window.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn client_stats(&self) -> (usize, usize) {
+        let lengths = self.state.clients.iter().map(|(_, origin)| origin.responses.slots.len());
+        (self.state.clients.iter().len(), lengths.max().unwrap_or(0))
     }
 
     /// Checks that the entry has the next index, a term that does not decrease, and this kind.
@@ -401,184 +435,10 @@ impl StateMachine {
         }
         Ok(())
     }
-
-    /// Executes the command unless its origin is rejected or the proposal was applied before.
-    fn execute_once(
-        &mut self,
-        origin: &Origin,
-        command: Command,
-        entry: &Entry,
-    ) -> Result<CommandResponse> {
-        if let Command::Tick { advance } = command {
-            // The leader proposes each tick once, directly to its own log, so ticks need no
-            // deduplication.
-            return self.tick(entry, advance);
-        }
-        if !self.state.windows.contains(origin) {
-            // The first command from a data directory binds the directory to its member.
-            if let Err(rejection) = self.state.members.bind(origin.node, origin.incarnation) {
-                return Ok(CommandResponse::Rejected(rejection));
-            }
-        }
-        if let Execution::Skip(response) = self.state.windows.admit(origin) {
-            return Ok(response);
-        }
-        if self.unfinished.is_some() && command.changes_store() {
-            return Ok(CommandResponse::Postponed);
-        }
-        let response = self.execute(origin, command, entry)?;
-        self.state.windows.record(origin, &response);
-        Ok(response)
-    }
-
-    fn execute(
-        &mut self,
-        origin: &Origin,
-        command: Command,
-        entry: &Entry,
-    ) -> Result<CommandResponse> {
-        let Self { mvcc, state: MachineState { leases, attributes, .. }, examined, .. } = self;
-        match command {
-            Command::Put(put) => Ok(put.apply(mvcc, leases)),
-            Command::Delete(_) | Command::Txn(_) | Command::Unclaim(_) => {
-                self.start_proposal(origin, command, entry)
-            }
-            Command::Enqueue(enqueue) => Ok(enqueue.apply(mvcc, leases)),
-            Command::Take(take) => take.apply(mvcc, leases, examined),
-            Command::Grant { lease, ttl, scope } => {
-                let granted = leases.grant(lease, entry.index, ttl, &scope, entry.term);
-                Ok(granted.map_or_else(CommandResponse::Rejected, |lease| {
-                    CommandResponse::Granted { lease, ttl }
-                }))
-            }
-            Command::Revoke { lease, granted_at, ref scope } => {
-                let found = leases.get_visible(lease, scope).map(|lease| lease.granted_at);
-                let matching =
-                    found.filter(|found| granted_at == Index::default() || granted_at == *found);
-                if matching.is_none() {
-                    return Ok(CommandResponse::Rejected(Rejection::LeaseNotFound(lease)));
-                }
-                self.start_proposal(origin, command, entry)
-            }
-            Command::Renew { leases: ids, scope } => {
-                let renewed = ids.into_iter().map(|id| leases.renew(id, &scope, entry.term));
-                Ok(CommandResponse::Renewed(renewed.collect()))
-            }
-            Command::Tick { .. } | Command::Continue | Command::FinishChange { .. } => {
-                unreachable!("the callers handle these commands")
-            }
-            Command::SetAttribute { key, value } => Ok(attributes.set(&key, value.as_deref())),
-            Command::Compact { revision } => self.compact(revision),
-            Command::Announce { address, version } => {
-                let Origin { node, boot, .. } = *origin;
-                self.state.members.announce(node, boot, address, version, entry.index);
-                Ok(CommandResponse::Announced)
-            }
-            Command::ChangeMembers(change) => Ok(self.request_change(origin, *change, entry.index)),
-        }
-    }
-
-    /// Advances the lease clock and deletes the leases that expire, each in its own revision.
-    ///
-    /// The response does not contain a lease with too many keys for one entry. When a later entry
-    /// has deleted this lease, its response is [`CommandResponse::Revoked`].
-    fn tick(&mut self, entry: &Entry, advance: u64) -> Result<CommandResponse> {
-        let mut expired = Vec::new();
-        for lease in self.state.leases.tick(entry.term, advance, self.max_changes) {
-            let source = CommandSource::ExpiredLease(lease);
-            self.start(None, LargeCommand::EndLease(lease), source, entry.index)?;
-            if self.unfinished.is_some() {
-                break;
-            }
-            expired.push(lease);
-        }
-        Ok(CommandResponse::Ticked { expired })
-    }
-
-    fn start_proposal(
-        &mut self,
-        origin: &Origin,
-        command: Command,
-        entry: &Entry,
-    ) -> Result<CommandResponse> {
-        let with_responses = self.respond_to.is_none_or(|it| it == (origin.node, origin.boot));
-        let command = LargeCommand::new(command, &self.mvcc, with_responses)
-            .expect("`execute` passes only large commands");
-        self.start(Some(*origin), command, CommandSource::Entry(entry.data.clone()), entry.index)
-    }
-
-    /// Runs the first step of a command. Most commands need only one.
-    fn start(
-        &mut self,
-        origin: Option<Origin>,
-        command: LargeCommand,
-        source: CommandSource,
-        index: Index,
-    ) -> Result<CommandResponse> {
-        assert!(self.unfinished.is_none(), "changes wait for the unfinished command");
-        let max_changes = self.max_changes as u64;
-        let progress = CommandProgress { source, steps: 0, max_changes, last_step: index };
-        self.run_step(UnfinishedCommand { origin, command, detached: Vec::new(), progress }, index)
-    }
-
-    /// Runs the next step of the unfinished command. Without one, the entry has no effect.
-    fn continue_command(&mut self, index: Index) -> Result<AppliedEntry> {
-        let Some(command) = self.unfinished.take() else {
-            return Ok(AppliedEntry { origin: None, response: CommandResponse::Empty });
-        };
-        let origin = command.origin;
-        let response = self.run_step(command, index)?;
-        if let Some(origin) = &origin {
-            self.state.windows.record(origin, &response);
-        }
-        Ok(AppliedEntry { origin, response })
-    }
-
-    fn run_step(
-        &mut self,
-        mut unfinished: UnfinishedCommand,
-        index: Index,
-    ) -> Result<CommandResponse> {
-        let UnfinishedCommand { command, detached, .. } = &mut unfinished;
-        let mut step =
-            ChangeStep::new(&mut self.mvcc, &mut self.state.leases, detached, self.max_changes);
-        let response = command.run(&mut step, &self.state.attributes)?;
-        self.examined += step.examined();
-        if let Some(response) = response {
-            step.finish();
-            self.state.leases.pause_expiry(false);
-            if unfinished.detached.len() > self.max_changes {
-                self.discarded = unfinished.detached;
-            }
-            return Ok(response);
-        }
-        step.suspend();
-        unfinished.progress.steps += 1;
-        unfinished.progress.last_step = index;
-        self.state.leases.pause_expiry(true);
-        self.unfinished = Some(unfinished);
-        Ok(CommandResponse::Unfinished)
-    }
-
-    fn compact(&mut self, requested: Revision) -> Result<CommandResponse> {
-        let current = self.mvcc.revision();
-        let Err(error) = self.mvcc.compact(requested) else {
-            return Ok(CommandResponse::Compacted { revision: current });
-        };
-        match error.kind() {
-            ErrorKind::Compacted(compacted) => {
-                Ok(CommandResponse::Rejected(Rejection::Compacted { requested, compacted }))
-            }
-            ErrorKind::FutureRevision(current) => {
-                Ok(CommandResponse::Rejected(Rejection::FutureRevision { requested, current }))
-            }
-            _ => Err(error),
-        }
-    }
 }
 
-fn decode_committed(entry: &Entry) -> Result<(Origin, Command)> {
-    decode_command(entry.data.clone()).map_err(|cause| {
+fn decode_committed(entry: &Entry) -> Result<(Origin, Command, Restriction)> {
+    decode_proposal(entry.data.clone()).map_err(|cause| {
         let text = format!("cannot decode the command in log entry {}", entry.index);
         Error::corrupt(text).because(cause)
     })

@@ -3,8 +3,8 @@
 //! ```text
 //!   | length | head | length | record | length | record | ..   | 0 |
 //!              │               every stored version, in order    end
-//!              └─ version, members, dedup windows, leases, attributes, revisions,
-//!                 and an unfinished command
+//!              └─ version, members, dedup windows, leases, attributes, client origins,
+//!                 revisions, and an unfinished command
 //! ```
 //!
 //! The stream is cut into sections of [`MAX_SECTION_BYTES`], at any place. `docs/on-disk.md`
@@ -26,6 +26,7 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::client_origins::ClientOrigins;
 use super::{BackupHead, CommandProgress, DedupWindows, MachineState, Membership, StateMachine};
 use crate::codec::{self, ByteReader, Encode, Malformed, decode_all};
 use crate::entry::{Section, SnapshotMetadata};
@@ -78,22 +79,29 @@ impl fmt::Debug for StateSnapshot {
 
 impl StateSnapshot {
     pub(super) fn new(machine: &StateMachine) -> Self {
-        let MachineState { members, windows, .. } = &machine.state;
+        let MachineState { members, windows, clients, .. } = &machine.state;
         let unfinished = machine.unfinished.as_ref().map(|command| &command.progress);
-        Self::from_parts(machine, members, windows, unfinished)
+        Self::from_parts(machine, members, windows, clients, unfinished)
     }
 
-    /// Takes a snapshot for a backup. It lacks what lets a node prove that it was a member, and an
-    /// unfinished command.
+    /// Takes a snapshot for a backup. It lacks what lets a node prove that it was a member, the
+    /// dedup windows of members and clients, and an unfinished command.
     pub fn for_backup(machine: &StateMachine) -> Self {
         let members = machine.state.members.without_secrets();
-        Self::from_parts(machine, &members, &DedupWindows::default(), None)
+        Self::from_parts(
+            machine,
+            &members,
+            &DedupWindows::default(),
+            &ClientOrigins::default(),
+            None,
+        )
     }
 
     fn from_parts(
         machine: &StateMachine,
         members: &Membership,
         windows: &DedupWindows,
+        clients: &ClientOrigins,
         unfinished: Option<&CommandProgress>,
     ) -> Self {
         let (state, history) = (&machine.state, machine.mvcc.pin_history());
@@ -106,6 +114,7 @@ impl StateSnapshot {
         windows.encode_to(&mut head);
         state.leases.encode_to(&mut head);
         state.attributes.encode_to(&mut head);
+        clients.encode_to(&mut head);
         (history.revision(), history.compacted()).encode_to(&mut head);
         if let Some(progress) = unfinished {
             progress.encode_to(&mut head);
@@ -252,7 +261,7 @@ fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {
 
 /// Checks that the members, dedup windows and leases match each other and the log position.
 fn check_consistency(state: &MachineState) -> Result<()> {
-    let MachineState { metadata, members, windows, leases, attributes, .. } = state;
+    let MachineState { metadata, members, windows, leases, attributes, clients, .. } = state;
     if metadata.index.max(members.version()).get() >= COUNTER_LIMIT {
         return Err(damaged("it has an index that no log reaches"));
     }
@@ -267,9 +276,12 @@ fn check_consistency(state: &MachineState) -> Result<()> {
         if member.and_then(|member| member.incarnation) != Some(window.incarnation) {
             return Err(damaged("a dedup window does not belong to a member"));
         }
-        if !window.is_valid() {
+        if !window.responses.is_valid() {
             return Err(damaged("a dedup window is invalid"));
         }
+    }
+    if !clients.is_valid(metadata.index) {
+        return Err(damaged("the origin of a client is invalid"));
     }
     if leases.last_tick_term() > metadata.term
         || leases.iter().any(|(_, lease)| lease.granted_at > metadata.index)

@@ -1,5 +1,7 @@
 //! Tests that scripts cannot express: random logs, and damaged or arbitrary bytes.
 
+mod clients;
+mod restriction_parser;
 mod script;
 mod steps;
 
@@ -198,7 +200,9 @@ fn without_unrecorded_parts(response: CommandResponse) -> CommandResponse {
         CommandResponse::Deleted { revision, count, .. } => {
             CommandResponse::Deleted { revision, count, prev: Vec::new() }
         }
-        CommandResponse::Taken { revision, .. } => CommandResponse::Taken { revision, item: None },
+        CommandResponse::Taken { revision, item: Some(_) } => {
+            CommandResponse::Deleted { revision, count: 1, prev: Vec::new() }
+        }
         other => other,
     }
 }
@@ -427,6 +431,7 @@ fn full_state() -> StateMachine {
         Command::Revoke { lease, granted_at, scope },
         grant(8, 3000, "a/"),
         leased("a/k", 8),
+        Command::OpenOrigin { name: "app".into() },
     ];
     for (sequence, command) in (5_u64..).zip(commands) {
         apply(&mut machine, &Proposal { origin: origin(2, 6, sequence, 3), command });
@@ -459,6 +464,7 @@ fn a_full_state_is_restored_and_its_format_changes_only_with_its_version() {
     assert_eq!(read.hash(), machine.hash());
     assert_eq!((read.conf(), read.members()), (machine.conf(), machine.members()));
     assert_eq!(read.state.windows, machine.state.windows);
+    assert_eq!(read.state.clients, machine.state.clients);
     assert_eq!(read.leases(), machine.leases());
     assert_fixture("state-snapshot", &to_bytes(&machine));
 }

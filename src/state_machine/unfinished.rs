@@ -30,7 +30,8 @@
 
 use bytes::Bytes;
 
-use super::command::{Command, Origin, decode_command};
+use super::client_origins::ClientWrite;
+use super::command::{Command, Origin, decode_proposal};
 use super::command_response::{CommandResponse, Rejection};
 use super::lease::LeaseTable;
 use super::queue::UnclaimCommand;
@@ -68,6 +69,7 @@ pub(super) enum LargeCommand {
 pub(super) struct UnfinishedCommand {
     /// `None` if the command deletes an expired lease.
     pub(super) origin: Option<Origin>,
+    pub(super) client: Option<ClientWrite>,
     pub(super) command: LargeCommand,
     /// The versions that the command has replaced or deleted so far, if they had a lease.
     pub(super) detached: Vec<KeyValue>,
@@ -132,14 +134,14 @@ impl StateMachine {
                 progress.max_changes
             ))
         })?;
-        let (origin, mut command) = match &progress.source {
-            CommandSource::ExpiredLease(lease) => (None, LargeCommand::EndLease(*lease)),
+        let (origin, client, mut command) = match &progress.source {
+            CommandSource::ExpiredLease(lease) => (None, None, LargeCommand::EndLease(*lease)),
             CommandSource::Entry(data) => {
-                let (origin, command) = decode_command(data.clone())
+                let (origin, command, restriction) = decode_proposal(data.clone())
                     .map_err(|error| invalid(&format!("malformed {}", error.what)))?;
                 let command = LargeCommand::new(command, &self.mvcc, false)
                     .ok_or_else(|| invalid("a command of this kind always takes one step"))?;
-                (Some(origin), command)
+                (Some(origin), restriction.client.map(|it| ClientWrite::new(&it, false)), command)
             }
         };
         let mut detached = Vec::new();
@@ -154,7 +156,7 @@ impl StateMachine {
             step.suspend();
         }
         self.state.leases.pause_expiry(true);
-        self.unfinished = Some(UnfinishedCommand { origin, command, detached, progress });
+        self.unfinished = Some(UnfinishedCommand { origin, client, command, detached, progress });
         Ok(())
     }
 }

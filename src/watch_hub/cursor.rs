@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
+use super::batch::{previous_revision, take_batch};
 use super::group::{CachedRead, IdleOutcome, Notifier, SharedWatchGroup, WatchGroup, WatcherSlot};
-use super::{MIN_PROGRESS_INTERVAL, ReadStep, WatchHub};
+use super::{EventCursor, MIN_PROGRESS_INTERVAL, ReadStep, WatchHub};
+use crate::error::Error;
 use crate::ids::Revision;
 use crate::mvcc::{ChangesPage, ChangesQuery, Event, EventFilter, KeyRange, Position};
 use crate::sync::atomic::{Ordering, fence};
@@ -29,6 +31,9 @@ pub struct WatchSpec {
     /// A revision with more bytes than this is delivered in fragments.
     pub fragment_bytes: Option<NonZeroUsize>,
     pub needs_leader: bool,
+    /// Whether a batch has all events that were read, even if it ends within a revision. A member
+    /// then keeps no events for the watcher of a client, which forms the batches itself.
+    pub sends_pages: bool,
 }
 
 impl WatchSpec {
@@ -42,6 +47,7 @@ impl WatchSpec {
             progress_interval: None,
             fragment_bytes: None,
             needs_leader: false,
+            sends_pages: false,
         }
     }
 }
@@ -67,6 +73,8 @@ pub enum CursorOutput {
     /// The watcher requires a leader, and there has been none for too long.
     NoLeader,
     Cancelled,
+    /// The member has refused the watcher of a client.
+    Failed(Arc<Error>),
     /// The node has shut down.
     ShutDown,
 }
@@ -80,6 +88,7 @@ pub struct WatchCursor {
     requested_start: Revision,
     filter: EventFilter,
     include_prev: bool,
+    sends_pages: bool,
     /// The caller has requested a progress notification.
     is_progress_requested: bool,
     fragment_bytes: Option<NonZeroUsize>,
@@ -109,7 +118,7 @@ pub enum WatchProgress {
 
 impl WatchHub {
     /// Creates a watcher and adds it to the group of its range.
-    pub fn watch(self: &Arc<Self>, spec: &WatchSpec, notifier: Notifier) -> WatchCursor {
+    pub fn open_cursor(self: &Arc<Self>, spec: &WatchSpec, notifier: Notifier) -> WatchCursor {
         let mut state = self.state.lock();
         let is_first = self.watcher_count.fetch_add(1, Ordering::SeqCst) == 0;
         // The documentation of `watcher_count` explains this fence.
@@ -149,6 +158,7 @@ impl WatchHub {
             requested_start: spec.from.unwrap_or_default(),
             filter: spec.filter,
             include_prev: spec.include_prev,
+            sends_pages: spec.sends_pages,
             is_progress_requested: false,
             fragment_bytes: spec.fragment_bytes,
             created_revision,
@@ -160,11 +170,10 @@ impl WatchHub {
     }
 }
 
-impl WatchCursor {
-    /// Returns the range and the options of the watcher, without its first revision.
-    pub fn spec(&self) -> WatchSpec {
+impl EventCursor for WatchCursor {
+    fn spec(&self) -> WatchSpec {
         WatchSpec {
-            range: self.range(),
+            range: self.group.range(),
             from: None,
             filter: self.filter,
             include_prev: self.include_prev,
@@ -172,54 +181,37 @@ impl WatchCursor {
                 .then(|| millis(self.slot.progress_millis)),
             fragment_bytes: self.fragment_bytes,
             needs_leader: self.slot.needs_leader,
+            sends_pages: self.sends_pages,
         }
     }
 
-    /// Returns the watched range.
-    pub fn range(&self) -> KeyRange {
-        self.group.range()
-    }
-
-    /// Returns the revision that was current when the watcher was created.
-    pub fn created_revision(&self) -> Revision {
+    fn created_revision(&self) -> Revision {
         self.created_revision
     }
 
-    /// Returns the first revision that is not delivered completely.
-    ///
-    /// All earlier events were delivered. With fragments, some events of this revision may have
-    /// been delivered too.
-    pub fn next_revision(&self) -> Revision {
+    fn next_revision(&self) -> Revision {
         self.buffer.first().map_or(self.position.0, Event::revision)
     }
 
-    /// Skips all events before `revision`, because the caller knows them already.
-    pub fn skip_to(&mut self, revision: Revision) {
+    fn skip_to(&mut self, revision: Revision) {
         self.position = self.position.max((revision, 0));
         self.slot.set_cursor(self.position.0);
         self.buffer.retain(|event| event.revision() >= revision);
     }
 
-    /// Requests one progress notification. It follows when there are no more events to deliver.
-    pub fn request_progress(&mut self) {
+    fn request_progress(&mut self) {
         self.is_progress_requested = true;
     }
 
-    /// Returns a handle that ends the watcher from any thread.
-    pub fn canceller(&self) -> WatchCanceller {
+    fn canceller(&self) -> WatchCanceller {
         WatchCanceller { slot: Arc::clone(&self.slot) }
     }
 
-    /// Notifies the shared queue of the watcher, as if there were something to read.
-    pub fn notify(&self) {
+    fn notify(&self) {
         self.slot.notify_and_wake();
     }
 
-    /// Makes the watcher idle if it has delivered everything up to `matched`, or else notifies it.
-    ///
-    /// All changes up to `matched` must be recorded in their groups: see [`WatchHub::catch_up`]. A
-    /// watcher that waits for a future revision becomes idle too.
-    pub fn idle_or_notify(&mut self, matched: Revision) -> WatchProgress {
+    fn idle_or_notify(&mut self, matched: Revision) -> WatchProgress {
         let is_read = self.buffer.is_empty() && self.may_idle();
         let outcome = (is_read && self.end_reason().is_none())
             .then(|| self.group.try_idle(&self.slot, self.position.0, matched));
@@ -235,19 +227,12 @@ impl WatchCursor {
         }
     }
 
-    /// Makes the watcher idle if it has nothing left to deliver, or else queues it again.
-    ///
-    /// Must be called after each delivery of a watcher that shares its queue with other watchers.
-    /// Otherwise the watcher is not notified of later changes.
-    pub fn requeue(&mut self) {
+    fn requeue(&mut self) {
         let matched = self.watch_hub.matched();
         self.idle_or_notify(matched);
     }
 
-    /// Returns the next output. If it is `Pending`, `waker` is woken when there may be more.
-    ///
-    /// A call without a waker does not replace the waker of a waiting task.
-    pub fn poll(&mut self, waker: Option<&Waker>) -> CursorOutput {
+    fn poll(&mut self, waker: Option<&Waker>) -> CursorOutput {
         let output = self.next_output(waker);
         // A watcher must not hold back GC after it has ended or while it has nothing to read, even
         // if its owner neither polls nor drops it.
@@ -255,6 +240,7 @@ impl WatchCursor {
             CursorOutput::Compacted(_)
             | CursorOutput::NoLeader
             | CursorOutput::Cancelled
+            | CursorOutput::Failed(_)
             | CursorOutput::ShutDown => self.leave(),
             CursorOutput::Events { .. } | CursorOutput::Yield => self.idle_if_read(),
             CursorOutput::Progress(_) | CursorOutput::Pending => {}
@@ -262,6 +248,12 @@ impl WatchCursor {
         output
     }
 
+    fn next_index(&self) -> u32 {
+        self.position.1
+    }
+}
+
+impl WatchCursor {
     fn next_output(&mut self, waker: Option<&Waker>) -> CursorOutput {
         self.slot.clear_queued();
         let mut has_read = false;
@@ -402,44 +394,16 @@ impl WatchCursor {
         Ok(())
     }
 
-    /// Takes the next batch out of the buffer: all completely read revisions, or a fragment.
+    /// Takes the next batch out of the buffer.
     fn take_batch(&mut self) -> Option<CursorOutput> {
-        let revision_at = |index: usize| self.buffer.get(index).map(Event::revision);
-        let next = self.position.0;
-        // The number of events whose revisions have been read completely.
-        let whole = self.buffer.partition_point(|event| event.revision() < next);
-        let (mut upto, mut len, mut fragment) = (previous_revision(next), whole, false);
-        if let Some(bytes) = self.fragment_bytes {
-            let fitting = self.count_fitting(bytes.get());
-            if let Some(cut) = revision_at(fitting) {
-                // Leave the revision that does not fit for the next batch. If it is the first one
-                // in the buffer, split it.
-                let begin = self.buffer.partition_point(|event| event.revision() < cut);
-                (len, upto, fragment) = match begin {
-                    0 => (fitting, previous_revision(cut), true),
-                    begin => (begin, previous_revision(cut), false),
-                };
-            }
-        }
-        if len == 0 {
-            return None;
-        }
-        self.slot.record_delivery();
-        // A batch that is only a part of the buffer must not keep the larger allocation.
-        let all = len == self.buffer.len();
-        let events =
-            if all { std::mem::take(&mut self.buffer) } else { self.buffer.drain(..len).collect() };
-        Some(CursorOutput::Events { events, upto, fragment })
-    }
-
-    /// Returns how many buffered events fit into `bytes`, but at least one.
-    fn count_fitting(&self, bytes: usize) -> usize {
-        let mut total = 0;
-        let fits = |event: &&Event| {
-            total += event.bytes();
-            total <= bytes
+        let batch = if self.sends_pages && !self.buffer.is_empty() {
+            let (upto, fragment) = (previous_revision(self.position.0), self.position.1 > 0);
+            CursorOutput::Events { events: std::mem::take(&mut self.buffer), upto, fragment }
+        } else {
+            take_batch(&mut self.buffer, self.position.0, self.fragment_bytes)?
         };
-        self.buffer.iter().take_while(fits).count().max(1)
+        self.slot.record_delivery();
+        Some(batch)
     }
 
     /// Removes the watcher from its group, unless it has left already.
@@ -470,7 +434,7 @@ impl Drop for WatchCursor {
 /// Created by [`Watcher::canceller`](crate::watch::Watcher::canceller).
 #[derive(Clone)]
 pub struct WatchCanceller {
-    slot: Arc<WatcherSlot>,
+    pub(super) slot: Arc<WatcherSlot>,
 }
 
 impl WatchCanceller {
@@ -492,9 +456,4 @@ impl fmt::Debug for WatchCanceller {
 
 fn millis(interval: u32) -> Duration {
     Duration::from_millis(u64::from(interval))
-}
-
-/// Returns the revision before this one, or 0: a caller can watch from revision 0.
-fn previous_revision(revision: Revision) -> Revision {
-    Revision::new(revision.get().saturating_sub(1))
 }

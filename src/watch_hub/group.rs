@@ -207,12 +207,7 @@ impl WatcherSlot {
         match &self.notifier {
             Notifier::Own(own) => own.lock().take(),
             Notifier::Shared(..) if self.is_queued.swap(true, Ordering::SeqCst) => None,
-            Notifier::Shared(queue, id) => {
-                let mut state = queue.state.lock();
-                state.ids.push_back(*id);
-                state.was_notified = true;
-                state.waker.take()
-            }
+            Notifier::Shared(queue, id) => queue.push(*id),
         }
     }
 
@@ -260,6 +255,28 @@ impl NotifierQueue {
         next
     }
 
+    /// Adds an ID. Returns the waker, which the caller must call without holding a lock.
+    pub fn push(&self, id: u64) -> Option<Waker> {
+        let mut state = self.state.lock();
+        state.ids.push_back(id);
+        state.was_notified = true;
+        state.waker.take()
+    }
+
+    /// Returns whether the queue is empty. If so, the next notification wakes `waker`.
+    pub fn wait(&self, waker: &Waker) -> bool {
+        let waker = waker.clone();
+        let mut state = self.state.lock();
+        let (is_empty, previous) = (state.ids.is_empty(), state.waker.replace(waker));
+        drop((state, previous));
+        is_empty
+    }
+
+    /// Returns the number of IDs in the queue.
+    pub fn queued(&self) -> usize {
+        self.state.lock().ids.len()
+    }
+
     /// Returns whether there was no notification since [`next`](Self::next) last returned `None`.
     pub fn is_quiet(&self) -> bool {
         !self.state.lock().was_notified
@@ -268,7 +285,7 @@ impl NotifierQueue {
     /// Notifies the consumer of an event that concerns the whole queue, such as a shutdown.
     ///
     /// Returns the waker, which the caller must call without holding a lock.
-    pub(super) fn notify(&self) -> Option<Waker> {
+    pub fn notify(&self) -> Option<Waker> {
         let mut state = self.state.lock();
         state.was_notified = true;
         state.waker.take()

@@ -34,10 +34,13 @@
 //! - A group's idle watchers are notified in rounds. A watcher that becomes idle again before the
 //!   round is over waits for the next round, so that no watcher is skipped.
 
+mod batch;
 mod cursor;
 mod group;
 mod matcher;
+mod remote;
 mod schedule;
+mod source;
 #[cfg(test)]
 mod tests;
 mod watcher_list;
@@ -51,8 +54,10 @@ use self::group::{NotifyRound, SharedWatchGroup, WatcherSlot};
 use self::matcher::Matcher;
 use self::schedule::ProgressSchedule;
 
-pub use self::cursor::{CursorOutput, WatchCanceller, WatchCursor, WatchProgress, WatchSpec};
+pub use self::cursor::{CursorOutput, WatchCanceller, WatchProgress, WatchSpec};
 pub use self::group::{Notifier, NotifierQueue};
+pub use self::remote::{RemoteEnd, RemoteWatcher};
+pub use self::source::{EventCursor, WatchSource};
 use crate::application_code::contain_panic;
 use crate::ids::Revision;
 use crate::mvcc::{ChangesQuery, Event, EventFilter, MvccReader, Position};
@@ -88,7 +93,7 @@ pub struct WatchHub {
     state: Mutex<WatchHubState>,
     /// The number of watchers. While it is 0, `advance` returns at once.
     ///
-    /// [`watch`](Self::watch) increments this and then reads the published revision. `advance` is
+    /// [`open_cursor`](Self::open_cursor) increments this and then reads the published revision. `advance` is
     /// called after the published revision has increased, and then reads this. A fence between
     /// these two steps ensures that at least one of the threads sees the change of the other.
     watcher_count: AtomicUsize,
@@ -253,10 +258,6 @@ impl WatchHub {
         self.has_leader.store(has_leader, Ordering::SeqCst);
     }
 
-    pub fn has_leader(&self) -> bool {
-        self.has_leader.load(Ordering::SeqCst)
-    }
-
     /// Wakes all watchers and their consumers, because the node has shut down.
     pub fn shut_down(&self) {
         self.is_shut_down.store(true, Ordering::SeqCst);
@@ -271,24 +272,6 @@ impl WatchHub {
     /// Returns the number of watchers that have not ended.
     pub fn watcher_count(&self) -> usize {
         self.watcher_count.load(Ordering::Relaxed)
-    }
-
-    pub fn is_shut_down(&self) -> bool {
-        self.is_shut_down.load(Ordering::SeqCst)
-    }
-
-    /// Creates the notifier queue of a watch set. Returns its ID and the queue.
-    pub fn add_queue(&self) -> (u64, Arc<NotifierQueue>) {
-        let queue = Arc::new(NotifierQueue::default());
-        let mut state = self.state.lock();
-        let id = state.next_id();
-        state.consumer_queues.insert(id, Arc::clone(&queue));
-        (id, queue)
-    }
-
-    /// Removes the queue of a consumer that was dropped.
-    pub fn remove_queue(&self, id: u64) {
-        self.state.lock().consumer_queues.remove(&id);
     }
 
     /// Matches everything that is published now, and returns the published revision.
@@ -358,6 +341,36 @@ impl WatchHub {
 
     fn matched(&self) -> Revision {
         Revision::new(self.matched.load(Ordering::Acquire))
+    }
+}
+
+impl WatchSource for Arc<WatchHub> {
+    fn watch(&self, spec: &WatchSpec, notifier: Notifier) -> crate::Result<Box<dyn EventCursor>> {
+        Ok(Box::new(self.open_cursor(spec, notifier)))
+    }
+
+    fn catch_up(&self) -> Revision {
+        WatchHub::catch_up(self)
+    }
+
+    fn has_leader(&self) -> bool {
+        self.has_leader.load(Ordering::SeqCst)
+    }
+
+    fn is_shut_down(&self) -> bool {
+        self.is_shut_down.load(Ordering::SeqCst)
+    }
+
+    fn add_queue(&self) -> (u64, Arc<NotifierQueue>) {
+        let queue = Arc::new(NotifierQueue::default());
+        let mut state = self.state.lock();
+        let id = state.next_id();
+        state.consumer_queues.insert(id, Arc::clone(&queue));
+        (id, queue)
+    }
+
+    fn remove_queue(&self, id: u64) {
+        self.state.lock().consumer_queues.remove(&id);
     }
 }
 

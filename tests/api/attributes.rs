@@ -6,14 +6,22 @@ use quorate::{Compare, KeyRange, Op, WatchId};
 
 use super::cluster::{TIMEOUT, TestCluster, value};
 use super::routed::assert_says;
+use super::via::{Via, test_both};
+
+test_both! {
+    dm_19_attributes_are_replicated_apart_from_the_keys,
+    dm_20_attributes_have_limits,
+    txn_21_a_transaction_depends_on_attributes,
+    the_status_shows_the_quota_and_attributes_work_there,
+    wat_40_a_watcher_of_a_set_has_the_revision_of_its_creation,
+}
 
 fn pairs(pairs: &[(&'static str, &'static str)]) -> Vec<(Bytes, Bytes)> {
     pairs.iter().map(|(key, value)| (Bytes::from(*key), Bytes::from(*value))).collect()
 }
 
-#[test]
-fn dm_19_attributes_are_replicated_apart_from_the_keys() {
-    let mut cluster = TestCluster::open(3);
+fn dm_19_attributes_are_replicated_apart_from_the_keys(via: Via) {
+    let mut cluster = via.open(3);
     let revision = cluster.store(0).put("a/1", "key").wait().unwrap().header.revision;
     let attributes = cluster.store(0).attributes();
     for (key, value) in [("b", "3"), ("a/2", "2"), ("a/1", "old"), ("a/1", "1")] {
@@ -34,6 +42,7 @@ fn dm_19_attributes_are_replicated_apart_from_the_keys() {
     cluster.assert_equal_hashes();
 
     let all = pairs(&[("a/1", "1"), ("a/3", ""), ("b", "3")]);
+    assert_eq!(other.list_local("a/1").wait().unwrap(), all[..1]);
     let backup = cluster.dir(0).with_file_name("backup");
     cluster.node(2).backup(&backup).wait().unwrap();
     let restored = TestCluster::restore(1, &backup);
@@ -42,12 +51,11 @@ fn dm_19_attributes_are_replicated_apart_from_the_keys() {
     // Without a quorum, and after a restart.
     (0..3).for_each(|member| drop(cluster.remove_node(member).close(TIMEOUT).wait()));
     cluster.reopen(2);
-    assert_eq!(cluster.store(2).attributes().list_local("").wait().unwrap(), all);
+    assert_eq!(cluster.node(2).store().attributes().list_local("").wait().unwrap(), all);
 }
 
-#[test]
-fn dm_20_attributes_have_limits() {
-    let cluster = TestCluster::open(1);
+fn dm_20_attributes_have_limits(via: Via) {
+    let cluster = via.open(1);
     let (attributes, largest) = (cluster.store(0).attributes(), vec![0; 64 << 10]);
     let fails = |key: &str, value: &[u8], text| {
         let error = attributes.put(key, value).wait().unwrap_err();
@@ -68,9 +76,8 @@ fn dm_20_attributes_have_limits() {
     attributes.put("63", &largest[..]).wait().unwrap();
 }
 
-#[test]
-fn txn_21_a_transaction_depends_on_attributes() {
-    let cluster = TestCluster::open(3);
+fn txn_21_a_transaction_depends_on_attributes(via: Via) {
+    let cluster = via.open(3);
     let store = cluster.store(1);
     cluster.store(0).attributes().put("alarms/1", "full").wait().unwrap();
     store.put("key", "full").wait().unwrap();
@@ -95,9 +102,8 @@ fn txn_21_a_transaction_depends_on_attributes() {
 }
 
 /// `MNT-1`, `DM-19`
-#[test]
-fn the_status_shows_the_quota_and_attributes_work_there() {
-    let cluster = TestCluster::open_with(1, |_, config| {
+fn the_status_shows_the_quota_and_attributes_work_there(via: Via) {
+    let cluster = via.open_with(1, |_, config| {
         config.max_request_bytes(1 << 16).quota_bytes(1 << 16)
     });
     let (node, store) = (cluster.node(0), cluster.store(0));
@@ -114,9 +120,8 @@ fn the_status_shows_the_quota_and_attributes_work_there() {
     assert!(!node.status().is_at_quota);
 }
 
-#[test]
-fn wat_40_a_watcher_of_a_set_has_the_revision_of_its_creation() {
-    let mut cluster = TestCluster::open(1);
+fn wat_40_a_watcher_of_a_set_has_the_revision_of_its_creation(via: Via) {
+    let mut cluster = via.open(1);
     let store = cluster.store(0);
     let before = store.put("key", "before").wait().unwrap().header;
     assert_eq!(store.header().unwrap(), before);

@@ -3,17 +3,21 @@
 use quorate::kv::RangeResponse;
 use quorate::{KeyRange, KeyValue, Order, Revision, SortBy, Store};
 
-use super::cluster::{TestCluster, value};
+use super::cluster::value;
+use super::via::{Via, test_both};
 
-#[test]
-fn everything_works_through_each_of_three_members() {
-    TestCluster::open(3).test_through_each(check_everything);
+test_both! {
+    everything_works_through_each_of_three_members,
+    a_scoped_store_stays_within_its_prefix,
+}
+
+fn everything_works_through_each_of_three_members(via: Via) {
+    via.open(3).test_through_each(check_everything);
 }
 
 /// `HLP-1`: the calls of a scoped store neither read nor change keys outside its prefix.
-#[test]
-fn a_scoped_store_stays_within_its_prefix() {
-    let cluster = TestCluster::open(3);
+fn a_scoped_store_stays_within_its_prefix(via: Via) {
+    let cluster = via.open(3);
     let whole = cluster.store(0);
     whole.put("tenant-b/k", "outside").wait().unwrap();
     for member in 0..3 {

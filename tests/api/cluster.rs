@@ -1,12 +1,15 @@
 //! A cluster with temporary directories that communicates over a [`LocalNetwork`].
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::Duration;
 
-use quorate::{Config, LocalNetwork, Node, NodeId, Role, StateHash, Store, Transport};
+use quorate::{Access, Config, LocalNetwork, Node, NodeId, Role, StateHash, Store, Transport};
 use tempfile::TempDir;
 
 use super::routed::{finish_change, wait_for_voters};
+use super::via::Via;
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
@@ -15,6 +18,9 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct TestCluster {
     pub(crate) network: LocalNetwork,
+    via: Via,
+    /// The clients that [`store`](Self::store) has connected, by member.
+    clients: Mutex<BTreeMap<usize, Store>>,
     configs: Vec<Config>,
     nodes: Vec<Option<Node>>,
     /// The id with which each member was last opened.
@@ -71,7 +77,12 @@ impl TestCluster {
         let configs = configs.collect();
         let nodes = names.iter().map(|_| None).collect();
         let ids = vec![NodeId::default(); members];
-        Self { network: LocalNetwork::new(), configs, nodes, ids, root }
+        let (via, clients) = (Via::Node, Mutex::default());
+        Self { network: LocalNetwork::new(), via, clients, configs, nodes, ids, root }
+    }
+
+    pub(crate) fn via(self, via: Via) -> Self {
+        Self { via, ..self }
     }
 
     /// Waits until all open members vote, and the log has all entries of their starts.
@@ -108,7 +119,11 @@ impl TestCluster {
         self.nodes[member] = Some(node);
     }
 
+    /// Closes a member, after its client has disconnected.
     pub(crate) fn close(&mut self, member: usize) {
+        if let Some(client) = self.clients.get_mut().unwrap().remove(&member) {
+            client.disconnect().wait().unwrap();
+        }
         self.remove_node(member).close(TIMEOUT).wait().unwrap();
     }
 
@@ -122,8 +137,19 @@ impl TestCluster {
         self.nodes[member].as_ref().expect("the member is not open")
     }
 
+    /// Returns the store of a member, or always the same client of it: see [`Via`].
     pub(crate) fn store(&self, member: usize) -> Store {
-        self.node(member).store()
+        if self.via == Via::Node {
+            return self.node(member).store();
+        }
+        let connect = || self.connect(&[member], NAMES[member], Access::all());
+        self.clients.lock().unwrap().entry(member).or_insert_with(connect).clone()
+    }
+
+    /// Connects a new client to one of `members`.
+    pub(crate) fn connect(&self, members: &[usize], name: &str, access: Access) -> Store {
+        let seeds = members.iter().map(|member| NAMES[*member]);
+        self.network.connect(seeds, name, access).wait().unwrap()
     }
 
     pub(crate) fn id(&self, member: usize) -> NodeId {
@@ -150,7 +176,7 @@ impl TestCluster {
     /// Waits until a member has applied every write that was acknowledged before this call, which
     /// is what a linearizable read does.
     pub(crate) fn catch_up(&self, member: usize) {
-        self.store(member).get("any").wait().unwrap();
+        self.node(member).store().get("any").wait().unwrap();
     }
 
     /// Returns the leader, and waits for one if necessary.

@@ -6,6 +6,14 @@ use quorate::lock::{Contender, Contenders};
 use quorate::{Call, KeyRange, LeaseId, NodeId};
 
 use super::cluster::{TIMEOUT, TestCluster};
+use super::via::{Via, test_both};
+
+test_both! {
+    async:
+    rec_49_holders_and_waiters_are_listed_with_their_members,
+    rec_49_a_timeout_names_the_holder,
+    an_id_has_the_same_text_in_keys_errors_and_debug_output,
+}
 
 const TTL: Duration = Duration::from_secs(60);
 
@@ -25,9 +33,8 @@ async fn enter<T: Send + 'static>(cluster: &TestCluster, call: Call<T>) {
     tokio::time::timeout(TIMEOUT, keys.next()).await.unwrap();
 }
 
-#[tokio::test]
-async fn rec_49_holders_and_waiters_are_listed_with_their_members() -> anyhow::Result<()> {
-    let cluster = TestCluster::open(3);
+async fn rec_49_holders_and_waiters_are_listed_with_their_members(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(3);
     let [a, b, c] = [0, 1, 2].map(|member| cluster.store(member));
     let (at_a, at_b, at_c) = (a.session(TTL).await?, b.session(TTL).await?, c.session(TTL).await?);
     assert_eq!(a.lock("l").contenders().await?, Contenders::default());
@@ -56,9 +63,8 @@ async fn rec_49_holders_and_waiters_are_listed_with_their_members() -> anyhow::R
     Ok(())
 }
 
-#[tokio::test]
-async fn rec_49_a_timeout_names_the_holder() -> anyhow::Result<()> {
-    let cluster = TestCluster::open(3);
+async fn rec_49_a_timeout_names_the_holder(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(3);
     let (a, b) = (cluster.store(0), cluster.store(1));
     let (at_a, at_b) = (a.session(TTL).await?, b.session(TTL).await?);
     let _lock = b.lock("l").acquire(&at_b).await?;
@@ -80,9 +86,8 @@ async fn rec_49_a_timeout_names_the_holder() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn an_id_has_the_same_text_in_keys_errors_and_debug_output() -> anyhow::Result<()> {
-    let cluster = TestCluster::open(1);
+async fn an_id_has_the_same_text_in_keys_errors_and_debug_output(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let session = store.session(TTL).await?;
     let (lease, member) = (session.lease(), cluster.id(0));

@@ -7,7 +7,15 @@ use std::time::Duration;
 
 use quorate::{KeyRange, Store};
 
-use super::cluster::{TIMEOUT, TestCluster};
+use super::cluster::TIMEOUT;
+use super::via::{Via, test_both};
+
+test_both! {
+    async:
+    rec_48_a_dequeue_in_select_with_a_new_handle_receives_every_item,
+    rec_48_an_undelivered_item_returns_to_its_position_for_other_members,
+    rec_48_a_node_that_closes_returns_its_undelivered_items,
+}
 
 async fn fill(store: &Store, count: usize) -> Vec<String> {
     let values: Vec<String> = (0..count).map(|number| number.to_string()).collect();
@@ -26,10 +34,9 @@ async fn poll_once<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
     }
 }
 
-#[tokio::test]
-async fn rec_48_a_dequeue_in_select_with_a_new_handle_receives_every_item() {
+async fn rec_48_a_dequeue_in_select_with_a_new_handle_receives_every_item(via: Via) {
     for members in [1, 3] {
-        let cluster = TestCluster::open(members);
+        let cluster = via.open(members);
         let store = cluster.store(members - 1);
         let values = fill(&store, 200).await;
         let mut received = Vec::new();
@@ -51,9 +58,8 @@ async fn rec_48_a_dequeue_in_select_with_a_new_handle_receives_every_item() {
     }
 }
 
-#[tokio::test]
-async fn rec_48_an_undelivered_item_returns_to_its_position_for_other_members() {
-    let cluster = TestCluster::open(3);
+async fn rec_48_an_undelivered_item_returns_to_its_position_for_other_members(via: Via) {
+    let cluster = via.open(3);
     let (here, there) = (cluster.store(0), cluster.store(1));
     let values = fill(&here, 3).await;
     let listing = there.watch(KeyRange::prefix("q/")).list().await.unwrap();
@@ -76,10 +82,9 @@ async fn rec_48_an_undelivered_item_returns_to_its_position_for_other_members() 
 }
 
 /// A program that shuts down leaves its loop and closes the node, often with the future in scope.
-#[tokio::test]
-async fn rec_48_a_node_that_closes_returns_its_undelivered_items() {
+async fn rec_48_a_node_that_closes_returns_its_undelivered_items(via: Via) {
     for is_dropped in [true, false] {
-        let mut cluster = TestCluster::open(1);
+        let mut cluster = via.open(1);
         let store = cluster.store(0);
         fill(&store, 2).await;
         let mut dequeue = store.queue("q").dequeue();

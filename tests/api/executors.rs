@@ -8,6 +8,13 @@ use std::thread;
 use quorate::{Config, LocalNetwork, Node};
 
 use super::cluster::{TIMEOUT, TestCluster};
+use super::via::{Via, test_both};
+
+test_both! {
+    plain_threads,
+    a_bare_block_on,
+    tokio_on_two_threads,
+}
 
 const CALLS: usize = 200;
 
@@ -43,9 +50,8 @@ async fn join<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
     running.into_iter().filter_map(|(_, output)| output).collect()
 }
 
-#[test]
-fn plain_threads() {
-    let cluster = TestCluster::open(3);
+fn plain_threads(via: Via) {
+    let cluster = via.open(3);
     thread::scope(|scope| {
         for first in 0..8 {
             let store = cluster.store(first % 3);
@@ -59,9 +65,8 @@ fn plain_threads() {
     check(&cluster);
 }
 
-#[test]
-fn a_bare_block_on() {
-    let cluster = TestCluster::open(3);
+fn a_bare_block_on(via: Via) {
+    let cluster = via.open(3);
     let calls = (0..CALLS).map(|call| cluster.store(call % 3).put(key(call), "v"));
     for answer in futures_executor::block_on(join(calls)) {
         answer.unwrap();
@@ -73,9 +78,8 @@ fn a_bare_block_on() {
     check(&cluster);
 }
 
-#[test]
-fn tokio_on_two_threads() {
-    let cluster = TestCluster::open(3);
+fn tokio_on_two_threads(via: Via) {
+    let cluster = via.open(3);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
     runtime.block_on(async {
         let mut tasks = Vec::new();

@@ -8,7 +8,21 @@ use anyhow::Context;
 use quorate::{Compare, Op};
 use tokio::sync::mpsc;
 
-use super::cluster::{TestCluster, value};
+use super::cluster::value;
+use super::via::{Via, test_both};
+
+test_both! {
+    async:
+    rec_44_lead_returns_the_error_type_of_its_work,
+    rec_44_a_transient_error_inside_another_type_counts_as_a_loss,
+    lead_is_a_temporary_in_select_and_changes_what_it_captures,
+    lead_runs_in_a_spawned_task,
+    rec_33_transact_returns_the_error_type_of_its_function,
+    rec_47_a_scheduler_enqueues_only_while_it_leads,
+    rec_14_a_function_commits_only_while_its_lock_is_held,
+    rec_3_a_session_ends_with_its_last_clone_or_when_one_is_closed,
+    a_value_is_available_as_text,
+}
 
 const TTL: Duration = Duration::from_secs(60);
 
@@ -20,9 +34,8 @@ enum AppError {
     Json(#[from] serde_json::Error),
 }
 
-#[tokio::test]
-async fn rec_44_lead_returns_the_error_type_of_its_work() {
-    let cluster = TestCluster::open(1);
+async fn rec_44_lead_returns_the_error_type_of_its_work(via: Via) {
+    let cluster = via.open(1);
     let election = cluster.store(0).election("e");
     let missing = cluster.dir(0).join("missing");
     let read = election.lead(TTL, "a", async |lead| {
@@ -39,9 +52,8 @@ async fn rec_44_lead_returns_the_error_type_of_its_work() {
     assert_eq!(election.leader().await.unwrap(), None);
 }
 
-#[tokio::test]
-async fn rec_44_a_transient_error_inside_another_type_counts_as_a_loss() {
-    let cluster = TestCluster::open(1);
+async fn rec_44_a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let time_out = || store.queue("empty").dequeue().timeout(Duration::ZERO);
     let mut terms = 0;
@@ -72,9 +84,8 @@ async fn rec_44_a_transient_error_inside_another_type_counts_as_a_loss() {
     assert_eq!(terms, 6);
 }
 
-#[tokio::test]
-async fn lead_is_a_temporary_in_select_and_changes_what_it_captures() -> anyhow::Result<()> {
-    let cluster = TestCluster::open(1);
+async fn lead_is_a_temporary_in_select_and_changes_what_it_captures(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let (sender, mut numbers) = mpsc::channel(3);
     for text in ["1", "2", "3"] {
@@ -101,9 +112,8 @@ async fn lead_is_a_temporary_in_select_and_changes_what_it_captures() -> anyhow:
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lead_runs_in_a_spawned_task() -> anyhow::Result<()> {
-    let cluster = TestCluster::open(1);
+async fn lead_runs_in_a_spawned_task(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let (sender, mut keys) = mpsc::channel::<String>(1);
     let mut count = 0;
@@ -124,14 +134,13 @@ async fn lead_runs_in_a_spawned_task() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn rec_33_transact_returns_the_error_type_of_its_function() -> anyhow::Result<()> {
-    let cluster = TestCluster::open(1);
+async fn rec_33_transact_returns_the_error_type_of_its_function(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let add = |key: &'static str| {
-        store.transact(move |tx| -> Result<u32, AppError> {
+        store.transact(async move |tx| -> Result<u32, AppError> {
             tx.put("touched", key)?;
-            let number: u32 = serde_json::from_slice(&tx.get(key)?.unwrap_or_default())?;
+            let number: u32 = serde_json::from_slice(&tx.get(key).await?.unwrap_or_default())?;
             tx.put(key, (number + 1).to_string())?;
             Ok(number + 1)
         })
@@ -144,9 +153,8 @@ async fn rec_33_transact_returns_the_error_type_of_its_function() -> anyhow::Res
     Ok(())
 }
 
-#[tokio::test]
-async fn rec_47_a_scheduler_enqueues_only_while_it_leads() -> anyhow::Result<()> {
-    let cluster = TestCluster::open(3);
+async fn rec_47_a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(3);
     let (store, queue) = (cluster.store(0), cluster.store(0).queue("jobs"));
     let session = store.session(TTL).await?;
     let leadership = store.election("e").campaign(&session, "a").await?;
@@ -157,12 +165,12 @@ async fn rec_47_a_scheduler_enqueues_only_while_it_leads() -> anyhow::Result<()>
     let done = leadership.txn().then(batch).then(Op::put("last-run", "1")).await?;
     let skipped = leadership.txn().when(Compare::absent("last-run")).then(queue.enqueue("x"));
     assert!(!skipped.await?.succeeded());
-    leadership.transact(|tx| tx.enqueue(queue.enqueue("e"))).await?;
+    leadership.transact(async |tx| tx.enqueue(queue.enqueue("e"))).await?;
 
     // Another member deposes the leader, whose own member may not know that yet.
     cluster.store(1).delete(leadership.key().clone()).await?;
     assert!(leadership.txn().then(queue.enqueue("x")).await.unwrap_err().is_lost());
-    let late = leadership.transact(|tx| tx.enqueue(queue.enqueue("x")));
+    let late = leadership.transact(async |tx| tx.enqueue(queue.enqueue("x")));
     assert!(late.await.unwrap_err().is_lost());
     let foreign = cluster.store(1).txn().then(queue.enqueue("x"));
     assert!(foreign.await.unwrap_err().is_invalid());
@@ -180,24 +188,20 @@ async fn rec_47_a_scheduler_enqueues_only_while_it_leads() -> anyhow::Result<()>
     Ok(())
 }
 
-#[tokio::test]
-async fn rec_14_a_function_commits_only_while_its_lock_is_held() -> anyhow::Result<()> {
-    let cluster = TestCluster::open(1);
+async fn rec_14_a_function_commits_only_while_its_lock_is_held(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let session = store.session(TTL).await?;
     let guard = store.lock("stock").acquire(&session).await?;
-    let mut attempts = 0;
-    let sold = guard.transact(|tx| {
-        attempts += 1;
-        if tx.get("shoes")?.is_none() {
-            store.put("shoes", "41").wait()?;
+    let sold = guard.transact(async |tx| {
+        if tx.get("shoes").await?.is_none() {
+            store.put("shoes", "41").await?;
         }
         tx.put("shoes", "40")
     });
-    sold.await?;
-    assert_eq!(attempts, 2, "a conflict is not a loss");
-    let late = guard.transact(|tx| {
-        store.delete(guard.key().clone()).wait()?;
+    assert_eq!(sold.await?.attempts, 2, "a conflict is not a loss");
+    let late = guard.transact(async |tx| {
+        store.delete(guard.key().clone()).await?;
         tx.put("shoes", "39")
     });
     assert!(late.await.unwrap_err().is_lost());
@@ -205,9 +209,8 @@ async fn rec_14_a_function_commits_only_while_its_lock_is_held() -> anyhow::Resu
     Ok(())
 }
 
-#[tokio::test]
-async fn rec_3_a_session_ends_with_its_last_clone_or_when_one_is_closed() -> anyhow::Result<()> {
-    let cluster = TestCluster::open(1);
+async fn rec_3_a_session_ends_with_its_last_clone_or_when_one_is_closed(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let session = store.session(TTL).await?;
     let (lock, clone) = (store.lock("l"), session.clone());
@@ -224,9 +227,8 @@ async fn rec_3_a_session_ends_with_its_last_clone_or_when_one_is_closed() -> any
     Ok(())
 }
 
-#[tokio::test]
-async fn a_value_is_available_as_text() -> anyhow::Result<()> {
-    let cluster = TestCluster::open(1);
+async fn a_value_is_available_as_text(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     store.txn().then((Op::put("port", "80"), Op::put("raw", vec![0xff]))).await?;
     let kvs = store.range(..).await?.kvs;

@@ -5,7 +5,13 @@ use std::time::Instant;
 use quorate::watch::WatchEnd;
 use quorate::{KeyRange, Revision, Store};
 
-use crate::cluster::{TIMEOUT, TestCluster};
+use super::cluster::{TIMEOUT, TestCluster};
+use super::via::{Via, test_both};
+
+test_both! {
+    alm_3_a_full_store_accepts_writes_after_a_delete,
+    hsh_4_hashes_do_not_depend_on_garbage_collection,
+}
 
 /// Writes `keys` keys, each of them `times` times.
 fn fill(store: &Store, keys: usize, times: usize) -> Revision {
@@ -37,7 +43,7 @@ fn alm_1_history_and_slow_readers_do_not_fill_the_store() {
     put("config/a");
     let cache = store.cache(KeyRange::prefix("config/")).wait().unwrap();
     let mut slow = store.watch("key").start().unwrap();
-    let mut chunks = store.chunks(..).chunk_keys(1).wait().unwrap();
+    let mut chunks = store.chunks(..).chunk_keys(1).wait().unwrap().into_iter();
     chunks.next().unwrap().unwrap();
     for _ in 0..500 {
         put("key");
@@ -91,10 +97,9 @@ fn cmp_12_a_stalled_watcher_does_not_keep_the_values_of_a_large_delete() {
 
 /// `ALM-5`: a full store accepts writes again after a delete. In etcd, a client must also disarm an
 /// alarm.
-#[test]
-fn alm_3_a_full_store_accepts_writes_after_a_delete() {
+fn alm_3_a_full_store_accepts_writes_after_a_delete(via: Via) {
     const QUOTA: u64 = 1 << 20;
-    let mut cluster = TestCluster::open_with(1, |_, config| config.quota_bytes(QUOTA));
+    let mut cluster = via.open_with(1, |_, config| config.quota_bytes(QUOTA));
     let store = cluster.store(0);
     let put = |store: &Store, number: u64| store.put(format!("{number}"), vec![7; 10_000]).wait();
     let error = (0..=QUOTA / 10_000).find_map(|number| put(&store, number).err()).unwrap();
@@ -111,9 +116,8 @@ fn alm_3_a_full_store_accepts_writes_after_a_delete() {
     put(&store, 0).unwrap();
 }
 
-#[test]
-fn hsh_4_hashes_do_not_depend_on_garbage_collection() {
-    let cluster = TestCluster::open(3);
+fn hsh_4_hashes_do_not_depend_on_garbage_collection(via: Via) {
+    let cluster = via.open(3);
     let store = cluster.store(0);
     let last = fill(&store, 20, 40);
     store.compact(Revision::new(last.get() - 100)).wait().unwrap();

@@ -4,7 +4,12 @@ use std::time::Duration;
 
 use quorate::{Config, Error, KeyRange, LocalNetwork, Node, Revision, WriteOutcome};
 
-use super::cluster::TestCluster;
+use super::via::{Via, test_both};
+
+test_both! {
+    a_wrong_request_changes_nothing,
+    compacted_revisions_cannot_be_read,
+}
 
 #[track_caller]
 fn assert_message(error: &Error, parts: &[&str]) {
@@ -16,9 +21,8 @@ fn assert_message(error: &Error, parts: &[&str]) {
 }
 
 /// `SEL-4`, `SEL-10`, `KV-2`, `CMP-1`, `ERR-10`
-#[test]
-fn a_wrong_request_changes_nothing() {
-    let cluster = TestCluster::open_with(1, |_, config| config.max_request_bytes(2_048));
+fn a_wrong_request_changes_nothing(via: Via) {
+    let cluster = via.open_with(1, |_, config| config.max_request_bytes(2_048));
     let store = cluster.store(0);
     let now = store.put("k", "v").wait().unwrap().header.revision;
     let before = cluster.node(0).hash().wait().unwrap();
@@ -53,9 +57,8 @@ fn a_wrong_request_changes_nothing() {
 }
 
 /// `CMP-1`, `KV-2`, `ERR-9`
-#[test]
-fn compacted_revisions_cannot_be_read() {
-    let cluster = TestCluster::open(1);
+fn compacted_revisions_cannot_be_read(via: Via) {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let first = store.put("k", "one").wait().unwrap().header.revision;
     let second = store.put("k", "two").wait().unwrap().header.revision;

@@ -7,7 +7,14 @@ use std::time::Duration;
 
 use quorate::{KeyRange, LeaseId, Store};
 
-use super::cluster::{TIMEOUT, TestCluster, value};
+use super::cluster::{TIMEOUT, value};
+use super::via::{Via, test_both};
+
+test_both! {
+    rec_45_leases_and_sessions_wait_in_one_queue,
+    rec_45_a_repeated_campaign_replaces_the_value,
+    rec_46_a_waiter_leaves_or_loses_its_key,
+}
 
 const TTL: Duration = Duration::from_secs(600);
 
@@ -23,9 +30,8 @@ fn wait_for_key(store: &Store, key: &str, exists: bool) {
     }
 }
 
-#[test]
-fn rec_45_leases_and_sessions_wait_in_one_queue() {
-    let cluster = TestCluster::open(3);
+fn rec_45_leases_and_sessions_wait_in_one_queue(via: Via) {
+    let cluster = via.open(3);
     let [a, b] = [0, 1].map(|member| cluster.store(member).scoped("tenant/"));
     let (session, lease) = (a.session(TTL).wait().unwrap(), grant(&b, 0xab));
     let guard = a.lock("l").acquire(&session).wait().unwrap();
@@ -46,9 +52,8 @@ fn rec_45_leases_and_sessions_wait_in_one_queue() {
     assert!(a.lock("l").try_acquire(&session).wait().unwrap().is_some());
 }
 
-#[test]
-fn rec_45_a_repeated_campaign_replaces_the_value() {
-    let cluster = TestCluster::open(1);
+fn rec_45_a_repeated_campaign_replaces_the_value(via: Via) {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let (election, lease) = (store.election("e"), grant(&store, 1));
     let [first, same, other] =
@@ -61,9 +66,8 @@ fn rec_45_a_repeated_campaign_replaces_the_value() {
     assert!(fails(2).is_lease_not_found() && fails(0).is_invalid());
 }
 
-#[test]
-fn rec_46_a_waiter_leaves_or_loses_its_key() {
-    let cluster = TestCluster::open(1);
+fn rec_46_a_waiter_leaves_or_loses_its_key(via: Via) {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let (lock, [holder, waiter]) = (store.lock("l"), [1, 2].map(|id| grant(&store, id)));
     lock.acquire_with_lease(holder).wait().unwrap();

@@ -7,7 +7,12 @@ use std::time::Duration;
 use futures_executor::block_on;
 use quorate::{KeyRange, Op, Session, Store};
 
-use super::cluster::{TIMEOUT, TestCluster, value};
+use super::cluster::{TIMEOUT, value};
+use super::via::{Via, test_both};
+
+test_both! {
+    rec_8_a_lock_has_one_holder_and_increasing_tokens,
+}
 
 fn session(store: &Store) -> Session {
     store.session(Duration::from_secs(60)).wait().unwrap()
@@ -15,9 +20,8 @@ fn session(store: &Store) -> Session {
 
 /// `REC-8`, `REC-14`: threads at all members never hold the lock at the same time, and each holder
 /// has a greater token. The counter is written without a condition, because the lock protects it.
-#[test]
-fn rec_8_a_lock_has_one_holder_and_increasing_tokens() {
-    let cluster = TestCluster::open(3);
+fn rec_8_a_lock_has_one_holder_and_increasing_tokens(via: Via) {
+    let cluster = via.open(3);
     let (inside, last) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {
         for member in [0, 1, 2, 0, 1, 2] {

@@ -11,11 +11,13 @@
     reason = "a test may panic, and uses threads, files and clocks"
 )]
 
+mod access;
 mod attributes;
 mod autopilot;
 mod backup_contents;
 mod backups;
 mod basics;
+mod clients;
 mod closing;
 mod cluster;
 mod contenders;
@@ -45,6 +47,7 @@ mod members;
 mod message_sizes;
 mod operations;
 mod readiness;
+mod recipes;
 mod refused_changes;
 mod routed;
 mod searching;
@@ -54,4 +57,6 @@ mod transactions;
 #[cfg(feature = "serde")]
 mod typed_values;
 mod unnamed_members;
+mod via;
 mod watch;
+mod watch_options;

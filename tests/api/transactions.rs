@@ -5,11 +5,17 @@ use std::thread;
 
 use quorate::{Compare, KeyValue, Op, Store};
 
-use super::cluster::{TestCluster, value};
+use super::cluster::value;
+use super::via::{Via, test_both};
 
-#[test]
-fn inv_5_one_of_several_equal_compares_succeeds() {
-    let cluster = TestCluster::open(3);
+test_both! {
+    inv_5_one_of_several_equal_compares_succeeds,
+    rec_29_concurrent_increments_are_not_lost,
+    txn_14_reads_never_see_a_part_of_a_transaction,
+}
+
+fn inv_5_one_of_several_equal_compares_succeeds(via: Via) {
+    let cluster = via.open(3);
     cluster.store(0).put("k", "0").wait().unwrap();
     for round in 1..=20 {
         let seen = cluster.store(0).get("k").wait().unwrap().kv.unwrap().mod_revision();
@@ -29,17 +35,16 @@ fn inv_5_one_of_several_equal_compares_succeeds() {
     }
 }
 
-#[test]
-fn rec_29_concurrent_increments_are_not_lost() {
+fn rec_29_concurrent_increments_are_not_lost(via: Via) {
     const EACH: u64 = 40;
-    let cluster = TestCluster::open(3);
+    let cluster = via.open(3);
     thread::scope(|scope| {
         for member in 0..6 {
             let store = cluster.store(member % 3);
             scope.spawn(move || {
                 for _ in 0..EACH {
-                    let done = store.transact(|tx| -> quorate::Result<_> {
-                        let text = tx.get("count")?.unwrap_or_default();
+                    let done = store.transact(async |tx| -> quorate::Result<_> {
+                        let text = tx.get("count").await?.unwrap_or_default();
                         let count: u64 = String::from_utf8_lossy(&text).parse().unwrap_or(0);
                         tx.put("count", (count + 1).to_string())?;
                         Ok(count)
@@ -58,9 +63,8 @@ fn rec_29_concurrent_increments_are_not_lost() {
 }
 
 /// `TXN-14`: both keys are written in one transaction, so every reader sees the same value in both.
-#[test]
-fn txn_14_reads_never_see_a_part_of_a_transaction() {
-    let cluster = TestCluster::open(3);
+fn txn_14_reads_never_see_a_part_of_a_transaction(via: Via) {
+    let cluster = via.open(3);
     let done = AtomicBool::new(false);
     let read = |store: &Store| {
         let range = store.range("pair/".."pair0").serializable().wait().unwrap();

@@ -7,16 +7,24 @@ use std::time::Duration;
 use quorate::{Compare, Order};
 use serde::{Deserialize, Serialize};
 
-use super::cluster::{TIMEOUT, TestCluster};
+use super::cluster::TIMEOUT;
+use super::via::{Via, test_both};
+
+test_both! {
+    async:
+    a_typed_queue_delivers_values,
+    rec_48_an_item_that_cannot_be_decoded_is_not_lost,
+    a_typed_cache_decodes_reads_and_changes,
+    typed_requests_have_options_and_are_operations_of_transactions,
+}
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Resize {
     width: u32,
 }
 
-#[tokio::test]
-async fn a_typed_queue_delivers_values() -> anyhow::Result<()> {
-    let cluster = TestCluster::open(1);
+async fn a_typed_queue_delivers_values(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let session = store.session(Duration::from_secs(60)).await?;
     let (jobs, done) = (store.typed::<Resize>().priority_queue("jobs"), store.typed::<u32>());
@@ -32,9 +40,8 @@ async fn a_typed_queue_delivers_values() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn rec_48_an_item_that_cannot_be_decoded_is_not_lost() -> anyhow::Result<()> {
-    let cluster = TestCluster::open(1);
+async fn rec_48_an_item_that_cannot_be_decoded_is_not_lost(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let session = store.session(Duration::from_secs(60)).await?;
     let jobs = store.typed::<Resize>().queue("jobs");
@@ -46,9 +53,8 @@ async fn rec_48_an_item_that_cannot_be_decoded_is_not_lost() -> anyhow::Result<(
     Ok(())
 }
 
-#[tokio::test]
-async fn a_typed_cache_decodes_reads_and_changes() -> anyhow::Result<()> {
-    let cluster = TestCluster::open(1);
+async fn a_typed_cache_decodes_reads_and_changes(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
     let ports = cluster.store(0).scoped("ports/").typed::<u16>();
     ports.put("web", &80).await?;
     let cache = ports.cache(..).serializable().await?;
@@ -56,18 +62,18 @@ async fn a_typed_cache_decodes_reads_and_changes() -> anyhow::Result<()> {
     cache.on_change(move |_, port| {
         sender.send(port.ok().map(|port| port.map(|port| port.value))).unwrap();
     })?;
-    ports.store().put("ssh", "twenty-two").await?;
+    let written = ports.store().put("ssh", "twenty-two").await?.header.revision;
+    via.wait_for_cache(&cache, written).await;
     assert_eq!(cache.get("web")?.unwrap().value, 80);
     assert!(cache.get("ssh").unwrap_err().is_undecodable());
-    ports.delete("ssh").await?;
+    via.wait_for_cache(&cache, ports.delete("ssh").await?.header.revision).await;
     assert_eq!((cache.range(..)?.len(), cache.len()?), (1, 1));
     assert_eq!(changes.try_iter().collect::<Vec<_>>(), [Some(Some(80)), None, Some(None)]);
     Ok(())
 }
 
-#[tokio::test]
-async fn typed_requests_have_options_and_are_operations_of_transactions() -> anyhow::Result<()> {
-    let cluster = TestCluster::open(1);
+async fn typed_requests_have_options_and_are_operations_of_transactions(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let sizes = store.scoped("sizes/").typed::<Resize>();
     let (small, large) = (Resize { width: 1 }, Resize { width: 9 });
@@ -84,10 +90,10 @@ async fn typed_requests_have_options_and_are_operations_of_transactions() -> any
     let last = sizes.range(..).order(Order::Descending).limit(1).timeout(TIMEOUT).await?;
     assert_eq!((last.kvs[0].kv.key_str()?, last.more), ("b", true));
 
-    let sum = store.transact(|tx| -> quorate::Result<_> {
-        let all = tx.typed::<Resize>().range("sizes/".."sizes0")?;
+    let sum = store.transact(async |tx| -> quorate::Result<_> {
+        let all = tx.typed::<Resize>().range("sizes/".."sizes0").await?;
         tx.typed::<u32>().put("sum", &all.iter().map(|(_, size)| size.width).sum())?;
-        tx.typed::<u32>().get("sum")
+        tx.typed::<u32>().get("sum").await
     });
     assert_eq!(sum.await?.value, Some(10));
 

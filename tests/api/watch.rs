@@ -7,6 +7,16 @@ use quorate::watch::{WatchEnd, Watcher};
 use quorate::{Event, KeyRange, Revision, Store};
 
 use super::cluster::TestCluster;
+use super::via::{Via, test_both};
+
+test_both! {
+    wat_15_every_revision_arrives_once_and_in_order,
+    wat_8_cancelling_ends_a_blocked_watcher,
+    wat_5_a_range_without_keys_cannot_be_watched,
+    next_timeout_returns_without_a_batch,
+    wat_24_progress_is_reported_without_writes,
+    watchers_run_as_async_tasks,
+}
 
 /// Returns the next `count` events, or more if the last batch contains more.
 fn take(watcher: &mut Watcher, count: usize) -> Vec<Event> {
@@ -31,11 +41,10 @@ fn put(store: &Store, key: impl Into<String>, value: impl Into<String>) -> Revis
 
 /// `WAT-12`, `WAT-17`: any writer's thread can run the event loop and notify the watchers. Each
 /// watcher still receives every revision once and in order.
-#[test]
-fn wat_15_every_revision_arrives_once_and_in_order() {
+fn wat_15_every_revision_arrives_once_and_in_order(via: Via) {
     const WRITERS: usize = 4;
     const PUTS: usize = 250;
-    let cluster = TestCluster::open(1);
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let watcher = store.watch(KeyRange::prefix("k/")).start().unwrap();
     let single = store.watch("k/0").start().unwrap();
@@ -60,9 +69,8 @@ fn wat_15_every_revision_arrives_once_and_in_order() {
 }
 
 /// `WAT-8`, `ERR-16`: another thread cancels the watcher.
-#[test]
-fn wat_8_cancelling_ends_a_blocked_watcher() {
-    let cluster = TestCluster::open(1);
+fn wat_8_cancelling_ends_a_blocked_watcher(via: Via) {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let watcher = store.watch("k").start().unwrap();
     let canceller = watcher.canceller();
@@ -74,16 +82,14 @@ fn wat_8_cancelling_ends_a_blocked_watcher() {
 }
 
 /// `WAT-5`, `ERR-61`
-#[test]
-fn wat_5_a_range_without_keys_cannot_be_watched() {
-    let cluster = TestCluster::open(1);
+fn wat_5_a_range_without_keys_cannot_be_watched(via: Via) {
+    let cluster = via.open(1);
     let error = cluster.store(0).watch("b".."a").start().unwrap_err();
     assert!(error.is_invalid(), "{error:?}");
 }
 
-#[test]
-fn next_timeout_returns_without_a_batch() {
-    let cluster = TestCluster::open(1);
+fn next_timeout_returns_without_a_batch(via: Via) {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let mut watcher = store.watch("k").start().unwrap();
     assert_eq!(watcher.next_timeout(Duration::from_millis(5)).unwrap(), None);
@@ -94,9 +100,8 @@ fn next_timeout_returns_without_a_batch() {
 }
 
 /// `WAT-24`: progress reports depend on the clock of the node. No write is needed.
-#[test]
-fn wat_24_progress_is_reported_without_writes() {
-    let cluster = TestCluster::open(1);
+fn wat_24_progress_is_reported_without_writes(via: Via) {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let last = put(&store, "other", "v");
     let watch = store.watch("k").progress_every(Duration::from_millis(100));
@@ -128,9 +133,8 @@ fn all_watchers_of_a_key_share_the_event() {
 }
 
 /// Watchers and writers are async tasks on two threads.
-#[test]
-fn watchers_run_as_async_tasks() {
-    let cluster = TestCluster::open(1);
+fn watchers_run_as_async_tasks(via: Via) {
+    let cluster = via.open(1);
     let store = cluster.store(0);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
     runtime.block_on(async {

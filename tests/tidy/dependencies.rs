@@ -14,19 +14,34 @@ const MODULES: &[(&str, &[&str])] = &[
     ("state_machine", &["base", "mvcc"]),
     ("watch_hub", &["base", "mvcc"]),
     ("managed_lease", &["base", "mvcc", "state_machine"]),
-    ("replication", &["base", "mvcc", "state_machine", "watch_hub", "managed_lease"]),
-    ("storage", &["base"]),
     // requests and responses contain types of the core, and reads use an `MvccReader`
-    ("node/node_api", &["base", "mvcc", "state_machine", "watch_hub", "managed_lease"]),
+    ("backend", &["base", "mvcc", "state_machine", "watch_hub", "managed_lease"]),
+    ("agent", &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "backend"]),
+    (
+        "replication",
+        &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "backend", "agent"],
+    ),
+    ("storage", &["base"]),
+    // the public API uses only the interface to a backend, so it works on nodes and clients
+    ("api", &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "backend"]),
+    ("coordination", &["base", "api"]),
+    // creates the handles of both modules
+    ("api/store", &["base", "mvcc", "backend", "api", "coordination"]),
+    // includes `api`, because a member serves a client with ordinary calls
+    (
+        "remote",
+        &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "backend", "agent", "api"],
+    ),
     (
         "node/driver",
         &[
-            "node/node_api",
             "base",
-            "replication",
             "mvcc",
             "state_machine",
             "managed_lease",
+            "backend",
+            "agent",
+            "replication",
             "storage",
         ],
     ),
@@ -34,23 +49,20 @@ const MODULES: &[(&str, &[&str])] = &[
     (
         "node",
         &[
-            "node/node_api",
-            "node/driver",
             "base",
-            "replication",
-            "state_machine",
             "mvcc",
+            "state_machine",
             "watch_hub",
             "managed_lease",
+            "backend",
+            "agent",
+            "replication",
             "storage",
             "api",
+            "remote",
+            "node/driver",
         ],
     ),
-    // the public API uses only the interface to a node, so the simulator can implement it too
-    ("api", &["node/node_api", "base", "mvcc", "state_machine", "watch_hub", "managed_lease"]),
-    // creates the handles of both modules
-    ("api/store", &["node/node_api", "base", "mvcc", "api", "coordination"]),
-    ("coordination", &["node/node_api", "base", "mvcc", "state_machine", "managed_lease", "api"]),
 ];
 
 /// The modules that form `base`.
@@ -66,17 +78,8 @@ const BASE: &[&str] = &[
     "sync",
     "transport",
     "storage/vfs",
+    "waker_set",
 ];
-
-/// Exceptions from the table above: the file, the path that it may use, and the reason.
-const EXCEPTIONS: &[(&str, &str, &str)] = &[
-    ("src/api/txn/mod.rs", QUEUE_ENTRY, "a transaction of a guard checks that the guard is held"),
-    ("src/api/transact.rs", QUEUE_ENTRY, "a transaction of a guard checks that the guard is held"),
-    ("src/api/transact/transaction.rs", "coordination::Enqueue", "a transaction can enqueue items"),
-    ("src/api/txn/call.rs", QUEUE_ENTRY, "a transaction of a guard checks that the guard is held"),
-];
-
-const QUEUE_ENTRY: &str = "coordination::wait_queue::WaitQueueEntry";
 
 /// The program that embeds the library. It is a host, so it may use files, sockets and a runtime.
 const HOST_PROGRAM: &str = "crates/quorate-etcd/";
@@ -131,6 +134,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         &[
             "src/sync/mod.rs",
             // In the following modules, no thread blocks while it holds a lock.
+            "src/agent/",
             "src/managed_lease/",
             "src/mvcc/",
             "src/replication/",
@@ -165,6 +169,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
 
 /// The modules that decide what to do, and perform no I/O.
 const CORE: &[&str] = &[
+    "src/agent/",
     "src/managed_lease/",
     "src/mvcc/",
     "src/replication/",
@@ -207,9 +212,8 @@ fn exported_module(tree: &SourceTree, path: &[String]) -> Option<&'static str> {
     module_group(&module)
 }
 
-fn check_dependencies(tree: &SourceTree, exceptions: &[(&str, &str, &str)]) -> Vec<String> {
+fn check_dependencies(tree: &SourceTree) -> Vec<String> {
     let mut errors = Vec::new();
-    let mut used = vec![false; exceptions.len()];
     let shipped = tree.rust().filter(|file| !file.is_all_test());
     for file in shipped.filter(|file| file.path.starts_with("src/")) {
         let home = module_of(&file.path);
@@ -228,12 +232,6 @@ fn check_dependencies(tree: &SourceTree, exceptions: &[(&str, &str, &str)]) -> V
                 continue;
             };
             let path = named.path.join("::");
-            let exception =
-                exceptions.iter().position(|(from, to, _)| *from == file.path && *to == path);
-            if let Some(row) = exception {
-                used[row] = true;
-                continue;
-            }
             let line = line_of(&file.shipped, named.position);
             errors.push(format!(
                 "{}:{line}: {path} is in the module {other}, which {group} must not use",
@@ -241,9 +239,6 @@ fn check_dependencies(tree: &SourceTree, exceptions: &[(&str, &str, &str)]) -> V
             ));
         }
     }
-    let unused = exceptions.iter().zip(used).filter(|(_, used)| !used);
-    errors
-        .extend(unused.map(|((from, to, _), _)| format!("{from}: remove the exception for {to}")));
     errors
 }
 
@@ -275,7 +270,7 @@ fn check_restricted_items(tree: &SourceTree) -> Vec<String> {
 
 #[test]
 fn modules_use_only_allowed_modules() {
-    assert_no_errors(&check_dependencies(&SourceTree::load(), EXCEPTIONS));
+    assert_no_errors(&check_dependencies(&SourceTree::load()));
 }
 
 #[test]
@@ -285,29 +280,25 @@ fn restricted_items_are_used_only_where_allowed() {
 
 #[test]
 fn a_forbidden_dependency_is_detected() {
-    let bad = |path, text| {
+    let bad = |path: &str, text: &str| {
         let root = ("src/lib.rs", "mod x;\npub use node::{Inbox, Node};\n");
-        check_dependencies(&SourceTree::of(&[root, (path, text)]), &[])
+        check_dependencies(&SourceTree::of(&[root, (path, text)]))
     };
     assert_error(&bad("src/mvcc/mod.rs", "use crate::state_machine::Machine;\n"), "mod.rs:1");
     assert_error(&bad("src/mvcc/a.rs", "\nfn f() { super::super::replication::g() }"), "a.rs:2");
     assert_error(&bad("src/ids.rs", "use crate::{error::Error, storage::Wal};"), "storage::Wal");
     assert_error(&bad("src/api/kv.rs", "use crate::Node;"), "node, which api must not");
+    assert_error(&bad("src/api/kv.rs", "use crate::coordination::Lock;"), "which api must not");
+    for module in ["backend", "managed_lease", "mvcc", "state_machine"] {
+        let text = format!("use crate::{module}::Item;");
+        assert_error(&bad("src/coordination/mod.rs", &text), "which coordination must not");
+    }
     assert_error(&bad("src/elsewhere.rs", "fn f() {}"), "add its module");
     assert_no_errors(&bad(
         "src/ids.rs",
         "// crate::storage\n#[cfg(test)]\nmod t { use crate::storage; }",
     ));
     assert_no_errors(&bad("src/node/mod.rs", "use crate::{replication::Replica, Inbox};"));
-}
-
-#[test]
-fn an_unused_exception_is_detected() {
-    let exceptions = [("src/config/mod.rs", "storage::Vfs", "the user can provide a file system")];
-    let with =
-        |text| check_dependencies(&SourceTree::of(&[("src/config/mod.rs", text)]), &exceptions);
-    assert_no_errors(&with("use crate::storage::Vfs;"));
-    assert_error(&with("use crate::ids::NodeId;"), "remove the exception for storage::Vfs");
 }
 
 #[test]

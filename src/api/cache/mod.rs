@@ -33,16 +33,18 @@ use self::callbacks::CacheCallback;
 use self::state::{CacheState, key_bounds};
 use super::call::Call;
 use super::operation::{Operation, Read, ReadQuery};
-use super::watch::{ListQuery, Watch};
+use super::watch::{ListQuery, Listing, Watch};
 use crate::api::Store;
 use crate::api::call::Steps;
+use crate::backend::{Freshness, Lookup, Response};
 use crate::error::{Error, Result};
 use crate::ids::Revision;
-use crate::managed_lease::WakerSet;
 use crate::mvcc::{KeyRange, KeyValue, MvccReader};
 use crate::sync::Mutex;
+use crate::waker_set::WakerSet;
 
 pub use self::callbacks::CacheChange;
+pub(crate) use self::wait::await_revision;
 
 /// A request that creates a [`Cache`], created by [`Store::cache`].
 ///
@@ -67,6 +69,15 @@ impl CacheQuery {
         let list = ListQuery::new(Watch::new(store, range.clone()));
         Self { range, list }
     }
+
+    fn fill(&self, store: &Store, listing: Steps<Listing>) -> Steps<Cache> {
+        let (store, range) = (store.clone(), self.range.clone());
+        Steps::of(async move {
+            let state = Mutex::new(CacheState::new(listing.complete().await?).await);
+            let shared = CacheShared { store, range, state, wakers: Arc::default() };
+            Ok(Cache { shared: Arc::new(shared) })
+        })
+    }
 }
 
 impl ReadQuery for CacheQuery {
@@ -78,12 +89,16 @@ impl ReadQuery for CacheQuery {
 
     fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<Cache>> {
         let listing = self.list.run(store, reader)?;
-        let (store, range) = (store.clone(), self.range.clone());
-        Ok(Steps::of(async move {
-            let state = Mutex::new(CacheState::new(listing.complete().await?).await);
-            let shared = CacheShared { store, range, state, wakers: Arc::default() };
-            Ok(Cache { shared: Arc::new(shared) })
-        }))
+        Ok(self.fill(store, listing))
+    }
+
+    fn to_lookup(&self, freshness: Freshness) -> Lookup {
+        self.list.to_lookup(freshness)
+    }
+
+    fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<Cache>> {
+        let listing = self.list.convert(store, response)?;
+        Ok(self.fill(store, listing))
     }
 }
 
@@ -94,6 +109,10 @@ impl ReadQuery for CacheQuery {
 /// wait, so it returns the same as a [`serializable`](crate::kv::RangeRead::serializable) read. To
 /// see at least a known revision, [wait for it](Self::wait_for) first. A cache can also call a
 /// [function](Self::on_change) for every change, and [wait](Self::changed) for the next one.
+///
+/// On a [client](crate::client), a call sees the changes that have arrived. They may lack even the
+/// client's own last write, and the next ones are fetched only after a call. Use
+/// [`wait_for`](Self::wait_for) or [`run`](Self::run) there.
 ///
 /// The cache has no background thread. Every call first updates it and runs the callbacks. If there
 /// may be long pauses between calls, start a task or a thread that [runs](Self::run) the cache. If
@@ -290,8 +309,8 @@ impl Cache {
     /// Updates the cache if it is behind the published state, and then calls `read`.
     fn read_current<T>(&self, read: impl FnOnce(&CacheState) -> T) -> Result<T> {
         let shared = &*self.shared;
-        shared.store.node().reader()?;
-        let published = shared.store.node().watch_hub().catch_up();
+        shared.store.check_open()?;
+        let published = shared.store.backend().watches().catch_up();
         {
             let state = shared.state.lock();
             if state.revision() >= published {
@@ -307,7 +326,7 @@ impl Cache {
     fn update<T>(&self, read: impl FnOnce(&mut CacheState) -> T) -> Result<T> {
         let shared = &*self.shared;
         // Call this without the lock, because it may wake other tasks.
-        shared.store.node().watch_hub().catch_up();
+        shared.store.backend().watches().catch_up();
         let mut state = shared.state.lock();
         let previous = state.last_change();
         let updated = state.read_watcher(&Waker::from(Arc::clone(&shared.wakers)));

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::mem;
 use std::ops::Bound;
-use std::task::Waker;
+use std::task::{Poll, Waker};
 
 use super::callbacks::{CacheCallback, CacheChange, CacheNotification, CallbackQueue};
 use crate::api::call::yield_now;
@@ -20,7 +20,7 @@ pub(super) struct CacheState {
     kvs: BTreeSet<CacheEntry>,
     /// The revision of the content.
     revision: Revision,
-    /// The revision of the last change. For a change that `relist` found, the revision of its read.
+    /// The revision of the last change. For a change that `replace` found, the revision of its read.
     last_change: Revision,
     pub(super) callback_queue: CallbackQueue,
 }
@@ -88,13 +88,21 @@ impl CacheState {
         self.callback_queue.push(CacheNotification::NewCallback(callback, kvs));
     }
 
+    /// Makes the watcher report how far it is, even if the range has not changed.
+    pub(super) fn request_progress(&mut self) {
+        self.watcher.request_progress();
+    }
+
     /// Applies all available changes. `waker` is woken when there are more.
     pub(super) fn read_watcher(&mut self, waker: &Waker) -> Result<()> {
         loop {
             match self.watcher.pull_matched(Some(waker)) {
                 Ok(Some(batch)) => batch.into_iter().for_each(|event| self.apply(&event)),
                 Ok(None) => break,
-                Err(WatchEnd::Compacted(_)) => self.relist()?,
+                Err(WatchEnd::Compacted(_)) => match self.watcher.poll_relist(Some(waker))? {
+                    Poll::Ready((revision, current)) => self.replace(revision, current),
+                    Poll::Pending => break,
+                },
                 Err(end) => return Err(end.into()),
             }
         }
@@ -128,12 +136,10 @@ impl CacheState {
         }
     }
 
-    /// Reads the range again, after a compaction has removed changes that the cache had not read.
+    /// Replaces the content, after a compaction has removed changes that the cache had not read.
     ///
-    /// Reports the differences as changes. The read uses the state of this member and sends no
-    /// request.
-    fn relist(&mut self) -> Result<()> {
-        let (revision, current) = self.watcher.relist()?;
+    /// Reports the differences as changes.
+    fn replace(&mut self, revision: Revision, current: Vec<KeyValue>) {
         let mut previous = mem::take(&mut self.kvs).into_iter().peekable();
         let record_deletion = |state: &mut Self, CacheEntry(prev): CacheEntry| {
             state.record_change(CacheChange::Delete { prev, revision }, revision);
@@ -156,7 +162,6 @@ impl CacheState {
         for entry in previous {
             record_deletion(self, entry);
         }
-        Ok(())
     }
 }
 

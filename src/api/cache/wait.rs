@@ -2,14 +2,18 @@
 
 use std::future::poll_fn;
 use std::task::Poll;
+use std::time::Duration;
 
-use super::Cache;
+use super::{Cache, CacheState};
+use crate::api::Store;
 use crate::api::call::Call;
 use crate::api::scope::Scope;
 use crate::api::watch::Watch;
+use crate::backend::{Lookup, Request};
+use crate::error::Result;
 use crate::ids::Revision;
-use crate::managed_lease::WakerSlot;
 use crate::mvcc::KeyRange;
+use crate::waker_set::WakerSlot;
 
 /// Creates a call that waits until a key of the cache has changed after `since`.
 ///
@@ -35,17 +39,34 @@ pub(super) fn changed(cache: &Cache, since: Revision) -> Call<Revision> {
 pub(super) fn reached(cache: &Cache, revision: Revision) -> Call<Revision> {
     let (store, cache) = (cache.shared.store.clone(), cache.clone());
     let reached = async move |_| {
-        let whole_store = cache.shared.store.with_scope(Scope::default());
-        loop {
-            let current = cache.revision()?;
-            if current >= revision {
-                return Ok(current);
-            }
-            // The next change of any key may be the one that reaches the revision.
-            let watch = Watch::new(&whole_store, KeyRange::all()).from_revision(revision);
-            let mut watcher = watch.start()?;
-            poll_fn(|context| watcher.poll_event(context, &|_| true)).await?;
+        if cache.revision()? < revision {
+            await_revision(&cache.shared.store, revision).await?;
+            cache.update(CacheState::request_progress)?;
         }
+        let mut waker = WakerSlot::new(&cache.shared.wakers);
+        poll_fn(|context| {
+            waker.set(context.waker());
+            match cache.update(|state| state.revision()) {
+                Ok(current) if current < revision => Poll::Pending,
+                result => Poll::Ready(result),
+            }
+        })
+        .await
     };
     Call::new(&store, reached).waits_until("the cache has reached the revision")
+}
+
+/// Waits until the member of a handle has reached a revision.
+pub(crate) async fn await_revision(store: &Store, revision: Revision) -> Result<()> {
+    if store.backend().local().is_none() {
+        let request = Request::lookup(Lookup::AwaitRevision(revision));
+        return store.start(request, Duration::MAX)?.await.map(drop);
+    }
+    // The next change of any key may be the one that reaches the revision.
+    let watch = Watch::new(&store.with_scope(Scope::default()), KeyRange::all());
+    while store.info().revision < revision {
+        let mut watcher = watch.clone().from_revision(revision).start()?;
+        poll_fn(|context| watcher.poll_event(context, &|_| true)).await?;
+    }
+    Ok(())
 }

@@ -4,23 +4,20 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
+use crate::api::Store;
 use crate::error::Result;
-use crate::node::node_api::NodeApi;
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicUsize, Ordering};
 use crate::sync::oneshot::{AsyncReceiver, RecvError};
 
 /// Calls `callback` with the response when it arrives, without blocking the caller.
-pub(crate) fn on_response<T, F>(
-    node: &Arc<dyn NodeApi>,
-    receiver: AsyncReceiver<Result<T>>,
-    callback: F,
-) where
+pub(crate) fn on_response<T, F>(store: &Store, receiver: AsyncReceiver<Result<T>>, callback: F)
+where
     T: Send + 'static,
     F: FnOnce(Result<Result<T>, RecvError>) + Send + 'static,
 {
-    let node = Arc::clone(node);
-    on_delivery(receiver, move |result| node.defer(Box::new(move || callback(result))));
+    let backend = Arc::clone(store.backend());
+    on_delivery(receiver, move |result| backend.defer(Box::new(move || callback(result))));
 }
 
 /// Like [`on_response`], but `callback` runs while the node delivers the response.

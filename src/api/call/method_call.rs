@@ -24,24 +24,24 @@
 
 use std::fmt;
 use std::future::poll_fn;
+use std::marker::PhantomData;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::steps::{Steps, StepsLeft};
-use super::{CallContext, MAX_RESPONSE_DELAY, block_on, polled_after_completion};
+use super::{CallContext, FromResponse, MAX_RESPONSE_DELAY, polled_after_completion};
 use crate::api::Store;
 use crate::api::kv::encode_command;
+use crate::backend::{Request, Response, Submission, SubmitMode};
 use crate::error::{Error, ErrorKind, Result};
-use crate::node::node_api::{Request, ResponseSender, SubmitMode};
 use crate::state_machine::{Command, CommandResponse};
-use crate::sync::oneshot::{self, AsyncReceiver, Receiver, RecvError};
+use crate::sync::oneshot::{AsyncReceiver, Receiver, RecvError};
 
 /// One kind of request: how it is submitted, and how the node's response is converted.
 pub(crate) trait Method: Unpin {
     /// The response of the node.
-    type NodeResponse: Unpin;
+    type NodeResponse: FromResponse;
     /// The response that the caller receives.
     type Response;
 
@@ -69,7 +69,7 @@ pub(crate) struct SubmitContext<'a> {
 /// The result of [`Method::start`].
 pub(crate) enum Submitted<M: Method + ?Sized> {
     Ready(Steps<M::Response>),
-    Pending(Receiver<Result<M::NodeResponse>>),
+    Pending(Receiver<Result<Response>>),
 }
 
 /// A request and its state.
@@ -78,14 +78,14 @@ pub(crate) struct MethodCall<M: Method> {
     /// `None` for the `request_timeout` of the node.
     timeout: Option<Duration>,
     method: M,
-    state: MethodCallState<M::NodeResponse, M::Response>,
+    state: MethodCallState<M::Response>,
 }
 
-enum MethodCallState<T, R> {
+enum MethodCallState<R> {
     New,
     /// Submitted, but this call has not yet run the event loop.
-    Batching(AsyncReceiver<Result<T>>),
-    Waiting(AsyncReceiver<Result<T>>),
+    Batching(AsyncReceiver<Result<Response>>),
+    Waiting(AsyncReceiver<Result<Response>>),
     Stepping(StepsLeft<R>),
     Ended,
 }
@@ -122,18 +122,18 @@ impl<M: Method> MethodCall<M> {
     /// longer. Such a call returns after its timeout even if no thread of the node responds.
     pub(crate) fn wait(&mut self) -> Result<M::Response> {
         if self.timeout.is_some() || !matches!(self.state, MethodCallState::New) {
-            let node = Arc::clone(self.store.node());
+            let store = self.store.clone();
             let limit = self.timeout.map(|timeout| timeout.saturating_add(MAX_RESPONSE_DELAY));
-            return block_on(&*node, limit, |context| self.poll(context)).unwrap_or_else(|| {
+            return store.block_on(limit, |context| self.poll(context)).unwrap_or_else(|| {
                 drop(self.take_receiver());
                 let text = "the node did not respond before the deadline";
                 let timeout = self.timeout.map(|_| Error::new(ErrorKind::Timeout, text));
-                Err(mark_unknown_if_write::<M>(timeout.unwrap_or_else(|| node.shutdown_error())))
+                Err(mark_unknown_if_write::<M>(timeout.unwrap_or_else(|| store.shutdown_error())))
             });
         }
         match self.start_blocking()? {
-            Submitted::Ready(steps) => steps.wait(),
-            Submitted::Pending(receiver) => self.finish(receiver.recv())?.wait(),
+            Submitted::Ready(steps) => steps.wait(&self.store),
+            Submitted::Pending(receiver) => self.finish(receiver.recv())?.wait(&self.store),
         }
     }
 
@@ -142,7 +142,7 @@ impl<M: Method> MethodCall<M> {
         self.timeout = context.timeout;
         if context.runs_log_io {
             match self.start_blocking()? {
-                Submitted::Ready(steps) => return steps.wait(),
+                Submitted::Ready(steps) => return steps.wait(&self.store),
                 Submitted::Pending(receiver) => {
                     self.state = MethodCallState::Waiting(receiver.into_future());
                 }
@@ -154,10 +154,10 @@ impl<M: Method> MethodCall<M> {
     /// Takes the receiver of the response, if the request is pending.
     ///
     /// This is for code that handles the response after the caller has dropped the call.
-    pub(crate) fn take_receiver(&mut self) -> Option<AsyncReceiver<Result<M::NodeResponse>>> {
+    pub(crate) fn take_receiver(&mut self) -> Option<AsyncReceiver<Result<Response>>> {
         match std::mem::replace(&mut self.state, MethodCallState::Ended) {
             MethodCallState::Batching(receiver) => {
-                self.store.node().process_submitted();
+                self.store.backend().process_submitted();
                 Some(receiver)
             }
             MethodCallState::Waiting(receiver) => Some(receiver),
@@ -167,8 +167,11 @@ impl<M: Method> MethodCall<M> {
 
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<M::Response>> {
         if matches!(self.state, MethodCallState::New) {
-            let mode =
-                if self.store.node().is_busy() { SubmitMode::Batched } else { SubmitMode::Async };
+            let mode = if self.store.backend().is_busy() {
+                SubmitMode::Batched
+            } else {
+                SubmitMode::Async
+            };
             match self.start(mode) {
                 Ok(Submitted::Pending(receiver)) if mode == SubmitMode::Batched => {
                     self.state = MethodCallState::Batching(receiver.into_future());
@@ -229,23 +232,26 @@ impl<M: Method> MethodCall<M> {
     fn start_blocking(&mut self) -> Result<Submitted<M>> {
         let submitted = self.start(SubmitMode::Blocking)?;
         if let Submitted::Pending(receiver) = &submitted {
-            self.store.node().run_log_io(&mut || receiver.has_message() || receiver.is_closed());
+            self.store.backend().run_log_io(&mut || receiver.has_message() || receiver.is_closed());
         }
         Ok(submitted)
     }
 
     fn start(&mut self, mode: SubmitMode) -> Result<Submitted<M>> {
         self.state = MethodCallState::Ended;
-        let timeout = self.timeout.unwrap_or_else(|| self.store.node().limits().request_timeout);
+        let timeout = self.timeout.unwrap_or_else(|| self.store.limits().request_timeout);
         self.method.start(&SubmitContext { store: &self.store, timeout, mode })
     }
 
     fn finish(
         &mut self,
-        result: Result<Result<M::NodeResponse>, RecvError>,
+        result: Result<Result<Response>, RecvError>,
     ) -> Result<Steps<M::Response>> {
         match result {
-            Ok(response) => self.method.finish(&self.store, response?),
+            Ok(response) => {
+                let response = FromResponse::from_response(response?);
+                self.method.finish(&self.store, response.map_err(mark_unknown_if_write::<M>)?)
+            }
             Err(RecvError) => {
                 let error =
                     Error::new(ErrorKind::Closed, "the node was closed before it responded");
@@ -260,7 +266,7 @@ impl<M: Method> Drop for MethodCall<M> {
         // The requests of the batch, including this one, may still wait for this call to run the
         // event loop.
         if matches!(self.state, MethodCallState::Batching(_)) {
-            self.store.node().process_submitted();
+            self.store.backend().process_submitted();
         }
     }
 }
@@ -288,21 +294,12 @@ impl SubmitContext<'_> {
         command: &Command,
     ) -> Result<Submitted<M>> {
         let payload = encode_command(self.store, command)?;
-        self.submit(|response, timeout| Request::Write { payload, timeout, response })
+        self.submit(Request::Write(payload))
     }
 
-    /// Requests a notification when this member can execute a linearizable read.
-    pub(crate) fn read<M: Method<NodeResponse = ()>>(&self) -> Result<Submitted<M>> {
-        self.submit(|response, timeout| Request::Read { timeout, response })
-    }
-
-    /// Submits the request that `build` creates with the sender of its response and its timeout.
-    pub(crate) fn submit<M: Method>(
-        &self,
-        build: impl FnOnce(ResponseSender<M::NodeResponse>, Duration) -> Request,
-    ) -> Result<Submitted<M>> {
-        let (response, receiver) = oneshot::channel();
-        self.store.node().submit(build(response, self.timeout), self.mode)?;
+    pub(crate) fn submit<M: Method>(&self, request: Request) -> Result<Submitted<M>> {
+        let (submission, receiver) = Submission::new(request, self.timeout);
+        self.store.backend().submit(submission, self.mode)?;
         Ok(Submitted::Pending(receiver))
     }
 }
@@ -314,30 +311,27 @@ fn mark_unknown_if_write<M: Method>(error: Error) -> Error {
     if M::IS_WRITE { error.with_unknown_outcome() } else { error }
 }
 
-type BuildRequest<R> = Box<dyn FnOnce(ResponseSender<R>, Duration) -> Request + Send>;
-
-/// A request that a function creates, and whose response needs no conversion.
+/// A request whose response needs no conversion.
 pub(crate) struct PlainMethod<R, const IS_WRITE: bool> {
     /// `None` after the request was submitted.
-    build: Option<BuildRequest<R>>,
+    request: Option<Request>,
+    response: PhantomData<fn() -> R>,
 }
 
 impl<R, const IS_WRITE: bool> PlainMethod<R, IS_WRITE> {
-    pub(crate) fn new(
-        build: impl FnOnce(ResponseSender<R>, Duration) -> Request + Send + 'static,
-    ) -> Self {
-        Self { build: Some(Box::new(build)) }
+    pub(crate) fn new(request: Request) -> Self {
+        Self { request: Some(request), response: PhantomData }
     }
 }
 
-impl<R: Unpin, const IS_WRITE: bool> Method for PlainMethod<R, IS_WRITE> {
+impl<R: FromResponse, const IS_WRITE: bool> Method for PlainMethod<R, IS_WRITE> {
     type NodeResponse = R;
     type Response = R;
 
     const IS_WRITE: bool = IS_WRITE;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
-        context.submit(self.build.take().ok_or_else(polled_after_completion)?)
+        context.submit(self.request.take().ok_or_else(polled_after_completion)?)
     }
 
     fn finish(&mut self, _: &Store, response: R) -> Result<Steps<R>> {

@@ -1,14 +1,11 @@
 //! Futures for events that a caller can only wait for.
 
+use crate::api::Store;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-
-use super::block_on;
-use crate::node::node_api::NodeApi;
 
 /// A future that completes after an event, such as the loss of a lock.
 ///
@@ -25,32 +22,29 @@ use crate::node::node_api::NodeApi;
 /// ```
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct Notice {
-    node: Arc<dyn NodeApi>,
+    store: Store,
     /// `None` after the event.
     event: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
 impl Notice {
-    pub(crate) fn new(
-        node: &Arc<dyn NodeApi>,
-        event: impl Future<Output = ()> + Send + 'static,
-    ) -> Self {
-        Self { node: Arc::clone(node), event: Some(Box::pin(event)) }
+    pub(crate) fn new(store: &Store, event: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self { store: store.clone(), event: Some(Box::pin(event)) }
     }
 
     /// Blocks the thread until the event.
     ///
     /// Do not use this on a thread of an async runtime: await the future there.
     pub fn wait(mut self) {
-        let node = Arc::clone(&self.node);
-        block_on(&*node, None, |context| Pin::new(&mut self).poll(context));
+        let store = self.store.clone();
+        store.block_on(None, |context| Pin::new(&mut self).poll(context));
     }
 
     /// Like [`wait`](Self::wait), but blocks for at most `timeout`. Returns whether the event has
     /// occurred.
     pub fn wait_timeout(mut self, timeout: Duration) -> bool {
-        let node = Arc::clone(&self.node);
-        block_on(&*node, Some(timeout), |context| Pin::new(&mut self).poll(context)).is_some()
+        let store = self.store.clone();
+        store.block_on(Some(timeout), |context| Pin::new(&mut self).poll(context)).is_some()
     }
 }
 

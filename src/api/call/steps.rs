@@ -2,8 +2,9 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 
+use crate::api::Store;
 use crate::error::Result;
 use crate::sync::Mutex;
 
@@ -15,15 +16,15 @@ pub(crate) enum Steps<R> {
     Left(StepsLeft<R>),
 }
 
-/// A future that waits for nothing but [`yield_now`].
+/// The future of the steps that are left.
 ///
 /// The mutex is never contended. It keeps calls `Sync`.
 pub(crate) struct StepsLeft<R>(Mutex<BoxedSteps<R>>);
 
 impl<R> Steps<R> {
-    /// Wraps a future that calls [`yield_now`] between its steps, and awaits nothing else.
+    /// Wraps a future that calls [`yield_now`] between its steps.
     pub(crate) fn of(steps: impl Future<Output = Result<R>> + Send + 'static) -> Self {
-        Self::Left(StepsLeft(Mutex::new(Box::pin(steps))))
+        Self::Left(StepsLeft::new(steps))
     }
 
     /// Returns a future that runs all steps that are left.
@@ -35,20 +36,22 @@ impl<R> Steps<R> {
     }
 
     /// Runs all steps that are left, without letting other tasks run.
-    pub(crate) fn wait(self) -> Result<R> {
+    pub(crate) fn wait(self, store: &Store) -> Result<R> {
         match self {
             Self::Done(response) => Ok(response),
-            Self::Left(mut steps) => loop {
-                if let Poll::Ready(result) = steps.poll(&mut Context::from_waker(Waker::noop())) {
-                    return result;
-                }
-            },
+            Self::Left(mut steps) => store
+                .block_on(None, |context| steps.poll(context))
+                .unwrap_or_else(|| Err(store.shutdown_error())),
         }
     }
 }
 
 impl<R> StepsLeft<R> {
-    pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<R>> {
+    pub(crate) fn new(steps: impl Future<Output = Result<R>> + Send + 'static) -> Self {
+        Self(Mutex::new(Box::pin(steps)))
+    }
+
+    pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<R>> {
         self.0.lock().as_mut().poll(context)
     }
 }

@@ -1,10 +1,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::thread;
+use std::{iter, thread};
 
 use proptest::prelude::*;
 
 use super::*;
+use crate::api::tests::fake::stepping::poll_once;
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse, fake_node};
 use crate::error::ErrorKind;
 
@@ -20,7 +21,7 @@ fn node_with_keys(mode: FakeMode, keys: u32) -> (Arc<FakeNode>, Store) {
 }
 
 fn chunk_sizes(read: ChunkedRead) -> Vec<usize> {
-    read.wait().unwrap().map(|chunk| chunk.unwrap().len()).collect()
+    read.wait().unwrap().into_iter().map(|chunk| chunk.unwrap().len()).collect()
 }
 
 #[test]
@@ -53,10 +54,18 @@ fn kv_19_all_chunks_have_the_revision_of_the_request() {
     assert_eq!(chunks.revision(), Revision::new(21));
     store.put("00015", "later").wait().unwrap();
     store.put("99999", "later").wait().unwrap();
-    let all: Vec<_> = chunks.by_ref().flat_map(Result::unwrap).collect();
+    let all: Vec<_> = iter::from_fn(|| chunks.next().wait()).flat_map(Result::unwrap).collect();
     assert_eq!((all.len(), all.iter().filter(|kv| kv.value() == b"v").count()), (20, 20));
-    assert!(chunks.next().is_none());
+    assert!(chunks.is_terminated() && chunks.next().wait().is_none());
     assert_eq!(chunk_sizes(store.chunks(..).at(Revision::new(6))), [5], "KV-2");
+}
+
+#[test]
+fn other_tasks_run_between_chunks_and_a_dropped_future_loses_none() {
+    let (_, store) = node_with_keys(FakeMode::RespondAtOnce, 15);
+    let mut chunks = store.chunks(..).wait().unwrap();
+    let mut poll = || poll_once(&mut chunks.next()).map(|next| next.map(|kvs| kvs.unwrap().len()));
+    assert_eq!([poll(), poll(), poll(), poll()], [Some(Some(10)), None, Some(Some(5)), Some(None)]);
 }
 
 #[test]
@@ -76,7 +85,7 @@ fn a_chunked_read_fails_like_other_reads() {
 #[test]
 fn kv_19_a_compaction_waits_for_chunks_until_they_are_too_far_behind() {
     let (node, store) = node_with_keys(FakeMode::RespondAtOnce, 40);
-    let mut chunks = store.chunks(..).wait().unwrap();
+    let mut chunks = store.chunks(..).wait().unwrap().into_iter();
     assert_eq!(chunks.next().unwrap().unwrap().len(), 10);
     store.put("00035", "later").wait().unwrap();
     store.compact(Revision::new(42)).wait().unwrap();
@@ -108,7 +117,7 @@ proptest! {
             (whole, read) = (whole.keys_only(), read.keys_only());
         }
         let chunks = read.chunk_keys(chunk_keys).chunk_bytes(chunk_bytes).wait().unwrap();
-        let chunks: Vec<_> = chunks.map(Result::unwrap).collect();
+        let chunks: Vec<_> = chunks.into_iter().map(Result::unwrap).collect();
         for chunk in &chunks {
             let bytes: usize = chunk.iter().map(|kv| kv.key().len() + kv.value().len()).sum();
             prop_assert!(!chunk.is_empty() && chunk.len() <= chunk_keys.max(1));
@@ -138,7 +147,7 @@ fn kv_19_chunks_are_one_snapshot_during_concurrent_writes() {
         while revisions.len() < 20 {
             let chunks = store.chunks(..).chunk_keys(16).wait().unwrap();
             let revision = chunks.revision();
-            let all: Vec<_> = chunks.map(Result::unwrap).collect();
+            let all: Vec<_> = chunks.into_iter().map(Result::unwrap).collect();
             revisions.insert(revision);
             let whole = store.range(..).at(revision).wait().unwrap();
             assert_eq!(all.concat(), whole.kvs, "at {revision}");

@@ -9,12 +9,13 @@ use crate::api::call::{Call, Method, Steps, SubmitContext, Submitted, yield_now}
 use crate::api::operation::Operation;
 use crate::api::response::{Header, LeasesResponse, TimeToLiveResponse};
 use crate::api::scope::Scope;
+use crate::backend::{Lookup, Request};
 use crate::error::Result;
-use crate::ids::LeaseId;
+use crate::ids::{LeaseId, Revision};
 use crate::managed_lease::LeaseState;
 use crate::mvcc::{KeyRange, KeyValue, RevisionPin, STEP_KEYS};
-use crate::node::node_api::Request;
 use crate::state_machine::LeaseKeys;
+use crate::state_machine::lease::{LeaseFilter, LeasePage};
 
 /// A request for the remaining time of a lease, created by
 /// [`Store::time_to_live`](crate::Store::time_to_live).
@@ -73,14 +74,8 @@ impl Method for TimeToLiveMethod {
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let (lease, with_keys) = (self.lease, self.keys);
-        let scope = context.store.scope().lease_scope();
-        context.submit(|response, timeout| Request::LeaseInfo {
-            lease,
-            scope,
-            with_keys,
-            timeout,
-            response,
-        })
+        let filter = LeaseFilter { keys: None, ..context.store.scope().lease_filter() };
+        context.submit(Request::lookup(Lookup::Lease { lease, filter, with_keys }))
     }
 
     fn finish(&mut self, store: &Store, state: LeaseState) -> Result<Steps<TimeToLiveResponse>> {
@@ -90,12 +85,22 @@ impl Method for TimeToLiveMethod {
         let respond = move |keys| TimeToLiveResponse { header, id, granted, remaining, keys };
         Ok(match keys {
             LeaseKeys::Listed(keys) => {
-                Steps::Done(respond(keys.iter().map(|key| scope.strip_key(key)).collect()))
+                let keys = keys.iter().map(|key| visible_key(&scope, key));
+                Steps::Done(respond(keys.collect::<Result<_>>()?))
             }
             LeaseKeys::Pinned(pin) => {
                 Steps::of(async move { search_keys(&pin, &scope, id).await.map(respond) })
             }
         })
+    }
+}
+
+/// Removes the prefix from a key of a lease. Fails if the handle may not read it.
+fn visible_key(scope: &Scope, key: &Bytes) -> Result<Bytes> {
+    // The error must not reveal the key.
+    match scope.access().filter(|access| !access.can_read(&KeyRange::key(key))) {
+        Some(access) => Err(access.denied("read all keys of the lease")),
+        None => Ok(scope.strip_key(key)),
     }
 }
 
@@ -106,7 +111,9 @@ async fn search_keys(pin: &RevisionPin, scope: &Scope, lease: LeaseId) -> Result
     loop {
         let mut chunk = pin.chunk(&range, last.as_ref().map(KeyValue::key), STEP_KEYS)?;
         let attached = chunk.iter().filter(|kv| kv.lease() == lease);
-        keys.extend(attached.map(|kv| scope.strip_key(&Bytes::copy_from_slice(kv.key()))));
+        for kv in attached {
+            keys.push(visible_key(scope, &Bytes::copy_from_slice(kv.key()))?);
+        }
         last = chunk.pop();
         if last.is_none() {
             return Ok(keys);
@@ -120,9 +127,9 @@ pub(crate) fn leases(store: &Store) -> Call<LeasesResponse> {
     Call::new(store, async move |context| {
         let (mut by_expiry, mut after) = (BTreeSet::new(), LeaseId::new(0));
         loop {
-            let scope = context.store.scope().lease_scope();
-            let build = move |response, _| Request::ListLeases { scope, after, response };
-            let (revision, page) = context.submit(build).await?;
+            let lookup = Lookup::Leases { filter: context.store.scope().lease_filter(), after };
+            let (revision, page): (Revision, LeasePage) =
+                context.submit(Request::lookup(lookup)).await?;
             by_expiry.extend(page.leases);
             let Some(last) = page.last else {
                 let leases = by_expiry.into_iter().map(|(_, id)| id).collect();

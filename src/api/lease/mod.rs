@@ -2,7 +2,7 @@
 //!
 //! The state machine defines what a lease is and when it expires (`state_machine/lease.rs`).
 //! `managed_lease/mod.rs` computes how long the holder of a lease can rely on it. This module
-//! contains only the requests. `coordination/session.rs` contains sessions, whose leases the node
+//! contains only the requests. `api/session.rs` contains sessions, whose leases the node
 //! renews.
 //!
 //! # Invariants
@@ -25,10 +25,10 @@ use super::call::{Call, Method, Steps, SubmitContext, Submitted};
 use super::kv::write_error;
 use super::operation::Operation;
 use super::response::{GrantResponse, Header, KeepAliveResponse, RevokeResponse};
-use crate::api::Store;
+use crate::api::{Scope, Store};
+use crate::backend::Request;
 use crate::error::{Error, Result};
 use crate::ids::{Index, LeaseId};
-use crate::node::node_api::Request;
 use crate::state_machine::lease::MAX_TTL_MS;
 use crate::state_machine::{Command, CommandResponse, Rejection};
 
@@ -95,15 +95,15 @@ impl Method for GrantMethod {
     const IS_WRITE: bool = true;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
-        let ttl = effective_ttl(self.ttl, context.store.node().limits().min_ttl)?;
+        let ttl = effective_ttl(self.ttl, context.store.limits().min_ttl)?;
         let (lease, scope) = (self.lease, context.store.scope().lease_scope());
         context.write(&Command::Grant { lease, ttl, scope })
     }
 
     fn finish(&mut self, store: &Store, response: CommandResponse) -> Result<Steps<GrantResponse>> {
         match response {
-            CommandResponse::Granted { lease, ttl } => Ok(Steps::Done(GrantResponse {
-                header: current_header(store)?,
+            CommandResponse::Granted { lease, ttl, .. } => Ok(Steps::Done(GrantResponse {
+                header: Header::new(store, store.info().revision),
                 id: lease,
                 ttl: Duration::from_millis(ttl),
             })),
@@ -129,18 +129,17 @@ pub(crate) fn revoke(store: &Store, lease: LeaseId) -> Call<RevokeResponse> {
 /// Creates a call that renews a lease once.
 pub(crate) fn keep_alive(store: &Store, lease: LeaseId) -> Call<KeepAliveResponse> {
     Call::new(store, async move |context| {
-        let response = if context.store.scope().is_whole_store() {
-            let build = move |response, timeout| Request::KeepAlive { lease, timeout, response };
-            context.submit_write(build).await?
+        let response = if *context.store.scope() == Scope::default() {
+            context.submit_write(Request::KeepAlive(lease)).await?
         } else {
-            // A shared log entry cannot check scopes, so this renewal has its own entry.
+            // A shared log entry checks no scope or access, so this renewal has its own entry.
             context.write(&renew_command(&context.store, lease)).await?
         };
         match response {
-            CommandResponse::Renewed(ttls) => {
-                let ttl = ttls.first().copied().flatten().ok_or(Rejection::LeaseNotFound(lease))?;
-                let header = current_header(&context.store)?;
-                Ok(KeepAliveResponse { header, ttl: Duration::from_millis(ttl) })
+            CommandResponse::Renewed(mut renewed) => {
+                let terms = renewed.pop().flatten().ok_or(Rejection::LeaseNotFound(lease))?;
+                let header = Header::new(&context.store, context.store.info().revision);
+                Ok(KeepAliveResponse { header, ttl: Duration::from_millis(terms.ttl) })
             }
             other => Err(write_error("keep-alive", other)),
         }
@@ -149,7 +148,7 @@ pub(crate) fn keep_alive(store: &Store, lease: LeaseId) -> Call<KeepAliveRespons
 
 /// Returns the command that renews a lease for its whole TTL if it belongs to the scope.
 pub(crate) fn renew_command(store: &Store, lease: LeaseId) -> Command {
-    Command::Renew { leases: vec![lease], scope: store.scope().lease_scope() }
+    Command::Renew { leases: vec![(lease, Index::default())], scope: store.scope().lease_scope() }
 }
 
 /// Returns a TTL in milliseconds, rounded up and raised to the minimum. Fails if it is too long.
@@ -163,10 +162,4 @@ pub(crate) fn effective_ttl(ttl: Duration, min: Duration) -> Result<u64> {
         return Err(Error::invalid(text));
     }
     Ok(effective)
-}
-
-/// Returns the response header for a write that was applied, but creates no revision.
-fn current_header(store: &Store) -> Result<Header> {
-    let reader = store.node().response_reader().map_err(Error::with_unknown_outcome)?;
-    Ok(Header::new(store, reader.revision()))
 }

@@ -119,7 +119,7 @@ fn alm_7_a_full_store_rejects_only_permanent_data() {
         store.put("b", "").wait().err(),
         store.txn().then(Op::put("b", "")).wait().err(),
         store.txn().or_else((Op::put("b", "").lease(LEASE), Op::put("c", ""))).wait().err(),
-        store.transact(|tx| tx.put("b", "")).wait().err(),
+        store.transact(async |tx| tx.put("b", "")).wait().err(),
         store.queue("q").enqueue("").wait().err(),
     ];
     assert_no_space(&rejected);

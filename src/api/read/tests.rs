@@ -63,7 +63,7 @@ fn an_at_least_read_is_local_if_the_revision_is_applied() {
     node.set_mode(FakeMode::Reject(ErrorKind::Unavailable));
     assert!(store.get("a").at_least(rev(2)).wait().unwrap().kv.is_some());
     assert_eq!(store.range(..).at_least(rev(1)).wait().unwrap().count, 1);
-    assert_eq!(store.chunks(..).at_least(rev(2)).wait().unwrap().flatten().count(), 1);
+    assert_eq!(store.chunks(..).at_least(rev(2)).wait().unwrap().into_iter().count(), 1);
     assert_eq!(node.take_log(), [""; 0]);
     assert!(store.get("a").at_least(rev(3)).wait().unwrap_err().is_unavailable());
     let error = store.get("a").serializable().at_least(rev(3)).wait().unwrap_err();

@@ -4,9 +4,10 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
+use crate::api::Session;
 use crate::api::tests::fake::{FakeMode, MAX_REQUEST_BYTES, fake_node};
 use crate::api::{Branch, Cache, Compare, Store, Transaction, Watcher};
-use crate::coordination::{Leadership, LockGuard, Session};
+use crate::coordination::{Leadership, LockGuard};
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{Order, SortBy};
 use crate::state_machine::COMMAND_HEADER_BYTES;
@@ -298,7 +299,7 @@ impl HandleTester {
             }
             ScopeTestOp::Chunks(range, keys) => {
                 let chunks = self.store.chunks(range.range()).chunk_keys(*keys).wait()?;
-                let chunks = chunks.collect::<crate::Result<Vec<_>>>()?;
+                let chunks = chunks.into_iter().collect::<crate::Result<Vec<_>>>()?;
                 chunks.iter().map(|chunk| format!("{:?}", all(chunk))).collect()
             }
             ScopeTestOp::Delete(range) => {
@@ -340,11 +341,11 @@ impl HandleTester {
     }
 
     fn transact(&self, range: &RangeChoice, key: &[u8]) -> crate::Result<String> {
-        let body = |tx: &mut Transaction<'_>| -> crate::Result<_> {
-            let all = tx.range(range.range())?;
+        let body = async |tx: &mut Transaction| -> crate::Result<_> {
+            let all = tx.range(range.range()).await?;
             tx.put(key.to_vec(), all.len().to_string())?;
             let keys = all.iter().map(|(key, _)| without_entry_number(key).to_vec());
-            Ok((keys.collect::<Vec<_>>(), tx.mod_revision(key.to_vec())?))
+            Ok((keys.collect::<Vec<_>>(), tx.mod_revision(key.to_vec()).await?))
         };
         let done = self.store.transact(body).wait()?;
         let (keys, last) = &done.value;

@@ -5,10 +5,13 @@ pub(crate) mod stepping;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use crate::api::Store;
+use crate::backend::{
+    Backend, BackendInfo, Limits, LocalData, Lookup, Request, Response, ResponseSender, Scheduler,
+    Submission, SubmitMode,
+};
 use crate::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
@@ -17,15 +20,12 @@ use crate::managed_lease::{
     PendingDeletion, RETURN_DELAY, UnclaimedLease, deadline,
 };
 use crate::mvcc::{GcLimits, MvccReader};
-use crate::node::node_api::{
-    Limits, NodeApi, NodeInfo, Request, ResponseSender, SubmitMode, next_unique_number,
-};
-use crate::state_machine::lease::Lease;
+use crate::state_machine::lease::{Lease, LeaseFilter};
 use crate::state_machine::{
     Command, CommandResponse, Genesis, Member, Origin, Rejection, StateMachine, set_origin,
 };
 use crate::time::Instant;
-use crate::watch_hub::{NotifyBudget, WatchHub};
+use crate::watch_hub::{NotifyBudget, WatchHub, WatchSource};
 
 pub const MEMBER: NodeId = NodeId::new(7);
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,7 +67,6 @@ pub(crate) struct FakeNode {
     lease_releases: Arc<LeaseReleases>,
     /// The time of the system's clock when the node's clock was at 0.
     pub(crate) clock_start: std::time::Instant,
-    last_number: AtomicU64,
     limits: Mutex<Limits>,
     state: Mutex<FakeNodeState>,
 }
@@ -76,7 +75,7 @@ struct FakeNodeState {
     machine: StateMachine,
     mode: FakeMode,
     response: FakeResponse,
-    held_requests: Vec<Request>,
+    held_requests: Vec<Submission>,
     leads_alone: bool,
     /// The maximum staleness of the node's state, if it is known.
     staleness: Option<Duration>,
@@ -86,9 +85,9 @@ struct FakeNodeState {
     managed_leases: Vec<Arc<ManagedLease>>,
     /// The leases to revoke and the keys to delete, as reported by the owners of managed leases.
     releases: Arc<LeaseReleases>,
-    timers: Vec<(Instant, ResponseSender<()>)>,
+    timers: Vec<(Instant, ResponseSender)>,
     /// Responses to send after the lock is released, because receivers may submit new requests.
-    responses: Vec<Box<dyn FnOnce() + Send>>,
+    responses: Vec<(ResponseSender, Result<Response>)>,
     /// The sequence number of the last write, which is its log index minus 1.
     last_sequence: u64,
     log: Vec<String>,
@@ -134,19 +133,19 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         watch_hub,
         lease_releases: Arc::clone(&state.releases),
         clock_start: std::time::Instant::now(),
-        last_number: AtomicU64::new(0),
         limits: Mutex::new(Limits {
             max_request_bytes: MAX_REQUEST_BYTES,
             max_txn_ops: MAX_TXN_OPS,
             quota_bytes: u64::MAX,
             quota_includes_history: false,
             request_timeout: DEFAULT_TIMEOUT,
+            election_timeout: Duration::from_secs(1),
             min_ttl: MIN_TTL,
             min_session_ttl: MIN_SESSION_TTL,
         }),
         state: Mutex::new(state),
     });
-    let store = Store::new(Arc::clone(&fake) as Arc<dyn NodeApi>);
+    let store = Store::new(Arc::clone(&fake) as Arc<dyn Backend>);
     (fake, store)
 }
 
@@ -166,6 +165,10 @@ impl FakeNode {
 
     pub(crate) fn set_mode(&self, mode: FakeMode) {
         self.state.lock().mode = mode;
+    }
+
+    pub(crate) fn watch_hub(&self) -> &Arc<WatchHub> {
+        &self.watch_hub
     }
 
     pub fn set_quota(&self, bytes: u64) {
@@ -192,7 +195,7 @@ impl FakeNode {
         let due: Vec<_> = state.timers.extract_if(.., |(due, _)| *due <= now).collect();
         drop(state);
         for (_, response) in due {
-            let _ = response.send(Ok(()));
+            let _ = response.send(Ok(Response::Done));
         }
     }
 
@@ -246,11 +249,11 @@ impl FakeNode {
 
     /// Takes the held requests, so that a test can respond to later requests first.
     /// [`hold`](Self::hold) puts them back.
-    pub(crate) fn take_held(&self) -> Vec<Request> {
+    pub(crate) fn take_held(&self) -> Vec<Submission> {
         std::mem::take(&mut self.state.lock().held_requests)
     }
 
-    pub(crate) fn hold(&self, requests: Vec<Request>) {
+    pub(crate) fn hold(&self, requests: Vec<Submission>) {
         self.state.lock().held_requests.extend(requests);
     }
 
@@ -272,7 +275,10 @@ impl FakeNode {
 
     fn send_responses(&self) {
         let responses = std::mem::take(&mut self.state.lock().responses);
-        responses.into_iter().for_each(|send| send());
+        for (sender, response) in responses {
+            // The caller may have gone away.
+            drop(sender.send(response));
+        }
     }
 
     /// Notifies watchers of the applied changes. `now` must not decrease between calls.
@@ -292,89 +298,62 @@ impl FakeNode {
 }
 
 impl FakeNodeState {
-    fn respond(&mut self, request: Request) {
-        match request {
-            Request::Write { payload, response, .. }
-            | Request::Compact { payload, response, .. } => {
-                self.queue_command_response(response, |state| state.apply(payload));
-            }
-            Request::KeepAlive { lease, response, .. } => {
-                self.queue_command_response(response, |state| state.renew(lease));
-            }
-            Request::OpenLease { opening, response, .. } => {
-                self.queue_response(response, |state| state.open_lease(opening));
-            }
-            Request::LeaseInfo { lease, scope, with_keys, response, .. } => {
-                self.queue_response(response, |state| {
-                    let (machine, info) = (&state.machine, state.lease_info(lease, &scope));
-                    let keys = (with_keys && info.is_some()).then(|| machine.lease_keys(lease));
-                    let keys = keys.transpose().unwrap().unwrap_or_default();
-                    LeaseState { revision: machine.mvcc().revision(), info, keys }
-                });
-            }
-            Request::ListLeases { scope, after, response } => {
-                self.queue_response(response, |state| {
-                    (state.machine.mvcc().revision(), state.machine.leases().page(&scope, after))
-                });
-            }
-            Request::ListAttributes { range, response } => {
-                self.queue_response(response, |state| state.machine.attributes().list(&range));
-            }
-            Request::Pin { response } => {
-                self.queue_response(response, |state| state.machine.mvcc().pin_history());
-            }
-            Request::Read { response, .. }
-            | Request::Transfer { response, .. }
-            | Request::EndSessions { response } => {
-                self.queue_response(response, |_| ());
-            }
-            Request::ListMembers { .. }
-            | Request::MembersChanged { .. }
-            | Request::Found { .. }
-            | Request::Leave { .. } => {
-                panic!("`submit` does not accept it")
-            }
-            Request::Timer { timeout, response } => {
-                self.timers.push((self.now.after(timeout), response));
-            }
-        }
-    }
-
-    /// Executes a request and queues its response, which is ignored if the caller has gone away.
-    fn queue_response<T: Send + 'static>(
-        &mut self,
-        response: ResponseSender<T>,
-        execute: impl FnOnce(&mut Self) -> T,
-    ) {
+    /// Executes a request and queues its response.
+    fn respond(&mut self, submission: Submission) {
+        let Submission { request, timeout, response } = submission;
+        let is_write =
+            matches!(request, Request::Write(_) | Request::Compact(_) | Request::KeepAlive(_));
         let result = match self.response.clone() {
-            FakeResponse::Normal | FakeResponse::Command(_) => Ok(execute(self)),
+            _ if matches!(request, Request::Timer) => {
+                return self.timers.push((self.now.after(timeout), response));
+            }
+            FakeResponse::Command(applied) if is_write => Ok(Response::Applied(applied)),
+            FakeResponse::Normal | FakeResponse::Command(_) => Ok(self.execute(request)),
             FakeResponse::Fail(kind) => Err(Error::new(kind, "injected error")),
             FakeResponse::UnknownOutcome => {
-                execute(self);
+                self.execute(request);
                 Err(Error::new(ErrorKind::Unavailable, "injected error").with_unknown_outcome())
             }
             FakeResponse::Dropped => return,
         };
-        self.responses.push(Box::new(|| drop(response.send(result))));
+        self.responses.push((response, result));
     }
 
-    fn queue_command_response(
-        &mut self,
-        response: ResponseSender<CommandResponse>,
-        execute: impl FnOnce(&mut Self) -> CommandResponse,
-    ) {
-        match self.response.clone() {
-            FakeResponse::Command(command_response) => {
-                self.responses.push(Box::new(|| drop(response.send(Ok(command_response)))));
+    fn execute(&mut self, request: Request) -> Response {
+        match request {
+            Request::Write(payload) | Request::Compact(payload) => {
+                Response::Applied(self.apply(payload))
             }
-            _ => self.queue_response(response, execute),
+            Request::KeepAlive(lease) => Response::Applied(self.renew(lease)),
+            Request::OpenLease(opening) => Response::Opened(self.open_lease(*opening)),
+            Request::Lookup(lookup) => self.look_up(*lookup),
+            Request::Pin => Response::Pinned(self.machine.mvcc().pin_history()),
+            Request::Read | Request::Transfer(_) | Request::EndSessions => Response::Done,
+            other => panic!("`submit` does not accept {other:?}"),
+        }
+    }
+
+    fn look_up(&self, lookup: Lookup) -> Response {
+        let (machine, revision) = (&self.machine, self.machine.mvcc().revision());
+        match lookup {
+            Lookup::Lease { lease, filter, with_keys } => {
+                let info = self.lease_info(lease, &filter);
+                let keys = (with_keys && info.is_some()).then(|| machine.lease_keys(lease));
+                let keys = keys.transpose().unwrap().unwrap_or_default();
+                Response::Lease(LeaseState { revision, info, keys })
+            }
+            Lookup::Leases { filter, after } => {
+                Response::Leases((revision, machine.leases().page(&filter, after)))
+            }
+            Lookup::Attributes(range) => Response::Attributes(machine.attributes().list(&range)),
+            other => panic!("`submit` does not accept {other:?}"),
         }
     }
 
     fn renew(&mut self, lease: LeaseId) -> CommandResponse {
-        let renew = Command::Renew { leases: vec![lease], scope: Bytes::new() };
+        let renew = Command::Renew { leases: vec![(lease, Index::default())], scope: Bytes::new() };
         match self.apply(renew.encode()) {
-            CommandResponse::Renewed(ttls) if ttls == [None] => {
+            CommandResponse::Renewed(renewed) if renewed == [None] => {
                 CommandResponse::Rejected(Rejection::LeaseNotFound(lease))
             }
             other => other,
@@ -382,24 +361,17 @@ impl FakeNodeState {
     }
 
     fn open_lease(&mut self, opening: LeaseOpening) -> LeaseOpened {
-        let (adopted, response) = match opening {
-            LeaseOpening::Grant(payload) => (None, self.apply(payload)),
-            LeaseOpening::Adopt(lease, payload) => (Some(lease), self.apply(payload)),
+        let lease = match (opening.adopted, self.apply(opening.payload)) {
+            (None, CommandResponse::Granted { lease, .. }) => lease,
+            (Some(lease), CommandResponse::Renewed(renewed)) if renewed[0].is_some() => lease,
+            (Some(lease), CommandResponse::Renewed(_)) => {
+                let rejection = Rejection::LeaseNotFound(lease);
+                return LeaseOpened::Failed(CommandResponse::Rejected(rejection));
+            }
+            (_, response) => return LeaseOpened::Failed(response),
         };
-        let (lease, ttl) = match (adopted, &response) {
-            (None, CommandResponse::Granted { lease, ttl }) => (*lease, *ttl),
-            (Some(lease), CommandResponse::Renewed(ttls)) => match ttls[0] {
-                Some(ttl) => (lease, ttl),
-                None => {
-                    return LeaseOpened::Failed(CommandResponse::Rejected(
-                        Rejection::LeaseNotFound(lease),
-                    ));
-                }
-            },
-            _ => return LeaseOpened::Failed(response),
-        };
-        let ttl = Duration::from_millis(ttl);
-        let Lease { granted_at, scope, .. } = self.machine.leases().get(lease).unwrap();
+        let Lease { granted_at, scope, ttl, .. } = self.machine.leases().get(lease).unwrap();
+        let ttl = Duration::from_millis(*ttl);
         let managed_id = ManagedLeaseId {
             lease,
             grant_index: *granted_at,
@@ -412,9 +384,9 @@ impl FakeNodeState {
         LeaseOpened::Managed(UnclaimedLease::granted(managed))
     }
 
-    fn lease_info(&self, id: LeaseId, scope: &[u8]) -> Option<LeaseInfo> {
+    fn lease_info(&self, id: LeaseId, filter: &LeaseFilter) -> Option<LeaseInfo> {
         let leases = self.machine.leases();
-        let lease = leases.get_visible(id, scope)?;
+        let lease = leases.find(id, filter)?;
         Some(LeaseInfo {
             granted_ttl: Duration::from_millis(lease.ttl),
             remaining_ttl: Duration::from_millis(leases.remaining(lease)),
@@ -443,53 +415,77 @@ impl FakeNodeState {
     }
 }
 
-impl NodeApi for FakeNode {
-    fn submit(&self, request: Request, mode: SubmitMode) -> Result<()> {
+/// Returns the name of a request in the log of the calls.
+fn describe(request: &Request) -> String {
+    match request {
+        Request::Write(_) => "write".to_owned(),
+        Request::Compact(_) => "physical compaction".to_owned(),
+        Request::Pin => "pin".to_owned(),
+        Request::Read => "read".to_owned(),
+        Request::Transfer(to) => format!("transfer to {to}"),
+        Request::KeepAlive(lease) => format!("keep {lease} alive"),
+        Request::OpenLease(opening) => {
+            opening.adopted.map_or("open".to_owned(), |lease| format!("adopt {lease}"))
+        }
+        Request::Lookup(lookup) => match &**lookup {
+            Lookup::Lease { lease, with_keys: false, .. } => format!("lease info of {lease}"),
+            Lookup::Lease { lease, .. } => format!("lease info of {lease} and its keys"),
+            Lookup::Leases { .. } => "list leases".to_owned(),
+            Lookup::Attributes(_) => "attributes".to_owned(),
+            other => panic!("only a client accepts {other:?}"),
+        },
+        Request::Timer => "sleep".to_owned(),
+        Request::EndSessions => "end sessions".to_owned(),
+        Request::ListMembers | Request::MembersChanged(_) | Request::Found(_) | Request::Leave => {
+            panic!("a fake node has no members")
+        }
+    }
+}
+
+impl Backend for FakeNode {
+    fn submit(&self, submission: Submission, mode: SubmitMode) -> Result<()> {
         let mut state = self.state.lock();
-        let (description, timeout) = match &request {
-            Request::Write { timeout, .. } => ("write".to_owned(), *timeout),
-            Request::Compact { timeout, .. } => ("physical compaction".to_owned(), *timeout),
-            Request::ListMembers { .. }
-            | Request::MembersChanged { .. }
-            | Request::Found { .. }
-            | Request::Leave { .. } => {
-                panic!("a fake node has no members")
-            }
-            Request::ListAttributes { .. } => ("attributes".to_owned(), DEFAULT_TIMEOUT),
-            Request::Pin { .. } => ("pin".to_owned(), DEFAULT_TIMEOUT),
-            Request::Read { timeout, .. } => ("read".to_owned(), *timeout),
-            Request::Transfer { to, timeout, .. } => (format!("transfer to {to}"), *timeout),
-            Request::KeepAlive { lease, timeout, .. } => (format!("keep {lease} alive"), *timeout),
-            Request::OpenLease { timeout, opening: LeaseOpening::Grant(_), .. } => {
-                ("open".to_owned(), *timeout)
-            }
-            Request::OpenLease { timeout, opening: LeaseOpening::Adopt(lease, _), .. } => {
-                (format!("adopt {lease}"), *timeout)
-            }
-            Request::LeaseInfo { lease, with_keys, timeout, .. } => {
-                let keys = if *with_keys { " and its keys" } else { "" };
-                (format!("lease info of {lease}{keys}"), *timeout)
-            }
-            Request::ListLeases { .. } => ("list leases".to_owned(), DEFAULT_TIMEOUT),
-            Request::Timer { timeout, .. } => ("sleep".to_owned(), *timeout),
-            Request::EndSessions { .. } => ("end sessions".to_owned(), DEFAULT_TIMEOUT),
-        };
-        state.log.push(format!("{description}, {timeout:?}, {mode:?}"));
+        let Submission { request, timeout, .. } = &submission;
+        state.log.push(format!("{}, {timeout:?}, {mode:?}", describe(request)));
         match state.mode.clone() {
-            FakeMode::Hold | FakeMode::RespondOnLogIo
-                if matches!(request, Request::Timer { .. }) =>
-            {
-                state.respond(request);
-            }
             FakeMode::Reject(kind) => return Err(Error::new(kind, "injected error")),
-            FakeMode::Hold | FakeMode::RespondOnLogIo => state.held_requests.push(request),
-            FakeMode::RespondAtOnce => state.respond(request),
+            FakeMode::Hold | FakeMode::RespondOnLogIo if !matches!(request, Request::Timer) => {
+                state.held_requests.push(submission);
+            }
+            _ => state.respond(submission),
         }
         drop(state);
         self.send_responses();
         Ok(())
     }
 
+    fn local(&self) -> Option<&dyn LocalData> {
+        Some(self)
+    }
+
+    fn watches(&self) -> &dyn WatchSource {
+        &self.watch_hub
+    }
+
+    fn lease_releases(&self) -> &LeaseReleases {
+        &self.lease_releases
+    }
+
+    fn info(&self) -> BackendInfo {
+        let (cluster, term, revision) = (ClusterId::new(9), Term::new(3), self.revision());
+        BackendInfo { cluster, member: MEMBER, term, revision, client: None }
+    }
+
+    fn limits(&self) -> Limits {
+        *self.limits.lock()
+    }
+
+    fn check_open(&self) -> Result<()> {
+        Ok(())
+    }
+}
+
+impl Scheduler for FakeNode {
     fn is_busy(&self) -> bool {
         !self.state.lock().held_requests.is_empty()
     }
@@ -524,21 +520,11 @@ impl NodeApi for FakeNode {
         }
         is_woken()
     }
+}
 
+impl LocalData for FakeNode {
     fn reader(&self) -> Result<&MvccReader> {
         Ok(&self.reader)
-    }
-
-    fn watch_hub(&self) -> &Arc<WatchHub> {
-        &self.watch_hub
-    }
-
-    fn lease_releases(&self) -> &LeaseReleases {
-        &self.lease_releases
-    }
-
-    fn shutdown_error(&self) -> Error {
-        Error::new(ErrorKind::Closed, "the node is closed")
     }
 
     fn leads_alone(&self) -> bool {
@@ -549,19 +535,7 @@ impl NodeApi for FakeNode {
         self.state.lock().staleness.is_some_and(|known| known <= age)
     }
 
-    fn node_info(&self) -> NodeInfo {
-        NodeInfo { cluster: ClusterId::new(9), member: MEMBER, term: Term::new(3) }
-    }
-
     fn member_name(&self, member: NodeId) -> Option<String> {
         Some(self.state.lock().machine.members().get(member)?.name.clone())
-    }
-
-    fn limits(&self) -> Limits {
-        *self.limits.lock()
-    }
-
-    fn unique_number(&self, least: u64) -> u64 {
-        next_unique_number(&self.last_number, least)
     }
 }

@@ -17,11 +17,11 @@ fn count_attempts(
     store: &Store,
     isolation: Isolation,
     meanwhile: impl Fn(),
-    body: impl Fn(&mut Transaction<'_>) -> Result<()>,
+    body: impl AsyncFn(&mut Transaction) -> Result<()>,
 ) -> u32 {
     let first = Cell::new(true);
-    let call = store.transact(|tx| -> Result<_> {
-        body(tx)?;
+    let call = store.transact(async |tx| -> Result<_> {
+        body(tx).await?;
         if first.replace(false) {
             meanwhile();
         }
@@ -34,8 +34,8 @@ fn count_attempts(
 fn rec_27_reads_and_writes_are_one_transaction() {
     let (node, store) = filled_node();
     let done = store
-        .transact(|tx| -> Result<_> {
-            let a = tx.get("a")?.unwrap_or_default();
+        .transact(async |tx| -> Result<_> {
+            let a = tx.get("a").await?.unwrap_or_default();
             tx.put("c", a)?;
             tx.delete("b")?;
             Ok(tx.revision())
@@ -50,15 +50,15 @@ fn rec_27_reads_and_writes_are_one_transaction() {
 #[test]
 fn rec_28_a_body_sees_its_own_writes() {
     let (_, store) = filled_node();
-    let call = store.transact(|tx| -> Result<_> {
+    let call = store.transact(async |tx| -> Result<_> {
         tx.put("a", "9")?;
         tx.delete("b")?;
         tx.put("c", "3")?;
-        assert_eq!(tx.get("a")?.as_deref(), Some(&b"9"[..]));
-        assert_eq!(tx.get("b")?, None);
-        assert_eq!(tx.get("z")?, None);
-        assert_eq!((tx.mod_revision("a")?.get(), tx.mod_revision("z")?.get()), (2, 0));
-        let all = tx.range(..)?;
+        assert_eq!(tx.get("a").await?.as_deref(), Some(&b"9"[..]));
+        assert_eq!(tx.get("b").await?, None);
+        assert_eq!(tx.get("z").await?, None);
+        assert_eq!((tx.mod_revision("a").await?.get(), tx.mod_revision("z").await?.get()), (2, 0));
+        let all = tx.range(..).await?;
         let all: Vec<(&[u8], &[u8])> =
             all.iter().map(|(key, value)| (&key[..], &value[..])).collect();
         assert_eq!(all, [(&b"a"[..], &b"9"[..]), (b"c", b"3")]);
@@ -71,7 +71,7 @@ fn rec_28_a_body_sees_its_own_writes() {
 fn rec_29_a_change_of_a_read_or_written_key_is_a_conflict() {
     let (_, store) = filled_node();
     let level = Isolation::SerializableSnapshot;
-    let read = |tx: &mut Transaction<'_>| tx.get("a").and_then(|_| tx.put("x", "1"));
+    let read = async |tx: &mut Transaction| tx.get("a").await.and_then(|_| tx.put("x", "1"));
     let put = |key: &'static str| {
         let store = store.clone();
         move || drop(store.put(key, "new").wait().unwrap())
@@ -95,7 +95,7 @@ fn rec_29_a_change_of_a_read_or_written_key_is_a_conflict() {
 #[test]
 fn rec_30_weaker_levels_check_less() {
     let (_, store) = filled_node();
-    let read = |tx: &mut Transaction<'_>| tx.get("a").and_then(|_| tx.put("x", "1"));
+    let read = async |tx: &mut Transaction| tx.get("a").await.and_then(|_| tx.put("x", "1"));
     let put = |key: &'static str| {
         let store = store.clone();
         move || drop(store.put(key, "new").wait().unwrap())
@@ -113,16 +113,16 @@ fn rec_31_an_attempt_reads_one_state_at_every_level() {
         [Isolation::SerializableSnapshot, Isolation::Serializable, Isolation::ReadCommitted]
     {
         let attempts = Cell::new(0_u8);
-        let call = store.transact(|tx| -> Result<_> {
+        let call = store.transact(async |tx| -> Result<_> {
             let before = store.get("a").wait()?.kv.unwrap();
             attempts.set(attempts.get() + 1);
-            let a = tx.get("a")?;
+            let a = tx.get("a").await?;
             if attempts.get() == 1 {
                 let change =
                     store.txn().then((crate::Op::put("a", "new"), crate::Op::put("b", "new")));
                 change.wait()?;
             }
-            let (b, all) = (tx.get("b")?, tx.range(..)?);
+            let (b, all) = (tx.get("b").await?, tx.range(..).await?);
             assert_eq!(a.as_deref(), Some(before.value()), "REC-35: a retry sees the new state");
             assert_eq!(all, [("a".into(), a.unwrap()), ("b".into(), b.clone().unwrap())]);
             Ok(b.as_deref() == Some(b"new"))
@@ -138,7 +138,7 @@ fn rec_31_an_attempt_reads_one_state_at_every_level() {
 fn any_change_in_a_range_that_was_read_is_a_conflict() {
     let (_, store) = filled_node();
     let level = Isolation::default();
-    let read = |tx: &mut Transaction<'_>| tx.range("a".."m").and_then(|_| tx.put("x", "1"));
+    let read = async |tx: &mut Transaction| tx.range("a".."m").await.and_then(|_| tx.put("x", "1"));
     let put = |key: &'static str| {
         let store = store.clone();
         move || drop(store.put(key, "new").wait().unwrap())
@@ -154,8 +154,8 @@ fn any_change_in_a_range_that_was_read_is_a_conflict() {
 fn reads_are_checked_without_writes_and_after_an_error() {
     let (node, store) = filled_node();
     let first = Cell::new(true);
-    let read = store.transact(|tx| -> Result<_> {
-        let (a, b) = (tx.get("a")?, tx.get("b")?);
+    let read = store.transact(async |tx| -> Result<_> {
+        let (a, b) = (tx.get("a").await?, tx.get("b").await?);
         if first.replace(false) {
             store.put("a", "9").wait()?;
         }
@@ -167,16 +167,16 @@ fn reads_are_checked_without_writes_and_after_an_error() {
     assert_eq!(node.take_log().last().unwrap(), "log I/O, done: false");
     // REC-33: an error that is based on an old state is not returned.
     let first = Cell::new(true);
-    let failing = store.transact(|tx| -> Result<_> {
+    let failing = store.transact(async |tx| -> Result<_> {
         tx.put("x", "1")?;
-        let a = tx.get("a")?;
+        let a = tx.get("a").await?;
         if first.replace(false) {
             store.put("a", "10").wait()?;
         }
         if a.as_deref() == Some(b"9") { Err(Error::invalid("a is 9")) } else { Ok(()) }
     });
     failing.wait().unwrap();
-    let failing = store.transact(|tx| -> Result<_> {
+    let failing = store.transact(async |tx| -> Result<_> {
         tx.put("y", "1")?;
         Err::<(), _>(Error::invalid("always fails"))
     });
@@ -187,7 +187,7 @@ fn reads_are_checked_without_writes_and_after_an_error() {
 #[test]
 fn a_rollback_writes_nothing_and_returns() {
     let (node, store) = filled_node();
-    let done = store.transact(|tx| -> Result<_> {
+    let done = store.transact(async |tx| -> Result<_> {
         tx.put("c", "3")?;
         tx.rollback();
         Ok("no")
@@ -201,9 +201,9 @@ fn a_rollback_writes_nothing_and_returns() {
 fn attempts_are_bounded() {
     let (_, store) = filled_node();
     let ran = Cell::new(0);
-    let always = store.transact(|tx| -> Result<_> {
+    let always = store.transact(async |tx| -> Result<_> {
         ran.set(ran.get() + 1);
-        tx.get("a")?;
+        tx.get("a").await?;
         store.put("a", "again").wait()?;
         tx.put("x", "1")
     });
@@ -216,26 +216,80 @@ fn attempts_are_bounded() {
 fn a_compaction_causes_another_attempt() {
     let (_, store) = filled_node();
     let first = Cell::new(true);
-    let read = store.transact(|tx| -> Result<_> {
+    let read = store.transact(async |tx| -> Result<_> {
         if first.replace(false) {
             let now = store.put("a", "9").wait()?.header.revision;
             store.compact(now).wait()?;
         }
-        tx.get("a")
+        tx.get("a").await
     });
     let done = read.wait().unwrap();
     assert_eq!((done.attempts, done.value.as_deref()), (2, Some(&b"9"[..])));
 }
 
 #[test]
+fn an_ignored_compaction_causes_another_attempt() {
+    let (_, store) = filled_node();
+    let first = Cell::new(true);
+    let copy = store.transact(async |tx| {
+        if first.replace(false) {
+            let now = store.put("b", "9").wait()?.header.revision;
+            store.compact(now).wait()?;
+        }
+        let a = tx.get("a").await.ok().flatten();
+        tx.put("c", a.unwrap_or_default())
+    });
+    assert_eq!(copy.isolation(Isolation::ReadCommitted).wait().unwrap().attempts, 2);
+    assert_eq!(value(&store, "c").as_deref(), Some(&b"1"[..]));
+}
+
+#[test]
+fn rec_33_a_failed_read_fails_the_call_even_if_the_function_ignores_it() {
+    let (_, store) = filled_node();
+    let restricted = store.restricted(crate::Access::none().read_write(crate::KeyRange::key("c")));
+    for is_range in [false, true] {
+        let copy = restricted.transact(async |tx| {
+            let exists = if is_range {
+                tx.range("a".."b").await.is_ok_and(|kvs| !kvs.is_empty())
+            } else {
+                tx.get("a").await.is_ok_and(|value| value.is_some())
+            };
+            tx.put("c", exists.to_string())
+        });
+        assert_eq!(copy.wait().unwrap_err().kind(), ErrorKind::PermissionDenied);
+    }
+    assert_eq!(value(&store, "c"), None);
+}
+
+/// The compiler rejects all of these if the bound of the function is `AsyncFnMut`.
+#[test]
+fn a_function_that_borrows_or_consumes_variables_can_be_spawned() {
+    fn spawn<T>(task: impl Future<Output = Result<T>> + Send + 'static) -> T {
+        futures_executor::block_on(task).unwrap()
+    }
+    async fn copy(store: &Store, from: &str, to: &str) -> Result<TransactResponse<()>> {
+        let call = store.transact(async |tx| {
+            let value = tx.get(from.to_owned()).await?;
+            tx.put(to.to_owned(), value.unwrap_or_default())
+        });
+        call.await
+    }
+    let (_, store) = fake_node(FakeMode::RespondAtOnce);
+    let (key, handle) = ("a".to_owned(), store.clone());
+    spawn(store.transact(async move |tx| tx.put(key, "1")));
+    spawn(async move { copy(&handle, "a", "b").await });
+    assert_eq!(value(&store, "b").as_deref(), Some(&b"1"[..]));
+}
+
+#[test]
 fn hlp_1_a_scoped_function_reaches_only_its_own_keys() {
     let (_, store) = filled_node();
     let scoped = store.scoped("s/");
-    let done = scoped.transact(|tx| -> Result<_> {
-        assert_eq!(tx.get("a")?, None);
-        assert!(tx.get("").unwrap_err().is_invalid(), "SEL-4");
+    let done = scoped.transact(async |tx| -> Result<_> {
+        assert_eq!(tx.get("a").await?, None);
+        assert!(tx.get("").await.unwrap_err().is_invalid(), "SEL-4");
         tx.put("a", "mine")?;
-        tx.range(..)
+        tx.range(..).await
     });
     assert_eq!(done.wait().unwrap().value, [(Bytes::from("a"), Bytes::from("mine"))]);
     assert_eq!(value(&store, "s/a").as_deref(), Some(&b"mine"[..]));
@@ -245,8 +299,8 @@ fn hlp_1_a_scoped_function_reaches_only_its_own_keys() {
 fn a_transact_call_can_be_awaited() {
     let (_, store) = fake_node(FakeMode::RespondAtOnce);
     let first = Cell::new(true);
-    let done = futures_executor::block_on(store.transact(|tx| -> Result<_> {
-        tx.get("a")?;
+    let done = futures_executor::block_on(store.transact(async |tx| -> Result<_> {
+        tx.get("a").await?;
         if first.replace(false) {
             store.put("a", "1").wait()?;
         }
@@ -259,8 +313,8 @@ fn a_transact_call_can_be_awaited() {
 fn count_runs(
     store: &Store,
     ran: &Cell<u32>,
-) -> Transact<impl FnMut(&mut Transaction<'_>) -> Result<()>, ()> {
-    store.transact(move |tx| -> Result<_> {
+) -> Transact<impl Future<Output = Result<TransactResponse<()>>>> {
+    store.transact(async move |tx| -> Result<_> {
         ran.set(ran.get() + 1);
         tx.put("n", ran.get().to_string())
     })

@@ -2,35 +2,41 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::future::poll_fn;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::Isolation;
+use crate::api::Enqueue;
 use crate::api::Store;
-use crate::api::scope::Scope;
-use crate::api::txn::request_command;
-use crate::coordination::Enqueue;
-use crate::error::Result;
+use crate::api::call::BuiltRequest;
+use crate::api::txn::{TxnRequest, mismatch_error, request_command};
+use crate::backend::Freshness;
+use crate::error::{Error, Result};
 use crate::ids::{LeaseId, Revision};
-use crate::mvcc::{IntoBytes, KeyRange, KeyValue, MvccReader, Query};
+use crate::mvcc::{IntoBytes, KeyRange, KeyValue, Query};
 use crate::state_machine::txn::{
-    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand,
-    TxnCommand,
+    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
+    PutCommand, TxnCommand,
 };
 
 /// Reads and buffers writes for a function of [`Store::transact`](crate::Store::transact).
 ///
-/// All reads see one state of the store, with the function's own writes applied to it.
+/// All reads see one state of the store, with the function's own writes applied to it. On a node
+/// they use the memory of the member. On a client, each read is a request. After a read has failed,
+/// the attempt never commits: the function runs again if the state was compacted, and otherwise the
+/// request fails with the error of the read.
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store, lease: quorate::LeaseId) -> quorate::Result<()> {
 /// use quorate::KeyRange;
 ///
-/// let transact = store.transact(|tx| {
-///     if tx.get("closed")?.is_some() || tx.mod_revision("color")? == tx.revision() {
+/// let transact = store.transact(async |tx| {
+///     if tx.get("closed").await?.is_some() || tx.mod_revision("color").await? == tx.revision() {
 ///         tx.delete("color")?;
 ///     }
-///     for (key, value) in tx.range(KeyRange::prefix("new/"))? {
+///     for (key, value) in tx.range(KeyRange::prefix("new/")).await? {
 ///         tx.put(key.slice(4..), value)?;
 ///     }
 ///     tx.put_leased("members/me", "here", lease)
@@ -39,10 +45,10 @@ use crate::state_machine::txn::{
 /// # Ok(())
 /// # }
 /// ```
-pub struct Transaction<'a> {
-    store: &'a Store,
-    reader: &'a MvccReader,
-    scope: &'a Scope,
+pub struct Transaction {
+    store: Store,
+    /// The timeout of each read. `None` for the `request_timeout`.
+    timeout: Option<Duration>,
     /// The revision at which all reads are done.
     revision: Revision,
     /// The keys that were read, with their modification revision. 0 if the key did not exist.
@@ -51,8 +57,8 @@ pub struct Transaction<'a> {
     writes: BTreeMap<Bytes, BufferedWrite>,
     /// The items to add to queues, in order.
     enqueues: Vec<OpCommand>,
-    /// Whether the revision was compacted, so that the function must run again.
-    is_compacted: bool,
+    /// The error of the first read that has failed. The function may have ignored it.
+    failed_read: Option<Error>,
 }
 
 /// A write that is applied when the transaction commits.
@@ -61,19 +67,18 @@ enum BufferedWrite {
     Delete,
 }
 
-impl<'a> Transaction<'a> {
-    pub(super) fn new(store: &'a Store) -> Result<Self> {
-        let reader = store.node().reader()?;
+impl Transaction {
+    pub(super) fn new(store: &Store, timeout: Option<Duration>) -> Result<Self> {
+        store.check_open()?;
         Ok(Self {
-            revision: reader.revision(),
-            store,
-            reader,
-            scope: store.scope(),
+            store: store.clone(),
+            timeout,
+            revision: store.info().revision,
             reads: BTreeMap::new(),
             ranges: Vec::new(),
             writes: BTreeMap::new(),
             enqueues: Vec::new(),
-            is_compacted: false,
+            failed_read: None,
         })
     }
 
@@ -86,13 +91,13 @@ impl<'a> Transaction<'a> {
     ///
     /// # Errors
     ///
-    /// [`is_invalid`](crate::Error::is_invalid) for an empty key.
-    pub fn get(&mut self, key: impl IntoBytes) -> Result<Option<Bytes>> {
-        let key = self.scope.full_key(key.into_bytes())?;
+    /// The errors of [`Get`](crate::kv::Get).
+    pub async fn get(&mut self, key: impl IntoBytes) -> Result<Option<Bytes>> {
+        let key = self.store.scope().full_key(key.into_bytes())?;
         match self.writes.get(&key) {
             Some(BufferedWrite::Put(value, _)) => Ok(Some(value.clone())),
             Some(BufferedWrite::Delete) => Ok(None),
-            None => Ok(self.read_key(key)?.map(|kv| kv.value_bytes())),
+            None => Ok(self.read_key(key).await?.map(|kv| kv.value_bytes())),
         }
     }
 
@@ -102,10 +107,10 @@ impl<'a> Transaction<'a> {
     ///
     /// # Errors
     ///
-    /// [`is_invalid`](crate::Error::is_invalid) for an empty key.
-    pub fn mod_revision(&mut self, key: impl IntoBytes) -> Result<Revision> {
-        let key = self.scope.full_key(key.into_bytes())?;
-        Ok(self.read_key(key)?.map(|kv| kv.mod_revision()).unwrap_or_default())
+    /// The errors of [`Get`](crate::kv::Get).
+    pub async fn mod_revision(&mut self, key: impl IntoBytes) -> Result<Revision> {
+        let key = self.store.scope().full_key(key.into_bytes())?;
+        Ok(self.read_key(key).await?.map(|kv| kv.mod_revision()).unwrap_or_default())
     }
 
     /// Returns the keys and values of a range, in order, including the writes of this transaction.
@@ -116,15 +121,14 @@ impl<'a> Transaction<'a> {
     ///
     /// # Errors
     ///
-    /// [`is_invalid`](crate::Error::is_invalid) for an empty key.
-    pub fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, Bytes)>> {
-        let range = self.scope.full_range(range.into())?;
-        let query = Query { at: Some(self.revision), ..Query::new(range.clone()) };
-        let page = self.reader.query(&query);
-        let page = page.inspect_err(|error| self.is_compacted |= error.is_compacted())?;
+    /// The errors of [`Get`](crate::kv::Get).
+    pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, Bytes)>> {
+        let range = range.into();
+        let request = self.store.range(range.clone()).at(self.revision).serializable();
+        let range = self.store.scope().full_range(range)?;
         let mut result = BTreeMap::new();
-        for kv in page.kvs {
-            let key = Bytes::copy_from_slice(kv.key());
+        for kv in self.read(request).await?.kvs {
+            let key = self.store.scope().full_key(Bytes::copy_from_slice(kv.key()))?;
             self.reads.insert(key.clone(), kv.mod_revision());
             result.insert(key, kv.value_bytes());
         }
@@ -135,7 +139,8 @@ impl<'a> Transaction<'a> {
             }
         }
         self.ranges.push(range);
-        Ok(result.into_iter().map(|(key, value)| (self.scope.strip_key(&key), value)).collect())
+        let scope = self.store.scope();
+        Ok(result.into_iter().map(|(key, value)| (scope.strip_key(&key), value)).collect())
     }
 
     /// Writes a key when the transaction commits.
@@ -159,7 +164,7 @@ impl<'a> Transaction<'a> {
         value: impl IntoBytes,
         lease: LeaseId,
     ) -> Result<()> {
-        let key = self.scope.full_key(key.into_bytes())?;
+        let key = self.store.scope().full_key(key.into_bytes())?;
         self.writes.insert(key, BufferedWrite::Put(value.into_bytes(), lease));
         Ok(())
     }
@@ -170,7 +175,7 @@ impl<'a> Transaction<'a> {
     ///
     /// [`is_invalid`](crate::Error::is_invalid) for an empty key.
     pub fn delete(&mut self, key: impl IntoBytes) -> Result<()> {
-        let key = self.scope.full_key(key.into_bytes())?;
+        let key = self.store.scope().full_key(key.into_bytes())?;
         self.writes.insert(key, BufferedWrite::Delete);
         Ok(())
     }
@@ -185,7 +190,7 @@ impl<'a> Transaction<'a> {
     /// ```no_run
     /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
     /// let jobs = store.queue("jobs");
-    /// let scheduled = store.transact(|tx| match tx.get("due")? {
+    /// let scheduled = store.transact(async |tx| match tx.get("due").await? {
     ///     Some(job) => tx.delete("due").and_then(|()| tx.enqueue(jobs.enqueue(job))),
     ///     None => Ok(()),
     /// });
@@ -195,7 +200,7 @@ impl<'a> Transaction<'a> {
     /// ```
     #[expect(clippy::needless_pass_by_value, reason = "the request must not be awaited too")]
     pub fn enqueue(&mut self, request: Enqueue) -> Result<()> {
-        self.enqueues.push(request_command(&request, self.store)?);
+        self.enqueues.push(request_command(&request, &self.store)?);
         Ok(())
     }
 
@@ -204,9 +209,9 @@ impl<'a> Transaction<'a> {
     /// ```no_run
     /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
     /// let taken = store
-    ///     .transact(|tx| {
+    ///     .transact(async |tx| {
     ///         tx.put("lock", "me")?;
-    ///         if tx.get("closed")?.is_some() {
+    ///         if tx.get("closed").await?.is_some() {
     ///             tx.rollback();
     ///             return Ok(false);
     ///         }
@@ -221,28 +226,74 @@ impl<'a> Transaction<'a> {
         self.enqueues.clear();
     }
 
-    fn read_key(&mut self, key: Bytes) -> Result<Option<KeyValue>> {
-        let result = self.reader.get(&key, Some(self.revision));
-        let (_, kv) = result.inspect_err(|error| self.is_compacted |= error.is_compacted())?;
-        let mod_revision = kv.as_ref().map(KeyValue::mod_revision).unwrap_or_default();
-        self.reads.insert(key, mod_revision);
+    /// Reads a key, which has the prefix of the scope.
+    async fn read_key(&mut self, key: Bytes) -> Result<Option<KeyValue>> {
+        let request = self.store.get(self.store.scope().strip_key(&key));
+        let kv = self.read(request.at(self.revision).serializable()).await?.kv;
+        self.reads.insert(key, kv.as_ref().map(KeyValue::mod_revision).unwrap_or_default());
         Ok(kv)
     }
 
+    /// Makes a read for the function, and records its failure.
+    async fn read<R: BuiltRequest>(&mut self, request: R) -> Result<R::Response> {
+        let request = match self.timeout {
+            Some(timeout) => request.with_timeout(timeout),
+            None => request,
+        };
+        request.await.inspect_err(|error| {
+            self.failed_read.get_or_insert_with(|| error.duplicate());
+        })
+    }
+
+    /// Reads the keys that are only written, to compare their exact modification revisions.
+    ///
+    /// The condition "no put since the attempt started" would not detect a deletion, because the
+    /// modification revision of a missing key is 0.
+    async fn read_written_keys(&mut self) -> Result<()> {
+        let unread = self.writes.keys().filter(|key| !self.reads.contains_key(*key));
+        let unread: Vec<_> = unread.cloned().collect();
+        if unread.is_empty() {
+            return Ok(());
+        }
+        let responses = self.read_keys(&unread).await?;
+        for (key, response) in unread.into_iter().zip(responses) {
+            let OpCommandResponse::Range { page, .. } = response else {
+                return Err(mismatch_error(&response));
+            };
+            let kv = page.kvs.first();
+            self.reads.insert(key, kv.map(KeyValue::mod_revision).unwrap_or_default());
+        }
+        Ok(())
+    }
+
+    /// Reads keys without their values, in one request.
+    async fn read_keys(&self, keys: &[Bytes]) -> Result<Vec<OpCommandResponse>> {
+        let success = keys.iter().map(|key| {
+            let query = Query::new(KeyRange::key(key.clone()));
+            OpCommand::Range(Query { at: Some(self.revision), keys_only: true, ..query })
+        });
+        let txn = TxnCommand { success: success.collect(), ..TxnCommand::default() };
+        let freshness = Freshness { serializable: true, ..Freshness::default() };
+        let mut request = TxnRequest::new(&self.store, Ok(txn), freshness, self.timeout);
+        Ok(poll_fn(|context| request.poll(context)).await?.responses)
+    }
+
     /// Returns the transaction to commit, or `None` if the revision was compacted.
-    pub(super) fn into_txn(mut self, isolation: Isolation) -> Option<TxnCommand> {
-        if isolation == Isolation::SerializableSnapshot {
-            // Also read the keys that are only written, to compare their exact modification
-            // revisions. The condition "no put since the attempt started" would not detect a
-            // deletion, because the modification revision of a missing key is 0.
-            let unread = self.writes.keys().filter(|key| !self.reads.contains_key(*key));
-            for key in unread.cloned().collect::<Vec<_>>() {
-                self.read_key(key).ok();
-            }
+    pub(super) async fn into_txn(mut self, isolation: Isolation) -> Result<Option<TxnCommand>> {
+        let reads = match self.failed_read.take() {
+            Some(error) => Err(error),
+            None if isolation == Isolation::SerializableSnapshot => self.read_written_keys().await,
+            None => Ok(()),
+        };
+        match reads {
+            Ok(()) => Ok(Some(self.into_command(isolation))),
+            // The response to an empty read tells a client a newer revision for the next attempt.
+            Err(error) if error.is_compacted() => self.read_keys(&[]).await.map(|_| None),
+            Err(error) => Err(error),
         }
-        if self.is_compacted {
-            return None;
-        }
+    }
+
+    fn into_command(self, isolation: Isolation) -> TxnCommand {
         let mut compares = Vec::new();
         let mut add_compare = |range: KeyRange, operator, revision| {
             compares.push(CompareCondition {
@@ -268,15 +319,12 @@ impl<'a> Transaction<'a> {
                 OpCommand::Delete(DeleteCommand { range: KeyRange::key(key), prev: false })
             }
         });
-        Some(TxnCommand {
-            compares,
-            success: success.chain(self.enqueues).collect(),
-            failure: Vec::new(),
-        })
+        let success = success.chain(self.enqueues).collect();
+        TxnCommand { compares, success, failure: Vec::new() }
     }
 }
 
-impl fmt::Debug for Transaction<'_> {
+impl fmt::Debug for Transaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Transaction")
             .field("revision", &self.revision)

@@ -5,15 +5,15 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{fmt, mem};
 
-use super::{TxnOp, TxnOps, TxnResponse};
+use super::{Fence, TxnOp, TxnOps, TxnResponse};
 use crate::api::Store;
 use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, yield_now};
 use crate::api::kv::write_error;
-use crate::api::operation::{Freshness, Read, ReadQuery, read_in_steps};
+use crate::api::operation::Read;
 use crate::api::response::Header;
-use crate::coordination::wait_queue::WaitQueueEntry;
+use crate::backend::Freshness;
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::{MvccReader, STEP_KEYS};
+use crate::mvcc::STEP_KEYS;
 use crate::state_machine::txn::{RangeReads, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{Command, CommandResponse};
 
@@ -24,7 +24,7 @@ pub(crate) struct TxnCall<T, E> {
     pub(super) freshness: Freshness,
     pub(crate) timeout: Option<Duration>,
     /// The lock that must be held when the transaction commits: see `LockGuard::txn`.
-    pub(super) guard: Option<Arc<WaitQueueEntry>>,
+    pub(super) guard: Option<Arc<Fence>>,
     /// `None` before the first call of `wait` or `poll`.
     pub(super) request: Option<TxnRequest>,
 }
@@ -58,7 +58,7 @@ impl TxnRequest {
             timeout.into_iter().for_each(|timeout| call.set_timeout(timeout));
             call
         }
-        let max_ops = store.node().limits().max_txn_ops;
+        let max_ops = store.limits().max_txn_ops;
         let txn = txn.and_then(|txn| txn.check(max_ops, store.scope().prefix_len()).map(|()| txn));
         match txn {
             Ok(txn) if txn.is_read_only() => {
@@ -106,16 +106,34 @@ impl<T: TxnOps, E: TxnOps> TxnCall<T, E> {
         result.map(|result| self.convert_response(result?))
     }
 
+    pub(in crate::api) fn store(&self) -> &Store {
+        &self.store
+    }
+
+    pub(in crate::api) fn to_command(&self) -> Result<TxnCommand> {
+        let txn = self.op.to_command(&self.store)?;
+        match &self.guard {
+            Some(fence) => fence.guard_txn(txn),
+            None => Ok(txn),
+        }
+    }
+
+    /// Converts the response to [`to_command`](Self::to_command). Runs its reads without yielding.
+    pub(in crate::api) fn convert_applied(
+        &self,
+        response: CommandResponse,
+    ) -> Result<TxnResponse<T::Response, E::Response>> {
+        let (mut response, mut reads) = (txn_response(response)?, RangeReads::default());
+        while !continue_reads(&mut reads, &mut response)? {}
+        self.convert_response(response)
+    }
+
     fn request_mut(&mut self) -> &mut TxnRequest {
-        let Self { store, op, freshness, timeout, guard, request } = self;
-        request.get_or_insert_with(|| {
-            let txn = op.to_command(store);
-            let txn = match guard {
-                Some(entry) => txn.and_then(|txn| entry.guard_txn(txn)),
-                None => txn,
-            };
-            TxnRequest::new(store, txn, *freshness, *timeout)
-        })
+        if self.request.is_none() {
+            let txn = self.to_command();
+            self.request = Some(TxnRequest::new(&self.store, txn, self.freshness, self.timeout));
+        }
+        self.request.as_mut().expect("the request was just created")
     }
 
     fn convert_response(
@@ -123,25 +141,12 @@ impl<T: TxnOps, E: TxnOps> TxnCall<T, E> {
         response: TxnCommandResponse,
     ) -> Result<TxnResponse<T::Response, E::Response>> {
         let response = match &self.guard {
-            Some(entry) => entry.unwrap_guarded(response)?,
+            Some(fence) => fence.unwrap_guarded(response)?,
             None => response,
         };
         let header = Header::new(&self.store, response.revision);
         let branch = self.op.convert_response(response, &self.store)?;
         Ok(TxnResponse { header, branch })
-    }
-}
-
-impl ReadQuery for TxnCommand {
-    type Response = TxnCommandResponse;
-
-    /// Does nothing: the keys have the prefix of the scope already.
-    fn prepare(&mut self, _: &Store) -> Result<()> {
-        Ok(())
-    }
-
-    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<TxnCommandResponse>> {
-        read_in_steps(store, reader, self, |_, response| response)
     }
 }
 
@@ -161,22 +166,33 @@ impl Method for TxnMethod {
         _: &Store,
         response: CommandResponse,
     ) -> Result<Steps<TxnCommandResponse>> {
-        let CommandResponse::Txn(mut response) = response else {
-            return Err(write_error("transaction", response));
-        };
-        let mut reads = RangeReads::default();
-        if continue_reads(&mut reads, &mut response)? {
-            return Ok(Steps::Done(response));
-        }
-        Ok(Steps::of(async move {
-            loop {
-                yield_now().await;
-                if continue_reads(&mut reads, &mut response)? {
-                    return Ok(response);
-                }
-            }
-        }))
+        complete_reads(txn_response(response)?)
     }
+}
+
+fn txn_response(response: CommandResponse) -> Result<TxnCommandResponse> {
+    match response {
+        CommandResponse::Txn(response) => Ok(response),
+        other => Err(write_error("transaction", other)),
+    }
+}
+
+/// Runs the first step of the reads that the state machine has deferred, and returns the others.
+pub(crate) fn complete_reads(
+    mut response: TxnCommandResponse,
+) -> Result<Steps<TxnCommandResponse>> {
+    let mut reads = RangeReads::default();
+    if continue_reads(&mut reads, &mut response)? {
+        return Ok(Steps::Done(response));
+    }
+    Ok(Steps::of(async move {
+        loop {
+            yield_now().await;
+            if continue_reads(&mut reads, &mut response)? {
+                return Ok(response);
+            }
+        }
+    }))
 }
 
 /// Runs a step of the reads that the state machine has deferred. Returns whether none is left.

@@ -9,24 +9,25 @@
 
 mod call;
 mod compare;
+mod fence;
 mod ops;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use self::call::complete_reads;
 pub(super) use self::call::{TxnCall, TxnRequest};
 pub use self::compare::{Compare, Operand};
+pub(crate) use self::fence::{Fence, FenceChanged};
 pub(super) use self::ops::request_command;
 pub(super) use self::ops::{BranchCommands, BranchOps, BranchResponses, impl_and_as_pair};
 pub use self::ops::{Op, OpResponse, TxnOps};
 pub(crate) use self::ops::{OpMethod, mismatch_error};
 use super::call::impl_call;
-use super::operation::Freshness;
 use super::response::Header;
 use crate::api::Store;
-use crate::coordination::wait_queue::WaitQueueEntry;
+use crate::backend::Freshness;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
@@ -256,13 +257,6 @@ impl Txn {
         let (op, freshness) = (TxnOp::default(), Freshness::default());
         let (timeout, guard, request) = (None, None, None);
         Self { call: TxnCall { store: store.clone(), op, freshness, timeout, guard, request } }
-    }
-
-    /// Creates a transaction that commits only while `entry` is held.
-    pub(crate) fn guarded(entry: &Arc<WaitQueueEntry>) -> Self {
-        let mut txn = entry.store.txn();
-        txn.call.guard = Some(Arc::clone(entry));
-        txn
     }
 }
 

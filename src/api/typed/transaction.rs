@@ -17,23 +17,23 @@ use crate::mvcc::{IntoBytes, KeyRange};
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// let counted = store.transact(|tx| {
+/// let counted = store.transact(async |tx| {
 ///     let mut counters = tx.typed::<u64>();
-///     let visits = counters.get("visits")?.unwrap_or(0);
+///     let visits = counters.get("visits").await?.unwrap_or(0);
 ///     counters.put("visits", &(visits + 1))
 /// });
 /// counted.await?;
 /// # Ok(())
 /// # }
 /// ```
-pub struct TypedTransaction<'t, 'a, T, C = Json> {
-    tx: &'t mut Transaction<'a>,
+pub struct TypedTransaction<'t, T, C = Json> {
+    tx: &'t mut Transaction,
     codec: PhantomData<fn() -> (T, C)>,
 }
 
-impl<'a> Transaction<'a> {
+impl Transaction {
     /// Returns a view of this transaction whose values have the type `T` and are stored as JSON.
-    pub fn typed<T>(&mut self) -> TypedTransaction<'_, 'a, T>
+    pub fn typed<T>(&mut self) -> TypedTransaction<'_, T>
     where
         T: serde::Serialize + serde::de::DeserializeOwned,
     {
@@ -41,20 +41,20 @@ impl<'a> Transaction<'a> {
     }
 
     /// Returns a view of this transaction whose values have the type `T`, encoded by `C`.
-    pub fn typed_with<T, C: Codec<T>>(&mut self) -> TypedTransaction<'_, 'a, T, C> {
+    pub fn typed_with<T, C: Codec<T>>(&mut self) -> TypedTransaction<'_, T, C> {
         TypedTransaction { tx: self, codec: PhantomData }
     }
 }
 
-impl<T, C: Codec<T>> TypedTransaction<'_, '_, T, C> {
+impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     /// Returns the decoded value of a key.
     ///
     /// # Errors
     ///
     /// [`is_undecodable`](crate::Error::is_undecodable), and the errors of [`Transaction::get`].
-    pub fn get(&mut self, key: impl IntoBytes) -> Result<Option<T>> {
+    pub async fn get(&mut self, key: impl IntoBytes) -> Result<Option<T>> {
         let key = key.into_bytes();
-        self.tx.get(key.clone())?.map(|value| Self::decode(&key, &value)).transpose()
+        self.tx.get(key.clone()).await?.map(|value| Self::decode(&key, &value)).transpose()
     }
 
     /// Returns the keys and decoded values of a range, in order.
@@ -62,8 +62,8 @@ impl<T, C: Codec<T>> TypedTransaction<'_, '_, T, C> {
     /// # Errors
     ///
     /// [`is_undecodable`](crate::Error::is_undecodable), and the errors of [`Transaction::range`].
-    pub fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, T)>> {
-        let pairs = self.tx.range(range)?.into_iter();
+    pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, T)>> {
+        let pairs = self.tx.range(range).await?.into_iter();
         pairs.map(|(key, value)| Self::decode(&key, &value).map(|value| (key, value))).collect()
     }
 
@@ -90,7 +90,7 @@ impl<T, C: Codec<T>> TypedTransaction<'_, '_, T, C> {
     }
 }
 
-impl<T, C> fmt::Debug for TypedTransaction<'_, '_, T, C> {
+impl<T, C> fmt::Debug for TypedTransaction<'_, T, C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("TypedTransaction").field(&self.tx).finish()
     }

@@ -49,6 +49,8 @@ pub enum WatchEnd {
     Closed,
     /// The node has halted because of this error.
     Halted(std::sync::Arc<Error>),
+    /// The member has refused the watcher of a client, for example because it lacks the access.
+    Failed(std::sync::Arc<Error>),
 }
 
 /// The compaction that has ended a watcher, and a way to continue.
@@ -88,7 +90,7 @@ impl fmt::Display for WatchEnd {
             }
             Self::NoLeader => f.write_str("the member has had no leader for too long"),
             Self::Closed => f.write_str("the node is closed"),
-            Self::Halted(error) => write!(f, "{error}"),
+            Self::Halted(error) | Self::Failed(error) => write!(f, "{error}"),
         }
     }
 }
@@ -105,7 +107,7 @@ impl From<WatchEnd> for Error {
             }
             WatchEnd::NoLeader => Self::new(ErrorKind::Unavailable, text),
             WatchEnd::Closed => Self::new(ErrorKind::Closed, text),
-            WatchEnd::Halted(error) => error.duplicate(),
+            WatchEnd::Halted(error) | WatchEnd::Failed(error) => error.duplicate(),
         }
     }
 }

@@ -1,12 +1,15 @@
 //! Requests that read a range and then watch it for later changes.
 
+use bytes::Bytes;
+
 use super::{Watch, Watcher};
 use crate::api::Store;
-use crate::api::call::Steps;
+use crate::api::call::{FromResponse, Steps};
 use crate::api::operation::{Operation, Read, ReadQuery, read_in_steps};
 use crate::api::response::Header;
+use crate::backend::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Response};
 use crate::error::Result;
-use crate::mvcc::{KeyValue, MvccReader};
+use crate::mvcc::{KeyValue, MvccReader, RangePage};
 
 /// A request that reads a range and then watches it for later changes, without a gap.
 ///
@@ -79,13 +82,45 @@ impl ReadQuery for ListQuery {
     }
 
     fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<Listing>> {
-        let mut watcher = match self.watcher.take() {
-            Some(watcher) => watcher,
-            None => self.watch.start()?,
-        };
+        let mut watcher = self.watcher.take().expect("`prepare` has started the watcher");
         read_in_steps(store, reader, &watcher.list_query(), move |store, page| {
             let (revision, kvs) = watcher.continue_after(page);
             Listing { header: Header::new(store, revision), kvs, watcher }
         })
+    }
+
+    fn to_lookup(&self, freshness: Freshness) -> Lookup {
+        Lookup::Chunk { query: self.first_chunk(), freshness }
+    }
+
+    /// A client reads in chunks, because the size of one response is limited.
+    fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<Listing>> {
+        let mut watcher = self.watcher.take().expect("`prepare` has started the watcher");
+        let ChunkPage { revision, mut kvs, mut more } = ChunkPage::from_response(response)?;
+        // The member keeps the later changes for the watcher while the other chunks are read.
+        watcher.continue_after(RangePage { revision, kvs: Vec::new(), more, count: 0 });
+        let (store, first) = (store.clone(), self.first_chunk());
+        Ok(Steps::of(async move {
+            while more {
+                let after = kvs.last().map(|kv| Bytes::copy_from_slice(kv.key()));
+                let query = ChunkQuery { at: Some(revision), after, ..first.clone() };
+                let freshness = Freshness { serializable: true, ..Freshness::default() };
+                let request = Request::lookup(Lookup::Chunk { query, freshness });
+                let response = store.start(request, store.limits().request_timeout)?.await?;
+                let page = ChunkPage::from_response(response)?;
+                more = page.more && !page.kvs.is_empty();
+                kvs.extend(page.kvs);
+            }
+            let (header, kvs) = (Header::new(&store, revision), store.scope().strip_kvs(kvs));
+            Ok(Listing { header, kvs, watcher })
+        }))
+    }
+}
+
+impl ListQuery {
+    /// Returns the query for as many keys as the member sends at once.
+    fn first_chunk(&self) -> ChunkQuery {
+        let (range, max_keys, max_bytes) = (self.watch.spec.range.clone(), usize::MAX, usize::MAX);
+        ChunkQuery { range, at: None, after: None, max_keys, max_bytes, keys_only: false }
     }
 }

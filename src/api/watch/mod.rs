@@ -43,7 +43,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Revision, WatchId};
 use crate::mvcc::KeyRange;
 pub use crate::watch_hub::WatchCanceller;
-use crate::watch_hub::{Notifier, WatchCursor, WatchSpec};
+use crate::watch_hub::{EventCursor, Notifier, WatchSpec};
 
 /// A builder for a [`Watcher`], created by [`Store::watch`].
 ///
@@ -89,9 +89,14 @@ impl Watch {
         Self { store: store.clone(), spec: WatchSpec::new(range), id: None }
     }
 
+    /// Creates a watch whose range includes the prefix of the handle.
+    pub(crate) fn from_spec(store: &Store, spec: WatchSpec) -> Self {
+        Self { store: store.clone(), spec, id: None }
+    }
+
     /// Creates a watch with the range and the options of a watcher, from the current revision on.
-    fn from_cursor(store: &Store, cursor: &WatchCursor) -> Self {
-        Self { store: store.clone(), spec: cursor.spec(), id: None }
+    fn from_cursor(store: &Store, cursor: &dyn EventCursor) -> Self {
+        Self::from_spec(store, cursor.spec())
     }
 
     /// Sets the first revision whose changes are delivered.
@@ -167,7 +172,9 @@ impl Watch {
 
     /// Starts the watcher.
     ///
-    /// This is a local operation that sends no request: the watcher shows the state of this member.
+    /// This does not wait: the watcher shows the state of this member. On a client, it begins after
+    /// the highest revision that the client has seen, and ends with [`WatchEnd::Failed`] if the
+    /// member refuses it.
     ///
     /// # Errors
     ///
@@ -191,9 +198,8 @@ impl Watch {
         Operation::read(&store, ListQuery::new(self))
     }
 
-    fn open_cursor(&self, notifier: Notifier) -> Result<WatchCursor> {
-        let node = self.store.node();
-        node.reader()?;
+    pub(crate) fn open_cursor(&self, notifier: Notifier) -> Result<Box<dyn EventCursor>> {
+        self.store.check_open()?;
         let range = &self.spec.range;
         range.check()?;
         if range.end().is_some_and(|end| end <= range.start()) {
@@ -201,10 +207,11 @@ impl Watch {
             let text = format!("cannot watch an empty range: {range:?}");
             return Err(Error::invalid(text));
         }
-        let watch_hub = node.watch_hub();
-        if self.spec.needs_leader && !watch_hub.has_leader() {
+        self.store.scope().check_read(range)?;
+        let watches = self.store.backend().watches();
+        if self.spec.needs_leader && !watches.has_leader() {
             return Err(Error::new(ErrorKind::Unavailable, "no leader is known to this member"));
         }
-        Ok(watch_hub.watch(&self.spec, notifier))
+        watches.watch(&self.spec, notifier)
     }
 }

@@ -2,13 +2,11 @@
 
 use std::iter::FusedIterator;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use super::WatchEnd;
 use crate::api::Store;
-use crate::api::call::block_on;
 
 /// A source of items that ends with a [`WatchEnd`].
 pub trait Pull: Unpin {
@@ -55,7 +53,7 @@ pub trait Pull: Unpin {
     /// Returns the next item if one is available, including all changes that are readable now.
     fn pull(&mut self) -> Result<Option<Self::Item>, WatchEnd> {
         // A write can be acknowledged before the watchers of its keys are notified.
-        self.store().node().watch_hub().catch_up();
+        self.store().backend().watches().catch_up();
         self.pull_matched(None)
     }
 
@@ -77,13 +75,13 @@ pub trait Pull: Unpin {
     }
 
     fn pull_timeout(&mut self, timeout: Duration) -> Result<Option<Self::Item>, WatchEnd> {
-        let node = Arc::clone(self.store().node());
-        block_on(&*node, Some(timeout), |context| self.poll_item(context)).transpose()
+        let store = self.store().clone();
+        store.block_on(Some(timeout), |context| self.poll_item(context)).transpose()
     }
 
     fn pull_blocking(&mut self) -> Option<Result<Self::Item, WatchEnd>> {
-        let node = Arc::clone(self.store().node());
-        block_on(&*node, None, |context| self.poll_stream(context)).flatten()
+        let store = self.store().clone();
+        store.block_on(None, |context| self.poll_stream(context)).flatten()
     }
 }
 

@@ -11,7 +11,7 @@ use super::{Watch, WatchBatch, WatchEnd, watcher};
 use crate::api::{Scope, Store};
 use crate::error::Error;
 use crate::ids::{Revision, WatchId};
-use crate::watch_hub::{Notifier, NotifierQueue, WatchCursor, WatchProgress};
+use crate::watch_hub::{EventCursor, Notifier, NotifierQueue, WatchProgress};
 
 /// The number of watchers without events that a call polls before it lets other tasks run.
 const MAX_EMPTY_POLLS: usize = 256;
@@ -60,16 +60,18 @@ pub struct WatchSet {
     /// The ID that the node has assigned to `queue`.
     queue_id: u64,
     queue: Arc<NotifierQueue>,
-    watchers: BTreeMap<WatchId, Box<WatchSetEntry>>,
+    watchers: BTreeMap<WatchId, WatchSetEntry>,
     /// The first candidate for the next automatic ID.
     next_id: u64,
     progress: ProgressRequest,
+    /// The revision that a client must at least report: that of the request, or of a later batch.
+    progress_goal: Revision,
     end_state: WatchEndState,
 }
 
 /// One watcher of a set.
 struct WatchSetEntry {
-    cursor: WatchCursor,
+    cursor: Box<dyn EventCursor>,
     /// The scope of the watch, which may differ from that of the set.
     scope: Scope,
 }
@@ -101,7 +103,7 @@ pub enum WatchUpdate {
 
 impl WatchSet {
     pub(crate) fn new(store: &Store) -> Self {
-        let (queue_id, queue) = store.node().watch_hub().add_queue();
+        let (queue_id, queue) = store.backend().watches().add_queue();
         Self {
             store: store.clone(),
             queue_id,
@@ -109,6 +111,7 @@ impl WatchSet {
             watchers: BTreeMap::new(),
             next_id: 0,
             progress: ProgressRequest::default(),
+            progress_goal: Revision::default(),
             end_state: WatchEndState::default(),
         }
     }
@@ -171,7 +174,7 @@ impl WatchSet {
             self.next_id = id.get() + 1;
         }
         let scope = watch.store.scope().clone();
-        self.watchers.insert(id, Box::new(WatchSetEntry { cursor, scope }));
+        self.watchers.insert(id, WatchSetEntry { cursor, scope });
         Ok(id)
     }
 
@@ -191,6 +194,7 @@ impl WatchSet {
     /// to an empty set has no effect.
     pub fn request_progress(&mut self) {
         if !self.watchers.is_empty() {
+            self.progress_goal = self.store.info().revision;
             self.progress = ProgressRequest::Requested;
         }
     }
@@ -235,10 +239,11 @@ impl WatchSet {
         // The watcher may have been cancelled after its notification.
         let Some(entry) = self.watchers.get_mut(&id) else { return PullResult::Pending };
         let output = entry.cursor.poll(waker);
-        match watcher::convert_output(&self.store, &entry.scope, output, &entry.cursor) {
+        match watcher::convert_output(&self.store, &entry.scope, output, &*entry.cursor) {
             PullResult::Item(batch) => {
                 // If the watcher has more to deliver, it goes to the end of the queue.
                 entry.cursor.requeue();
+                self.progress_goal = self.progress_goal.max(batch.revision());
                 PullResult::Item(WatchUpdate::Batch(id, batch))
             }
             PullResult::Pending => PullResult::Pending,
@@ -264,7 +269,12 @@ impl WatchSet {
             return None;
         }
         // No watcher has delivered an event after this revision, so a notification can report it.
-        let matched = self.store.node().watch_hub().catch_up();
+        let newest = self.store.backend().watches().catch_up();
+        // The watchers of a client may never catch up with the revisions of its other responses.
+        let has_goal =
+            self.store.backend().local().is_none() && self.progress == ProgressRequest::Requested;
+        let matched = if has_goal { self.progress_goal } else { newest };
+        self.progress_goal = matched;
         if let ProgressRequest::BlockedBy(id) = self.progress {
             let entry = self.watchers.get_mut(&id);
             if entry.is_some_and(|entry| {
@@ -298,7 +308,7 @@ impl Pull for WatchSet {
 
     fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<WatchUpdate> {
         for _ in 0..MAX_EMPTY_POLLS {
-            if self.store.node().watch_hub().is_shut_down() {
+            if self.store.backend().watches().is_shut_down() {
                 return PullResult::End(watcher::node_end(&self.store));
             }
             if let Some(id) = self.queue.next(waker) {
@@ -312,7 +322,7 @@ impl Pull for WatchSet {
             }
             // If the queue was notified in the meantime, a watcher has more to deliver or the node
             // has shut down, so try again.
-            if self.queue.is_quiet() && !self.store.node().watch_hub().is_shut_down() {
+            if self.queue.is_quiet() && !self.store.backend().watches().is_shut_down() {
                 return PullResult::Pending;
             }
         }
@@ -332,7 +342,7 @@ impl_stream!(WatchSet);
 
 impl Drop for WatchSet {
     fn drop(&mut self) {
-        self.store.node().watch_hub().remove_queue(self.queue_id);
+        self.store.backend().watches().remove_queue(self.queue_id);
     }
 }
 

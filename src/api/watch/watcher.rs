@@ -6,11 +6,12 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use super::pull::{Next, Pull, PullResult, WatchEndState, WatchIter, impl_stream};
-use super::{Watch, WatchBatch, WatchCompacted, WatchEnd};
+use super::{Listing, Watch, WatchBatch, WatchCompacted, WatchEnd};
+use crate::api::call::StepsLeft;
 use crate::api::{Scope, Store};
 use crate::ids::{Revision, WatchId};
 use crate::mvcc::{Event, KeyValue, Query, RangePage};
-use crate::watch_hub::{CursorOutput, WatchCanceller, WatchCursor};
+use crate::watch_hub::{CursorOutput, EventCursor, WatchCanceller};
 
 /// Delivers every change in a key range exactly once and in order.
 ///
@@ -53,14 +54,16 @@ use crate::watch_hub::{CursorOutput, WatchCanceller, WatchCursor};
 pub struct Watcher {
     store: Store,
     id: WatchId,
-    cursor: WatchCursor,
+    cursor: Box<dyn EventCursor>,
     end_state: WatchEndState,
+    /// On a client, the pending request of [`poll_relist`](Self::poll_relist).
+    relisting: Option<StepsLeft<Listing>>,
 }
 
 impl Watcher {
-    pub(super) fn new(watch: &Watch, cursor: WatchCursor) -> Self {
+    pub(super) fn new(watch: &Watch, cursor: Box<dyn EventCursor>) -> Self {
         let (store, id) = (watch.store.clone(), watch.id.unwrap_or_default());
-        Self { store, id, cursor, end_state: WatchEndState::default() }
+        Self { store, id, cursor, end_state: WatchEndState::default(), relisting: None }
     }
 
     /// Returns the next batch, or `None` after the end.
@@ -127,7 +130,7 @@ impl Watcher {
 
     /// Returns the query for the keys of the range at the current revision.
     pub(crate) fn list_query(&self) -> Query {
-        Query::new(self.cursor.range())
+        Query::new(self.cursor.spec().range)
     }
 
     /// Makes the watcher continue after the result of its `list_query`, and returns the keys.
@@ -139,11 +142,35 @@ impl Watcher {
     }
 
     /// Reads the range again and continues from there, after a compaction has removed changes.
-    pub(crate) fn relist(&mut self) -> crate::Result<(Revision, Vec<KeyValue>)> {
-        let mut watcher = Watch::from_cursor(&self.store, &self.cursor).start()?;
-        let listed = watcher.continue_after(self.store.node().reader()?.query(&self.list_query())?);
+    ///
+    /// On a node, the result is ready at once.
+    pub(crate) fn poll_relist(
+        &mut self,
+        waker: Option<&Waker>,
+    ) -> Poll<crate::Result<(Revision, Vec<KeyValue>)>> {
+        let watch = Watch::from_cursor(&self.store, &*self.cursor);
+        if let Some(reader) = self.store.local_reader()? {
+            let mut watcher = watch.start()?;
+            let listed = watcher.continue_after(reader.query(&self.list_query())?);
+            *self = watcher;
+            return Poll::Ready(Ok(listed));
+        }
+        let list = || {
+            StepsLeft::new(async move {
+                loop {
+                    match watch.clone().list().serializable().timeout(Duration::MAX).await {
+                        Err(error) if error.is_compacted() || error.is_timeout() => {}
+                        result => return result,
+                    }
+                }
+            })
+        };
+        let mut context = Context::from_waker(waker.unwrap_or(Waker::noop()));
+        let result = ready!(self.relisting.get_or_insert_with(list).poll(&mut context));
+        self.relisting = None;
+        let Listing { header, kvs, watcher } = result?;
         *self = watcher;
-        Ok(listed)
+        Poll::Ready(Ok((header.revision, kvs)))
     }
 
     /// Returns the next batch if one is available. The newest changes may still be missing.
@@ -181,7 +208,7 @@ impl Pull for Watcher {
 
     fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<WatchBatch> {
         let output = self.cursor.poll(waker);
-        convert_output(&self.store, self.store.scope(), output, &self.cursor)
+        convert_output(&self.store, self.store.scope(), output, &*self.cursor)
     }
 
     fn store(&self) -> &Store {
@@ -200,7 +227,7 @@ pub(super) fn convert_output(
     store: &Store,
     scope: &Scope,
     output: CursorOutput,
-    cursor: &WatchCursor,
+    cursor: &dyn EventCursor,
 ) -> PullResult<WatchBatch> {
     PullResult::End(match output {
         CursorOutput::Events { events, upto, fragment } => {
@@ -218,20 +245,21 @@ pub(super) fn convert_output(
         }
         CursorOutput::NoLeader => WatchEnd::NoLeader,
         CursorOutput::Cancelled => WatchEnd::Cancelled,
+        CursorOutput::Failed(error) => WatchEnd::Failed(error),
         CursorOutput::ShutDown => node_end(store),
     })
 }
 
 /// Returns the reason for the end of a watcher after its node has shut down.
 pub(crate) fn node_end(store: &Store) -> WatchEnd {
-    let error = store.node().shutdown_error();
+    let error = store.shutdown_error();
     if error.is_halted() { WatchEnd::Halted(Arc::new(error)) } else { WatchEnd::Closed }
 }
 
 impl fmt::Debug for Watcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Watcher")
-            .field("watch", &Watch::from_cursor(&self.store, &self.cursor))
+            .field("watch", &Watch::from_cursor(&self.store, &*self.cursor))
             .field("id", &self.id)
             .field("next_revision", &self.next_revision())
             .field("end_state", &self.end_state)

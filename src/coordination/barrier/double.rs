@@ -1,21 +1,20 @@
 //! Double barriers: a fixed number of participants enter together and leave together.
 
 use std::ops::Deref;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::wait_for_event;
 use crate::api::call::{Call, CallContext};
-use crate::api::{Compare, Op, Store};
+use crate::api::{Compare, KeyValue, Op, Session, SessionRef, Store};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::wait_queue::{
-    EnterOptions, WaitQueue, WaitQueueView, directory, entry_suffix, is_entry_of_any_wait_queue,
-    key_range,
+    EnterOptions, ReadMode, Selection, WaitQueue, WaitQueueChanged, WaitQueueEntry, directory,
+    entry_suffix, is_entry_of_any_wait_queue, key_range,
 };
-use crate::coordination::{Session, SessionRef};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
-use crate::mvcc::KeyValue;
 
 /// A barrier that a fixed number of participants enter together and leave together.
 ///
@@ -88,7 +87,7 @@ impl DoubleBarrier {
         if self.count == 0 {
             return Err(Error::invalid("the count of the barrier is 0: it must be at least 1"));
         }
-        let (count, limit) = (self.count, self.store.node().limits().max_txn_ops);
+        let (count, limit) = (self.count, self.store.limits().max_txn_ops);
         if count > limit {
             let text = format!("the barrier count is too large: {count} (max_txn_ops is {limit})");
             return Err(Error::new(ErrorKind::TooLarge, text));
@@ -127,25 +126,23 @@ impl DoubleBarrierKeys {
                 result => break result?,
             }
         };
-        let (_, rejection) = guard.entry().inspect(|view| self.rejection(view, guard.token()))?;
-        if let Some(error) = rejection {
+        if let Some(error) = self.rejection(guard.entry(), guard.token()).await? {
             // If this fails, the node deletes the entry in the background.
             drop(guard.leave(context).await);
             return Err(error);
         }
         loop {
-            let (revision, others) = guard.entry().inspect(|view| self.all_others(view))?;
-            let ready = self.queue.store.get(self.ready_key.clone()).serializable().await?;
-            if let Some(kv) = ready.kv {
+            let (revision, others) = self.all_others(guard.entry()).await?;
+            if let Some(kv) = self.read_ready_key().await? {
                 return Ok(BarrierGuard { guard, keys: self, opened_at: kv.create_revision() });
             }
             let Some(others) = others else {
                 let opened = self.queue.store.watch(self.ready_key.clone()).no_deletes();
-                guard.entry().changed_after(revision)?.or_event(opened, |_| true)?.await?;
+                WaitQueueChanged::new(guard.entry(), revision)?.or_event(opened, |_| true)?.await?;
                 continue;
             };
-            // If a participant has left, the barrier does not open. This member has then applied
-            // the deletion of that participant's entry: check again.
+            // If a participant has left, the barrier does not open. The next read then sees the
+            // deletion of that participant's entry: check again.
             if let Some(opened_at) = self.open(&guard, &others).await? {
                 return Ok(BarrierGuard { guard, keys: self, opened_at });
             }
@@ -156,12 +153,18 @@ impl DoubleBarrierKeys {
     ///
     /// This depends only on the participants that were in the barrier just before that revision.
     /// All members read the same ones, so no more than `count` participants can continue.
-    fn rejection(
+    async fn rejection(
         &self,
-        view: &WaitQueueView<'_>,
+        own: &WaitQueueEntry,
         create_revision: Revision,
     ) -> Result<Option<Error>> {
-        let before = view.entries_before(&self.queue.directory, create_revision)?;
+        let [then, now] = [Selection::OlderAt(create_revision), Selection::Older(create_revision)]
+            .map(|selection| [(&self.queue.directory, selection)]);
+        let before = match own.inspect(&then, ReadMode::Waiting).await {
+            Err(error) if error.is_compacted() => own.inspect(&now, ReadMode::Waiting).await,
+            result => result,
+        };
+        let before = before?.into_entries();
         let suffix = self.suffix();
         if let Some(other) = before.iter().find(|kv| !kv.key().ends_with(suffix.as_bytes())) {
             let count = entry_suffix(other).unwrap_or("an unknown number");
@@ -177,20 +180,26 @@ impl DoubleBarrierKeys {
 
     /// Returns the other participants if, together with this one, they fill the barrier.
     ///
-    /// Participants that will be rejected do not count.
-    fn all_others(&self, view: &WaitQueueView<'_>) -> Result<Option<Vec<KeyValue>>> {
-        let needed = self.count - 1;
-        let older = view.older(&self.queue.directory)?;
+    /// Participants that will be rejected do not count. Also returns the revision of the read.
+    async fn all_others(&self, own: &WaitQueueEntry) -> Result<(Revision, Option<Vec<KeyValue>>)> {
+        let older = [(&self.queue.directory, Selection::Older(own.token()))];
+        let view = own.inspect(&older, ReadMode::Waiting).await?;
+        let (needed, revision, older) = (self.count - 1, view.revision, view.into_entries());
         if older.len() < needed {
-            return Ok(None);
+            return Ok((revision, None));
         }
         let mut others = Vec::with_capacity(older.len());
         for kv in older {
-            if self.rejection(view, kv.create_revision())?.is_none() {
+            if self.rejection(own, kv.create_revision()).await?.is_none() {
                 others.push(kv);
             }
         }
-        Ok((others.len() == needed).then_some(others))
+        Ok((revision, (others.len() == needed).then_some(others)))
+    }
+
+    async fn read_ready_key(&self) -> Result<Option<KeyValue>> {
+        let get = self.queue.store.get(self.ready_key.clone());
+        Ok(get.serializable().timeout(Duration::MAX).await?.kv)
     }
 
     fn suffix(&self) -> String {
@@ -216,11 +225,10 @@ impl DoubleBarrierKeys {
 
     /// Deletes the ready key, or returns `false` if a participant is still in the barrier.
     async fn delete_ready_key(&self) -> Result<bool> {
-        let ready = self.queue.store.get(self.ready_key.clone()).serializable().await?;
-        let Some(ready) = ready.kv else { return Ok(true) };
+        let Some(ready) = self.read_ready_key().await? else { return Ok(true) };
         // If the barrier is empty now, it stays empty until the ready key is deleted, because that
         // key prevents participants from entering.
-        if self.first()?.1.is_some() {
+        if self.queue.first(ReadMode::Waiting).await?.1.is_some() {
             return Ok(false);
         }
         let same = Compare::create_revision(self.ready_key.clone()).equals(ready.create_revision());
@@ -232,7 +240,7 @@ impl DoubleBarrierKeys {
     async fn wait_until_all_left(&self, opened_at: Revision) -> Result<()> {
         let mut is_last = true;
         loop {
-            let (revision, first) = self.first()?;
+            let (revision, first) = self.queue.first(ReadMode::Waiting).await?;
             let Some(other) = first.filter(|kv| kv.create_revision() <= opened_at) else { break };
             is_last = false;
             let other = self.queue.store.watch(key_range(&other));
@@ -244,11 +252,6 @@ impl DoubleBarrierKeys {
             drop(self.delete_ready_key().await);
         }
         Ok(())
-    }
-
-    /// Returns the participant that entered first, and the revision of the read.
-    fn first(&self) -> Result<(Revision, Option<KeyValue>)> {
-        self.queue.inspect(|view| view.first(&self.queue.directory))
     }
 }
 

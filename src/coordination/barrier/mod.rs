@@ -20,18 +20,17 @@ mod double;
 mod tests;
 
 use std::future::poll_fn;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 pub use self::double::{BarrierGuard, DoubleBarrier};
 use super::wait_queue::hold_key;
-use super::{Session, map_missing_lease, session_lease};
-use crate::api::Store;
 use crate::api::call::Call;
 use crate::api::watch::Watch;
+use crate::api::{Event, KeyValue, Session, Store, map_missing_lease, session_lease};
 use crate::error::Result;
 use crate::ids::{LeaseId, Revision};
-use crate::mvcc::{Event, KeyValue};
 
 /// A barrier that one client holds while others wait.
 ///
@@ -128,16 +127,14 @@ impl Barrier {
 
 async fn pass(store: Store, name: Bytes) -> Result<()> {
     // Remember the create revision: if it changes, the barrier was released and held again. This
-    // read is linearizable, so the local reads below see the same state or a newer one.
-    let Some(held_kv) = store.get(name.clone()).await?.kv else { return Ok(()) };
-    loop {
-        let got = store.get(name.clone()).serializable().await?;
-        let is_same = |kv: &KeyValue| kv.create_revision() == held_kv.create_revision();
-        if !got.kv.as_ref().is_some_and(is_same) {
-            return Ok(());
-        }
+    // read is linearizable, so the reads below see the same state or a newer one.
+    let mut got = store.get(name.clone()).await?;
+    let Some(held_at) = got.kv.as_ref().map(KeyValue::create_revision) else { return Ok(()) };
+    while got.kv.is_some_and(|kv| kv.create_revision() == held_at) {
         wait_for_event(store.watch(name.clone()).no_puts(), got.header.revision, |_| true).await?;
+        got = store.get(name.clone()).serializable().timeout(Duration::MAX).await?;
     }
+    Ok(())
 }
 
 /// Waits for an event after `revision`, like [`Watcher::poll_event`](crate::watch::Watcher).

@@ -4,9 +4,10 @@ use futures_executor::block_on;
 use std::time::Duration;
 
 use crate::api::Call;
+use crate::api::Session;
 use crate::api::tests::fake::stepping::{all_keys, notify_and_poll, open_session, responding_node};
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse, fake_node};
-use crate::coordination::{BarrierGuard, DoubleBarrier, Session};
+use crate::coordination::{BarrierGuard, DoubleBarrier};
 
 #[test]
 fn rec_37_a_release_lets_all_waiting_callers_pass() {

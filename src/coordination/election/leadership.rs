@@ -1,16 +1,19 @@
 //! The leadership of an elected candidate.
 
+use std::future::{Future, poll_fn};
 use std::ops::Deref;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Poll;
 
-use super::is_outranked;
+use super::{is_outranked, outranking_events};
 use crate::api::call::{Call, Notice};
 use crate::api::response::PutResponse;
 use crate::api::txn::Op;
-use crate::coordination::Session;
+use crate::api::{IntoBytes, Session};
 use crate::coordination::guard::LockGuard;
-use crate::coordination::wait_queue::{WaitQueue, leave};
-use crate::mvcc::IntoBytes;
+use crate::coordination::wait_queue::{ReadMode, Selection, WaitQueue, WaitQueueEntry, leave};
+use crate::error::Result;
 
 /// The leadership of an elected candidate.
 ///
@@ -79,7 +82,7 @@ impl Leadership {
     /// unchanged. Otherwise the errors of [`Put`](crate::kv::Put).
     pub fn proclaim(&self, value: impl IntoBytes) -> Call<PutResponse> {
         let entry = Arc::clone(self.guard.entry());
-        let put = Op::put(entry.key.clone(), value).lease(entry.session_ref.managed_lease.lease());
+        let put = Op::put(entry.key.clone(), value).lease(entry.session_ref.lease());
         let txn = self.txn().then(put);
         Call::new(&self.queue.store, async move |context| {
             match context.run(txn).await {
@@ -111,21 +114,34 @@ impl Leadership {
     pub fn outranked(&self) -> Notice {
         let entry = Arc::clone(self.guard.entry());
         let (queue, priority) = (self.queue.clone(), self.priority);
-        Notice::new(self.queue.store.node(), async move {
-            let until_outranked = async {
-                loop {
-                    let (revision, outranked) =
-                        entry.inspect(|view| is_outranked(view, &queue.directory, priority))?;
-                    if outranked {
-                        return Ok(());
-                    }
-                    let changed = entry.changed_after(revision)?;
-                    drop(changed.or_outranked(&queue, priority)?.await);
-                }
-            };
-            // An error means that the leadership is lost.
-            drop(entry.session_ref.run(until_outranked).await);
+        Notice::new(&self.queue.store, async move {
+            let mut lost = entry.lost();
+            let mut outranked = pin!(wait_until_outranked(&entry, &queue, priority));
+            // After an error, the leader cannot learn that it is outranked, so it must stop too.
+            poll_fn(|context| match Pin::new(&mut lost).poll(context) {
+                Poll::Pending => outranked.as_mut().poll(context).map(drop),
+                Poll::Ready(()) => Poll::Ready(()),
+            })
+            .await;
         })
+    }
+}
+
+async fn wait_until_outranked(
+    entry: &WaitQueueEntry,
+    queue: &WaitQueue,
+    priority: u32,
+) -> Result<()> {
+    let newer = [(&queue.directory, Selection::Newer(entry.token()))];
+    loop {
+        let view = entry.inspect(&newer, ReadMode::Waiting).await?;
+        let next = view.revision.next();
+        if is_outranked(&view.into_entries(), priority) {
+            return Ok(());
+        }
+        let (watch, is_outranking) = outranking_events(queue, priority);
+        let mut watcher = watch.from_revision(next).start()?;
+        poll_fn(|context| watcher.poll_event(context, &is_outranking)).await?;
     }
 }
 

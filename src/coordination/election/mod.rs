@@ -35,15 +35,13 @@ pub use self::observe::{Observed, Observer};
 pub use self::work_error::WorkError;
 use super::guard::LockGuard;
 use super::wait_queue::{
-    ContenderQuery, Contenders, EnterOptions, LeasedKey, Sharing, WaitQueue, WaitQueueChanged,
-    WaitQueueEntry, WaitQueueView, is_wait_queue_entry, wait_with_lease,
+    ContenderQuery, Contenders, EnterOptions, LeasedKey, ReadMode, Selection, Sharing, WaitQueue,
+    WaitQueueChanged, WaitQueueEntry, is_wait_queue_entry, key_range, wait_with_lease,
 };
-use super::{Session, SessionRef};
-use crate::api::Store;
 use crate::api::call::{Call, CallContext};
+use crate::api::{Event, IntoBytes, KeyValue, Session, SessionRef, Store, Watch, decode_text};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
-use crate::mvcc::{IntoBytes, KeyValue, decode_text};
 
 /// An election, in which one candidate leads at a time.
 ///
@@ -229,7 +227,7 @@ impl Election {
         let (prepared, key) = (self.prepare(session), key.into_bytes());
         Call::new(&self.store, async move |context| {
             let (queue, session_ref) = prepared?;
-            let lease = session_ref.managed_lease.lease();
+            let lease = session_ref.lease();
             let is_leader = first(&queue, &context).await?.is_some_and(|kv| {
                 kv.key() == key && kv.create_revision() == token && kv.lease() == lease
             });
@@ -247,7 +245,8 @@ impl Election {
 
     /// Returns the leader and the other candidates, with the names of their members.
     ///
-    /// The read is linearizable. The timeout error of a call that waits names the holders too.
+    /// The read is linearizable. On a node, the timeout error of a call that waits names the
+    /// holders too.
     ///
     /// # Errors
     ///
@@ -269,8 +268,7 @@ impl Election {
 
 /// Returns the first candidate, with a linearizable read.
 async fn first(queue: &WaitQueue, context: &CallContext) -> Result<Option<KeyValue>> {
-    queue.catch_up(context).await?;
-    Ok(queue.inspect(|view| view.first(&queue.directory))?.1)
+    Ok(queue.first(ReadMode::Linearizable(context)).await?.1)
 }
 
 async fn campaign(
@@ -285,14 +283,15 @@ async fn campaign(
     let mut guard = queue.enter(session_ref, &options, context).await?;
     loop {
         let entry = guard.entry();
-        let (revision, (predecessor, outranked)) = entry.inspect(|view| {
-            let predecessor = view.predecessor(std::slice::from_ref(&queue.directory))?;
-            Ok((predecessor, is_outranked(view, &queue.directory, priority)?))
-        })?;
-        let Some(predecessor) = predecessor.into_iter().next() else { break };
-        if !outranked {
-            let changed = entry.changed_after(revision)?.or_left(predecessor)?;
-            changed.or_outranked(&queue, priority)?.await?;
+        let queries = [Selection::Predecessor(entry.token()), Selection::Newer(entry.token())];
+        let view =
+            entry.inspect(&queries.map(|it| (&queue.directory, it)), ReadMode::Waiting).await?;
+        let Some(predecessor) = view.entries[0].first().map(key_range) else { break };
+        let revision = view.revision;
+        if !is_outranked(&view.into_entries(), priority) {
+            let changed = WaitQueueChanged::new(entry, revision)?.or_left(predecessor)?;
+            let (watch, is_outranking) = outranking_events(&queue, priority);
+            changed.or_event(watch, is_outranking)?.await?;
             continue;
         }
         // The transaction that creates the new entry also deletes the old one.
@@ -312,25 +311,22 @@ async fn campaign(
     Ok(Leadership::new(guard, queue, priority))
 }
 
-/// Returns whether a candidate with a higher priority is in the queue after this one.
-fn is_outranked(view: &WaitQueueView<'_>, directory: &Bytes, priority: u32) -> Result<bool> {
-    Ok(view.newer(directory)?.iter().any(|kv| priority_of(kv.key()) > priority))
+/// Returns whether one of the `newer` candidates has a higher priority.
+fn is_outranked(newer: &[KeyValue], priority: u32) -> bool {
+    newer.iter().any(|kv| priority_of(kv.key()) > priority)
 }
 
-impl WaitQueueChanged {
-    /// Also completes when a candidate with a higher priority enters.
-    ///
-    /// Other events, such as new values, do not count, because reading the whole queue again is
-    /// expensive.
-    fn or_outranked(self, queue: &WaitQueue, priority: u32) -> Result<Self> {
-        let directory = queue.directory.clone();
-        self.or_event(queue.store.watch(queue.range()).no_deletes(), move |event| {
-            let kv = event.kv();
-            kv.version() == 1
-                && priority_of(kv.key()) > priority
-                && is_wait_queue_entry(&directory, kv)
-        })
-    }
+/// Returns a watch and a predicate for the entry of a candidate with a higher priority.
+///
+/// Other events, such as new values, do not count, because reading the whole queue again is
+/// expensive.
+fn outranking_events(queue: &WaitQueue, priority: u32) -> (Watch, impl Fn(&Event) -> bool + use<>) {
+    let directory = queue.directory.clone();
+    let is_outranking = move |event: &Event| {
+        let kv = event.kv();
+        kv.version() == 1 && priority_of(kv.key()) > priority && is_wait_queue_entry(&directory, kv)
+    };
+    (queue.store.watch(queue.range()).no_deletes(), is_outranking)
 }
 
 fn priority_suffix(priority: u32) -> String {

@@ -1,18 +1,17 @@
 //! Observing the leader of an election.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::task::Waker;
+use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 
 use super::Leader;
-use crate::api::Store;
 use crate::api::watch::{
     Listing, Next, Pull, PullResult, WatchEnd, WatchEndState, WatchIter, Watcher, impl_stream,
     node_end,
 };
+use crate::api::{KeyValue, Store};
 use crate::coordination::wait_queue::is_wait_queue_entry;
-use crate::mvcc::KeyValue;
 
 /// An item that an [`Observer`] returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -137,7 +136,10 @@ impl Pull for Observer {
                     }
                 }
                 PullResult::End(WatchEnd::Compacted(_)) => {
-                    let Ok((_, kvs)) = self.watcher.relist() else {
+                    let Poll::Ready(listed) = self.watcher.poll_relist(waker) else {
+                        return PullResult::Pending;
+                    };
+                    let Ok((_, kvs)) = listed else {
                         return PullResult::End(node_end(self.store()));
                     };
                     self.pending.push_back(Observed::Skipped);

@@ -8,10 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Election, Leadership, WorkError};
-use crate::api::call::{block_on, wait_for_timer};
+use crate::api::call::wait_for_timer;
+use crate::api::{IntoBytes, Store};
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::IntoBytes;
-use crate::node::node_api::NodeApi;
 use crate::time::Instant;
 
 /// The pause between campaigns, so that immediate errors cause no busy loop.
@@ -176,7 +175,7 @@ impl Election {
         mut work: impl FnMut(&Leadership) -> Result<T, E>,
     ) -> Result<T, E> {
         let lead = async |leadership: &Leadership| work(leadership);
-        run_blocking(&**self.store.node(), self.lead(ttl, value, lead))
+        run_blocking(&self.store, self.lead(ttl, value, lead))
     }
 }
 
@@ -213,12 +212,12 @@ impl Candidate {
             Err(error) if can_pass(&error) => self.log_error(&error),
             Err(error) => return Err(error.into()),
         }
-        wait_for_timer(&**self.election.store.node(), CAMPAIGN_PAUSE).await?;
+        wait_for_timer(&self.election.store, CAMPAIGN_PAUSE).await?;
         Ok(None)
     }
 
     fn log_error(&mut self, error: &Error) {
-        let now = self.election.store.node().now();
+        let now = self.election.store.now();
         if self.logged.is_none_or(|(kind, at)| kind != error.kind() || now.since(at) >= LOG_PAUSE) {
             self.logged = Some((error.kind(), now));
             let election = self.election.name.escape_ascii();
@@ -229,12 +228,13 @@ impl Candidate {
 
 /// Blocks the thread until `steps` complete.
 fn run_blocking<T, E: From<Error>>(
-    node: &dyn NodeApi,
+    store: &Store,
     steps: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
     let mut steps = pin!(steps);
-    block_on(node, None, |context| steps.as_mut().poll(context))
-        .unwrap_or_else(|| Err(node.shutdown_error().into()))
+    store
+        .block_on(None, |context| steps.as_mut().poll(context))
+        .unwrap_or_else(|| Err(store.shutdown_error().into()))
 }
 
 /// Returns whether the error is transient, so that the candidate can lead again later.
@@ -316,7 +316,7 @@ impl Leadership {
     /// [`is_lost`](crate::Error::is_lost) if the leadership was lost before `work` ended. Another
     /// leader may then have done the same work, except for writes in transactions of this one.
     pub fn run_blocking<T>(self, work: impl FnOnce(&Self) -> T) -> Result<T> {
-        let node = std::sync::Arc::clone(self.queue.store.node());
-        run_blocking(&*node, self.run(async |lead: &Self| work(lead)))
+        let store = self.queue.store.clone();
+        run_blocking(&store, self.run(async |lead: &Self| work(lead)))
     }
 }

@@ -8,15 +8,16 @@ use futures_core::stream::Stream;
 use futures_executor::block_on;
 
 use super::priority_of;
+use crate::api::Session;
 use crate::api::tests::fake::stepping::{
     notify_and_poll, open_session, poll_once, responding_node,
 };
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse};
 use crate::api::{Op, Store, WatchEnd};
-use crate::coordination::{Leadership, Observed, Observer, Session};
+use crate::backend::Scheduler;
+use crate::coordination::{Leadership, Observed, Observer};
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::KeyRange;
-use crate::node::node_api::NodeApi;
 use crate::state_machine::Command;
 use crate::state_machine::txn::DeleteCommand;
 use crate::time::Instant;

@@ -5,13 +5,12 @@ mod tests;
 
 use bytes::Bytes;
 
-use super::Session;
 use super::guard::LockGuard;
 use super::wait_queue::{
-    ContenderQuery, Contenders, LeasedKey, LockRule, Sharing, directory, wait_with_lease,
+    Blockers, ContenderQuery, Contenders, LeasedKey, LockRule, Sharing, directory, wait_with_lease,
 };
-use crate::api::Store;
 use crate::api::call::Call;
+use crate::api::{Session, Store};
 use crate::error::Result;
 use crate::ids::LeaseId;
 
@@ -126,7 +125,8 @@ impl Lock {
 
     /// Returns the holder and the waiting callers, with the names of their members.
     ///
-    /// The read is linearizable. The timeout error of a call that waits names the holders too.
+    /// The read is linearizable. On a node, the timeout error of a call that waits names the
+    /// holders too.
     ///
     /// # Errors
     ///
@@ -142,8 +142,7 @@ impl Lock {
 
     /// Each caller waits for the one directly before it.
     fn rule(&self) -> Result<LockRule> {
-        let directories = [directory(&self.name)?];
-        let [own] = directories.clone();
-        Ok(LockRule::new(&self.store, own, move |view| view.predecessor(&directories)))
+        let own = directory(&self.name)?;
+        Ok(LockRule::new(&self.store, own.clone(), Blockers::Predecessor(vec![own])))
     }
 }

@@ -2,16 +2,17 @@ use std::time::Duration;
 
 use futures_executor::block_on;
 
+use crate::api::Session;
 use crate::api::tests::fake::stepping::{
     notify_and_poll, open_session, poll_once, responding_node,
 };
 use crate::api::tests::fake::{FakeMode, FakeResponse};
 use crate::api::{Compare, Op, Store};
-use crate::coordination::{Leadership, LockGuard, Session};
+use crate::backend::Scheduler;
+use crate::coordination::{Leadership, LockGuard};
 use crate::error::ErrorKind;
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::KeyRange;
-use crate::node::node_api::NodeApi;
 use crate::sync::wake_signal::WakeSignal;
 use crate::time::Instant;
 

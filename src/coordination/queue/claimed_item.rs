@@ -7,17 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::QueueItem;
-use super::shared_queue::SharedQueue;
-use super::take::TakenItem;
 use crate::api::call::{Call, impl_call};
-use crate::api::{Delete, DeleteResponse, Header, Op, Txn, TxnOps, TxnResponse};
-use crate::coordination::SessionRef;
+use crate::api::queue::{ItemClaim, SharedQueue};
+use crate::api::{
+    Delete, DeleteResponse, Header, Op, QueueItem, SessionRef, Txn, TxnOps, TxnResponse,
+};
 use crate::coordination::guard::LockGuard;
-use crate::coordination::wait_queue::WaitQueueEntry;
 use crate::error::Result;
-use crate::ids::Revision;
-use crate::state_machine::queue::claim_key;
 
 /// A claimed item of a queue. No other consumer receives it while the claim is valid.
 ///
@@ -53,16 +49,18 @@ pub struct ClaimedItem {
 }
 
 impl ClaimedItem {
+    /// Takes over a claim. After an error, the item is released in the background.
     pub(super) fn new(
         queue: &SharedQueue,
+        claim: ItemClaim,
         session_ref: SessionRef,
-        taken: TakenItem,
-        token: Revision,
     ) -> Result<Self> {
-        let item_key = queue.store.scope().strip_key(&Bytes::copy_from_slice(taken.kv.key()));
-        let claim_key = claim_key(&queue.directory, &item_key);
-        let entry = WaitQueueEntry::new(&queue.store, session_ref, claim_key, token)?;
-        Ok(Self { guard: LockGuard::new(entry), item: taken.item, item_key })
+        let ItemClaim { item, item_key, key, token } = claim;
+        Ok(Self {
+            guard: LockGuard::created(&queue.store, session_ref, key, token)?,
+            item,
+            item_key,
+        })
     }
 
     /// Returns the value that was enqueued.

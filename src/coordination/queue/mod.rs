@@ -1,31 +1,6 @@
-//! Queues: each item goes to one consumer, in the order in which the items were enqueued.
-//!
-//! To *take* an item means to dequeue it, which deletes it, or to claim it, which marks it until
-//! the consumer acknowledges it or its session ends. The state machine chooses the item
-//! (`state_machine/queue.rs`, which also describes the keys). Here, `shared_queue.rs` orders the
-//! consumers that share a handle, and `dequeue.rs` and `claim.rs` send their requests.
-//!
-//! # Invariants
-//!
-//! - Items are ordered by priority, and within a priority by the revision at which they were
-//!   enqueued. No clock is involved.
-//! - An item goes to one consumer at a time. The command that returns the item also deletes it, or
-//!   creates its claim, which is a key with the lease of the consumer's session.
-//! - A consumer sends a request only if its member has an available item. Consumers that share a
-//!   handle have at most one pending request for each item.
-//! - Dropping a request loses no item. An item that was being dequeued goes to the next consumer
-//!   that dequeues on the same node, or returns to its position. An item that was being claimed is
-//!   released.
-//! - A claim that its caller has dropped or never received is deleted in the background, like an
-//!   entry of a wait queue. That never deletes another claim on the same item, because it compares
-//!   the create revision of the claim or, if that is unknown, its claim ID and lease.
+//! The handles of queues. `api/queue/` contains their requests and their invariants.
 
-mod claim;
 mod claimed_item;
-mod dequeue;
-mod enqueue;
-mod shared_queue;
-mod take;
 #[cfg(test)]
 mod tests;
 #[cfg(feature = "serde")]
@@ -39,20 +14,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::claimed_item::{Ack, AckResponse, ClaimedItem};
-use self::enqueue::EnqueueMethod;
-pub use self::enqueue::{Enqueue, EnqueueResponse};
-use self::shared_queue::SharedQueue;
-use self::take::TakeRequest;
 #[cfg(feature = "serde")]
 pub use self::typed::{TypedClaim, TypedItem, TypedPriorityQueue, TypedQueue};
-use super::{Session, SessionRef};
-use crate::api::Store;
 use crate::api::call::{Call, CallContext};
-use crate::api::operation::Operation;
+use crate::api::queue::{SharedQueue, TakeRequest};
+use crate::api::{Enqueue, IntoBytes, QueueItem, Session, SessionRef, Store};
 use crate::error::Result;
-use crate::ids::Revision;
-use crate::mvcc::{IntoBytes, decode_text};
-use crate::state_machine::queue::item_range;
 
 /// The end of the error "the deadline passed before ..", for calls that wait for an item.
 const WAIT_GOAL: &str = "an item was available";
@@ -76,6 +43,7 @@ const TRY_GOAL: &str = "the attempt completed";
 /// If a program has several consumers, clone the handle for each of them instead of creating new
 /// handles. Consumers that share a handle do not contend: a new item causes only one request.
 /// With different handles, each of them sends a request for the item, which is safe but costs more.
+/// The consumers on clients do not contend either: a member wakes one of them for each item.
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
@@ -117,37 +85,6 @@ pub struct PriorityQueue {
     queue: Queue,
 }
 
-/// An item of a queue.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct QueueItem {
-    /// The revision at which the item was enqueued.
-    ///
-    /// To use it in a key, format it with a fixed length, such as `{:020}`. Otherwise the key with
-    /// revision 103 comes before the one with 85.
-    ///
-    /// Together with [`index`](Self::index), it is unique among the items of a queue. So a consumer
-    /// can detect an item that it receives twice.
-    pub revision: Revision,
-    /// Orders the items that one transaction has enqueued. It is 0 for the first or only one.
-    pub index: u16,
-    /// The priority, or 0 if the item was added with [`Queue::enqueue`].
-    pub priority: u16,
-    /// The value that was enqueued.
-    pub value: Bytes,
-}
-
-impl QueueItem {
-    /// Returns the value as text.
-    ///
-    /// # Errors
-    ///
-    /// [`is_undecodable`](crate::Error::is_undecodable) if the value is not valid UTF-8.
-    pub fn value_str(&self) -> Result<&str> {
-        decode_text(&self.value, format_args!("the item of revision {}", self.revision))
-    }
-}
-
 impl Queue {
     pub(crate) fn new(store: &Store, name: &Bytes) -> Self {
         Self { shared: SharedQueue::new(store, name) }
@@ -155,12 +92,7 @@ impl Queue {
 
     /// Adds an item at the end of the queue: see [`Enqueue`].
     pub fn enqueue(&self, value: impl IntoBytes) -> Enqueue {
-        self.enqueue_with_priority(0, Ok(value.into_bytes()))
-    }
-
-    fn enqueue_with_priority(&self, priority: u16, value: Result<Bytes>) -> Enqueue {
-        let directory = self.shared.check_name().map(|()| self.shared.full_directory.clone());
-        Operation::request(&self.shared.store, EnqueueMethod::new(directory, priority, value))
+        self.shared.enqueue(0, Ok(value.into_bytes()))
     }
 
     /// Returns the number of items, including those that are claimed but not yet acknowledged.
@@ -195,7 +127,7 @@ impl Queue {
         let queue = Arc::clone(&self.shared);
         Call::new(&self.shared.store, async move |context| {
             queue.check_name()?;
-            let items = queue.store.range(item_range(&queue.directory)).count_only();
+            let items = queue.store.range(queue.item_range()).count_only();
             Ok(convert(context.run(items).await?.count))
         })
     }
@@ -278,7 +210,7 @@ impl Queue {
     /// claimed.
     pub fn claim(&self, session: &Session) -> Call<ClaimedItem> {
         self.claim_call(session, WAIT_GOAL, async |queue, session_ref, request| {
-            queue.claim(&session_ref, &request).await
+            ClaimedItem::new(&queue, queue.claim(&session_ref, &request).await?, session_ref)
         })
     }
 
@@ -287,7 +219,8 @@ impl Queue {
     /// It works like [`claim`](Self::claim).
     pub fn try_claim(&self, session: &Session) -> Call<Option<ClaimedItem>> {
         self.claim_call(session, TRY_GOAL, async |queue, session_ref, request| {
-            queue.try_claim(&session_ref, &request).await
+            let claim = queue.try_claim(&session_ref, &request).await?;
+            claim.map(|claim| ClaimedItem::new(&queue, claim, session_ref)).transpose()
         })
     }
 
@@ -335,7 +268,7 @@ impl PriorityQueue {
 
     /// Adds an item after all items with the same or a smaller priority number: see [`Enqueue`].
     pub fn enqueue(&self, priority: u16, value: impl IntoBytes) -> Enqueue {
-        self.queue.enqueue_with_priority(priority, Ok(value.into_bytes()))
+        self.queue.shared.enqueue(priority, Ok(value.into_bytes()))
     }
 }
 

@@ -4,18 +4,12 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Deref;
 
-use super::shared_queue::SharedQueue;
-use super::take::TakenItem;
-use super::{Ack, ClaimedItem, Enqueue, Queue, QueueItem, TRY_GOAL, WAIT_GOAL};
-use crate::api::call::{Call, on_delivery};
+use super::{Ack, ClaimedItem, Queue, TRY_GOAL, WAIT_GOAL};
+use crate::api::call::Call;
+use crate::api::queue::{SharedQueue, TakenItem};
 use crate::api::typed::{decode_value, encode};
-use crate::api::{Codec, Json, TypedStore};
-use crate::coordination::Session;
+use crate::api::{Codec, Enqueue, IntoBytes, Json, QueueItem, Session, TypedStore};
 use crate::error::Result;
-use crate::managed_lease::UndeliveredItem;
-use crate::mvcc::IntoBytes;
-use crate::node::node_api::{Request, SubmitMode};
-use crate::sync::oneshot;
 
 /// A [`Queue`] whose items have the type `T`, created by [`TypedStore::queue`].
 ///
@@ -93,7 +87,7 @@ impl<T: 'static, C: Codec<T> + 'static> TypedQueue<T, C> {
     /// If the value cannot be encoded, the request fails with
     /// [`is_invalid`](crate::Error::is_invalid).
     pub fn enqueue(&self, value: &T) -> Enqueue {
-        self.queue.enqueue_with_priority(0, encode::<T, C>(value))
+        self.queue.shared.enqueue(0, encode::<T, C>(value))
     }
 
     /// Dequeues the first item, after waiting until there is one: see [`Queue::dequeue`].
@@ -115,14 +109,18 @@ impl<T: 'static, C: Codec<T> + 'static> TypedQueue<T, C> {
     /// Claims the first item, after waiting until there is one: see [`Queue::claim`].
     pub fn claim(&self, session: &Session) -> Call<TypedClaim<T>> {
         self.queue.claim_call(session, WAIT_GOAL, async |queue, session_ref, request| {
-            Self::decode_claim(queue.claim(&session_ref, &request).await?)
+            let claim = queue.claim(&session_ref, &request).await?;
+            Self::decode_claim(ClaimedItem::new(&queue, claim, session_ref)?)
         })
     }
 
     /// Claims the first item, or returns `None` if there is none: see [`Queue::try_claim`].
     pub fn try_claim(&self, session: &Session) -> Call<Option<TypedClaim<T>>> {
         self.queue.claim_call(session, TRY_GOAL, async |queue, session_ref, request| {
-            queue.try_claim(&session_ref, &request).await?.map(Self::decode_claim).transpose()
+            let Some(claim) = queue.try_claim(&session_ref, &request).await? else {
+                return Ok(None);
+            };
+            Self::decode_claim(ClaimedItem::new(&queue, claim, session_ref)?).map(Some)
         })
     }
 
@@ -148,7 +146,7 @@ impl<T: 'static, C: Codec<T> + 'static> TypedQueue<T, C> {
             Ok(value) => return Ok(TypedItem { value, item }),
             Err(error) => error,
         };
-        return_item(queue, UndeliveredItem { queue: queue.full_directory.clone(), kv }).await;
+        queue.return_item(kv).await;
         Err(error)
     }
 
@@ -161,32 +159,10 @@ impl<T: 'static, C: Codec<T> + 'static> TypedQueue<T, C> {
     }
 }
 
-/// Makes the first attempt to return an item, and waits for its result.
-///
-/// The node would return the item only later, and the caller may end the process as soon as it has
-/// the error. The node handles the result as for its own attempts, even if the future is dropped.
-async fn return_item(queue: &SharedQueue, item: UndeliveredItem) {
-    let node = queue.store.node();
-    let (payload, timeout) = (item.command().encode(), node.limits().request_timeout);
-    let (response, receiver) = oneshot::channel();
-    let (dequeues, now) = (queue.dequeues().clone(), node.now());
-    if node.submit(Request::Write { payload, timeout, response }, SubmitMode::Async).is_err() {
-        return dequeues.give_back(now, item);
-    }
-    let (end_signal, ended) = oneshot::channel::<()>();
-    on_delivery(receiver.into_future(), move |delivered| {
-        if let Ok(result) = delivered {
-            dequeues.complete_return(now, item, result);
-        }
-        drop(end_signal);
-    });
-    let _ = ended.into_future().await;
-}
-
 impl<T, C: Codec<T>> TypedPriorityQueue<T, C> {
     /// Adds an item after all items with the same or a smaller priority number: see [`Enqueue`].
     pub fn enqueue(&self, priority: u16, value: &T) -> Enqueue {
-        self.queue.queue.enqueue_with_priority(priority, encode::<T, C>(value))
+        self.queue.queue.shared.enqueue(priority, encode::<T, C>(value))
     }
 }
 

@@ -9,11 +9,10 @@ mod tests;
 
 use bytes::Bytes;
 
-use super::Session;
 use super::guard::LockGuard;
-use super::wait_queue::{ContenderQuery, Contenders, LockRule, Sharing, directory};
-use crate::api::Store;
+use super::wait_queue::{Blockers, ContenderQuery, Contenders, LockRule, Sharing, directory};
 use crate::api::call::Call;
+use crate::api::{Session, Store};
 use crate::error::Result;
 
 /// A distributed lock that several readers, or one writer, can hold at a time.
@@ -79,7 +78,8 @@ impl RwLock {
 
     /// Returns the holders and the waiting callers, with the names of their members.
     ///
-    /// The read is linearizable. The timeout error of a call that waits names the holders too.
+    /// The read is linearizable. On a node, the timeout error of a call that waits names the
+    /// holders too.
     ///
     /// # Errors
     ///
@@ -95,15 +95,13 @@ impl RwLock {
 
     fn read_rule(&self) -> Result<LockRule> {
         let (readers, writers) = self.directories()?;
-        Ok(LockRule::new(&self.store, readers, move |view| {
-            view.predecessor(std::slice::from_ref(&writers))
-        }))
+        Ok(LockRule::new(&self.store, readers, Blockers::Predecessor(vec![writers])))
     }
 
     fn write_rule(&self) -> Result<LockRule> {
         let (readers, writers) = self.directories()?;
-        let directories = [readers, writers.clone()];
-        Ok(LockRule::new(&self.store, writers, move |view| view.predecessor(&directories)))
+        let blockers = Blockers::Predecessor(vec![readers, writers.clone()]);
+        Ok(LockRule::new(&self.store, writers, blockers))
     }
 
     /// Returns the directories of the readers and of the writers.

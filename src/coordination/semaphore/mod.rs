@@ -3,8 +3,8 @@
 //! A semaphore with n permits is a wait queue (`wait_queue/`) in which the first n entries hold a
 //! permit. Every other entry waits until fewer than n entries are before it. This cannot happen
 //! while the n entries directly before it all exist, so it watches only their keys. An entry that
-//! leaves thus wakes at most n others. If n is greater than [`MAX_WATCHED_KEYS`], each waiting
-//! entry watches the whole queue instead.
+//! leaves thus wakes at most n others. If n is large, each waiting entry watches the whole queue
+//! instead (`wait_queue/rule.rs`).
 //!
 //! All callers must specify the same number of permits. The key of each entry ends with that
 //! number. A caller fails, and leaves the queue again, if an earlier entry has a different number.
@@ -16,19 +16,11 @@ mod tests;
 
 use bytes::Bytes;
 
-use super::Session;
 use super::guard::LockGuard;
-use super::wait_queue::{
-    ContenderQuery, Contenders, LockRule, Sharing, WaitQueueView, directory, entry_suffix,
-    key_range,
-};
-use crate::api::Store;
+use super::wait_queue::{Blockers, ContenderQuery, Contenders, LockRule, Sharing, directory};
 use crate::api::call::Call;
+use crate::api::{Session, Store};
 use crate::error::{Error, Result};
-use crate::mvcc::KeyRange;
-
-/// With more permits than this, a waiting entry watches the whole queue instead of single keys.
-const MAX_WATCHED_KEYS: usize = 32;
 
 /// A distributed semaphore: a lock that a limited number of callers can hold at a time.
 ///
@@ -89,7 +81,8 @@ impl Semaphore {
 
     /// Returns the holders of permits and the waiting callers, with the names of their members.
     ///
-    /// The read is linearizable. The timeout error of a call that waits names the holders too.
+    /// The read is linearizable. On a node, the timeout error of a call that waits names the
+    /// holders too.
     ///
     /// # Errors
     ///
@@ -108,40 +101,6 @@ impl Semaphore {
         if permits == 0 {
             return Err(Error::invalid("the number of permits is 0: it must be at least 1"));
         }
-        let directory = directory(&self.name)?;
-        let rule = LockRule::new(&self.store, directory.clone(), move |view| {
-            find_blockers(view, &directory, permits)
-        });
-        Ok(rule.with_suffix(suffix(permits)))
+        Ok(LockRule::new(&self.store, directory(&self.name)?, Blockers::Permits(permits)))
     }
-}
-
-fn suffix(permits: usize) -> String {
-    format!("-{permits}")
-}
-
-/// Returns the keys that an entry must watch while it waits, or none if it holds a permit.
-///
-/// The entry cannot receive a permit before one of these keys is deleted.
-fn find_blockers(
-    view: &WaitQueueView<'_>,
-    directory: &Bytes,
-    permits: usize,
-) -> Result<Vec<KeyRange>> {
-    let older = view.older(directory)?;
-    if let Some(other) = older.iter().find(|kv| !kv.key().ends_with(suffix(permits).as_bytes())) {
-        let count = entry_suffix(other).unwrap_or("an unknown number of");
-        let text = format!(
-            "earlier callers specified {count} permits, not {permits}: use the same number or \
-             another name"
-        );
-        return Err(Error::invalid(text));
-    }
-    if older.len() < permits {
-        return Ok(Vec::new());
-    }
-    if permits > MAX_WATCHED_KEYS {
-        return Ok(vec![KeyRange::prefix(directory.clone())]);
-    }
-    Ok(older.iter().rev().take(permits).map(key_range).collect())
 }

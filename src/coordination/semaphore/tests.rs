@@ -1,9 +1,9 @@
 use futures_executor::block_on;
 
-use super::MAX_WATCHED_KEYS;
 use crate::api::tests::fake::stepping::{notify_and_poll, open_session, responding_node};
 use crate::api::{Op, Store};
 use crate::coordination::LockGuard;
+use crate::coordination::wait_queue::MAX_WATCHED_KEYS;
 use crate::mvcc::KeyRange;
 use crate::sync::wake_signal::WakeSignal;
 use crate::time::Instant;

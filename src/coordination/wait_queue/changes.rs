@@ -2,24 +2,21 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use super::{WaitQueueEntry, is_entry_of_any_wait_queue};
+use crate::api::txn::FenceChanged;
 use crate::api::watch::{Watch, Watcher};
+use crate::api::{Event, KeyRange, Store};
 use crate::error::Result;
 use crate::ids::Revision;
-use crate::managed_lease::WakerSlot;
-use crate::mvcc::{Event, KeyRange};
 
 /// A future that completes when an entry should check its wait queue again.
 ///
-/// It does not detect the end of the session, because everything that waits runs in
-/// [`SessionRef::run`](crate::coordination::SessionRef::run).
+/// It does not detect the end of the session: see [`FenceChanged`].
 pub(in crate::coordination) struct WaitQueueChanged {
-    entry: Arc<WaitQueueEntry>,
-    /// Woken when the entry is removed.
-    removal_waker: WakerSlot,
+    store: Store,
+    own_key: FenceChanged,
     /// Only changes after this revision count.
     revision: Revision,
     /// Each watcher with the predicate that selects the relevant events.
@@ -30,19 +27,16 @@ type EventPredicate = Box<dyn Fn(&Event) -> bool + Send + Sync>;
 
 impl WaitQueueChanged {
     /// Waits until the key of `entry` changes after `revision`.
-    pub(super) fn new(entry: &Arc<WaitQueueEntry>, revision: Revision) -> Result<Self> {
-        let (removal_waker, watchers) = (WakerSlot::new(&entry.removal_wakers), Vec::new());
-        let changed = Self { entry: Arc::clone(entry), removal_waker, revision, watchers };
-        let own_key = entry.store.watch(entry.key.clone());
-        let entry = Arc::clone(entry);
-        changed.or_event(own_key, move |event| !entry.matches(event.kv()))
+    pub(in crate::coordination) fn new(entry: &WaitQueueEntry, revision: Revision) -> Result<Self> {
+        let own_key = entry.changed_after(revision)?;
+        Ok(Self { store: entry.store.clone(), own_key, revision, watchers: Vec::new() })
     }
 
     /// Also completes when the key in `blocker` is no longer a wait queue entry.
     ///
     /// A key that was overwritten without its lease may stay forever, but no longer blocks.
     pub(in crate::coordination) fn or_left(self, blocker: KeyRange) -> Result<Self> {
-        let watch = self.entry.store.watch(blocker);
+        let watch = self.store.watch(blocker);
         self.or_event(watch, |event| !is_entry_of_any_wait_queue(event.kv()))
     }
 
@@ -62,11 +56,9 @@ impl Future for WaitQueueChanged {
     type Output = Result<()>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
-        let Self { entry, removal_waker, watchers, .. } = self.get_mut();
-        // Set the waker first. Otherwise the entry could be lost unnoticed after the check.
-        removal_waker.set(context.waker());
-        if entry.is_removed() {
-            return Poll::Ready(Ok(()));
+        let Self { own_key, watchers, .. } = self.get_mut();
+        if let ready @ Poll::Ready(_) = Pin::new(own_key).poll(context) {
+            return ready;
         }
         for (watcher, is_relevant) in watchers {
             let event = watcher.poll_event(context, &**is_relevant);

@@ -1,16 +1,18 @@
 //! Listing the holders and the waiters of a wait queue.
 
-use std::collections::BTreeMap;
 use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 
-use super::{WaitQueue, directory};
-use crate::api::Store;
-use crate::api::call::Call;
-use crate::error::{Error, Result};
+use super::view::WaitQueueReader;
+use super::{ReadMode, Selection, directory};
+use crate::api::call::{Call, CallContext};
+use crate::api::{KeyValue, Store, member_names};
+use crate::error::Result;
 use crate::ids::{LeaseId, NodeId, Revision};
-use crate::mvcc::KeyValue;
 
 /// The maximum number of holders that a text names.
 const MAX_NAMED_HOLDERS: usize = 3;
@@ -45,8 +47,8 @@ pub struct Contenders {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Contender {
-    /// The member at which the caller has opened its session. `None` for a caller that renews its
-    /// lease itself, such as a client of etcd.
+    /// The member at which the caller has opened its session. `None` for a caller on a client, and
+    /// for one that renews its lease itself, such as a client of etcd.
     pub member: Option<NodeId>,
     /// The name of that member. `None` if there is no member, or if it was removed.
     pub member_name: Option<String>,
@@ -85,8 +87,7 @@ impl ContenderQuery {
     /// Creates a call that reads them linearizably.
     pub(in crate::coordination) fn call(self) -> Call<Contenders> {
         Call::new(&self.store.clone(), async move |context| {
-            WaitQueue::new(&self.store, &self.name)?.catch_up(&context).await?;
-            self.read()
+            self.read(ReadMode::Linearizable(&context), &context).await
         })
     }
 
@@ -95,40 +96,55 @@ impl ContenderQuery {
         call.explain_timeout(move || self.describe(lease))
     }
 
-    /// Reads them from the state of this member.
-    fn read(&self) -> Result<Contenders> {
-        let (parent, revision) = (directory(&self.name)?, self.store.node().reader()?.revision());
-        let entries = |child: &[u8]| {
-            let directory = Bytes::from([&parent[..], child].concat());
-            let queue = WaitQueue { store: self.store.clone(), directory };
-            let (_, mut entries) = queue.inspect(|view| view.older(&queue.directory))?;
-            // Otherwise a writer could be listed without a reader that has entered before it.
-            entries.retain(|kv| kv.create_revision() <= revision);
-            Ok::<_, Error>(entries)
+    async fn read(&self, mode: ReadMode<'_>, context: &CallContext) -> Result<Contenders> {
+        let parent = directory(&self.name)?;
+        let child = |name: &[u8]| Bytes::from([&parent[..], name].concat());
+        let directories = match self.sharing {
+            Sharing::Permits(_) => vec![parent],
+            Sharing::ReadWrite => vec![child(b"read/"), child(b"write/")],
         };
-        let (mut entries, holders) = match self.sharing {
-            Sharing::Permits(permits) => (entries(b"")?, permits),
+        let queries: Vec<_> = directories.iter().map(|it| (it, Selection::All)).collect();
+        let view =
+            WaitQueueReader { store: &self.store, own_key: None, mode }.read(&queries).await?;
+        let mut entries = view.entries.concat();
+        // Otherwise a writer could be listed without a reader that has entered before it.
+        entries.retain(|kv| kv.create_revision() <= view.revision);
+        entries.sort_by_key(KeyValue::create_revision);
+        let holders = match self.sharing {
+            Sharing::Permits(permits) => permits,
             Sharing::ReadWrite => {
-                let (readers, writers) = (entries(b"read/")?, entries(b"write/")?);
-                let writer = writers.first().map(KeyValue::create_revision);
-                let is_before = |kv: &&KeyValue| writer.is_none_or(|at| kv.create_revision() < at);
-                let holders = readers.iter().take_while(is_before).count().max(1);
-                ([readers, writers].concat(), holders)
+                entries.iter().take_while(|kv| kv.key().starts_with(&directories[0])).count().max(1)
             }
         };
-        entries.sort_by_key(KeyValue::create_revision);
-        // Each name takes the lock of the node once, however many waiters its member has.
-        let mut names = BTreeMap::new();
-        let mut name_of = |member| {
-            names.entry(member).or_insert_with(|| self.store.node().member_name(member)).clone()
-        };
-        let mut all = entries.iter().map(|kv| Contender::new(kv, &mut name_of));
-        Ok(Contenders { holders: all.by_ref().take(holders).collect(), waiters: all.collect() })
+        let mut holders_first: Vec<Contender> = entries.iter().map(Contender::new).collect();
+        let members = holders_first.iter().filter_map(|contender| contender.member).collect();
+        let names = member_names(context, members).await?;
+        for contender in &mut holders_first {
+            contender.member_name = contender.member.and_then(|id| names.get(&id).cloned());
+        }
+        let waiters = holders_first.split_off(holders.min(entries.len()));
+        Ok(Contenders { holders: holders_first, waiters })
+    }
+
+    /// Reads them from the state of a node, where the call waits for nothing between its steps.
+    fn read_locally(self) -> Result<Contenders> {
+        let mut call = Call::new(&self.store.clone(), async move |context| {
+            self.read(ReadMode::Waiting, &context).await
+        });
+        let mut context = Context::from_waker(Waker::noop());
+        loop {
+            if let Poll::Ready(result) = Pin::new(&mut call).poll(&mut context) {
+                return result;
+            }
+        }
     }
 
     fn describe(&self, lease: LeaseId) -> String {
         let name = self.name.escape_ascii();
-        let Contenders { holders, waiters } = self.read().unwrap_or_default();
+        if self.store.is_client() {
+            return format!("call `contenders` to list the holders of \"{name}\"");
+        }
+        let Contenders { holders, waiters } = self.clone().read_locally().unwrap_or_default();
         if holders.is_empty() {
             return format!(
                 "this member knows no holder of \"{name}\": check that it has a leader"
@@ -148,14 +164,15 @@ impl ContenderQuery {
 }
 
 impl Contender {
-    fn new(kv: &KeyValue, name_of: impl FnOnce(NodeId) -> Option<String>) -> Self {
-        // The name of an entry is its lease, optionally followed by "-" and its member.
+    fn new(kv: &KeyValue) -> Self {
+        // The name of an entry is its lease, optionally followed by "-" and its member. The id of a
+        // client is there instead if it begins with 0.
         let name = kv.key().rsplit(|byte| *byte == b'/').next().expect("a split has a part");
         let member = std::str::from_utf8(name).ok().and_then(|name| name.split('-').nth(1));
-        let member = member.and_then(|member| member.parse().ok());
+        let member = member.filter(|id| !id.starts_with('0')).and_then(|id| id.parse().ok());
         Self {
             member,
-            member_name: member.and_then(name_of),
+            member_name: None,
             lease: kv.lease(),
             token: kv.create_revision(),
             key: Bytes::copy_from_slice(kv.key()),

@@ -4,19 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::leave::{
-    KeyGeneration, TrackedTxn, conditional_delete, delete_in_background, delete_later,
-};
-use super::{WaitQueue, WaitQueueEntry};
+use super::{ReadMode, WaitQueue, WaitQueueEntry};
 use crate::api::call::CallContext;
-use crate::coordination::guard::LockGuard;
-use crate::coordination::{SessionRef, map_missing_lease};
-use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::KeyRange;
-use crate::state_machine::txn::{
-    CompareCondition, CompareOperator, CompareTarget, OpCommand, PutCommand, TxnCommand,
-    TxnCommandResponse,
+use crate::api::{
+    Compare, Delete, KeyDeletion, Op, Put, SessionRef, TrackedTxn, Txn, map_missing_lease,
 };
+use crate::coordination::guard::LockGuard;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::LeaseId;
 
 /// The maximum number of key names to try for an entry.
 ///
@@ -49,7 +44,7 @@ impl EnterOptions {
 }
 
 impl WaitQueue {
-    /// Creates an entry at the end of the queue. On return, this member has applied the write.
+    /// Creates an entry at the end of the queue. Later reads of the handle see it.
     ///
     /// Each write has the usual request timeout. A write that times out is repeated if that is
     /// [safe](EnterOptions::can_repeat). If the call fails or is dropped, any key that it has
@@ -72,8 +67,9 @@ impl WaitQueue {
                 Err(error) if error.is_timeout() && options.can_repeat() => {}
                 Err(error) => return Err(map_missing_lease(error)),
             }
-            if let Some(entry) = options.replaces.as_ref().filter(|entry| entry.is_lost()) {
-                return Err(entry.lost_error());
+            if let Some(entry) = &options.replaces {
+                // This fails if the key of the old entry is gone.
+                entry.inspect(&[], ReadMode::Waiting).await?;
             }
         }
         Err(Error::invalid(format!(
@@ -88,53 +84,46 @@ impl WaitQueue {
         options: &EnterOptions,
         context: &CallContext,
     ) -> Result<Option<LockGuard>> {
-        session_ref.managed_lease.releases.check_pending_deletions()?;
-        let (node, lease) = (self.store.node(), session_ref.managed_lease.lease());
-        let seen_revision = node.reader()?.revision();
-        let number = node.unique_number(seen_revision.get());
-        let member = node.node_info().member;
-        let name = format!("{lease}-{member}-{number:x}{}", options.suffix);
+        self.store.check_open()?;
+        self.store.check_pending_deletions()?;
+        let (lease, seen_revision) = (session_ref.lease(), self.store.info().revision);
+        let name = format!("{lease}-{}{}", self.store.unique_name(), options.suffix);
         let key = Bytes::from([&self.directory[..], name.as_bytes()].concat());
-        let full_key = self.store.scope().full_key(key.clone())?;
-        let put = PutCommand { lease, ..PutCommand::new(full_key.clone(), options.value.clone()) };
-        let txn = self.build_txn(put, options)?;
-        let holder = session_ref.clone();
-        let undo = move |result: Result<&TxnCommandResponse, &Error>| match result {
-            Ok(done) if done.succeeded => delete_in_background(&holder, &full_key, done.revision),
-            // The write may have created the key, or may still create it. The node deletes the key
-            // when no delayed copy of the write can create it any more
-            // (`replication/pending_deletions.rs`). A key that is older than the write stays.
+        let (store, created) = (self.store.clone(), key.clone());
+        let txn = self.build_txn(&key, lease, options);
+        let tracked = TrackedTxn::new(txn, move |result| match result {
+            Ok(done) if done.succeeded() => {
+                KeyDeletion::created_at(&store, created, done.header.revision).run_in_background();
+            }
+            // The write may have created the key, or may still create it. A key that is older than
+            // the write stays.
             Err(error) if error.is_unknown() => {
-                delete_later(&holder, &full_key, KeyGeneration::CreatedAfter(seen_revision));
+                KeyDeletion::created_after(&store, created, seen_revision).run_later();
             }
             _ => {}
-        };
-        let done = TrackedTxn::new(&context.store, txn, undo)?.run(context).await?;
-        if !done.succeeded {
+        });
+        let done = tracked?.run(context).await?;
+        if !done.succeeded() {
             return Ok(None);
         }
         options.replaces.iter().for_each(|entry| entry.mark_deleted());
-        let entry = WaitQueueEntry::new(&self.store, session_ref.clone(), key, done.revision)?;
-        Ok(Some(LockGuard::new(entry)))
+        LockGuard::created(&self.store, session_ref.clone(), key, done.header.revision).map(Some)
     }
 
-    fn build_txn(&self, put: PutCommand, options: &EnterOptions) -> Result<TxnCommand> {
-        let mut compares = vec![compare_absent(put.key.clone())];
+    fn build_txn(
+        &self,
+        key: &Bytes,
+        lease: LeaseId,
+        options: &EnterOptions,
+    ) -> Txn<(Put<()>, Option<Delete<()>>)> {
+        let mut txn = self.store.txn().when(Compare::absent(key.clone()));
         if let Some(key) = &options.require_absent {
-            compares.push(compare_absent(self.store.scope().full_key(key.clone())?));
+            txn = txn.when(Compare::absent(key.clone()));
         }
-        let mut success = vec![OpCommand::Put(put)];
         if let Some(entry) = &options.replaces {
-            let generation = KeyGeneration::CreatedAt(entry.create_revision);
-            let (condition, deletion) = conditional_delete(&entry.full_key, generation);
-            compares.push(condition);
-            success.push(OpCommand::Delete(deletion));
+            txn = txn.when(Compare::create_revision(entry.key.clone()).equals(entry.token()));
         }
-        Ok(TxnCommand { compares, success, failure: Vec::new() })
+        let deletion = options.replaces.as_ref().map(|entry| Op::delete(entry.key.clone()));
+        txn.then((Op::put(key.clone(), options.value.clone()).lease(lease), deletion))
     }
-}
-
-fn compare_absent(full_key: Bytes) -> CompareCondition {
-    let (range, target) = (KeyRange::key(full_key), CompareTarget::Version(0));
-    CompareCondition { range, operator: CompareOperator::Equal, target }
 }

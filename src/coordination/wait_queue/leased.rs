@@ -15,17 +15,20 @@ use std::task::Poll;
 
 use bytes::Bytes;
 
-use super::leave::{TrackedTxn, run_deletion};
-use super::{ContenderQuery, Sharing, WaitQueue, is_entry_of_any_wait_queue, view};
+use super::view::WaitQueueReader;
+use super::{
+    ContenderQuery, ReadMode, Selection, Sharing, WaitQueue, is_entry_of_any_wait_queue,
+    is_wait_queue_entry, key_range,
+};
 use crate::api::call::{Call, CallContext};
-use crate::api::{Header, Store};
+use crate::api::{
+    Branch, Compare, Event, Header, KeyDeletion, KeyRange, KeyValue, Op, Put, Store, TrackedTxn,
+};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
-use crate::mvcc::{Event, KeyRange, KeyValue};
-use crate::state_machine::txn::{
-    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand,
-    TxnCommand, TxnCommandResponse,
-};
+
+/// The number of the oldest keys in which a dropped call looks for an entry before its own.
+const MAX_OLDEST_KEYS: usize = 1024;
 
 /// The key with which a lease holds a lock or leads an election.
 ///
@@ -59,8 +62,7 @@ pub struct LeasedKey {
 struct LeasedEntry {
     queue: WaitQueue,
     lease: LeaseId,
-    /// With the prefix of the store handle.
-    full_key: Bytes,
+    key: Bytes,
     create_revision: Revision,
     /// The revision of the write with which this call has entered.
     entered_at: Revision,
@@ -94,59 +96,60 @@ impl LeasedEntry {
         if lease == LeaseId::new(0) {
             return Err(Error::invalid("the lease is 0: grant a lease first"));
         }
-        let key = [&queue.directory[..], lease.to_string().as_bytes()].concat();
-        let full_key = queue.store.scope().full_key(key.into())?;
-        queue.store.node().lease_releases().check_pending_deletions()?;
-        let txn = enter_txn(&full_key, lease, value);
-        let (left, abandoned) = (queue.clone(), full_key.clone());
-        // A key that this write has not created may belong to a holder, unless it still waits.
-        let undo = move |result: Result<&TxnCommandResponse, &Error>| {
-            if let Some(done) = result.ok().filter(|it| it.succeeded || waits(&left, &abandoned)) {
-                delete_abandoned(&left.store, &abandoned, done.revision);
+        let key = Bytes::from([&queue.directory[..], lease.to_string().as_bytes()].concat());
+        queue.store.check_pending_deletions()?;
+        let create = Op::put(key.clone(), value.clone().unwrap_or_default()).lease(lease);
+        // An existing key without the lease is not changed. With the lease, it would overtake all
+        // entries that are newer than its create revision.
+        let update = Op::txn().when(Compare::lease(key.clone()).equals(lease));
+        let oldest = Selection::First.to_range(&queue.directory, MAX_OLDEST_KEYS).keys_only();
+        let txn = queue.store.txn().when(Compare::absent(key.clone())).then(create);
+        let txn = txn.or_else((update.then(put(&key, lease, value)), Op::get(key.clone()), oldest));
+        let (left, abandoned) = (queue.clone(), key.clone());
+        let tracked = TrackedTxn::new(txn, move |result| {
+            let Ok(done) = result else { return };
+            // A key that this write has not created may belong to a holder, unless it still waits.
+            if let Branch::Else((_, own, oldest)) = &done.branch
+                && !own.kv.as_ref().is_some_and(|own| waits(&left.directory, own, &oldest.kvs))
+            {
+                return;
+            }
+            KeyDeletion::written_at(&left.store, abandoned, done.header.revision)
+                .run_in_background();
+        });
+        let done = tracked?.run(context).await?;
+        let entered_at = done.header.revision;
+        let create_revision = match done.branch {
+            Branch::Then(_) => entered_at,
+            Branch::Else((_, own, _)) => {
+                let own = own.kv.filter(|kv| kv.lease() == lease);
+                own.ok_or_else(|| lost_error(&key))?.create_revision()
             }
         };
-        let done = TrackedTxn::new(&context.store, txn, undo)?.run(context).await?;
-        let create_revision = if done.succeeded {
-            done.revision
-        } else {
-            let (_, found) = queue.store.node().reader()?.get(&full_key, None)?;
-            let own = found.filter(|kv| kv.lease() == lease);
-            own.ok_or_else(|| lost_error(&queue.store, &full_key))?.create_revision()
-        };
-        Ok(Self {
-            queue,
-            lease,
-            full_key,
-            create_revision,
-            entered_at: done.revision,
-            is_settled: false,
-        })
+        Ok(Self { queue, lease, key, create_revision, entered_at, is_settled: false })
     }
 
     /// Waits until no entry is older. Fails if the key is gone.
     async fn wait_turn(mut self, context: &CallContext) -> Result<LeasedKey> {
-        let (store, create_revision) = (self.queue.store.clone(), self.create_revision);
-        let (key, directories) =
-            (store.scope().strip_key(&self.full_key), [self.queue.directory.clone()]);
+        let WaitQueue { store, directory } = self.queue.clone();
+        let (key, create_revision) = (self.key.clone(), self.create_revision);
         loop {
-            let (revision, mut blockers) =
-                view::inspect(&store, create_revision, |view| view.predecessor(&directories))?;
-            // After the query: if the key exists now, it existed when no entry was older.
-            let (current, own) = store.node().reader()?.get(&self.full_key, None)?;
-            let Some(own) = own.filter(|kv| self.matches(kv)) else {
+            let (own_key, mode) = (Some(&key), ReadMode::Waiting);
+            let reader = WaitQueueReader { store: &store, own_key, mode };
+            let mut view =
+                reader.read(&[(&directory, Selection::Predecessor(create_revision))]).await?;
+            let Some(own) = view.own.take().filter(|kv| self.matches(kv)) else {
                 self.is_settled = true;
-                return Err(lost_error(&store, &self.full_key));
+                return Err(lost_error(&key));
             };
-            let Some(blocker) = blockers.pop() else {
+            let revision = view.revision;
+            let Some(blocker) = view.into_entries().first().map(key_range) else {
                 self.is_settled = true;
                 if own.mod_revision() != self.entered_at {
                     self.write_again(context).await?;
                 }
-                return Ok(LeasedKey {
-                    header: Header::new(&store, current),
-                    key,
-                    create_revision,
-                });
+                let header = Header::new(&store, revision);
+                return Ok(LeasedKey { header, key, create_revision });
             };
             let watch = |range: KeyRange| store.watch(range).from_revision(revision.next()).start();
             let (mut own, mut blocker) = (watch(KeyRange::key(key.clone()))?, watch(blocker)?);
@@ -162,11 +165,12 @@ impl LeasedEntry {
 
     /// Writes the key, so that no other call can delete it. Fails if it is deleted already.
     async fn write_again(&self, context: &CallContext) -> Result<()> {
-        let targets =
-            [CompareTarget::CreateRevision(self.create_revision), CompareTarget::Lease(self.lease)];
-        let txn = guarded(&self.full_key, targets, put(&self.full_key, self.lease, None));
-        let done = TrackedTxn::new(&context.store, txn, |_| ())?.run(context).await?;
-        if done.succeeded { Ok(()) } else { Err(lost_error(&self.queue.store, &self.full_key)) }
+        let txn = (self.queue.store.txn())
+            .when(Compare::create_revision(self.key.clone()).equals(self.create_revision))
+            .when(Compare::lease(self.key.clone()).equals(self.lease))
+            .then(put(&self.key, self.lease, None));
+        let done = TrackedTxn::new(txn, |_| ())?.run(context).await?;
+        if done.succeeded() { Ok(()) } else { Err(lost_error(&self.key)) }
     }
 
     fn matches(&self, kv: &KeyValue) -> bool {
@@ -177,17 +181,16 @@ impl LeasedEntry {
 impl Drop for LeasedEntry {
     fn drop(&mut self) {
         if !self.is_settled {
-            delete_abandoned(&self.queue.store, &self.full_key, self.entered_at);
+            KeyDeletion::written_at(&self.queue.store, self.key.clone(), self.entered_at)
+                .run_in_background();
         }
     }
 }
 
-/// Returns whether the queue has an entry that is older than this key.
-fn waits(queue: &WaitQueue, full_key: &Bytes) -> bool {
-    let found = queue.store.node().reader().and_then(|reader| reader.get(full_key, None));
-    let Ok((_, Some(own))) = found else { return false };
-    let first = queue.inspect(|view| view.first(&queue.directory));
-    matches!(first, Ok((_, Some(first))) if first.create_revision() < own.create_revision())
+/// Returns whether one of `others` is an entry that is older than `own`.
+fn waits(directory: &[u8], own: &KeyValue, others: &[KeyValue]) -> bool {
+    let is_older = |kv: &KeyValue| kv.create_revision() < own.create_revision();
+    others.iter().any(|kv| is_older(kv) && is_wait_queue_entry(directory, kv))
 }
 
 /// Creates the key of a barrier. Returns `false` if it exists.
@@ -200,62 +203,27 @@ pub(in crate::coordination) async fn hold_key(
     lease: LeaseId,
 ) -> Result<bool> {
     let store = context.store.clone();
-    let full_key = store.scope().full_key(key)?;
-    store.node().lease_releases().check_pending_deletions()?;
-    let empty = PutCommand::new(full_key.clone(), Bytes::new());
-    let keep = PutCommand { ignore_value: true, ignore_lease: true, ..empty };
-    let create = put(&full_key, lease, Some(Bytes::new()));
-    let failure = vec![OpCommand::Put(keep)];
-    let txn = TxnCommand { failure, ..guarded(&full_key, [CompareTarget::Version(0)], create) };
-    let undo = move |result: Result<&TxnCommandResponse, &Error>| {
-        if let Some(done) = result.ok().filter(|done| done.succeeded) {
-            delete_abandoned(&store, &full_key, done.revision);
+    store.check_pending_deletions()?;
+    let txn = store.txn().when(Compare::absent(key.clone()));
+    let txn = txn.then(Op::put(key.clone(), "").lease(lease));
+    let txn = txn.or_else(Op::put(key.clone(), "").ignore_value().ignore_lease());
+    let tracked = TrackedTxn::new(txn, move |result| {
+        if let Some(done) = result.ok().filter(|done| done.succeeded()) {
+            KeyDeletion::written_at(&store, key, done.header.revision).run_in_background();
         }
-    };
-    Ok(TrackedTxn::new(&context.store, txn, undo)?.run(context).await?.succeeded)
-}
-
-/// Returns a transaction that succeeds if it creates the key, and otherwise writes it again.
-///
-/// An existing key without the lease is not changed. With the lease, it would overtake all entries
-/// that are newer than its create revision.
-fn enter_txn(full_key: &Bytes, lease: LeaseId, value: Option<Bytes>) -> TxnCommand {
-    let create = put(full_key, lease, Some(value.clone().unwrap_or_default()));
-    let update = guarded(full_key, [CompareTarget::Lease(lease)], put(full_key, lease, value));
-    let failure = vec![OpCommand::Txn(update)];
-    TxnCommand { failure, ..guarded(full_key, [CompareTarget::Version(0)], create) }
+    });
+    Ok(tracked?.run(context).await?.succeeded())
 }
 
 /// Returns a put with a lease. Without a value, the key keeps the one that it has.
-fn put(full_key: &Bytes, lease: LeaseId, value: Option<Bytes>) -> OpCommand {
-    let ignore_value = value.is_none();
-    let plain = PutCommand::new(full_key.clone(), value.unwrap_or_default());
-    OpCommand::Put(PutCommand { lease, ignore_value, ..plain })
+fn put(key: &Bytes, lease: LeaseId, value: Option<Bytes>) -> Put<()> {
+    match value {
+        Some(value) => Op::put(key.clone(), value).lease(lease),
+        None => Op::put(key.clone(), "").lease(lease).ignore_value(),
+    }
 }
 
-/// Returns a transaction that runs `operation` if the key equals all `targets`.
-fn guarded(
-    full_key: &Bytes,
-    targets: impl IntoIterator<Item = CompareTarget>,
-    operation: OpCommand,
-) -> TxnCommand {
-    let (range, operator) = (KeyRange::key(full_key.clone()), CompareOperator::Equal);
-    let condition = |target| CompareCondition { range: range.clone(), operator, target };
-    let compares = targets.into_iter().map(condition).collect();
-    TxnCommand { compares, success: vec![operation], failure: Vec::new() }
-}
-
-/// Deletes the key if its last write is the one at `revision`, without waiting for the result.
-///
-/// If the deletion is rejected or fails, the node retries it.
-fn delete_abandoned(store: &Store, full_key: &Bytes, revision: Revision) {
-    let delete = DeleteCommand { range: KeyRange::key(full_key.clone()), prev: false };
-    let txn = guarded(full_key, [CompareTarget::ModRevision(revision)], OpCommand::Delete(delete));
-    run_deletion(store, txn);
-}
-
-fn lost_error(store: &Store, full_key: &Bytes) -> Error {
-    let key = store.scope().strip_key(full_key);
+fn lost_error(key: &Bytes) -> Error {
     let text = format!(
         "the key \"{}\" is gone or no longer attached to its lease: check the lease, and retry",
         key.escape_ascii()

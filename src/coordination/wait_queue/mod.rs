@@ -13,25 +13,25 @@
 //!   semaphore          .. for the n entries directly before it, unless there are fewer than n
 //! ```
 //!
-//! Only entering and leaving a queue are writes. Each member determines from its own state whose
-//! turn it is, even if that state is old. This is safe because a new entry always has a higher
-//! create revision than the existing ones. So an entry that is first stays first until its key is
-//! deleted.
+//! Only entering and leaving a queue are writes. A caller determines from the state of one member
+//! whose turn it is, even if that state is old. This is safe if the state has the caller's entry,
+//! because a new entry always has a higher create revision than the existing ones. So an entry that
+//! is first stays first until its key is deleted.
 //!
 //! # Invariants
 //!
 //! These rules apply to the entries of sessions. `leased.rs` describes all other entries.
 //!
-//! - Two entries never have the same key: its name contains the lease, the member and a number that
-//!   the node uses only once. So a late deletion cannot delete the key of another entry. The key
-//!   layout is that of etcd, except for the part of the name after the lease. Only create revisions
-//!   decide the order, so etcd clients can wait in the same queue.
+//! - Two entries never have the same key: its name contains the lease, the member or the client,
+//!   and a number that these use only once. So a late deletion cannot delete the key of another
+//!   entry. The key layout is that of etcd, except for the part of the name after the lease. Only
+//!   create revisions decide the order, so etcd clients can wait in the same queue.
 //! - Entries do not wait for other keys in the directory ([`is_wait_queue_entry`]). If a client
 //!   overwrites the key of an entry without setting its lease, the entry leaves the queue, and its
 //!   holder detects that.
 //! - If a caller no longer needs its key, the key is deleted, even if it is unknown whether the key
 //!   was created. If the deletion is rejected or fails, the node retries it until it is applied
-//!   (`replication/pending_deletions.rs`). A delayed write never creates the key again after that.
+//!   (`api/cleanup.rs`). A delayed write never creates the key again after that.
 //!   If the node itself ends, the key stays until its lease expires.
 //! - The writes have the usual timeout. A longer one would do harm, because a pending write can
 //!   block later ones.
@@ -44,7 +44,6 @@ mod contenders;
 mod enter;
 mod entry;
 mod leased;
-mod leave;
 mod rule;
 mod view;
 
@@ -57,17 +56,17 @@ pub(super) use self::changes::WaitQueueChanged;
 pub use self::contenders::{Contender, Contenders};
 pub(super) use self::contenders::{ContenderQuery, Sharing};
 pub(super) use self::enter::EnterOptions;
-pub(crate) use self::entry::WaitQueueEntry;
+pub(super) use self::entry::{WaitQueueEntry, leave};
 pub use self::leased::LeasedKey;
 pub(super) use self::leased::{hold_key, wait_with_lease};
-pub(super) use self::leave::leave;
-pub(super) use self::rule::LockRule;
-pub(super) use self::view::{WaitQueueView, key_range};
-use crate::api::Store;
-use crate::api::call::CallContext;
+#[cfg(test)]
+pub(super) use self::rule::MAX_WATCHED_KEYS;
+pub(super) use self::rule::{Blockers, LockRule};
+use self::view::WaitQueueReader;
+pub(super) use self::view::{ReadMode, Selection, key_range};
+use crate::api::{KeyRange, KeyValue, Store};
 use crate::error::{Error, Result};
 use crate::ids::{LeaseId, Revision};
-use crate::mvcc::{KeyRange, KeyValue};
 
 /// A wait queue: a directory of keys in a store.
 #[derive(Clone, Debug)]
@@ -90,19 +89,11 @@ impl WaitQueue {
         KeyRange::prefix(self.directory.clone())
     }
 
-    /// Waits until this member has applied all writes that were acknowledged before this call.
-    pub(super) async fn catch_up(&self, context: &CallContext) -> Result<()> {
-        context.run(self.store.get(self.directory.clone())).await.map(drop)
-    }
-
-    /// Calls `query` with this member's view of the queues, as a new entry would see them.
-    ///
-    /// Also returns a revision. To learn when the result may change, watch for events after it.
-    pub(super) fn inspect<T>(
-        &self,
-        query: impl FnOnce(&WaitQueueView<'_>) -> Result<T>,
-    ) -> Result<(Revision, T)> {
-        view::inspect(&self.store, Revision::new(u64::MAX), query)
+    /// Returns the oldest entry. To learn when it may change, watch for events after the revision.
+    pub(super) async fn first(&self, mode: ReadMode<'_>) -> Result<(Revision, Option<KeyValue>)> {
+        let reader = WaitQueueReader { store: &self.store, own_key: None, mode };
+        let view = reader.read(&[(&self.directory, Selection::First)]).await?;
+        Ok((view.revision, view.into_entries().pop()))
     }
 }
 
@@ -120,8 +111,8 @@ pub(super) fn directory(name: &Bytes) -> Result<Bytes> {
 /// Returns whether a key is an entry of the wait queue in `directory`, and not other data.
 ///
 /// The name of an entry begins with the hexadecimal id of its lease. For etcd clients, that is the
-/// whole name. This module appends a member, a number and an optional suffix such as a priority,
-/// separated by "-".
+/// whole name. This module appends a member or a client, a number and an optional suffix such as a
+/// priority, separated by "-".
 pub(super) fn is_wait_queue_entry(directory: &[u8], kv: &KeyValue) -> bool {
     let Some(name) = kv.key().strip_prefix(directory) else { return false };
     if kv.lease() == LeaseId::new(0) {

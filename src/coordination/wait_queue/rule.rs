@@ -1,43 +1,48 @@
 //! The rules of locks, and waiting for a turn.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
-use super::{ContenderQuery, EnterOptions, WaitQueue, WaitQueueEntry, WaitQueueView};
-use crate::api::Store;
+use super::view::{END_OF_QUEUE, EntryQuery, WaitQueueReader, WaitQueueView};
+use super::{
+    ContenderQuery, EnterOptions, ReadMode, Selection, WaitQueue, WaitQueueChanged, WaitQueueEntry,
+    entry_suffix, key_range,
+};
 use crate::api::call::{Call, CallContext};
+use crate::api::{KeyRange, KeyValue, Session, SessionRef, Store};
 use crate::coordination::guard::LockGuard;
-use crate::coordination::{Session, SessionRef};
-use crate::error::Result;
-use crate::mvcc::KeyRange;
+use crate::error::{Error, Result};
+use crate::ids::Revision;
+
+/// With more permits than this, a waiting entry watches the whole queue instead of single keys.
+pub(in crate::coordination) const MAX_WATCHED_KEYS: usize = 32;
 
 /// The rule of a lock: where a caller enters, and for which other entries its own entry waits.
 pub(in crate::coordination) struct LockRule {
     queue: WaitQueue,
     options: EnterOptions,
-    find_blockers: Box<FindBlockers>,
+    blockers: Blockers,
 }
 
-/// Returns the keys for which an entry waits. Its turn comes when there are none.
-///
-/// It is called again when one of these keys leaves the wait queue, and possibly more often.
-type FindBlockers = dyn Fn(&WaitQueueView<'_>) -> Result<Vec<KeyRange>> + Send + Sync;
+/// The entries for which an entry waits. Its turn comes when there are none.
+pub(in crate::coordination) enum Blockers {
+    /// The newest older entry in these directories.
+    Predecessor(Vec<Bytes>),
+    /// This number of entries directly before it, unless there are fewer.
+    Permits(usize),
+}
 
 impl LockRule {
     pub(in crate::coordination) fn new(
         store: &Store,
         directory: Bytes,
-        find_blockers: impl Fn(&WaitQueueView<'_>) -> Result<Vec<KeyRange>> + Send + Sync + 'static,
+        blockers: Blockers,
     ) -> Self {
-        let queue = WaitQueue { store: store.clone(), directory };
-        Self { queue, options: EnterOptions::default(), find_blockers: Box::new(find_blockers) }
-    }
-
-    /// Sets the last part of the entry's name.
-    pub(in crate::coordination) fn with_suffix(mut self, suffix: String) -> Self {
-        self.options.suffix = suffix;
-        self
+        let suffix = match blockers {
+            Blockers::Predecessor(_) => String::new(),
+            Blockers::Permits(permits) => format!("-{permits}"),
+        };
+        let options = EnterOptions { suffix, ..EnterOptions::default() };
+        Self { queue: WaitQueue { store: store.clone(), directory }, options, blockers }
     }
 
     /// Creates a call that enters the queue and waits for its turn.
@@ -51,7 +56,7 @@ impl LockRule {
             let (session_ref, rule) = prepared?;
             let steps = async {
                 let guard = rule.queue.enter(&session_ref, &rule.options, &context).await?;
-                match guard.entry().wait_turn(&*rule.find_blockers).await {
+                match rule.wait_turn(guard.entry()).await {
                     Ok(()) => Ok(guard),
                     Err(error) => {
                         // Leave first, so that the next caller does not find this entry.
@@ -87,13 +92,16 @@ impl LockRule {
         session_ref: &SessionRef,
         context: &CallContext,
     ) -> Result<Option<LockGuard>> {
-        self.queue.catch_up(context).await?;
-        if !self.queue.inspect(&self.find_blockers)?.1.is_empty() {
+        let mode = ReadMode::Linearizable(context);
+        let reader = WaitQueueReader { store: &self.queue.store, own_key: None, mode };
+        if !self.find_blockers(&reader.read(&self.queries(END_OF_QUEUE)).await?)?.is_empty() {
             return Ok(None);
         }
         let guard = self.queue.enter(session_ref, &self.options, context).await?;
-        let found = guard.entry().inspect(&self.find_blockers);
-        if matches!(&found, Ok((_, blockers)) if blockers.is_empty()) {
+        let queries = self.queries(guard.token());
+        let view = guard.entry().inspect(&queries, ReadMode::Serializable(context)).await;
+        let found = view.and_then(|view| self.find_blockers(&view));
+        if found.as_ref().is_ok_and(Vec::is_empty) {
             return Ok(Some(guard));
         }
         // If this fails, the node deletes the entry in the background.
@@ -101,24 +109,63 @@ impl LockRule {
         found.map(|_| None)
     }
 
-    fn session_ref(&self, session: &Session) -> Result<SessionRef> {
-        SessionRef::new(&self.queue.store, session)
-    }
-}
-
-impl WaitQueueEntry {
-    /// Waits for the turn of this entry. Fails if its key is gone.
-    async fn wait_turn(self: &Arc<Self>, find_blockers: &FindBlockers) -> Result<()> {
+    /// Waits for the turn of an entry. Fails if its key is gone.
+    async fn wait_turn(&self, entry: &WaitQueueEntry) -> Result<()> {
+        let queries = self.queries(entry.token());
         loop {
-            let (revision, blockers) = self.inspect(find_blockers)?;
+            let view = entry.inspect(&queries, ReadMode::Waiting).await?;
+            let (revision, blockers) = (view.revision, self.find_blockers(&view)?);
+            drop(view);
             if blockers.is_empty() {
                 return Ok(());
             }
-            let mut changed = self.changed_after(revision)?;
+            let mut changed = WaitQueueChanged::new(entry, revision)?;
             for blocker in blockers {
                 changed = changed.or_left(blocker)?;
             }
             changed.await?;
         }
+    }
+
+    /// Returns what an entry with this create revision reads to find its blockers.
+    fn queries(&self, position: Revision) -> Vec<EntryQuery<'_>> {
+        match &self.blockers {
+            Blockers::Predecessor(directories) => {
+                directories.iter().map(|it| (it, Selection::Predecessor(position))).collect()
+            }
+            Blockers::Permits(_) => vec![(&self.queue.directory, Selection::Older(position))],
+        }
+    }
+
+    /// Returns the keys to watch. The turn of the entry cannot come before one of them leaves.
+    fn find_blockers(&self, view: &WaitQueueView) -> Result<Vec<KeyRange>> {
+        let older = view.entries.iter().flatten();
+        let Blockers::Permits(permits) = self.blockers else {
+            return Ok(older
+                .max_by_key(|kv| kv.create_revision())
+                .map(key_range)
+                .into_iter()
+                .collect());
+        };
+        let has_other_count = |kv: &&KeyValue| !kv.key().ends_with(self.options.suffix.as_bytes());
+        if let Some(other) = older.clone().find(has_other_count) {
+            let count = entry_suffix(other).unwrap_or("an unknown number of");
+            let text = format!(
+                "earlier callers specified {count} permits, not {permits}: use the same number or \
+                 another name"
+            );
+            return Err(Error::invalid(text));
+        }
+        if older.clone().count() < permits {
+            return Ok(Vec::new());
+        }
+        if permits > MAX_WATCHED_KEYS {
+            return Ok(vec![self.queue.range()]);
+        }
+        Ok(older.rev().take(permits).map(key_range).collect())
+    }
+
+    fn session_ref(&self, session: &Session) -> Result<SessionRef> {
+        SessionRef::new(&self.queue.store, session)
     }
 }

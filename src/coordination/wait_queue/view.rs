@@ -1,140 +1,162 @@
-//! Reading wait queues in the state of this member.
+//! Reading wait queues.
+//!
+//! A read is a round trip on a client, so everything that a decision needs is read together.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::is_wait_queue_entry;
-use crate::api::Store;
-use crate::api::scope::Scope;
+use crate::api::call::CallContext;
+use crate::api::{KeyRange, KeyValue, Op, Order, RangeRead, RangeResponse, SortBy, Store};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
-use crate::mvcc::{KeyRange, KeyValue, MvccReader, Order, Query, RevisionBounds, SortBy};
 
 /// The factor by which the page size grows while a read finds no entry. The first page has
 /// one key, which is enough if the directory contains only entries.
 const PAGE_GROWTH: usize = 16;
 
-/// The maximum number of keys in the directory of a queue, because a read sorts them in one step.
-const MAX_KEYS: u64 = 65_536;
+/// The maximum number of keys in the directory of a queue, because each read examines all of them.
+const MAX_KEYS: usize = 65_536;
 
-/// The wait queues in the state of this member, as one entry sees them.
+/// A position after all entries, from which a caller sees the queue as its new entry would.
+pub(in crate::coordination) const END_OF_QUEUE: Revision = Revision::new(u64::MAX);
+
+/// The directory of a wait queue, and the entries to read from it.
+pub(in crate::coordination) type EntryQuery<'a> = (&'a Bytes, Selection);
+
+/// Some entries of a wait queue, oldest first. The revisions are create revisions.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::coordination) enum Selection {
+    /// All entries, with their values.
+    All,
+    /// The oldest entry, with its value.
+    First,
+    /// The newest entry before a revision.
+    Predecessor(Revision),
+    Older(Revision),
+    Newer(Revision),
+    /// The older entries that existed at a revision. The read fails if that is compacted.
+    OlderAt(Revision),
+}
+
+/// How recent a read is, and when it times out.
 ///
-/// The methods take the directory of a wait queue, and ignore keys that are not entries.
-pub(in crate::coordination) struct WaitQueueView<'a> {
-    scope: &'a Scope,
-    reader: &'a MvccReader,
-    /// The create revision of the entry.
-    position: Revision,
+/// A serializable read is safe, because it sees all writes whose responses the handle has received.
+#[derive(Clone, Copy)]
+pub(in crate::coordination) enum ReadMode<'a> {
+    Linearizable(&'a CallContext),
+    Serializable(&'a CallContext),
+    /// Serializable and without a timeout, for a call that waits for other clients.
+    Waiting,
 }
 
-/// See [`WaitQueue::inspect`](super::WaitQueue::inspect).
-pub(super) fn inspect<T>(
-    store: &Store,
-    position: Revision,
-    query: impl FnOnce(&WaitQueueView<'_>) -> Result<T>,
-) -> Result<(Revision, T)> {
-    let reader = store.node().reader()?;
-    // Read the revision before the query, which then sees this revision or a newer one. So a watch
-    // that starts after this revision misses no change.
-    let revision = reader.revision();
-    Ok((revision, query(&WaitQueueView { scope: store.scope(), reader, position })?))
+/// The result of reading wait queues.
+pub(in crate::coordination) struct WaitQueueView {
+    /// To learn when the result may change, watch for events after this revision.
+    pub(in crate::coordination) revision: Revision,
+    /// The result of each query, without the keys that are not entries.
+    pub(in crate::coordination) entries: Vec<Vec<KeyValue>>,
+    /// The key of the caller. It is not read before the queries, so if it still has its generation,
+    /// it existed when they ran.
+    pub(super) own: Option<KeyValue>,
 }
 
-impl WaitQueueView<'_> {
-    /// Returns the key of the newest entry in these directories that is older than this one.
-    ///
-    /// The result is empty if there is none.
-    pub(in crate::coordination) fn predecessor(
-        &self,
-        directories: &[Bytes],
-    ) -> Result<Vec<KeyRange>> {
-        let mut newest: Option<KeyValue> = None;
-        for directory in directories {
-            let found = self.find(directory, older_than(self.position), Order::Descending)?;
-            let revision = newest.as_ref().map(KeyValue::create_revision);
-            newest = found.filter(|kv| Some(kv.create_revision()) > revision).or(newest);
-        }
-        Ok(newest.iter().map(key_range).collect())
+impl WaitQueueView {
+    /// Returns the result of the last query.
+    pub(in crate::coordination) fn into_entries(mut self) -> Vec<KeyValue> {
+        self.entries.pop().unwrap_or_default()
     }
+}
 
-    /// Returns the oldest entry, whatever the position of this one is.
-    pub(in crate::coordination) fn first(&self, directory: &Bytes) -> Result<Option<KeyValue>> {
-        self.find(directory, RevisionBounds::default(), Order::Ascending)
-    }
+pub(super) struct WaitQueueReader<'a> {
+    pub(super) store: &'a Store,
+    pub(super) own_key: Option<&'a Bytes>,
+    pub(super) mode: ReadMode<'a>,
+}
 
-    /// Returns the entries that are older than this one, oldest first.
-    pub(in crate::coordination) fn older(&self, directory: &Bytes) -> Result<Vec<KeyValue>> {
-        self.entries(directory, &self.query(directory, older_than(self.position))?)
-    }
-
-    /// Returns the entries that were in the queue just before `create_revision`.
-    ///
-    /// If that revision is compacted, the result contains only those that still exist.
-    pub(in crate::coordination) fn entries_before(
-        &self,
-        directory: &Bytes,
-        create_revision: Revision,
-    ) -> Result<Vec<KeyValue>> {
-        let mut query = self.query(directory, older_than(create_revision))?;
-        query.at = Some(create_revision);
-        match self.entries(directory, &query) {
-            Err(error) if error.is_compacted() => {
-                query.at = None;
-                self.entries(directory, &query)
+impl WaitQueueReader<'_> {
+    pub(super) async fn read(&self, queries: &[EntryQuery<'_>]) -> Result<WaitQueueView> {
+        let mut page_keys = 1;
+        'read: loop {
+            let ranges = queries.iter().map(|(directory, it)| it.to_range(directory, page_keys));
+            let own = self.own_key.map(|key| Op::range(key.clone()).keys_only());
+            let (revision, mut pages) = self.read_ranges(ranges.chain(own).collect()).await?;
+            let own = self.own_key.and_then(|_| pages.pop()?.kvs.pop());
+            let mut entries = Vec::with_capacity(queries.len());
+            for ((directory, selection), mut page) in queries.iter().zip(pages) {
+                check_key_count(directory, page.count)?;
+                page.kvs.retain(|kv| is_wait_queue_entry(directory, kv));
+                if matches!(selection, Selection::First | Selection::Predecessor(_)) {
+                    if page.kvs.is_empty() && page.more {
+                        page_keys *= PAGE_GROWTH;
+                        continue 'read;
+                    }
+                    page.kvs.truncate(1);
+                }
+                entries.push(page.kvs);
             }
-            result => result,
+            return Ok(WaitQueueView { revision, entries, own });
         }
     }
 
-    /// Returns the entries that are newer than this one, oldest first.
-    pub(in crate::coordination) fn newer(&self, directory: &Bytes) -> Result<Vec<KeyValue>> {
-        let bounds = RevisionBounds { min: self.position.next(), max: Revision::default() };
-        self.entries(directory, &self.query(directory, bounds)?)
-    }
-
-    fn find(
+    /// Runs the reads in order, in one transaction unless `max_txn_ops` is too small for that.
+    ///
+    /// Also returns the revision of the first read.
+    async fn read_ranges(
         &self,
-        directory: &Bytes,
-        bounds: RevisionBounds,
-        order: Order,
-    ) -> Result<Option<KeyValue>> {
-        let mut query = self.query(directory, bounds)?;
-        (query.order, query.limit) = (order, 1);
-        loop {
-            let page = self.reader.query(&query)?;
-            let kvs = self.scope.strip_kvs(page.kvs);
-            let found = kvs.into_iter().find(|kv| is_wait_queue_entry(directory, kv));
-            if found.is_some() || !page.more {
-                return Ok(found);
-            }
-            query.limit *= PAGE_GROWTH;
+        mut ranges: Vec<RangeRead<()>>,
+    ) -> Result<(Revision, Vec<RangeResponse>)> {
+        // A halted node can still be read, but its state no longer follows the cluster.
+        self.store.check_open()?;
+        let (max_ops, mut revision, mut pages) =
+            (self.store.limits().max_txn_ops, None, Vec::new());
+        while !ranges.is_empty() {
+            let rest = ranges.split_off(max_ops.clamp(1, ranges.len()));
+            let txn = self.store.txn().then(std::mem::replace(&mut ranges, rest));
+            let done = match self.mode {
+                ReadMode::Linearizable(context) => context.run(txn).await?,
+                ReadMode::Serializable(context) => context.run(txn.serializable()).await?,
+                ReadMode::Waiting => txn.serializable().timeout(Duration::MAX).await?,
+            };
+            revision.get_or_insert(done.header.revision);
+            pages.extend(done.branch.unconditional()?);
         }
-    }
-
-    fn entries(&self, directory: &Bytes, query: &Query) -> Result<Vec<KeyValue>> {
-        let mut kvs = self.scope.strip_kvs(self.reader.query(query)?.kvs);
-        kvs.retain(|kv| is_wait_queue_entry(directory, kv));
-        Ok(kvs)
-    }
-
-    fn query(&self, directory: &Bytes, bounds: RevisionBounds) -> Result<Query> {
-        let mut query = Query::new(self.scope.full_range(KeyRange::prefix(directory.clone()))?);
-        let count = self.reader.query(&Query { count_only: true, ..query.clone() })?.count;
-        if count > MAX_KEYS {
-            let name = directory.escape_ascii();
-            let text = format!(
-                "too many keys below \"{name}\": {count} (limit {MAX_KEYS}): give the lock or \
-                 election a name that is not a prefix of other keys"
-            );
-            return Err(Error::new(ErrorKind::TooLarge, text));
-        }
-        (query.create_revision, query.sort) = (bounds, SortBy::CreateRevision);
-        Ok(query)
+        Ok((revision.unwrap_or_default(), pages))
     }
 }
 
-fn older_than(create_revision: Revision) -> RevisionBounds {
-    let max = Revision::new(create_revision.get().saturating_sub(1));
-    RevisionBounds { min: Revision::default(), max }
+impl Selection {
+    /// Returns the read of the selection. It looks for a single entry among `page_keys` keys.
+    pub(super) fn to_range(self, directory: &Bytes, page_keys: usize) -> RangeRead<()> {
+        let all = Op::range(KeyRange::prefix(directory.clone()));
+        let all = all.sort_by(SortBy::CreateRevision).limit(MAX_KEYS);
+        let older = |all: RangeRead<()>, position: Revision| {
+            all.keys_only().max_create_revision(Revision::new(position.get().saturating_sub(1)))
+        };
+        match self {
+            Self::All => all,
+            Self::First => all.limit(page_keys),
+            Self::Predecessor(position) => {
+                older(all, position).order(Order::Descending).limit(page_keys)
+            }
+            Self::Older(position) => older(all, position),
+            Self::Newer(position) => all.keys_only().min_create_revision(position.next()),
+            Self::OlderAt(position) => older(all, position).at(position),
+        }
+    }
+}
+
+fn check_key_count(directory: &[u8], count: u64) -> Result<()> {
+    if count <= MAX_KEYS as u64 {
+        return Ok(());
+    }
+    let name = directory.escape_ascii();
+    let text = format!(
+        "too many keys below \"{name}\": {count} (limit {MAX_KEYS}): give the lock or election a \
+         name that is not a prefix of other keys"
+    );
+    Err(Error::new(ErrorKind::TooLarge, text))
 }
 
 /// Returns the range that contains only the key of `kv`.

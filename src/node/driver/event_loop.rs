@@ -3,17 +3,15 @@
 //! An iteration never waits for a disk. The mailbox limits the input, and thus the duration, of an
 //! iteration.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::BytesMut;
-
+use crate::agent::Timers;
 use crate::application_code::contain_panics;
+use crate::backend::{Lookup, Request};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Index, Revision};
-use crate::managed_lease::{LeaseOpening, LeaseState, ManagedLease};
-use crate::node::node_api::{Request, ResponseSender};
+use crate::managed_lease::{LeaseState, ManagedLease};
 use crate::replication::Replica;
 #[cfg(any(test, feature = "internals"))]
 use crate::replication::inspect::BoundedSize;
@@ -28,9 +26,6 @@ use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
 
 /// The name of the application code that runs when a response is sent. Logged if it panics.
 const WAKER: &str = "the waker of a call";
-
-/// Below this number of timers, dropped ones are not removed.
-const MIN_SWEEP_LEN: usize = 64;
 
 /// The number of envelopes for which the queue keeps its memory. Only their bytes have a limit.
 const KEPT_ENVELOPES: usize = 4_096;
@@ -72,23 +67,6 @@ pub struct Responses {
     responses: Vec<(PendingRequest, Response)>,
     /// Leases that this node no longer keeps alive.
     lost_leases: Vec<Arc<ManagedLease>>,
-}
-
-/// The pending timers of a node, which end calls with a timeout.
-///
-/// With them, calls do not need the timers of an async runtime. Most callers drop their timer long
-/// before it expires, because the event that they wait for has happened. Dropped timers are removed
-/// when there are many timers, and always before a new one is rejected.
-#[derive(Debug, Default)]
-struct Timers<Due> {
-    /// The senders by deadline. Timers with equal deadlines are in the order of creation.
-    pending: BTreeMap<(Due, u64), ResponseSender<()>>,
-    last_id: u64,
-    /// When there are this many timers, dropped timers are removed.
-    ///
-    /// Each removal sets this to twice the number of remaining timers. The average cost of adding a
-    /// timer is therefore constant, except near the limit.
-    sweep_at: usize,
 }
 
 impl Driver {
@@ -160,7 +138,7 @@ impl Driver {
     /// Returns the time at which the next iteration must run at the latest.
     pub fn wake_at(&self) -> Instant {
         let at = self.lookups.front().map_or(self.replica.wake_at(), |next| next.received_at);
-        self.timers.pending.first_key_value().map_or(at, |((due, _), _)| at.min(*due))
+        self.timers.next_due().map_or(at, |due| at.min(due))
     }
 
     /// Collects some garbage. Examines about `record_count` records, in about 2 µs each.
@@ -194,8 +172,7 @@ impl Driver {
     ) -> Responses {
         let Responses { responses, mut lost_leases } = std::mem::take(&mut self.responses);
         let compactions = self.pending_compactions.drain(..).map(|compaction| compaction.request);
-        let timers = std::mem::take(&mut self.timers.pending).into_values();
-        let timers = timers.chain(std::mem::take(&mut self.member_watchers.pending).into_values());
+        let timers = self.timers.take_all().chain(self.member_watchers.take_all());
         let in_replica = self.pending_requests.drain(..).flatten().chain(compactions);
         let in_replica = in_replica
             .chain(self.closers.drain(..))
@@ -227,8 +204,8 @@ impl Driver {
             BoundedSize::new("registered requests", self.pending_requests.len(), limit),
             BoundedSize::new("compactions waiting for GC", self.pending_compactions.len(), limit),
             BoundedSize::new("waiting lookups", self.lookups.len(), limit),
-            BoundedSize::new("pending timers", self.timers.pending.len(), limit),
-            BoundedSize::new("watchers of the members", self.member_watchers.pending.len(), limit),
+            BoundedSize::new("pending timers", self.timers.len(), limit),
+            BoundedSize::new("watchers of the members", self.member_watchers.len(), limit),
             BoundedSize::new("unsent responses", self.responses.responses.len(), 0),
         ]);
     }
@@ -239,42 +216,34 @@ impl Driver {
         mut pending: PendingRequest,
         mailbox: &Mailbox,
     ) -> Option<Input> {
-        let received_at = pending.received_at;
-        let deadline = |timeout: &Duration| received_at.after(*timeout);
+        let deadline = pending.deadline();
         let index = self.free_slots.last().copied().unwrap_or(self.pending_requests.len());
         let request_id = RequestId(index as u64);
         let input = match &mut pending.request {
-            Request::Write { payload, timeout, .. } | Request::Compact { payload, timeout, .. } => {
-                let payload = std::mem::take(payload);
-                Input::Write { request_id, payload, deadline: deadline(timeout) }
+            Request::Write(payload) | Request::Compact(payload) => {
+                Input::Write { request_id, payload: std::mem::take(payload), deadline }
             }
-            Request::KeepAlive { lease, timeout, .. } => {
-                Input::KeepAlive { request_id, lease: *lease, deadline: deadline(timeout) }
+            Request::KeepAlive(lease) => Input::KeepAlive { request_id, lease: *lease, deadline },
+            Request::OpenLease(opening) => {
+                Input::OpenLease { request_id, opening: std::mem::take(opening), deadline }
             }
-            Request::OpenLease { opening, timeout, .. } => {
-                let opening = std::mem::replace(opening, LeaseOpening::Grant(BytesMut::new()));
-                Input::OpenLease { request_id, opening, deadline: deadline(timeout) }
+            Request::Lookup(lookup) if matches!(**lookup, Lookup::Lease { .. }) => {
+                Input::Read { request_id, deadline }
             }
-            Request::Read { timeout, .. } | Request::LeaseInfo { timeout, .. } => {
-                Input::Read { request_id, deadline: deadline(timeout) }
-            }
-            Request::ListLeases { .. }
-            | Request::ListAttributes { .. }
-            | Request::ListMembers { .. } => Input::Inspect { request_id },
-            Request::Pin { .. } => Input::Pin { request_id },
-            Request::EndSessions { .. } => Input::EndSessions { request_id },
-            Request::Transfer { to, timeout, .. } => {
-                Input::TransferLeadership { request_id, to: *to, deadline: deadline(timeout) }
-            }
-            Request::Found { backup, .. } => {
+            Request::Read => Input::Read { request_id, deadline },
+            Request::Lookup(_) | Request::ListMembers => Input::Inspect { request_id },
+            Request::Pin => Input::Pin { request_id },
+            Request::EndSessions => Input::EndSessions { request_id },
+            Request::Transfer(to) => Input::TransferLeadership { request_id, to: *to, deadline },
+            Request::Found(backup) => {
                 MemberInput::Found(FoundRequest { request_id, backup: backup.take() }).into()
             }
-            Request::Leave { timeout, .. } => {
+            Request::Leave => {
                 let leave = MemberChange::Leave { id: self.replica.address().node };
                 let payload = Command::ChangeMembers(Box::new(leave)).encode();
-                Input::Write { request_id, payload, deadline: deadline(timeout) }
+                Input::Write { request_id, payload, deadline }
             }
-            Request::Timer { .. } | Request::MembersChanged { .. } => {
+            Request::Timer | Request::MembersChanged(_) => {
                 self.add_timer(pending, mailbox);
                 return None;
             }
@@ -296,13 +265,11 @@ impl Driver {
         mailbox.mark_completed(1, 0);
         let limit = mailbox.max_requests();
         let added = match pending.request {
-            Request::Timer { timeout, response } => {
-                self.timers.add(pending.received_at.after(timeout), response, limit)
-            }
-            Request::MembersChanged { after, response } => {
+            Request::Timer => self.timers.add(pending.deadline(), pending.response, limit),
+            Request::MembersChanged(after) => {
                 // The caller chooses `after`. No list ever has the highest version.
                 let version = Index::new(after.get().saturating_add(1));
-                self.member_watchers.add(version, response, limit)
+                self.member_watchers.add(version, pending.response, limit)
             }
             other => unreachable!("not a timer: {other:?}"),
         };
@@ -321,10 +288,10 @@ impl Driver {
         let machine = self.replica.machine();
         match (&pending.request, response) {
             (
-                Request::Compact { timeout, .. },
+                Request::Compact(_),
                 Response::Applied(command_response @ CommandResponse::Compacted { .. }),
             ) => {
-                let deadline = pending.received_at.after(*timeout);
+                let deadline = pending.deadline();
                 let gc_target = machine.mvcc().compacted();
                 let request = pending;
                 self.pending_compactions.push(PendingCompaction {
@@ -334,14 +301,10 @@ impl Driver {
                     gc_target,
                 });
             }
-            (Request::EndSessions { .. }, Response::Done) => self.closers.push(pending),
-            (
-                Request::LeaseInfo { .. }
-                | Request::ListLeases { .. }
-                | Request::ListAttributes { .. }
-                | Request::ListMembers { .. },
-                Response::Done,
-            ) => self.lookups.push_back(pending),
+            (Request::EndSessions, Response::Done) => self.closers.push(pending),
+            (Request::Lookup(_) | Request::ListMembers, Response::Done) => {
+                self.lookups.push_back(pending)
+            }
             (_, response) => self.responses.push(pending, response),
         }
     }
@@ -394,23 +357,23 @@ impl Driver {
 
 /// Reads what a lookup requests from the state of this member.
 fn look_up(replica: &Replica, request: &Request) -> Result<Response> {
+    let Request::Lookup(lookup) = request else {
+        return Ok(Response::Members(Box::new(replica.member_list())));
+    };
     let machine = replica.machine();
     let revision = machine.mvcc().revision();
-    Ok(match request {
-        Request::LeaseInfo { lease, scope, with_keys, .. } => {
-            let info = replica.lease_info(*lease, scope);
+    Ok(match &**lookup {
+        Lookup::Lease { lease, filter, with_keys } => {
+            let info = replica.lease_info(*lease, filter);
             let has_keys = *with_keys && info.is_some();
             let keys = if has_keys { machine.lease_keys(*lease)? } else { LeaseKeys::default() };
             Response::Lease(LeaseState { revision, info, keys })
         }
-        Request::ListLeases { scope, after, .. } => {
-            Response::Leases((revision, machine.leases().page(scope, *after)))
+        Lookup::Leases { filter, after } => {
+            Response::Leases((revision, machine.leases().page(filter, *after)))
         }
-        Request::ListAttributes { range, .. } => {
-            Response::Attributes(machine.attributes().list(range))
-        }
-        Request::ListMembers { .. } => Response::Members(Box::new(replica.member_list())),
-        other => unreachable!("not a lookup: {other:?}"),
+        Lookup::Attributes(range) => Response::Attributes(machine.attributes().list(range)),
+        _ => return Err(Error::invalid("only a client accepts this lookup")),
     })
 }
 
@@ -427,7 +390,10 @@ impl Responses {
         if count > 0 {
             mailbox.mark_completed(count, bytes);
         }
-        contain_panics(WAKER, self.responses, |(pending, result)| respond(pending.request, result));
+        // Sending fails if the caller has dropped its call.
+        contain_panics(WAKER, self.responses, |(pending, response)| {
+            drop(pending.response.send(response.into_result()));
+        });
         self.lost_leases.iter().for_each(|lease| lease.wakers.wake());
     }
 
@@ -436,101 +402,6 @@ impl Responses {
     pub fn drop_silently(self) {
         drop(self.responses);
         self.lost_leases.iter().for_each(|lease| lease.wakers.wake());
-    }
-}
-
-/// Sends the result of a request to its caller. If the caller has dropped the call, this fails, and
-/// the error is ignored.
-fn respond(request: Request, result: Response) {
-    match (request, result) {
-        // The error already states whether the outcome is unknown.
-        (request, Response::Failed(error)) => fail(request, error),
-        (
-            Request::Write { response, .. }
-            | Request::Compact { response, .. }
-            | Request::Leave { response, .. }
-            | Request::KeepAlive { response, .. },
-            Response::Applied(applied),
-        ) => drop(response.send(Ok(applied))),
-        (Request::OpenLease { response, .. }, Response::Opened(opened)) => {
-            drop(response.send(Ok(opened)));
-        }
-        (Request::Pin { response }, Response::Pinned(pinned)) => {
-            drop(response.send(Ok(pinned)));
-        }
-        (
-            Request::Read { response, .. }
-            | Request::Transfer { response, .. }
-            | Request::EndSessions { response }
-            | Request::Found { response, .. }
-            | Request::Timer { response, .. },
-            Response::Done,
-        ) => drop(response.send(Ok(()))),
-        (Request::LeaseInfo { response, .. }, Response::Lease(lease)) => {
-            drop(response.send(Ok(lease)));
-        }
-        (Request::ListLeases { response, .. }, Response::Leases(leases)) => {
-            drop(response.send(Ok(leases)));
-        }
-        (Request::ListAttributes { response, .. }, Response::Attributes(attributes)) => {
-            drop(response.send(Ok(attributes)));
-        }
-        (Request::ListMembers { response }, Response::Members(members)) => {
-            drop(response.send(Ok(*members)));
-        }
-        // The replica always sends the response that matches the request. If it did not, dropping
-        // the sender would report to the caller that the node is gone.
-        (request, _) => drop(request),
-    }
-}
-
-fn fail(request: Request, error: Error) {
-    match request {
-        Request::Write { response, .. }
-        | Request::Compact { response, .. }
-        | Request::Leave { response, .. }
-        | Request::KeepAlive { response, .. } => drop(response.send(Err(error))),
-        Request::OpenLease { response, .. } => drop(response.send(Err(error))),
-        Request::Pin { response } => drop(response.send(Err(error))),
-        Request::LeaseInfo { response, .. } => drop(response.send(Err(error))),
-        Request::ListLeases { response, .. } => drop(response.send(Err(error))),
-        Request::ListAttributes { response, .. } => drop(response.send(Err(error))),
-        Request::ListMembers { response } => drop(response.send(Err(error))),
-        Request::Read { response, .. }
-        | Request::Transfer { response, .. }
-        | Request::EndSessions { response }
-        | Request::Found { response, .. }
-        | Request::MembersChanged { response, .. }
-        | Request::Timer { response, .. } => drop(response.send(Err(error))),
-    }
-}
-
-impl<Due: Copy + Ord> Timers<Due> {
-    /// Adds a timer that expires at `due`.
-    ///
-    /// Returns the sender if there are already `limit` timers whose callers still wait.
-    fn add(
-        &mut self,
-        due: Due,
-        response: ResponseSender<()>,
-        limit: usize,
-    ) -> Result<(), ResponseSender<()>> {
-        if self.pending.len() >= self.sweep_at.max(MIN_SWEEP_LEN).min(limit) {
-            self.pending.retain(|_, response| !response.is_closed());
-            self.sweep_at = self.pending.len() * 2;
-        }
-        if self.pending.len() >= limit {
-            return Err(response);
-        }
-        self.last_id += 1;
-        self.pending.insert((due, self.last_id), response);
-        Ok(())
-    }
-
-    /// Removes and returns the first timer if it has expired.
-    fn take_expired(&mut self, now: Due) -> Option<ResponseSender<()>> {
-        let first = self.pending.first_entry().filter(|it| it.key().0 <= now)?;
-        Some(first.remove())
     }
 }
 

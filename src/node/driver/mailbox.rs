@@ -9,8 +9,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use crate::backend::{Lookup, Request, ResponseSender, Submission};
 use crate::error::{Error, ErrorKind, Result};
-use crate::node::node_api::{Request, ResponseSender};
 use crate::replication::envelope::Envelope;
 #[cfg(any(test, feature = "internals"))]
 use crate::replication::inspect::BoundedSize;
@@ -28,6 +28,8 @@ const BUSY_CALLS: u32 = 32;
 #[derive(Debug)]
 pub struct PendingRequest {
     pub request: Request,
+    pub response: ResponseSender,
+    timeout: Duration,
     /// The time of arrival, from which the timeout counts.
     pub received_at: Instant,
     /// The size of the request, which counts toward `max_request_bytes` until the response.
@@ -56,34 +58,30 @@ pub struct MailboxBatch {
 
 impl PendingRequest {
     /// Returns a timer that has expired or was rejected.
-    pub fn timer(response: ResponseSender<()>) -> Self {
-        let request = Request::Timer { timeout: Duration::ZERO, response };
-        Self { request, received_at: Instant::default(), bytes: 0 }
+    pub fn timer(response: ResponseSender) -> Self {
+        let (timeout, received_at) = Default::default();
+        Self { request: Request::Timer, response, timeout, received_at, bytes: 0 }
     }
 
     pub fn is_timer(&self) -> bool {
-        matches!(self.request, Request::Timer { .. })
+        matches!(self.request, Request::Timer)
+    }
+
+    pub fn deadline(&self) -> Instant {
+        self.received_at.after(self.timeout)
     }
 
     /// Returns whether the request can take effect although it gets no response.
     pub fn is_write(&self) -> bool {
-        is_write(&self.request)
-            || matches!(self.request, Request::Found { .. } | Request::Leave { .. })
+        self.request.is_write() || matches!(self.request, Request::Found(_) | Request::Leave)
     }
 }
 
-fn is_write(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::Write { .. }
-            | Request::Compact { .. }
-            | Request::KeepAlive { .. }
-            | Request::OpenLease { .. }
-    )
-}
-
 fn needs_quorum(request: &Request) -> bool {
-    is_write(request) || matches!(request, Request::Read { .. } | Request::LeaseInfo { .. })
+    match request {
+        Request::Lookup(lookup) => matches!(**lookup, Lookup::Lease { .. }),
+        _ => request.is_write() || matches!(request, Request::Read),
+    }
 }
 
 impl MailboxBatch {
@@ -130,21 +128,18 @@ impl Mailbox {
     }
 
     /// Queues a request from a caller, or fails if the mailbox is full or closed.
-    pub fn push_request(&self, request: Request, received_at: Instant) -> Result<()> {
-        let bytes = match &request {
-            Request::Write { payload, .. } | Request::Compact { payload, .. } => payload.len(),
-            Request::OpenLease { opening, .. } => opening.bytes(),
-            _ => 0,
-        };
+    pub fn push_request(&self, submission: Submission, received_at: Instant) -> Result<()> {
+        let Submission { request, timeout, response } = submission;
+        let bytes = request.payload_bytes();
         let MailboxLimits { max_requests, max_request_bytes, .. } = self.limits;
         let mut queues = self.queues.lock();
         let is_late = self.is_draining.load(Ordering::Relaxed) && needs_quorum(&request);
         if is_late || self.closed.load(Ordering::Relaxed) {
-            return Err(Error::new(ErrorKind::Closed, "the node is closed"));
+            return Err(Error::closed());
         }
         let pending = usize::try_from(self.pending.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
         // These may exceed `max_requests`: the node submits them once, when it closes.
-        let is_limited = !matches!(request, Request::EndSessions { .. } | Request::Leave { .. });
+        let is_limited = !matches!(request, Request::EndSessions | Request::Leave);
         if pending >= max_requests && is_limited {
             let text = format!(
                 "too many pending requests: {pending} (max_pending_requests is {max_requests})"
@@ -161,7 +156,13 @@ impl Mailbox {
         }
         self.pending.fetch_add(1, Ordering::Relaxed);
         self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
-        queues.requests.push_back(PendingRequest { request, received_at, bytes });
+        queues.requests.push_back(PendingRequest {
+            request,
+            response,
+            timeout,
+            received_at,
+            bytes,
+        });
         self.has_input.store(true, Ordering::Release);
         Ok(())
     }

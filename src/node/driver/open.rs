@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::backend::Limits;
 use crate::config::{Config, TICKS_PER_HEARTBEAT};
 use crate::entry::{HardState, SnapshotMetadata};
 use crate::error::{Error, Result};
 use crate::ids::{ClusterId, Index};
-use crate::node::node_api::Limits;
 use crate::replication::consensus::ConsensusInit;
 use crate::replication::envelope::EnvelopeAddress;
 use crate::replication::members::{DirectoryState, MemberPlan, SearchCause, SecretSeed};
@@ -234,6 +234,7 @@ fn limits(config: &Config) -> Limits {
         quota_bytes: config.quota_bytes,
         quota_includes_history: config.retain_all,
         request_timeout: config.effective_request_timeout(),
+        election_timeout: config.election_timeout,
         min_ttl: config.min_ttl(),
         min_session_ttl: config.min_session_ttl(),
     }

@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use super::super::Replica;
 use super::super::io::{Output, Response};
-use super::super::writes::WriteOwner;
 use super::creation::OldFiles;
 use super::hello::{HelloReply, Verdict};
+use crate::agent::WriteOwner;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::membership::MemberState;

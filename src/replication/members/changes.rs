@@ -8,8 +8,8 @@
 //! life would not do: the member may have stopped just before the request.
 
 use super::super::Replica;
-use super::super::writes::WriteOwner;
 use super::founding::Purpose;
+use crate::agent::WriteOwner;
 use crate::ids::{Index, NodeId};
 use crate::state_machine::{Command, MemberChange, MemberRejection, PendingChange};
 use crate::time::Instant;

@@ -144,6 +144,7 @@ impl Replica {
             snapshot.as_ref().map_or_else(SnapshotMetadata::default, |file| file.metadata.clone());
         self.consensus.restart_as(identity.node, identity.read_round_seed(), metadata)?;
         self.apply_queue.clear();
+        self.client_responses.clear();
         self.snapshots = Snapshots::new(identity.boot);
         snapshot.into_iter().for_each(|file| self.snapshots.set_saved(&mut self.consensus, file));
         // Until the snapshot arrives, readers keep the old state of the same cluster.
@@ -156,7 +157,8 @@ impl Replica {
         self.cx.peers.restart(address, view);
         (self.cx.identity, self.cx.role) = (identity, self.consensus.role());
         (self.health, self.log_cache) = Default::default();
-        for (owner, response) in self.writes.restamp(identity) {
+        self.continued = None;
+        for (owner, response) in self.writes.restamp(&self.cx) {
             self.complete_write(owner, response);
         }
         self.search.generation += 1;

@@ -67,7 +67,7 @@ impl Replica {
         }
         if self.cx.is_open != self.machine.members().is_open() {
             self.cx.is_open = !self.cx.is_open;
-            self.writes.on_leader_changed();
+            self.writes.rewind();
         }
         self.cx.publish_peers();
         self.compare_min_voters();

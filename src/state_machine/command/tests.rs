@@ -1,9 +1,10 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::state_machine::InviteCommand;
+use crate::mvcc::RangeSet;
 use crate::state_machine::queue::ClaimTag;
 use crate::state_machine::tests::assert_fixture;
+use crate::state_machine::{ClientStamp, InviteCommand};
 
 fn origin() -> Origin {
     Origin {
@@ -16,7 +17,12 @@ fn origin() -> Origin {
 }
 
 fn payload(command: &Command) -> Bytes {
+    restricted(command, &Restriction::default())
+}
+
+fn restricted(command: &Command, restriction: &Restriction) -> Bytes {
     let mut payload = command.encode();
+    restriction.append_to(&mut payload);
     set_origin(&mut payload, &origin());
     payload.freeze()
 }
@@ -106,6 +112,7 @@ fn queue_samples() -> Vec<Command> {
 fn samples() -> Vec<Command> {
     let delete = |range, prev| Command::Delete(DeleteCommand { range, prev });
     let (lease, scope) = (LeaseId::new, || Bytes::from_static(b"a/"));
+    let grant = |id| (lease(id), Index::new(id));
     let others = vec![
         put(b"key", b"value", 0, false),
         put(b"\0", b"", u64::MAX, true),
@@ -119,10 +126,11 @@ fn samples() -> Vec<Command> {
         Command::Revoke { lease: lease(0), granted_at: Index::default(), scope: Bytes::new() },
         Command::Revoke { lease: lease(7), granted_at: Index::new(u64::MAX), scope: scope() },
         Command::Renew { leases: Vec::new(), scope: Bytes::new() },
-        Command::Renew { leases: [1, 0, u64::MAX, 1].map(lease).to_vec(), scope: scope() },
+        Command::Renew { leases: [1, 0, u64::MAX, 1].map(grant).to_vec(), scope: scope() },
         Command::Tick { advance: 0 },
         Command::Tick { advance: u64::MAX },
         Command::Continue,
+        Command::OpenOrigin { name: scope() },
         Command::SetAttribute { key: scope(), value: None },
         Command::SetAttribute { key: scope(), value: Some(scope()) },
     ];
@@ -164,6 +172,62 @@ fn member_samples() -> Vec<Command> {
     changes.into_iter().map(Box::new).map(Command::ChangeMembers).chain(others).collect()
 }
 
+fn restriction_samples() -> [Restriction; 4] {
+    let none = Restriction::default;
+    let mut keys = RangeSet::default();
+    [KeyRange::key("a"), KeyRange::from("c"..)].iter().for_each(|range| keys.insert(range));
+    let attributes = vec![("a".into(), None), (Bytes::new(), Some("b".into()))];
+    let stamp = |name: &'static str, watermark| {
+        let (name, origin) = (name.into(), Index::new(5));
+        Some(ClientStamp { name, owns_all_leases: true, origin, sequence: 8, watermark })
+    };
+    [
+        Restriction { lease_keys: Some(RangeSet::default()), ..none() },
+        Restriction { attributes: attributes.clone(), ..none() },
+        // An invalid stamp must not halt the members.
+        Restriction { client: stamp("", u64::MAX), ..none() },
+        Restriction { attributes, lease_keys: Some(keys), client: stamp("app", 7) },
+    ]
+}
+
+#[test]
+fn restrictions_round_trip() {
+    for (command, restriction) in
+        samples().into_iter().flat_map(|it| restriction_samples().map(|other| (it.clone(), other)))
+    {
+        let payload = restricted(&command, &restriction);
+        let is_valid = restriction.client.is_none() || !command.is_for_members();
+        let expected = is_valid.then_some((command, restriction));
+        assert_eq!(decode_request(payload.slice(COMMAND_HEADER_BYTES..)).ok(), expected);
+        assert_eq!(decode_proposal(payload).ok(), expected.map(|(a, b)| (origin(), a, b)));
+    }
+    let mut empty = BytesMut::from(payload(&Command::Continue));
+    Restriction::default().encode_to(&mut empty);
+    decode_proposal(empty.freeze()).unwrap_err();
+}
+
+#[test]
+fn only_the_restriction_of_a_request_has_a_limit() {
+    let attributes = vec![(Bytes::new(), None); MAX_ITEMS + 1];
+    let payload =
+        restricted(&put(b"k", b"", 0, false), &Restriction { attributes, ..Default::default() });
+    decode_request(payload.slice(COMMAND_HEADER_BYTES..)).unwrap_err();
+    decode_proposal(payload).unwrap();
+}
+
+#[test]
+fn a_command_shows_whether_it_uses_leases() {
+    let uses =
+        |commands: Vec<Command>| commands.iter().map(Command::uses_leases).collect::<Vec<_>>();
+    assert_eq!(uses(queue_samples()), [true, false, true, true]);
+    assert_eq!(uses(txn_samples()), [true, false, false, false, false]);
+    let Command::Put(leased) = put(b"k", b"", 7, false) else { unreachable!() };
+    let in_failure = |op| TxnCommand { failure: vec![op], ..TxnCommand::default() };
+    assert!(
+        Command::Txn(in_failure(OpCommand::Txn(in_failure(OpCommand::Put(leased))))).uses_leases()
+    );
+}
+
 #[test]
 fn commands_round_trip() {
     for command in samples() {
@@ -175,6 +239,9 @@ fn commands_round_trip() {
 fn the_format_of_commands_changes_only_with_its_version() {
     let mut out = BytesMut::new();
     samples().iter().for_each(|command| crate::codec::put_bytes(&mut out, &payload(command)));
+    for restriction in restriction_samples() {
+        crate::codec::put_bytes(&mut out, &restricted(&put(b"k", b"", 0, false), &restriction));
+    }
     assert_fixture("commands", &out);
 }
 
@@ -187,8 +254,8 @@ fn lse_3_an_invalid_ttl_is_rejected() {
             Err(Malformed { what: "content of a command" })
         );
     }
-    let renew =
-        |count| Command::Renew { leases: vec![LeaseId::new(1); count], scope: Bytes::new() };
+    let grant = (LeaseId::new(1), Index::new(0));
+    let renew = |count| Command::Renew { leases: vec![grant; count], scope: Bytes::new() };
     decode_command(payload(&renew(MAX_RENEWALS))).unwrap();
     let refused = Malformed { what: "content of a command" };
     assert_eq!(decode_command(payload(&renew(MAX_RENEWALS + 1))), Err(refused));
@@ -201,6 +268,8 @@ fn an_encoded_command_shows_whether_it_starts_a_lease_ttl() {
         let begins = matches!(command, Command::Grant { .. } | Command::Renew { .. });
         assert_eq!(command.starts_lease_ttl(), begins, "{command:?}");
         assert_eq!(Command::encoded_starts_lease_ttl(&payload(&command)), begins, "{command:?}");
+        let renews = matches!(command, Command::Renew { .. });
+        assert_eq!(Command::encoded_is_renewal(&payload(&command)), renews, "{command:?}");
     }
     assert!(!Command::encoded_starts_lease_ttl(&[]));
 }
@@ -304,16 +373,19 @@ proptest! {
         bytes in proptest::collection::vec(any::<u8>(), 0..100),
         change: (prop::sample::Index, u8),
         which: prop::sample::Index,
+        kind in 0_u8..8,
     ) {
         let mut framed = BytesMut::zeroed(COMMAND_HEADER_BYTES);
         set_origin(&mut framed, &origin());
         framed.extend_from_slice(&bytes);
-        let mut changed = payload(&samples()[which.index(samples().len())]).to_vec();
+        let restriction = restriction_samples().get(usize::from(kind)).cloned().unwrap_or_default();
+        let mut changed = restricted(which.get(&samples()), &restriction).to_vec();
         let at = change.0.index(changed.len());
         changed[at] = change.1;
         for payload in [Bytes::from(bytes), framed.freeze(), changed.into()] {
-            if let Ok((origin, command)) = decode_command(payload.clone()) {
+            if let Ok((origin, command, restriction)) = decode_proposal(payload.clone()) {
                 let mut again = command.encode();
+                restriction.append_to(&mut again);
                 set_origin(&mut again, &origin);
                 prop_assert_eq!(again, payload);
             }

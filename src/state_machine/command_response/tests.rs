@@ -16,4 +16,10 @@ fn a_rejection_reports_whether_the_write_may_still_happen() {
     assert!(!Error::from(Rejection::IncarnationMismatch { node, bound }).is_unknown());
     assert!(Error::from(Rejection::WindowFull(node)).is_unknown());
     assert!(Error::from(Rejection::NotMember(node)).is_unknown());
+    assert!(Error::from(Rejection::ClientWindowFull).is_unknown());
+    assert!(Error::from(Rejection::OriginUnknown).is_unknown());
+    let changed = Error::from(Rejection::AttributeChanged);
+    assert!(changed.is_conflict() && !changed.is_unknown());
+    let denied = Error::from(Rejection::LeaseDenied(LeaseId::new(5)));
+    assert!(denied.kind() == ErrorKind::PermissionDenied && !denied.is_unknown());
 }

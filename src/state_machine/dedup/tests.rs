@@ -12,7 +12,7 @@ fn put(revision: u64) -> CommandResponse {
 /// Admits a proposal. If it is new, applies it as a put with the next revision.
 fn apply(windows: &mut DedupWindows, revision: &mut u64, origin: Origin) -> CommandResponse {
     match windows.admit(&origin) {
-        Execution::Skip(response) => response,
+        Execution::Repeat(response) | Execution::Skip(response) => response,
         Execution::Apply => {
             *revision += 1;
             let response = put(*revision);
@@ -80,11 +80,11 @@ fn the_window_is_bounded() {
     assert_eq!(apply(&mut windows, &mut revision, origin(1, u64::MAX, 1)), full);
     assert_eq!(apply(&mut windows, &mut revision, origin(1, last, 1)), put(2));
     let (_, window) = windows.iter().next().unwrap();
-    assert_eq!(window.slots.len(), MAX_WINDOW);
+    assert_eq!(window.responses.slots.len(), MAX_WINDOW);
     let moved = apply(&mut windows, &mut revision, origin(1, u64::MAX, u64::MAX));
     assert_eq!(moved, put(3), "the watermark can move any distance");
     let (_, window) = windows.iter().next().unwrap();
-    assert_eq!(window.slots.len(), 1);
+    assert_eq!(window.responses.slots.len(), 1);
 }
 
 #[test]

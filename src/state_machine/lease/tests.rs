@@ -66,6 +66,9 @@ struct LeaseModel {
     leases: Vec<(u64, u64, Option<u64>)>,
     keys: BTreeMap<Vec<u8>, u64>,
     revision: u64,
+    /// The index of the next entry.
+    index: Index,
+    granted_at: BTreeMap<u64, Index>,
 }
 
 impl LeaseModel {
@@ -102,7 +105,9 @@ impl LeaseModel {
             }
             LeaseTestStep::Grant(id, ttl) => {
                 self.leases.push((*id, *ttl, self.until(*ttl)));
-                CommandResponse::Granted { lease: LeaseId::new(*id), ttl: *ttl }
+                let (lease, granted_at) = (LeaseId::new(*id), self.index);
+                self.granted_at.insert(*id, granted_at);
+                CommandResponse::Granted { lease, ttl: *ttl, granted_at }
             }
             LeaseTestStep::Revoke(id) if self.end(*id) => {
                 CommandResponse::Revoked { lease: LeaseId::new(*id), revision: revision(self) }
@@ -114,7 +119,7 @@ impl LeaseModel {
                         let at = self.position(*id).filter(|_| self.is_alive(*id))?;
                         let ttl = self.leases[at].1;
                         self.leases[at].2 = self.until(ttl);
-                        Some(ttl)
+                        Some(terms(ttl, self.granted_at[id].get()))
                     })
                     .collect(),
             ),
@@ -234,6 +239,7 @@ proptest! {
     ) {
         let (mut tester, mut model) = (LeaseTester::new(), LeaseModel::default());
         for step in &steps {
+            model.index = tester.machine.applied().0.next();
             let expected = model.apply(step);
             match (step, step.command()) {
                 (_, Some(command)) => prop_assert_eq!(Some(tester.apply(&command)), expected),
@@ -267,7 +273,12 @@ fn revoke(id: u64, granted_at: Index) -> Command {
 }
 
 fn renew(ids: impl IntoIterator<Item = u64>) -> Command {
-    Command::Renew { leases: ids.into_iter().map(LeaseId::new).collect(), scope: Bytes::new() }
+    let leases = ids.into_iter().map(|id| (LeaseId::new(id), Index::default())).collect();
+    Command::Renew { leases, scope: Bytes::new() }
+}
+
+fn terms(ttl: u64, granted_at: u64) -> LeaseTerms {
+    LeaseTerms { ttl, granted_at: Index::new(granted_at), scope: Bytes::new() }
 }
 
 /// LSE-14: a put cannot name an expired lease, even if no tick has deleted it yet.
@@ -291,7 +302,7 @@ fn lse_9_a_tick_deletes_a_limited_number_of_leases() {
     assert!(tester.machine.leases().next_expiry().unwrap() <= tester.machine.leases().clock());
 
     let renewed = tester.apply(&renew([count, count + 1]));
-    assert_eq!(renewed, CommandResponse::Renewed(vec![None, Some(200)]));
+    assert_eq!(renewed, CommandResponse::Renewed(vec![None, Some(terms(200, count + 3))]));
     let gone = CommandResponse::Rejected(Rejection::LeaseNotFound(last));
     assert_eq!(tester.apply(&Command::Put(put)), gone);
     // A put cannot keep an expired lease either: the next tick would delete the new value.

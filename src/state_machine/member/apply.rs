@@ -46,11 +46,11 @@ impl StateMachine {
         let MachineState { metadata, members, windows, .. } = &mut self.state;
         let finished = members.finish(requested_at, refusal, secret, &metadata.conf, index);
         let Some((origin, result)) = finished else {
-            return AppliedEntry { origin: None, response: CommandResponse::Empty };
+            return AppliedEntry::new(None, CommandResponse::Empty);
         };
         let response = result.map_or_else(CommandResponse::from, CommandResponse::MemberChanged);
         windows.record(&origin, &response);
         windows.retain(|node| members.get(node).is_some());
-        AppliedEntry { origin: Some(origin), response }
+        AppliedEntry::new(Some(origin), response)
     }
 }

@@ -14,7 +14,9 @@
 //! NODE: announce [ADDRESS]                   announces a boot, and may move the member
 //! NODE: grant ID TTL [in=SCOPE]              ID 0: generates an id; TTL in milliseconds
 //! NODE: revoke ID [in=SCOPE]
-//! NODE: renew ID.. [in=SCOPE]
+//! NODE: renew ID.. [in=SCOPE] [granted=INDEX]
+//! NODE: set KEY [VALUE]                      writes or deletes an attribute
+//! NODE: open NAME                            opens an origin for a client
 //! NODE: tick MS                              advances the lease clock
 //! NODE: continue                             continues an unfinished command
 //!   seq=N        by default, the next sequence of the node and boot
@@ -22,6 +24,7 @@
 //!   boot=N       by default, the previous one, at first 1; a new boot starts at sequence 1
 //!   inc=N        the node's incarnation; by default, NODE * 11
 //!   index=N term=N    the log position; by default, the next index and the previous term
+//!   client= leases= keys= if=    the restriction: see restriction_parser.rs
 //! empty                                      the first entry of a new leader
 //! conf ID.. [learners=ID,..] [outgoing=ID,..]
 //!                                            changes the configuration; ID..: the voters
@@ -29,6 +32,7 @@
 //! limit N                                    an entry makes at most N changes, by default 5000
 //! state                                      prints everything except the records and leases
 //! leases                                     prints the lease clock, and the leases by expiry
+//! origins                                    prints the origins of the clients
 //! records                                    prints every record by position
 //! outcome NODE boot=N seq=N                  prints the recorded response to a proposal
 //! pin                                        takes a state snapshot
@@ -45,12 +49,13 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Context};
 
-use super::{genesis, member_ids};
+use super::{genesis, member_ids, restriction_parser};
 use crate::ids::{BootId, Incarnation, Index, LeaseId, Revision};
 use crate::mvcc::tests::script::number;
 use crate::mvcc::{KeyRange, KeyValue, MvccReader};
 use crate::state_machine::MemberChange;
 use crate::state_machine::queue::{ClaimTag, EnqueueCommand, TakeCommand, UnclaimCommand};
+use crate::state_machine::response_codec::tests::check_encoding;
 use crate::state_machine::txn::{DeleteCommand, OpCommandResponse, PutCommand, TxnCommandResponse};
 use crate::state_machine::*;
 
@@ -91,9 +96,11 @@ impl MachineScriptRunner {
         let mut args = command.consume_args();
         let origin = self.origin(node, &mut args)?;
         let position = self.entry_at(EntryKind::Normal, &mut args)?;
+        let restriction = restriction_parser::parse(&mut args)?;
         let command = parse_command(&command.name, &mut args)?;
         args.reject_next()?;
         let mut data = command.encode();
+        restriction.append_to(&mut data);
         set_origin(&mut data, &origin);
         let entry = Entry { data: data.freeze(), ..position };
         let Origin { boot, sequence, watermark, .. } = origin;
@@ -131,6 +138,7 @@ impl MachineScriptRunner {
 
     fn apply(&mut self, entry: &Entry) -> MachineScriptResult {
         let applied = self.machine.apply(entry)?;
+        check_encoding(&applied.response);
         self.machine.publish();
         assert_eq!(self.reader.revision(), self.machine.mvcc().revision());
         Ok(format!("at {}: {}\n", entry.index, format_response(&applied.response)))
@@ -177,14 +185,16 @@ impl MachineScriptRunner {
             writeln!(out, "{}", if member.learner { " learner" } else { "" })?;
         }
         for (node, window) in self.machine.state.windows.iter() {
-            writeln!(out, "window {node} boot {}, watermark {}", window.boot, window.base)?;
-            for (sequence, slot) in (window.base..).zip(&window.slots) {
-                if slot.is_some() {
-                    let outcome = self.machine.recorded_response(node, window.boot, sequence);
-                    let outcome = outcome.as_ref().map(format_response).unwrap_or_default();
-                    writeln!(out, "  #{sequence} {outcome}")?;
-                }
-            }
+            write!(out, "window {node} boot {}, {}", window.boot, format_slots(&window.responses))?;
+        }
+        Ok(out + &self.origins()?)
+    }
+
+    fn origins(&self) -> MachineScriptResult {
+        let mut out = String::new();
+        for (id, origin) in self.machine.state.clients.iter() {
+            let (name, slots) = (origin.name.escape_ascii(), format_slots(&origin.responses));
+            write!(out, "origin {id} of {name}, used at {}, {slots}", origin.last_use)?;
         }
         Ok(out)
     }
@@ -198,6 +208,9 @@ impl MachineScriptRunner {
             write!(out, "lease {id}: ttl {}, ", lease.ttl)?;
             if !lease.scope.is_empty() {
                 write!(out, "in {}, ", lease.scope.escape_ascii())?;
+            }
+            if !lease.owner.is_empty() {
+                write!(out, "of {}, ", lease.owner.escape_ascii())?;
             }
             match lease.until {
                 Some(until) => write!(out, "until {until}")?,
@@ -270,6 +283,7 @@ impl goldenscript::Runner for MachineScriptRunner {
                 Ok(String::new())
             }
             "state" => self.state(),
+            "origins" => self.origins(),
             "records" => self.records(),
             "leases" => self.leases(),
             "outcome" => self.outcome(&mut args),
@@ -347,6 +361,18 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> MachineScriptRe
             let requested_at = Index::new(args.next_pos().ok_or("finish needs an index")?.parse()?);
             Ok(Command::FinishChange { requested_at, refusal: None, secret: 0 })
         }
+        name => parse_other_command(name, args),
+    }
+}
+
+fn parse_other_command(
+    name: &str,
+    args: &mut ArgumentConsumer<'_>,
+) -> MachineScriptResult<Command> {
+    let mut next = || args.next_pos().map(|text| Bytes::copy_from_slice(text.as_bytes()));
+    match name {
+        "open" => Ok(Command::OpenOrigin { name: next().unwrap_or_default() }),
+        "set" => Ok(Command::SetAttribute { key: next().ok_or("set needs a key")?, value: next() }),
         name => parse_lease_command(name, args),
     }
 }
@@ -357,17 +383,16 @@ fn parse_lease_command(
 ) -> MachineScriptResult<Command> {
     let scope = args.take_key("in").map(|scope| Bytes::copy_from_slice(scope.as_bytes()));
     let scope = scope.unwrap_or_default();
+    let granted_at = Index::new(number(args, "granted")?.unwrap_or(0));
     let mut numbers = Vec::new();
     while let Some(word) = args.next_pos() {
         numbers.push(word.parse::<u64>()?);
     }
     match (name, &*numbers) {
         ("grant", [id, ttl]) => Ok(Command::Grant { lease: LeaseId::new(*id), ttl: *ttl, scope }),
-        ("revoke", [id]) => {
-            Ok(Command::Revoke { lease: LeaseId::new(*id), granted_at: Index::default(), scope })
-        }
+        ("revoke", [id]) => Ok(Command::Revoke { lease: LeaseId::new(*id), granted_at, scope }),
         ("renew", ids) => {
-            let leases = ids.iter().copied().map(LeaseId::new).collect();
+            let leases = ids.iter().map(|id| (LeaseId::new(*id), granted_at)).collect();
             Ok(Command::Renew { leases, scope })
         }
         ("tick", [advance]) => Ok(Command::Tick { advance: *advance }),
@@ -392,12 +417,13 @@ fn format_response(response: &CommandResponse) -> String {
         CommandResponse::AttributeSet { existed } => format!("set attribute, existed: {existed}"),
         CommandResponse::Announced => "announced".to_owned(),
         CommandResponse::MemberChanged(id) => format!("changed member {id}"),
-        CommandResponse::Granted { lease, ttl } => format!("granted {lease} for {ttl}"),
+        CommandResponse::Granted { lease, ttl, .. } => format!("granted {lease} for {ttl}"),
         CommandResponse::Revoked { lease, revision } => {
             format!("revoked {lease}, revision {revision}")
         }
-        CommandResponse::Renewed(ttls) => {
-            let ttls = ttls.iter().map(|ttl| ttl.map_or("gone".to_owned(), |ttl| ttl.to_string()));
+        CommandResponse::Renewed(leases) => {
+            let ttl = |terms: &lease::LeaseTerms| terms.ttl.to_string();
+            let ttls = leases.iter().map(|terms| terms.as_ref().map_or("gone".to_owned(), ttl));
             format!("renewed: {}", ttls.collect::<Vec<_>>().join(", "))
         }
         CommandResponse::Ticked { expired } => {
@@ -407,10 +433,22 @@ fn format_response(response: &CommandResponse) -> String {
         CommandResponse::Rejected(rejection) => {
             format!("rejected: {}", Error::from(rejection.clone()))
         }
+        CommandResponse::OriginOpened(id) => format!("opened origin {id}"),
+        CommandResponse::Repeated(recorded) => format!("repeated: {}", format_response(recorded)),
         CommandResponse::Superseded => "superseded".to_owned(),
         CommandResponse::Unfinished => "unfinished".to_owned(),
         CommandResponse::Postponed => "postponed".to_owned(),
     }
+}
+
+fn format_slots<const MAX: usize>(responses: &dedup::ResponseSlots<MAX>) -> String {
+    let mut text = format!("watermark {}\n", responses.base);
+    for sequence in (responses.base..).take(responses.slots.len()) {
+        if let Some(response) = responses.get(sequence) {
+            let _ = writeln!(text, "  #{sequence} {}", format_response(&response));
+        }
+    }
+    text
 }
 
 fn format_put(revision: Revision, prev: Option<&KeyValue>) -> String {

@@ -284,7 +284,7 @@ fn a_snapshot_with_a_command_that_no_member_could_have_started_is_rejected() {
         let data = entry(&machine, &Proposal { origin: origin(2, 1, 1, 1), command }).data;
         let progress = &mut machine.unfinished.as_mut().unwrap().progress;
         (progress.source, progress.steps, progress.max_changes) =
-            (CommandSource::Entry(data), steps, max_changes);
+            (unfinished::CommandSource::Entry(data), steps, max_changes);
         let snapshot = machine.snapshot();
         let error = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata());
         let text = error.unwrap_err().to_string();

@@ -16,8 +16,8 @@
 //!    the whole transaction.
 //! 3. *Run*. The operations run in order. Each one sees the changes of those before it. All changes
 //!    get the same revision. This step cannot fail. If it makes too many changes for one log entry,
-//!    later entries continue it. Only the member of the caller runs the reads, and it leaves those
-//!    of too many keys to the caller's thread (`read.rs`).
+//!    later entries continue it. Only the member of the caller runs the reads, or every member if
+//!    the caller is a client. Reads of too many keys are left to the caller's thread (`read.rs`).
 //!
 //! `check.rs` checks a transaction before it is proposed: its number of operations, its nesting
 //! depth, and that it writes no key twice. When the transaction is decoded from the log, only
@@ -184,15 +184,18 @@ impl TxnCommand {
         recorded: &TxnCommandResponse,
     ) -> Option<TxnCommandResponse> {
         let TxnCommandResponse { revision, succeeded, .. } = *recorded;
-        let put = |op: &OpCommand| match op {
-            OpCommand::Put(put) if !put.prev => {
-                Some(OpCommandResponse::Put { revision, prev: None })
-            }
-            OpCommand::Enqueue(_) => Some(OpCommandResponse::Put { revision, prev: None }),
-            _ => None,
+        let put = |op: &OpCommand| {
+            op.is_plain_put().then_some(OpCommandResponse::Put { revision, prev: None })
         };
         let responses = self.branch(succeeded).iter().map(put).collect::<Option<_>>()?;
         Some(TxnCommandResponse { revision, succeeded, responses })
+    }
+}
+
+impl OpCommand {
+    /// Returns whether the operation is a put whose response has only the revision.
+    pub(super) fn is_plain_put(&self) -> bool {
+        matches!(self, Self::Put(PutCommand { prev: false, .. }) | Self::Enqueue(_))
     }
 }
 
@@ -211,6 +214,18 @@ impl TxnCommand {
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| matches!(op, OpCommand::Range(_)))
             && !self.compares.iter().any(|it| matches!(it.target, CompareTarget::Attribute(_)))
+    }
+
+    /// Visits the lease of each put in both branches, at any depth. 0 is no lease.
+    pub(super) fn for_each_lease(&self, visit: &mut dyn FnMut(LeaseId)) {
+        for op in self.success.iter().chain(&self.failure) {
+            match op {
+                OpCommand::Put(PutCommand { lease, .. })
+                | OpCommand::Enqueue(EnqueueCommand { lease, .. }) => visit(*lease),
+                OpCommand::Txn(nested) => nested.for_each_lease(visit),
+                OpCommand::Range(_) | OpCommand::Delete(_) => {}
+            }
+        }
     }
 
     fn branch(&self, succeeded: bool) -> &[OpCommand] {

@@ -130,7 +130,7 @@ fn txn_16_a_read_only_transaction_has_only_reads_in_both_branches() {
 fn put_over_leased_key(ignore_value: bool, ignore_lease: bool) -> KeyValue {
     let mut mvcc = Mvcc::new();
     let (lease, mut leases) = (LeaseId::new(9), LeaseTable::default());
-    leases.grant(lease, Index::new(2), 1000, b"", Term::new(1)).unwrap();
+    leases.grant(lease, Index::new(2), 1000, b"", b"", Term::new(1)).unwrap();
     mvcc.begin().put(b"k", b"v", lease);
     let put =
         PutCommand { ignore_value, ignore_lease, ..PutCommand::new("k".into(), Bytes::new()) };

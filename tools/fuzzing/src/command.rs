@@ -1,7 +1,8 @@
 //! Fuzz target: the encoding of commands in the log, and their effect on a state machine.
 //!
 //! The target checks that:
-//! - A payload is rejected with a reason, or is exactly the encoding of its command.
+//! - A payload is rejected with a reason, or is exactly the encoding of its command and its
+//!   restriction.
 //! - A state machine applies every valid command, and rejects every other one as corrupt. The
 //!   target `deliver` relies on this. A state machine never panics.
 //! - Restoring a state machine from snapshots does not change its final state or its hash
@@ -14,9 +15,10 @@ use super::input::CaseReader;
 use super::members::{VOTERS, genesis};
 use super::store::{NESTED, RevisionWindow, StepDecoder};
 use quorate::internals::{
-    BootId, ClaimTag, Command, ConfState, EnqueueCommand, Entry, EntryKind, InviteCommand,
-    MAX_TTL_MS, MemberChange, MemberRejection, Origin, StateMachine, TakeCommand, UnclaimCommand,
-    decode_command, set_origin,
+    BootId, COMMAND_HEADER_BYTES, ClaimTag, ClientStamp, Command, ConfState, EnqueueCommand, Entry,
+    EntryKind, InviteCommand, MAX_CHANGES, MAX_TTL_MS, MemberChange, MemberRejection, Origin,
+    RangeSet, Restriction, StateMachine, TakeCommand, UnclaimCommand, decode_proposal,
+    decode_request, set_origin,
 };
 use quorate::{Incarnation, Index, NodeId, Revision};
 
@@ -30,6 +32,16 @@ const CONFIGURE: u8 = 0;
 const RESTORE: u8 = 1;
 const KINDS: u8 = 16;
 
+/// The higher bits of the first byte of a step. Each of these adds a part of the restriction.
+const WITH_CLIENT: u8 = 0x10;
+const WITH_LEASE_KEYS: u8 = 0x20;
+const WITH_ATTRIBUTE: u8 = 0x40;
+/// Selects a variant: a limit of the changes instead of a configuration, and other commands.
+const VARIANT: u8 = 0x80;
+
+/// The names of clients. The last one is invalid.
+const NAMES: [&str; 4] = ["a", "b", "c", ""];
+
 /// Generated commands use revisions close to the two ends of this window.
 const REVISION_WINDOW: RevisionWindow =
     RevisionWindow { compacted: None, newest: Revision::new(4) };
@@ -41,6 +53,7 @@ pub fn command_decode(data: &[u8]) {
         machine: StateMachine::new(genesis()),
         never_restored: StateMachine::new(genesis()),
         snapshots_left: MAX_SNAPSHOTS,
+        max_changes: MAX_CHANGES,
     };
     for _ in 0..MAX_ENTRIES {
         if input.is_empty() || !pair.step(&mut input) {
@@ -52,7 +65,7 @@ pub fn command_decode(data: &[u8]) {
 
 /// Decodes a payload, and encodes the command again. Returns whether the payload is valid.
 fn check_round_trip(payload: &Bytes) -> bool {
-    let (origin, command) = match decode_command(payload.clone()) {
+    let (origin, command, restriction) = match decode_proposal(payload.clone()) {
         Ok(decoded) => decoded,
         Err(malformed) => {
             assert!(!malformed.what.is_empty());
@@ -60,8 +73,10 @@ fn check_round_trip(payload: &Bytes) -> bool {
         }
     };
     let mut again = command.encode();
+    restriction.append_to(&mut again);
     set_origin(&mut again, &origin);
     assert_eq!(again, payload, "{command:?}");
+    assert_eq!(decode_request(payload.slice(COMMAND_HEADER_BYTES..)), Ok((command, restriction)));
     true
 }
 
@@ -75,8 +90,8 @@ pub(super) fn apply(
         if input.is_empty() {
             break;
         }
-        let kind = input.byte() % KINDS;
-        let data = payload(input, kind);
+        let step = input.byte();
+        let data = payload(input, step);
         let (index, term) = machine.applied();
         let entry = Entry { index: index.next(), term, kind: EntryKind::Normal, data };
         if let Err(error) = machine.apply(&entry) {
@@ -100,12 +115,22 @@ struct MachinePair {
     never_restored: StateMachine,
     /// The number of snapshots that may still be taken.
     snapshots_left: usize,
+    /// The maximum number of changes in one entry.
+    max_changes: usize,
 }
 
 impl MachinePair {
     /// Applies the next entry. Returns false if the state machines cannot continue.
     fn step(&mut self, input: &mut CaseReader<'_>) -> bool {
-        match input.byte() % KINDS {
+        let step = input.byte();
+        match step % KINDS {
+            // A restore repeats the steps of an unfinished command, so they must have one size.
+            CONFIGURE if step & VARIANT != 0 && self.machine.unfinished_since().is_none() => {
+                self.max_changes = 1 + input.below(4);
+                self.machine.limit_changes(self.max_changes);
+                self.never_restored.limit_changes(self.max_changes);
+                true
+            }
             CONFIGURE => {
                 self.configure(input.byte(), input.byte(), input.byte());
                 true
@@ -117,7 +142,7 @@ impl MachinePair {
                 }
                 true
             }
-            kind => self.apply(payload(input, kind)),
+            _ => self.apply(payload(input, step)),
         }
     }
 
@@ -163,6 +188,7 @@ impl MachinePair {
             StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata()).unwrap();
         assert_eq!(restored.snapshot().hash(), snapshot.hash());
         self.machine = restored;
+        self.machine.limit_changes(self.max_changes);
     }
 
     fn compare(mut self) {
@@ -173,18 +199,19 @@ impl MachinePair {
 }
 
 /// Returns the payload of a log entry.
-fn payload(input: &mut CaseReader<'_>, kind: u8) -> Bytes {
-    match kind {
+fn payload(input: &mut CaseReader<'_>, step: u8) -> Bytes {
+    match step % KINDS {
         CONFIGURE | RESTORE | 2 => Bytes::new(),
         3 => {
             let kind = 4 + input.byte() % (KINDS - 4);
-            let mut payload = payload(input, kind).to_vec();
+            let mut payload = payload(input, step / KINDS * KINDS + kind).to_vec();
             damage(input, &mut payload);
             payload.into()
         }
         _ => {
-            let (origin, command) = (origin(input), command(input, kind));
+            let (origin, command) = (origin(input), command(input, step));
             let mut payload = command.encode();
+            restriction(input, step, &command).append_to(&mut payload);
             set_origin(&mut payload, &origin);
             let payload = payload.freeze();
             assert!(check_round_trip(&payload), "{command:?}");
@@ -211,9 +238,38 @@ fn origin(input: &mut CaseReader<'_>) -> Origin {
     }
 }
 
-fn command(input: &mut CaseReader<'_>, kind: u8) -> Command {
+/// Returns the restriction of a command. The bits of `step` select its parts.
+pub(super) fn restriction(input: &mut CaseReader<'_>, step: u8, command: &Command) -> Restriction {
+    let mut restriction = Restriction::default();
+    if step & WITH_CLIENT != 0 && !command.is_for_members() {
+        let bits = input.byte();
+        let (name, owns_all_leases) = (NAMES[usize::from(bits % 4)].into(), bits & 4 != 0);
+        let (origin, sequence) = (Index::new(input.number()), input.number());
+        let watermark = input.number();
+        restriction.client =
+            Some(ClientStamp { name, owns_all_leases, origin, sequence, watermark });
+    }
+    if step & WITH_ATTRIBUTE != 0 {
+        let (key, value) = (format!("n{}", input.byte() % 6), format!("host:{}", input.byte() % 6));
+        restriction.attributes.push((key.into(), input.flag().then(|| value.into())));
+    }
+    if step & WITH_LEASE_KEYS != 0 {
+        let keys = restriction.lease_keys.insert(RangeSet::default());
+        let mut draw = StepDecoder { input, window: REVISION_WINDOW };
+        (0..draw.input.below(4)).for_each(|_| keys.insert(&draw.delete().range));
+    }
+    restriction
+}
+
+/// Returns a command of the kind in the lower bits of `step`.
+pub(super) fn command(input: &mut CaseReader<'_>, step: u8) -> Command {
     let mut draw = StepDecoder { input, window: REVISION_WINDOW };
-    match kind {
+    let is_variant = step & VARIANT != 0;
+    let granted_at =
+        |input: &mut CaseReader<'_>| Index::new(if is_variant { input.number() } else { 0 });
+    match step % KINDS {
+        11 if is_variant => Command::Continue,
+        15 if is_variant => Command::OpenOrigin { name: NAMES[draw.input.below(4)].into() },
         4 => Command::Put(draw.put()),
         5 => Command::Delete(draw.delete()),
         6 => Command::Compact { revision: Revision::new(draw.input.number()) },
@@ -223,11 +279,12 @@ fn command(input: &mut CaseReader<'_>, kind: u8) -> Command {
             Command::Grant { lease: draw.lease(), ttl, scope: draw.scope() }
         }
         9 => {
-            let (lease, granted_at) = (draw.lease(), Index::default());
+            let (lease, granted_at) = (draw.lease(), granted_at(draw.input));
             Command::Revoke { lease, granted_at, scope: draw.scope() }
         }
         10 => {
-            let leases = (0..draw.input.below(4)).map(|_| draw.lease()).collect();
+            let count = draw.input.below(4);
+            let leases = (0..count).map(|_| (draw.lease(), granted_at(draw.input))).collect();
             Command::Renew { leases, scope: draw.scope() }
         }
         11 => Command::Tick { advance: draw.input.number() },

@@ -6,9 +6,9 @@
 //! === extra_permit
 //! A semaphore grants one permit too many.
 //! fails_holder_runs(50, Calm, ["REC-7"])
-//! --- src/coordination/semaphore/mod.rs
-//! -    if older.len() < permits {
-//! +    if older.len() <= permits {
+//! --- src/coordination/wait_queue/rule.rs
+//! -        if older.clone().count() < permits {
+//! +        if older.clone().count() <= permits {
 //! ```
 //!
 //! The lines after the explanation call the functions in `tests/bugs/detect.rs`, each of which must

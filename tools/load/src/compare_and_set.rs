@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use quorate::kv::Put;
 use quorate::kv::{Get, GetResponse, PutResponse};
-use quorate::txn::{Transact, TransactResponse, Transaction, Txn, TxnResponse};
+use quorate::txn::{Transact, TransactResponse, Txn, TxnResponse};
 use quorate::{Compare, KeyValue, Op, Revision, Store};
 
 use crate::callers::{LoadCall, LoadCaller, LoadWorkload};
@@ -173,26 +173,41 @@ impl LoadWorkload for ContendedKey {
 #[derive(Default)]
 pub(crate) struct ContendedTransact(pub(crate) ContendedKey);
 
-type TransactBody = Box<dyn FnMut(&mut Transaction<'_>) -> quorate::Result<()> + Send>;
+/// A [`Transact`], whose type has no name.
+type BoxedTransact = Box<dyn TransactCall>;
 
-impl LoadCall for Transact<TransactBody, ()> {
-    type Response = TransactResponse<()>;
+pub(crate) trait TransactCall:
+    Future<Output = quorate::Result<TransactResponse<()>>> + Send + Unpin
+{
+    fn wait_boxed(self: Box<Self>) -> quorate::Result<TransactResponse<()>>;
+}
 
-    fn block(self) -> quorate::Result<TransactResponse<()>> {
+impl<F: Future<Output = quorate::Result<TransactResponse<()>>> + Send> TransactCall
+    for Transact<F>
+{
+    fn wait_boxed(self: Box<Self>) -> quorate::Result<TransactResponse<()>> {
         self.wait()
     }
 }
 
-impl LoadWorkload for ContendedTransact {
-    type LoadCall = Transact<TransactBody, ()>;
+impl LoadCall for BoxedTransact {
+    type Response = TransactResponse<()>;
 
-    fn begin(&self, caller: &mut LoadCaller) -> Option<Transact<TransactBody, ()>> {
+    fn block(self) -> quorate::Result<TransactResponse<()>> {
+        self.wait_boxed()
+    }
+}
+
+impl LoadWorkload for ContendedTransact {
+    type LoadCall = BoxedTransact;
+
+    fn begin(&self, caller: &mut LoadCaller) -> Option<BoxedTransact> {
         let value = caller.value.clone();
-        let body: TransactBody = Box::new(move |tx| {
-            tx.get(CONTENDED_KEY)?;
-            tx.put(CONTENDED_KEY, value.clone())
+        let call = caller.store.transact(async move |tx| {
+            tx.get(CONTENDED_KEY).await?;
+            tx.put(CONTENDED_KEY, value)
         });
-        Some(caller.store.transact(body).max_attempts(u32::MAX))
+        Some(Box::new(call.max_attempts(u32::MAX)))
     }
 
     fn is_correct(&self, _caller: &mut LoadCaller, response: &TransactResponse<()>) -> bool {

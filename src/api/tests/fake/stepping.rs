@@ -7,8 +7,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use super::{FakeMode, FakeNode, fake_node};
-use crate::api::Store;
-use crate::coordination::Session;
+use crate::api::{Session, Store};
 use crate::mvcc::KeyRange;
 use crate::time::Instant;
 

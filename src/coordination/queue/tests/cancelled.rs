@@ -4,9 +4,9 @@ use bytes::Bytes;
 
 use super::*;
 use crate::api::tests::fake::FakeNode;
+use crate::backend::{Backend, Request, Submission};
 use crate::ids::{BootId, Incarnation, NodeId};
 use crate::managed_lease::{MAX_PENDING_DELETIONS, PendingDeletion};
-use crate::node::node_api::Request;
 use crate::state_machine::txn::PutCommand;
 use crate::state_machine::{Command, Origin, decode_command, set_origin};
 
@@ -80,7 +80,8 @@ fn claim_with_unknown_outcome(
     let mut claim = queue.claim(session);
     assert!(poll_once(&mut claim).is_none());
     let mut requests = node.take_held();
-    let Some(Request::Write { mut payload, response, .. }) = requests.pop() else {
+    let Some(Submission { request: Request::Write(mut payload), response, .. }) = requests.pop()
+    else {
         panic!("{requests:?}")
     };
     let (member, incarnation) = (NodeId::new(7), Incarnation::new(1));
@@ -127,7 +128,7 @@ fn rec_40_an_attempt_deletes_only_its_own_claim() {
     }
     block_on(claimed.release()).unwrap();
     // A deletion does not affect a claim with the same ID but another lease.
-    let claim_id = Bytes::from(format!("7-{:x}", store.node().unique_number(0) + 1));
+    let claim_id = Bytes::from(format!("7-{:x}", node.lease_releases().unique_number(0) + 1));
     let (_, deletion) = claim_with_unknown_outcome(&node, &queue, &session);
     let claim = Bytes::from(all_keys(&store)[0].replace("q/", "q/~"));
     node.apply_write(&Command::Put(PutCommand {
@@ -151,7 +152,7 @@ fn a_restarted_member_uses_new_claim_ids() {
     let revisions = [(); 100].map(|()| enqueue(&queue, "a"));
     // The node has returned fewer numbers than there are revisions, as after a restart.
     let (_, deletion) = claim_with_unknown_outcome(&node, &queue, &open_session(&store));
-    let number = store.node().unique_number(0) - 1;
+    let number = node.lease_releases().unique_number(0) - 1;
     assert!(format!("{deletion:?}").contains(&format!("7-{number:x}")), "{deletion:?}");
     assert!(number >= revisions[99].get(), "{number}");
 }

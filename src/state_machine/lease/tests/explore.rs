@@ -106,7 +106,7 @@ impl RenewalModel {
         leases.tick(Term::new(1), 0, MAX_CHANGES);
         for holder in 0..2 {
             let index = Index::new(holder as u64 + 1);
-            leases.grant(lease(holder), index, TTL, b"", Term::new(1)).unwrap();
+            leases.grant(lease(holder), index, TTL, b"", b"", Term::new(1)).unwrap();
         }
         let holder = LockHolderModel { deadline: TTL, ..LockHolderModel::default() };
         let holders = [holder.clone(), holder];
@@ -169,7 +169,7 @@ impl RenewalModel {
             }
             (RenewalStep::ApplyRenewal(_), RenewalState::Sent(sent_at)) => {
                 self.tick();
-                let renewed = self.leases.renew(lease(number), b"", Term::new(self.term)).is_some();
+                let renewed = self.leases.renew(lease(number), Term::new(self.term)).is_some();
                 holder.renewal = RenewalState::Completed(sent_at, renewed);
             }
             (RenewalStep::ReceiveResponse(_), RenewalState::Completed(sent_at, renewed)) => {

@@ -9,7 +9,7 @@ use shuttle::rand::Rng;
 use super::disk::BlockingDisk;
 use super::manual_node::{ManualNode, NullTransport, config, write};
 use super::{LONG_TIMEOUT, assert_responded, join, spawn, while_time_passes};
-use crate::node::node_api::SubmitMode;
+use crate::backend::SubmitMode;
 use crate::{NodeId, Result, WriteOutcome, sync};
 
 /// The timeout of `close`, which is shorter than all other timeouts.

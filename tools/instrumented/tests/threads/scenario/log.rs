@@ -11,7 +11,7 @@ use super::manual_node::{ManualNode, write};
 use super::{LONG_TIMEOUT, assert_responded, assert_response_counts, join, spawn};
 use crate::ids::Index;
 use crate::node::driver::snapshot_head;
-use crate::node::node_api::SubmitMode;
+use crate::backend::SubmitMode;
 
 /// The size of a value that takes more than a third of a segment, in bytes.
 const LARGE_VALUE_BYTES: usize = 30 << 10;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::manual_node::{ManualNode, submit_read, write};
 use super::{LONG_TIMEOUT, assert_response_counts, join, spawn};
-use crate::node::node_api::{NodeApi, SubmitMode};
+use crate::backend::{Scheduler, SubmitMode};
 use crate::node::shared::NodeShared;
 use crate::replication::io::Output;
 use crate::sync::oneshot::Receiver;
@@ -21,7 +21,7 @@ pub fn every_request_is_processed() {
             let response = submit_read(&shared, mode).expect("the node is open");
             match mode {
                 SubmitMode::Async => {}
-                SubmitMode::Batched => NodeApi::process_submitted(&*shared),
+                SubmitMode::Batched => Scheduler::process_submitted(&*shared),
                 SubmitMode::Blocking => shared.run_log_io(&mut || response.has_message()),
             }
             response

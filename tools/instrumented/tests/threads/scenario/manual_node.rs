@@ -12,14 +12,14 @@ use crate::api::Store;
 use crate::entry::{ConfState, SnapshotMetadata};
 use crate::ids::{BootId, ClusterId, Incarnation, Index, Term};
 use crate::node::driver::directory::{create_member, first_state};
-use crate::node::node_api::{NodeApi, Request, SubmitMode};
+use crate::backend::{Backend, LocalData, Request, Response, Submission, SubmitMode};
 use crate::node::shared::NodeShared;
 use crate::replication::NodeIdentity;
 use crate::replication::members::{MemberPlan, OldFiles};
 use crate::state_machine::txn::PutCommand;
-use crate::state_machine::{Command, CommandResponse, Genesis, Member};
+use crate::state_machine::{Command, Genesis, Member};
 use crate::storage::{LockedDirs, StorageOptions};
-use crate::sync::oneshot::{self, Receiver};
+use crate::sync::oneshot::Receiver;
 use crate::{Config, Inbox, Lane, Node, NodeId, Peer, Result, Transport, sync};
 
 /// A transport that drops all envelopes, because no other member is running.
@@ -136,14 +136,14 @@ impl ManualNode {
     }
 
     pub(super) fn store(&self) -> Store {
-        Store::new(Arc::clone(&self.shared) as Arc<dyn NodeApi>)
+        Store::new(Arc::clone(&self.shared) as Arc<dyn Backend>)
     }
 }
 
 /// Submits a read, which does not need the disk.
-pub(super) fn submit_read(shared: &NodeShared, mode: SubmitMode) -> Result<Receiver<Result<()>>> {
-    let (reply, response) = oneshot::channel();
-    shared.submit(Request::Read { timeout: LONG_TIMEOUT, response: reply }, mode)?;
+pub(super) fn submit_read(shared: &NodeShared, mode: SubmitMode) -> Result<Receiver<Result<Response>>> {
+    let (submission, response) = Submission::new(Request::Read, LONG_TIMEOUT);
+    shared.submit(submission, mode)?;
     Ok(response)
 }
 
@@ -152,10 +152,10 @@ pub(super) fn write(
     shared: &NodeShared,
     mode: SubmitMode,
     timeout: Duration,
-) -> Result<Receiver<Result<CommandResponse>>> {
+) -> Result<Receiver<Result<Response>>> {
     let (key, value) = (b"k"[..].into(), b"v"[..].into());
     let payload = Command::Put(PutCommand::new(key, value)).encode();
-    let (reply, response) = oneshot::channel();
-    shared.submit(Request::Write { payload, timeout, response: reply }, mode)?;
+    let (submission, response) = Submission::new(Request::Write(payload), timeout);
+    shared.submit(submission, mode)?;
     Ok(response)
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::manual_node::{ManualNode, submit_read, write};
 use super::{LONG_TIMEOUT, assert_response_counts, join, spawn};
 use crate::Result;
-use crate::node::node_api::SubmitMode;
+use crate::backend::{Response, SubmitMode};
 use crate::node::shared::NodeShared;
 use crate::sync::monitor::Monitor;
 use crate::sync::oneshot::AsyncReceiver;
@@ -50,7 +50,7 @@ struct RequestChain {
     /// The number of submitted requests.
     requests: Monitor<usize>,
     /// The receivers of pending requests, which must stay alive until the node responds.
-    receivers: Monitor<Vec<AsyncReceiver<Result<()>>>>,
+    receivers: Monitor<Vec<AsyncReceiver<Result<Response>>>>,
 }
 
 /// The length of the chain, which exceeds the limit of event loop iterations on a caller's thread.

@@ -1,0 +1,227 @@
+//! What a restricted handle or a client may read and write, and the check of its requests.
+//!
+//! All checks of keys are here. They run on the caller's thread, and for a client again on the
+//! member. Leases and [conditions](Access::only_while) can change until a write is applied, so the
+//! state machine checks them (`state_machine/restriction.rs`).
+
+use bytes::Bytes;
+
+use crate::error::{Error, Result};
+use crate::mvcc::{IntoBytes, KeyRange, RangeSet};
+use crate::state_machine::lease::LeaseFilter;
+use crate::state_machine::txn::{CompareTarget, DeleteCommand, OpCommand, PutCommand, TxnCommand};
+use crate::state_machine::{Command, Restriction};
+
+/// The keys that a [restricted](crate::Store::restricted) handle or a [client](crate::client) may
+/// read and write.
+///
+/// Any other request fails with [`is_permission_denied`](Error::is_permission_denied), and has no
+/// effect. The rules are those of etcd's roles:
+///
+/// | request | needs |
+/// |---|---|
+/// | a read, a watcher, a condition | to read its whole range; adjacent ranges count as one |
+/// | a put, a delete | to write its whole range; also to read it, for previous values |
+/// | a transaction | what all conditions and all operations of both branches need |
+/// | a lock, an election or a queue `name` | to read and write the prefix `name/` |
+/// | an enqueue | to write the prefix `name/` |
+/// | a compaction, a hash, attributes | [`maintenance`](Self::maintenance) |
+///
+/// Every handle may grant leases. A client sees only the leases that were granted to clients with
+/// its name, unless it may write all keys. A restricted handle may attach keys to a lease, renew it
+/// and revoke it if it may write all keys of that lease.
+///
+/// ```
+/// use quorate::{Access, KeyRange};
+///
+/// let worker = Access::none()
+///     .read(KeyRange::prefix("config/"))
+///     .read_write(KeyRange::prefix("jobs/"));
+/// assert!(worker.can_read(&KeyRange::key("config/color")));
+/// assert!(!worker.can_write(&KeyRange::key("config/color")));
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct Access {
+    readable: RangeSet,
+    writable: RangeSet,
+    has_maintenance: bool,
+    /// The values that attributes must have when a write is applied.
+    conditions: Vec<(Bytes, Option<Bytes>)>,
+    /// On a member, the name of the client that has this access.
+    client: Option<Bytes>,
+}
+
+impl Access {
+    /// Returns an access to no keys.
+    pub fn none() -> Self {
+        let (readable, writable, conditions) = Default::default();
+        Self { readable, writable, has_maintenance: false, conditions, client: None }
+    }
+
+    /// Returns an access to all keys and all leases, with [`maintenance`](Self::maintenance).
+    pub fn all() -> Self {
+        Self::none().read_write(KeyRange::all()).maintenance()
+    }
+
+    /// Allows reading and watching the keys of a range.
+    #[expect(clippy::needless_pass_by_value, reason = "allows `read(KeyRange::prefix(..))`")]
+    pub fn read(mut self, range: KeyRange) -> Self {
+        self.readable.insert(&range);
+        self
+    }
+
+    /// Allows putting and deleting the keys of a range, but not reading them.
+    #[expect(clippy::needless_pass_by_value, reason = "allows `write(KeyRange::prefix(..))`")]
+    pub fn write(mut self, range: KeyRange) -> Self {
+        self.writable.insert(&range);
+        self
+    }
+
+    /// Allows reading and writing the keys of a range.
+    pub fn read_write(self, range: KeyRange) -> Self {
+        self.read(range.clone()).write(range)
+    }
+
+    /// Allows [compactions](crate::Store::compact), [hashes](crate::Store::hash) and
+    /// [attributes](crate::kv::Attributes).
+    pub fn maintenance(mut self) -> Self {
+        self.has_maintenance = true;
+        self
+    }
+
+    /// Applies writes only while an [attribute](crate::kv::Attributes) has `value`.
+    ///
+    /// `None` means that the attribute does not exist. The cluster checks this together with each
+    /// write, which otherwise fails with [`is_conflict`](Error::is_conflict). So if permissions are
+    /// stored with a version, no write uses them after they have changed. Every log entry contains
+    /// the key and the value. Reads do not check the condition, and neither does the background
+    /// work for sessions and guards.
+    pub fn only_while(mut self, key: impl IntoBytes, value: Option<Bytes>) -> Self {
+        self.conditions.push((key.into_bytes(), value));
+        self
+    }
+
+    /// Returns whether all keys of the range may be read.
+    pub fn can_read(&self, range: &KeyRange) -> bool {
+        self.readable.covers(range)
+    }
+
+    /// Returns whether all keys of the range may be written.
+    pub fn can_write(&self, range: &KeyRange) -> bool {
+        self.writable.covers(range)
+    }
+
+    /// Returns the access with which a member serves the client `name`.
+    pub(crate) fn of_client(self, name: Bytes) -> Self {
+        Self { client: Some(name), ..self }
+    }
+
+    /// Adds the prefix of a scope to all keys.
+    pub(super) fn add_prefix(mut self, prefix: &Bytes) -> Self {
+        if !prefix.is_empty() {
+            self.readable = self.readable.add_prefix(prefix);
+            self.writable = self.writable.add_prefix(prefix);
+            for (key, _) in &mut self.conditions {
+                *key = [&prefix[..], &key[..]].concat().into();
+            }
+        }
+        self
+    }
+
+    /// Returns what both accesses allow. `inner` cannot learn attributes that this one hides.
+    pub(super) fn narrowed(&self, inner: &Self) -> Self {
+        let is_allowed = self.has_maintenance || inner.conditions.is_empty();
+        let inner = if is_allowed { inner } else { &Self::none() };
+        Self {
+            readable: self.readable.intersection(&inner.readable),
+            writable: self.writable.intersection(&inner.writable),
+            has_maintenance: self.has_maintenance && inner.has_maintenance,
+            conditions: [&self.conditions[..], &inner.conditions[..]].concat(),
+            client: self.client.clone(),
+        }
+    }
+
+    pub(super) fn check_read(&self, range: &KeyRange) -> Result<()> {
+        if self.can_read(range) { Ok(()) } else { Err(self.denied(&format!("read {range:?}"))) }
+    }
+
+    fn check_write(&self, range: &KeyRange, also_reads: bool) -> Result<()> {
+        if !self.can_write(range) {
+            return Err(self.denied(&format!("write {range:?}")));
+        }
+        if also_reads { self.check_read(range) } else { Ok(()) }
+    }
+
+    pub(super) fn check_maintenance(&self, action: &str) -> Result<()> {
+        if self.has_maintenance { Ok(()) } else { Err(self.denied(action)) }
+    }
+
+    pub(super) fn check_command(&self, command: &Command) -> Result<()> {
+        let directory = |queue: &Bytes| KeyRange::prefix(queue);
+        match command {
+            Command::Put(put) => self.check_put(put),
+            Command::Delete(DeleteCommand { range, prev }) => self.check_write(range, *prev),
+            Command::Txn(txn) => self.check_txn(txn),
+            Command::Enqueue(enqueue) => self.check_write(&directory(&enqueue.queue), false),
+            Command::Take(take) => self.check_write(&directory(&take.queue), true),
+            Command::Unclaim(unclaim) => self.check_write(&directory(&unclaim.queue), true),
+            Command::Grant { .. } | Command::Revoke { .. } | Command::Renew { .. } => Ok(()),
+            Command::Compact { .. } => self.check_maintenance("compact the store"),
+            Command::SetAttribute { .. } => self.check_maintenance("write attributes"),
+            Command::Announce { .. }
+            | Command::ChangeMembers(_)
+            | Command::FinishChange { .. }
+            | Command::OpenOrigin { .. }
+            | Command::Tick { .. }
+            | Command::Continue => Err(self.denied("act as a member")),
+        }
+    }
+
+    fn check_put(&self, put: &PutCommand) -> Result<()> {
+        self.check_write(&KeyRange::key(&put.key), put.prev)
+    }
+
+    pub(super) fn check_txn(&self, txn: &TxnCommand) -> Result<()> {
+        txn.compares.iter().try_for_each(|compare| match compare.target {
+            CompareTarget::Attribute(_) => self.check_maintenance("read attributes"),
+            _ => self.check_read(&compare.range),
+        })?;
+        txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {
+            OpCommand::Range(query) => self.check_read(&query.range),
+            OpCommand::Put(put) => self.check_put(put),
+            OpCommand::Delete(DeleteCommand { range, prev }) => self.check_write(range, *prev),
+            OpCommand::Txn(txn) => self.check_txn(txn),
+            OpCommand::Enqueue(item) => self.check_write(&KeyRange::prefix(&item.queue), false),
+        })
+    }
+
+    /// Returns what the state machine must check before it applies the command.
+    pub(super) fn restriction(&self, command: &Command) -> Restriction {
+        let checks_keys = self.client.is_none() && !self.writable.is_all() && command.uses_leases();
+        let lease_keys = checks_keys.then(|| self.writable.clone());
+        Restriction { attributes: self.conditions.clone(), lease_keys, client: None }
+    }
+
+    /// Returns whether a client with this access sees the leases of all other names too.
+    pub(crate) fn owns_all_leases(&self) -> bool {
+        self.writable.is_all()
+    }
+
+    /// Returns the leases that a list may contain.
+    pub(super) fn lease_filter(&self, scope: Bytes) -> LeaseFilter {
+        let owner = self.client.clone().filter(|_| !self.owns_all_leases());
+        let checks_keys = self.client.is_none() && !self.readable.is_all();
+        LeaseFilter { scope, owner, keys: checks_keys.then(|| self.readable.clone()) }
+    }
+
+    pub(super) fn denied(&self, action: &str) -> Error {
+        Error::denied(match &self.client {
+            Some(name) => format!(
+                "the client \"{}\" may not {action}: extend its access on the members",
+                name.escape_ascii()
+            ),
+            None => format!("this restricted handle may not {action}"),
+        })
+    }
+}

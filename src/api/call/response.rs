@@ -1,0 +1,80 @@
+//! The conversion of the responses of a backend, and a future for one response.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+
+use crate::backend::{ChunkPage, Response};
+use crate::error::{Error, Result};
+use crate::ids::{NodeId, Revision};
+use crate::managed_lease::{LeaseOpened, LeaseState};
+use crate::membership::MemberList;
+use crate::state_machine::CommandResponse;
+use crate::state_machine::lease::LeasePage;
+use crate::state_machine::txn::TxnCommandResponse;
+use crate::sync::Mutex;
+use crate::sync::oneshot::{AsyncReceiver, RecvError};
+
+/// The content of one kind of response.
+pub(crate) trait FromResponse: Sized + Unpin {
+    /// Fails for any other kind, which only a faulty member can send to a client.
+    fn from_response(response: Response) -> Result<Self>;
+}
+
+macro_rules! impl_from_response {
+    ($($type:ty: $pattern:pat => $value:expr;)+) => {$(
+        impl FromResponse for $type {
+            #[inline]
+            fn from_response(response: Response) -> Result<Self> {
+                let $pattern = response else { return Err(unexpected_response()) };
+                Ok($value)
+            }
+        }
+    )+};
+}
+
+impl_from_response! {
+    (): Response::Done => ();
+    CommandResponse: Response::Applied(response) => response;
+    LeaseOpened: Response::Opened(opened) => opened;
+    MemberList: Response::Members(members) => *members;
+    LeaseState: Response::Lease(state) => state;
+    (Revision, LeasePage): Response::Leases(page) => page;
+    Vec<(Bytes, Bytes)>: Response::Attributes(attributes) => attributes;
+    TxnCommandResponse: Response::Keys(response) => response;
+    ChunkPage: Response::Chunk(page) => page;
+    BTreeMap<NodeId, String>: Response::MemberNames(names) => names;
+    Bytes: Response::Item(key) => key;
+}
+
+impl FromResponse for Response {
+    fn from_response(response: Response) -> Result<Self> {
+        Ok(response)
+    }
+}
+
+pub(crate) fn unexpected_response() -> Error {
+    Error::corrupt("the response does not match the request")
+}
+
+/// The response to a submitted request: see [`Store::start`](crate::Store::start).
+///
+/// The mutex is never contended. It keeps the future `Sync`.
+pub(crate) struct PendingResponse(Mutex<AsyncReceiver<Result<Response>>>);
+
+impl PendingResponse {
+    pub(in crate::api) fn new(receiver: AsyncReceiver<Result<Response>>) -> Self {
+        Self(Mutex::new(receiver))
+    }
+}
+
+impl Future for PendingResponse {
+    type Output = Result<Response>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<Response>> {
+        let result = Pin::new(&mut *self.0.lock()).poll(context);
+        result.map(|result| result.unwrap_or_else(|RecvError| Err(Error::closed())))
+    }
+}

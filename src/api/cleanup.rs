@@ -1,0 +1,141 @@
+//! Writes that clean up after a call that has failed or was dropped.
+
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+
+use super::call::{CallContext, FromResponse, MethodCall, PlainMethod, on_response};
+use super::kv::encode_command;
+use super::txn::{BranchOps, Compare, Op, Txn, TxnOps, TxnResponse};
+use super::{Delete, Store};
+use crate::backend::Request;
+use crate::error::{Error, Result};
+use crate::ids::Revision;
+use crate::managed_lease::PendingDeletion;
+use crate::state_machine::{Command, CommandResponse};
+
+/// The deletion of a key that its caller no longer needs.
+///
+/// Its condition makes it safe to repeat: it never deletes a key that was created again.
+#[derive(Clone)]
+pub(crate) struct KeyDeletion {
+    store: Store,
+    key: Bytes,
+    condition: Compare,
+    /// See [`PendingDeletion::key_exists`].
+    key_exists: bool,
+}
+
+impl KeyDeletion {
+    /// Deletes the key if it was created at `revision`.
+    pub(crate) fn created_at(store: &Store, key: Bytes, revision: Revision) -> Self {
+        let condition = Compare::create_revision(key.clone()).equals(revision);
+        Self { store: store.clone(), key, condition, key_exists: true }
+    }
+
+    /// Deletes the key if its last write is the one at `revision`.
+    pub(crate) fn written_at(store: &Store, key: Bytes, revision: Revision) -> Self {
+        let condition = Compare::mod_revision(key.clone()).equals(revision);
+        Self { store: store.clone(), key, condition, key_exists: true }
+    }
+
+    /// Deletes the key if it was created after `revision`, by a write with an unknown outcome.
+    pub(crate) fn created_after(store: &Store, key: Bytes, revision: Revision) -> Self {
+        let condition = Compare::create_revision(key.clone()).greater_than(revision);
+        Self { store: store.clone(), key, condition, key_exists: false }
+    }
+
+    pub(crate) fn txn(&self) -> Txn<Delete<()>> {
+        self.store.txn().when(self.condition.clone()).then(Op::delete(self.key.clone()))
+    }
+
+    /// Leaves the deletion to the backend, which retries until it is applied.
+    ///
+    /// The backend waits until no delayed write can create the key any more.
+    pub(crate) fn run_later(&self) {
+        // This fails only for an empty key, which cannot exist.
+        let Ok(txn) = self.txn().call.to_command() else { return };
+        let pending = PendingDeletion { command: Command::Txn(txn), key_exists: self.key_exists };
+        self.store.backend().lease_releases().delete_later(pending);
+    }
+
+    /// Submits the deletion without waiting. If it is rejected or fails, the backend retries it.
+    pub(crate) fn run_in_background(self) {
+        let tracked = TrackedTxn::new(self.txn(), move |result| {
+            if result.is_err() {
+                self.run_later();
+            }
+        });
+        let Ok(mut tracked) = tracked else { return };
+        if let Poll::Ready(result) = tracked.call.poll(&mut Context::from_waker(Waker::noop())) {
+            drop(tracked.finish(result));
+        }
+    }
+}
+
+impl Store {
+    /// Fails if the backend has too many deletions to retry.
+    ///
+    /// Call this before creating a key that may have to be deleted later.
+    pub(crate) fn check_pending_deletions(&self) -> Result<()> {
+        self.backend().lease_releases().check_pending_deletions()
+    }
+}
+
+type ResponseOf<T, E> = TxnResponse<<T as BranchOps>::Response, <E as BranchOps>::Response>;
+
+type Cleanup<T, E> = Box<dyn FnOnce(Result<&ResponseOf<T, E>, &Error>) + Send>;
+
+/// A transaction that writes, and whose `cleanup` runs after an error or if the caller goes away.
+///
+/// In the second case, `cleanup` receives the result when it arrives. If the backend ends before
+/// that, it does not run: the backend no longer renews the lease, so the key expires.
+pub(crate) struct TrackedTxn<T: TxnOps + 'static, E: TxnOps + 'static> {
+    call: MethodCall<PlainMethod<CommandResponse, true>>,
+    /// The builder converts the response. `None` after the response.
+    pending: Option<(Txn<T, E>, Cleanup<T, E>)>,
+}
+
+impl<T: TxnOps + 'static, E: TxnOps + 'static> TrackedTxn<T, E> {
+    pub(crate) fn new(
+        txn: Txn<T, E>,
+        cleanup: impl FnOnce(Result<&ResponseOf<T, E>, &Error>) + Send + 'static,
+    ) -> Result<Self> {
+        let store = txn.call.store();
+        match txn.call.to_command().and_then(|txn| encode_command(store, &Command::Txn(txn))) {
+            Ok(payload) => {
+                let call = MethodCall::new(store, PlainMethod::new(Request::Write(payload)));
+                Ok(Self { call, pending: Some((txn, Box::new(cleanup))) })
+            }
+            Err(error) => {
+                cleanup(Err(&error));
+                Err(error)
+            }
+        }
+    }
+
+    pub(crate) async fn run(mut self, context: &CallContext) -> Result<ResponseOf<T, E>> {
+        let result = self.call.complete(context).await;
+        self.finish(result)
+    }
+
+    fn finish(mut self, result: Result<CommandResponse>) -> Result<ResponseOf<T, E>> {
+        let (txn, cleanup) = self.pending.take().expect("only this method and `drop` take it");
+        result
+            .and_then(|response| txn.call.convert_applied(response))
+            .inspect_err(|error| cleanup(Err(error)))
+    }
+}
+
+impl<T: TxnOps + 'static, E: TxnOps + 'static> Drop for TrackedTxn<T, E> {
+    fn drop(&mut self) {
+        let Some(receiver) = self.call.take_receiver() else { return };
+        let Some((txn, cleanup)) = self.pending.take() else { return };
+        on_response(self.call.store(), receiver, move |result| {
+            if let Ok(result) = result {
+                let response = result.and_then(CommandResponse::from_response);
+                cleanup(response.and_then(|response| txn.call.convert_applied(response)).as_ref());
+            }
+        });
+    }
+}

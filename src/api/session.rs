@@ -1,0 +1,402 @@
+//! Sessions: leases that the node or the client renews until they are closed.
+//!
+//! After a [`Session`] is closed, dropped, orphaned or lost, it no longer renews its lease.
+
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::future::{Future, pending, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use crate::api::Store;
+use crate::api::call::{Call, CallContext, Method, Notice, Steps, SubmitContext, Submitted};
+use crate::api::kv::{encode_command, write_error};
+use crate::api::lease::{effective_ttl, renew_command};
+use crate::api::operation::Operation;
+use crate::backend::{Request, Submission, SubmitMode};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::LeaseId;
+use crate::managed_lease::{LeaseOpened, LeaseOpening, ManagedLease, closing_error};
+use crate::state_machine::{Command, CommandResponse, Rejection};
+use crate::waker_set::WakerSlot;
+
+/// A request that opens a [`Session`], created by [`Store::session`](crate::Store::session).
+///
+/// The request grants a lease, which the node or the client then renews with its own timers. A
+/// session needs no thread and no task, so ten thousand of them are cheap.
+///
+/// A session survives the election of a new leader. For this, the TTL is raised to the minimum,
+/// which is 4 s by default: see [`Config::election_timeout`](crate::Config::election_timeout).
+/// On a client, the minimum is six election timeouts, because it may also have to find another
+/// member. [`Session::ttl`] returns the effective TTL.
+///
+/// If the request is dropped before it is polled, nothing happens. If it is dropped later, the
+/// session is closed in the background.
+///
+/// # Errors
+///
+/// The errors of [`Grant`](crate::lease::Grant), or those of
+/// [`Store::keep_alive`](crate::Store::keep_alive) if the session [adopts](OpenSession::lease) a
+/// lease. Also [`is_overloaded`](crate::Error::is_overloaded) if this node already keeps 131,072
+/// leases alive.
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// use std::time::Duration;
+///
+/// let session = store.session(Duration::from_secs(10)).await?;
+/// store.put("workers/7", "here").lease(session.lease()).await?;
+/// # Ok(())
+/// # }
+/// ```
+pub type OpenSession = Operation<Session, OpenMethod>;
+
+#[derive(Debug)]
+pub struct OpenMethod {
+    ttl: Duration,
+    adopted: Option<LeaseId>,
+}
+
+impl OpenMethod {
+    pub(crate) fn new(ttl: Duration) -> Self {
+        Self { ttl, adopted: None }
+    }
+}
+
+impl OpenSession {
+    /// Adopts an existing lease instead of granting a new one.
+    ///
+    /// The lease keeps the TTL that it was granted with, and closing the session revokes it. If the
+    /// TTL is below the minimum of sessions, the session may be lost when the cluster elects a new
+    /// leader.
+    ///
+    /// Adopt a lease only if the process that used it before has certainly ended. If it is only
+    /// paused, both processes hold the locks that were acquired with the lease, and the cluster
+    /// cannot distinguish them.
+    ///
+    /// The session also keeps the keys of the old process in wait queues alive. So a request for a
+    /// lock that the old process held or waited for never completes. To continue a leadership, use
+    /// [`Election::resume`](crate::election::Election::resume). For all other types with a wait
+    /// queue, delete the old key first, or revoke the lease instead of adopting it.
+    pub fn lease(mut self, id: LeaseId) -> Self {
+        self.method_mut().adopted = Some(id);
+        self
+    }
+}
+
+impl Method for OpenMethod {
+    type NodeResponse = LeaseOpened;
+    type Response = Session;
+
+    const IS_WRITE: bool = true;
+
+    fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
+        let store = context.store;
+        let (adopted, scope) = (self.adopted, store.scope().lease_scope());
+        let command = match adopted {
+            Some(lease) => renew_command(store, lease),
+            None => {
+                let ttl = effective_ttl(self.ttl, store.limits().min_session_ttl)?;
+                Command::Grant { lease: LeaseId::default(), ttl, scope: scope.clone() }
+            }
+        };
+        let opening = LeaseOpening { payload: encode_command(store, &command)?, adopted, scope };
+        context.submit(Request::OpenLease(Box::new(opening)))
+    }
+
+    fn finish(&mut self, store: &Store, opened: LeaseOpened) -> Result<Steps<Session>> {
+        match opened {
+            LeaseOpened::Managed(unclaimed) => {
+                let session_ref =
+                    SessionRef { store: store.clone(), managed_lease: unclaimed.claim() };
+                let owner = Arc::new(SessionOwner(session_ref.clone()));
+                Ok(Steps::Done(Session { session_ref, _owner: Some(owner) }))
+            }
+            LeaseOpened::Failed(response) => {
+                Err(write_error("request to open a session", response))
+            }
+        }
+    }
+}
+
+/// A lease that is renewed in the background, created by [`Store::session`](crate::Store::session).
+///
+/// Keys that are attached to the [`lease`](Self::lease) stay until the session is closed, dropped
+/// or lost. A session is lost if it was not renewed in time, or if its lease was revoked. A lost
+/// session never becomes valid again.
+///
+/// Before [`valid_until`](Self::valid_until), no other client can acquire a lock that this session
+/// holds. This deadline passes before the cluster ends the lease, even if this process was
+/// suspended. Check it before every step that requires the session.
+///
+/// A session is cheap to clone, for example for each task of a process. Dropping the last clone
+/// stops the renewals and revokes the lease in the background. [`close`](Self::close) and
+/// [`orphan`](Self::orphan) end the session for all clones.
+///
+/// ```no_run
+/// # fn example(store: quorate::Store) -> quorate::Result<()> {
+/// use std::time::Duration;
+///
+/// let session = store.session(Duration::from_secs(10)).wait()?;
+/// store.put("workers/7", "here").lease(session.lease()).wait()?;
+/// while !session.is_lost() {
+///     // a short step of the work
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+#[must_use = "if unused, the session is closed immediately"]
+pub struct Session {
+    session_ref: SessionRef,
+    /// `None` if this handle does not keep the session open.
+    _owner: Option<Arc<SessionOwner>>,
+}
+
+/// Ends a session when it is dropped. The clones of the session share it.
+struct SessionOwner(SessionRef);
+
+impl Session {
+    /// Returns the id of the lease, for [`Put::lease`](crate::kv::Put::lease).
+    pub fn lease(&self) -> LeaseId {
+        self.session_ref.managed_lease.lease()
+    }
+
+    /// Returns the TTL that the lease was granted with.
+    pub fn ttl(&self) -> Duration {
+        self.session_ref.managed_lease.ttl()
+    }
+
+    /// Returns the deadline: until then the session is valid, even if it is not renewed again.
+    ///
+    /// The time is computed without I/O, from the clock of this process. The TTL counts from just
+    /// before the last renewal was sent. A thousandth of the TTL and one millisecond are
+    /// subtracted, because clocks run at different speeds. After the session has ended, this
+    /// returns the time at which it ended.
+    ///
+    /// The lease can end before the deadline in two cases: another client
+    /// [revokes](crate::Store::revoke) it, or another session that shares the lease is closed (see
+    /// [`OpenSession::lease`]). This session then ends as soon as its node learns that the lease is
+    /// gone. A client learns that at its next renewal.
+    ///
+    /// On Linux, the clock does not advance while the machine is suspended. So after a suspend, the
+    /// deadline can be in the future although the lease has expired.
+    pub fn valid_until(&self) -> Instant {
+        self.session_ref.valid_until(|| false)
+    }
+
+    /// Returns the time until [`valid_until`](Self::valid_until), or zero if the session has ended.
+    pub fn remaining(&self) -> Duration {
+        let SessionRef { store, managed_lease } = &self.session_ref;
+        let now = store.now();
+        if managed_lease.has_ended(now) {
+            Duration::ZERO
+        } else {
+            managed_lease.deadline().since(now)
+        }
+    }
+
+    /// Returns whether the session has ended. Everything that was acquired with it is then lost.
+    pub fn is_lost(&self) -> bool {
+        self.session_ref.is_lost()
+    }
+
+    /// Waits until the session ends.
+    ///
+    /// The session ends when its deadline passes, when the node learns that the lease is gone, or
+    /// when the node ends. A client learns of a revocation by others at its next renewal.
+    pub fn lost(&self) -> Notice {
+        let session_ref = self.session_ref.clone();
+        Notice::new(&self.session_ref.store, async move {
+            drop(session_ref.run(pending::<Result<()>>()).await);
+        })
+    }
+
+    /// Stops the renewals and leaves the lease to expire.
+    ///
+    /// The keys that are attached to the lease stay until then. Use this to hand the lease over to
+    /// a session that [adopts](OpenSession::lease) it.
+    pub fn orphan(self) {
+        // Dropping a session that has ended does not revoke its lease.
+        self.session_ref.end();
+    }
+
+    /// Stops the renewals and revokes the lease.
+    ///
+    /// If the session is still valid, the keys that are attached to its lease are deleted when the
+    /// call completes. If the session is already lost, the call completes at once and contacts no
+    /// other member. Its keys may then exist until the cluster ends the lease, which happens
+    /// shortly after the deadline.
+    ///
+    /// Dropping the call before it is polled only drops this clone. If it is dropped later, the
+    /// session is closed nevertheless.
+    ///
+    /// # Errors
+    ///
+    /// [`is_overloaded`](crate::Error::is_overloaded), [`is_timeout`](crate::Error::is_timeout),
+    /// [`is_unavailable`](crate::Error::is_unavailable), [`is_closed`](crate::Error::is_closed) or
+    /// [`is_halted`](crate::Error::is_halted) if the node cannot complete the request. The session
+    /// is closed nevertheless, and its lease expires unless the node can revoke it earlier.
+    pub fn close(self) -> Call<()> {
+        let store = self.session_ref.store.clone();
+        Call::new(&store, async move |context| {
+            if !self.session_ref.end() {
+                return Ok(());
+            }
+            // After an error the node revokes the lease, as for a dropped session.
+            self.revoke(&context)
+                .await
+                .inspect_err(|_| self.session_ref.managed_lease.revoke_later())
+        })
+    }
+
+    async fn revoke(&self, context: &CallContext) -> Result<()> {
+        match context.write(&self.session_ref.managed_lease.id().revocation()).await? {
+            CommandResponse::Revoked { .. }
+            | CommandResponse::Rejected(Rejection::LeaseNotFound(_)) => Ok(()),
+            other => Err(write_error("request to close a session", other)),
+        }
+    }
+
+    /// Returns the state of the lease that the node shares with this session.
+    #[cfg(any(test, feature = "internals"))]
+    pub(crate) fn managed_lease(&self) -> &Arc<ManagedLease> {
+        &self.session_ref.managed_lease
+    }
+
+    /// Returns a second handle to a session, which does not end the session when it is dropped.
+    pub(crate) fn shared(session_ref: &SessionRef) -> Self {
+        Self { session_ref: session_ref.clone(), _owner: None }
+    }
+
+    pub(crate) fn store(&self) -> &Store {
+        &self.session_ref.store
+    }
+}
+
+impl fmt::Debug for Session {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut session = f.debug_struct("Session");
+        session
+            .field("lease", &self.session_ref.managed_lease.lease())
+            .field("ttl", &self.session_ref.managed_lease.ttl());
+        session.field("remaining", &self.remaining()).finish_non_exhaustive()
+    }
+}
+
+impl Drop for SessionOwner {
+    fn drop(&mut self) {
+        let SessionRef { store, managed_lease } = &self.0;
+        // If the session ended earlier, leave the lease alone: another session may have adopted it.
+        if self.0.end() {
+            let request = Request::Write(managed_lease.id().revocation().encode());
+            let (submission, _) = Submission::new(request, store.limits().request_timeout);
+            if store.backend().submit(submission, SubmitMode::Async).is_err() {
+                managed_lease.revoke_later();
+            }
+        }
+    }
+}
+
+/// A reference to a session, for guards and pending requests. It can outlive the session.
+#[derive(Clone)]
+pub(crate) struct SessionRef {
+    store: Store,
+    managed_lease: Arc<ManagedLease>,
+}
+
+impl SessionRef {
+    /// Returns a reference to a session that can attach keys in the scope of `store` to its lease.
+    ///
+    /// Fails if the session belongs to another node, or if its lease belongs to another scope.
+    pub(crate) fn new(store: &Store, session: &Session) -> Result<Self> {
+        if !store.is_on_node_of(&session.session_ref.store) {
+            return Err(Error::invalid("the session belongs to a different node than the store"));
+        }
+        if !store.scope().can_use_lease_of(session.session_ref.managed_lease.scope()) {
+            let text = "the session belongs to another scope: open it through this store handle";
+            return Err(Error::invalid(text));
+        }
+        Ok(session.session_ref.clone())
+    }
+
+    pub(crate) fn lease(&self) -> LeaseId {
+        self.managed_lease.lease()
+    }
+
+    /// Ends the session. Returns whether it was valid until now.
+    fn end(&self) -> bool {
+        let Self { store, managed_lease } = self;
+        let now = store.now();
+        let was_held = !managed_lease.has_ended(now);
+        managed_lease.release(now);
+        managed_lease.wakers.wake();
+        was_held
+    }
+
+    /// Returns whether the session has ended.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.managed_lease.has_ended(self.store.now())
+    }
+
+    /// Returns the deadline of the session, for a key that is attached to its lease.
+    ///
+    /// If the key is lost, the returned time is never in the future.
+    pub(crate) fn valid_until(&self, is_lost: impl FnOnce() -> bool) -> Instant {
+        let deadline = self.managed_lease.deadline();
+        // Read the clock only after this check. Otherwise the key could be lost in between, and the
+        // result would be a time before the loss.
+        let until = if is_lost() { deadline.min(self.store.now()) } else { deadline };
+        self.store.system_time(until)
+    }
+
+    /// Runs `steps` until they complete. Fails with `is_lost` if the session ends first.
+    pub(crate) async fn run<T>(&self, steps: impl Future<Output = Result<T>>) -> Result<T> {
+        let (mut steps, mut waker) = (pin!(steps), WakerSlot::new(&self.managed_lease.wakers));
+        poll_fn(|context| {
+            // Set the waker first. Otherwise the session could end unnoticed after the check.
+            waker.set(context.waker());
+            if self.is_lost() {
+                let text = "the session has ended: open a new session";
+                return Poll::Ready(Err(self.lost_error(text.to_owned())));
+            }
+            steps.as_mut().poll(context)
+        })
+        .await
+    }
+
+    /// Returns a "lost" error with this text, or the shutdown error if the node is closing or
+    /// halted.
+    pub(crate) fn lost_error(&self, text: String) -> Error {
+        match self.store.check_open() {
+            Ok(()) if self.managed_lease.is_closed() => closing_error(),
+            Ok(()) => Error::new(ErrorKind::Lost, text),
+            Err(error) => error,
+        }
+    }
+}
+
+/// Returns the lease of a session. Fails if the session has ended or cannot be used with `store`.
+pub(crate) fn session_lease(store: &Store, session: &Session) -> Result<LeaseId> {
+    let session_ref = SessionRef::new(store, session)?;
+    if session_ref.is_lost() {
+        return Err(ended_session_error());
+    }
+    Ok(session_ref.managed_lease.lease())
+}
+
+/// Converts the error for a missing lease to the error for a session that has ended.
+///
+/// The caller therefore receives the same error, whether this member or the cluster detects that
+/// the session has ended.
+pub(crate) fn map_missing_lease(error: Error) -> Error {
+    if error.is_lease_not_found() { ended_session_error() } else { error }
+}
+
+fn ended_session_error() -> Error {
+    Error::new(ErrorKind::Lost, "the session has ended: no key can be attached to its lease")
+}

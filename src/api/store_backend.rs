@@ -1,0 +1,102 @@
+//! How the calls of this module reach the backend of a handle.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use super::call::{PendingResponse, block_on};
+use super::{Scope, Store};
+use crate::backend::{
+    Backend, BackendInfo, Limits, Request, Submission, SubmitMode, shutdown_error,
+};
+use crate::error::{Error, Result};
+use crate::mvcc::MvccReader;
+use crate::time::Instant;
+
+impl Store {
+    pub(crate) fn new(backend: Arc<dyn Backend>) -> Self {
+        Self { backend, scope: Scope::default() }
+    }
+
+    /// Returns a handle to the same backend with another scope.
+    pub(in crate::api) fn with_scope(&self, scope: Scope) -> Self {
+        Self { backend: Arc::clone(&self.backend), scope }
+    }
+
+    /// Returns whether both handles use the same node or client.
+    pub(crate) fn is_on_node_of(&self, other: &Self) -> bool {
+        std::ptr::addr_eq(Arc::as_ptr(&self.backend), Arc::as_ptr(&other.backend))
+    }
+
+    pub(in crate::api) fn backend(&self) -> &Arc<dyn Backend> {
+        &self.backend
+    }
+
+    pub(crate) fn scope(&self) -> &Scope {
+        &self.scope
+    }
+
+    /// Returns a reader of the member's state, or `None` on a client.
+    pub(crate) fn local_reader(&self) -> Result<Option<&MvccReader>> {
+        self.backend.local().map(|local| local.reader()).transpose()
+    }
+
+    /// Submits a request at once. Dropping the result cancels a request that only waits.
+    pub(crate) fn start(&self, request: Request, timeout: Duration) -> Result<PendingResponse> {
+        let (submission, receiver) = Submission::new(request, timeout);
+        self.backend.submit(submission, SubmitMode::Async)?;
+        Ok(PendingResponse::new(receiver.into_future()))
+    }
+
+    /// Blocks the thread until `poll` is ready: see [`block_on`].
+    pub(crate) fn block_on<T>(
+        &self,
+        timeout: Option<Duration>,
+        poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
+    ) -> Option<T> {
+        block_on(&*self.backend, timeout, poll)
+    }
+
+    /// Fails after the node or the client has shut down.
+    pub(crate) fn check_open(&self) -> Result<()> {
+        self.backend.check_open()
+    }
+
+    pub(crate) fn shutdown_error(&self) -> Error {
+        shutdown_error(&*self.backend)
+    }
+
+    pub(crate) fn info(&self) -> BackendInfo {
+        self.backend.info()
+    }
+
+    pub(crate) fn limits(&self) -> Limits {
+        self.backend.limits()
+    }
+
+    pub(crate) fn now(&self) -> Instant {
+        self.backend.now()
+    }
+
+    pub(crate) fn system_time(&self, at: Instant) -> std::time::Instant {
+        self.backend.system_time(at)
+    }
+
+    /// Returns a new name: the member or the client, "-" and a number, both hexadecimal.
+    ///
+    /// Only the id of a client begins with 0. After a restart, the numbers start again at the
+    /// current revision.
+    pub(crate) fn unique_name(&self) -> String {
+        let info = self.info();
+        let number = self.backend.lease_releases().unique_number(info.revision.get());
+        match info.client {
+            Some(client) => format!("0{client:x}-{number:x}"),
+            None => format!("{}-{number:x}", info.member),
+        }
+    }
+
+    /// Returns whether the handle belongs to a client, which has no state of its own to read.
+    pub(crate) fn is_client(&self) -> bool {
+        self.backend().local().is_none()
+    }
+}

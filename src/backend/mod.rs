@@ -1,0 +1,176 @@
+//! The interface between handles, such as [`Store`](crate::Store), and what serves them.
+//!
+//! A [`Backend`] accepts requests, which are plain data (`request.rs`). A node is one, and so is a
+//! client that is connected to a cluster (`remote/`). The crate `quorate-sim` runs both without
+//! threads. The same handles therefore work in all of them.
+
+mod request;
+
+use std::time::Duration;
+
+pub use self::request::{
+    ChunkPage, ChunkQuery, Freshness, KeyHash, KeyIdentity, Lookup, Request, Response,
+};
+use crate::codec::impl_encode;
+use crate::error::{Error, Result};
+use crate::ids::{ClusterId, NodeId, Revision, Term};
+use crate::managed_lease::LeaseReleases;
+use crate::mvcc::MvccReader;
+use crate::sync::oneshot;
+use crate::time::Instant;
+use crate::watch_hub::WatchSource;
+
+/// What serves the requests of handles: a node, or a client.
+pub trait Backend: Scheduler {
+    /// Submits a request without blocking. If this fails, the request was not accepted.
+    fn submit(&self, submission: Submission, mode: SubmitMode) -> Result<()>;
+
+    /// Returns the data that callers read on their own threads. `None` on a client.
+    fn local(&self) -> Option<&dyn LocalData>;
+
+    fn watches(&self) -> &dyn WatchSource;
+
+    /// Returns where callers report the keys that the backend must delete for them.
+    fn lease_releases(&self) -> &LeaseReleases;
+
+    fn info(&self) -> BackendInfo;
+
+    fn limits(&self) -> Limits;
+
+    /// Fails after the backend has shut down, with the error for all further requests.
+    fn check_open(&self) -> Result<()>;
+}
+
+/// The clock of a backend, and the work that a caller's thread can do for it.
+pub trait Scheduler: Send + Sync + 'static {
+    /// Returns the current time of the backend's clock.
+    fn now(&self) -> Instant;
+
+    /// Converts a time of the backend's clock to a time of the system's clock.
+    fn system_time(&self, at: Instant) -> std::time::Instant;
+
+    /// Blocks the calling thread until `is_woken` returns true or the `deadline` is reached.
+    ///
+    /// Returns false on a timeout. The code that makes `is_woken` true must also unpark the thread.
+    fn park(&self, is_woken: &dyn Fn() -> bool, deadline: Option<Instant>) -> bool;
+
+    /// Runs `task` later on a thread of the backend. The task may submit requests.
+    ///
+    /// Code that runs while a response is delivered must not submit requests itself, and uses this
+    /// instead. After the backend has shut down, `task` is dropped without being run.
+    fn defer(&self, task: Box<dyn FnOnce() + Send>);
+
+    /// Returns whether several callers are active, so that batching their requests is worthwhile.
+    fn is_busy(&self) -> bool {
+        false
+    }
+
+    /// Processes the submitted requests, unless another thread already does.
+    fn process_submitted(&self) {}
+
+    /// Writes the log on the calling thread until `is_done` returns true or no write is queued.
+    ///
+    /// Callers that would block anyway use this, because it saves waking another thread.
+    fn run_log_io(&self, _is_done: &mut dyn FnMut() -> bool) {}
+}
+
+/// The published state of a member, which any thread can read.
+pub trait LocalData {
+    /// Returns a reader of the newest published revision.
+    ///
+    /// Fails after the node has shut down, unless a disk failure has halted it. The state is still
+    /// intact then.
+    fn reader(&self) -> Result<&MvccReader>;
+
+    /// Returns a reader for a request that has its response, also if the node has closed since.
+    fn response_reader(&self) -> Result<&MvccReader> {
+        self.reader()
+    }
+
+    /// Returns whether this node is the leader and the only voter.
+    ///
+    /// In that case, no other member can have acknowledged a write. The published state is
+    /// therefore the newest one, and a linearizable read needs no quorum round.
+    fn leads_alone(&self) -> bool;
+
+    /// Returns whether the published state contains all writes acknowledged more than `age` ago.
+    ///
+    /// This includes writes that other members acknowledged, because a quorum has confirmed how
+    /// recent the state is. `age` is measured with this node's clock.
+    fn is_current_within(&self, age: Duration) -> bool;
+
+    /// Returns the name of a member, as far as this member knows.
+    fn member_name(&self, member: NodeId) -> Option<String>;
+}
+
+/// The sender of a response. If it is dropped unused, the call fails with `is_closed`.
+pub type ResponseSender = oneshot::Sender<Result<Response>>;
+
+/// A request on its way to a backend. It gets exactly one response.
+#[derive(Debug)]
+pub struct Submission {
+    pub request: Request,
+    /// After this time, a request that waits for other members fails.
+    pub timeout: Duration,
+    pub response: ResponseSender,
+}
+
+impl Submission {
+    /// Returns a submission, and the receiver of its response.
+    pub fn new(request: Request, timeout: Duration) -> (Self, oneshot::Receiver<Result<Response>>) {
+        let (response, receiver) = oneshot::channel();
+        (Self { request, timeout, response }, receiver)
+    }
+}
+
+/// What the calling thread does after submitting a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SubmitMode {
+    /// The caller only runs the event loop. The node's own threads write the log.
+    Async,
+    /// The caller calls [`Scheduler::process_submitted`] soon. Until then, other callers can add
+    /// requests to the same batch.
+    Batched,
+    /// The caller runs the event loop, and then writes the log itself ([`Scheduler::run_log_io`]).
+    /// This saves waking the log thread.
+    Blocking,
+}
+
+/// The member that serves a handle, and how far the handle has seen the store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BackendInfo {
+    pub cluster: ClusterId,
+    pub member: NodeId,
+    pub term: Term,
+    /// No later read sees an older revision. It includes all acknowledged writes of the backend.
+    pub revision: Revision,
+    /// The random id of a client, or `None` on a node.
+    pub client: Option<u64>,
+}
+
+/// The settings of a member that concern its callers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Limits {
+    pub max_request_bytes: usize,
+    pub max_txn_ops: usize,
+    /// Writes that need memory are rejected once the live data has this size, in bytes.
+    pub quota_bytes: u64,
+    /// Whether the history counts as live data ([`Config::retain_all`](crate::Config::retain_all)).
+    pub quota_includes_history: bool,
+    pub request_timeout: Duration,
+    pub election_timeout: Duration,
+    /// The shortest TTL of a lease.
+    pub min_ttl: Duration,
+    /// The shortest TTL of a lease that is granted for a session.
+    pub min_session_ttl: Duration,
+}
+
+impl_encode!(struct Limits {
+    max_request_bytes, max_txn_ops, request_timeout, election_timeout, min_ttl, min_session_ttl;
+    skip quota_bytes, quota_includes_history
+});
+
+/// Returns why a backend has shut down, for a call that has ended without a response.
+pub fn shutdown_error(backend: &dyn Backend) -> Error {
+    backend.check_open().err().unwrap_or_else(Error::closed)
+}

@@ -1,0 +1,285 @@
+//! The calls that work differently on a client, which cannot read the state of its member.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::api::queue::{CountedTake, SharedQueue};
+use crate::api::tests::fake::stepping::{all_keys, open_session, poll_once, responding_node};
+use crate::api::tests::fake::{FakeNode, MEMBER};
+use crate::backend::{
+    Backend, BackendInfo, Limits, LocalData, Lookup, Request, Response, Scheduler, Submission,
+    SubmitMode,
+};
+use crate::error::{Error, ErrorKind, Result};
+use crate::managed_lease::LeaseReleases;
+use crate::mvcc::LongRead;
+use crate::sync::wake_signal::WakeSignal;
+use crate::time::Instant;
+use crate::watch_hub::WatchSource;
+use crate::{Op, Store};
+
+/// A client of a fake node. Lookups that wait get their responses only from the test.
+struct FakeClient {
+    node: Arc<FakeNode>,
+    state: Mutex<FakeClientState>,
+}
+
+#[derive(Default)]
+struct FakeClientState {
+    waiting: Vec<Submission>,
+    is_overloaded: bool,
+    /// The timeout of each read so far.
+    reads: Vec<Duration>,
+    max_txn_ops: Option<usize>,
+}
+
+/// Returns a client, its handle, and a handle of its member.
+fn connect() -> (Arc<FakeClient>, Store, Store) {
+    let (node, member) = responding_node();
+    let client = Arc::new(FakeClient { node, state: Mutex::default() });
+    let store = Store::new(Arc::clone(&client) as Arc<dyn Backend>);
+    (client, store, member)
+}
+
+impl FakeClient {
+    /// Returns the number of lookups that wait, and that their callers have not cancelled.
+    fn waiting(&self) -> usize {
+        self.state.lock().waiting.iter().filter(|it| !it.response.is_closed()).count()
+    }
+
+    /// Responds to the oldest lookup that waits.
+    fn respond(&self, response: Result<Response>) {
+        let mut state = self.state.lock();
+        state.waiting.retain(|it| !it.response.is_closed());
+        let oldest = state.waiting.remove(0);
+        drop(state);
+        oldest.response.send(response).unwrap();
+    }
+
+    fn take_reads(&self) -> Vec<Duration> {
+        std::mem::take(&mut self.state.lock().reads)
+    }
+
+    fn notify_and_poll<F: Future + Unpin>(&self, future: &mut F) -> Option<F::Output> {
+        self.node.notify_watchers(Instant::default());
+        poll_once(future)
+    }
+}
+
+impl Backend for FakeClient {
+    fn submit(&self, submission: Submission, mode: SubmitMode) -> Result<()> {
+        let Request::Lookup(lookup) = &submission.request else {
+            return self.node.submit(submission, mode);
+        };
+        let mut state = self.state.lock();
+        let response = match &**lookup {
+            Lookup::Keys { txn, .. } => {
+                state.reads.push(submission.timeout);
+                let read = LongRead::default().step(txn, self.node.reader()?, usize::MAX);
+                read.map(|response| Response::Keys(response.unwrap()))
+            }
+            Lookup::MemberNames => Ok(Response::MemberNames([(MEMBER, "a".to_owned())].into())),
+            _ if state.is_overloaded => return Err(Error::new(ErrorKind::Overloaded, "injected")),
+            _ => {
+                state.waiting.push(submission);
+                return Ok(());
+            }
+        };
+        submission.response.send(response).unwrap();
+        Ok(())
+    }
+
+    fn local(&self) -> Option<&dyn LocalData> {
+        None
+    }
+
+    fn watches(&self) -> &dyn WatchSource {
+        self.node.watches()
+    }
+
+    fn lease_releases(&self) -> &LeaseReleases {
+        self.node.lease_releases()
+    }
+
+    fn info(&self) -> BackendInfo {
+        // Without the leading 0, the id of the client would read as that of the member.
+        BackendInfo { client: Some(MEMBER.get()), ..self.node.info() }
+    }
+
+    fn limits(&self) -> Limits {
+        let limits = self.node.limits();
+        Limits {
+            max_txn_ops: self.state.lock().max_txn_ops.unwrap_or(limits.max_txn_ops),
+            ..limits
+        }
+    }
+
+    fn check_open(&self) -> Result<()> {
+        Ok(())
+    }
+}
+
+impl Scheduler for FakeClient {
+    fn now(&self) -> Instant {
+        self.node.now()
+    }
+
+    fn system_time(&self, at: Instant) -> std::time::Instant {
+        self.node.system_time(at)
+    }
+
+    fn park(&self, is_woken: &dyn Fn() -> bool, deadline: Option<Instant>) -> bool {
+        self.node.park(is_woken, deadline)
+    }
+
+    fn defer(&self, task: Box<dyn FnOnce() + Send>) {
+        task();
+    }
+}
+
+#[test]
+fn a_hand_over_needs_one_read_without_a_timeout() {
+    let (client, store, _) = connect();
+    let (session, lock) = (open_session(&store), store.rw_lock("l"));
+    let reader = lock.read(&session).wait().unwrap();
+    let mut writer = lock.write(&session);
+    assert!(poll_once(&mut writer).is_none());
+    client.take_reads();
+    assert!(reader.release().wait().unwrap());
+    let writer = client.notify_and_poll(&mut writer).unwrap().unwrap();
+    assert_eq!(client.take_reads(), [Duration::MAX]);
+    drop(writer);
+    assert_eq!(client.waiting(), 0);
+}
+
+#[test]
+fn a_turn_is_not_granted_to_an_entry_that_is_gone() {
+    for max_txn_ops in [1, 2, 6] {
+        let (client, store, member) = connect();
+        client.state.lock().max_txn_ops = Some(max_txn_ops);
+        let (session, lock) = (open_session(&store), store.rw_lock("l"));
+        let _first = lock.write(&session).wait().unwrap();
+        let mut second = lock.write(&session);
+        assert!(poll_once(&mut second).is_none());
+        // The member has not reported the loss yet.
+        member.delete(..).wait().unwrap();
+        assert!(client.notify_and_poll(&mut second).unwrap().unwrap_err().is_lost());
+    }
+}
+
+#[test]
+fn the_response_of_the_member_wakes_all_tasks_that_wait_for_a_loss() {
+    for response in [Ok(Response::Done), Err(Error::new(ErrorKind::Overloaded, "injected"))] {
+        let (client, store, _) = connect();
+        let session = open_session(&store);
+        let leadership = store.election("e").campaign(&session, "").wait().unwrap();
+        let mut waits =
+            [leadership.lost(), leadership.outranked()].map(|it| (WakeSignal::new(), it));
+        assert!(waits.iter_mut().all(|(signal, notice)| signal.poll(notice).is_none()));
+        assert!(!leadership.is_lost());
+        client.respond(response);
+        for (signal, notice) in &mut waits {
+            assert!(signal.take_count() > 0 && signal.poll(notice).is_some());
+        }
+        assert!(leadership.is_lost());
+    }
+}
+
+#[test]
+fn a_key_whose_loss_cannot_be_detected_is_deleted() {
+    let (client, store, member) = connect();
+    let session = open_session(&store);
+    store.queue("q").enqueue("a").wait().unwrap();
+    let items = all_keys(&member);
+    client.state.lock().is_overloaded = true;
+    assert!(store.lock("l").acquire(&session).wait().unwrap_err().is_overloaded());
+    assert!(store.queue("q").try_claim(&session).wait().unwrap_err().is_overloaded());
+    assert_eq!(all_keys(&member), items);
+}
+
+#[test]
+fn contenders_on_a_client_have_no_member() {
+    let (_, store, member) = connect();
+    let sessions = [&member, &store].map(open_session);
+    let _guard = member.lock("l").acquire(&sessions[0]).wait().unwrap();
+    let mut waiter = store.lock("l").acquire(&sessions[1]);
+    assert!(poll_once(&mut waiter).is_none());
+    let contenders = store.lock("l").contenders().wait().unwrap();
+    assert_eq!(contenders, member.lock("l").contenders().wait().unwrap());
+    assert_eq!(contenders.holders[0].member_name.as_deref(), Some("a"));
+    assert_eq!(contenders.waiters[0].member, None);
+}
+
+#[test]
+fn an_attempt_writes_only_if_an_item_is_available() {
+    let (client, store, member) = connect();
+    let (session, queue) = (open_session(&store), store.scoped("s/").queue("q"));
+    // More claimed items than one read returns, a key that is no item, and a claim without an item.
+    let claims = [(); 300].map(|()| {
+        queue.enqueue("claimed").wait().unwrap();
+        queue.try_claim(&session).wait().unwrap().unwrap()
+    });
+    let others = (Op::put("s/q/p0/x", ""), Op::put("s/q/~p00000-0000000000000001", ""));
+    member.txn().then(others).wait().unwrap();
+    client.node.take_log();
+    assert!(queue.try_dequeue().wait().unwrap().is_none());
+    assert!(queue.try_claim(&session).wait().unwrap().is_none());
+    assert!(!client.node.take_log().iter().any(|call| call.starts_with("write")));
+    queue.enqueue("last").wait().unwrap();
+    assert_eq!(queue.try_dequeue().wait().unwrap().unwrap().value, "last");
+    drop(claims);
+}
+
+#[test]
+fn the_consumers_of_a_handle_share_one_wait() {
+    let (client, store, _) = connect();
+    let queue = store.queue("q");
+    let [mut dropped, mut next] = [(); 2].map(|()| queue.dequeue());
+    let signal = WakeSignal::new();
+    assert!(poll_once(&mut dropped).is_none() && signal.poll(&mut next).is_none());
+    drop(dropped);
+    assert!(signal.take_count() == 1 && signal.poll(&mut next).is_none());
+    assert_eq!(client.state.lock().waiting.len(), 1);
+    queue.enqueue("a").wait().unwrap();
+    client.respond(Ok(Response::Item(Bytes::new())));
+    assert_eq!(signal.take_count(), 1);
+    assert_eq!(poll_once(&mut next).unwrap().unwrap().value, "a");
+}
+
+#[test]
+fn rec_48_the_next_dequeue_adopts_the_wait_of_a_dropped_one() {
+    let (client, store, _) = connect();
+    store.queue("q").enqueue("a").wait().unwrap();
+    let poll_new_dequeue = || poll_once(&mut store.queue("q").dequeue());
+    assert!(poll_new_dequeue().is_none() && poll_new_dequeue().is_none());
+    client.respond(Ok(Response::Item(Bytes::new())));
+    assert_eq!(poll_new_dequeue().unwrap().unwrap().value, "a");
+    // Without a next dequeue, the wait is cancelled.
+    assert!(poll_new_dequeue().is_none());
+    assert_eq!(client.waiting(), 1);
+    client.node.clean_up();
+    assert_eq!(client.waiting(), 0);
+}
+
+#[test]
+fn a_member_reserves_each_item_for_one_consumer() {
+    type Reservation<'a> = Pin<Box<dyn Future<Output = Result<(Bytes, CountedTake)>> + Send + 'a>>;
+    let (client, _, member) = connect();
+    let shared = SharedQueue::new(&member, &Bytes::from("q"));
+    let mut waits = [(); 3].map(|()| Box::pin(shared.reserve()) as Reservation<'_>);
+    assert!(waits.iter_mut().all(|wait| poll_once(wait).is_none()));
+    member.queue("q").enqueue("a").wait().unwrap();
+    let (hint, first) = client.notify_and_poll(&mut waits[0]).unwrap().unwrap();
+    assert_eq!(all_keys(&member), [std::str::from_utf8(&hint).unwrap()]);
+    assert!(client.notify_and_poll(&mut waits[1]).is_none());
+    drop(first);
+    let _second = client.notify_and_poll(&mut waits[1]).unwrap().unwrap();
+    assert!(client.notify_and_poll(&mut waits[2]).is_none());
+    member.queue("q").enqueue("b").wait().unwrap();
+    assert!(client.notify_and_poll(&mut waits[2]).is_some());
+}

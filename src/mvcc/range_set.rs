@@ -1,0 +1,156 @@
+//! [`RangeSet`], a set of keys that consists of ranges.
+
+use std::collections::BTreeSet;
+use std::ops::Bound::{Included, Unbounded};
+
+use bytes::Bytes;
+
+use super::keys::{KeyRange, MIN_KEY};
+use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+
+/// A set of keys: the union of some ranges. The default is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RangeSet {
+    /// In order. None is empty, and at least one key is between any two of them. So equal sets
+    /// have equal intervals, and the set covers a range only if one interval does.
+    intervals: Vec<KeyInterval>,
+}
+
+impl RangeSet {
+    /// Returns the set of all keys.
+    pub fn all() -> Self {
+        Self { intervals: vec![KeyInterval { start: Bytes::from_static(MIN_KEY), end: None }] }
+    }
+
+    /// Adds the keys of a range. An interval with an empty start begins at the smallest key.
+    pub fn insert(&mut self, range: &KeyRange) {
+        let mut new = KeyInterval::new(range);
+        if new.is_empty() {
+            return;
+        }
+        let first = self.intervals.partition_point(|it| it.is_apart_before(&new));
+        let after = self.intervals.partition_point(|it| !new.is_apart_before(it));
+        for merged in self.intervals.drain(first..after) {
+            if merged.end_order() > new.end_order() {
+                new.end = merged.end;
+            }
+            new.start = new.start.min(merged.start);
+        }
+        self.intervals.insert(first, new);
+    }
+
+    /// Returns the set with `prefix` before each key.
+    pub fn add_prefix(&self, prefix: &Bytes) -> Self {
+        let mut set = Self::default();
+        for KeyInterval { start, end } in &self.intervals {
+            let range = KeyRange::from_etcd(start, end.as_deref().unwrap_or(MIN_KEY));
+            set.insert(&range.add_prefix(prefix));
+        }
+        set
+    }
+
+    /// Returns the keys that are in both sets.
+    pub fn intersection(&self, other: &Self) -> Self {
+        let (mut left, mut right) = (self.intervals.as_slice(), other.intervals.as_slice());
+        let mut intervals = Vec::new();
+        while let ([a, after_a @ ..], [b, after_b @ ..]) = (left, right) {
+            let start = (&a.start).max(&b.start).clone();
+            let end = if a.end_order() <= b.end_order() {
+                left = after_a;
+                a.end.clone()
+            } else {
+                right = after_b;
+                b.end.clone()
+            };
+            intervals.extend(Some(KeyInterval { start, end }).filter(|it| !it.is_empty()));
+        }
+        Self { intervals }
+    }
+
+    pub fn is_all(&self) -> bool {
+        matches!(&self.intervals[..], [KeyInterval { start, end: None }] if start == MIN_KEY)
+    }
+
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.find(key).is_some()
+    }
+
+    /// Returns whether the set has all keys of a range, or the start of an empty range.
+    pub fn covers(&self, range: &KeyRange) -> bool {
+        if let Some(key) = range.single() {
+            return self.contains(key.max(MIN_KEY));
+        }
+        let wanted = KeyInterval::new(range);
+        self.find(&wanted.start).is_some_and(|found| found.end_order() >= wanted.end_order())
+    }
+
+    /// Returns whether the set has all of `keys`, and adds the number of searches to `lookups`.
+    ///
+    /// It searches at most once for each key and for each range, whichever are fewer.
+    pub fn contains_all(&self, keys: &BTreeSet<Box<[u8]>>, lookups: &mut usize) -> bool {
+        let mut next = keys.first();
+        while let Some(key) = next {
+            *lookups += 1;
+            let Some(found) = self.find(key) else { return false };
+            let first_from = |end| keys.range::<[u8], _>((Included(end), Unbounded)).next();
+            next = found.end.as_deref().and_then(first_from);
+        }
+        true
+    }
+
+    fn find(&self, key: &[u8]) -> Option<&KeyInterval> {
+        let after = self.intervals.partition_point(|it| it.start.as_ref() <= key);
+        self.intervals[..after].last().filter(|it| it.end.as_deref().is_none_or(|end| key < end))
+    }
+}
+
+impl Encode for RangeSet {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.intervals.encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        let intervals: Vec<KeyInterval> = Encode::decode_from(reader, what)?;
+        let is_valid = intervals.iter().all(|it| !it.start.is_empty() && !it.is_empty())
+            && intervals.is_sorted_by(KeyInterval::is_apart_before);
+        if is_valid { Ok(Self { intervals }) } else { Err(Malformed { what }) }
+    }
+}
+
+/// The keys from `start` on, up to and without `end`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct KeyInterval {
+    /// Never empty.
+    start: Bytes,
+    end: Option<Bytes>,
+}
+
+impl_encode!(struct KeyInterval { start, end });
+
+impl KeyInterval {
+    fn new(range: &KeyRange) -> Self {
+        let (start, end) = range.to_wire();
+        let end = match range.single() {
+            Some(key) => Some([key, &[0]].concat().into()),
+            None => range.end().is_some().then_some(end),
+        };
+        Self { start: start.max(Bytes::from_static(MIN_KEY)), end }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.end.as_ref().is_some_and(|end| *end <= self.start)
+    }
+
+    /// Returns whether `other` comes later, and neither overlaps nor touches this interval.
+    fn is_apart_before(&self, other: &Self) -> bool {
+        self.end.as_ref().is_some_and(|end| *end < other.start)
+    }
+
+    /// Returns a value that orders intervals by their end. One without an end is last.
+    fn end_order(&self) -> (bool, Option<&Bytes>) {
+        (self.end.is_none(), self.end.as_ref())
+    }
+}
+
+#[cfg(test)]
+mod tests;

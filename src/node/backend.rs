@@ -1,0 +1,149 @@
+//! How handles use a running node.
+
+use std::time::Duration;
+
+use super::shared::NodeShared;
+use crate::backend::{Backend, BackendInfo, Limits, LocalData, Scheduler, Submission, SubmitMode};
+use crate::error::Result;
+use crate::ids::{NodeId, Term};
+use crate::managed_lease::LeaseReleases;
+use crate::mvcc::MvccReader;
+use crate::sync::atomic::Ordering;
+use crate::sync::thread;
+use crate::time::Instant;
+use crate::watch_hub::WatchSource;
+
+/// How long a caller's thread polls for its response after its own sync, before it blocks.
+const POLL_AFTER_SYNC: Duration = Duration::from_micros(60);
+
+impl Backend for NodeShared {
+    fn submit(&self, submission: Submission, mode: SubmitMode) -> Result<()> {
+        let received_at = self.clock.now();
+        if self.has_ended() {
+            return Err(self.shutdown_error());
+        }
+        if let Err(error) = self.mailbox.push_request(submission, received_at) {
+            return Err(if error.is_closed() { self.shutdown_error() } else { error });
+        }
+        match mode {
+            SubmitMode::Batched => {}
+            SubmitMode::Async => self.run_event_loop(),
+            SubmitMode::Blocking => self.run_event_loop_for_log_io(),
+        }
+        Ok(())
+    }
+
+    fn local(&self) -> Option<&dyn LocalData> {
+        Some(self)
+    }
+
+    fn watches(&self) -> &dyn WatchSource {
+        &self.watch_hub
+    }
+
+    fn lease_releases(&self) -> &LeaseReleases {
+        &self.lease_releases
+    }
+
+    fn info(&self) -> BackendInfo {
+        BackendInfo {
+            cluster: self.ids.cluster(),
+            member: self.ids.node(),
+            term: Term::new(self.term.load(Ordering::Acquire)),
+            revision: self.reader.revision(),
+            client: None,
+        }
+    }
+
+    fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    fn check_open(&self) -> Result<()> {
+        if self.has_ended() { Err(self.shutdown_error()) } else { Ok(()) }
+    }
+}
+
+impl Scheduler for NodeShared {
+    fn now(&self) -> Instant {
+        self.clock.now()
+    }
+
+    fn system_time(&self, at: Instant) -> std::time::Instant {
+        self.clock.system_time(at)
+    }
+
+    fn defer(&self, task: Box<dyn FnOnce() + Send>) {
+        self.deferred_tasks.push(task);
+        self.node_thread.unpark();
+    }
+
+    fn is_busy(&self) -> bool {
+        self.mailbox.is_busy()
+    }
+
+    fn process_submitted(&self) {
+        // If the mailbox is empty, another thread has taken the input and processes it already.
+        if self.mailbox.has_input() {
+            self.run_event_loop();
+        }
+    }
+
+    fn run_log_io(&self, is_done: &mut dyn FnMut() -> bool) {
+        let mut synced_at: Option<Instant> = None;
+        while !is_done() {
+            match self.log.write_batch(self) {
+                Ok(true) => {
+                    self.run_event_loop_for_log_io();
+                    synced_at = Some(self.clock.now());
+                }
+                Ok(false) => {
+                    // After this thread's own sync, its request waits only for the sync of another
+                    // member. That sync began at about the same time, so a short wait costs less
+                    // than blocking and being woken.
+                    if synced_at.is_none_or(|at| self.clock.now().since(at) >= POLL_AFTER_SYNC) {
+                        break;
+                    }
+                    thread::yield_now();
+                }
+                Err(error) => return self.halt(error),
+            }
+        }
+        // Other threads may have queued writes after the last batch of this thread.
+        self.log.wake_log_thread();
+    }
+
+    fn park(&self, is_woken: &dyn Fn() -> bool, deadline: Option<Instant>) -> bool {
+        self.clock.park(is_woken, deadline)
+    }
+}
+
+impl LocalData for NodeShared {
+    fn reader(&self) -> Result<&MvccReader> {
+        // After a panic, the state may be inconsistent.
+        let is_intact = self.halted.get().is_some_and(|cause| cause.is_io());
+        if is_intact && !self.is_closing.load(Ordering::Acquire) {
+            return Ok(&self.reader);
+        }
+        self.check_open().map(|()| &self.reader)
+    }
+
+    fn response_reader(&self) -> Result<&MvccReader> {
+        if self.halted.get().is_none() { Ok(&self.reader) } else { self.reader() }
+    }
+
+    fn leads_alone(&self) -> bool {
+        self.leads_alone.load(Ordering::Acquire)
+    }
+
+    fn is_current_within(&self, age: Duration) -> bool {
+        // Load this before reading the clock: a delay in between makes the state seem older, never
+        // newer.
+        let as_of = self.current_as_of.load(Ordering::Acquire);
+        as_of > 0 && self.clock.now().since(Instant::from_nanos(as_of)) <= age
+    }
+
+    fn member_name(&self, member: NodeId) -> Option<String> {
+        self.with_replica(|replica| Some(replica.machine().members().get(member)?.name.clone()))
+    }
+}

@@ -1,0 +1,219 @@
+//! When a client gives up its link, and when it opens the next one.
+//!
+//! A client pings twice in an election timeout. It moves to another member after one timeout of
+//! silence, or after two in which no quorum has confirmed the state of its member. The second rule
+//! covers a member that is cut off or whose disk hangs, but waits for an ordinary election. So a
+//! client has moved after about three timeouts, and its sessions have four to renew.
+
+use std::task::Waker;
+use std::time::Duration;
+
+use super::state::ClientContext;
+use crate::remote::frame::{ClientFrame, VERSION};
+use crate::time::Instant;
+
+/// The number of links in a row that are opened without a pause: one for each of three members.
+const PROMPT_ATTEMPTS: u32 = 3;
+
+/// The first pause between two links is an election timeout divided by this. It then doubles.
+const FIRST_PAUSE_DIVISOR: u32 = 32;
+
+/// The number of election timeouts without a confirmed member after which there is no leader.
+const LEADERLESS_TIMEOUTS: u32 = 3;
+
+pub(super) struct ClientConnection {
+    link: Option<CurrentLink>,
+    last_number: u64,
+    /// The number of links since a member was last known to be current.
+    attempts: u32,
+    /// When the next link is opened.
+    open_at: Instant,
+    /// When a member was last known to be current.
+    confirmed_at: Instant,
+}
+
+struct CurrentLink {
+    number: u64,
+    has_greeted: bool,
+    /// When the link was opened, or bytes last arrived on it.
+    heard_at: Instant,
+    /// When the member welcomed the client, or was last known to be current.
+    trusted_at: Instant,
+    has_leader: bool,
+    /// The number and the time of the last ping.
+    ping: (u64, Instant),
+    is_ping_answered: bool,
+    /// The transport's task, if it waits for output or for the end of the link.
+    waker: Option<Waker>,
+    waits_for_output: bool,
+}
+
+impl ClientConnection {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { link: None, last_number: 0, attempts: 0, open_at: now, confirmed_at: now }
+    }
+
+    /// Gives up a silent link. Returns the number of a new link if one is due.
+    pub(super) fn tick(&mut self, cx: &mut ClientContext) -> Option<u64> {
+        if let Some(link) = self.link.as_ref().filter(|link| link.silent_at(cx) <= cx.now) {
+            let (number, span) = (link.number, cx.now.since(link.heard_at));
+            self.fail(cx, number, format!("the member has not responded for {span:.1?}"));
+        }
+        if self.link.is_some() || cx.now < self.open_at {
+            return None;
+        }
+        (self.last_number, self.attempts) = (self.last_number + 1, self.attempts.saturating_add(1));
+        self.link = Some(CurrentLink {
+            number: self.last_number,
+            has_greeted: false,
+            heard_at: cx.now,
+            trusted_at: cx.now,
+            has_leader: false,
+            ping: (0, cx.now),
+            is_ping_answered: true,
+            waker: None,
+            waits_for_output: false,
+        });
+        Some(self.last_number)
+    }
+
+    /// Returns when the link is silent for too long, or the next one is due.
+    pub(super) fn wake_at(&self, cx: &ClientContext) -> Instant {
+        self.link.as_ref().map_or(self.open_at, |link| link.silent_at(cx))
+    }
+
+    /// Ends a link, unless the client has given it up already.
+    pub(super) fn fail(&mut self, cx: &mut ClientContext, number: u64, reason: String) {
+        let Some(link) = self.link.take_if(|link| link.number == number) else { return };
+        cx.wakeups.wakers.extend(link.waker);
+        if cx.route.take().is_some() && self.attempts == 0 {
+            let (member, reason) = (cx.info.member, reason.clone());
+            cx.log(move |cluster| tracing::info!(%cluster, %member, reason, "the client has left its member"));
+        }
+        cx.obstacle = Some(reason);
+        self.open_at = cx.now.after(self.pause(cx));
+    }
+
+    /// Returns the pause before the next link: between a half and all of the current maximum, so
+    /// that many clients do not connect at the same time.
+    fn pause(&self, cx: &ClientContext) -> Duration {
+        let Some(doublings) = self.attempts.checked_sub(PROMPT_ATTEMPTS) else {
+            return Duration::ZERO;
+        };
+        let max = cx.limits.election_timeout / (FIRST_PAUSE_DIVISOR >> doublings.min(4));
+        let random =
+            (cx.info.client.unwrap_or(0) ^ self.last_number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        max / 512 * (256 + u32::from(random.to_be_bytes()[0]))
+    }
+
+    /// Records that bytes have arrived. Returns false if they belong to a link that has ended.
+    pub(super) fn on_received(&mut self, now: Instant, number: u64) -> bool {
+        self.current(number).map(|link| link.heard_at = now).is_some()
+    }
+
+    pub(super) fn on_welcome(&mut self, cx: &mut ClientContext) {
+        let link = self.link.as_mut().expect("the frame has arrived on a link");
+        (link.trusted_at, link.has_leader) = (cx.now, true);
+        (cx.route, cx.obstacle) = (Some(link.number), None);
+        if self.attempts == 1 {
+            self.confirmed_at = cx.now;
+        }
+    }
+
+    pub(super) fn on_pong(
+        &mut self,
+        cx: &mut ClientContext,
+        number: u64,
+        is_current: bool,
+        has_leader: bool,
+    ) {
+        let link = self.link.as_mut().expect("the frame has arrived on a link");
+        link.is_ping_answered |= number == link.ping.0;
+        link.has_leader = has_leader;
+        cx.obstacle = (!has_leader).then(|| "the member has no leader".to_owned());
+        if is_current {
+            (link.trusted_at, self.confirmed_at, self.attempts) = (cx.now, cx.now, 0);
+        } else if cx.now.since(link.trusted_at) >= cx.limits.election_timeout.saturating_mul(2) {
+            let number = link.number;
+            self.fail(cx, number, "no quorum has confirmed the state of the member".to_owned());
+        }
+    }
+
+    /// Returns the hello if the link has not sent it yet.
+    pub(super) fn take_hello(&mut self, cx: &ClientContext) -> Option<ClientFrame> {
+        let hello = ClientFrame::Hello {
+            version: VERSION,
+            cluster: cx.info.cluster,
+            seen: cx.info.revision,
+        };
+        (!std::mem::replace(&mut self.link.as_mut()?.has_greeted, true)).then_some(hello)
+    }
+
+    /// Returns when the next ping is due, or `None` while one is not answered.
+    pub(super) fn ping_at(&self, cx: &ClientContext, interval: Duration) -> Option<Instant> {
+        let link = self.link.as_ref().filter(|link| link.is_ping_answered && cx.route.is_some())?;
+        let (number, sent_at) = link.ping;
+        Some(if number == 0 { sent_at } else { sent_at.after(interval) })
+    }
+
+    pub(super) fn next_ping(&mut self, now: Instant) -> u64 {
+        let link = self.link.as_mut().expect("a ping is due only on a link");
+        (link.ping, link.is_ping_answered) = ((link.ping.0 + 1, now), false);
+        link.ping.0
+    }
+
+    /// Returns the number of pings that the link has sent.
+    pub(super) fn pings(&self) -> u64 {
+        self.link.as_ref().map_or(0, |link| link.ping.0)
+    }
+
+    pub(super) fn has_leader(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.has_leader)
+    }
+
+    pub(super) fn is_leaderless(&self, cx: &ClientContext) -> bool {
+        cx.now.since(self.confirmed_at)
+            >= cx.limits.election_timeout.saturating_mul(LEADERLESS_TIMEOUTS)
+    }
+
+    pub(super) fn is_current(&self, number: u64) -> bool {
+        self.link.as_ref().is_some_and(|link| link.number == number)
+    }
+
+    /// Exchanges the waker for the end of a link. Returns false if the link has ended.
+    pub(super) fn wait_closed(&mut self, number: u64, waker: &mut Option<Waker>) -> bool {
+        let Some(link) = self.current(number) else { return false };
+        std::mem::swap(&mut link.waker, waker);
+        link.waits_for_output = false;
+        true
+    }
+
+    /// Like [`wait_closed`](Self::wait_closed), but new output wakes the waker too.
+    pub(super) fn wait_for_output(&mut self, number: u64, waker: &mut Option<Waker>) {
+        if self.wait_closed(number, waker) {
+            self.link.iter_mut().for_each(|link| link.waits_for_output = true);
+        }
+    }
+
+    /// Returns the waker of a transport that waits for output.
+    pub(super) fn take_output_waker(&mut self) -> Option<Waker> {
+        self.link.as_mut().filter(|link| link.waits_for_output)?.waker.take()
+    }
+
+    /// Gives up the link of a client that ends, and returns its waker.
+    pub(super) fn close(&mut self) -> Option<Waker> {
+        self.link.take()?.waker
+    }
+
+    fn current(&mut self, number: u64) -> Option<&mut CurrentLink> {
+        self.link.as_mut().filter(|link| link.number == number)
+    }
+}
+
+impl CurrentLink {
+    /// A new link has twice the time, for its handshake and for a member that must catch up.
+    fn silent_at(&self, cx: &ClientContext) -> Instant {
+        let timeouts = if cx.route.is_some() { 1 } else { 2 };
+        self.heard_at.after(cx.limits.election_timeout.saturating_mul(timeouts))
+    }
+}

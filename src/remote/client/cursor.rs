@@ -1,0 +1,142 @@
+//! How handles reach the watchers of a client.
+
+use std::sync::Arc;
+use std::task::Waker;
+
+use super::Client;
+use crate::error::Result;
+use crate::ids::Revision;
+use crate::watch_hub::{
+    CursorOutput, EventCursor, Notifier, NotifierQueue, RemoteWatcher, WatchCanceller,
+    WatchProgress, WatchSource, WatchSpec,
+};
+
+/// The cursor of a watcher whose state the client has.
+struct ClientCursor {
+    client: Arc<Client>,
+    id: u64,
+    canceller: WatchCanceller,
+    created_revision: Revision,
+}
+
+impl WatchSource for Arc<Client> {
+    fn watch(&self, spec: &WatchSpec, notifier: Notifier) -> Result<Box<dyn EventCursor>> {
+        let (start, end) = spec.range.to_wire();
+        let key_bytes = start.len() + end.len();
+        let added = self.update(|state| {
+            state.cx.check_frame_size(key_bytes)?;
+            state.check_wait_room()?;
+            let revision = state.cx.info.revision;
+            let watcher = RemoteWatcher::new(state.cx.now, spec, notifier, revision);
+            Ok((
+                watcher.canceller(),
+                state.watchers.add(&mut state.cx, watcher, key_bytes),
+                revision,
+            ))
+        });
+        let (canceller, id, created_revision) = added.unwrap_or_else(|| Err(self.end_error()))?;
+        Ok(Box::new(ClientCursor { client: Self::clone(self), id, canceller, created_revision }))
+    }
+
+    fn catch_up(&self) -> Revision {
+        self.state.lock().cx.info.revision
+    }
+
+    fn has_leader(&self) -> bool {
+        self.state.lock().connection.has_leader()
+    }
+
+    fn is_shut_down(&self) -> bool {
+        self.end.get().is_some()
+    }
+
+    fn add_queue(&self) -> (u64, Arc<NotifierQueue>) {
+        let (mut state, queue) = (self.state.lock(), Arc::default());
+        let id = state.cx.next_id();
+        state.watchers.queues.insert(id, Arc::clone(&queue));
+        (id, queue)
+    }
+
+    fn remove_queue(&self, id: u64) {
+        let queue = self.state.lock().watchers.queues.remove(&id);
+        drop(queue);
+    }
+}
+
+impl ClientCursor {
+    /// Changes the watcher. Returns `None` if the client has ended.
+    fn change<T>(&self, change: impl FnOnce(&mut RemoteWatcher) -> T) -> Option<T> {
+        self.client.update(|state| state.watchers.change(&mut state.cx, self.id, change))
+    }
+
+    fn wake(&self, notify: impl FnOnce(&RemoteWatcher) -> Option<Waker>) {
+        self.client
+            .update(|state| state.cx.wakeups.wakers.extend(notify(state.watchers.get(self.id))));
+    }
+}
+
+impl EventCursor for ClientCursor {
+    fn spec(&self) -> WatchSpec {
+        WatchSpec { from: None, ..self.client.state.lock().watchers.get(self.id).spec().clone() }
+    }
+
+    fn created_revision(&self) -> Revision {
+        self.created_revision
+    }
+
+    fn next_revision(&self) -> Revision {
+        self.client.state.lock().watchers.get(self.id).next_revision()
+    }
+
+    /// The watcher gets a new id, so that no message for its old position concerns it.
+    fn skip_to(&mut self, revision: Revision) {
+        let id = self.client.update(|state| {
+            let (cx, watchers) = (&mut state.cx, &mut state.watchers);
+            if !watchers.change(cx, self.id, |watcher| watcher.skip_to(revision)) {
+                return self.id;
+            }
+            let (watcher, key_bytes) = watchers.remove(cx, self.id);
+            watchers.add(cx, watcher, key_bytes)
+        });
+        self.id = id.unwrap_or(self.id);
+    }
+
+    fn request_progress(&mut self) {
+        let current = self.client.catch_up();
+        self.change(|watcher| watcher.request_progress(current));
+    }
+
+    fn canceller(&self) -> WatchCanceller {
+        self.canceller.clone()
+    }
+
+    fn notify(&self) {
+        self.wake(RemoteWatcher::notify);
+    }
+
+    fn idle_or_notify(&mut self, matched: Revision) -> WatchProgress {
+        let progress = self.change(|watcher| watcher.progress(matched));
+        self.requeue();
+        progress.unwrap_or(WatchProgress::Behind)
+    }
+
+    fn requeue(&mut self) {
+        self.wake(RemoteWatcher::requeue);
+    }
+
+    fn poll(&mut self, waker: Option<&Waker>) -> CursorOutput {
+        RemoteWatcher::register(&self.canceller, waker);
+        self.change(RemoteWatcher::poll).unwrap_or(CursorOutput::ShutDown)
+    }
+
+    fn next_index(&self) -> u32 {
+        unreachable!("only a member sends pages")
+    }
+}
+
+impl Drop for ClientCursor {
+    fn drop(&mut self) {
+        // The canceller keeps the waker, so that is dropped without the lock.
+        self.client.update(|state| drop(state.watchers.remove(&mut state.cx, self.id)));
+    }
+}

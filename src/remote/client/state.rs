@@ -1,0 +1,488 @@
+//! The state of a client: it passes requests, frames and time to its parts.
+
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+
+use super::connection::ClientConnection;
+use super::lookups::ClientLookups;
+use super::watchers::ClientWatchers;
+use super::writes::ClientWrites;
+use crate::agent::{AgentContext, AgentSettings, Deadlines, RequestId, Timers};
+use crate::application_code::{contain_panics, log_event};
+use crate::backend::{BackendInfo, Limits, Request, Response, ResponseSender, Submission};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{BootId, ClusterId, Incarnation, NodeId};
+use crate::managed_lease::ManagedLease;
+use crate::remote::frame::{
+    ClientFrame, FRAME_OVERHEAD_BYTES, MAX_WAIT_BYTES, MemberFrame, MemberMessage,
+};
+use crate::state_machine::Origin;
+use crate::time::Instant;
+use crate::waker_set::WakerSet;
+
+/// The maximum number of requests without a response, and also of timers.
+const MAX_PENDING_REQUESTS: usize = 16_384;
+
+/// The maximum size of the requests without a response. A single request may exceed it.
+const MAX_PENDING_BYTES: usize = 64 << 20;
+
+/// The election timeout until a member has sent its own.
+const ASSUMED_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The shortest TTL of a session, in election timeouts: see `connection.rs`.
+const SESSION_TIMEOUTS: u32 = 6;
+
+pub(super) struct ClientState {
+    pub(super) cx: ClientContext,
+    pub(super) connection: ClientConnection,
+    pub(super) writes: ClientWrites,
+    pub(super) lookups: ClientLookups,
+    pub(super) watchers: ClientWatchers,
+    timers: Timers<Instant>,
+    closing: Option<ClientClosing>,
+    /// When the work is due that has no exact time.
+    upkeep_at: Instant,
+    /// When the host calls `tick` by itself.
+    planned_tick: Instant,
+}
+
+/// A client that ends its sessions.
+struct ClientClosing {
+    deadline: Instant,
+    /// The callers of `disconnect`.
+    responses: Vec<ResponseSender>,
+}
+
+/// What the parts of a client share. They receive it as the parameter `cx`.
+pub(super) struct ClientContext {
+    pub(super) now: Instant,
+    pub(super) info: BackendInfo,
+    pub(super) limits: Limits,
+    /// The number of the link, after its member has welcomed the client.
+    pub(super) route: Option<u64>,
+    /// Why the last link has ended, or why its member serves no requests.
+    pub(super) obstacle: Option<String>,
+    pub(super) deadlines: Deadlines,
+    /// The responses of the agent, whose senders `ClientWrites` has.
+    pub(super) completed: Vec<(RequestId, Response)>,
+    pub(super) wakeups: ClientWakeups,
+    /// Whether the link may have something to send.
+    pub(super) has_output: bool,
+    /// Ends the client with this error for all calls.
+    pub(super) end: Option<Error>,
+    last_id: u64,
+}
+
+/// What runs code of the application, and therefore waits until the lock is released.
+#[derive(Default)]
+pub(super) struct ClientWakeups {
+    pub(super) responses: Vec<(ResponseSender, Response)>,
+    pub(super) wakers: Vec<Waker>,
+    pub(super) lost_leases: Vec<Arc<ManagedLease>>,
+    log_events: Vec<Box<dyn FnOnce() + Send>>,
+}
+
+impl ClientState {
+    pub(super) fn new(now: Instant, id: u64) -> Self {
+        let election_timeout = ASSUMED_ELECTION_TIMEOUT;
+        let cx = ClientContext {
+            now,
+            info: BackendInfo { client: Some(id), ..BackendInfo::default() },
+            limits: Limits { election_timeout, ..Limits::default() },
+            route: None,
+            obstacle: None,
+            deadlines: Deadlines::default(),
+            completed: Vec::new(),
+            wakeups: ClientWakeups::default(),
+            has_output: false,
+            end: None,
+            last_id: 0,
+        };
+        Self {
+            connection: ClientConnection::new(now),
+            writes: ClientWrites::new(cx.heartbeat()),
+            lookups: ClientLookups::default(),
+            watchers: ClientWatchers::default(),
+            timers: Timers::default(),
+            closing: None,
+            upkeep_at: now,
+            planned_tick: now,
+            cx,
+        }
+    }
+
+    /// Takes a submission, unless it is rejected.
+    pub(super) fn submit(&mut self, submission: &mut Option<Submission>) -> Result<()> {
+        let checked = submission.as_ref().expect("a submission is taken once");
+        let lookup = self.admit(&checked.request)?;
+        let Submission { request, timeout, response } = submission.take().expect("it was checked");
+        let (deadline, cx) = (self.cx.now.after(timeout), &mut self.cx);
+        match request {
+            Request::Timer => {
+                if let Err(response) = self.timers.add(deadline, response, MAX_PENDING_REQUESTS) {
+                    let text = format!("too many pending timers (limit {MAX_PENDING_REQUESTS})");
+                    cx.fail(response, Error::new(ErrorKind::Overloaded, text));
+                }
+            }
+            Request::EndSessions => self.begin_close(timeout).responses.push(response),
+            Request::Read => self.lookups.add(cx, None, Some(deadline), response),
+            Request::Lookup(it) => {
+                self.lookups.add(cx, lookup, (!it.waits()).then_some(deadline), response)
+            }
+            write => self.writes.add(cx, write, deadline, response),
+        }
+        Ok(())
+    }
+
+    /// Checks that the client has room for a request. Returns its lookup, encoded.
+    fn admit(&mut self, request: &Request) -> Result<Option<Bytes>> {
+        let lookup = match request {
+            Request::Timer | Request::EndSessions => return Ok(None),
+            _ if self.closing.is_some() => return Err(disconnected_error()),
+            Request::Lookup(lookup) => Some(lookup.encode()),
+            Request::Read => None,
+            write if write.is_write() => None,
+            _ => return Err(Error::invalid("only a node accepts this request")),
+        };
+        let bytes = lookup.as_ref().map_or(request.payload_bytes(), Bytes::len);
+        if lookup.is_some() {
+            self.cx.check_frame_size(bytes)?;
+        }
+        if matches!(request, Request::Lookup(lookup) if lookup.waits()) {
+            return self.check_wait_room().map(|()| lookup);
+        }
+        let count = self.writes.len() + self.lookups.reads();
+        let bytes = bytes + self.writes.bytes() + self.lookups.read_bytes();
+        if count >= MAX_PENDING_REQUESTS || (count > 0 && bytes > MAX_PENDING_BYTES) {
+            let text = format!(
+                "too many pending requests: {count} with {bytes} bytes (limit \
+                 {MAX_PENDING_REQUESTS} with {MAX_PENDING_BYTES} bytes)"
+            );
+            return Err(Error::new(ErrorKind::Overloaded, text));
+        }
+        Ok(lookup)
+    }
+
+    /// Fails if the client has too many watchers and waiting lookups.
+    pub(super) fn check_wait_room(&mut self) -> Result<()> {
+        let bytes = |state: &Self| state.lookups.wait_bytes() + state.watchers.bytes();
+        if bytes(self) >= MAX_WAIT_BYTES {
+            self.lookups.cancel_dropped(&mut self.cx);
+        }
+        let bytes = bytes(self);
+        if bytes < MAX_WAIT_BYTES {
+            return Ok(());
+        }
+        let text = format!(
+            "the watchers, guards and waiting calls of the client take {bytes} bytes (limit \
+             {MAX_WAIT_BYTES}, 1 KiB and the keys for each): watch fewer and larger ranges"
+        );
+        Err(Error::new(ErrorKind::Overloaded, text))
+    }
+
+    /// Ends the sessions, and then the client.
+    fn begin_close(&mut self, timeout: Duration) -> &mut ClientClosing {
+        self.closing.get_or_insert_with(|| {
+            self.writes.end_sessions(&mut self.cx);
+            self.upkeep_at = self.cx.now;
+            ClientClosing { deadline: self.cx.now.after(timeout), responses: Vec::new() }
+        })
+    }
+
+    /// Closes the client in the background, because it has no handles left.
+    pub(super) fn on_unused(&mut self) {
+        self.begin_close(self.cx.limits.request_timeout);
+    }
+
+    /// Does the work that is due. Returns the number of a link to open, and when to call again.
+    pub(super) fn tick(&mut self) -> (Option<u64>, Instant) {
+        let link = self.connection.tick(&mut self.cx);
+        let cx = &mut self.cx;
+        while let Some(timer) = self.timers.take_expired(cx.now) {
+            cx.wakeups.responses.push((timer, Response::Done));
+        }
+        if cx.deadlines.start_expiry(cx.now) {
+            self.writes.expire(cx);
+            self.lookups.expire(cx);
+        }
+        if self.upkeep_at <= cx.now {
+            self.upkeep_at = cx.now.after(cx.limits.election_timeout / 2);
+            self.lookups.cancel_dropped(cx);
+            self.writes.resume_cleanup(cx);
+            if self.connection.is_leaderless(cx) {
+                self.watchers.on_leaderless(cx);
+            }
+        }
+        self.settle();
+        self.cx.has_output = true;
+        self.planned_tick = self.wake_at();
+        (link, self.planned_tick)
+    }
+
+    /// Lets the agent do its work, and ends a closing client if nothing is left to do.
+    fn settle(&mut self) {
+        let cx = &mut self.cx;
+        self.writes.maintain(cx);
+        if self.writes.may_hold_items() {
+            // A dropped dequeue does not call the client, but its item must return soon.
+            self.upkeep_at = self.upkeep_at.min(cx.now.after(cx.heartbeat()));
+        }
+        let is_idle = self.writes.is_closed(cx) && self.lookups.reads() == 0;
+        let Some(closing) = self.closing.as_mut().filter(|it| is_idle || it.deadline <= cx.now)
+        else {
+            return;
+        };
+        for response in closing.responses.drain(..) {
+            let text = "the deadline passed before the sessions were closed: they expire instead";
+            let late = || Response::Failed(Error::new(ErrorKind::Timeout, text));
+            cx.wakeups.responses.push((response, if is_idle { Response::Done } else { late() }));
+        }
+        cx.end = Some(disconnected_error());
+    }
+
+    fn wake_at(&self) -> Instant {
+        let cx = &self.cx;
+        let optional = [
+            self.timers.next_due(),
+            self.writes.leases.managed.next_due(),
+            self.closing.as_ref().map(|closing| closing.deadline),
+            // A ping that is due already waits for the link.
+            self.ping_at().filter(|at| *at > cx.now),
+        ];
+        let at = self.upkeep_at.min(self.connection.wake_at(cx)).min(cx.deadlines.earliest());
+        optional.into_iter().flatten().fold(at, Instant::min)
+    }
+
+    fn ping_at(&self) -> Option<Instant> {
+        let interval = self.watchers.ping_interval(self.cx.limits.election_timeout / 2);
+        self.connection.ping_at(&self.cx, interval)
+    }
+
+    /// Returns whether work is due before the host's next tick. The caller then wakes the host.
+    pub(super) fn must_wake_host(&mut self) -> bool {
+        let wake_at = self.wake_at();
+        let is_earlier = wake_at < self.planned_tick;
+        self.planned_tick = self.planned_tick.min(wake_at);
+        is_earlier
+    }
+
+    pub(super) fn receive(&mut self, link: u64, frames: Vec<MemberFrame>) {
+        if !self.connection.on_received(self.cx.now, link) {
+            return;
+        }
+        for frame in frames {
+            if self.connection.is_current(link) && self.cx.end.is_none() {
+                self.process(link, frame);
+            }
+        }
+        self.settle();
+        self.cx.has_output = true;
+    }
+
+    fn process(&mut self, link: u64, MemberFrame { term, revision, message }: MemberFrame) {
+        let (is_welcomed, cx) = (self.cx.route.is_some(), &mut self.cx);
+        let is_own = |cluster: ClusterId| [cluster, ClusterId::new(0)].contains(&cx.info.cluster);
+        match message {
+            MemberMessage::Refused(error) => {
+                // A client that was never served is configured wrongly, and says so at once.
+                if cx.info.cluster.get() == 0
+                    && (error.is_permission_denied() || error.is_newer_format())
+                {
+                    return cx.end = Some(error);
+                }
+                return self.connection.fail(cx, link, error.to_string());
+            }
+            MemberMessage::Welcome { cluster, member, limits }
+                if !is_welcomed && is_own(cluster) && !limits.election_timeout.is_zero() =>
+            {
+                self.on_welcome(cluster, member, limits);
+            }
+            _ if !is_welcomed || revision < cx.info.revision => {
+                return self.connection.fail(
+                    cx,
+                    link,
+                    "the member has sent an invalid frame".to_owned(),
+                );
+            }
+            MemberMessage::Welcome { .. } => {}
+            MemberMessage::Pong { number, is_current, has_leader, watched } => {
+                self.watchers.on_pong(cx, number, watched);
+                self.connection.on_pong(cx, number, is_current, has_leader);
+            }
+            MemberMessage::Origin(response) => self.writes.on_origin(cx, response),
+            MemberMessage::Written { sequence, response } => {
+                self.writes.on_written(cx, sequence, response)
+            }
+            MemberMessage::Reply { id, response: Response::Failed(error) }
+                if self.watchers.contains(id) =>
+            {
+                self.watchers.on_failed(cx, id, error);
+            }
+            MemberMessage::Reply { id, response } => self.lookups.on_reply(cx, id, response),
+            MemberMessage::Page { id, events, next } => self.watchers.on_page(cx, id, events, next),
+        }
+        // Callers receive their responses after the lock is released, so they see this revision.
+        (self.cx.info.term, self.cx.info.revision) = (term, revision.max(self.cx.info.revision));
+    }
+
+    fn on_welcome(&mut self, cluster: ClusterId, member: NodeId, limits: Limits) {
+        let cx = &mut self.cx;
+        let min_ttl = limits.election_timeout.saturating_mul(SESSION_TIMEOUTS);
+        cx.limits = Limits { min_session_ttl: limits.min_session_ttl.max(min_ttl), ..limits };
+        (cx.info.cluster, cx.info.member) = (cluster, member);
+        self.upkeep_at = self.upkeep_at.min(cx.now.after(limits.election_timeout / 2));
+        self.connection.on_welcome(cx);
+        self.writes.on_new_link();
+        self.lookups.on_new_link();
+        self.watchers.on_new_link();
+    }
+
+    /// Returns the frames that are due. Without any, exchanges the waker of the link.
+    pub(super) fn poll_output(
+        &mut self,
+        link: u64,
+        waker: &mut Option<Waker>,
+    ) -> Poll<Option<Bytes>> {
+        if !self.connection.is_current(link) {
+            return Poll::Ready(None);
+        }
+        self.settle();
+        let mut out = BytesMut::new();
+        self.connection.take_hello(&self.cx).iter().for_each(|hello| hello.write_to(&mut out));
+        if self.cx.route.is_some() {
+            // Cancellations come first, because they make room on the member.
+            self.lookups.send_cancellations(&mut out);
+            self.watchers.send(self.connection.pings(), &mut out);
+            if self.ping_at().is_some_and(|at| at <= self.cx.now) {
+                let number = self.connection.next_ping(self.cx.now);
+                self.watchers.on_ping();
+                ClientFrame::Ping { number }.write_to(&mut out);
+            }
+            self.writes.send(&mut self.cx, &mut out);
+            self.lookups.send(&mut self.cx, &mut out);
+        }
+        self.cx.has_output = false;
+        if out.is_empty() {
+            self.connection.wait_for_output(link, waker);
+            return Poll::Pending;
+        }
+        Poll::Ready(Some(out.freeze()))
+    }
+
+    /// Fails all requests, and ends all sessions and watchers.
+    pub(super) fn shut_down(&mut self, end: &Error) {
+        let cx = &mut self.cx;
+        self.writes.shut_down(cx, end);
+        self.lookups.shut_down(cx, end);
+        self.watchers.shut_down(cx);
+        let closers = self.closing.take().into_iter().flat_map(|closing| closing.responses);
+        self.timers.take_all().chain(closers).for_each(|it| cx.fail(it, end.duplicate()));
+        cx.wakeups.wakers.extend(self.connection.close());
+    }
+
+    pub(super) fn take_wakeups(&mut self) -> ClientWakeups {
+        self.writes.take_responses(&mut self.cx);
+        if std::mem::take(&mut self.cx.has_output) {
+            self.cx.wakeups.wakers.extend(self.connection.take_output_waker());
+        }
+        std::mem::take(&mut self.cx.wakeups)
+    }
+}
+
+fn disconnected_error() -> Error {
+    Error::new(ErrorKind::Closed, "the client is disconnected")
+}
+
+impl ClientContext {
+    /// Returns a new id for a request or a watcher.
+    pub(super) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    pub(super) fn fail(&mut self, response: ResponseSender, error: Error) {
+        self.wakeups.responses.push((response, Response::Failed(error)));
+    }
+
+    pub(super) fn log(&mut self, event: impl FnOnce(ClusterId) + Send + 'static) {
+        let cluster = self.info.cluster;
+        self.wakeups.log_events.push(Box::new(move || event(cluster)));
+    }
+
+    /// Returns the interval that a member has by default between its heartbeats.
+    pub(super) fn heartbeat(&self) -> Duration {
+        self.limits.election_timeout / 10
+    }
+
+    /// Fails if the member would end the link because of a frame with this much content.
+    pub(super) fn check_frame_size(&self, bytes: usize) -> Result<()> {
+        let max = self.limits.max_request_bytes;
+        if bytes <= max.saturating_add(FRAME_OVERHEAD_BYTES / 2) {
+            return Ok(());
+        }
+        let text =
+            format!("request too large: {bytes} bytes when encoded (max_request_bytes is {max})");
+        Err(Error::new(ErrorKind::TooLarge, text))
+    }
+}
+
+impl AgentContext for ClientContext {
+    fn now(&self) -> Instant {
+        self.now
+    }
+
+    fn agent_settings(&self) -> AgentSettings {
+        AgentSettings {
+            retry_interval: self.heartbeat().saturating_mul(2),
+            stall_timeout: self.limits.election_timeout.saturating_mul(10),
+            max_request_bytes: self.limits.max_request_bytes,
+        }
+    }
+
+    /// Only the sequence is used: a frame has the origin and the watermark of its own time.
+    fn origin(&self, sequence: u64, watermark: u64) -> Origin {
+        let (node, incarnation, boot) =
+            (NodeId::default(), Incarnation::default(), BootId::default());
+        Origin { node, incarnation, boot, sequence, watermark }
+    }
+
+    fn route(&self) -> Option<u64> {
+        self.route
+    }
+
+    fn unavailability(&self) -> Option<String> {
+        match (&self.obstacle, self.route) {
+            (Some(obstacle), _) => Some(format!("while no member served the client: {obstacle}")),
+            (None, None) => Some("before the client was connected to a member".to_owned()),
+            (None, Some(_)) => None,
+        }
+    }
+
+    fn deadlines(&mut self) -> &mut Deadlines {
+        &mut self.deadlines
+    }
+
+    fn respond(&mut self, request_id: RequestId, response: Response) {
+        self.completed.push((request_id, response));
+    }
+
+    fn report_lost(&mut self, lease: Arc<ManagedLease>) {
+        self.wakeups.lost_leases.push(lease);
+    }
+}
+
+impl ClientWakeups {
+    pub(super) fn send(self) {
+        // Sessions and watchers first: the caller of a write then finds them up to date.
+        self.lost_leases.iter().for_each(|lease| WakerSet::wake(&lease.wakers));
+        contain_panics("a waker", self.wakers, Waker::wake);
+        // Sending fails if the caller has dropped its call.
+        contain_panics("the waker of a call", self.responses, |(sender, response)| {
+            drop(sender.send(response.into_result()));
+        });
+        self.log_events.into_iter().for_each(log_event);
+    }
+}

@@ -1,0 +1,146 @@
+//! The interface between the library and the transport of clients.
+
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::application_code::panic_text;
+
+/// The number of election timeouts after which a transport closes a link without progress.
+const IDLE_TIMEOUTS: u32 = 10;
+
+/// Connects the links of a client to members. The crate `quorate-tcp` has one for TCP with TLS.
+///
+/// The client drops the connector when it has ended.
+///
+/// ```no_run
+/// use quorate::client::{Connector, Link};
+///
+/// struct Dialer;
+///
+/// impl Connector for Dialer {
+///     fn open(&self, link: Link) {
+///         std::thread::spawn(move || match std::net::TcpStream::connect("store.internal:7001") {
+///             Ok(stream) => carry(link, stream),
+///             Err(error) => link.fail(error),
+///         });
+///     }
+/// }
+/// # fn carry(_: Link, _: std::net::TcpStream) {}
+/// ```
+pub trait Connector: Send + Sync + 'static {
+    /// Connects a link to the next member, in the background. It must not block.
+    ///
+    /// The client calls this whenever it has given up its previous link, with pauses if that
+    /// happens often. So try all members in turn, and begin at a random one.
+    fn open(&self, link: Link);
+}
+
+/// The library's end of a byte stream between a client and a member.
+///
+/// A transport carries the bytes in both directions, in order and unchanged. It must authenticate
+/// both ends: a member believes the name of the client, and a client believes every response. The
+/// same code can serve both ends. Dropping the link ends it.
+///
+/// ```no_run
+/// # fn read(_: &mut std::task::Context<'_>) -> std::task::Poll<Vec<u8>> { unimplemented!() }
+/// # fn write(_: quorate::Bytes) {}
+/// use std::task::{Context, Poll, ready};
+///
+/// /// Carries a link over a stream whose writes never block.
+/// fn poll_link(link: &mut quorate::client::Link, context: &mut Context<'_>) -> Poll<()> {
+///     loop {
+///         while let Poll::Ready(output) = link.poll_output(context) {
+///             let Some(bytes) = output else { return Poll::Ready(()) };
+///             write(bytes);
+///         }
+///         if !link.wants_input() {
+///             return Poll::Pending;
+///         }
+///         link.receive(&ready!(read(context)));
+///     }
+/// }
+/// ```
+pub struct Link {
+    /// `None` after a panic.
+    end: Option<Box<dyn LinkEnd>>,
+}
+
+/// The end of a link on a client or on a member. See [`Link`] for the methods.
+pub(super) trait LinkEnd: Send {
+    fn receive(&mut self, bytes: &[u8]);
+    fn wants_input(&self) -> bool;
+    fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>>;
+    fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()>;
+    fn election_timeout(&self) -> Duration;
+    fn fail(&mut self, reason: String);
+}
+
+impl Link {
+    pub(super) fn new(end: impl LinkEnd + 'static) -> Self {
+        Self { end: Some(Box::new(end)) }
+    }
+
+    /// Passes bytes from the other end, in pieces of any size.
+    ///
+    /// Call [`poll_output`](Self::poll_output) afterwards. Invalid bytes end the link.
+    pub fn receive(&mut self, bytes: &[u8]) {
+        self.call(|end| end.receive(bytes));
+    }
+
+    /// Returns whether the transport should read. This bounds the memory of the link.
+    ///
+    /// It becomes true again only in [`poll_output`](Self::poll_output).
+    pub fn wants_input(&self) -> bool {
+        self.end.as_ref().is_some_and(|end| end.wants_input())
+    }
+
+    /// Does the work of the link, and returns the next bytes to write. `None` ends the stream.
+    ///
+    /// Call this only after the previous bytes are written, so that the link does no work for a
+    /// peer that does not read. Continue to read meanwhile, and call
+    /// [`poll_closed`](Self::poll_closed).
+    pub fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        self.call(|end| end.poll_output(context)).unwrap_or(Poll::Ready(None))
+    }
+
+    /// Waits until the library has given up the link.
+    ///
+    /// Call this instead of [`poll_output`](Self::poll_output) while the transport connects, or
+    /// waits for a write. It also does the work for which other clients wait.
+    pub fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.call(|end| end.poll_closed(context)).unwrap_or(Poll::Ready(()))
+    }
+
+    /// Returns after how long the transport ends a link on which it can neither read nor write.
+    ///
+    /// This is ten election timeouts. A client sends a ping twice in each.
+    pub fn idle_timeout(&self) -> Duration {
+        let timeout = |end: &dyn LinkEnd| end.election_timeout().saturating_mul(IDLE_TIMEOUTS);
+        self.end.as_deref().map_or(Duration::ZERO, timeout)
+    }
+
+    /// Ends the link. On a client, the timeout errors of calls contain the reason.
+    pub fn fail(mut self, reason: impl fmt::Display) {
+        self.call(|end| end.fail(reason.to_string()));
+    }
+
+    /// Calls the end of the link. A panic in it only ends the link.
+    fn call<T>(&mut self, method: impl FnOnce(&mut dyn LinkEnd) -> T) -> Option<T> {
+        let end = self.end.as_deref_mut()?;
+        let result = catch_unwind(AssertUnwindSafe(|| method(end))).inspect_err(|panic| {
+            tracing::error!(panic = panic_text(&**panic), "a panic has ended the link of a client");
+            self.end = None;
+        });
+        result.ok()
+    }
+}
+
+impl fmt::Debug for Link {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Link").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,444 @@
+//! The member's end of a link: it reads frames, polls what they have started, and writes frames.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+
+use super::ServedClient;
+use super::tasks::LinkTasks;
+use super::watchers::LinkWatchers;
+use crate::backend::{BackendInfo, Limits, Lookup, Request, Response};
+use crate::codec::{ByteReader, Malformed, decode_all};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{ClusterId, Revision};
+use crate::remote::frame::{
+    ClientFrame, FRAME_OVERHEAD_BYTES, FrameReader, MAX_FLIGHT_BYTES, MAX_READS, MAX_WAIT_BYTES,
+    MemberFrame, MemberMessage, VERSION, WAIT_OVERHEAD_BYTES,
+};
+use crate::remote::link::LinkEnd;
+use crate::state_machine::txn::{MAX_DEPTH, MAX_ITEMS};
+use crate::sync::atomic::Ordering;
+use crate::time::Instant;
+use crate::watch_hub::WatchSpec;
+
+/// At this number of pending requests, the link processes no further frames. A client that keeps
+/// its own limits reaches it only with requests that it has given up.
+const MAX_REQUESTS: usize = 4 * MAX_READS;
+
+/// The link produces no further messages in one call when it has this many bytes to write.
+const OUTPUT_BYTES: usize = 64 << 10;
+
+/// The link reads ahead until it has this many bytes and a complete frame.
+const INPUT_BYTES: usize = 64 << 10;
+
+/// The maximum number of frames, and of polls of each kind, before other tasks of the thread run.
+const MAX_STEPS: usize = 128;
+
+pub(super) struct MemberLink {
+    client: Arc<ServedClient>,
+    limits: Limits,
+    stage: LinkStage,
+    input: FrameReader,
+    output: BytesMut,
+    /// The writes and the reads, by numbers of this link. They cannot be cancelled, because they
+    /// stay in the node until they end.
+    requests: LinkTasks,
+    last_request: u64,
+    /// Completed requests. Their messages follow those of the watchers that they have concerned.
+    completed: VecDeque<MemberMessage>,
+    /// The waiting lookups, by the ids of the client.
+    waits: LinkTasks,
+    watchers: LinkWatchers,
+    /// The number of the ping to answer.
+    ping: Option<u64>,
+    /// When the last pong was sent.
+    ponged_at: Instant,
+}
+
+#[derive(Clone, Copy)]
+enum LinkStage {
+    New,
+    /// The member catches up with the revision that the client has seen.
+    Greeted(Revision),
+    /// With the state of the member at its last message.
+    Welcomed(BackendInfo),
+    Ended,
+}
+
+impl MemberLink {
+    pub(super) fn new(client: ServedClient) -> Self {
+        Self {
+            limits: client.store.limits(),
+            ponged_at: client.store.now(),
+            client: Arc::new(client),
+            stage: LinkStage::New,
+            input: FrameReader::default(),
+            output: BytesMut::new(),
+            requests: LinkTasks::default(),
+            last_request: 0,
+            completed: VecDeque::new(),
+            waits: LinkTasks::default(),
+            watchers: LinkWatchers::default(),
+            ping: None,
+        }
+    }
+
+    fn max_frame_bytes(&self) -> usize {
+        let is_welcomed = matches!(self.stage, LinkStage::Welcomed(_));
+        FRAME_OVERHEAD_BYTES + if is_welcomed { self.limits.max_request_bytes } else { 0 }
+    }
+
+    /// Returns whether the next frame has arrived and may be processed.
+    fn can_process(&self) -> bool {
+        matches!(self.stage, LinkStage::New | LinkStage::Welcomed(_))
+            && !self.input.is_incomplete(self.max_frame_bytes())
+            && self.requests.len() + self.completed.len() < MAX_REQUESTS
+            && self.requests.bytes() < 3 * MAX_FLIGHT_BYTES
+    }
+
+    fn has_room(&self) -> bool {
+        self.output.len() < OUTPUT_BYTES
+    }
+
+    fn process_frames(&mut self) -> Result<(), Malformed> {
+        for _ in 0..MAX_STEPS {
+            if !self.can_process() {
+                break;
+            }
+            let frame = self.input.next(self.max_frame_bytes())?.expect("the frame is complete");
+            let bytes = frame.len();
+            match (self.stage, ClientFrame::decode(frame)?) {
+                (LinkStage::New, ClientFrame::Hello { version, cluster, seen }) => {
+                    self.greet(version, cluster, seen);
+                }
+                (LinkStage::Welcomed(_), frame) => self.process(frame, bytes)?,
+                _ => return Err(Malformed { what: "first frame" }),
+            }
+        }
+        Ok(())
+    }
+
+    fn greet(&mut self, version: u64, cluster: ClusterId, seen: Revision) {
+        self.stage = LinkStage::Greeted(seen);
+        let client = Arc::clone(&self.client);
+        self.spawn(0, async move {
+            client.welcome(version, cluster, seen).await.unwrap_or_else(MemberMessage::Refused)
+        });
+    }
+
+    fn process(&mut self, frame: ClientFrame, bytes: usize) -> Result<(), Malformed> {
+        let client = Arc::clone(&self.client);
+        let applied = |result: Result<_>| result.map_or_else(Response::Failed, Response::Applied);
+        match frame {
+            ClientFrame::Hello { .. } => return Err(Malformed { what: "second hello" }),
+            ClientFrame::Ping { number } => self.ping = Some(number),
+            ClientFrame::OpenOrigin => {
+                self.spawn(bytes, async move {
+                    MemberMessage::Origin(applied(client.open_origin().await))
+                });
+            }
+            ClientFrame::Write(write) => self.spawn(bytes, async move {
+                let sequence = write.sequence;
+                MemberMessage::Written { sequence, response: applied(client.relay(write).await) }
+            }),
+            ClientFrame::Lookup { id, timeout, lookup } => {
+                self.look_up(id, lookup, timeout, bytes)?
+            }
+            ClientFrame::Watch { id, range, from, filter, include_prev } => {
+                let from = Some(from.max(Revision::new(1)));
+                let spec = WatchSpec { from, filter, include_prev, ..WatchSpec::new(range) };
+                let started = (self.check_wait_room(bytes))
+                    .and_then(|bytes| self.watchers.start(&client.store, id, spec, bytes));
+                started.unwrap_or_else(|error| self.reply_with(id, error));
+            }
+            ClientFrame::Pull { id } => self.watchers.pull(id),
+            ClientFrame::Cancel { id } => {
+                self.watchers.cancel(id);
+                self.waits.cancel(id);
+                client.server.reservations.cancel(client.number, id);
+            }
+        }
+        Ok(())
+    }
+
+    fn look_up(
+        &mut self,
+        id: u64,
+        lookup: Option<Bytes>,
+        timeout: Duration,
+        bytes: usize,
+    ) -> Result<(), Malformed> {
+        let decode =
+            |bytes| decode_all(ByteReader::with_limits(bytes, MAX_ITEMS, MAX_DEPTH + 1), "lookup");
+        let lookup: Option<Lookup> = lookup.map(decode).transpose()?;
+        let waits = lookup.as_ref().is_some_and(Lookup::waits);
+        // The request outlives a link that ends. A client with a later deadline repeats it.
+        let (client, timeout) =
+            (Arc::clone(&self.client), timeout.min(self.limits.request_timeout));
+        let task = async move {
+            let result = match lookup {
+                Some(lookup) => client.look_up(id, lookup, timeout).await,
+                None => client.submit(Request::Read, timeout).await,
+            };
+            MemberMessage::Reply { id, response: result.unwrap_or_else(Response::Failed) }
+        };
+        if !waits {
+            self.spawn(bytes, task);
+            return Ok(());
+        }
+        match self.check_wait_room(bytes) {
+            Ok(bytes) => self.waits.spawn(id, bytes, task),
+            Err(error) => self.reply_with(id, error),
+        }
+        Ok(())
+    }
+
+    /// Returns what a new watcher or waiting lookup counts. Fails if the link has too many.
+    fn check_wait_room(&self, frame_bytes: usize) -> Result<usize> {
+        let reservations = &self.client.server.reservations;
+        let reserved = reservations.bytes(self.client.number, WAIT_OVERHEAD_BYTES);
+        // The client counts no headers of frames and no reservations, and must fail first.
+        let limit = MAX_WAIT_BYTES + MAX_WAIT_BYTES / 4;
+        let bytes = self.waits.bytes() + self.watchers.bytes() + reserved;
+        if bytes < limit {
+            return Ok(WAIT_OVERHEAD_BYTES + frame_bytes);
+        }
+        let text = format!("the watchers and waiting calls take {bytes} bytes (limit {limit})");
+        Err(Error::new(ErrorKind::Overloaded, text))
+    }
+
+    fn reply_with(&mut self, id: u64, error: Error) {
+        self.send(MemberMessage::Reply { id, response: Response::Failed(error) });
+    }
+
+    fn spawn(&mut self, bytes: usize, task: impl Future<Output = MemberMessage> + Send + 'static) {
+        self.last_request += 1;
+        self.requests.spawn(self.last_request, bytes, task);
+    }
+
+    fn poll_requests(&mut self) {
+        // A new request first lets others join its batch, and needs a second poll.
+        for _ in 0..2 {
+            for _ in 0..self.requests.ready().queued().min(MAX_STEPS) {
+                self.completed.extend(self.requests.poll_next());
+            }
+        }
+    }
+
+    fn poll_waits(&mut self) {
+        for _ in 0..self.waits.ready().queued().min(MAX_STEPS) {
+            self.waits.poll_next().into_iter().for_each(|message| self.send(message));
+        }
+    }
+
+    fn poll_watchers(&mut self) {
+        for _ in 0..self.watchers.ready().queued().min(MAX_STEPS) {
+            if self.has_room() {
+                self.watchers.poll_next().into_iter().for_each(|message| self.send(message));
+            }
+        }
+    }
+
+    /// Answers a ping, or shows a client that its large frame is arriving.
+    fn pong(&mut self) {
+        let (server, timeout) = (&self.client.server, self.limits.election_timeout);
+        let now = server.store.now();
+        let is_arriving = self.input.buffered() > 0 && now.since(self.ponged_at) >= timeout / 2;
+        let Some(number) = self.ping.take().or(is_arriving.then_some(0)) else { return };
+        self.ponged_at = now;
+        server.reservations.expire(now);
+        let local = server.backend.local().expect("a node serves clients");
+        let is_current_within = |age| local.leads_alone() || local.is_current_within(age);
+        let since = Instant::from_nanos(server.confirming_since.load(Ordering::Relaxed));
+        if !is_current_within(timeout / 4) && now.since(since) >= timeout / 4 {
+            server.confirming_since.store(now.nanos(), Ordering::Relaxed);
+            drop(server.store.start(Request::Read, timeout));
+        }
+        let watches = server.backend.watches();
+        let matched = if self.watchers.bytes() > 0 { watches.catch_up() } else { Revision::new(0) };
+        let watched = if self.watchers.are_idle(matched) { matched } else { Revision::new(0) };
+        let (is_current, has_leader) = (is_current_within(timeout), watches.has_leader());
+        self.send(MemberMessage::Pong { number, is_current, has_leader, watched });
+    }
+
+    /// Adds a message to the output, or ends the link if this member no longer serves the client.
+    fn send(&mut self, message: MemberMessage) {
+        let info = self.client.store.info();
+        self.stage = match (self.stage, &message) {
+            (LinkStage::Ended, _) => return,
+            (_, MemberMessage::Refused(_)) => LinkStage::Ended,
+            (LinkStage::Greeted(seen), _) if info.revision >= seen => LinkStage::Welcomed(info),
+            // A node that heals becomes another member, and its state can go back.
+            (LinkStage::Welcomed(last), message)
+                if info.revision >= last.revision
+                    && (info.cluster, info.member) == (last.cluster, last.member)
+                    && !reports_shutdown(message)
+                    && self.client.store.check_open().is_ok() =>
+            {
+                LinkStage::Welcomed(info)
+            }
+            _ => return self.stage = LinkStage::Ended,
+        };
+        MemberFrame { term: info.term, revision: info.revision, message }
+            .write_to(&mut self.output);
+    }
+}
+
+/// Returns whether a request has failed because the node ends. The client repeats it elsewhere.
+fn reports_shutdown(message: &MemberMessage) -> bool {
+    let (MemberMessage::Origin(Response::Failed(error))
+    | MemberMessage::Written { response: Response::Failed(error), .. }
+    | MemberMessage::Reply { response: Response::Failed(error), .. }) = message
+    else {
+        return false;
+    };
+    error.is_closed() || error.is_halted()
+}
+
+impl ServedClient {
+    /// Waits until this member can serve a client that has seen a revision of a cluster.
+    async fn welcome(
+        &self,
+        version: u64,
+        cluster: ClusterId,
+        seen: Revision,
+    ) -> Result<MemberMessage> {
+        if version != VERSION {
+            let text = format!(
+                "the client has version {version} of the protocol, and the member {VERSION}: use \
+                 the same version of quorate"
+            );
+            return Err(Error::new(ErrorKind::NewerFormat, text));
+        }
+        self.store.check_open()?;
+        let (before, limits) = (self.store.info(), self.store.limits());
+        // The read also keeps a new client from choosing a cluster that may never open.
+        if before.cluster != cluster || before.revision < seen {
+            self.submit::<()>(Request::Read, limits.election_timeout).await?;
+        }
+        let info = self.store.info();
+        if cluster.get() != 0 && (info.cluster != cluster || info.revision < seen) {
+            let text = format!(
+                "the member has revision {} of cluster {}, but the client has seen revision \
+                 {seen} of cluster {cluster}: if the cluster was replaced, connect anew",
+                info.revision, info.cluster
+            );
+            return Err(Error::new(ErrorKind::Foreign, text));
+        }
+        Ok(MemberMessage::Welcome { cluster: info.cluster, member: info.member, limits })
+    }
+}
+
+impl LinkEnd for MemberLink {
+    fn receive(&mut self, bytes: &[u8]) {
+        self.input.push(bytes);
+    }
+
+    fn wants_input(&self) -> bool {
+        self.input.buffered() < INPUT_BYTES || self.input.is_incomplete(self.max_frame_bytes())
+    }
+
+    fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        if let Err(cause) = self.process_frames() {
+            self.send(MemberMessage::Refused(
+                Error::invalid("the client has sent an invalid frame").because(cause),
+            ));
+        }
+        self.poll_requests();
+        let has_written =
+            self.completed.iter().any(|it| matches!(it, MemberMessage::Written { .. }));
+        if has_written && self.waits.bytes() + self.watchers.bytes() > 0 {
+            self.client.server.backend.watches().catch_up();
+        }
+        self.poll_waits();
+        self.poll_watchers();
+        // One message in any case, so that busy watchers do not hold back the requests.
+        while let Some(message) = self.completed.pop_front() {
+            self.send(message);
+            if !self.has_room() {
+                break;
+            }
+        }
+        if matches!(self.stage, LinkStage::Welcomed(_)) {
+            self.pong();
+        }
+        if !self.output.is_empty() {
+            return Poll::Ready(Some(std::mem::take(&mut self.output).freeze()));
+        }
+        if matches!(self.stage, LinkStage::Ended) {
+            return Poll::Ready(None);
+        }
+        self.completed.shrink_to_fit();
+        let queues = [self.requests.ready(), self.waits.ready(), self.watchers.ready()];
+        if !queues.iter().all(|queue| queue.wait(context.waker())) || self.can_process() {
+            context.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+
+    /// Consumers wait for a queue in turns, so a client that does not read must not keep its turn.
+    fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.poll_waits();
+        if !self.waits.ready().wait(context.waker()) {
+            Waker::wake_by_ref(context.waker());
+        }
+        // The last bytes may be a refusal, which the transport should still write.
+        Poll::Pending
+    }
+
+    fn election_timeout(&self) -> Duration {
+        self.limits.election_timeout
+    }
+
+    fn fail(&mut self, _: String) {}
+}
+
+impl Drop for MemberLink {
+    fn drop(&mut self) {
+        self.client.server.reservations.end_link(self.client.number);
+    }
+}
+
+/// A link that sends one refusal, after the client has spoken.
+///
+/// A transport that closed a socket with unread bytes could discard the refusal.
+pub(super) struct RefusedLink {
+    refusal: Option<Bytes>,
+    has_received: bool,
+}
+
+impl RefusedLink {
+    pub(super) fn new(error: Error) -> Self {
+        let (mut refusal, (term, revision)) = (BytesMut::new(), Default::default());
+        MemberFrame { term, revision, message: MemberMessage::Refused(error) }
+            .write_to(&mut refusal);
+        Self { refusal: Some(refusal.freeze()), has_received: false }
+    }
+}
+
+impl LinkEnd for RefusedLink {
+    fn receive(&mut self, _: &[u8]) {
+        self.has_received = true;
+    }
+
+    fn wants_input(&self) -> bool {
+        true
+    }
+
+    fn poll_output(&mut self, _: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        if self.has_received { Poll::Ready(self.refusal.take()) } else { Poll::Pending }
+    }
+
+    fn poll_closed(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        Poll::Pending
+    }
+
+    fn election_timeout(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+
+    fn fail(&mut self, _: String) {}
+}

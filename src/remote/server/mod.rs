@@ -1,0 +1,136 @@
+//! The member's side of clients: it runs their requests on a restricted handle.
+
+mod link;
+mod lookups;
+mod relay;
+mod reservations;
+mod tasks;
+mod watchers;
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use self::link::{MemberLink, RefusedLink};
+use self::reservations::Reservations;
+use super::Link;
+use crate::api::{Access, Store};
+use crate::backend::{Backend, Limits};
+use crate::error::{Error, ErrorKind, Result};
+use crate::membership::MAX_NAME_BYTES;
+use crate::sync::atomic::{AtomicU64, Ordering};
+
+/// The size of the largest response, unless a single value needs more.
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+
+/// Serves the [clients](crate::client) of a node. Created by
+/// [`Node::client_server`](crate::Node::client_server).
+///
+/// A transport authenticates each client, and then carries the [`Link`] that the server returns.
+/// The transport also limits their number. An idle link takes a few KiB. A link whose client stalls
+/// or never reads takes up to about 16 MiB for its watchers and waiting calls, 16 MiB for its
+/// requests, and the results of these requests. All links end when the node ends.
+///
+/// ```no_run
+/// # fn example(node: quorate::Node) {
+/// use quorate::{Access, KeyRange};
+///
+/// let server = node.client_server();
+/// // For each connection, after its certificate has named a worker:
+/// let link = server.accept("worker", Access::none().read_write(KeyRange::prefix("jobs/")));
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct ClientServer {
+    shared: Arc<ClientServerShared>,
+}
+
+/// What all links of a member share.
+struct ClientServerShared {
+    backend: Arc<dyn Backend>,
+    /// An unrestricted handle.
+    store: Store,
+    reservations: Reservations,
+    last_link: AtomicU64,
+    /// When the last read was submitted that confirms the state for pings, in nanoseconds.
+    confirming_since: AtomicU64,
+}
+
+impl ClientServer {
+    pub(crate) fn new(backend: Arc<dyn Backend>) -> Self {
+        let store = Store::new(Arc::clone(&backend));
+        let (reservations, last_link, confirming_since) = Default::default();
+        let shared =
+            ClientServerShared { backend, store, reservations, last_link, confirming_since };
+        Self { shared: Arc::new(shared) }
+    }
+
+    /// Returns the link for a new connection of the client `name`, which has `access`.
+    ///
+    /// Many clients can have the same name. They share their leases, and must trust each other. A
+    /// name has 1 to 255 bytes, or the link refuses the client. To change the access of a client,
+    /// end its links: it then connects again, and loses nothing.
+    pub fn accept(&self, name: &str, access: Access) -> Link {
+        if !(1..=MAX_NAME_BYTES).contains(&name.len()) {
+            let len = name.len();
+            return Self::refuse(&format!(
+                "its name has {len} bytes (limit 1 to {MAX_NAME_BYTES})"
+            ));
+        }
+        let name = Bytes::copy_from_slice(name.as_bytes());
+        Link::new(MemberLink::new(ServedClient {
+            number: self.shared.last_link.fetch_add(1, Ordering::Relaxed),
+            owns_all_leases: access.owns_all_leases(),
+            store: self.shared.store.restricted(access.of_client(name.clone())),
+            name,
+            server: Arc::clone(&self.shared),
+            scan_turn: tasks::ScanTurn::default(),
+        }))
+    }
+
+    /// Returns a link that only tells the client why it is not served.
+    ///
+    /// If that is its first link, [`connect`](crate::client::connect) fails with
+    /// [`is_permission_denied`](Error::is_permission_denied). Otherwise it tries other members.
+    pub fn refuse(reason: &str) -> Link {
+        Link::new(RefusedLink::new(Error::denied(format!(
+            "the member refuses the client: {reason}"
+        ))))
+    }
+}
+
+impl fmt::Debug for ClientServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ClientServer").field(&self.shared.store).finish()
+    }
+}
+
+/// What the requests of one link share.
+struct ServedClient {
+    /// The number of the link on this member.
+    number: u64,
+    name: Bytes,
+    owns_all_leases: bool,
+    /// A handle with the access of the client.
+    store: Store,
+    server: Arc<ClientServerShared>,
+    scan_turn: tasks::ScanTurn,
+}
+
+fn max_response_bytes(limits: &Limits) -> usize {
+    MAX_RESPONSE_BYTES.max(2 * limits.max_request_bytes)
+}
+
+/// Fails if a response is too large for a link.
+fn check_response_size(bytes: usize, limits: &Limits) -> Result<()> {
+    let limit = max_response_bytes(limits);
+    if bytes <= limit {
+        return Ok(());
+    }
+    let text = format!(
+        "the response is too large for a client: {bytes} bytes (limit {limit}): set a limit, or \
+         read the range in chunks"
+    );
+    Err(Error::new(ErrorKind::TooLarge, text))
+}

@@ -1,0 +1,86 @@
+//! The writes of clients. A member proposes each as its own, with the stamp of the client.
+//!
+//! The member's own stamp makes its repeats harmless, and the client's stamp those through other
+//! members (`state_machine/restriction.rs`).
+
+use std::time::Duration;
+
+use super::lookups::{check_pages, limit_pages};
+use super::{ServedClient, check_response_size};
+use crate::api::Store;
+use crate::api::call::{MethodCall, PlainMethod};
+use crate::api::kv::encode_relayed;
+use crate::api::txn::complete_reads;
+use crate::backend::Request;
+use crate::error::{Error, ErrorKind, Result};
+use crate::remote::frame::RelayedWrite;
+use crate::state_machine::{ClientStamp, Command, CommandResponse, decode_request};
+
+impl ServedClient {
+    pub(super) async fn open_origin(&self) -> Result<CommandResponse> {
+        let payload = Command::OpenOrigin { name: self.name.clone() }.encode();
+        submit(&self.server.store, Request::Write(payload), self.store.limits().request_timeout)
+            .await
+    }
+
+    pub(super) async fn relay(&self, write: RelayedWrite) -> Result<CommandResponse> {
+        let RelayedWrite { origin, sequence, watermark, timeout, is_physical, command } = write;
+        let (mut command, mut restriction) = decode_request(command)
+            .map_err(|cause| Error::invalid("the write is malformed").because(cause))?;
+        if watermark > sequence {
+            return Err(Error::invalid(format!("write {sequence} has the watermark {watermark}")));
+        }
+        let (name, owns_all_leases) = (self.name.clone(), self.owns_all_leases);
+        restriction.client =
+            Some(ClientStamp { name, owns_all_leases, origin, sequence, watermark });
+        let (mut max_keys, mut _reservation) = (usize::MAX, None);
+        match &mut command {
+            Command::Txn(txn) => max_keys = limit_pages(txn),
+            Command::Take(take) => {
+                _reservation = self.server.reservations.take(self.number, &take.queue)
+            }
+            Command::Grant { ttl, .. } => {
+                let min_ttl = self.store.limits().min_ttl.as_millis();
+                *ttl = (*ttl).max(u64::try_from(min_ttl).unwrap_or(*ttl));
+            }
+            _ => {}
+        }
+        let payload = encode_relayed(&self.store, &command, restriction)?;
+        let limits = self.store.limits();
+        let response = if is_physical && matches!(command, Command::Compact { .. }) {
+            submit(&self.store, Request::Compact(payload), timeout).await?
+        } else {
+            // The request outlives a link that ends. A client with a later deadline repeats it.
+            submit(&self.store, Request::Write(payload), timeout.min(limits.request_timeout))
+                .await?
+        };
+        let response = match response {
+            CommandResponse::Repeated(recorded) => {
+                command.rebuild_response(*recorded).ok_or_else(|| {
+                    let text = "the write was applied, but this member does not have its response";
+                    Error::new(ErrorKind::Unavailable, text).with_unknown_outcome()
+                })?
+            }
+            CommandResponse::Txn(response) => {
+                let response = self.scan_turn.complete(complete_reads(response)?).await?;
+                check_pages(&response, max_keys).map_err(response_lost)?;
+                CommandResponse::Txn(response)
+            }
+            response => response,
+        };
+        check_response_size(response.data_bytes(), &limits).map_err(response_lost)?;
+        Ok(response)
+    }
+}
+
+async fn submit(store: &Store, request: Request, timeout: Duration) -> Result<CommandResponse> {
+    let mut call = MethodCall::new(store, PlainMethod::<_, true>::new(request));
+    call.set_timeout(timeout);
+    std::future::poll_fn(|context| call.poll(context)).await
+}
+
+/// The usual kind of the cause would tell the caller that nothing was written.
+fn response_lost(cause: Error) -> Error {
+    let text = "the write was applied, but its response cannot be sent";
+    Error::new(ErrorKind::Unavailable, text).because(cause).with_unknown_outcome()
+}

@@ -1,0 +1,157 @@
+//! Client origins: the dedup windows of clients, which are not members.
+//!
+//! A member proposes the write of a client as its own, with the client's [`ClientStamp`]. If the
+//! connection breaks, the client sends the write again, possibly to another member. The two
+//! proposals differ, but they have the same stamp, so only the first one is applied:
+//!
+//! ```text
+//!   index  entry                                      response
+//!     7    from 1, #4: open an origin for "app"       origin 7
+//!     8    from 1, #5: put a, for origin 7, #1        put at revision 2
+//!     9    from 2, #9: put a, for origin 7, #1        repeated: put at revision 2
+//! ```
+//!
+//! The id of an origin is the index of the entry that opened it, so no id is used twice. No clock
+//! ends an origin. If there are [`MAX_ORIGINS`], a new one evicts the least recently used one. A
+//! write of an evicted origin is rejected and never creates a window, so it is never applied twice.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::command_response::{CommandResponse, Rejection};
+use super::dedup::{Execution, ResponseSlots};
+use super::restriction::ClientStamp;
+use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use crate::ids::Index;
+
+/// The maximum number of origins. With full windows, they take about 25 MiB.
+pub const MAX_ORIGINS: usize = 4096;
+
+/// The maximum number of sequences in the window of a client, which begins at its watermark.
+pub const CLIENT_WINDOW: usize = 256;
+
+/// The maximum length of the name of a client.
+const MAX_NAME_BYTES: usize = 255;
+
+/// The origins of all clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct ClientOrigins {
+    by_id: BTreeMap<Index, ClientOrigin>,
+}
+
+/// The recorded responses to the writes of one client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ClientOrigin {
+    /// Only a client with this name can use the origin.
+    pub(super) name: Bytes,
+    /// The last entry that has opened or used the origin.
+    pub(super) last_use: Index,
+    pub(super) responses: ResponseSlots<CLIENT_WINDOW>,
+}
+
+impl_encode!(struct ClientOrigin { name, last_use, responses });
+
+/// A write of a client that its origin has accepted, for the first time or as a repeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientWrite {
+    pub origin: Index,
+    pub sequence: u64,
+    pub watermark: u64,
+    /// Whether this member has the whole response, and the window may record only a part of it.
+    pub returns_data: bool,
+}
+
+impl ClientWrite {
+    pub(super) fn new(stamp: &ClientStamp, returns_data: bool) -> Self {
+        let ClientStamp { origin, sequence, watermark, .. } = *stamp;
+        Self { origin, sequence, watermark, returns_data }
+    }
+}
+
+impl ClientOrigins {
+    /// Opens an origin with the id `index`. Adds the cost of an eviction to `examined`.
+    pub(super) fn open(
+        &mut self,
+        name: &[u8],
+        index: Index,
+        examined: &mut usize,
+    ) -> CommandResponse {
+        if !is_valid_name(name) {
+            return CommandResponse::Rejected(Rejection::OriginUnknown);
+        }
+        if self.by_id.len() >= MAX_ORIGINS {
+            *examined += MAX_ORIGINS;
+            self.evict(name);
+        }
+        // A slice would keep the whole message that contained the command.
+        let (name, responses) = (Bytes::copy_from_slice(name), ResponseSlots::new(0));
+        self.by_id.insert(index, ClientOrigin { name, last_use: index, responses });
+        CommandResponse::OriginOpened(index)
+    }
+
+    /// Removes the least recently used origin.
+    ///
+    /// A name that has half of all origins loses one of its own. So a client that restarts in a
+    /// loop cannot evict all others.
+    fn evict(&mut self, opener: &[u8]) {
+        let owned = self.by_id.values().filter(|it| it.name == opener).count();
+        let candidates = self.iter().filter(|(_, it)| owned < MAX_ORIGINS / 2 || it.name == opener);
+        let (oldest, _) = candidates.min_by_key(|(_, it)| it.last_use).expect("the table is full");
+        self.by_id.remove(&oldest);
+    }
+
+    /// Decides whether to apply the write in the entry at `index`.
+    pub(super) fn admit(&mut self, stamp: &ClientStamp, index: Index) -> Execution {
+        let Some(origin) = self.by_id.get_mut(&stamp.origin).filter(|it| it.name == stamp.name)
+        else {
+            return Execution::Skip(CommandResponse::Rejected(Rejection::OriginUnknown));
+        };
+        origin.last_use = index;
+        origin.responses.admit(stamp.sequence, stamp.watermark, Rejection::ClientWindowFull)
+    }
+
+    /// Records the response to a write that [`admit`](Self::admit) accepted.
+    pub(super) fn record(&mut self, write: &ClientWrite, response: &CommandResponse) {
+        // The origin may have been evicted while its command was unfinished.
+        if let Some(origin) = self.by_id.get_mut(&write.origin) {
+            origin.responses.record(write.sequence, response);
+        }
+    }
+
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (Index, &ClientOrigin)> {
+        self.by_id.iter().map(|(id, origin)| (*id, origin))
+    }
+
+    /// Returns whether the origins of a snapshot at `applied` are within their limits.
+    pub(super) fn is_valid(&self, applied: Index) -> bool {
+        self.by_id.len() <= MAX_ORIGINS
+            && self.iter().all(|(id, origin)| {
+                is_valid_name(&origin.name)
+                    && (id..=applied).contains(&origin.last_use)
+                    && origin.responses.is_valid()
+            })
+    }
+}
+
+impl Encode for ClientOrigins {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.by_id.encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        let mut by_id: BTreeMap<Index, ClientOrigin> = Encode::decode_from(reader, what)?;
+        for origin in by_id.values_mut() {
+            // A slice would keep the whole input in memory.
+            origin.name = Bytes::copy_from_slice(&origin.name);
+        }
+        Ok(Self { by_id })
+    }
+}
+
+fn is_valid_name(name: &[u8]) -> bool {
+    (1..=MAX_NAME_BYTES).contains(&name.len())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,73 @@
+//! Unit tests of `client_origins.rs`. The script `clients` tests the writes of clients.
+
+use super::*;
+use crate::ids::Revision;
+
+fn stamp(name: &'static str, origin: usize, sequence: u64) -> ClientStamp {
+    let origin = Index::new(origin as u64);
+    ClientStamp { name: name.into(), owns_all_leases: false, origin, sequence, watermark: 1 }
+}
+
+/// Returns a full table. The first `count` origins belong to "a", and the others to "b".
+fn full_table(count: usize) -> ClientOrigins {
+    let mut origins = ClientOrigins::default();
+    (1..=MAX_ORIGINS).for_each(|id| open(&mut origins, if id <= count { "a" } else { "b" }, id));
+    origins
+}
+
+fn open(origins: &mut ClientOrigins, name: &str, id: usize) {
+    let id = Index::new(id as u64);
+    assert_eq!(origins.open(name.as_bytes(), id, &mut 0), CommandResponse::OriginOpened(id));
+}
+
+fn missing(origins: &ClientOrigins) -> Vec<usize> {
+    assert_eq!(origins.iter().len(), MAX_ORIGINS);
+    (1..=MAX_ORIGINS).filter(|id| !origins.by_id.contains_key(&Index::new(*id as u64))).collect()
+}
+
+#[test]
+fn a_new_origin_evicts_the_least_recently_used_one() {
+    let mut origins = full_table(MAX_ORIGINS / 2 + 1);
+    assert!(matches!(origins.admit(&stamp("a", 1, 1), Index::new(5000)), Execution::Apply));
+    // A stamp with another name is not a use.
+    assert!(matches!(origins.admit(&stamp("b", 2, 1), Index::new(5001)), Execution::Skip(_)));
+    open(&mut origins, "b", 5002);
+    assert_eq!(missing(&origins), [2]);
+    let (evicted, before) = (stamp("a", 2, 1), origins.clone());
+    let Execution::Skip(response) = origins.admit(&evicted, Index::new(5003)) else { panic!() };
+    assert_eq!(response, CommandResponse::Rejected(Rejection::OriginUnknown));
+    origins.record(&ClientWrite::new(&evicted, false), &CommandResponse::Announced);
+    assert_eq!(origins, before, "an evicted origin never returns");
+}
+
+#[test]
+fn a_name_with_half_of_all_origins_evicts_its_own() {
+    let mut origins = full_table(MAX_ORIGINS / 2);
+    open(&mut origins, "b", 5000);
+    open(&mut origins, "b", 5001);
+    assert_eq!(missing(&origins), [MAX_ORIGINS / 2 + 1, MAX_ORIGINS / 2 + 2]);
+}
+
+#[test]
+fn a_snapshot_must_respect_the_limits() {
+    let (mut origins, applied) = (full_table(1), Index::new(5000));
+    let last = stamp("a", 1, CLIENT_WINDOW as u64);
+    assert!(matches!(origins.admit(&last, applied), Execution::Apply));
+    let response = CommandResponse::Put { revision: Revision::new(2), prev: None };
+    origins.record(&ClientWrite::new(&last, false), &response);
+    assert!(origins.is_valid(applied) && !origins.is_valid(Index::new(4999)));
+    let changes: [fn(&mut ClientOrigin); 5] = [
+        |origin| origin.name = Bytes::new(),
+        |origin| origin.name = vec![b'a'; MAX_NAME_BYTES + 1].into(),
+        |origin| origin.last_use = Index::new(0),
+        |origin| origin.responses.slots.push_front(None),
+        |origin| drop(origin.responses.slots.pop_back()),
+    ];
+    for change in changes {
+        let mut changed = origins.clone();
+        change(changed.by_id.get_mut(&Index::new(1)).unwrap());
+        assert!(!changed.is_valid(applied));
+    }
+    origins.by_id.insert(applied, origins.by_id[&Index::new(1)].clone());
+    assert!(!origins.is_valid(applied), "one origin too many");
+}

@@ -1,0 +1,238 @@
+//! Executes the command of a log entry: once, and only if its restriction holds.
+
+use super::client_origins::ClientWrite;
+use super::dedup::Execution;
+use super::unfinished::{
+    ChangeStep, CommandProgress, CommandSource, LargeCommand, UnfinishedCommand,
+};
+use super::{
+    AppliedEntry, Command, CommandResponse, MachineState, Origin, Rejection, Restriction,
+    StateMachine,
+};
+use crate::entry::Entry;
+use crate::error::{ErrorKind, Result};
+use crate::ids::{Index, Revision};
+
+/// A log entry with a command, and what it contains besides the command.
+pub(super) struct ProposalEntry<'a> {
+    pub(super) entry: &'a Entry,
+    pub(super) origin: Origin,
+    pub(super) restriction: Restriction,
+}
+
+impl StateMachine {
+    /// Executes the command unless its origin is rejected or the proposal was applied before.
+    pub(super) fn execute_once(
+        &mut self,
+        proposal: &ProposalEntry<'_>,
+        command: Command,
+    ) -> Result<AppliedEntry> {
+        let origin = &proposal.origin;
+        let respond = |response| Ok(AppliedEntry::new(Some(*origin), response));
+        if let Command::Tick { advance } = command {
+            // The leader proposes each tick once, directly to its own log, so ticks need no
+            // deduplication.
+            return respond(self.tick(proposal.entry, advance)?);
+        }
+        if !self.state.windows.contains(origin) {
+            // The first command from a data directory binds the directory to its member.
+            if let Err(rejection) = self.state.members.bind(origin.node, origin.incarnation) {
+                return respond(CommandResponse::Rejected(rejection));
+            }
+        }
+        match self.state.windows.admit(origin) {
+            Execution::Apply => {}
+            Execution::Repeat(response) | Execution::Skip(response) => return respond(response),
+        }
+        if self.unfinished.is_some() && command.changes_store() {
+            return respond(CommandResponse::Postponed);
+        }
+        let (client, response) = self.execute_for_client(proposal, command)?;
+        self.state.windows.record(origin, &response);
+        Ok(AppliedEntry { origin: Some(*origin), client, response })
+    }
+
+    /// Executes the command unless it is from a client whose origin does not admit it.
+    fn execute_for_client(
+        &mut self,
+        proposal: &ProposalEntry<'_>,
+        command: Command,
+    ) -> Result<(Option<ClientWrite>, CommandResponse)> {
+        // A repeated renewal is harmless. It must not wait for room in a window, or for an origin.
+        let stamp = proposal.restriction.client.as_ref();
+        let Some(stamp) = stamp.filter(|_| !matches!(command, Command::Renew { .. })) else {
+            return Ok((None, self.execute(proposal, None, command)?));
+        };
+        let write = ClientWrite::new(stamp, command.returns_data());
+        match self.state.clients.admit(stamp, proposal.entry.index) {
+            Execution::Apply => {
+                let response = self.execute(proposal, Some(write), command)?;
+                self.state.clients.record(&write, &response);
+                Ok((Some(write), response))
+            }
+            Execution::Repeat(recorded) => {
+                Ok((Some(write), CommandResponse::Repeated(Box::new(recorded))))
+            }
+            Execution::Skip(response) => Ok((None, response)),
+        }
+    }
+
+    fn execute(
+        &mut self,
+        proposal: &ProposalEntry<'_>,
+        client: Option<ClientWrite>,
+        command: Command,
+    ) -> Result<CommandResponse> {
+        let ProposalEntry { entry, origin, restriction } = proposal;
+        if let Err(rejection) = restriction.check(&command, &self.state, &mut self.examined) {
+            return Ok(CommandResponse::Rejected(rejection));
+        }
+        let Self { mvcc, state, examined, .. } = self;
+        let MachineState { leases, attributes, clients, .. } = state;
+        match command {
+            Command::Put(put) => Ok(put.apply(mvcc, leases)),
+            Command::Delete(_) | Command::Txn(_) | Command::Unclaim(_) => {
+                self.start_proposal(proposal, client, command)
+            }
+            Command::Enqueue(enqueue) => Ok(enqueue.apply(mvcc, leases)),
+            Command::Take(take) => take.apply(mvcc, leases, examined),
+            Command::Grant { lease, ttl, scope } => {
+                let owner = restriction.client.as_ref().map_or(&[][..], |it| &it.name);
+                let granted = leases.grant(lease, entry.index, ttl, &scope, owner, entry.term);
+                Ok(granted.map_or_else(CommandResponse::Rejected, |lease| {
+                    CommandResponse::Granted { lease, ttl, granted_at: entry.index }
+                }))
+            }
+            Command::Revoke { lease, granted_at, ref scope } => {
+                if leases.find_grant(lease, granted_at, scope).is_none() {
+                    return Ok(CommandResponse::Rejected(Rejection::LeaseNotFound(lease)));
+                }
+                self.start_proposal(proposal, client, command)
+            }
+            Command::Renew { leases: grants, scope } => {
+                let renewed = grants.into_iter().map(|(id, granted_at)| {
+                    leases.find_grant(id, granted_at, &scope).filter(|it| restriction.sees(it))?;
+                    leases.renew(id, entry.term)
+                });
+                Ok(CommandResponse::Renewed(renewed.collect()))
+            }
+            Command::OpenOrigin { name } => Ok(clients.open(&name, entry.index, examined)),
+            Command::Tick { .. } | Command::Continue | Command::FinishChange { .. } => {
+                unreachable!("the callers handle these commands")
+            }
+            Command::SetAttribute { key, value } => Ok(attributes.set(&key, value.as_deref())),
+            Command::Compact { revision } => self.compact(revision),
+            Command::Announce { address, version } => {
+                let Origin { node, boot, .. } = *origin;
+                self.state.members.announce(node, boot, address, version, entry.index);
+                Ok(CommandResponse::Announced)
+            }
+            Command::ChangeMembers(change) => Ok(self.request_change(origin, *change, entry.index)),
+        }
+    }
+
+    /// Advances the lease clock and deletes the leases that expire, each in its own revision.
+    ///
+    /// The response does not contain a lease with too many keys for one entry. When a later entry
+    /// has deleted this lease, its response is [`CommandResponse::Revoked`].
+    fn tick(&mut self, entry: &Entry, advance: u64) -> Result<CommandResponse> {
+        let mut expired = Vec::new();
+        for lease in self.state.leases.tick(entry.term, advance, self.max_changes) {
+            let source = CommandSource::ExpiredLease(lease);
+            self.start(None, None, LargeCommand::EndLease(lease), source, entry.index)?;
+            if self.unfinished.is_some() {
+                break;
+            }
+            expired.push(lease);
+        }
+        Ok(CommandResponse::Ticked { expired })
+    }
+
+    fn start_proposal(
+        &mut self,
+        ProposalEntry { entry, origin, .. }: &ProposalEntry<'_>,
+        client: Option<ClientWrite>,
+        command: Command,
+    ) -> Result<CommandResponse> {
+        let with_responses =
+            client.is_some() || self.respond_to.is_none_or(|it| it == (origin.node, origin.boot));
+        let command = LargeCommand::new(command, &self.mvcc, with_responses)
+            .expect("`execute` passes only large commands");
+        let source = CommandSource::Entry(entry.data.clone());
+        self.start(Some(*origin), client, command, source, entry.index)
+    }
+
+    /// Runs the first step of a command. Most commands need only one.
+    fn start(
+        &mut self,
+        origin: Option<Origin>,
+        client: Option<ClientWrite>,
+        command: LargeCommand,
+        source: CommandSource,
+        index: Index,
+    ) -> Result<CommandResponse> {
+        assert!(self.unfinished.is_none(), "changes wait for the unfinished command");
+        let max_changes = self.max_changes as u64;
+        let progress = CommandProgress { source, steps: 0, max_changes, last_step: index };
+        let detached = Vec::new();
+        self.run_step(UnfinishedCommand { origin, client, command, detached, progress }, index)
+    }
+
+    /// Runs the next step of the unfinished command. Without one, the entry has no effect.
+    pub(super) fn continue_command(&mut self, index: Index) -> Result<AppliedEntry> {
+        let Some(command) = self.unfinished.take() else {
+            return Ok(AppliedEntry::new(None, CommandResponse::Empty));
+        };
+        let (origin, client) = (command.origin, command.client);
+        let response = self.run_step(command, index)?;
+        if let Some(origin) = &origin {
+            self.state.windows.record(origin, &response);
+        }
+        if let Some(write) = &client {
+            self.state.clients.record(write, &response);
+        }
+        Ok(AppliedEntry { origin, client, response })
+    }
+
+    fn run_step(
+        &mut self,
+        mut unfinished: UnfinishedCommand,
+        index: Index,
+    ) -> Result<CommandResponse> {
+        let UnfinishedCommand { command, detached, .. } = &mut unfinished;
+        let mut step =
+            ChangeStep::new(&mut self.mvcc, &mut self.state.leases, detached, self.max_changes);
+        let response = command.run(&mut step, &self.state.attributes)?;
+        self.examined += step.examined();
+        if let Some(response) = response {
+            step.finish();
+            self.state.leases.pause_expiry(false);
+            if unfinished.detached.len() > self.max_changes {
+                self.discarded = unfinished.detached;
+            }
+            return Ok(response);
+        }
+        step.suspend();
+        unfinished.progress.steps += 1;
+        unfinished.progress.last_step = index;
+        self.state.leases.pause_expiry(true);
+        self.unfinished = Some(unfinished);
+        Ok(CommandResponse::Unfinished)
+    }
+
+    fn compact(&mut self, requested: Revision) -> Result<CommandResponse> {
+        let current = self.mvcc.revision();
+        let Err(error) = self.mvcc.compact(requested) else {
+            return Ok(CommandResponse::Compacted { revision: current });
+        };
+        match error.kind() {
+            ErrorKind::Compacted(compacted) => {
+                Ok(CommandResponse::Rejected(Rejection::Compacted { requested, compacted }))
+            }
+            ErrorKind::FutureRevision(current) => {
+                Ok(CommandResponse::Rejected(Rejection::FutureRevision { requested, current }))
+            }
+            _ => Err(error),
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! The encoding of responses, which a member keeps for its clients and sends to them.
+
+use bytes::{BufMut, BytesMut};
+
+use super::command_response::{CommandResponse, Rejection};
+use super::txn::{OpCommandResponse, TxnCommandResponse};
+use crate::codec::{ByteReader, ByteWriter, Encode, FixedWidthWriter, Malformed};
+use crate::mvcc::KeyValue;
+
+/// An upper bound for the tag, the numbers and the lengths of one response.
+const FIXED_BYTES: usize = 48;
+
+/// The maximum size of an encoded number.
+const NUMBER_BYTES: usize = 10;
+
+const REPEATED_TAG: u8 = 18;
+
+/// Writes a tag and the fields of its variant.
+macro_rules! put_variant {
+    ($out:ident, $tag:expr $(, $field:ident)*) => {{
+        $out.buffer().put_u8($tag);
+        $($field.encode_to($out);)*
+    }};
+}
+
+impl CommandResponse {
+    /// Returns an upper bound for the encoded size, or `usize::MAX` if a read is deferred.
+    pub fn data_bytes(&self) -> usize {
+        FIXED_BYTES.saturating_add(match self {
+            Self::Put { prev: kv, .. } | Self::Taken { item: kv, .. } => sum_bytes(kv.as_slice()),
+            Self::Deleted { prev, .. } => sum_bytes(prev),
+            Self::Txn(txn) => txn.data_bytes(),
+            Self::Repeated(recorded) => recorded.data_bytes(),
+            Self::Renewed(leases) => {
+                let scopes = leases.iter().flatten().map(|terms| terms.scope.len());
+                leases.len() * FIXED_BYTES + scopes.sum::<usize>()
+            }
+            Self::Ticked { expired } => expired.len() * NUMBER_BYTES,
+            Self::Rejected(Rejection::Members(rejection)) => {
+                let mut encoded = BytesMut::new();
+                rejection.encode_to(&mut FixedWidthWriter(&mut encoded));
+                encoded.len()
+            }
+            Self::Empty
+            | Self::Rejected(_)
+            | Self::Compacted { .. }
+            | Self::Announced
+            | Self::AttributeSet { .. }
+            | Self::MemberChanged(_)
+            | Self::Granted { .. }
+            | Self::Revoked { .. }
+            | Self::OriginOpened(_)
+            | Self::Unfinished
+            | Self::Postponed
+            | Self::Superseded => 0,
+        })
+    }
+}
+
+impl TxnCommandResponse {
+    /// Returns an upper bound for the encoded size, or `usize::MAX` if a read is deferred.
+    pub fn data_bytes(&self) -> usize {
+        let sizes = self.responses.iter().map(|response| match response {
+            OpCommandResponse::Range { page, .. } => FIXED_BYTES + sum_bytes(&page.kvs),
+            OpCommandResponse::Deferred { .. } => usize::MAX,
+            OpCommandResponse::Put { prev, .. } => FIXED_BYTES + sum_bytes(prev.as_slice()),
+            OpCommandResponse::Deleted { prev, .. } => FIXED_BYTES + sum_bytes(prev),
+            OpCommandResponse::Txn(nested) => nested.data_bytes(),
+        });
+        sizes.fold(FIXED_BYTES, usize::saturating_add)
+    }
+}
+
+fn sum_bytes(kvs: &[KeyValue]) -> usize {
+    kvs.iter().map(KeyValue::encoded_bytes).sum()
+}
+
+/// Decodes a field.
+fn field<T: Encode>(reader: &mut ByteReader) -> Result<T, Malformed> {
+    T::decode_from(reader, "field of a response")
+}
+
+/// The reader must allow `MAX_DEPTH + 1` levels for the response to a transaction.
+impl Encode for CommandResponse {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        match self {
+            Self::Empty => put_variant!(out, 1),
+            Self::Put { revision, prev } => put_variant!(out, 2, revision, prev),
+            Self::Deleted { revision, count, prev } => put_variant!(out, 3, revision, count, prev),
+            Self::Txn(txn) => put_variant!(out, 4, txn),
+            Self::Taken { revision, item } => put_variant!(out, 5, revision, item),
+            Self::Compacted { revision } => put_variant!(out, 6, revision),
+            Self::Announced => put_variant!(out, 7),
+            Self::AttributeSet { existed } => put_variant!(out, 8, existed),
+            Self::MemberChanged(id) => put_variant!(out, 9, id),
+            Self::Granted { lease, ttl, granted_at } => {
+                put_variant!(out, 10, lease, ttl, granted_at);
+            }
+            Self::Revoked { lease, revision } => put_variant!(out, 11, lease, revision),
+            Self::Renewed(leases) => put_variant!(out, 12, leases),
+            Self::Ticked { expired } => put_variant!(out, 13, expired),
+            Self::Rejected(rejection) => put_variant!(out, 14, rejection),
+            Self::Unfinished => put_variant!(out, 15),
+            Self::Postponed => put_variant!(out, 16),
+            Self::Superseded => put_variant!(out, 17),
+            Self::Repeated(recorded) => put_variant!(out, REPEATED_TAG, recorded),
+            Self::OriginOpened(origin) => put_variant!(out, 19, origin),
+        }
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        match reader.u8(what)? {
+            // A repeat never contains another one, so the input cannot exhaust the stack.
+            REPEATED_TAG => {
+                let recorded = decode_variant(reader.u8(what)?, reader, what)?;
+                Ok(Self::Repeated(Box::new(recorded)))
+            }
+            tag => decode_variant(tag, reader, what),
+        }
+    }
+}
+
+/// Decodes the fields of any response except a repeat.
+fn decode_variant(
+    tag: u8,
+    from: &mut ByteReader,
+    what: &'static str,
+) -> Result<CommandResponse, Malformed> {
+    Ok(match tag {
+        1 => CommandResponse::Empty,
+        2 => CommandResponse::Put { revision: field(from)?, prev: field(from)? },
+        3 => {
+            let (revision, count) = field(from)?;
+            CommandResponse::Deleted { revision, count, prev: field(from)? }
+        }
+        4 => CommandResponse::Txn(field(from)?),
+        5 => CommandResponse::Taken { revision: field(from)?, item: field(from)? },
+        6 => CommandResponse::Compacted { revision: field(from)? },
+        7 => CommandResponse::Announced,
+        8 => CommandResponse::AttributeSet { existed: field(from)? },
+        9 => CommandResponse::MemberChanged(field(from)?),
+        10 => {
+            let (lease, ttl) = field(from)?;
+            CommandResponse::Granted { lease, ttl, granted_at: field(from)? }
+        }
+        11 => CommandResponse::Revoked { lease: field(from)?, revision: field(from)? },
+        12 => CommandResponse::Renewed(field(from)?),
+        13 => CommandResponse::Ticked { expired: field(from)? },
+        14 => CommandResponse::Rejected(field(from)?),
+        15 => CommandResponse::Unfinished,
+        16 => CommandResponse::Postponed,
+        17 => CommandResponse::Superseded,
+        19 => CommandResponse::OriginOpened(field(from)?),
+        _ => return Err(Malformed { what }),
+    })
+}
+
+impl Encode for TxnCommandResponse {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        (self.revision, self.succeeded).encode_to(out);
+        self.responses.encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, _what: &'static str) -> Result<Self, Malformed> {
+        reader.nested("nesting depth of a response", |from| {
+            Ok(Self { revision: field(from)?, succeeded: field(from)?, responses: field(from)? })
+        })
+    }
+}
+
+/// Complete the deferred reads before encoding. They refer to the memory of this member, so they
+/// get a tag that decoding rejects.
+impl Encode for OpCommandResponse {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        match self {
+            Self::Deferred { .. } => put_variant!(out, 0),
+            Self::Range { revision, page } => put_variant!(out, 1, revision, page),
+            Self::Put { revision, prev } => put_variant!(out, 2, revision, prev),
+            Self::Deleted { revision, count, prev } => put_variant!(out, 3, revision, count, prev),
+            Self::Txn(txn) => put_variant!(out, 4, txn),
+        }
+    }
+
+    fn decode_from(from: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        Ok(match from.u8(what)? {
+            1 => Self::Range { revision: field(from)?, page: field(from)? },
+            2 => Self::Put { revision: field(from)?, prev: field(from)? },
+            3 => Self::Deleted { revision: field(from)?, count: field(from)?, prev: field(from)? },
+            4 => Self::Txn(field(from)?),
+            _ => return Err(Malformed { what }),
+        })
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::codec::decode_all;
+    use crate::ids::Revision;
+    use crate::state_machine::txn::MAX_DEPTH;
+
+    fn round_trip(response: &CommandResponse) -> Result<CommandResponse, Malformed> {
+        let mut out = BytesMut::new();
+        response.encode_to(&mut out);
+        assert!(out.len() <= response.data_bytes(), "{response:?}");
+        decode_all(ByteReader::with_limits(out.freeze(), usize::MAX, MAX_DEPTH + 1), "response")
+    }
+
+    /// Checks the encoding of a response. The scripts call this for every entry.
+    pub(in crate::state_machine) fn check_encoding(response: &CommandResponse) {
+        let is_deferred = response.data_bytes() == usize::MAX;
+        assert_eq!(round_trip(response).ok().as_ref(), Some(response).filter(|_| !is_deferred));
+    }
+
+    #[test]
+    fn the_nesting_of_responses_is_limited() {
+        let revision = Revision::new(u64::MAX);
+        let txn = |responses| TxnCommandResponse { revision, succeeded: true, responses };
+        let nest = |inner| txn(vec![OpCommandResponse::Txn(inner)]);
+        let deepest = (0..MAX_DEPTH).fold(txn(Vec::new()), |inner, _| nest(inner));
+        let repeated = CommandResponse::Repeated(Box::new(CommandResponse::Txn(deepest.clone())));
+        check_encoding(&repeated);
+        round_trip(&CommandResponse::Repeated(Box::new(repeated))).unwrap_err();
+        round_trip(&CommandResponse::Txn(nest(deepest))).unwrap_err();
+    }
+}

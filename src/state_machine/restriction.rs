@@ -1,0 +1,114 @@
+//! Restrictions: conditions on a command that the state machine checks when it applies the command.
+//!
+//! A member checks the keys of a request before it proposes the command. The conditions here depend
+//! on the replicated state, which can change while the proposal is in flight. So they follow the
+//! command in its log entry:
+//!
+//! ```text
+//!   | header | command | attributes | lease keys | client stamp |
+//!                      '---- absent if there is no condition ---'
+//! ```
+//!
+//! They are checked after deduplication, so a repeat gets the first response even if a condition no
+//! longer holds. A command with several steps is checked once, before the first step.
+
+use std::collections::BTreeSet;
+
+use bytes::{Bytes, BytesMut};
+
+use super::MachineState;
+use super::command::Command;
+use super::command_response::Rejection;
+use super::lease::Lease;
+use super::unfinished::LOOKUP_COST;
+use crate::codec::{Encode, impl_encode};
+use crate::ids::Index;
+use crate::mvcc::RangeSet;
+
+/// The conditions under which a command is applied. The default has none.
+///
+/// Every value can be decoded from a log entry, because an entry that cannot halts all members.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Restriction {
+    /// The keys of attributes, each with the value that it must have, or `None` if it must not
+    /// exist.
+    pub attributes: Vec<(Bytes, Option<Bytes>)>,
+    /// If set, the command may use only leases whose keys are all in this set.
+    pub lease_keys: Option<RangeSet>,
+    /// The client for which a member has proposed the command.
+    pub client: Option<ClientStamp>,
+}
+
+impl_encode!(struct Restriction { attributes, lease_keys, client });
+
+/// Identifies a client and one of its writes (`client_origins.rs`).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientStamp {
+    /// The name under which the member has accepted the client, of 1 to 255 bytes.
+    pub name: Bytes,
+    /// Whether the client can use all leases. Otherwise it sees only those granted under its name.
+    pub owns_all_leases: bool,
+    /// The index of the entry that opened the origin.
+    pub origin: Index,
+    pub sequence: u64,
+    /// The lowest sequence that the client still waits for.
+    pub watermark: u64,
+}
+
+impl_encode!(struct ClientStamp { name, owns_all_leases, origin, sequence, watermark });
+
+impl Restriction {
+    pub fn is_empty(&self) -> bool {
+        self.attributes.is_empty() && self.lease_keys.is_none() && self.client.is_none()
+    }
+
+    /// Appends the restriction to a payload that ends with its command. An empty one adds nothing.
+    pub fn append_to(&self, payload: &mut BytesMut) {
+        if !self.is_empty() {
+            self.encode_to(payload);
+        }
+    }
+
+    /// Returns whether the lease exists for the sender of the command.
+    pub(super) fn sees(&self, lease: &Lease) -> bool {
+        self.client.as_ref().is_none_or(|it| it.owns_all_leases || lease.is_owned_by(&it.name))
+    }
+
+    /// Checks the attributes, and the leases in all branches. Adds the cost to `examined`.
+    pub(super) fn check(
+        &self,
+        command: &Command,
+        state: &MachineState,
+        examined: &mut usize,
+    ) -> Result<(), Rejection> {
+        *examined += self.attributes.len() * LOOKUP_COST;
+        if self.attributes.iter().any(|(key, value)| state.attributes.get(key) != value.as_ref()) {
+            return Err(Rejection::AttributeChanged);
+        }
+        if self.lease_keys.is_none() && self.client.as_ref().is_none_or(|it| it.owns_all_leases) {
+            return Ok(());
+        }
+        let mut used = BTreeSet::new();
+        command.for_each_lease(&mut |id| {
+            used.insert(id);
+        });
+        for id in used {
+            // The command itself finds out that a lease does not exist, if that matters.
+            let Some(lease) = state.leases.get(id) else { continue };
+            if !self.sees(lease) {
+                // The response to a renewal has a result for each lease.
+                if matches!(command, Command::Renew { .. }) {
+                    continue;
+                }
+                return Err(Rejection::LeaseNotFound(id));
+            }
+            let mut lookups = 1;
+            let is_allowed = lease.has_only_keys_in(self.lease_keys.as_ref(), &mut lookups);
+            *examined += lookups * LOOKUP_COST;
+            if !is_allowed {
+                return Err(Rejection::LeaseDenied(id));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,297 @@
+//! Every call outside its `Access`, through a restricted handle and through a client.
+
+use std::time::Duration;
+
+use quorate::watch::WatchUpdate;
+use quorate::{Access, Bytes, Compare, KeyRange, LeaseId, Op, Result, Revision, Session, Store};
+
+use super::cluster::{TIMEOUT, TestCluster, value};
+use super::via::{Via, test_both};
+
+test_both! {
+    every_call_outside_the_access_is_denied_and_has_no_effect,
+    calls_within_the_access_succeed,
+    a_lease_gives_no_access_to_other_keys,
+    a_nested_handle_never_has_more_access,
+    a_write_depends_on_an_attribute,
+}
+
+const TTL: Duration = Duration::from_secs(600);
+
+type Attempts = Vec<(&'static str, Result<()>)>;
+
+/// Blocks on each call, and returns its source text with its result.
+macro_rules! attempts {
+    ($($call:expr),+ $(,)?) => {
+        vec![$((stringify!($call), $call.timeout(TIMEOUT).wait().map(drop))),+]
+    };
+}
+
+fn prefix(prefix: &'static str) -> KeyRange {
+    KeyRange::prefix(prefix)
+}
+
+/// Opens a cluster with a key `k` and an item in a queue `q` under each prefix. Returns it with a
+/// handle that may read `r/`, write `w/`, do both with `rw/`, and do nothing with `no/`.
+fn open_restricted(via: Via) -> (TestCluster, Store) {
+    let cluster = TestCluster::open(1);
+    for prefix in ["no/", "r/", "rw/", "w/"] {
+        let store = cluster.store(0).scoped(prefix);
+        store.txn().then((Op::put("k", "secret"), store.queue("q").enqueue("secret"))).wait().unwrap();
+    }
+    let access = Access::none().read(prefix("r/")).write(prefix("w/")).read_write(prefix("rw/"));
+    let store = match via {
+        Via::Node => cluster.store(0).restricted(access),
+        Via::Client => cluster.connect(&[0], "worker", access),
+    };
+    (cluster, store)
+}
+
+#[track_caller]
+fn assert_denied(attempts: Attempts, context: &str) {
+    for (call, result) in attempts {
+        let Err(error) = result else { panic!("{call} has succeeded {context}") };
+        assert!(error.is_permission_denied() && !error.is_unknown(), "{call} {context}: {error:?}");
+        assert!(!format!("{error:?}").contains("secret"), "{call} {context}: {error:?}");
+    }
+}
+
+/// Returns the results of all calls that read the keys of the store's scope.
+fn reads(store: &Store, session: &Session) -> Attempts {
+    let nested = |op| Op::txn().then(Op::txn().or_else(op));
+    let mut attempts = attempts![
+        store.get("k"),
+        store.get("k").serializable(),
+        store.get("k").at(Revision::new(2)),
+        store.get("missing"),
+        store.range(..).count_only(),
+        store.range(..).keys_only(),
+        store.chunks(..),
+        store.put("k", "").prev_value(),
+        store.delete("k").prev_values(),
+        store.txn().when(Compare::value("k").equals("guess")),
+        store.txn().when(Compare::exists(..)).then(Op::put("k", "")),
+        store.txn().then(Op::get("k")),
+        store.txn().or_else(Op::range(..)),
+        store.txn().then(nested(Op::get("k"))),
+        store.txn().then(Op::txn().when(Compare::absent("k"))),
+        store.txn().or_else(Op::put("k", "").prev_value()),
+        store.txn().then(Op::txn().then(Op::delete(..).prev_values())),
+        store.transact(async |tx| tx.get("k").await),
+        store.transact(async |tx| tx.range(..).await),
+        store.transact(async |tx| Result::Ok(tx.mod_revision("k").await.is_ok())),
+        store.watch(..).list(),
+        store.cache(..),
+        store.queue("q").len(),
+        store.queue("q").is_empty(),
+        store.lock("l").contenders(),
+        store.rw_lock("l").contenders(),
+        store.semaphore("l", 2).contenders(),
+        store.election("e").contenders(),
+        store.election("e").leader(),
+        store.election("e").observe(),
+        store.barrier("b").pass(),
+    ];
+    attempts.extend([("watch", watch(store)), ("watch set", watch_in_set(store))]);
+    attempts.extend(reads_and_writes(store, session));
+    attempts
+}
+
+/// A client learns only from its member that it may not watch, so its watcher ends instead.
+fn watch(store: &Store) -> Result<()> {
+    store.watch(..).from_revision(Revision::new(1)).start()?.next_timeout(TIMEOUT)?;
+    Ok(())
+}
+
+fn watch_in_set(store: &Store) -> Result<()> {
+    let mut set = store.watch_set();
+    set.add(store.watch("k").from_revision(Revision::new(1)))?;
+    match set.next_timeout(TIMEOUT)? {
+        Some(WatchUpdate::Ended(_, end)) => Err(end.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the results of all calls that write the keys of the store's scope.
+fn writes(store: &Store, session: &Session) -> Attempts {
+    let nested = |op| Op::txn().then(Op::txn().or_else(op));
+    let mut attempts = attempts![
+        store.put("k", ""),
+        store.put("k", "").lease(session.lease()),
+        store.delete("k"),
+        store.delete("missing"),
+        store.delete(..),
+        store.txn().then(Op::put("k", "")),
+        store.txn().or_else(Op::delete("k")),
+        store.txn().then(nested(Op::put("k", ""))),
+        store.txn().or_else(store.queue("q").enqueue("")),
+        store.transact(async |tx| tx.put("k", "")),
+        store.transact(async |tx| tx.delete("k")),
+        store.transact(async |tx| tx.enqueue(store.queue("q").enqueue(""))),
+        store.queue("q").enqueue(""),
+        store.queue("q").enqueue("").session(session),
+        store.priority_queue("q").enqueue(1, ""),
+        store.barrier("b").hold(),
+        store.barrier("b").hold_with(session),
+        store.barrier("b").release(),
+    ];
+    attempts.extend(reads_and_writes(store, session));
+    attempts
+}
+
+fn reads_and_writes(store: &Store, session: &Session) -> Attempts {
+    attempts![
+        store.queue("q").dequeue(),
+        store.queue("q").try_dequeue(),
+        store.queue("q").claim(session),
+        store.queue("q").try_claim(session),
+        store.lock("l").acquire(session),
+        store.lock("l").try_acquire(session),
+        store.lock("l").acquire_with_lease(session.lease()),
+        store.rw_lock("l").read(session),
+        store.rw_lock("l").try_write(session),
+        store.semaphore("l", 2).acquire(session),
+        store.election("e").campaign(session, ""),
+        store.election("e").campaign_with_lease(session.lease(), ""),
+        store.double_barrier("d", 1).enter(session),
+    ]
+}
+
+fn maintenance(store: &Store) -> Attempts {
+    let attributes = store.attributes();
+    attempts![
+        store.compact(Revision::new(2)),
+        store.compact(Revision::new(2)).physical(),
+        store.hash(),
+        attributes.get("rw/k"),
+        attributes.list(""),
+        attributes.list_local(""),
+        attributes.put("rw/k", ""),
+        attributes.delete("rw/k"),
+        store.txn().when(Compare::attribute("rw/k", "guess")),
+        store.txn().or_else(Op::txn().when(Compare::no_attribute("rw/k"))),
+    ]
+}
+
+fn every_call_outside_the_access_is_denied_and_has_no_effect(via: Via) {
+    let (cluster, store) = open_restricted(via);
+    let session = store.session(TTL).wait().unwrap();
+    let guard = store.lock("rw/l").acquire(&session).wait().unwrap();
+    let claimed = store.queue("rw/q").claim(&session).wait().unwrap();
+    let before = cluster.store(0).range(..).wait().unwrap();
+    for scope in ["no/", "w/"] {
+        assert_denied(reads(&store.scoped(scope), &session), scope);
+    }
+    for scope in ["no/", "r/"] {
+        assert_denied(writes(&store.scoped(scope), &session), scope);
+    }
+    assert_denied(maintenance(&store), "");
+    let partly = attempts![
+        store.range(..),
+        store.range("r/".."rw0"),
+        store.chunks("rw/"..),
+        store.cache("rw/"..),
+        store.delete("rw/".."w0"),
+        store.txn().then((Op::put("rw/k", ""), Op::put("no/k", ""))),
+        store.txn().then(Op::put("rw/k", "")).or_else(Op::get("no/k")),
+        guard.txn().then(Op::put("no/k", "")),
+        guard.transact(async |tx| tx.get("no/k").await),
+        claimed.ack().then(Op::put("no/k", "")),
+    ];
+    assert_denied(partly, "");
+    // The failed acknowledgement releases its claim.
+    let after = cluster.store(0).range(..).wait().unwrap();
+    assert!(after.kvs.iter().all(|kv| before.kvs.contains(kv)), "{after:?}");
+    assert!(after.count + 1 >= before.count, "{after:?}");
+    assert!(after.header.revision <= before.header.revision.next(), "a key has changed");
+    assert!(cluster.store(0).attributes().list("").wait().unwrap().is_empty());
+}
+
+fn calls_within_the_access_succeed(via: Via) {
+    let (_cluster, store) = open_restricted(via);
+    let session = store.session(TTL).wait().unwrap();
+    let allowed = attempts![
+        store.get("r/k"),
+        store.cache(prefix("r/")),
+        store.put("w/k", "").lease(session.lease()),
+        store.queue("w/q").enqueue(""),
+        store.txn().when(Compare::exists("r/k")).then(Op::delete("w/k")).or_else(Op::get("rw/k")),
+        store.transact(async |tx| tx.get("r/k").await.and_then(|_| tx.put("rw/k", ""))),
+        store.queue("rw/q").dequeue(),
+        store.scoped("rw/").lock("l").acquire(&session),
+        store.election("rw/e").campaign(&session, ""),
+        store.keep_alive(session.lease()),
+        session.clone().close(),
+    ];
+    for (call, result) in allowed {
+        assert!(result.is_ok(), "{call}: {result:?}");
+    }
+}
+
+fn a_lease_gives_no_access_to_other_keys(via: Via) {
+    let (cluster, store) = open_restricted(via);
+    let (whole, foreign) = (cluster.store(0), LeaseId::new(7));
+    whole.grant(TTL).id(foreign).wait().unwrap();
+    whole.put("no/secret", "").lease(foreign).wait().unwrap();
+    let put = || Op::put("rw/k", "").lease(foreign);
+    let attempts = attempts![
+        store.revoke(foreign),
+        store.keep_alive(foreign),
+        store.session(TTL).lease(foreign),
+        store.put("rw/k", "").lease(foreign),
+        store.txn().then(put()),
+        store.txn().or_else(Op::txn().then(put())),
+        store.transact(async |tx| tx.put_leased("rw/k", "", foreign)),
+        store.queue("rw/q").enqueue("").lease(foreign),
+        store.lock("rw/l").acquire_with_lease(foreign),
+    ];
+    let keys = store.time_to_live(foreign).keys().wait();
+    if via == Via::Node {
+        assert_denied(attempts, "");
+        assert_denied(vec![("time_to_live", keys.map(drop))], "");
+    } else {
+        // The leases of other names are invisible to a client.
+        for (call, result) in attempts {
+            assert!(result.is_err_and(|error| error.is_lease_not_found()), "{call}");
+        }
+        assert!(keys.is_ok_and(|state| state.granted.is_none() && state.keys.is_empty()));
+    }
+    assert!(store.leases().wait().unwrap().leases.is_empty());
+    assert!(value(&whole, "no/secret").is_some());
+
+    // Another handle attaches a key to a lease of the restricted one.
+    let own = store.grant(TTL).wait().unwrap().id;
+    assert_eq!(store.leases().wait().unwrap().leases, [own]);
+    whole.put("no/secret", "").lease(own).wait().unwrap();
+    assert_denied(attempts![store.time_to_live(own).keys()], "");
+}
+
+fn a_nested_handle_never_has_more_access(via: Via) {
+    let (_cluster, store) = open_restricted(via);
+    let session = store.session(TTL).wait().unwrap();
+    let widened = store.restricted(Access::all());
+    assert_denied(maintenance(&widened), "widened");
+    let widened = store.scoped("no/").restricted(Access::all());
+    assert_denied(reads(&widened, &session), "widened");
+    assert_denied(writes(&widened, &session), "widened");
+    let narrowed = store.scoped("rw/").restricted(Access::none().read(prefix("in/")));
+    narrowed.scoped("in/").range(..).wait().unwrap();
+    assert_denied(reads(&narrowed, &session), "narrowed");
+    assert_denied(writes(&narrowed.scoped("in/"), &session), "narrowed");
+    let mixed = attempts![narrowed.txn().then(store.put("rw/k", ""))];
+    assert_denied(mixed, "with the operation of a wider handle");
+    // A condition would reveal the value of an attribute.
+    let guessing = store.restricted(Access::all().only_while("a", None));
+    assert_denied(attempts![guessing.put("rw/k", "")], "");
+}
+
+fn a_write_depends_on_an_attribute(via: Via) {
+    let cluster = via.open(1);
+    let store = cluster.store(0);
+    store.attributes().put("roles", "1").wait().unwrap();
+    let restricted = store.restricted(Access::all().only_while("roles", Some(Bytes::from("1"))));
+    restricted.put("k", "old").wait().unwrap();
+    store.attributes().put("roles", "2").wait().unwrap();
+    assert!(restricted.put("k", "new").wait().unwrap_err().is_conflict());
+    assert_eq!(value(&restricted, "k").unwrap(), b"old");
+}

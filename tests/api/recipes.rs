@@ -1,0 +1,193 @@
+//! Leases, sessions, and every call of locks, elections, barriers and queues.
+
+use std::time::{Duration, Instant};
+
+use quorate::election::Observed;
+use quorate::{Call, KeyRange, LeaseId, Op, Store};
+use tokio::task::JoinHandle;
+
+use super::cluster::{TIMEOUT, value};
+use super::via::{Via, test_both};
+
+test_both! {
+    async:
+    a_lease_is_granted_renewed_listed_and_revoked,
+    a_session_is_orphaned_adopted_and_closed,
+    a_session_outlives_its_ttl_and_ends_with_its_lease,
+    a_guard_notices_that_its_key_is_deleted,
+    readers_share_a_lock_and_permits_are_counted,
+    a_leader_is_observed_outranked_and_resigns,
+    barriers_block_until_they_are_released_or_full,
+    items_are_claimed_released_and_acknowledged,
+    a_waiting_consumer_receives_the_item_of_an_ended_session,
+}
+
+const TTL: Duration = Duration::from_secs(60);
+
+/// Runs a call in the background, and waits until it has created its key.
+async fn enter<T: Send + 'static>(store: &Store, call: Call<T>) -> JoinHandle<quorate::Result<T>> {
+    let mut keys = store.watch(..).list().await.unwrap().watcher;
+    let task = tokio::spawn(call.timeout(TIMEOUT));
+    tokio::time::timeout(TIMEOUT, keys.next()).await.unwrap();
+    task
+}
+
+async fn a_lease_is_granted_renewed_listed_and_revoked(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
+    let (store, id) = (cluster.store(0), LeaseId::new(7));
+    assert_eq!(store.grant(TTL).id(id).await?.ttl, TTL);
+    assert!(store.grant(TTL).id(id).await.unwrap_err().is_lease_exists());
+    store.put("k", "v").lease(id).await?;
+    assert_eq!(store.keep_alive(id).await?.ttl, TTL);
+    let state = store.time_to_live(id).keys().await?;
+    assert_eq!((state.granted, state.keys), (Some(TTL), vec!["k".into()]));
+    // The lease of a client's origin is hidden.
+    assert_eq!(store.leases().await?.leases, [id]);
+    let scoped = store.scoped("s/");
+    assert!(scoped.leases().await?.leases.is_empty());
+    assert!(scoped.keep_alive(id).await.unwrap_err().is_lease_not_found());
+    store.revoke(id).await?;
+    assert_eq!(value(&store, "k"), None);
+    assert!(store.put("k", "v").lease(id).await.unwrap_err().is_lease_not_found());
+    Ok(())
+}
+
+async fn a_session_is_orphaned_adopted_and_closed(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(3);
+    let (here, there) = (cluster.store(0), cluster.store(1));
+    let begun = Instant::now();
+    let session = here.session(TTL).await?;
+    assert!(session.ttl() == TTL && session.remaining() <= TTL);
+    assert!((begun + TTL / 2..Instant::now() + TTL).contains(&session.valid_until()));
+    let lease = session.lease();
+    here.put("k", "v").lease(lease).await?;
+    session.orphan();
+    let adopted = there.session(TTL).lease(lease).await?;
+    assert!(value(&there, "k").is_some());
+    adopted.close().await?;
+    assert_eq!(value(&here, "k"), None);
+    assert!(here.session(TTL).lease(lease).await.unwrap_err().is_lease_not_found());
+    Ok(())
+}
+
+async fn a_session_outlives_its_ttl_and_ends_with_its_lease(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
+    let store = cluster.store(0);
+    let session = store.session(Duration::from_secs(2)).await?;
+    assert!(tokio::time::timeout(session.ttl(), session.lost()).await.is_err());
+    cluster.node(0).store().revoke(session.lease()).await?;
+    tokio::time::timeout(TIMEOUT, session.lost()).await?;
+    assert!(store.lock("l").acquire(&session).await.unwrap_err().is_lost());
+    Ok(())
+}
+
+async fn a_guard_notices_that_its_key_is_deleted(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(3);
+    let store = cluster.store(0);
+    let session = store.session(TTL).await?;
+    let guard = store.lock("l").try_acquire(&session).await?.unwrap();
+    assert!(!guard.is_lost() && guard.valid_until() > Instant::now());
+    cluster.store(1).delete(guard.key().clone()).await?;
+    tokio::time::timeout(TIMEOUT, guard.lost()).await?;
+    assert!(guard.is_lost() && guard.valid_until() <= Instant::now() && !session.is_lost());
+    assert!(!guard.release().await?);
+    Ok(())
+}
+
+async fn readers_share_a_lock_and_permits_are_counted(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
+    let store = cluster.store(0);
+    let (session, lock) = (store.session(TTL).await?, store.rw_lock("rw"));
+    let readers = [lock.read(&session).await?, lock.try_read(&session).await?.unwrap()];
+    let writer = enter(&store, lock.write(&session)).await;
+    assert!(lock.try_read(&session).await?.is_none() && !writer.is_finished());
+    drop(readers);
+    let writer = writer.await??;
+    assert!(lock.try_write(&session).await?.is_none() && writer.release().await?);
+
+    let semaphore = store.scoped("other/").semaphore("s", 2);
+    let (first, _second) = (semaphore.acquire(&session).await?, semaphore.acquire(&session).await?);
+    let third = enter(&store.scoped("other/"), semaphore.acquire(&session)).await;
+    assert!(semaphore.try_acquire(&session).await?.is_none() && !third.is_finished());
+    let token = first.token();
+    assert!(first.release().await? && third.await??.token() > token);
+    Ok(())
+}
+
+async fn a_leader_is_observed_outranked_and_resigns(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(3);
+    let [a, b, c] = [0, 1, 2].map(|member| cluster.store(member));
+    let (at_a, at_b) = (a.session(TTL).await?, b.session(TTL).await?);
+    let mut observer = c.election("e").observe().await?;
+    let mut next_value = async || loop {
+        let next = tokio::time::timeout(TIMEOUT, observer.next()).await;
+        if let Observed::Elected(leader) = next.unwrap().unwrap().unwrap() {
+            return leader.value;
+        }
+    };
+    let first = a.election("e").campaign(&at_a, "a").await?;
+    assert_eq!(next_value().await, "a");
+    first.proclaim("a2").await?;
+    assert_eq!(next_value().await, "a2");
+    let second = tokio::spawn(b.election("e").priority(1).campaign(&at_b, "b"));
+    tokio::time::timeout(TIMEOUT, first.outranked()).await?;
+    assert!(first.resign().await?);
+    let second = second.await??;
+    assert_eq!(next_value().await, "b");
+    assert_eq!(c.election("e").leader().await?.unwrap().token, second.token());
+    let lead = a.election("other").lead_blocking(TTL, "a", |lead| lead.txn().wait());
+    assert!(lead?.succeeded());
+    Ok(())
+}
+
+async fn barriers_block_until_they_are_released_or_full(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(3);
+    let (a, b) = (cluster.store(0), cluster.store(1));
+    let (at_a, at_b) = (a.session(TTL).await?, b.session(TTL).await?);
+    assert!(a.barrier("b").hold().await? && !b.barrier("b").hold_with(&at_b).await?);
+    let short = Duration::from_millis(20);
+    assert!(b.barrier("b").pass().timeout(short).await.unwrap_err().is_timeout());
+    let passed = tokio::spawn(b.barrier("b").pass().timeout(TIMEOUT));
+    assert!(a.barrier("b").release().await?);
+    passed.await??;
+
+    let first = enter(&a, a.double_barrier("d", 2).enter(&at_a)).await;
+    assert!(!first.is_finished());
+    let second = b.double_barrier("d", 2).enter(&at_b).timeout(TIMEOUT).await?;
+    let first = first.await??;
+    tokio::try_join!(first.leave().timeout(TIMEOUT), second.leave().timeout(TIMEOUT))?;
+    assert_eq!(a.range(KeyRange::prefix("d/")).await?.count, 0);
+    Ok(())
+}
+
+async fn items_are_claimed_released_and_acknowledged(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(1);
+    let store = cluster.store(0).scoped("s/");
+    let (session, queue) = (store.session(TTL).await?, store.priority_queue("q"));
+    queue.enqueue(5, "later").await?;
+    queue.enqueue(1, "urgent").await?;
+    let claimed = queue.claim(&session).await?;
+    assert_eq!((claimed.value_str()?, claimed.item().priority), ("urgent", 1));
+    assert_eq!(queue.try_dequeue().await?.unwrap().value, "later");
+    assert!(queue.try_claim(&session).await?.is_none() && claimed.release().await?);
+    let claimed = queue.try_claim(&session).await?.unwrap();
+    claimed.ack().then(Op::put("done", "urgent")).await?;
+    assert!(queue.is_empty().await? && value(&store, "done").is_some());
+    Ok(())
+}
+
+async fn a_waiting_consumer_receives_the_item_of_an_ended_session(via: Via) -> anyhow::Result<()> {
+    let cluster = via.open(3);
+    let (a, b) = (cluster.store(0), cluster.store(1));
+    let session = a.session(TTL).await?;
+    let claim = tokio::spawn(a.queue("q").claim(&session).timeout(TIMEOUT));
+    b.queue("q").enqueue("job").await?;
+    let claimed = claim.await??;
+    let short = Duration::from_millis(20);
+    assert!(b.queue("q").dequeue().timeout(short).await.unwrap_err().is_timeout());
+    let waiting = tokio::spawn(b.queue("q").dequeue().timeout(TIMEOUT));
+    b.revoke(session.lease()).await?;
+    assert_eq!(waiting.await??.value, "job");
+    assert!(claimed.ack().await.unwrap_err().is_lost());
+    Ok(())
+}

@@ -168,7 +168,7 @@ impl Access {
             Command::Unclaim(unclaim) => self.check_write(&directory(&unclaim.queue), true),
             Command::Grant { .. } | Command::Revoke { .. } | Command::Renew { .. } => Ok(()),
             Command::Compact { .. } => self.check_maintenance("compact the store"),
-            Command::SetAttribute { .. } => self.check_maintenance("write attributes"),
+            Command::SetAttributes(_) => self.check_maintenance("write attributes"),
             Command::Announce { .. }
             | Command::ChangeMembers(_)
             | Command::FinishChange { .. }

@@ -1,5 +1,7 @@
 //! The public calls that read and write attributes.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::call::{Call, CallContext};
@@ -8,7 +10,7 @@ use crate::api::Store;
 use crate::backend::{Lookup, Request};
 use crate::error::Result;
 use crate::mvcc::{IntoBytes, KeyRange};
-use crate::state_machine::{Command, CommandResponse, check_attribute};
+use crate::state_machine::{AttributeChanges, Command, CommandResponse, check_attribute_changes};
 
 /// A handle to the attributes: replicated data of the application that is not part of the keys.
 ///
@@ -72,13 +74,37 @@ impl Attributes {
     /// Writes an attribute. The revision of the store does not change.
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Call<()> {
         let (key, value) = (key.into_bytes(), value.into_bytes());
-        Call::new(&self.store, async move |context| set(&context, key, Some(value)).await.map(drop))
+        Call::new(&self.store, async move |context| {
+            set(&context, vec![(key, Some(value))]).await.map(drop)
+        })
     }
 
     /// Deletes an attribute, and returns whether it existed.
     pub fn delete(&self, key: impl IntoBytes) -> Call<bool> {
         let key = key.into_bytes();
-        Call::new(&self.store, async move |context| set(&context, key, None).await)
+        Call::new(&self.store, async move |context| set(&context, vec![(key, None)]).await)
+    }
+
+    /// Writes several attributes at once, and deletes those without a value.
+    ///
+    /// Either all changes are applied or none. The last change of a key counts. A write has up to
+    /// 65,536 changes, within [`max_request_bytes`](crate::Config::max_request_bytes). With
+    /// [`Access::only_while`](crate::Access::only_while), it is a compare-and-set.
+    ///
+    /// ```no_run
+    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// let at_version_1 = quorate::Access::all().only_while("version", Some("1".into()));
+    /// let changes = [("version", Some("2")), ("old setting", None)];
+    /// store.restricted(at_version_1).attributes().write(changes).await
+    /// # }
+    /// ```
+    pub fn write<K: IntoBytes, V: IntoBytes>(
+        &self,
+        changes: impl IntoIterator<Item = (K, Option<V>)>,
+    ) -> Call<()> {
+        let convert = |(key, value): (K, Option<V>)| (key.into_bytes(), value.map(V::into_bytes));
+        let changes = changes.into_iter().map(convert).collect();
+        Call::new(&self.store, async move |context| set(&context, changes).await.map(drop))
     }
 }
 
@@ -97,11 +123,22 @@ async fn list_local(context: &CallContext, range: KeyRange) -> Result<Vec<(Bytes
     Ok(found.into_iter().map(|(key, value)| (scope.strip_key(&key), value)).collect())
 }
 
-/// Writes or deletes an attribute, and returns whether it existed.
-async fn set(context: &CallContext, key: Bytes, value: Option<Bytes>) -> Result<bool> {
-    let key = context.store.scope().full_key(key)?;
-    check_attribute(&key, value.as_deref().unwrap_or_default())?;
-    match context.write(&Command::SetAttribute { key, value }).await? {
+/// Waits until the attributes of a node have a higher version than `after`.
+pub(crate) fn attributes_changed(store: &Store, after: u64) -> Call<()> {
+    let changed = Call::new(store, async move |context| {
+        context.store.start(Request::AttributesChanged(after), Duration::MAX)?.await.map(drop)
+    });
+    changed.waits_until("the attributes changed")
+}
+
+/// Writes and deletes attributes, and returns whether one of them existed.
+async fn set(context: &CallContext, changes: Vec<(Bytes, Option<Bytes>)>) -> Result<bool> {
+    let mut full = AttributeChanges::new();
+    for (key, value) in changes {
+        full.insert(context.store.scope().full_key(key)?, value);
+    }
+    check_attribute_changes(&full)?;
+    match context.write(&Command::SetAttributes(full)).await? {
         CommandResponse::AttributeSet { existed } => Ok(existed),
         other => Err(write_error("change of an attribute", other)),
     }

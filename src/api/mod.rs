@@ -61,6 +61,7 @@ pub use access::Access;
 // `coordination/` sees the data types only through this module.
 pub(crate) use crate::mvcc::{Event, IntoBytes, KeyRange, KeyValue, Order, SortBy, decode_text};
 pub use attributes::Attributes;
+pub(crate) use attributes::attributes_changed;
 pub(crate) use cache::await_revision;
 pub use cache::{Cache, CacheBuilder, CacheChange, CacheQuery};
 pub(crate) use call::block_on;

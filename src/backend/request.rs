@@ -45,6 +45,8 @@ pub enum Request {
     /// The response is sent when the version of the members is higher than this one. Dropping the
     /// receiver cancels the request.
     MembersChanged(Index),
+    /// Like `MembersChanged`, for the version of the attributes on this node.
+    AttributesChanged(u64),
     /// Transfers leadership to another member.
     Transfer(NodeId),
     /// Founds a cluster, which is empty or has the data of a backup.

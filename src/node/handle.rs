@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::call::FromResponse;
-use crate::api::{Call, Members, Store, changed_member, found, transfer_leader, wait_ready};
+use crate::api::{
+    Call, Members, Store, attributes_changed, changed_member, found, transfer_leader, wait_ready,
+};
 use crate::application_code::panic_text;
 use crate::backend::{Backend, Request, Submission, SubmitMode};
 use crate::config::Config;
@@ -179,6 +181,33 @@ impl Node {
     /// queue.
     pub fn client_server(&self) -> ClientServer {
         ClientServer::new(Arc::clone(&self.shared) as Arc<dyn Backend>)
+    }
+
+    /// Returns a number that increases when the [attributes](Store::attributes) change here.
+    ///
+    /// It increases before a read or a watcher sees a revision that follows the change, and costs
+    /// one atomic load. So a copy of the attributes that was listed after this call is valid for
+    /// all data that was read while the number stayed the same. The number can also increase
+    /// without a change, and means nothing to other nodes.
+    ///
+    /// ```no_run
+    /// # async fn example(node: quorate::Node) -> quorate::Result<()> {
+    /// loop {
+    ///     let version = node.attributes_version();
+    ///     println!("{:?}", node.store().attributes().list_local("").await?);
+    ///     node.attributes_changed(version).await?;
+    /// }
+    /// # }
+    /// ```
+    pub fn attributes_version(&self) -> u64 {
+        self.shared.attributes_version.get()
+    }
+
+    /// Waits until [`attributes_version`](Self::attributes_version) is higher than `version`.
+    ///
+    /// The call has no timeout unless you set one. It fails if the node stops or is overloaded.
+    pub fn attributes_changed(&self, version: u64) -> Call<()> {
+        attributes_changed(&self.store(), version)
     }
 
     /// Transfers leadership to another member.

@@ -19,6 +19,7 @@ use crate::node::driver::{self, Driver, MAX_SNAPSHOT_JOBS, Mailbox, stuck_worker
 use crate::replication::Replica;
 use crate::replication::io::Output;
 use crate::replication::members::SecretSeed;
+use crate::state_machine::AttributesVersion;
 use crate::state_machine::MAX_CHANGES;
 use crate::storage::SnapshotStore;
 use crate::storage::vfs::absolute;
@@ -67,6 +68,7 @@ pub(super) struct NodeShared {
     /// Held while a backup is written, because all backups use the same temporary file name.
     pub(super) backup_lock: Mutex<()>,
     pub(super) reader: MvccReader,
+    pub(super) attributes_version: AttributesVersion,
     pub(super) watch_hub: Arc<WatchHub>,
     pub(super) lease_releases: Arc<LeaseReleases>,
     /// The reason why the node has halted. It is set at most once.
@@ -171,6 +173,7 @@ impl NodeShared {
                 messages: Vec::new(),
             }),
             reader: replica.reader(),
+            attributes_version: replica.machine().attributes_version().clone(),
             watch_hub: Arc::clone(replica.watch_hub()),
             lease_releases: replica.lease_releases(),
             term: AtomicU64::new(replica.term().get()),

@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
@@ -25,6 +27,12 @@ pub(super) const MAX_ATTRIBUTES_BYTES: usize = 4 << 20;
 
 /// What an attribute counts in addition to its key and its value.
 const OVERHEAD_BYTES: usize = 64;
+
+/// The maximum number of changes in one command. No more attributes can exist.
+const MAX_CHANGED_ATTRIBUTES: usize = MAX_ATTRIBUTES_BYTES / OVERHEAD_BYTES;
+
+/// The new values of attributes. `None` deletes one.
+pub type AttributeChanges = BTreeMap<Bytes, Option<Bytes>>;
 
 /// The attributes, in the order of their keys.
 #[derive(Debug, Default)]
@@ -47,21 +55,28 @@ impl Encode for AttributeTable {
 }
 
 impl AttributeTable {
-    /// Writes an attribute, or deletes it if there is no value.
-    pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> CommandResponse {
-        let replaced = self.by_key.get(key).map_or(0, |old| size_of_attribute(key, old));
-        let Some(value) = value else {
-            self.bytes -= replaced;
-            return CommandResponse::AttributeSet { existed: self.by_key.remove(key).is_some() };
-        };
-        let bytes = self.bytes - replaced + size_of_attribute(key, value);
+    /// Makes all changes, or none if the result would be too large.
+    pub(super) fn apply(&mut self, changes: &AttributeChanges) -> CommandResponse {
+        let (mut bytes, mut existed) = (self.bytes, false);
+        for (key, value) in changes {
+            let old = self.by_key.get(key);
+            existed |= old.is_some();
+            bytes -= old.map_or(0, |old| size_of_attribute(key, old));
+            bytes += value.as_ref().map_or(0, |value| size_of_attribute(key, value));
+        }
         if bytes > MAX_ATTRIBUTES_BYTES {
             return CommandResponse::Rejected(Rejection::AttributesFull(bytes));
         }
         self.bytes = bytes;
-        // Copies, because a slice would keep the whole message that contained the command.
-        let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
-        CommandResponse::AttributeSet { existed: self.by_key.insert(key, value).is_some() }
+        for (key, value) in changes {
+            // Copies, because a slice would keep the whole message that contained the command.
+            let copy = Bytes::copy_from_slice;
+            match value {
+                Some(value) => self.by_key.insert(copy(key), copy(value)),
+                None => self.by_key.remove(key),
+            };
+        }
+        CommandResponse::AttributeSet { existed }
     }
 
     /// Returns the keys and values of the attributes in a range.
@@ -90,12 +105,40 @@ impl AttributeTable {
     }
 }
 
+/// Counts the changes of the attributes on this node, for readers on other threads.
+///
+/// It is not replicated. It increases before any later revision is published.
+#[derive(Clone, Debug, Default)]
+pub struct AttributesVersion(Arc<AtomicU64>);
+
+impl AttributesVersion {
+    pub(super) fn increase(&self) {
+        self.0.fetch_add(1, Ordering::Release);
+    }
+
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Acquire)
+    }
+}
+
 fn size_of_attribute(key: &[u8], value: &[u8]) -> usize {
     OVERHEAD_BYTES + key.len() + value.len()
 }
 
-/// Checks the lengths of the key and the value of an attribute.
-pub fn check_attribute(key: &Bytes, value: &[u8]) -> Result<()> {
+/// Checks the number of the changes, and the lengths of their keys and values.
+pub fn check_attribute_changes(changes: &AttributeChanges) -> Result<()> {
+    if changes.len() > MAX_CHANGED_ATTRIBUTES {
+        let count = changes.len();
+        let text =
+            format!("too many attributes in one write: {count} (limit {MAX_CHANGED_ATTRIBUTES})");
+        return Err(Error::new(ErrorKind::TooLarge, text));
+    }
+    changes
+        .iter()
+        .try_for_each(|(key, value)| check_attribute(key, value.as_deref().unwrap_or(&[])))
+}
+
+fn check_attribute(key: &Bytes, value: &[u8]) -> Result<()> {
     KeyRange::key(key.clone()).check()?;
     let lengths = [("key", key.len(), MAX_KEY_BYTES), ("value", value.len(), MAX_VALUE_BYTES)];
     match lengths.into_iter().find(|(_, len, limit)| len > limit) {
@@ -105,5 +148,20 @@ pub fn check_attribute(key: &Bytes, value: &[u8]) -> Result<()> {
             Err(Error::new(ErrorKind::TooLarge, text))
         }
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::state_machine::{Genesis, StateMachine};
+
+    #[test]
+    fn a_snapshot_increases_the_version_that_readers_have() {
+        let mut machine = StateMachine::new(Genesis::default());
+        let version = machine.attributes_version().clone();
+        for expected in 1..=2 {
+            machine.replace(StateMachine::new(Genesis::default()));
+            assert_eq!(version.get(), expected);
+        }
     }
 }

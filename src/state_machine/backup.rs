@@ -9,7 +9,7 @@ use super::attributes::MAX_ATTRIBUTES_BYTES;
 use super::lease::{Lease, LeaseTable, MAX_TTL_MS};
 use super::state_snapshot::encode_head;
 use super::{
-    AttributeTable, CommandResponse, Genesis, MachineState, StateMachine, check_attribute,
+    AttributeTable, CommandResponse, Genesis, MachineState, StateMachine, check_attribute_changes,
 };
 use crate::entry::SnapshotMetadata;
 use crate::error::{Error, ErrorKind, Result};
@@ -86,12 +86,12 @@ impl BackupHead {
 
     fn attribute_table(&self) -> Result<AttributeTable> {
         let mut table = AttributeTable::default();
-        for (key, value) in &self.attributes {
-            check_attribute(key, value)?;
-            if let CommandResponse::Rejected(_) = table.set(key, Some(value)) {
-                let text = format!("the attributes exceed {MAX_ATTRIBUTES_BYTES} bytes");
-                return Err(Error::new(ErrorKind::TooLarge, text));
-            }
+        let changes = self.attributes.iter().map(|(key, value)| (key.clone(), Some(value.clone())));
+        let changes = changes.collect();
+        check_attribute_changes(&changes)?;
+        if let CommandResponse::Rejected(_) = table.apply(&changes) {
+            let text = format!("the attributes exceed {MAX_ATTRIBUTES_BYTES} bytes");
+            return Err(Error::new(ErrorKind::TooLarge, text));
         }
         Ok(table)
     }

@@ -16,7 +16,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::attributes::check_attribute;
+use super::attributes::{AttributeChanges, check_attribute_changes};
 use super::command_response::CommandResponse;
 use super::lease::MAX_TTL_MS;
 use super::member::{MemberChange, MemberRejection};
@@ -105,11 +105,8 @@ pub enum Command {
     /// Carries out the next step of the unfinished command (`unfinished.rs`). Only the leader
     /// proposes it, directly to its own log.
     Continue,
-    /// Writes an attribute, or deletes it if there is no value (`attributes.rs`).
-    SetAttribute {
-        key: Bytes,
-        value: Option<Bytes>,
-    },
+    /// Writes and deletes attributes, all or none (`attributes.rs`).
+    SetAttributes(AttributeChanges),
     /// Opens an origin for a client (`client_origins.rs`). A member proposes it as its own write.
     OpenOrigin {
         /// The name of the client, of 1 to 255 bytes.
@@ -136,7 +133,7 @@ impl_encode!(enum Command {
     13: Continue,
     15: ChangeMembers(change),
     16: FinishChange { requested_at, refusal, secret },
-    17: SetAttribute { key, value },
+    17: SetAttributes(changes),
     18: OpenOrigin { name },
 });
 
@@ -220,9 +217,7 @@ impl Command {
             | Self::Unclaim(UnclaimCommand { queue, .. }) => !queue.is_empty(),
             Self::Announce { address, version } => fits(version, address.as_deref().unwrap_or("")),
             Self::ChangeMembers(change) => change.is_valid(),
-            Self::SetAttribute { key, value } => {
-                return check_attribute(key, value.as_deref().unwrap_or_default());
-            }
+            Self::SetAttributes(changes) => return check_attribute_changes(changes),
             Self::Grant { ttl, .. } => (1..=MAX_TTL_MS).contains(ttl),
             Self::Renew { leases, .. } => leases.len() <= MAX_RENEWALS,
             Self::Compact { .. }
@@ -248,7 +243,7 @@ impl Command {
             | Self::Unclaim(_)
             | Self::Compact { .. }
             | Self::Revoke { .. }
-            | Self::SetAttribute { .. } => true,
+            | Self::SetAttributes(_) => true,
             Self::Announce { .. }
             | Self::ChangeMembers(_)
             | Self::FinishChange { .. }
@@ -306,7 +301,7 @@ impl Command {
             | Self::Grant { .. }
             | Self::Tick { .. }
             | Self::Continue
-            | Self::SetAttribute { .. }
+            | Self::SetAttributes(_)
             | Self::OpenOrigin { .. } => {}
         }
     }

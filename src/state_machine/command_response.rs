@@ -43,7 +43,7 @@ pub enum CommandResponse {
         revision: Revision,
     },
     Announced,
-    /// An attribute was written or deleted.
+    /// Attributes were written or deleted.
     AttributeSet {
         existed: bool,
     },

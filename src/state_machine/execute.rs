@@ -120,7 +120,10 @@ impl StateMachine {
             Command::Tick { .. } | Command::Continue | Command::FinishChange { .. } => {
                 unreachable!("the callers handle these commands")
             }
-            Command::SetAttribute { key, value } => Ok(attributes.set(&key, value.as_deref())),
+            Command::SetAttributes(changes) => {
+                self.attributes_version.increase();
+                Ok(attributes.apply(&changes))
+            }
             Command::Compact { revision } => self.compact(revision),
             Command::Announce { address, version } => {
                 let Origin { node, boot, .. } = *origin;

@@ -85,7 +85,9 @@ mod unfinished;
 
 use std::fmt;
 
-pub use attributes::{AttributeTable, check_attribute};
+pub use attributes::{
+    AttributeChanges, AttributeTable, AttributesVersion, check_attribute_changes,
+};
 pub use backup::{BackupHead, BackupLease, BackupVersion};
 #[cfg(any(test, feature = "internals"))]
 pub use client_origins::MAX_ORIGINS;
@@ -148,6 +150,7 @@ pub struct StateMachine {
     discarded: Vec<KeyValue>,
     /// The number of keys that the last entry has examined on this member.
     examined: usize,
+    attributes_version: AttributesVersion,
 }
 
 /// The replicated state except the store.
@@ -210,6 +213,7 @@ impl StateMachine {
             max_changes: MAX_CHANGES,
             discarded: Vec::new(),
             examined: 0,
+            attributes_version: AttributesVersion::default(),
         }
     }
 
@@ -318,6 +322,7 @@ impl StateMachine {
     /// Existing readers stay valid. Each read sees the old state or the new one, never a mix.
     /// Freeing the old state takes time, so drop it on a thread that no caller waits for.
     pub fn replace(&mut self, other: Self) -> Self {
+        self.attributes_version.increase();
         let state = std::mem::replace(&mut self.state, other.state);
         Self {
             unfinished: std::mem::replace(&mut self.unfinished, other.unfinished),
@@ -349,6 +354,10 @@ impl StateMachine {
 
     pub fn attributes(&self) -> &AttributeTable {
         &self.state.attributes
+    }
+
+    pub fn attributes_version(&self) -> &AttributesVersion {
+        &self.attributes_version
     }
 
     /// Returns the index of the entry with the latest step of the unfinished command.

@@ -1,5 +1,7 @@
 //! Attributes, and what else a service needs to describe its member to remote clients.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate::watch::WatchUpdate;
 use quorate::{Compare, KeyRange, Op, WatchId};
@@ -11,6 +13,7 @@ use super::via::{Via, test_both};
 test_both! {
     dm_19_attributes_are_replicated_apart_from_the_keys,
     dm_20_attributes_have_limits,
+    dm_19_a_write_of_several_attributes_is_atomic,
     txn_21_a_transaction_depends_on_attributes,
     the_status_shows_the_quota_and_attributes_work_there,
     wat_40_a_watcher_of_a_set_has_the_revision_of_its_creation,
@@ -76,6 +79,47 @@ fn dm_20_attributes_have_limits(via: Via) {
     attributes.put("63", &largest[..]).wait().unwrap();
 }
 
+fn dm_19_a_write_of_several_attributes_is_atomic(via: Via) {
+    let cluster = via.open(1);
+    let attributes = cluster.store(0).scoped("s/").attributes();
+    attributes.write([("a", Some("1")), ("b", Some("old")), ("b", Some("2"))]).wait().unwrap();
+    attributes.write([("a", None), ("c", Some("3"))]).wait().unwrap();
+    let large = |keys: std::ops::Range<u8>| keys.map(|key| (vec![key], Some(vec![0; 64 << 10])));
+    for first in [0, 21, 42] {
+        cluster.store(0).attributes().write(large(first..first + 21)).wait().unwrap();
+    }
+    let deletion = [(b"b".to_vec(), None)];
+    let error = attributes.write(large(0..1).chain(deletion.clone())).wait().unwrap_err();
+    assert_says(&error, "(limit 4194304)");
+    let many = (0..=65_535_u16).map(|key| (key.to_be_bytes().to_vec(), None::<Vec<u8>>));
+    assert_says(&attributes.write(many.chain(deletion)).wait().unwrap_err(), "65537 (limit 65536)");
+    assert_eq!(attributes.list("").wait().unwrap(), pairs(&[("b", "2"), ("c", "3")]));
+    // A deletion makes room for an earlier key of the same write.
+    let exchange = [(vec![0, 0], Some(vec![0; 64 << 10])), (vec![62], None)];
+    cluster.store(0).attributes().write(exchange).wait().unwrap();
+}
+
+#[test]
+fn dm_19_the_version_increases_before_later_revisions_are_visible() {
+    let mut cluster = TestCluster::open(3);
+    let before = cluster.node(1).attributes_version();
+    let early = cluster.node(1).attributes_changed(before).timeout(Duration::from_millis(1));
+    assert!(early.wait().unwrap_err().is_timeout());
+    let mut watcher = cluster.store(1).watch("key").start().unwrap();
+    let waiting = cluster.node(1).attributes_changed(before);
+    let waiting = std::thread::spawn(move || waiting.timeout(TIMEOUT).wait());
+    cluster.store(0).attributes().put("a", "").wait().unwrap();
+    cluster.store(0).put("key", "").wait().unwrap();
+    watcher.next_timeout(TIMEOUT).unwrap().unwrap();
+    let after = cluster.node(1).attributes_version();
+    assert!(after > before);
+    waiting.join().unwrap().unwrap();
+    let endless = cluster.node(1).attributes_changed(u64::MAX);
+    let endless = std::thread::spawn(move || endless.wait());
+    cluster.close(1);
+    assert!(endless.join().unwrap().unwrap_err().is_closed());
+}
+
 fn txn_21_a_transaction_depends_on_attributes(via: Via) {
     let cluster = via.open(3);
     let store = cluster.store(1);
@@ -103,9 +147,8 @@ fn txn_21_a_transaction_depends_on_attributes(via: Via) {
 
 /// `MNT-1`, `DM-19`
 fn the_status_shows_the_quota_and_attributes_work_there(via: Via) {
-    let cluster = via.open_with(1, |_, config| {
-        config.max_request_bytes(1 << 16).quota_bytes(1 << 16)
-    });
+    let cluster =
+        via.open_with(1, |_, config| config.max_request_bytes(1 << 16).quota_bytes(1 << 16));
     let (node, store) = (cluster.node(0), cluster.store(0));
     assert_eq!((node.status().quota_bytes, node.status().is_at_quota), (1 << 16, false));
     store.put("large", vec![0; 65_000]).wait().unwrap();

@@ -436,7 +436,11 @@ fn describe(request: &Request) -> String {
         },
         Request::Timer => "sleep".to_owned(),
         Request::EndSessions => "end sessions".to_owned(),
-        Request::ListMembers | Request::MembersChanged(_) | Request::Found(_) | Request::Leave => {
+        Request::ListMembers
+        | Request::MembersChanged(_)
+        | Request::AttributesChanged(_)
+        | Request::Found(_)
+        | Request::Leave => {
             panic!("a fake node has no members")
         }
     }

@@ -47,6 +47,8 @@ pub struct Driver {
     timers: Timers<Instant>,
     /// Timers that expire at a version of the members instead of a time.
     member_watchers: Timers<Index>,
+    /// Timers that expire at a version of the attributes.
+    attribute_watchers: Timers<u64>,
     /// To send after the driver lock is released: waking a caller can run its code.
     responses: Responses,
 }
@@ -81,6 +83,7 @@ impl Driver {
             lookups: VecDeque::new(),
             timers: Timers::default(),
             member_watchers: Timers::default(),
+            attribute_watchers: Timers::default(),
             responses: Responses::default(),
         }
     }
@@ -127,8 +130,12 @@ impl Driver {
         self.finish_lookups();
         self.finish_drain();
         let version = self.replica.machine().members().version();
-        while let Some(timer) =
-            self.timers.take_expired(now).or_else(|| self.member_watchers.take_expired(version))
+        let attributes_version = self.replica.machine().attributes_version().get();
+        while let Some(timer) = self
+            .timers
+            .take_expired(now)
+            .or_else(|| self.member_watchers.take_expired(version))
+            .or_else(|| self.attribute_watchers.take_expired(attributes_version))
         {
             self.responses.push(PendingRequest::timer(timer), Response::Done);
         }
@@ -173,6 +180,7 @@ impl Driver {
         let Responses { responses, mut lost_leases } = std::mem::take(&mut self.responses);
         let compactions = self.pending_compactions.drain(..).map(|compaction| compaction.request);
         let timers = self.timers.take_all().chain(self.member_watchers.take_all());
+        let timers = timers.chain(self.attribute_watchers.take_all());
         let in_replica = self.pending_requests.drain(..).flatten().chain(compactions);
         let in_replica = in_replica
             .chain(self.closers.drain(..))
@@ -206,6 +214,7 @@ impl Driver {
             BoundedSize::new("waiting lookups", self.lookups.len(), limit),
             BoundedSize::new("pending timers", self.timers.len(), limit),
             BoundedSize::new("watchers of the members", self.member_watchers.len(), limit),
+            BoundedSize::new("watchers of the attributes", self.attribute_watchers.len(), limit),
             BoundedSize::new("unsent responses", self.responses.responses.len(), 0),
         ]);
     }
@@ -243,7 +252,7 @@ impl Driver {
                 let payload = Command::ChangeMembers(Box::new(leave)).encode();
                 Input::Write { request_id, payload, deadline }
             }
-            Request::Timer | Request::MembersChanged(_) => {
+            Request::Timer | Request::MembersChanged(_) | Request::AttributesChanged(_) => {
                 self.add_timer(pending, mailbox);
                 return None;
             }
@@ -270,6 +279,9 @@ impl Driver {
                 // The caller chooses `after`. No list ever has the highest version.
                 let version = Index::new(after.get().saturating_add(1));
                 self.member_watchers.add(version, pending.response, limit)
+            }
+            Request::AttributesChanged(after) => {
+                self.attribute_watchers.add(after.saturating_add(1), pending.response, limit)
             }
             other => unreachable!("not a timer: {other:?}"),
         };

@@ -131,8 +131,8 @@ fn samples() -> Vec<Command> {
         Command::Tick { advance: u64::MAX },
         Command::Continue,
         Command::OpenOrigin { name: scope() },
-        Command::SetAttribute { key: scope(), value: None },
-        Command::SetAttribute { key: scope(), value: Some(scope()) },
+        Command::SetAttributes([].into()),
+        Command::SetAttributes([(scope(), Some(scope())), ("other".into(), None)].into()),
     ];
     [others, txn_samples(), queue_samples(), member_samples()].concat()
 }

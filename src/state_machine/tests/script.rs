@@ -372,7 +372,7 @@ fn parse_other_command(
     let mut next = || args.next_pos().map(|text| Bytes::copy_from_slice(text.as_bytes()));
     match name {
         "open" => Ok(Command::OpenOrigin { name: next().unwrap_or_default() }),
-        "set" => Ok(Command::SetAttribute { key: next().ok_or("set needs a key")?, value: next() }),
+        "set" => Ok(Command::SetAttributes([(next().ok_or("set needs a key")?, next())].into())),
         name => parse_lease_command(name, args),
     }
 }

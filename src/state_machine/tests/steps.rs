@@ -15,7 +15,7 @@ fn apply_in_steps(machine: &mut StateMachine, proposal: &Proposal) -> CommandRes
         assert_eq!(machine.mvcc().pin_history().hash(None).unwrap(), hash);
         let other = Proposal { command: Command::Compact { revision: before }, ..proposal.clone() };
         assert_eq!(apply(machine, &other), CommandResponse::Postponed);
-        let command = Command::SetAttribute { key: "a".into(), value: None };
+        let command = Command::SetAttributes([("a".into(), None)].into());
         let other = Proposal { command, ..proposal.clone() };
         assert_eq!(apply(machine, &other), CommandResponse::Postponed);
         let next = Proposal { origin: origin(1, 1, 0, 0), command: Command::Continue };

@@ -329,7 +329,7 @@ fn member_command(input: &mut CaseReader<'_>) -> Command {
         6 => MemberChange::Expire { id, invited_at: index },
         7 => MemberChange::Move { id, address },
         8 if index.get() % 2 == 1 => {
-            return Command::SetAttribute { key: name.into(), value: flag.then(|| address.into()) };
+            return Command::SetAttributes([(name.into(), flag.then(|| address.into()))].into());
         }
         8 => MemberChange::CheckStop { id },
         9 => {

@@ -5,6 +5,7 @@ Needs pip and micromamba. PostgreSQL refuses to run as root, so root also needs 
 namespaces. Takes about 70 s.
 """
 
+import base64
 import contextlib
 import json
 import os
@@ -17,6 +18,8 @@ from cluster import (ADDRESS, Cluster, argument_parser, eventually, expect, free
 
 parser = argument_parser(__doc__)
 parser.add_argument("--v2", action="store_true", help="use the v2 API, not the JSON gateway")
+parser.add_argument("--user", action="store_true",
+                    help="turn authentication on, with a user for the keys of Patroni; not with v2")
 arguments = parser.parse_args()
 POSTGRESQL = packages.conda_forge(arguments.cache / "postgresql", "postgresql==17.6")
 REQUIREMENTS = ["patroni[etcd3]==4.1.5", "psycopg2-binary==2.9.13", "psutil==7.2.2"]
@@ -29,6 +32,7 @@ import psycopg2
 # Patroni's shortest TTL of the leader key, in seconds.
 TTL = 20
 PATIENCE = 180
+LOGIN = {"username": "patroni", "password": "patroni"} if arguments.user else {}
 
 
 class Database:
@@ -46,7 +50,7 @@ class Database:
         return {
             "scope": "interop",
             "name": self.name,
-            "etcd" if arguments.v2 else "etcd3": {"hosts": hosts},
+            "etcd" if arguments.v2 else "etcd3": {"hosts": hosts, **LOGIN},
             "restapi": {"listen": self.api, "connect_address": self.api},
             "watchdog": {"mode": "off"},
             "bootstrap": {
@@ -131,9 +135,27 @@ def expect_rows(running, rows):
         eventually(lambda: expect(database.sql("SELECT * FROM log ORDER BY 1"), rows), PATIENCE)
 
 
-def call(member, path, **request):
-    with http_request(f"{member.client_url}/v3/maintenance/{path}", request) as response:
+def post(member, path, request, headers=None):
+    with http_request(f"{member.client_url}/v3/{path}", request, headers=headers) as response:
         return json.load(response)
+
+
+def call(member, path, **request):
+    """Makes a call of the Maintenance service, which needs root if authentication is on."""
+    root = {"name": "root", "password": "root"}
+    headers = LOGIN and {"Authorization": post(member, "auth/authenticate", root)["token"]}
+    return post(member, f"maintenance/{path}", request, headers)
+
+
+def enable_authentication(member):
+    for name in "root", "patroni":
+        post(member, "auth/user/add", {"name": name, "password": name})
+        post(member, "auth/role/add", {"name": name})
+        post(member, "auth/user/grant", {"user": name, "role": name})
+    key, end = (base64.b64encode(key).decode() for key in (b"/service/", b"/service0"))
+    permission = {"permType": "READWRITE", "key": key, "range_end": end}
+    post(member, "auth/role/grant", {"name": "patroni", "perm": permission})
+    post(member, "auth/enable", {})
 
 
 def make_leader(member):
@@ -181,6 +203,8 @@ def failover_after_sigkill_of_the_primary():
 
 with Cluster(arguments.server, tls=False) as cluster, contextlib.ExitStack() as cleanup:
     cluster.start({"enable-v2": "true"} if arguments.v2 else {})
+    if arguments.user:
+        enable_authentication(cluster.members[0])
     databases = [Database(f"pg{number}") for number in (1, 2, 3)]
     for database in databases:
         cleanup.callback(database.kill)

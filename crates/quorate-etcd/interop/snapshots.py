@@ -70,9 +70,9 @@ class Release:
             self.ctl(cluster, "put large", "v" * 100_000)
             self.ctl(cluster, "del ka1 --prefix")
 
-    def save(self, cluster):
+    def save(self, cluster, login=""):
         file = cluster.folder / "snapshot.db"
-        self.ctl(cluster, f"snapshot save {file}")
+        self.ctl(cluster, f"{login} snapshot save {file}")
         return file
 
     def restore(self, cluster, file, more=(), program=None):
@@ -175,6 +175,37 @@ def the_backup_command_of_v2_leaves_our_files_alone(server, release):
         expect(release.read(ours), before)
 
 
+def users_and_roles_move_in_both_directions(server, release):
+    def add_user(cluster, name, login):
+        for line in [f"user add {name}:{name}", f"role add {name}", f"user grant-role {name} {name}",
+                     f"role grant-permission {name} readwrite {name}/ --prefix"]:
+            release.ctl(cluster, f"{login} {line}")
+
+    def check_user(cluster, name):
+        release.ctl(cluster, f"--user={name}:{name} --dial-timeout=30s put {name}/a 1")
+        for login, text in [(f"--user={name}:{name}", b"permission denied"),
+                            (f"--user={name}:wrong", b"invalid user ID or password"),
+                            ("", b"user name is empty")]:
+            command = release.command(cluster, f"{login} --dial-timeout=30s put other 1")
+            expect_in(text, subprocess.run(command, capture_output=True).stderr)
+
+    root, cheap = "--user=root:root --dial-timeout=30s", FAST | {"bcrypt-cost": 4}
+    with (Cluster(release.etcd, size=1, tls=False) as etcd, Cluster(server, 1, False) as ours,
+          Cluster(release.etcd, size=1, tls=False) as back):
+        etcd.start(cheap)
+        add_user(etcd, "root", "")
+        add_user(etcd, "theirs", "")
+        release.ctl(etcd, "auth enable")
+        release.restore(ours, release.save(etcd, root), program=None if ours.is_etcd else [server])
+        ours.start(cheap)
+        check_user(ours, "theirs")
+        add_user(ours, "ours", root)
+        release.restore(back, release.save(ours, root))
+        back.start(cheap)
+        check_user(back, "theirs")
+        check_user(back, "ours")
+
+
 def write_corpus(folder, releases):
     """Writes the samples that the tests and the fuzz target read."""
     for release in releases:
@@ -198,6 +229,7 @@ STEPS = [
     three_directories_of_its_restore_start_as_they_are,
     its_restore_of_our_snapshot_starts_with_a_wal_dir,
     the_backup_command_of_v2_leaves_our_files_alone,
+    users_and_roles_move_in_both_directions,
 ]
 
 

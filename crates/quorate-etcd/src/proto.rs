@@ -28,6 +28,10 @@ macro_rules! generated_module {
 }
 
 generated_module! {
+    /// Users, roles and permissions.
+    authpb, "proto/authpb.rs"
+}
+generated_module! {
     /// The services KV, Watch, Lease, Cluster, Maintenance and Auth.
     etcdserverpb, "proto/etcdserverpb.rs"
 }

@@ -80,6 +80,7 @@ async fn restore_file(
     let (path, backup) = if is_database(file)? {
         convert(file, staging, options).await?
     } else {
+        ensure!(!options.discards_auth, "discard-auth needs a file of `etcdctl snapshot save`");
         let failure = || format!("{} is neither a snapshot of etcd nor a backup", file.display());
         (file.to_owned(), Backup::read(file).await.with_context(failure)?)
     };

@@ -13,20 +13,18 @@ use quorate::backup::{BackupHead, BackupLease, BackupVersion};
 use quorate::{Index, LeaseId, Revision};
 
 use super::bolt_reader::{BoltEntry, BoltReader};
-use super::damaged;
 use super::schema::{self, LeaseDetails, StoredAlarm, StoredLease, StoredVersion, decode_position};
+use super::{damaged, users};
 
 /// An open database. It keeps the positions of the live keys in memory, but no values.
 #[derive(Debug)]
 pub struct DatabaseReader<F> {
-    /// The revision, leases and attributes. The history is compacted at that revision.
+    /// The revision, leases and attributes, with the users. The history is compacted.
     pub head: BackupHead,
     /// The members that have the alarm NOSPACE.
     pub alarms: Vec<u64>,
     /// Whether a member has another alarm, which is CORRUPT.
     pub has_other_alarm: bool,
-    /// Whether the etcd required its clients to authenticate.
-    pub has_auth: bool,
     bolt: BoltReader<F>,
     live: BTreeSet<(Revision, u32)>,
 }
@@ -63,9 +61,7 @@ impl<F: Read + Seek> DatabaseReader<F> {
                 _ => has_other_alarm = true,
             }
         }
-        let auth = bolt.get(schema::AUTH, schema::AUTH_ENABLED)?;
-        let has_auth = auth.is_some_and(|entry| entry.value[..] != [0]);
-        Ok(Self { head, alarms, has_other_alarm, has_auth, bolt, live })
+        Ok(Self { head, alarms, has_other_alarm, bolt, live })
     }
 
     /// Returns the newest version of each live key, ordered by revision.
@@ -143,6 +139,7 @@ fn read_head(bolt: &mut BoltReader<impl Read + Seek>, last: Revision) -> io::Res
     if bolt.get(schema::CLUSTER, schema::CLUSTER_VERSION)?.is_none() {
         bolt.entries(schema::OWN)?.try_for_each(|entry| add_own_entry(&mut head, &entry?))?;
     }
+    users::read_buckets(bolt, &mut head.attributes)?;
     Ok(head)
 }
 

@@ -9,12 +9,16 @@ mod bolt_writer;
 mod load;
 mod save;
 mod schema;
+mod users;
 
 use std::io;
 
 pub use self::bolt::{BoltLayout, is_database, meta_checksum};
 pub use self::load::DatabaseReader;
 pub use self::save::DatabaseContent;
+pub use self::users::{
+    AUTH_ATTRIBUTE, AuthMode, ROLE_ATTRIBUTES, SECRET_ATTRIBUTE, USER_ATTRIBUTES,
+};
 
 /// Returns the error for a damaged page.
 fn damaged(page: u64, problem: impl std::fmt::Display) -> io::Error {

@@ -11,6 +11,7 @@ use quorate::backup::{BackupHead, BackupVersion};
 use super::bolt::BoltLayout;
 use super::bolt_writer::{BoltPair, BoltWriter};
 use super::schema::{self, LeaseDetails, StoredAlarm, StoredLease, StoredVersion, encode_position};
+use super::users::{self, AUTH_ATTRIBUTE};
 
 /// The content of a database besides the versions.
 #[derive(Debug)]
@@ -79,8 +80,9 @@ impl DatabaseContent<'_> {
             (schema::ALARMS, alarms.collect()),
             (schema::MEMBERS, self.members.iter().map(member).collect()),
         ];
-        let empty = [schema::AUTH, "authRoles", "authUsers", schema::CLUSTER, "members_removed"];
-        for (name, mut entries) in small.into_iter().chain(empty.map(|name| (name, Vec::new()))) {
+        let empty = [schema::CLUSTER, "members_removed"].map(|name| (name, Vec::new()));
+        let auth = users::buckets(&self.head.attributes);
+        for (name, mut entries) in small.into_iter().chain(auth).chain(empty) {
             entries.sort();
             entries.dedup();
             writer.write_bucket(name, entries.into_iter().map(Ok))?;
@@ -93,6 +95,7 @@ impl DatabaseContent<'_> {
         let index: BoltPair = (schema::OWN_INDEX.into(), applied.get().to_be_bytes().into());
         let attributes = attributes
             .iter()
+            .filter(|(key, _)| !key.starts_with(AUTH_ATTRIBUTE.as_bytes()))
             .map(|(key, value)| ([schema::OWN_ATTRIBUTE, &key[..]].concat(), value.to_vec()));
         let leases = leases.iter().map(|(id, lease)| {
             let (ttl_ms, remaining_ms) = (millis(lease.ttl), millis(lease.remaining));

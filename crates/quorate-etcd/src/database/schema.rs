@@ -7,7 +7,8 @@
 //! | `meta` | `consistent_index`; the two keys of the compaction | number; position |
 //! | `alarm` | [`StoredAlarm`] | empty |
 //! | `members` | id in hexadecimal | JSON |
-//! | `auth` | `authEnabled` | 1 byte |
+//! | `auth` | `authEnabled`; `authRevision` | 1 byte; number |
+//! | `authUsers`, `authRoles` | name | `User` and `Role` of `auth.proto` |
 //! | `cluster` | `clusterVersion` | text |
 //! | `quorate` | `applied`; `attribute/KEY`; `lease/ID` | number; value; [`LeaseDetails`] |
 //!
@@ -24,12 +25,15 @@ pub(super) const META: &str = "meta";
 pub(super) const ALARMS: &str = "alarm";
 pub(super) const MEMBERS: &str = "members";
 pub(super) const AUTH: &str = "auth";
+pub(super) const USERS: &str = "authUsers";
+pub(super) const ROLES: &str = "authRoles";
 pub(super) const CLUSTER: &str = "cluster";
 pub(super) const OWN: &str = "quorate";
 
 pub(super) const INDEX: &str = "consistent_index";
 pub(super) const COMPACTIONS: [&str; 2] = ["finishedCompactRev", "scheduledCompactRev"];
 pub(super) const AUTH_ENABLED: &str = "authEnabled";
+pub(super) const AUTH_REVISION: &str = "authRevision";
 pub(super) const CLUSTER_VERSION: &str = "clusterVersion";
 
 /// The applied index, which the restore of etcd resets in `meta`.

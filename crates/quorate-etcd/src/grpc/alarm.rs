@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use quorate::txn::TxnOps;
-use quorate::{Compare, Header, KeyRange, Node, NodeId};
+use quorate::{Compare, Header, KeyRange, Node, NodeId, Store};
 
 use super::Services;
 use super::error::EtcdError;
@@ -31,10 +31,11 @@ impl Services {
     /// Runs operations that add data, unless there is an alarm.
     pub(super) async fn write_unless_alarm<T: TxnOps>(
         &self,
+        store: &Store,
         ops: T,
     ) -> Result<(Header, T::Response), EtcdError> {
         let no_alarm = Compare::no_attribute(KeyRange::prefix(Bytes::from(PREFIX)));
-        match self.store.txn().when(no_alarm).then(ops).await {
+        match store.txn().when(no_alarm).then(ops).await {
             Ok(response) => {
                 Ok((response.header, response.branch.then().ok_or(EtcdError::NoSpace)?))
             }
@@ -56,27 +57,27 @@ impl Services {
         let id = self.node.id();
         if error.is_no_space() && alarms(&self.node).await.is_ok_and(|all| !all.contains(&id)) {
             // If this fails, for example on a full disk, the next rejected write tries again.
-            if self.raise_alarm(id).await.is_ok() {
+            if raise_alarm(&self.store, id).await.is_ok() {
                 tracing::warn!(%error, "raised the alarm NOSPACE: free space, then disarm it");
             }
         }
         error.into()
     }
 
-    pub(super) async fn raise_alarm(&self, member: NodeId) -> quorate::Result<()> {
-        let (key, value) = alarm_attribute(member);
-        self.store.attributes().put(key, value).await
-    }
-
-    /// Disarms the alarm of a member. Returns whether there was one.
-    pub(super) async fn disarm_alarm(&self, member: NodeId) -> quorate::Result<bool> {
-        self.store.attributes().delete(alarm_attribute(member).0).await
-    }
-
     /// Returns the members that have an alarm, with a linearizable read.
     pub(super) async fn list_alarms(&self) -> quorate::Result<Vec<NodeId>> {
         Ok(members_of(self.store.attributes().list(PREFIX).await?.iter().map(|it| &it.0)))
     }
+}
+
+pub(super) async fn raise_alarm(store: &Store, member: NodeId) -> Result<(), EtcdError> {
+    let (key, value) = alarm_attribute(member);
+    Ok(store.attributes().put(key, value).await?)
+}
+
+/// Disarms the alarm of a member. Returns whether there was one.
+pub(super) async fn disarm_alarm(store: &Store, member: NodeId) -> Result<bool, EtcdError> {
+    Ok(store.attributes().delete(alarm_attribute(member).0).await?)
 }
 
 /// Returns the members whose alarms are among these keys of attributes.

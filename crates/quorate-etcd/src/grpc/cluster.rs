@@ -64,6 +64,7 @@ impl Cluster for Services {
         &self,
         request: Request<pb::MemberAddRequest>,
     ) -> RpcResult<pb::MemberAddResponse> {
+        self.caller(&request).require_current_root().await?;
         let pb::MemberAddRequest { peer_urls, is_learner } = request.into_inner();
         let (address, members) = (address(peer_urls)?, self.node.members());
         check_unused(&members.list().await.map_err(status)?, &address, None)?;
@@ -85,6 +86,7 @@ impl Cluster for Services {
         &self,
         request: Request<pb::MemberRemoveRequest>,
     ) -> RpcResult<pb::MemberRemoveResponse> {
+        self.caller(&request).require_current_root().await?;
         let id = NodeId::new(request.get_ref().id);
         let list = self.list_with(id).await?;
         if !list.members.iter().any(|other| other.id != id && other.role == MemberRole::Voter) {
@@ -104,6 +106,7 @@ impl Cluster for Services {
         &self,
         request: Request<pb::MemberUpdateRequest>,
     ) -> RpcResult<pb::MemberUpdateResponse> {
+        self.caller(&request).require_current_root().await?;
         let pb::MemberUpdateRequest { id, peer_urls } = request.into_inner();
         let (id, address) = (NodeId::new(id), address(peer_urls)?);
         self.update_address(id, &address).await?;
@@ -115,10 +118,14 @@ impl Cluster for Services {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> RpcResult<pb::MemberListResponse> {
-        if request.get_ref().linearizable {
-            self.node.members().list().await.map_err(status)?;
-        }
-        let (header, members) = (self.current_header()?, self.local_members().await?);
+        let (mut caller, is_linearizable) = (self.caller(&request), request.get_ref().linearizable);
+        let list = caller.read(|_| async {
+            if is_linearizable {
+                self.node.members().list().await?;
+            }
+            Ok((self.current_header()?, self.local_members().await?))
+        });
+        let (header, members) = list.await?;
         Ok(Response::new(pb::MemberListResponse { header, members }))
     }
 
@@ -126,6 +133,7 @@ impl Cluster for Services {
         &self,
         request: Request<pb::MemberPromoteRequest>,
     ) -> RpcResult<pb::MemberPromoteResponse> {
+        self.caller(&request).require_current_root().await?;
         let id = NodeId::new(request.get_ref().id);
         match self.list_with(id).await?.get(id).map(|member| member.role) {
             Some(MemberRole::Voter) => return Err(EtcdError::NotLearner.into()),

@@ -8,7 +8,9 @@ use quorate::watch::{WatchEnd, Watcher};
 use quorate::{Compare, KeyRange, KeyValue, Op, Revision, Store};
 use tonic::{Request, Response, Status};
 
+use super::auth::UserRights;
 use super::error::EtcdError;
+use super::lock::directory;
 use super::{ClientConnection, RpcResult, Services, convert};
 use crate::proto::v3electionpb::{self as pb, election_server::Election};
 
@@ -19,9 +21,11 @@ impl Election for Services {
         request: Request<pb::CampaignRequest>,
     ) -> RpcResult<pb::CampaignResponse> {
         self.check_size(request.get_ref()).map_err(EtcdError::without_code)?;
+        let caller = self.caller(&request);
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
-        let campaign = |lease| self.store.election(&name).campaign_with_lease(lease, value);
-        let elected = self.wait_in_queue(lease, campaign, EtcdError::ElectionNotLeader).await;
+        let campaign = |it: &Store, lease| it.election(&name).campaign_with_lease(lease, &value);
+        let elected = self.wait_in_queue(caller, &name, lease, campaign).await;
+        let elected = elected.and_then(|elected| elected.ok_or(EtcdError::ElectionNotLeader));
         let (lease, elected) = elected.map_err(EtcdError::without_code)?;
         let leader = Some(pb::LeaderKey {
             name,
@@ -36,39 +40,40 @@ impl Election for Services {
         &self,
         request: Request<pb::ProclaimRequest>,
     ) -> RpcResult<pb::ProclaimResponse> {
-        let proclaim = async {
-            self.check_size(request.get_ref())?;
-            let pb::ProclaimRequest { leader, value } = request.into_inner();
+        let (mut caller, request) = (self.caller(&request), request.get_ref());
+        let proclaim = caller.write(|rights| async move {
+            self.check_size(request)?;
+            let pb::ProclaimRequest { leader, value } = request.clone();
             let (key, is_candidate) = candidacy(leader)?;
             // A missing key has the create revision 0, which a request may name too.
             let txn = Op::txn().when(Compare::exists(&key)).when(is_candidate);
             let txn = txn.then(Op::put(key, value).ignore_lease());
-            let (header, branch) = self.write_unless_alarm(txn).await?;
+            let (header, branch) = self.write_unless_alarm(&rights.store, txn).await?;
             branch.then().map(|_| convert::header(header)).ok_or(EtcdError::ElectionNotLeader)
-        };
+        });
         let header = proclaim.await.map_err(EtcdError::without_code)?;
         Ok(Response::new(pb::ProclaimResponse { header }))
     }
 
     async fn resign(&self, request: Request<pb::ResignRequest>) -> RpcResult<pb::ResignResponse> {
-        let resign = async {
-            let (key, is_candidate) = candidacy(request.into_inner().leader)?;
-            let txn = self.store.txn().when(is_candidate).then(Op::delete(key));
+        let (mut caller, leader) = (self.caller(&request), &request.get_ref().leader);
+        let resign = caller.write(|rights| async move {
+            let (key, is_candidate) = candidacy(leader.clone())?;
+            let txn = rights.store.txn().when(is_candidate).then(Op::delete(key));
             Ok(convert::header(txn.await?.header))
-        };
+        });
         let header = resign.await.map_err(EtcdError::without_code)?;
         Ok(Response::new(pb::ResignResponse { header }))
     }
 
     async fn leader(&self, request: Request<pb::LeaderRequest>) -> RpcResult<pb::LeaderResponse> {
-        let read = async {
-            let directory = directory(&request.get_ref().name);
-            let all = self.store.range(KeyRange::prefix(&directory)).await?;
-            let leader =
-                first_candidate(&directory, &all.kvs).ok_or(EtcdError::ElectionNoLeader)?;
+        let (mut caller, directory) = (self.caller(&request), &directory(&request.get_ref().name));
+        let read = caller.read(|rights| async move {
+            let all = rights.store.range(KeyRange::prefix(directory)).await?;
+            let leader = first_candidate(directory, &all.kvs).ok_or(EtcdError::ElectionNoLeader)?;
             let (header, kv) = (convert::header(all.header), Some(convert::key_value(leader)));
             Ok(pb::LeaderResponse { header, kv })
-        };
+        });
         let response = read.await.map_err(EtcdError::without_code)?;
         Ok(self.send(&ClientConnection::of(&request), response).await)
     }
@@ -76,9 +81,13 @@ impl Election for Services {
     type ObserveStream = BoxStream<'static, Result<pb::LeaderResponse, Status>>;
 
     async fn observe(&self, request: Request<pb::LeaderRequest>) -> RpcResult<Self::ObserveStream> {
+        let (mut caller, directory) = (self.caller(&request), directory(&request.get_ref().name));
+        let keys = KeyRange::prefix(&directory);
+        let check = move |rights: &UserRights| rights.check_read(&keys);
+        caller.require(&check).await.map_err(EtcdError::without_code)?;
         let observer = LeaderObserver {
             store: self.store.clone(),
-            directory: directory(&request.get_ref().name),
+            directory,
             watcher: None,
             unread: VecDeque::new(),
             reported: Revision::default(),
@@ -87,7 +96,7 @@ impl Election for Services {
             let response = observer.next().await.map_err(EtcdError::without_code)?;
             Ok(Some((response, observer)))
         });
-        let responses = self.leader_guard(&request)?.wrap(responses);
+        let responses = self.leader_guard(&request)?.wrap(caller.restrict(check, responses));
         Ok(self.send_stream(ClientConnection::of(&request), responses))
     }
 }
@@ -157,10 +166,6 @@ fn candidacy(leader: Option<pb::LeaderKey>) -> Result<(Bytes, Compare), EtcdErro
     let pb::LeaderKey { key, rev, .. } = leader.ok_or(EtcdError::MissingLeaderKey)?;
     let range = convert::key_range(key.clone(), Bytes::new())?;
     Ok((key, Compare::create_revision(range).equals(convert::revision(rev))))
-}
-
-fn directory(name: &[u8]) -> Bytes {
-    [name, b"/"].concat().into()
 }
 
 /// Returns the leader. Like a campaign, this ignores keys that are not named after their lease.

@@ -22,7 +22,7 @@ macro_rules! etcd_errors {
                 }
             }
 
-            fn code(&self) -> Code {
+            pub(super) fn code(&self) -> Code {
                 match self {
                     $(Self::$name => Code::$code,)+
                     Self::Other(code, _) => *code,
@@ -77,13 +77,44 @@ etcd_errors! {
     Timeout: Unavailable, "etcdserver: request timed out";
     LeaderFailed: Unavailable,
         "etcdserver: request timed out, possibly due to previous leader failure";
+
     AuthNotEnabled: FailedPrecondition, "etcdserver: authentication is not enabled";
+    AuthFailed: InvalidArgument, "etcdserver: authentication failed, invalid user ID or password";
+    InvalidToken: Unauthenticated, "etcdserver: invalid auth token";
+    OldAuthRevision: InvalidArgument, "etcdserver: revision of auth store is old";
+    // A write had no effect, and the services repeat it with the new users and roles.
+    PolicyChanged: InvalidArgument, "etcdserver: revision of auth store is old";
+    PermissionDenied: PermissionDenied, "etcdserver: permission denied";
+    InvalidAuthManagement: InvalidArgument, "etcdserver: invalid auth management";
+    RootUserMissing: FailedPrecondition, "etcdserver: root user does not exist";
+    RootRoleMissing: FailedPrecondition, "etcdserver: root user does not have root role";
+    UserEmpty: InvalidArgument, "etcdserver: user name is empty";
+    UserExists: FailedPrecondition, "etcdserver: user name already exists";
+    UserNotFound: FailedPrecondition, "etcdserver: user name not found";
+    RoleEmpty: InvalidArgument, "etcdserver: role name is empty";
+    RoleExists: FailedPrecondition, "etcdserver: role name already exists";
+    RoleNotFound: FailedPrecondition, "etcdserver: role name not found";
+    RoleNotGranted: FailedPrecondition, "etcdserver: role is not granted to the user";
+    PermissionNotGiven: InvalidArgument, "etcdserver: permission not given";
+    PermissionNotGranted: FailedPrecondition, "etcdserver: permission is not granted to the role";
 }
 
 impl EtcdError {
     /// Returns the error for a number that is not in its enumeration.
     pub(super) fn unknown_value(field: &str, value: i32) -> Self {
         Self::Other(Code::InvalidArgument, format!("unknown {field}: {value}"))
+    }
+
+    /// Returns whether the caller lacks a valid user or a permission.
+    pub(super) fn is_refusal(&self) -> bool {
+        matches!(
+            self,
+            Self::UserEmpty
+                | Self::UserNotFound
+                | Self::InvalidToken
+                | Self::OldAuthRevision
+                | Self::PermissionDenied
+        )
     }
 
     /// Converts an error of the lock or the election service, which lose its code in etcd.
@@ -111,6 +142,8 @@ impl From<quorate::Error> for EtcdError {
             ErrorKind::Closed | ErrorKind::Halted | ErrorKind::Removed => Self::Stopped,
             // The errors below tell a client that its write has had no effect.
             _ if error.is_unknown() => Self::LeaderFailed,
+            ErrorKind::PermissionDenied => Self::PermissionDenied,
+            ErrorKind::Conflict => Self::PolicyChanged,
             ErrorKind::NoSpace => Self::NoSpace,
             ErrorKind::Overloaded => Self::TooManyRequests,
             ErrorKind::Unavailable => Self::NoLeader,
@@ -130,6 +163,11 @@ impl From<EtcdError> for Status {
     fn from(error: EtcdError) -> Self {
         Self::new(error.code(), error.text())
     }
+}
+
+/// Returns whether a call has failed because authentication is on, and the call has no user.
+pub(crate) fn lacks_user(status: &Status) -> bool {
+    status.message() == EtcdError::UserEmpty.text()
 }
 
 /// Converts an error of the library to the status that etcd returns in the same case.

@@ -1,5 +1,7 @@
 //! The KV service, and the conversion of its operations, which transactions use too.
 
+use std::sync::Arc;
+
 use futures_util::FutureExt;
 use futures_util::stream::BoxStream;
 use metrics::counter;
@@ -7,7 +9,8 @@ use quorate::kv::{Delete, DeleteResponse, Put, PutResponse, RangeRead, RangeResp
 use quorate::{Op, Order, SortBy, Store};
 use tonic::{Request, Response, Status};
 
-use super::error::{EtcdError, status};
+use super::auth::UserRights;
+use super::error::EtcdError;
 use super::sending::{convert_and_send, size_of_keys};
 use super::{ClientConnection, RpcResult, Services, convert, range_stream, txn};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -44,14 +47,17 @@ macro_rules! with_range_options {
 impl Kv for Services {
     async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
         let connection = ClientConnection::of(&request);
-        let mut response = read_range(&self.store, request.get_ref()).await?;
+        let (mut caller, request) = (self.caller(&request), request.get_ref());
+        let read =
+            |rights: Arc<UserRights>| async move { read_range(&rights.store, request).await };
+        let mut response = caller.read(read).await?;
         let mut bytes = size_of_keys(&response.kvs);
         let mut reserved = self.reserve(&connection, bytes).now_or_never();
         if reserved.is_none() {
             // Many waiting results would take much memory themselves, so read again after the wait.
             drop(response);
             let reservation = self.reserve(&connection, bytes).await;
-            response = read_range(&self.store, request.get_ref()).await?;
+            response = caller.read(read).await?;
             let expected = std::mem::replace(&mut bytes, size_of_keys(&response.kvs));
             reserved = (bytes <= expected + expected / 8).then_some(reservation);
         }
@@ -69,16 +75,23 @@ impl Kv for Services {
         request: Request<pb::RangeRequest>,
     ) -> RpcResult<Self::RangeStreamStream> {
         let connection = ClientConnection::of(&request);
-        let messages = range_stream::start(self.store.clone(), request.into_inner()).await?;
+        let (mut caller, request) = (self.caller(&request), request.get_ref());
+        let range = convert::key_range(request.key.clone(), request.range_end.clone())?;
+        let start = caller.read(|it| range_stream::start(it.store.clone(), request.clone()));
+        let messages = start.await?;
+        let messages = caller.restrict(move |rights| rights.check_read(&range), messages);
         Ok(self.send_stream(connection, messages))
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
         let connection = ClientConnection::of(&request);
-        let size = self.check_size(request.get_ref());
-        let put = put_op(request.into_inner())?;
-        size?;
-        let (_, response) = self.write_unless_alarm(put).await?;
+        let (mut caller, request) = (self.caller(&request), request.get_ref());
+        let put = caller.write(|rights| async move {
+            let put = put_op(request.clone())?;
+            self.check_size(request)?;
+            self.write_unless_alarm(&rights.store, put).await
+        });
+        let (_, response) = put.await?;
         Ok(self.send(&connection, put_response(&response)).await)
     }
 
@@ -87,18 +100,21 @@ impl Kv for Services {
         request: Request<pb::DeleteRangeRequest>,
     ) -> RpcResult<pb::DeleteRangeResponse> {
         let connection = ClientConnection::of(&request);
-        let request = request.into_inner();
-        self.check_size(&request)?;
-        let delete = self.store.delete(convert::key_range(request.key, request.range_end)?);
-        let delete = if request.prev_kv { delete.prev_values() } else { delete };
-        let response = delete.await.map_err(status)?;
+        let (mut caller, request) = (self.caller(&request), request.get_ref());
+        self.check_size(request)?;
+        let range = &convert::key_range(request.key.clone(), request.range_end.clone())?;
+        let delete = caller.write(|rights| async move {
+            let delete = rights.store.delete(range.clone());
+            Ok(if request.prev_kv { delete.prev_values() } else { delete }.await?)
+        });
+        let response = delete.await?;
         let reservation = self.reserve(&connection, size_of_keys(&response.prev_kvs)).await;
         convert_and_send(reservation, move || Ok(delete_response(&response))).await
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> RpcResult<pb::TxnResponse> {
         let connection = ClientConnection::of(&request);
-        let (header, branch) = self.run_txn(request.into_inner()).await?;
+        let (header, branch) = self.run_txn(self.caller(&request), request.get_ref()).await?;
         let bytes = txn::response_size(&branch);
         if bytes > MAX_TXN_RESPONSE_BYTES {
             return Err(Status::resource_exhausted(format!(
@@ -114,13 +130,17 @@ impl Kv for Services {
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> RpcResult<pb::CompactionResponse> {
-        let pb::CompactionRequest { revision, physical } = request.into_inner();
+        let (mut caller, &pb::CompactionRequest { revision, physical }) =
+            (self.caller(&request), request.get_ref());
         if revision < 0 {
             return Err(EtcdError::Compacted.into());
         }
-        let compact = self.store.compact(convert::revision(revision));
-        let compact = if physical { compact.physical() } else { compact };
-        let header = convert::header(compact.await.map_err(status)?.header);
+        let compact = caller.write(|rights| async move {
+            rights.check_root()?;
+            let compact = rights.store.compact(convert::revision(revision));
+            Ok(if physical { compact.physical() } else { compact }.await?)
+        });
+        let header = convert::header(compact.await?.header);
         Ok(Response::new(pb::CompactionResponse { header }))
     }
 }

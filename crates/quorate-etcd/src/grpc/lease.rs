@@ -7,13 +7,14 @@ use quorate::lease::GrantResponse;
 use quorate::{LeaseId, Store};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::error::{EtcdError, status};
+use super::auth::RpcCaller;
+use super::error::EtcdError;
 use super::{ClientConnection, RpcResult, Services, convert};
 use crate::proto::etcdserverpb::{self as pb, lease_server::Lease};
 
 const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 
-/// The number of renewals of one stream that are in progress at a time. They share log entries.
+/// The number of renewals of one stream that are in progress at a time.
 const MAX_PENDING_RENEWALS: usize = 256;
 
 #[tonic::async_trait]
@@ -22,8 +23,8 @@ impl Lease for Services {
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> RpcResult<pb::LeaseGrantResponse> {
-        let pb::LeaseGrantRequest { ttl, id } = request.into_inner();
-        let granted = self.grant(convert::lease(id), ttl).await?;
+        let pb::LeaseGrantRequest { ttl, id } = *request.get_ref();
+        let granted = self.grant(&mut self.caller(&request), convert::lease(id), ttl).await?;
         Ok(Response::new(pb::LeaseGrantResponse {
             header: convert::header(granted.header),
             id: granted.id.get().cast_signed(),
@@ -35,8 +36,9 @@ impl Lease for Services {
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> RpcResult<pb::LeaseRevokeResponse> {
-        let revoked = self.store.revoke(convert::lease(request.get_ref().id)).await;
-        let header = convert::header(revoked.map_err(status)?.header);
+        let (mut caller, id) = (self.caller(&request), convert::lease(request.get_ref().id));
+        let revoke = caller.write(|rights| async move { Ok(rights.store.revoke(id).await?) });
+        let header = convert::header(revoke.await?.header);
         Ok(Response::new(pb::LeaseRevokeResponse { header }))
     }
 
@@ -46,8 +48,11 @@ impl Lease for Services {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
-        let (guard, store) = (self.leader_guard(&request)?, self.store.clone());
-        let renewals = request.into_inner().map_ok(move |request| renew(store.clone(), request.id));
+        let (guard, mut caller) = (self.leader_guard(&request)?, self.caller(&request));
+        caller.require(|_| Ok(())).await?;
+        let store = self.store.clone();
+        let renewals =
+            request.into_inner().map_ok(move |it| renew(store.clone(), caller.clone(), it.id));
         Ok(Response::new(guard.wrap(renewals.try_buffered(MAX_PENDING_RENEWALS))))
     }
 
@@ -56,8 +61,12 @@ impl Lease for Services {
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> RpcResult<pb::LeaseTimeToLiveResponse> {
         let pb::LeaseTimeToLiveRequest { id, keys } = *request.get_ref();
-        let query = self.store.time_to_live(convert::lease(id));
-        let lease = if keys { query.keys() } else { query }.await.map_err(status)?;
+        let mut caller = self.caller(&request);
+        let query = caller.read(|rights| async move {
+            let query = rights.store.time_to_live(convert::lease(id));
+            Ok(if keys { query.keys() } else { query }.await?)
+        });
+        let lease = query.await?;
         let response = pb::LeaseTimeToLiveResponse {
             header: convert::header(lease.header),
             id,
@@ -72,7 +81,8 @@ impl Lease for Services {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> RpcResult<pb::LeaseLeasesResponse> {
-        let all = self.store.leases().await.map_err(status)?;
+        let mut caller = self.caller(&request);
+        let all = caller.read(|rights| async move { Ok(rights.store.leases().await?) }).await?;
         let leases = all.leases.iter().map(|id| pb::LeaseStatus { id: id.get().cast_signed() });
         let (header, leases) = (convert::header(all.header), leases.collect());
         let response = pb::LeaseLeasesResponse { header, leases };
@@ -82,28 +92,47 @@ impl Lease for Services {
 
 impl Services {
     /// Grants a lease for `ttl` seconds. With id 0, the store chooses the id.
-    pub(super) async fn grant(&self, id: LeaseId, ttl: i64) -> Result<GrantResponse, EtcdError> {
+    pub(super) async fn grant(
+        &self,
+        caller: &mut RpcCaller,
+        id: LeaseId,
+        ttl: i64,
+    ) -> Result<GrantResponse, EtcdError> {
         if ttl > MAX_TTL_SECONDS {
             return Err(EtcdError::LeaseTtlTooLarge);
         }
-        self.check_no_alarm().await?;
         // The minimum of the library, rounded up: a lease must last as long as the response says.
         let min_ttl = (self.settings.election_timeout.as_millis() * 3).div_ceil(2000);
         let ttl = u64::try_from(ttl).unwrap_or(0).max(u64::try_from(min_ttl).unwrap_or(u64::MAX));
-        match self.store.grant(Duration::from_secs(ttl)).id(id).await {
-            Ok(granted) => Ok(granted),
-            Err(error) => Err(self.raise_if_no_space(error).await),
-        }
+        let grant = caller.write(|rights| async move {
+            self.check_no_alarm().await?;
+            match rights.store.grant(Duration::from_secs(ttl)).id(id).await {
+                Ok(granted) => Ok(granted),
+                Err(error) => Err(self.raise_if_no_space(error).await),
+            }
+        });
+        grant.await
     }
 }
 
 /// Renews a lease. The response for an unknown lease has no TTL, and the stream continues.
-async fn renew(store: Store, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
-    let (header, ttl) = match store.keep_alive(convert::lease(id)).await {
-        Ok(renewed) => (renewed.header, seconds(renewed.ttl)),
-        Err(error) if error.is_lease_not_found() => (store.header().map_err(status)?, 0),
-        Err(error) => return Err(status(error)),
-    };
+async fn renew(
+    shared: Store,
+    mut caller: RpcCaller,
+    id: i64,
+) -> Result<pb::LeaseKeepAliveResponse, Status> {
+    let shared = &shared;
+    // A renewal can be repeated, so it is checked like a read.
+    let renewal = caller.read(|rights| async move {
+        // Only the renewals of an unrestricted store share log entries.
+        let store = if rights.check_root().is_ok() { shared } else { &rights.store };
+        match store.keep_alive(convert::lease(id)).await {
+            Ok(renewed) => Ok((renewed.header, seconds(renewed.ttl))),
+            Err(error) if error.is_lease_not_found() => Ok((store.header()?, 0)),
+            Err(error) => Err(error.into()),
+        }
+    });
+    let (header, ttl) = renewal.await?;
     Ok(pb::LeaseKeepAliveResponse { header: convert::header(header), id, ttl })
 }
 

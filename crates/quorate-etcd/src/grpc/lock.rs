@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use quorate::lock::LeasedKey;
-use quorate::{Call, LeaseId};
+use quorate::{Call, KeyRange, LeaseId, Store};
 use tonic::{Request, Response};
 
+use super::auth::{RpcCaller, UserRights};
 use super::error::EtcdError;
 use super::{RpcResult, Services, convert};
 use crate::proto::v3lockpb::{self as pb, lock_server::Lock};
@@ -15,19 +16,21 @@ const DEFAULT_TTL_SECONDS: i64 = 60;
 #[tonic::async_trait]
 impl Lock for Services {
     async fn lock(&self, request: Request<pb::LockRequest>) -> RpcResult<pb::LockResponse> {
-        let request = request.into_inner();
+        let (caller, request) = (self.caller(&request), request.into_inner());
         self.check_size(&request).map_err(EtcdError::without_code)?;
-        let acquire = |lease| self.store.lock(request.name).acquire_with_lease(lease);
-        let held = self.wait_in_queue(request.lease, acquire, EtcdError::SessionExpired).await;
+        let acquire = |store: &Store, lease| store.lock(&request.name).acquire_with_lease(lease);
+        let held = self.wait_in_queue(caller, &request.name, request.lease, acquire).await;
+        let held = held.and_then(|held| held.ok_or(EtcdError::SessionExpired));
         let (_, held) = held.map_err(EtcdError::without_code)?;
         Ok(Response::new(pb::LockResponse { header: convert::header(held.header), key: held.key }))
     }
 
     async fn unlock(&self, request: Request<pb::UnlockRequest>) -> RpcResult<pb::UnlockResponse> {
-        let unlock = async {
-            let key = convert::key_range(request.into_inner().key, Bytes::new())?;
-            Ok(convert::header(self.store.delete(key).await?.header))
-        };
+        let (mut caller, key) = (self.caller(&request), &request.get_ref().key);
+        let unlock = caller.write(|rights| async move {
+            let key = convert::key_range(key.clone(), Bytes::new())?;
+            Ok(convert::header(rights.store.delete(key).await?.header))
+        });
         let header = unlock.await.map_err(EtcdError::without_code)?;
         Ok(Response::new(pb::UnlockResponse { header }))
     }
@@ -36,24 +39,43 @@ impl Lock for Services {
 impl Services {
     /// Enters the wait queue of a lock or an election, and waits until the key is the first.
     ///
-    /// Fails with `lost` if the key is deleted meanwhile. If the client cancels its call, the
-    /// connection drops this future, and the library deletes the key.
+    /// Returns `None` if the key is deleted meanwhile. If the client cancels its call or loses its
+    /// permission, the wait is dropped, and the library deletes the key.
     pub(super) async fn wait_in_queue(
         &self,
+        mut caller: RpcCaller,
+        name: &[u8],
         lease: i64,
-        enter: impl FnOnce(LeaseId) -> Call<LeasedKey>,
-        lost: EtcdError,
-    ) -> Result<(LeaseId, LeasedKey), EtcdError> {
+        enter: impl Fn(&Store, LeaseId) -> Call<LeasedKey>,
+    ) -> Result<Option<(LeaseId, LeasedKey)>, EtcdError> {
+        let keys = KeyRange::prefix(directory(name));
+        let check = |rights: &UserRights| rights.check_read_write(&keys);
+        caller.require(check).await?;
         let lease = if lease == 0 {
-            self.grant(LeaseId::default(), DEFAULT_TTL_SECONDS).await?.id
+            self.grant(&mut caller, LeaseId::default(), DEFAULT_TTL_SECONDS).await?.id
         } else {
             self.check_no_alarm().await?;
             convert::lease(lease)
         };
-        match enter(lease).await {
-            Ok(key) => Ok((lease, key)),
-            Err(error) if error.is_lost() => Err(lost),
-            Err(error) => Err(self.raise_if_no_space(error).await),
+        let (mut writer, enter) = (caller.clone(), &enter);
+        let wait = writer.write(|rights| async move {
+            match enter(&rights.store, lease).await {
+                Ok(key) => Ok(Some(key)),
+                Err(error) if error.is_lost() => Ok(None),
+                Err(error) => Err(self.raise_if_no_space(error).await),
+            }
+        });
+        let Some(held) = caller.unless_refused(check, wait).await?? else { return Ok(None) };
+        if let Err(refusal) = caller.rights().await.and_then(|rights| check(&rights)) {
+            // If this fails, the key ends with its lease.
+            drop(self.store.delete(&held.key).await);
+            return Err(refusal);
         }
+        Ok(Some((lease, held)))
     }
+}
+
+/// Returns the prefix of the keys of a lock or an election.
+pub(super) fn directory(name: &[u8]) -> Bytes {
+    [name, b"/"].concat().into()
 }

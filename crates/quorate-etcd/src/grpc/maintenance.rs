@@ -8,6 +8,8 @@ use quorate::members::MemberRole;
 use quorate::{ErrorKind, NodeId, Revision};
 use tonic::{Request, Response, Status};
 
+use super::alarm::{disarm_alarm, raise_alarm};
+use super::auth::{RpcCaller, UserRights};
 use super::error::{EtcdError, status};
 use super::{
     CLUSTER_VERSION, RpcResult, Services, VERSION, alarms, convert, snapshot, visible_leader,
@@ -18,33 +20,43 @@ use crate::proto::etcdserverpb::{self as pb, AlarmType, maintenance_server::Main
 #[tonic::async_trait]
 impl Maintenance for Services {
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> RpcResult<pb::AlarmResponse> {
-        let request = request.into_inner();
+        let (mut caller, request) = (self.caller(&request), request.into_inner());
         let action = AlarmAction::try_from(request.action)
             .map_err(|_| EtcdError::unknown_value("alarm action", request.action))?;
         let alarm = AlarmType::try_from(request.alarm)
             .map_err(|_| EtcdError::unknown_value("alarm type", request.alarm))?;
         let member = NodeId::new(request.member_id);
+        let is_read = action == AlarmAction::Get;
+        caller.require(|rights| if is_read { Ok(()) } else { rights.check_root() }).await?;
         let members = match (action, alarm) {
-            (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => self.list_alarms().await,
-            (AlarmAction::Activate, AlarmType::Nospace) => {
-                self.raise_alarm(member).await.map(|()| vec![member])
+            (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => {
+                caller.read(|_| async { Ok(self.list_alarms().await?) }).await?
             }
-            (AlarmAction::Deactivate, AlarmType::Nospace) => {
-                let existed = self.disarm_alarm(member).await;
-                existed.map(|existed| existed.then_some(member).into_iter().collect())
+            (_, AlarmType::Nospace) => {
+                let change = caller.write(|rights| async move {
+                    rights.check_root()?;
+                    match action {
+                        AlarmAction::Activate => {
+                            raise_alarm(&rights.store, member).await.and(Ok(true))
+                        }
+                        _ => disarm_alarm(&rights.store, member).await,
+                    }
+                });
+                change.await?.then_some(member).into_iter().collect()
             }
             (AlarmAction::Activate, AlarmType::Corrupt) => {
                 return Err(Status::unimplemented("the alarm CORRUPT is not supported"));
             }
-            _ => Ok(Vec::new()),
+            _ => Vec::new(),
         };
         let alarm =
             |id: &NodeId| pb::AlarmMember { member_id: id.get(), alarm: AlarmType::Nospace.into() };
-        let alarms = members.map_err(status)?.iter().map(alarm).collect();
+        let alarms = members.iter().map(alarm).collect();
         Ok(Response::new(pb::AlarmResponse { header: self.current_header()?, alarms }))
     }
 
-    async fn status(&self, _: Request<pb::StatusRequest>) -> RpcResult<pb::StatusResponse> {
+    async fn status(&self, request: Request<pb::StatusRequest>) -> RpcResult<pb::StatusResponse> {
+        self.caller(&request).require(UserRights::check_root).await?;
         let members = self.node.members().list_local().await.map_err(status)?;
         let alarms = alarms(&self.node).await.map_err(status)?;
         let node = self.node.status();
@@ -72,14 +84,15 @@ impl Maintenance for Services {
     /// Does nothing: there is no database file, and a compaction frees memory by itself.
     async fn defragment(
         &self,
-        _: Request<pb::DefragmentRequest>,
+        request: Request<pb::DefragmentRequest>,
     ) -> RpcResult<pb::DefragmentResponse> {
+        self.caller(&request).require(UserRights::check_root).await?;
         // As in etcd, the response has no header. The tests of a client rely on this.
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
-    async fn hash(&self, _: Request<pb::HashRequest>) -> RpcResult<pb::HashResponse> {
-        let hash = self.hash_keys(Revision::default()).await?;
+    async fn hash(&self, request: Request<pb::HashRequest>) -> RpcResult<pb::HashResponse> {
+        let hash = self.hash_keys(self.caller(&request), Revision::default()).await?;
         Ok(Response::new(pb::HashResponse {
             header: convert::header(hash.header),
             hash: hash.hash,
@@ -87,7 +100,8 @@ impl Maintenance for Services {
     }
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> RpcResult<pb::HashKvResponse> {
-        let hash = self.hash_keys(convert::revision(request.get_ref().revision)).await?;
+        let revision = convert::revision(request.get_ref().revision);
+        let hash = self.hash_keys(self.caller(&request), revision).await?;
         Ok(Response::new(pb::HashKvResponse {
             header: convert::header(hash.header),
             hash: hash.hash,
@@ -98,20 +112,27 @@ impl Maintenance for Services {
 
     type SnapshotStream = BoxStream<'static, Result<pb::SnapshotResponse, Status>>;
 
-    async fn snapshot(&self, _: Request<pb::SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
+    async fn snapshot(
+        &self,
+        request: Request<pb::SnapshotRequest>,
+    ) -> RpcResult<Self::SnapshotStream> {
+        let mut caller = self.caller(&request);
+        caller.require(UserRights::check_root).await?;
         let permit = Arc::clone(&self.downloads).try_acquire_owned();
         let permit = permit.or(Err(EtcdError::TooManyRequests))?;
         let header = self.current_header()?;
         // A restore replaces the members, so the data is worth saving without them.
         let members = self.local_members().await.unwrap_or_default();
         let reader = self.node.backup_reader().await.map_err(status)?;
-        Ok(Response::new(snapshot::download(reader, members, header, permit)))
+        let chunks = snapshot::download(reader, members, header, permit);
+        Ok(Response::new(caller.restrict(UserRights::check_root, chunks)))
     }
 
     async fn move_leader(
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> RpcResult<pb::MoveLeaderResponse> {
+        self.caller(&request).require(UserRights::check_root).await?;
         let target = NodeId::new(request.get_ref().target_id);
         self.node.transfer_leader(target).await.map_err(|error| match error.kind() {
             ErrorKind::Unavailable => EtcdError::NotLeader,
@@ -127,8 +148,15 @@ impl Maintenance for Services {
 
 impl Services {
     /// Hashes the history up to `revision`, after the hashes that were requested earlier.
-    async fn hash_keys(&self, revision: Revision) -> Result<HashResponse, EtcdError> {
+    async fn hash_keys(
+        &self,
+        mut caller: RpcCaller,
+        revision: Revision,
+    ) -> Result<HashResponse, EtcdError> {
+        caller.require(UserRights::check_root).await?;
         let _permit = self.hashing.acquire().await.expect("the semaphore is never closed");
-        Ok(self.store.hash().at(revision).await?)
+        let hash = self.store.hash().at(revision).await;
+        caller.require(UserRights::check_root).await?;
+        Ok(hash?)
     }
 }

@@ -1,7 +1,7 @@
 //! The gRPC services of etcd, on top of the public API of a [`Node`].
 //!
 //! Each service has a file that converts requests to calls of the library, and their results back.
-//! The services keep no state of their own: alarms and client URLs are replicated
+//! The services keep no state of their own: alarms, client URLs, users and roles are replicated
 //! [attributes](quorate::Store::attributes).
 
 mod alarm;
@@ -33,10 +33,13 @@ use tokio::sync::Semaphore;
 use tonic::service::Routes;
 
 pub use self::alarm::{alarm_attribute, alarms};
+use self::auth::Authenticator;
+pub use self::auth::{AuthSettings, CertificateUser, JwtKeys, prepare_restored_users};
 pub use self::budget::ClientConnection;
 use self::budget::ResponseBudget;
 pub use self::cluster::{advertised_peer_urls, is_learner, publish_client_urls};
 use self::error::EtcdError;
+pub(crate) use self::error::lacks_user;
 pub use self::health::check_ready;
 pub use self::leader::visible_leader;
 pub(crate) use self::local_call::{LocalCall, MessageParts};
@@ -93,12 +96,14 @@ impl ServiceSettings {
 /// Returns the routes of all services.
 ///
 /// Any other gRPC call fails with `Unimplemented`, and any other HTTP request with status 404.
-/// The responses share a memory budget: see [`ClientConnection`].
-pub fn router(node: Arc<Node>, settings: ServiceSettings) -> axum::Router {
+/// The responses share a memory budget: see [`ClientConnection`]. This starts a task of the
+/// runtime, which ends with the routes.
+pub fn router(node: Arc<Node>, settings: ServiceSettings, auth: &AuthSettings) -> axum::Router {
     let services = Arc::new(Services {
         store: node.store(),
         node: Arc::clone(&node),
         settings,
+        auth: Arc::new(Authenticator::start(Arc::clone(&node), auth)),
         budget: ResponseBudget::new(),
         downloads: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
         hashing: Semaphore::new(1),
@@ -128,8 +133,10 @@ pub fn router(node: Arc<Node>, settings: ServiceSettings) -> axum::Router {
 /// Implements all services.
 struct Services {
     node: Arc<Node>,
+    /// Has no restriction. The calls of clients use the store of their rights.
     store: Store,
     settings: ServiceSettings,
+    auth: Arc<Authenticator>,
     budget: ResponseBudget,
     /// Limits the threads that write snapshots.
     downloads: Arc<Semaphore>,

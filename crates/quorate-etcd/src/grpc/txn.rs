@@ -1,10 +1,13 @@
 //! Converts transactions and their responses.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate::txn::{Branch, OpResponse, TxnOp};
-use quorate::{Compare, Header, Op};
+use quorate::{Compare, Header, Op, Store};
 use tonic::Code;
 
+use super::auth::{RpcCaller, UserRights};
 use super::error::EtcdError;
 use super::sending::size_of_keys;
 use super::{Services, convert, kv};
@@ -21,6 +24,18 @@ type BranchResponses = Branch<Vec<OpResponse>, Vec<OpResponse>>;
 impl Services {
     pub(super) async fn run_txn(
         &self,
+        mut caller: RpcCaller,
+        request: &pb::TxnRequest,
+    ) -> Result<(Header, BranchResponses), EtcdError> {
+        let call = |rights: Arc<UserRights>| async move {
+            self.try_txn(&rights.store, request.clone()).await
+        };
+        if changes_keys(request) { caller.write(call).await } else { caller.read(call).await }
+    }
+
+    async fn try_txn(
+        &self,
+        store: &Store,
         request: pb::TxnRequest,
     ) -> Result<(Header, BranchResponses), EtcdError> {
         let size = self.check_size(&request);
@@ -31,9 +46,9 @@ impl Services {
         }
         metrics::counter!("etcd_mvcc_txn_total").increment(1);
         if contents.has_put {
-            return self.write_unless_alarm(parts.into_op()).await;
+            return self.write_unless_alarm(store, parts.into_op()).await;
         }
-        let txn = self.store.txn().then(parts.success).or_else(parts.failure);
+        let txn = store.txn().then(parts.success).or_else(parts.failure);
         let mut txn = parts.compares.into_iter().fold(txn, quorate::txn::Txn::when);
         if !contents.is_write && contents.has_serializable_read && !contents.has_linearizable_read {
             txn = txn.serializable();
@@ -41,6 +56,15 @@ impl Services {
         let response = txn.await?;
         Ok((response.header, response.branch))
     }
+}
+
+/// Returns whether any branch has a put or a deletion. Other transactions have no log entry.
+fn changes_keys(txn: &pb::TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) => true,
+        Some(Request::RequestTxn(txn)) => changes_keys(txn),
+        Some(Request::RequestRange(_)) | None => false,
+    })
 }
 
 /// The lists of one transaction.

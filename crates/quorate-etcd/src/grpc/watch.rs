@@ -2,18 +2,23 @@
 //!
 //! A stream has no task and no queue. The connection polls it when the client has room for more, so
 //! a client that does not read costs only the cursors of its watchers, and one response.
+//!
+//! The stream checks the rights of its caller after it has taken an update and before it sends it.
+//! So a watcher delivers no event that follows the loss of its permission.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use futures_util::stream::{BoxStream, Stream, StreamExt};
+use futures_util::stream::{self, BoxStream, StreamExt};
 use prost::Message;
 use quorate::watch::{WatchEnd, WatchSet, WatchUpdate};
 use quorate::{Event, EventKind, KeyRange, Revision, Store, WatchId};
 use tonic::{Request, Status, Streaming};
 
+use super::auth::{PolicyChanges, RpcCaller, UserRights};
 use super::error::EtcdError;
 use super::{ClientConnection, RpcResult, ServiceSettings, Services, convert};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
@@ -37,15 +42,22 @@ impl Watch for Services {
     ) -> RpcResult<Self::WatchStream> {
         let guard = self.leader_guard(&request)?;
         let connection = ClientConnection::of(&request);
-        let responses = guard.wrap(WatchResponses {
+        let caller = self.caller(&request);
+        let responses = Box::new(WatchResponses {
             requests: Some(request.into_inner()),
             store: self.store.clone(),
             settings: self.settings,
             watchers: self.store.watch_set(),
-            fragmenting: BTreeSet::new(),
-            fragments: VecDeque::new(),
+            options: BTreeMap::new(),
+            queued: VecDeque::new(),
+            caller,
+            checked: None,
         });
-        Ok(self.send_stream(connection, responses))
+        let changes = responses.caller.changes();
+        let responses = stream::try_unfold((responses, changes), |(mut own, mut changes)| async {
+            Ok(own.next(&mut changes).await?.map(|response| (response, (own, changes))))
+        });
+        Ok(self.send_stream(connection, guard.wrap(responses)))
     }
 }
 
@@ -56,50 +68,78 @@ struct WatchResponses {
     store: Store,
     settings: ServiceSettings,
     watchers: WatchSet,
-    /// The watchers that accept fragments.
-    fragmenting: BTreeSet<WatchId>,
-    /// The rest of a response that was split. Clients expect no other response in between.
-    fragments: VecDeque<pb::WatchResponse>,
+    /// Has each watcher whose end the stream has not reported.
+    options: BTreeMap<WatchId, WatcherOptions>,
+    /// The next responses. Clients expect no other response between the fragments of one.
+    queued: VecDeque<pb::WatchResponse>,
+    caller: RpcCaller,
+    /// Rights that are known to allow all watchers.
+    checked: Option<Arc<UserRights>>,
 }
 
-impl Stream for WatchResponses {
-    type Item = Result<pb::WatchResponse, Status>;
+struct WatcherOptions {
+    range: KeyRange,
+    accepts_fragments: bool,
+}
 
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if let Some(fragment) = self.fragments.pop_front() {
-            return Poll::Ready(Some(Ok(fragment)));
-        }
-        if let Some(response) = self.poll_requests(context)? {
-            return Poll::Ready(Some(Ok(response)));
-        }
-        let Some(update) = ready!(self.watchers.poll_next_unpin(context)) else {
-            return Poll::Ready(None);
-        };
-        let response = update.map_err(EtcdError::from).and_then(|update| self.convert(update));
-        Poll::Ready(Some(response.map_err(Status::from)))
-    }
+/// What a stream has to handle.
+enum WatchInput {
+    Create(Box<pb::WatchCreateRequest>),
+    Cancel(WatchId),
+    Update(WatchUpdate),
+    PolicyChange,
+    End,
 }
 
 impl WatchResponses {
-    /// Executes the requests that have arrived, up to the first one with a response.
-    fn poll_requests(
+    async fn next(
         &mut self,
-        context: &mut Context<'_>,
+        changes: &mut PolicyChanges,
     ) -> Result<Option<pb::WatchResponse>, Status> {
+        while self.queued.is_empty() {
+            self.queued.shrink_to(1);
+            let input = tokio::select! {
+                biased;
+                input = poll_fn(|context| self.poll_input(context)) => input?,
+                () = changes.next() => WatchInput::PolicyChange,
+            };
+            self.end_refused_watchers().await?;
+            match input {
+                // The box keeps the state of the check out of idle streams.
+                WatchInput::Create(request) => Box::pin(self.create(*request)).await?,
+                WatchInput::Cancel(id) => self.end(id, pb::WatchResponse::default())?,
+                WatchInput::Update(update) => self.convert(update)?,
+                WatchInput::PolicyChange => {}
+                WatchInput::End => return Ok(None),
+            }
+        }
+        Ok(self.queued.pop_front())
+    }
+
+    /// Returns the next request that needs a response, or else the next update.
+    fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<Result<WatchInput, Status>> {
+        if let Some(input) = self.poll_requests(context)? {
+            return Poll::Ready(Ok(input));
+        }
+        self.watchers.poll_next_unpin(context).map(|update| {
+            let update = update.transpose().map_err(EtcdError::from)?;
+            Ok(update.map_or(WatchInput::End, WatchInput::Update))
+        })
+    }
+
+    fn poll_requests(&mut self, context: &mut Context<'_>) -> Result<Option<WatchInput>, Status> {
         for _ in 0..MAX_REQUESTS_PER_POLL {
             let Some(requests) = &mut self.requests else { return Ok(None) };
             let Poll::Ready(request) = requests.poll_next_unpin(context) else { return Ok(None) };
             match request.transpose()?.map(|request| request.request_union) {
                 None => self.requests = None,
                 Some(Some(RequestUnion::CreateRequest(create))) => {
-                    return Ok(Some(self.create(create)?));
+                    return Ok(Some(WatchInput::Create(Box::new(create))));
                 }
                 Some(Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }))) => {
                     let id = WatchId::new(watch_id.cast_unsigned());
-                    self.fragmenting.remove(&id);
-                    if self.watchers.cancel(id) {
-                        let response = self.response(watch_id, None)?;
-                        return Ok(Some(pb::WatchResponse { canceled: true, ..response }));
+                    if self.options.contains_key(&id) {
+                        return Ok(Some(WatchInput::Cancel(id)));
                     }
                 }
                 Some(Some(RequestUnion::ProgressRequest(_))) => self.watchers.request_progress(),
@@ -111,7 +151,38 @@ impl WatchResponses {
         Ok(None)
     }
 
-    fn create(&mut self, request: pb::WatchCreateRequest) -> Result<pb::WatchResponse, EtcdError> {
+    /// Ends the watchers whose ranges the caller may no longer read.
+    async fn end_refused_watchers(&mut self) -> Result<(), EtcdError> {
+        let rights = match self.caller.rights().await {
+            Ok(rights) if self.checked.as_ref().is_some_and(|it| Arc::ptr_eq(it, &rights)) => {
+                return Ok(());
+            }
+            Err(error) if !error.is_refusal() => return Err(error),
+            rights => rights,
+        };
+        let refusal = |(id, options): (&WatchId, &WatcherOptions)| match &rights {
+            Ok(rights) => rights.check_read(&options.range).err().map(|it| (*id, reason(&it))),
+            Err(error) => Some((*id, reason(error))),
+        };
+        for (id, cancel_reason) in self.options.iter().filter_map(refusal).collect::<Vec<_>>() {
+            self.end(id, pb::WatchResponse { cancel_reason, ..pb::WatchResponse::default() })?;
+        }
+        self.checked = rights.ok();
+        Ok(())
+    }
+
+    /// Ends a watcher, unless it has ended. `cause` has the fields that explain the end.
+    fn end(&mut self, id: WatchId, cause: pb::WatchResponse) -> Result<(), EtcdError> {
+        self.watchers.cancel(id);
+        if self.options.remove(&id).is_some() {
+            let pb::WatchResponse { header, watch_id, .. } =
+                self.response(id.get().cast_signed(), None)?;
+            self.queued.push_back(pb::WatchResponse { header, watch_id, canceled: true, ..cause });
+        }
+        Ok(())
+    }
+
+    async fn create(&mut self, request: pb::WatchCreateRequest) -> Result<(), EtcdError> {
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key };
         let range = KeyRange::from_etcd(key, request.range_end);
         let id = (request.watch_id != 0).then(|| WatchId::new(request.watch_id.cast_unsigned()));
@@ -121,11 +192,18 @@ impl WatchResponses {
         if range.end().is_some_and(|end| end <= range.start()) {
             return self.refuse(&EtcdError::EmptyWatchRange);
         }
-        if id.is_some_and(|id| self.watchers.created_revision(id).is_some()) {
+        if id.is_some_and(|id| self.options.contains_key(&id)) {
             return self.refuse(&EtcdError::DuplicateWatchId);
         }
-        let mut watch =
-            self.store.watch(range).from_revision(convert::revision(request.start_revision));
+        // Other rights than `checked` can only be those of a newer policy.
+        match self.caller.require(|rights| rights.check_read(&range)).await {
+            Err(error) if error.is_refusal() => return self.refuse(&error),
+            result => result?,
+        }
+        let mut watch = self
+            .store
+            .watch(range.clone())
+            .from_revision(convert::revision(request.start_revision));
         if let Some(id) = id {
             watch = watch.id(id);
         }
@@ -142,32 +220,38 @@ impl WatchResponses {
             watch = watch.progress_every(self.settings.progress_interval);
         }
         let id = self.watchers.add(watch)?;
-        if request.fragment {
-            self.fragmenting.insert(id);
-        }
+        self.options.insert(id, WatcherOptions { range, accepts_fragments: request.fragment });
         let response = self.response(id.get().cast_signed(), self.watchers.created_revision(id))?;
-        Ok(pb::WatchResponse { created: true, ..response })
+        self.queued.push_back(pb::WatchResponse { created: true, ..response });
+        Ok(())
     }
 
-    /// Returns the response for a watcher that cannot be created. The stream continues.
-    fn refuse(&self, reason: &EtcdError) -> Result<pb::WatchResponse, EtcdError> {
-        let (cancel_reason, response) = (reason.text().into(), self.response(NO_WATCHER, None)?);
-        Ok(pb::WatchResponse { created: true, canceled: true, cancel_reason, ..response })
+    /// Responds for a watcher that cannot be created. The stream continues.
+    fn refuse(&mut self, error: &EtcdError) -> Result<(), EtcdError> {
+        let (cancel_reason, response) = (reason(error), self.response(NO_WATCHER, None)?);
+        let refusal =
+            pb::WatchResponse { created: true, canceled: true, cancel_reason, ..response };
+        self.queued.push_back(refusal);
+        Ok(())
     }
 
-    fn convert(&mut self, update: WatchUpdate) -> Result<pb::WatchResponse, EtcdError> {
+    fn convert(&mut self, update: WatchUpdate) -> Result<(), EtcdError> {
         match update {
             WatchUpdate::Batch(id, batch) => {
+                let Some(options) = self.options.get(&id) else { return Ok(()) };
                 let mut response = self.response(id.get().cast_signed(), Some(batch.revision()))?;
                 response.events = batch.events().iter().map(event).collect();
-                Ok(if self.fragmenting.contains(&id) { self.split(response) } else { response })
+                let last = if options.accepts_fragments { self.split(response) } else { response };
+                self.queued.push_back(last);
+                Ok(())
             }
-            WatchUpdate::Progress(revision) => self.response(NO_WATCHER, Some(revision)),
+            WatchUpdate::Progress(revision) => {
+                self.queued.push_back(self.response(NO_WATCHER, Some(revision))?);
+                Ok(())
+            }
             WatchUpdate::Ended(id, WatchEnd::Compacted(compacted)) => {
-                self.fragmenting.remove(&id);
                 let compact_revision = convert::signed(compacted.revision().get());
-                let response = self.response(id.get().cast_signed(), None)?;
-                Ok(pb::WatchResponse { canceled: true, compact_revision, ..response })
+                self.end(id, pb::WatchResponse { compact_revision, ..pb::WatchResponse::default() })
             }
             WatchUpdate::Ended(_, end) => Err(end.into()),
             other => {
@@ -177,7 +261,7 @@ impl WatchResponses {
         }
     }
 
-    /// Splits a large response between events. Returns the first fragment, and keeps the others.
+    /// Splits a large response between events. Returns the last fragment, and queues the others.
     fn split(&mut self, mut response: pb::WatchResponse) -> pb::WatchResponse {
         let (events, mut bytes) = (std::mem::take(&mut response.events), 0);
         for event in events {
@@ -186,14 +270,12 @@ impl WatchResponses {
             if bytes > self.settings.max_request_bytes && !response.events.is_empty() {
                 let events = std::mem::take(&mut response.events);
                 let fragment = pb::WatchResponse { events, fragment: true, ..response.clone() };
-                self.fragments.push_back(fragment);
+                self.queued.push_back(fragment);
                 bytes = event_bytes;
             }
             response.events.push(event);
         }
-        let Some(first) = self.fragments.pop_front() else { return response };
-        self.fragments.push_back(response);
-        first
+        response
     }
 
     /// Returns a response without events, by default with the current revision.
@@ -207,6 +289,14 @@ impl WatchResponses {
         let header = convert::header(header);
         Ok(pb::WatchResponse { header, watch_id, ..pb::WatchResponse::default() })
     }
+}
+
+/// Returns the `cancel_reason` for an error. Clients compare that of a refusal with Go's text.
+fn reason(error: &EtcdError) -> String {
+    if error.is_refusal() {
+        return format!("rpc error: code = {:?} desc = {}", error.code(), error.text());
+    }
+    error.text().to_owned()
 }
 
 fn event(event: &Event) -> mvccpb::Event {

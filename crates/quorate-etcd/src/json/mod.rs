@@ -16,6 +16,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
+use axum::http::header::{AUTHORIZATION, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method};
 use axum::response::Response;
@@ -28,7 +29,7 @@ use tonic::Status;
 
 use self::request::RequestReader;
 use self::response::ResponseReader;
-use crate::grpc::{LocalCall, ServiceSettings};
+use crate::grpc::{CertificateUser, LocalCall, ServiceSettings};
 use crate::proto::DESCRIPTORS;
 use crate::request_body::RequestBody;
 
@@ -62,6 +63,21 @@ const ROUTES: &[(&str, &str)] = &[
     ("maintenance/transfer-leadership", "/etcdserverpb.Maintenance/MoveLeader"),
     ("auth/status", "/etcdserverpb.Auth/AuthStatus"),
     ("auth/authenticate", "/etcdserverpb.Auth/Authenticate"),
+    ("auth/enable", "/etcdserverpb.Auth/AuthEnable"),
+    ("auth/disable", "/etcdserverpb.Auth/AuthDisable"),
+    ("auth/user/add", "/etcdserverpb.Auth/UserAdd"),
+    ("auth/user/get", "/etcdserverpb.Auth/UserGet"),
+    ("auth/user/list", "/etcdserverpb.Auth/UserList"),
+    ("auth/user/delete", "/etcdserverpb.Auth/UserDelete"),
+    ("auth/user/changepw", "/etcdserverpb.Auth/UserChangePassword"),
+    ("auth/user/grant", "/etcdserverpb.Auth/UserGrantRole"),
+    ("auth/user/revoke", "/etcdserverpb.Auth/UserRevokeRole"),
+    ("auth/role/add", "/etcdserverpb.Auth/RoleAdd"),
+    ("auth/role/get", "/etcdserverpb.Auth/RoleGet"),
+    ("auth/role/list", "/etcdserverpb.Auth/RoleList"),
+    ("auth/role/delete", "/etcdserverpb.Auth/RoleDelete"),
+    ("auth/role/grant", "/etcdserverpb.Auth/RoleGrantPermission"),
+    ("auth/role/revoke", "/etcdserverpb.Auth/RoleRevokePermission"),
     ("lock/lock", "/v3lockpb.Lock/Lock"),
     ("lock/unlock", "/v3lockpb.Lock/Unlock"),
     ("election/campaign", "/v3electionpb.Election/Campaign"),
@@ -71,8 +87,8 @@ const ROUTES: &[(&str, &str)] = &[
     ("election/resign", "/v3electionpb.Election/Resign"),
 ];
 
-/// The starts of the paths of calls that only etcd has.
-const UNSUPPORTED: [&str; 2] = ["auth/", "maintenance/downgrade"];
+/// The path of the call that only etcd has.
+const UNSUPPORTED: &str = "maintenance/downgrade";
 
 /// The prefix of a header that becomes metadata of the call.
 const METADATA_PREFIX: &str = "grpc-metadata-";
@@ -141,7 +157,7 @@ impl JsonGateway {
         match self.routes.get(name) {
             Some(route) if head.method == Method::POST => Ok(route),
             Some(_) => Err(Status::unimplemented("Method Not Allowed")),
-            None if UNSUPPORTED.iter().any(|start| name.starts_with(start)) => {
+            None if name == UNSUPPORTED => {
                 Err(Status::unimplemented(format!("quorate-etcd does not support {path}")))
             }
             None => Err(Status::not_found("Not Found")),
@@ -165,6 +181,13 @@ fn grpc_request(head: Parts, body: Body) -> Request {
     let mut request = Request::new(body);
     // The extensions contain the share that the connection has of the budget for responses.
     *request.extensions_mut() = head.extensions;
+    // A browser also presents its certificate for the requests of foreign pages.
+    if head.headers.contains_key(ORIGIN) {
+        request.extensions_mut().remove::<CertificateUser>();
+    }
+    if let Some(token) = head.headers.get(AUTHORIZATION) {
+        request.headers_mut().insert(AUTHORIZATION, token.clone());
+    }
     for (name, value) in &head.headers {
         let name = name.as_str().strip_prefix(METADATA_PREFIX).map(HeaderName::try_from);
         if let Some(Ok(name)) = name {

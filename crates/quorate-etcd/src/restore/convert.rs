@@ -4,12 +4,12 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow};
 use quorate::{Backup, ErrorKind, NodeId};
-use quorate_etcd::database::{self, DatabaseReader};
-use quorate_etcd::grpc::{alarm_attribute, snapshot};
+use quorate_etcd::database::{self, AUTH_ATTRIBUTE, DatabaseReader};
+use quorate_etcd::grpc::{alarm_attribute, prepare_restored_users, snapshot};
 
-/// The checks that a conversion omits.
+/// What a conversion omits.
 #[derive(Clone, Copy)]
 pub(super) struct ConvertOptions {
     pub(super) skips_digest: bool,
@@ -43,15 +43,16 @@ fn write_backup(source: &Path, target: &Path, options: ConvertOptions) -> Result
         snapshot::check_digest(&file, file.metadata()?.len())?;
     }
     let mut reader = DatabaseReader::open(file)?;
-    ensure!(
-        !reader.has_auth || options.discards_auth,
-        "authentication is enabled, but this program has no users, so every client could read and \
-         write everything: to accept this, run `quorate-etcd restore SNAPSHOT --discard-auth`"
-    );
     if reader.has_other_alarm {
         tracing::warn!("the snapshot has the alarm CORRUPT, which is not restored: check the data");
     }
     let mut head = reader.head.clone();
+    if options.discards_auth {
+        head.attributes.retain(|key, _| !key.starts_with(AUTH_ATTRIBUTE.as_bytes()));
+    }
+    prepare_restored_users(&mut head.attributes).map_err(|reason| {
+        anyhow!("{reason}; `quorate-etcd restore --discard-auth` omits all users and roles")
+    })?;
     head.attributes.extend(reader.alarms.iter().map(|id| alarm_attribute(NodeId::new(*id))));
     let failed = |error: io::Error| quorate::Error::new(ErrorKind::Io, error.to_string());
     Ok(Backup::write(target, &head, reader.versions()?.map(|it| it.map_err(failed)))?)

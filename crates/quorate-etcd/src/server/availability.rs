@@ -28,14 +28,18 @@ use tonic::Status;
 const REFUSAL: &str = "there is no connection available";
 
 /// The calls that save the data of a member that has restarted without a quorum.
-const BACKUP_CALLS: [&str; 2] =
-    ["/etcdserverpb.Maintenance/Status", "/etcdserverpb.Maintenance/Snapshot"];
+const BACKUP_CALLS: [&str; 3] = [
+    "/etcdserverpb.Auth/Authenticate",
+    "/etcdserverpb.Maintenance/Status",
+    "/etcdserverpb.Maintenance/Snapshot",
+];
 
 /// The calls that wait for other clients. A member that stops cancels them.
 const WAITING_CALLS: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
-/// The services whose calls need a quorum, except for serializable reads.
-const QUORUM_SERVICES: [&str; 5] = [
+/// The services whose calls need a quorum, except for serializable reads and [`BACKUP_CALLS`].
+const QUORUM_SERVICES: [&str; 6] = [
+    "/etcdserverpb.Auth/",
     "/etcdserverpb.Cluster/",
     "/etcdserverpb.KV/",
     "/etcdserverpb.Lease/",
@@ -131,6 +135,7 @@ impl Availability {
             ServicePhase::CutOff => {
                 // A client that requires a leader expects the error of etcd.
                 if QUORUM_SERVICES.iter().any(|service| path.starts_with(service))
+                    && !BACKUP_CALLS.contains(&path)
                     && request.headers().get("hasleader").is_none_or(|value| value != "true")
                     && !self.node.status().is_ready
                 {

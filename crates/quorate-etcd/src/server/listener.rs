@@ -6,17 +6,20 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::{Extension, Router};
+use axum::Router;
+use axum::http::Request;
 use futures_util::FutureExt;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
-use quorate_etcd::grpc::ClientConnection;
-use quorate_tcp::internals::{LogRateLimit, Socket, SocketListener, TlsContext, wait_for_distrust};
+use quorate_etcd::grpc::{CertificateUser, ClientConnection};
+use quorate_tcp::internals::{
+    LogRateLimit, PeerCertificate, Socket, SocketListener, TlsContext, wait_for_distrust,
+};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy, sink};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{interval, timeout};
-use tower::Layer;
+use tower::ServiceExt;
 
 use super::authority::AuthorityRepair;
 use crate::settings::ConnectionSettings;
@@ -63,6 +66,7 @@ pub(super) struct HttpListener {
     http: Builder<TokioExecutor>,
     tls: Option<TlsContext>,
     router: Router,
+    has_certificate_users: bool,
     rejection_log: LogRateLimit,
 }
 
@@ -81,7 +85,8 @@ impl HttpListener {
         if let Some((interval, timeout)) = limits.keep_alive {
             http.http2().keep_alive_interval(interval).keep_alive_timeout(timeout);
         }
-        Self { http, tls, router, rejection_log: LogRateLimit::default() }
+        let has_certificate_users = limits.has_certificate_users;
+        Self { http, tls, router, has_certificate_users, rejection_log: LogRateLimit::default() }
     }
 
     /// Serves clients until `stop` changes. Each connection holds a clone of it until it ends.
@@ -129,7 +134,7 @@ impl HttpListener {
         stop: watch::Receiver<()>,
     ) {
         if timeout(HANDSHAKE_TIMEOUT, socket.readable()).await.is_ok() {
-            self.serve(socket, remote, stop).await;
+            self.serve(socket, remote, None, stop).await;
         }
     }
 
@@ -145,10 +150,15 @@ impl HttpListener {
             tls.accept(socket).await.map(|(stream, certificate)| (Box::new(stream), certificate))
         });
         let (error, rejected) = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
-            Ok(Ok((stream, certificate))) => tokio::select! {
-                () = self.serve(stream, remote, stop) => return,
-                error = wait_for_distrust(certificate) => (error, None),
-            },
+            Ok(Ok((stream, certificate))) => {
+                let trusted = certificate.as_ref().filter(|_| self.has_certificate_users);
+                let name = trusted.and_then(PeerCertificate::common_name);
+                let user = name.filter(|it| !it.is_empty()).map(|it| CertificateUser(it.into()));
+                tokio::select! {
+                    () = self.serve(stream, remote, user, stop) => return,
+                    error = wait_for_distrust(certificate) => (error, None),
+                }
+            }
             Ok(Err((error, socket))) => (error, Some(socket)),
             Err(elapsed) => (elapsed.into(), None),
         };
@@ -167,13 +177,25 @@ impl HttpListener {
         }
     }
 
-    async fn serve<S>(&self, stream: S, remote: SocketAddr, mut stop: watch::Receiver<()>)
-    where
+    async fn serve<S>(
+        &self,
+        stream: S,
+        remote: SocketAddr,
+        user: Option<CertificateUser>,
+        mut stop: watch::Receiver<()>,
+    ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let client = ClientConnection::default();
-        let service =
-            TowerToHyperService::new(Extension(client.clone()).layer(self.router.clone()));
+        let share = client.clone();
+        let service = self.router.clone().map_request(move |mut request: Request<_>| {
+            request.extensions_mut().insert(share.clone());
+            if let Some(user) = &user {
+                request.extensions_mut().insert(user.clone());
+            }
+            request
+        });
+        let service = TowerToHyperService::new(service);
         let stream = TokioIo::new(AuthorityRepair::new(stream));
         let mut connection = pin!(self.http.serve_connection(stream, service));
         let result = tokio::select! {

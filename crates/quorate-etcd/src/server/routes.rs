@@ -51,7 +51,7 @@ impl MemberRoutes {
         recorder: PrometheusHandle,
         availability: &Arc<Availability>,
     ) -> Self {
-        let calls = grpc::router(Arc::clone(node), settings.service)
+        let calls = grpc::router(Arc::clone(node), settings.service, &settings.auth)
             .layer(from_fn_with_state(Arc::clone(availability), filter_calls));
         let monitoring = crate::http::router(Arc::clone(node), recorder, Arc::clone(availability));
         // With this route, `OPTIONS /` succeeds, which is the default health check of HAProxy.

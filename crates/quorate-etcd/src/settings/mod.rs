@@ -1,5 +1,6 @@
 //! Turns the settings of etcd into those of quorate and of this program.
 
+mod auth;
 pub(crate) mod command_line;
 mod member;
 pub(crate) mod table;
@@ -15,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use quorate::Config;
-use quorate_etcd::grpc::ServiceSettings;
+use quorate_etcd::grpc::{AuthSettings, ServiceSettings};
 use quorate_etcd::v2::V2Settings;
 
 pub(crate) use self::member::MemberSettings;
@@ -65,6 +66,7 @@ pub(crate) struct ServerSettings {
     /// Whether no setting concerns other members.
     pub(crate) is_standalone: bool,
     pub(crate) service: ServiceSettings,
+    pub(crate) auth: AuthSettings,
     /// `None` unless the member serves the v2 API.
     pub(crate) v2: Option<V2Settings>,
     pub(crate) connection: ConnectionSettings,
@@ -86,6 +88,8 @@ pub(crate) struct ConnectionSettings {
     pub(crate) max_streams: u32,
     /// The time between pings, and the time for a response. `None` if there are no pings.
     pub(crate) keep_alive: Option<(Duration, Duration)>,
+    /// Whether the common name of a certificate is the user of the calls without a token.
+    pub(crate) has_certificate_users: bool,
 }
 
 impl ServerSettings {
@@ -132,6 +136,7 @@ impl ServerSettings {
             founds_with_majority: values.is_true("found-with-majority"),
             is_standalone: !peer_settings.iter().any(|name| values.is_set(name)),
             service,
+            auth: auth::auth_settings(values)?,
             v2: v2_settings(values, &service)?,
             connection: ConnectionSettings {
                 max_streams: match values.number("max-concurrent-streams")? {
@@ -139,6 +144,7 @@ impl ServerSettings {
                     streams => streams,
                 },
                 keep_alive: (!interval.min(timeout).is_zero()).then_some((interval, timeout)),
+                has_certificate_users: values.is_true("client-cert-auth"),
             },
             has_json_gateway: values.is_true("enable-grpc-gateway"),
             browser_access: BrowserAccess::new(values),

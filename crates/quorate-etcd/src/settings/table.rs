@@ -111,7 +111,7 @@ pub(crate) const SERVER: &[Setting] = &[
     text("cert-file", "", "certificate for https client URLs"),
     text("key-file", "", "key of cert-file"),
     text("trusted-ca-file", "", "authorities of the clients, which then need a certificate"),
-    switch("client-cert-auth", "requires a certificate of trusted-ca-file from each client"),
+    switch("client-cert-auth", "requires certificates of clients, whose common names are users"),
     text("client-crl-file", "", "revocation lists for the certificates of clients, PEM or DER"),
     text("client-cert-allowed-cn", "", "common names, of which a client needs one"),
     text("client-cert-allowed-hostname", "", "alternative names, of which a client needs one"),
@@ -130,6 +130,10 @@ pub(crate) const SERVER: &[Setting] = &[
     text("tls-min-version", "TLS1.2", "TLS1.2 or TLS1.3"),
     text("tls-max-version", "TLS1.3", "TLS1.2 or TLS1.3"),
     text("cipher-suites", "", "allowed suites; TLS 1.3 keeps all unless one of its own is listed"),
+    // Users
+    text("auth-token", "simple", "simple, or jwt,sign-method=M,priv-key=F,pub-key=F,ttl=5m"),
+    text("auth-token-ttl", "300", "seconds for which a simple token is valid after its last use"),
+    text("bcrypt-cost", "10", "cost of the hashes of new passwords, from 4 to 31"),
     // Logging and metrics
     text("metrics", "basic", "basic, or extensive for the durations of gRPC calls too"),
     text("logger", "zap", "zap writes JSON, and capnslog writes text"),
@@ -175,9 +179,6 @@ pub(crate) const SERVER: &[Setting] = &[
     ignored_switch("set-member-localaddr"),
     ignored("self-signed-cert-validity"),
     // The parts of etcd that this program does not have
-    ignored("auth-token"),
-    ignored("auth-token-ttl"),
-    ignored("bcrypt-cost"),
     ignored("client-cert-file"),
     ignored("client-key-file"),
     ignored_switch("enable-pprof"),
@@ -247,7 +248,7 @@ pub(crate) const RESTORE: &[Setting] = &[
     text("bump-revision", "0", "revisions to skip at least; every restore skips 10^12"),
     ignored_switch("mark-compacted"),
     switch("skip-hash-check", "accepts a file without a valid digest, such as member/snap/db"),
-    switch("discard-auth", "accepts a snapshot with authentication on, and turns it off"),
+    switch("discard-auth", "omits all users and roles, and turns authentication off"),
     ignored("initial-memory-map-size"),
 ];
 

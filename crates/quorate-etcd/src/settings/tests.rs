@@ -407,3 +407,50 @@ fn a_repeated_url_counts_once_and_an_allowed_name_is_never_split() {
         assert_fails(read_yaml(&yaml, ""), "a name must not contain a comma");
     }
 }
+
+#[test]
+fn each_kind_of_key_signs_tokens() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = "openssl genrsa -out rsa 2048; openssl rsa -in rsa -traditional -out pkcs1
+        openssl ecparam -name prime256v1 -genkey -out sec1; openssl pkey -in sec1 -out pkcs8
+        openssl ecparam -name prime256v1 -genkey -out other
+        openssl ecparam -name secp384r1 -genkey -out p384
+        openssl genpkey -algorithm ed25519 -out ed
+        for key in rsa sec1 other; do openssl pkey -in $key -pubout -out $key.pub; done
+        openssl req -x509 -key rsa -subj /CN=a -out rsa.crt; touch empty";
+    let made = std::process::Command::new("sh").args(["-ec", script]).current_dir(&dir).output();
+    assert!(made.unwrap().status.success());
+    let jwt = |options: &str| {
+        let options = options.replace("key=", &format!("key={}/", dir.path().display()));
+        settings(&format!("--auth-token jwt,sign-method={options}"))
+    };
+    for options in [
+        "RS256,priv-key=rsa,pub-key=rsa.pub,ttl=10m",
+        "RS512,priv-key=pkcs1,pub-key=rsa.crt",
+        "PS256,priv-key=rsa",
+        "RS256,pub-key=rsa.pub",
+        "ES256,priv-key=sec1,pub-key=sec1.pub",
+        "ES256,priv-key=pkcs8",
+        "ES384,priv-key=p384",
+        "EdDSA,priv-key=ed",
+        "HS256,priv-key=ed",
+    ] {
+        assert!(jwt(options).expect(options).auth.jwt.is_some());
+    }
+    for (options, text) in [
+        ("ES256,priv-key=sec1,pub-key=other.pub", "pub-key does not belong to priv-key"),
+        ("ES384,priv-key=sec1", "priv-key is not a key for ES384"),
+        ("RS256,pub-key=sec1.pub", "pub-key is not a key for RS256"),
+        ("HS256,pub-key=rsa.pub", "set priv-key"),
+        ("HS256,priv-key=empty", "the file is empty"),
+        ("HS256,priv-key=missing", "cannot read priv-key"),
+        ("none", "it must be HS256"),
+        ("HS256,tll=1m", "one of sign-method"),
+        ("HS256,ttl=1", "it must be a duration"),
+    ] {
+        assert_fails(jwt(options), text);
+    }
+    assert_fails(settings("--auth-token other"), "simple or jwt");
+    let auth = settings("--auth-token-ttl 7 --bcrypt-cost 3").unwrap().auth;
+    assert_eq!((auth.token_ttl.as_secs(), auth.bcrypt_cost), (7, 10));
+}

@@ -290,7 +290,7 @@ fn parse_integer(text: &str) -> Option<i128> {
 }
 
 /// Parses a duration of Go, such as `1.5h`. A negative one means none, like 0.
-fn parse_duration(text: &str) -> Option<Duration> {
+pub(super) fn parse_duration(text: &str) -> Option<Duration> {
     let mut normal = String::new();
     for letter in text.strip_prefix(['+', '-']).unwrap_or(text).replace(['µ', 'μ'], "u").chars() {
         // Go allows `.5s` and `5.s`.

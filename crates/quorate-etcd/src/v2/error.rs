@@ -7,6 +7,10 @@ use futures_util::stream::{self, StreamExt};
 use serde_json::json;
 use tonic::{Code, Status};
 
+use crate::grpc::lacks_user;
+
+pub(super) const AUTH_IS_ON: &str = "the v2 API is refused while authentication is on: use v3";
+
 macro_rules! error_codes {
     ($($name:ident: $number:literal, $status:ident, $message:literal;)+) => {
         /// The kind of a [`V2Error`].
@@ -33,6 +37,7 @@ error_codes! {
     KeyExists: 105, PRECONDITION_FAILED, "Key already exists";
     RootIsReadOnly: 107, BAD_REQUEST, "Root is read only";
     DirectoryNotEmpty: 108, FORBIDDEN, "Directory not empty";
+    Unauthorized: 110, UNAUTHORIZED, "The request requires user authentication";
     PrevValueRequired: 201, BAD_REQUEST, "PrevValue is Required in POST form";
     InvalidTtl: 202, BAD_REQUEST, "The given TTL in POST form is not a number";
     InvalidIndex: 203, BAD_REQUEST, "The given index in POST form is not a number";
@@ -74,6 +79,9 @@ impl V2Error {
 
 impl From<Status> for V2Error {
     fn from(status: Status) -> Self {
+        if lacks_user(&status) {
+            return V2ErrorCode::Unauthorized.because(AUTH_IS_ON);
+        }
         // After status 500, Go's client tries another member, which would refuse these too.
         let is_final = status.code() == Code::InvalidArgument
             || status.message().starts_with("grpc: received message larger than max");

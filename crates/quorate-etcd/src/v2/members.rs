@@ -10,9 +10,9 @@ use axum::routing::get;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use super::error::break_connection;
+use super::error::{AUTH_IS_ON, break_connection};
 use super::{V2Api, media_type};
-use crate::grpc::visible_leader;
+use crate::grpc::{lacks_user, visible_leader};
 use crate::proto::etcdserverpb as pb;
 use crate::request_body::RequestBody;
 
@@ -30,7 +30,7 @@ pub(super) fn routes() -> Router<Arc<V2Api>> {
         .route("/v2/machines", get(machines))
         .route("/v2/stats/self", get(own_statistics))
         .route("/v2/stats/leader", get(leader_statistics))
-        .route("/v2/auth/enable", get(async || reply(StatusCode::OK, &json!({ "enabled": false }))))
+        .route("/v2/auth/enable", get(auth_status))
 }
 
 async fn list(State(api): State<Arc<V2Api>>, request: Request) -> MembersResult {
@@ -75,7 +75,10 @@ async fn machines(State(api): State<Arc<V2Api>>, request: Request) -> MembersRes
 }
 
 /// Returns the fields from which scripts and clients learn the leader. `/metrics` has the counters.
-async fn own_statistics(State(api): State<Arc<V2Api>>) -> Response {
+async fn own_statistics(State(api): State<Arc<V2Api>>, request: Request) -> Response {
+    if let Some(refusal) = auth_refusal(&api, request).await {
+        return refusal.into_response();
+    }
     let status = api.node.status();
     let leader = visible_leader(&status);
     let body = json!({
@@ -96,6 +99,15 @@ async fn leader_statistics(State(api): State<Arc<V2Api>>, request: Request) -> M
     let followers = members.iter().filter(|member| member.id != status.id.get());
     let followers: Value = Value::Object(followers.map(|it| (hex(it.id), json!({}))).collect());
     Ok(reply(StatusCode::OK, &json!({ "leader": hex(status.id.get()), "followers": followers })))
+}
+
+async fn auth_status(State(api): State<Arc<V2Api>>, request: Request) -> Response {
+    reply(StatusCode::OK, &json!({ "enabled": auth_refusal(&api, request).await.is_some() }))
+}
+
+/// Returns the error of all requests, if authentication is on.
+async fn auth_refusal(api: &V2Api, request: Request) -> Option<MembersError> {
+    read_members(api, request).await.err().filter(|error| error.0 == StatusCode::UNAUTHORIZED)
 }
 
 async fn read_members(api: &V2Api, request: Request) -> Result<Vec<pb::Member>, MembersError> {
@@ -148,6 +160,9 @@ struct MembersError(StatusCode, String);
 
 impl From<Status> for MembersError {
     fn from(status: Status) -> Self {
+        if lacks_user(&status) {
+            return Self(StatusCode::UNAUTHORIZED, AUTH_IS_ON.to_owned());
+        }
         let code = match status.code() {
             Code::InvalidArgument => StatusCode::BAD_REQUEST,
             Code::NotFound => StatusCode::NOT_FOUND,

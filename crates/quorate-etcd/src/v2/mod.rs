@@ -2,6 +2,8 @@
 //!
 //! A file or a directory of v2 is an ordinary key (`layout.rs`), and an index is a revision. Each
 //! change is one transaction (`write.rs`), also the deletion after a TTL (`expiry.rs`).
+//!
+//! These calls have no user, so the services refuse them while authentication is on.
 
 mod calls;
 mod error;

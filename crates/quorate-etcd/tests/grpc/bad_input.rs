@@ -25,7 +25,7 @@ async fn call(
 #[tokio::test]
 async fn unknown_calls_are_unimplemented() {
     let member = TestMember::single().await;
-    for path in ["/etcdserverpb.Auth/AuthEnable", "/etcdserverpb.Auth/UserAdd", "/other/Call"] {
+    for path in ["/etcdserverpb.Maintenance/Downgrade", "/other/Call"] {
         let text = format!("quorate-etcd does not support {path}");
         assert_fails(call(&member, path, ()).await, Code::Unimplemented, &text);
     }

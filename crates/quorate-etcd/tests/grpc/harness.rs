@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, Stream};
 use quorate::{Config, LocalNetwork, Node};
-use quorate_etcd::grpc::{self, ServiceSettings};
+use quorate_etcd::grpc::{self, AuthSettings, ServiceSettings};
 use quorate_etcd::proto::etcdserverpb::{self as pb, request_op, watch_request::RequestUnion};
 use quorate_etcd::proto::{v3electionpb, v3lockpb};
 use tempfile::TempDir;
@@ -25,6 +25,9 @@ pub const SETTINGS: ServiceSettings = ServiceSettings {
     election_timeout: Duration::from_secs(1),
     records_durations: false,
 };
+
+pub const AUTH: AuthSettings =
+    AuthSettings { jwt: None, token_ttl: Duration::from_secs(600), bcrypt_cost: 4 };
 
 pub struct TestMember {
     pub node: Arc<Node>,
@@ -69,7 +72,7 @@ impl TestMember {
         let node = Arc::new(Node::open(configure(config), network.endpoint()).await.unwrap());
         let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let url = format!("http://{}", incoming.local_addr().unwrap());
-        let router = grpc::router(Arc::clone(&node), SETTINGS);
+        let router = grpc::router(Arc::clone(&node), SETTINGS, &AUTH);
         let incoming = incoming.with_nodelay(Some(true));
         tokio::spawn(Server::builder().add_routes(router.into()).serve_with_incoming(incoming));
         let endpoint = Endpoint::from_shared(url).unwrap().initial_stream_window_size(64 << 10);

@@ -14,7 +14,7 @@ use quorate_etcd::grpc::{self, ClientConnection};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-use crate::harness::{PATIENCE, SETTINGS, TestMember, next};
+use crate::harness::{AUTH, PATIENCE, SETTINGS, TestMember, next};
 
 /// A member, and one connection to its gateway.
 struct JsonClient {
@@ -25,7 +25,7 @@ struct JsonClient {
 impl JsonClient {
     async fn start() -> Self {
         let member = TestMember::single().await;
-        let calls = grpc::router(Arc::clone(&member.node), SETTINGS);
+        let calls = grpc::router(Arc::clone(&member.node), SETTINGS, &AUTH);
         let router = quorate_etcd::json::router(calls, SETTINGS);
         Self { member, router: router.layer(Extension(ClientConnection::default())) }
     }
@@ -142,7 +142,7 @@ async fn errors_have_a_status_and_the_fields_of_all_versions() {
     let expected = (404, json!({ "error": text, "code": 5, "message": text }));
     assert_eq!(client.call("kv/put", r#"{"key":"YQ==","lease":1}"#).await, expected);
     assert_eq!(client.call("kv/put/", "").await.0, 404);
-    assert_eq!(client.call("auth/enable", "").await.0, 501);
+    assert_eq!(client.call("maintenance/downgrade", "").await.0, 501);
     let get = Request::get("/v3/kv/range").body(Body::empty()).unwrap();
     assert_eq!(client.send(get).await.status(), 501);
 

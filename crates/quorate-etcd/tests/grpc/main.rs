@@ -10,5 +10,7 @@ mod json;
 mod kv;
 mod maintenance;
 mod metrics;
+mod permissions;
+mod users;
 mod v2;
 mod watch;

@@ -16,14 +16,14 @@ use quorate_etcd::{grpc, v2};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-use crate::harness::{self, PATIENCE, SETTINGS, TestMember, next};
+use crate::harness::{self, AUTH, PATIENCE, SETTINGS, TestMember, next};
 
 struct V2Client(Router);
 
 impl V2Client {
     /// Starts another instance of the API, which shares only the store with the others.
     fn of(member: &TestMember) -> Self {
-        let calls = grpc::router(Arc::clone(&member.node), SETTINGS);
+        let calls = grpc::router(Arc::clone(&member.node), SETTINGS, &AUTH);
         let settings =
             V2Settings { prefix: "/p/".into(), max_request_bytes: SETTINGS.max_request_bytes };
         Self(v2::router(calls, Arc::clone(&member.node), &settings))

@@ -27,3 +27,4 @@ mod restrictions;
 mod single;
 mod snapshots;
 mod sockets;
+mod users;

@@ -271,6 +271,11 @@ pub struct PeerCertificate {
 }
 
 impl PeerCertificate {
+    /// Returns the common name of the subject.
+    pub fn common_name(&self) -> Option<String> {
+        CertificateFields::parse(self.chain.first()?)?.common_name()
+    }
+
     /// Fails with the reason for a rejection unless the certificate identifies `peer`.
     pub(crate) fn check_names(&self, peer: &Peer) -> io::Result<()> {
         let first = self.chain.first().expect("a verified chain has a certificate");

@@ -1,0 +1,184 @@
+//! Follows the users and roles of this member, and issues and verifies tokens.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use quorate::Node;
+use tokio::sync::{Mutex, Semaphore, watch};
+use tokio::time::interval;
+
+use super::jwt::JwtKeys;
+use super::passwords::{MAX_PASSWORD_BYTES, PasswordHasher};
+use super::policy::{AuthPolicy, UserRights};
+use super::simple_token::SimpleTokens;
+use crate::database::AUTH_ATTRIBUTE;
+use crate::grpc::error::EtcdError;
+use crate::grpc::visible_leader;
+use crate::proto::etcdserverpb::AuthenticateRequest;
+
+/// The number of reads at a time for callers that may have no user, so that they cannot overload
+/// the node.
+const MAX_CATCH_UPS: usize = 64;
+
+/// The time between attempts to read the attributes of an overloaded node.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How often a call is tried while the users and roles keep changing.
+pub(super) const MAX_ATTEMPTS: usize = 64;
+
+/// The settings of authentication. Those of tokens must be the same on all members.
+#[derive(Clone, Debug)]
+pub struct AuthSettings {
+    /// The keys for JSON web tokens. Without them, the member issues simple tokens.
+    pub jwt: Option<Arc<JwtKeys>>,
+    /// The time for which a simple token is valid after its last use.
+    pub token_ttl: Duration,
+    /// The cost of new password hashes, from 4 to 31. Each step doubles the time of a login.
+    pub bcrypt_cost: u32,
+}
+
+/// A policy, and the version of the attributes that it contains. `None` before the first read.
+pub(super) type LoadedPolicy = Option<(u64, Arc<AuthPolicy>)>;
+
+pub(in crate::grpc) struct Authenticator {
+    node: Arc<Node>,
+    /// Closes when the node has ended.
+    pub(super) loaded: watch::Receiver<LoadedPolicy>,
+    jwt: Option<Arc<JwtKeys>>,
+    simple_tokens: SimpleTokens,
+    pub(super) hasher: PasswordHasher,
+    catch_ups: Semaphore,
+    /// Orders the changes of this member, which would otherwise conflict with each other.
+    pub(super) changing: Mutex<()>,
+}
+
+impl Authenticator {
+    /// Starts the task that follows the attributes. It ends with the node, or with the result.
+    pub(in crate::grpc) fn start(node: Arc<Node>, settings: &AuthSettings) -> Self {
+        let (sender, loaded) = watch::channel(None);
+        let followed = Arc::clone(&node);
+        tokio::spawn(async move {
+            tokio::select! {
+                () = follow(&followed, &sender) => {}
+                () = sender.closed() => {}
+            }
+        });
+        Self {
+            node,
+            loaded,
+            jwt: settings.jwt.clone(),
+            simple_tokens: SimpleTokens::new(settings.token_ttl),
+            hasher: PasswordHasher::new(settings.bcrypt_cost),
+            catch_ups: Semaphore::new(MAX_CATCH_UPS),
+            changing: Mutex::new(()),
+        }
+    }
+
+    /// Returns a policy that is at least as new as all data that this member has returned so far.
+    pub(super) async fn policy(&self) -> Result<Arc<AuthPolicy>, EtcdError> {
+        let version = self.node.attributes_version();
+        let current = move |loaded: &LoadedPolicy| {
+            loaded.as_ref().filter(|it| it.0 >= version).map(|it| Arc::clone(&it.1))
+        };
+        if let Some(policy) = current(&self.loaded.borrow()) {
+            return Ok(policy);
+        }
+        // The box keeps the state of the wait out of all calls and idle streams.
+        Box::pin(async {
+            let mut loaded = self.loaded.clone();
+            let loaded = loaded.wait_for(|it| current(it).is_some()).await;
+            loaded.ok().and_then(|it| current(&it)).ok_or(EtcdError::Stopped)
+        })
+        .await
+    }
+
+    /// Waits until this member has all changes of users and roles that have completed.
+    pub(super) async fn catch_up(&self) -> Result<(), EtcdError> {
+        let _permit = self.catch_ups.acquire().await.expect("the semaphore is never closed");
+        Ok(self.node.store().attributes().get(AUTH_ATTRIBUTE).await.map(drop)?)
+    }
+
+    /// Catches up unless there is no leader. Root must be able to save a snapshot then.
+    pub(super) async fn catch_up_if_possible(&self) -> Result<(), EtcdError> {
+        if visible_leader(&self.node.status()).is_none() {
+            return Ok(());
+        }
+        Box::pin(self.catch_up()).await
+    }
+
+    /// Checks a password, and returns a token.
+    pub(super) async fn log_in(&self, request: AuthenticateRequest) -> Result<String, EtcdError> {
+        let turn = self.hasher.take_turn()?;
+        // The call keeps only a few bytes while it waits. No user has a name above this length.
+        let name = if request.name.len() > 1 << 10 { String::new() } else { request.name.clone() };
+        let password: Vec<u8> = request.password.bytes().take(MAX_PASSWORD_BYTES).collect();
+        drop(request);
+        self.catch_up_if_possible().await?;
+        let mut verified: Option<Arc<UserRights>> = None;
+        for _ in 0..MAX_ATTEMPTS {
+            let policy = self.policy().await?;
+            if !policy.mode.is_enabled {
+                return Err(EtcdError::AuthNotEnabled);
+            }
+            let rights = policy.rights(&name)?;
+            if verified.is_some_and(|it| it.password_hash() == rights.password_hash()) {
+                let Some(keys) = self.jwt.clone() else {
+                    return Ok(SimpleTokens::issue(&policy, wall_clock_ms(), &rights));
+                };
+                let claims = keys.claims(&policy, wall_clock_ms(), &rights);
+                return turn.run(move || keys.sign(&claims)).await?;
+            }
+            // Waiting logins would keep many versions of the policy in memory.
+            drop(policy);
+            if !turn.verify(&password, rights.password_hash()).await? {
+                return Err(EtcdError::AuthFailed);
+            }
+            verified = Some(rights);
+        }
+        Err(EtcdError::OldAuthRevision)
+    }
+
+    /// Returns the rights of the user of a token. See [`JwtKeys::verify`] for `accepts_old`.
+    pub(super) fn verify(
+        &self,
+        policy: &AuthPolicy,
+        token: &[u8],
+        accepts_old: bool,
+    ) -> Result<Arc<UserRights>, EtcdError> {
+        match &self.jwt {
+            Some(keys) => keys.verify(policy, token, accepts_old),
+            None => self.simple_tokens.verify(policy, wall_clock_ms(), token),
+        }
+    }
+}
+
+/// Publishes the policy after each change of the attributes, until the node ends.
+async fn follow(node: &Node, sender: &watch::Sender<LoadedPolicy>) {
+    let mut retries = interval(RETRY_INTERVAL);
+    loop {
+        let step = async {
+            let version = node.attributes_version();
+            let attributes = node.store().attributes().list_local(AUTH_ATTRIBUTE).await?;
+            let attributes = BTreeMap::from_iter(attributes);
+            let old = sender.borrow().clone().map(|it| it.1);
+            let same = old.filter(|old| old.attributes == attributes);
+            let policy = same.unwrap_or_else(|| AuthPolicy::new(node.store(), attributes).into());
+            sender.send_replace(Some((version, policy)));
+            node.attributes_changed(version).await
+        };
+        match step.await {
+            Ok(()) => {}
+            Err(error) if error.is_closed() || error.is_halted() => return,
+            Err(_) => {
+                retries.reset();
+                retries.tick().await;
+            }
+        }
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "other members compare the time in a token")]
+fn wall_clock_ms() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis().try_into().unwrap_or(u64::MAX))
+}

@@ -1,0 +1,198 @@
+//! Runs calls with the rights of their user.
+//!
+//! A write carries the auth revision under which it was checked, and has no effect if the policy
+//! has changed before its log entry. A read is checked again after it has its result. A call that
+//! was refused is checked again after this member has caught up.
+
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, HeaderValue};
+use futures_util::stream::{self, BoxStream, Stream, StreamExt};
+use tokio::sync::watch;
+use tonic::{Request, Status};
+
+use super::authenticator::{Authenticator, LoadedPolicy, MAX_ATTEMPTS};
+use super::policy::{AuthPolicy, UserRights};
+use crate::grpc::Services;
+use crate::grpc::error::EtcdError;
+
+/// The common name of the verified certificate of a client, as an extension of its requests.
+///
+/// It is the user of a call without a token.
+#[derive(Clone, Debug)]
+pub struct CertificateUser(pub Arc<str>);
+
+/// The sender of a call or a stream.
+#[derive(Clone)]
+pub(in crate::grpc) struct RpcCaller {
+    auth: Arc<Authenticator>,
+    token: Option<HeaderValue>,
+    certificate: Option<CertificateUser>,
+    /// The user of the token. The call continues after the token has expired.
+    login: Option<Arc<UserRights>>,
+    accepts_old_token: bool,
+}
+
+impl Services {
+    pub(in crate::grpc) fn caller<T>(&self, request: &Request<T>) -> RpcCaller {
+        let headers: &HeaderMap = request.metadata().as_ref();
+        let token = headers.get("token").or_else(|| headers.get("authorization"));
+        RpcCaller {
+            auth: Arc::clone(&self.auth),
+            token: token.filter(|token| !token.is_empty()).cloned(),
+            certificate: request.extensions().get().cloned(),
+            login: None,
+            accepts_old_token: false,
+        }
+    }
+}
+
+impl RpcCaller {
+    /// Accepts a JWT with an old revision, so that one login suffices for several changes.
+    pub(super) fn accepting_old_token(self) -> Self {
+        Self { accepts_old_token: true, ..self }
+    }
+
+    /// Runs a call that only reads. Its result is allowed by the policy that followed the read.
+    pub(in crate::grpc) async fn read<T, F: Future<Output = Result<T, EtcdError>>>(
+        &mut self,
+        call: impl Fn(Arc<UserRights>) -> F,
+    ) -> Result<T, EtcdError> {
+        self.run(false, call).await
+    }
+
+    /// Runs a call that makes one write with the store of its rights.
+    pub(in crate::grpc) async fn write<T, F: Future<Output = Result<T, EtcdError>>>(
+        &mut self,
+        call: impl Fn(Arc<UserRights>) -> F,
+    ) -> Result<T, EtcdError> {
+        self.run(true, call).await
+    }
+
+    /// Fails unless the caller has a user whose rights pass `check`.
+    pub(in crate::grpc) async fn require(
+        &mut self,
+        check: impl Fn(&UserRights) -> Result<(), EtcdError>,
+    ) -> Result<(), EtcdError> {
+        self.read(|rights| std::future::ready(check(&rights))).await
+    }
+
+    /// Fails unless the caller is root now. This is for changes that are no writes of the store.
+    pub(in crate::grpc) async fn require_current_root(&mut self) -> Result<(), EtcdError> {
+        self.auth.catch_up().await?;
+        self.require(UserRights::check_root).await
+    }
+
+    /// Waits for `work`, unless the rights of the caller stop passing `check` first.
+    ///
+    /// The result can be from after such a change, so the caller must check once more.
+    pub(in crate::grpc) async fn unless_refused<T>(
+        &mut self,
+        check: impl Fn(&UserRights) -> Result<(), EtcdError>,
+        work: impl Future<Output = T>,
+    ) -> Result<T, EtcdError> {
+        let mut work = std::pin::pin!(work);
+        loop {
+            let mut changes = self.changes();
+            check(&*self.rights().await?)?;
+            tokio::select! {
+                biased;
+                result = &mut work => return Ok(result),
+                () = changes.next() => {}
+            }
+        }
+    }
+
+    /// Returns `messages`, which end with an error when the rights stop passing `check`.
+    pub(in crate::grpc) fn restrict<T: Send + 'static>(
+        self,
+        check: impl Fn(&UserRights) -> Result<(), EtcdError> + Send + Sync + 'static,
+        messages: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    ) -> BoxStream<'static, Result<T, Status>> {
+        let state = (self, check, messages.boxed());
+        let restricted =
+            stream::try_unfold(state, |(mut caller, check, mut messages)| async move {
+                let message = caller.unless_refused(&check, messages.next()).await?;
+                check(&*caller.rights().await?)?;
+                Ok(message.transpose()?.map(|message| (message, (caller, check, messages))))
+            });
+        restricted.boxed()
+    }
+
+    /// Returns a subscription to the changes of the policy from now on.
+    pub(in crate::grpc) fn changes(&self) -> PolicyChanges {
+        let mut loaded = self.auth.loaded.clone();
+        loaded.mark_unchanged();
+        PolicyChanges(loaded)
+    }
+
+    /// Returns the rights under the current policy of this member.
+    pub(in crate::grpc) async fn rights(&mut self) -> Result<Arc<UserRights>, EtcdError> {
+        let policy = self.auth.policy().await?;
+        self.rights_under(&policy)
+    }
+
+    pub(super) fn rights_under(
+        &mut self,
+        policy: &AuthPolicy,
+    ) -> Result<Arc<UserRights>, EtcdError> {
+        if !policy.mode.is_enabled {
+            return Ok(Arc::clone(&policy.unlimited));
+        }
+        let rights = match (&self.login, &self.token, &self.certificate) {
+            (Some(login), ..) => match policy.rights(&login.name)? {
+                rights if rights.user.is_none() => return Err(EtcdError::PermissionDenied),
+                rights if rights.password_hash() == login.password_hash() => rights,
+                _ => return Err(EtcdError::InvalidToken),
+            },
+            (None, Some(token), _) => {
+                self.auth.verify(policy, token.as_bytes(), self.accepts_old_token)?
+            }
+            (None, None, Some(CertificateUser(name))) => return policy.rights(name),
+            (None, None, None) => return Err(EtcdError::UserEmpty),
+        };
+        self.login = Some(Arc::clone(&rights));
+        Ok(rights)
+    }
+
+    async fn run<T, F: Future<Output = Result<T, EtcdError>>>(
+        &mut self,
+        is_write: bool,
+        call: impl Fn(Arc<UserRights>) -> F,
+    ) -> Result<T, EtcdError> {
+        let mut has_caught_up = false;
+        for _ in 0..MAX_ATTEMPTS {
+            let refusal = match self.rights().await {
+                Err(error) => error,
+                Ok(rights) => match call(Arc::clone(&rights)).await {
+                    Err(EtcdError::PolicyChanged) => continue,
+                    Err(error) if error.is_refusal() => error,
+                    result if is_write => return result,
+                    result => match self.rights().await {
+                        Ok(now) if Arc::ptr_eq(&now, &rights) || now.access == rights.access => {
+                            return result;
+                        }
+                        _ => continue,
+                    },
+                },
+            };
+            if !refusal.is_refusal() || std::mem::replace(&mut has_caught_up, true) {
+                return Err(refusal);
+            }
+            self.auth.catch_up_if_possible().await?;
+        }
+        Err(EtcdError::OldAuthRevision)
+    }
+}
+
+/// A subscription to the changes of the policy.
+pub(in crate::grpc) struct PolicyChanges(watch::Receiver<LoadedPolicy>);
+
+impl PolicyChanges {
+    /// Waits until the policy may have changed. Never returns after the node has ended.
+    pub(in crate::grpc) async fn next(&mut self) {
+        if self.0.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! JSON web tokens with the claims of etcd: `username`, `revision` and `exp`.
+//!
+//! A token of this program also has the claim `login`, which ends with the password of its user.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use aws_lc_rs::signature::{
+    ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair,
+};
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use jsonwebtoken::jwk::Jwk;
+use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header, Validation};
+use serde_json::{Value, json};
+use tokio_rustls::rustls::pki_types::PrivateSec1KeyDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tonic::Code;
+
+use super::policy::{AuthPolicy, UserRights};
+use crate::grpc::error::EtcdError;
+
+const METHODS: &str = "HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256, \
+                       ES384 or EdDSA";
+
+/// The keys with which a member signs and verifies JSON web tokens.
+pub struct JwtKeys {
+    algorithm: Algorithm,
+    /// `None` if another program issues the tokens.
+    private: Option<EncodingKey>,
+    public: DecodingKey,
+    validation: Validation,
+    ttl: Duration,
+}
+
+impl JwtKeys {
+    /// Parses the keys for a signing method, such as `RS256`. Only those of HMAC are not PEM.
+    ///
+    /// # Errors
+    ///
+    /// If the method is unknown, if there is no key, or if the keys are invalid or do not match.
+    pub fn new(
+        method: &str,
+        private: Option<&[u8]>,
+        public: Option<&[u8]>,
+        ttl: Duration,
+    ) -> Result<Self> {
+        let Ok(algorithm) = method.parse::<Algorithm>() else {
+            bail!("sign-method is {method:?}: it must be {METHODS}");
+        };
+        let invalid = |name: &str| format!("{name} is not a key for {method}");
+        let private = private.map(|key| private_key(algorithm, key).context(invalid("priv-key")));
+        let private = private.transpose()?;
+        let public = match (algorithm.family(), public, &private) {
+            (AlgorithmFamily::Hmac, _, Some(key)) => DecodingKey::from_secret(key.as_bytes()),
+            (AlgorithmFamily::Rsa, Some(key), _) => DecodingKey::from_rsa_pem(key),
+            (AlgorithmFamily::Ec, Some(key), _) => DecodingKey::from_ec_pem(key),
+            (AlgorithmFamily::Ed, Some(key), _) => DecodingKey::from_ed_pem(key),
+            (_, _, Some(key)) => {
+                let jwk = Jwk::from_encoding_key(key, algorithm).context(invalid("priv-key"))?;
+                DecodingKey::from_jwk(&jwk)
+            }
+            (_, _, None) => bail!("{method} has no key: set priv-key"),
+        };
+        let public = public.context(invalid("pub-key"))?;
+        let mut validation = Validation::new(algorithm);
+        (validation.leeway, validation.validate_nbf, validation.validate_aud) = (0, true, false);
+        let keys = Self { algorithm, private, public, validation, ttl };
+        if keys.private.is_some() {
+            let probe = keys.sign(&json!({ "exp": u64::MAX })).ok().context(invalid("priv-key"))?;
+            keys.decode(probe.as_bytes()).context("pub-key does not belong to priv-key")?;
+        }
+        Ok(keys)
+    }
+
+    pub(super) fn claims(&self, policy: &AuthPolicy, now_ms: u64, rights: &UserRights) -> Value {
+        json!({
+            "username": rights.name,
+            "revision": policy.mode.revision,
+            "exp": Duration::from_millis(now_ms).saturating_add(self.ttl).as_secs(),
+            "login": login_claim(policy, rights),
+        })
+    }
+
+    pub(super) fn sign(&self, claims: &Value) -> Result<String, EtcdError> {
+        let Some(key) = &self.private else {
+            let text = "this member only verifies tokens: add priv-key to auth-token";
+            return Err(EtcdError::Other(Code::FailedPrecondition, text.to_owned()));
+        };
+        jsonwebtoken::encode(&Header::new(self.algorithm), claims, key)
+            .map_err(|error| EtcdError::Other(Code::Internal, format!("cannot sign: {error}")))
+    }
+
+    /// Returns the rights of the user of a token.
+    ///
+    /// With `accepts_old`, a token of this cluster stays valid after changes of other records.
+    pub(super) fn verify(
+        &self,
+        policy: &AuthPolicy,
+        token: &[u8],
+        accepts_old: bool,
+    ) -> Result<Arc<UserRights>, EtcdError> {
+        let claims = self.decode(token).ok_or(EtcdError::InvalidToken)?;
+        let user = claims["username"].as_str().zip(claims["revision"].as_u64());
+        let (name, revision) = user.ok_or(EtcdError::InvalidToken)?;
+        let rights = policy.rights(name)?;
+        let is_same_login = claims.get("login").map(|it| *it == login_claim(policy, &rights));
+        if revision < policy.mode.revision && !(accepts_old && is_same_login == Some(true)) {
+            return Err(EtcdError::OldAuthRevision);
+        }
+        if is_same_login == Some(false) {
+            return Err(EtcdError::InvalidToken);
+        }
+        Ok(rights)
+    }
+
+    fn decode(&self, token: &[u8]) -> Option<Value> {
+        Some(jsonwebtoken::decode(token, &self.public, &self.validation).ok()?.claims)
+    }
+}
+
+impl fmt::Debug for JwtKeys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("JwtKeys").field("algorithm", &self.algorithm).finish_non_exhaustive()
+    }
+}
+
+fn login_claim(policy: &AuthPolicy, rights: &UserRights) -> String {
+    BASE64_URL_SAFE_NO_PAD.encode(policy.sign(rights, b"JWT"))
+}
+
+fn private_key(algorithm: Algorithm, key: &[u8]) -> Result<EncodingKey> {
+    Ok(match algorithm.family() {
+        AlgorithmFamily::Hmac if key.is_empty() => bail!("the file is empty"),
+        AlgorithmFamily::Hmac => EncodingKey::from_secret(key)?,
+        AlgorithmFamily::Rsa => EncodingKey::from_rsa_pem(key)?,
+        AlgorithmFamily::Ed => EncodingKey::from_ed_pem(key)?,
+        // `openssl ecparam` writes SEC 1, and `jsonwebtoken` reads only PKCS #8.
+        AlgorithmFamily::Ec => match PrivateSec1KeyDer::from_pem_slice(key) {
+            Ok(key) => {
+                let curve = if algorithm == Algorithm::ES256 {
+                    &ECDSA_P256_SHA256_FIXED_SIGNING
+                } else {
+                    &ECDSA_P384_SHA384_FIXED_SIGNING
+                };
+                let pair = EcdsaKeyPair::from_private_key_der(curve, key.secret_sec1_der())?;
+                EncodingKey::from_ec_der(pair.to_pkcs8v1()?.as_ref())
+            }
+            Err(_) => EncodingKey::from_ec_pem(key)?,
+        },
+    })
+}

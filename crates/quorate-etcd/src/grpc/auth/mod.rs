@@ -1,0 +1,273 @@
+//! Users and roles: the Auth service, and the checks of all other calls.
+//!
+//! The users and roles are attributes (`database/users.rs`), which each member follows
+//! (`authenticator.rs`). The library enforces the permissions: a call uses a restricted store
+//! (`policy.rs`, `caller.rs`). Only the hash of a password reaches the log.
+
+mod authenticator;
+mod caller;
+mod changes;
+mod jwt;
+mod passwords;
+mod policy;
+mod simple_token;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tonic::{Code, Request, Response};
+
+pub use self::authenticator::AuthSettings;
+pub(super) use self::authenticator::Authenticator;
+use self::authenticator::MAX_ATTEMPTS;
+pub use self::caller::CertificateUser;
+pub(super) use self::caller::{PolicyChanges, RpcCaller};
+use self::changes::PolicyChange;
+pub use self::changes::prepare_restored_users;
+pub use self::jwt::JwtKeys;
+pub(super) use self::policy::UserRights;
+use self::policy::{AuthPolicy, ROOT};
+use super::error::EtcdError;
+use super::{ClientConnection, RpcResult, Services};
+use crate::database::{AuthMode, ROLE_ATTRIBUTES, USER_ATTRIBUTES};
+use crate::proto::authpb::{Permission, permission};
+use crate::proto::etcdserverpb::{self as pb, ResponseHeader, auth_server::Auth};
+
+#[tonic::async_trait]
+impl Auth for Services {
+    async fn authenticate(
+        &self,
+        request: Request<pb::AuthenticateRequest>,
+    ) -> RpcResult<pb::AuthenticateResponse> {
+        let token = self.auth.log_in(request.into_inner()).await?;
+        Ok(Response::new(pb::AuthenticateResponse { header: self.current_header()?, token }))
+    }
+
+    async fn auth_status(
+        &self,
+        request: Request<pb::AuthStatusRequest>,
+    ) -> RpcResult<pb::AuthStatusResponse> {
+        let policy = self.read_policy(&request, |_| false).await?;
+        let AuthMode { revision: auth_revision, is_enabled: enabled } = policy.mode;
+        let header = self.current_header()?;
+        Ok(Response::new(pb::AuthStatusResponse { header, enabled, auth_revision }))
+    }
+
+    async fn auth_enable(
+        &self,
+        request: Request<pb::AuthEnableRequest>,
+    ) -> RpcResult<pb::AuthEnableResponse> {
+        let caller = self.administrator(&request).await?;
+        let header = self.change_policy(caller, AuthPolicy::enable).await?;
+        Ok(Response::new(pb::AuthEnableResponse { header }))
+    }
+
+    async fn auth_disable(
+        &self,
+        request: Request<pb::AuthDisableRequest>,
+    ) -> RpcResult<pb::AuthDisableResponse> {
+        let caller = self.administrator(&request).await?;
+        let header = self.change_policy(caller, |policy| Ok(policy.disable())).await?;
+        Ok(Response::new(pb::AuthDisableResponse { header }))
+    }
+
+    async fn user_add(
+        &self,
+        request: Request<pb::AuthUserAddRequest>,
+    ) -> RpcResult<pb::AuthUserAddResponse> {
+        let pb::AuthUserAddRequest { name, password, options, hashed_password } = request.get_ref();
+        let caller = self.administrator(&request).await?;
+        let hash = if name.is_empty() || options.is_some_and(|options| options.no_password) {
+            None
+        } else {
+            Some(self.auth.hasher.hash(password, hashed_password).await?)
+        };
+        let header =
+            self.change_policy(caller, |policy| policy.add_user(name, hash.clone())).await?;
+        Ok(Response::new(pb::AuthUserAddResponse { header }))
+    }
+
+    async fn user_get(
+        &self,
+        request: Request<pb::AuthUserGetRequest>,
+    ) -> RpcResult<pb::AuthUserGetResponse> {
+        let name = &request.get_ref().name;
+        let policy = self.read_policy(&request, |rights| rights.name == *name).await?;
+        let (header, roles) = (self.current_header()?, policy.user(name)?.roles);
+        Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
+    }
+
+    async fn user_list(
+        &self,
+        request: Request<pb::AuthUserListRequest>,
+    ) -> RpcResult<pb::AuthUserListResponse> {
+        let users = self.read_policy(&request, |_| false).await?.names(USER_ATTRIBUTES);
+        let response = pb::AuthUserListResponse { header: self.current_header()?, users };
+        Ok(self.send(&ClientConnection::of(&request), response).await)
+    }
+
+    async fn user_delete(
+        &self,
+        request: Request<pb::AuthUserDeleteRequest>,
+    ) -> RpcResult<pb::AuthUserDeleteResponse> {
+        let pb::AuthUserDeleteRequest { name } = request.get_ref();
+        let caller = self.administrator(&request).await?;
+        let header = self.change_policy(caller, |policy| policy.delete_user(name)).await?;
+        Ok(Response::new(pb::AuthUserDeleteResponse { header }))
+    }
+
+    async fn user_change_password(
+        &self,
+        request: Request<pb::AuthUserChangePasswordRequest>,
+    ) -> RpcResult<pb::AuthUserChangePasswordResponse> {
+        let pb::AuthUserChangePasswordRequest { name, password, hashed_password } =
+            request.get_ref();
+        let caller = self.administrator(&request).await?;
+        let hash = self.auth.hasher.hash(password, hashed_password).await?;
+        let header =
+            self.change_policy(caller, |policy| policy.change_password(name, hash.clone())).await?;
+        Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
+    }
+
+    async fn user_grant_role(
+        &self,
+        request: Request<pb::AuthUserGrantRoleRequest>,
+    ) -> RpcResult<pb::AuthUserGrantRoleResponse> {
+        let pb::AuthUserGrantRoleRequest { user, role } = request.get_ref();
+        let caller = self.administrator(&request).await?;
+        let header = self.change_policy(caller, |policy| policy.grant_role(user, role)).await?;
+        Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
+    }
+
+    async fn user_revoke_role(
+        &self,
+        request: Request<pb::AuthUserRevokeRoleRequest>,
+    ) -> RpcResult<pb::AuthUserRevokeRoleResponse> {
+        let pb::AuthUserRevokeRoleRequest { name, role } = request.get_ref();
+        let caller = self.administrator(&request).await?;
+        let header = self.change_policy(caller, |policy| policy.revoke_role(name, role)).await?;
+        Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
+    }
+
+    async fn role_add(
+        &self,
+        request: Request<pb::AuthRoleAddRequest>,
+    ) -> RpcResult<pb::AuthRoleAddResponse> {
+        let pb::AuthRoleAddRequest { name } = request.get_ref();
+        let caller = self.administrator(&request).await?;
+        let header = self.change_policy(caller, |policy| policy.add_role(name)).await?;
+        Ok(Response::new(pb::AuthRoleAddResponse { header }))
+    }
+
+    async fn role_get(
+        &self,
+        request: Request<pb::AuthRoleGetRequest>,
+    ) -> RpcResult<pb::AuthRoleGetResponse> {
+        let name = &request.get_ref().role;
+        let holds = |it: &UserRights| it.user.as_ref().is_some_and(|it| it.roles.contains(name));
+        let mut perm = self.read_policy(&request, holds).await?.role(name)?.key_permission;
+        if name == ROOT {
+            let (perm_type, range_end) = (permission::Type::Readwrite.into(), "\0".into());
+            perm = vec![Permission { perm_type, key: Bytes::new(), range_end }];
+        }
+        let response = pb::AuthRoleGetResponse { header: self.current_header()?, perm };
+        Ok(self.send(&ClientConnection::of(&request), response).await)
+    }
+
+    async fn role_list(
+        &self,
+        request: Request<pb::AuthRoleListRequest>,
+    ) -> RpcResult<pb::AuthRoleListResponse> {
+        let roles = self.read_policy(&request, |_| false).await?.names(ROLE_ATTRIBUTES);
+        let response = pb::AuthRoleListResponse { header: self.current_header()?, roles };
+        Ok(self.send(&ClientConnection::of(&request), response).await)
+    }
+
+    async fn role_delete(
+        &self,
+        request: Request<pb::AuthRoleDeleteRequest>,
+    ) -> RpcResult<pb::AuthRoleDeleteResponse> {
+        let pb::AuthRoleDeleteRequest { role } = request.get_ref();
+        let caller = self.administrator(&request).await?;
+        let header = self.change_policy(caller, |policy| policy.delete_role(role)).await?;
+        Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
+    }
+
+    async fn role_grant_permission(
+        &self,
+        request: Request<pb::AuthRoleGrantPermissionRequest>,
+    ) -> RpcResult<pb::AuthRoleGrantPermissionResponse> {
+        let pb::AuthRoleGrantPermissionRequest { name, perm } = request.get_ref();
+        let caller = self.administrator(&request).await?;
+        let header = self
+            .change_policy(caller, |policy| policy.grant_permission(name, perm.as_ref()))
+            .await?;
+        Ok(Response::new(pb::AuthRoleGrantPermissionResponse { header }))
+    }
+
+    async fn role_revoke_permission(
+        &self,
+        request: Request<pb::AuthRoleRevokePermissionRequest>,
+    ) -> RpcResult<pb::AuthRoleRevokePermissionResponse> {
+        let pb::AuthRoleRevokePermissionRequest { role, key, range_end } = request.get_ref();
+        let caller = self.administrator(&request).await?;
+        let header = self
+            .change_policy(caller, |policy| policy.revoke_permission(role, key, range_end))
+            .await?;
+        Ok(Response::new(pb::AuthRoleRevokePermissionResponse { header }))
+    }
+}
+
+impl Services {
+    /// Returns the latest policy, if the caller is root or `is_own` holds for its rights.
+    async fn read_policy<T>(
+        &self,
+        request: &Request<T>,
+        is_own: impl Fn(&UserRights) -> bool,
+    ) -> Result<Arc<AuthPolicy>, EtcdError> {
+        let mut caller = self.caller(request).accepting_old_token();
+        self.auth.catch_up().await?;
+        let policy = self.auth.policy().await?;
+        let rights = caller.rights_under(&policy)?;
+        if !is_own(&rights) {
+            rights.check_root()?;
+        }
+        Ok(policy)
+    }
+
+    /// Catches up, and returns the caller if it is root.
+    async fn administrator<T>(&self, request: &Request<T>) -> Result<RpcCaller, EtcdError> {
+        let mut caller = self.caller(request).accepting_old_token();
+        self.auth.catch_up().await?;
+        caller.rights().await?.check_root()?;
+        Ok(caller)
+    }
+
+    /// Writes the result of `change`. Repeats it if another member has changed the policy first.
+    async fn change_policy(
+        &self,
+        mut caller: RpcCaller,
+        change: impl Fn(&AuthPolicy) -> PolicyChange,
+    ) -> Result<Option<ResponseHeader>, EtcdError> {
+        let _turn = self.auth.changing.lock().await;
+        for _ in 0..MAX_ATTEMPTS {
+            let policy = self.auth.policy().await?;
+            let rights = caller.rights_under(&policy)?;
+            rights.check_root()?;
+            let changes = change(&policy)?;
+            if changes.is_empty() {
+                return self.current_header();
+            }
+            match rights.store.attributes().write(changes).await {
+                Ok(()) => return self.current_header(),
+                Err(error) if error.is_conflict() => {}
+                Err(error) if error.is_too_large() => {
+                    let text = format!("{error}: revoke the role from some of its users first");
+                    return Err(EtcdError::Other(Code::InvalidArgument, text));
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(EtcdError::OldAuthRevision)
+    }
+}

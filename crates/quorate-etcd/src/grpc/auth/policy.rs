@@ -1,0 +1,198 @@
+//! The users and roles at one position of the log, and the rights that follow from them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use aws_lc_rs::hmac;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message;
+use quorate::{Access, KeyRange, Store};
+use tonic::Code;
+
+use crate::database::{
+    AUTH_ATTRIBUTE, AuthMode, ROLE_ATTRIBUTES, SECRET_ATTRIBUTE, USER_ATTRIBUTES,
+};
+use crate::grpc::error::EtcdError;
+use crate::proto::authpb::permission::Type as PermissionType;
+use crate::proto::authpb::{Permission, Role, User};
+
+/// The name of the user that authentication requires, and of the role that allows everything.
+pub(super) const ROOT: &str = "root";
+
+/// The approximate limit of the rights that a policy keeps. Many users can share a large role.
+const MAX_CACHED_BYTES: usize = 32 << 20;
+
+/// The approximate memory of a permission in an [`Access`], or of a user, beyond its bytes.
+const ITEM_OVERHEAD_BYTES: usize = 256;
+
+/// The attributes of authentication. A record is decoded when it is needed.
+pub(in crate::grpc) struct AuthPolicy {
+    pub(super) mode: AuthMode,
+    pub(super) attributes: BTreeMap<Bytes, Bytes>,
+    secret: hmac::Key,
+    store: Store,
+    /// The rights of every caller while authentication is off.
+    pub(super) unlimited: Arc<UserRights>,
+    /// The rights of the users that have made calls, and their size in bytes.
+    cache: Mutex<(HashMap<String, Arc<UserRights>>, usize)>,
+}
+
+impl AuthPolicy {
+    pub(super) fn new(store: Store, attributes: BTreeMap<Bytes, Bytes>) -> Self {
+        let mode = attributes.get(AUTH_ATTRIBUTE.as_bytes());
+        let secret = attributes.get(SECRET_ATTRIBUTE.as_bytes()).cloned();
+        Self {
+            mode: AuthMode::decode(mode),
+            secret: hmac::Key::new(hmac::HMAC_SHA256, &secret.unwrap_or_else(new_secret)),
+            unlimited: Arc::new(UserRights::new(&store, mode, "", None, None)),
+            cache: Mutex::default(),
+            store,
+            attributes,
+        }
+    }
+
+    pub(super) fn user(&self, name: &str) -> Result<User, EtcdError> {
+        self.record(USER_ATTRIBUTES, name)?.ok_or(EtcdError::UserNotFound)
+    }
+
+    pub(super) fn role(&self, name: &str) -> Result<Role, EtcdError> {
+        self.record(ROLE_ATTRIBUTES, name)?.ok_or(EtcdError::RoleNotFound)
+    }
+
+    pub(super) fn record<M: Message + Default>(
+        &self,
+        prefix: &str,
+        name: &str,
+    ) -> Result<Option<M>, EtcdError> {
+        let value = self.attributes.get(&attribute_key(prefix, name));
+        value.map(|value| M::decode(value.clone())).transpose().map_err(|error| {
+            EtcdError::Other(Code::Internal, format!("{prefix}{name} is damaged: {error}"))
+        })
+    }
+
+    /// Returns the names of all users or all roles, in order.
+    pub(super) fn names(&self, prefix: &str) -> Vec<String> {
+        let names = self.attributes.keys().filter_map(|key| key.strip_prefix(prefix.as_bytes()));
+        names.map(|name| String::from_utf8_lossy(name).into_owned()).collect()
+    }
+
+    /// Returns the rights of a user. An unknown user has no permissions.
+    pub(super) fn rights(&self, name: &str) -> Result<Arc<UserRights>, EtcdError> {
+        if let Some(rights) = self.cache.lock().0.get(name) {
+            return Ok(Arc::clone(rights));
+        }
+        let user: Option<User> = self.record(USER_ATTRIBUTES, name)?;
+        let roles = user.as_ref().map_or(&[][..], |user| &user.roles);
+        let (mut access, mut bytes) = (Access::none(), 4 * ITEM_OVERHEAD_BYTES + 2 * name.len());
+        for name in roles {
+            let role: Role = self.record(ROLE_ATTRIBUTES, name)?.unwrap_or_default();
+            bytes += 4 * role.encoded_len() + (role.key_permission.len() + 1) * ITEM_OVERHEAD_BYTES;
+            access = role.key_permission.into_iter().fold(access, add_permission);
+        }
+        let access = roles.iter().all(|role| role != ROOT).then_some(access);
+        let mode = self.attributes.get(AUTH_ATTRIBUTE.as_bytes());
+        let rights = Arc::new(UserRights::new(&self.store, mode, name, user, access));
+        if rights.user.is_some() {
+            let mut cache = self.cache.lock();
+            if cache.1 + bytes > MAX_CACHED_BYTES {
+                *cache = (HashMap::new(), 0);
+            }
+            cache.0.insert(name.to_owned(), Arc::clone(&rights));
+            cache.1 += bytes;
+        }
+        Ok(rights)
+    }
+
+    /// Signs `data` for a user. Another password or another secret gives another signature.
+    pub(super) fn sign(&self, rights: &UserRights, data: &[u8]) -> hmac::Tag {
+        let mut context = hmac::Context::with_key(&self.secret);
+        for part in [rights.name.as_bytes(), rights.password_hash(), data] {
+            context.update(&(part.len() as u64).to_be_bytes());
+            context.update(part);
+        }
+        context.sign()
+    }
+}
+
+/// What a caller may do under one policy.
+pub(in crate::grpc) struct UserRights {
+    /// Allows only the ranges of the user. Its writes fail if the policy has changed.
+    pub(in crate::grpc) store: Store,
+    pub(super) name: String,
+    /// `None` if the user does not exist, or authentication is off.
+    pub(super) user: Option<User>,
+    /// `None` allows everything.
+    pub(super) access: Option<Access>,
+}
+
+impl UserRights {
+    fn new(
+        store: &Store,
+        mode: Option<&Bytes>,
+        name: &str,
+        user: Option<User>,
+        access: Option<Access>,
+    ) -> Self {
+        // Each put reads the alarms, which are attributes. The services reserve the rest for root.
+        let enforced = access.clone().map_or_else(Access::all, Access::maintenance);
+        let store = store.restricted(enforced.only_while(AUTH_ATTRIBUTE, mode.cloned()));
+        Self { store, name: name.to_owned(), user, access }
+    }
+
+    pub(in crate::grpc) fn check_root(&self) -> Result<(), EtcdError> {
+        match (&self.access, &self.user) {
+            (None, _) => Ok(()),
+            (Some(_), None) => Err(EtcdError::UserNotFound),
+            (Some(_), Some(_)) => Err(EtcdError::PermissionDenied),
+        }
+    }
+
+    pub(in crate::grpc) fn check_read(&self, range: &KeyRange) -> Result<(), EtcdError> {
+        self.check(|access| access.can_read(range))
+    }
+
+    pub(in crate::grpc) fn check_read_write(&self, range: &KeyRange) -> Result<(), EtcdError> {
+        self.check(|access| access.can_read(range) && access.can_write(range))
+    }
+
+    fn check(&self, allows: impl FnOnce(&Access) -> bool) -> Result<(), EtcdError> {
+        self.access.as_ref().is_none_or(allows).then_some(()).ok_or(EtcdError::PermissionDenied)
+    }
+
+    /// Returns the bcrypt hash, which is empty if the user cannot log in.
+    pub(super) fn password_hash(&self) -> &[u8] {
+        let user = self.user.as_ref().filter(|user| !user.options.is_some_and(|it| it.no_password));
+        user.map_or(&[], |user| &user.password)
+    }
+}
+
+/// Adds a permission. A snapshot of etcd 3.4 can have an empty key, or a range without keys.
+fn add_permission(access: Access, permission: Permission) -> Access {
+    let Permission { perm_type, key, range_end } = permission;
+    let key = if key.is_empty() && !range_end.is_empty() { Bytes::from_static(&[0]) } else { key };
+    if !is_valid_range(&key, &range_end) {
+        return access;
+    }
+    let range = KeyRange::from_etcd(key, range_end);
+    match PermissionType::try_from(perm_type) {
+        Ok(PermissionType::Read) => access.read(range),
+        Ok(PermissionType::Write) => access.write(range),
+        Ok(PermissionType::Readwrite) => access.read_write(range),
+        Err(_) => access,
+    }
+}
+
+pub(super) fn is_valid_range(key: &[u8], range_end: &[u8]) -> bool {
+    !key.is_empty() && (matches!(range_end, [] | [0]) || key < range_end)
+}
+
+pub(super) fn attribute_key(prefix: &str, name: &str) -> Bytes {
+    [prefix, name].concat().into()
+}
+
+pub(super) fn new_secret() -> Bytes {
+    let mut secret = [0; 32];
+    aws_lc_rs::rand::fill(&mut secret).expect("the system provides random numbers");
+    Bytes::copy_from_slice(&secret)
+}

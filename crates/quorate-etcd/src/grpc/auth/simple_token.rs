@@ -1,0 +1,116 @@
+//! Simple tokens: the time of the login and the name of the user, with a signature.
+//!
+//! Each member can verify a token without a record of it, so a login writes nothing. As in etcd,
+//! a use extends a token only at the member that serves it.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use parking_lot::Mutex;
+
+use super::policy::{AuthPolicy, UserRights};
+use crate::grpc::error::EtcdError;
+
+const SIGNATURE_BYTES: usize = 32;
+
+/// The number of tokens in each of the two tables of [`TokenUses`], which then take 5 MiB each.
+const MAX_TOKENS: usize = 100_000;
+
+type TokenSignature = [u8; SIGNATURE_BYTES];
+
+pub(super) struct SimpleTokens {
+    ttl_ms: u64,
+    uses: Mutex<TokenUses>,
+}
+
+impl SimpleTokens {
+    pub(super) fn new(ttl: Duration) -> Self {
+        Self { ttl_ms: ttl.as_millis().try_into().unwrap_or(u64::MAX), uses: Mutex::default() }
+    }
+
+    pub(super) fn issue(policy: &AuthPolicy, now_ms: u64, rights: &UserRights) -> String {
+        let time = now_ms.to_be_bytes();
+        let token = [policy.sign(rights, &time).as_ref(), &time, rights.name.as_bytes()].concat();
+        BASE64_URL_SAFE_NO_PAD.encode(token)
+    }
+
+    /// Returns the rights of the user of a token, and extends the token.
+    pub(super) fn verify(
+        &self,
+        policy: &AuthPolicy,
+        now_ms: u64,
+        token: &[u8],
+    ) -> Result<Arc<UserRights>, EtcdError> {
+        let token = BASE64_URL_SAFE_NO_PAD.decode(token).unwrap_or_default();
+        let split = || {
+            let (signature, rest) = token.split_first_chunk::<SIGNATURE_BYTES>()?;
+            let (time, name) = rest.split_first_chunk::<8>()?;
+            Some((signature, time, str::from_utf8(name).ok()?))
+        };
+        let (signature, time, name) = split().ok_or(EtcdError::InvalidToken)?;
+        let rights = policy.rights(name)?;
+        let is_valid = verify_slices_are_equal(policy.sign(&rights, time).as_ref(), signature)
+            .is_ok()
+            && self.uses.lock().extend(now_ms, *signature, u64::from_be_bytes(*time), self.ttl_ms);
+        is_valid.then_some(rights).ok_or(EtcdError::InvalidToken)
+    }
+}
+
+/// When this member has last seen each token. A forgotten token counts from its login.
+#[derive(Default)]
+struct TokenUses {
+    recent: HashMap<TokenSignature, u64>,
+    /// The former content of `recent`, which moves here after one TTL, or when it is full.
+    older: HashMap<TokenSignature, u64>,
+    moved_at_ms: u64,
+}
+
+impl TokenUses {
+    /// Records the use of a token. Returns `false` instead if it has expired.
+    fn extend(&mut self, now_ms: u64, token: TokenSignature, issued_ms: u64, ttl_ms: u64) -> bool {
+        let used_ms = self.recent.get(&token).or_else(|| self.older.get(&token)).copied();
+        if now_ms.saturating_sub(issued_ms.max(used_ms.unwrap_or(0))) >= ttl_ms {
+            return false;
+        }
+        if self.recent.len() >= MAX_TOKENS || now_ms.abs_diff(self.moved_at_ms) >= ttl_ms {
+            (self.older, self.moved_at_ms) = (std::mem::take(&mut self.recent), now_ms);
+        }
+        self.recent.insert(token, now_ms);
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_use_extends_a_token() {
+        let mut uses = TokenUses::default();
+        for now_ms in (99..1_000).step_by(99) {
+            assert!(uses.extend(now_ms - 1, [2; 32], now_ms - 1, 100));
+            assert!(uses.extend(now_ms, [1; 32], 0, 100), "at {now_ms}");
+        }
+        assert!(!uses.extend(990, [3; 32], 0, 100), "never used");
+        assert!(!uses.extend(1_090, [1; 32], 0, 100));
+        assert!(!uses.extend(1_091, [1; 32], 0, 100), "a failed use extends nothing");
+    }
+
+    #[test]
+    fn a_full_table_forgets_the_oldest_uses() {
+        let mut uses = TokenUses::default();
+        assert!(uses.extend(1, [0xff; 32], 0, 100));
+        uses.older = std::mem::take(&mut uses.recent);
+        for number in 0..=MAX_TOKENS {
+            let mut token = [0; 32];
+            token[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
+            assert!(uses.extend(2, token, 0, 100));
+        }
+        assert_eq!((uses.recent.len(), uses.older.len()), (1, MAX_TOKENS));
+        assert!(!uses.extend(100, [0xff; 32], 0, 100));
+    }
+}

@@ -3,7 +3,7 @@
 //! They are not part of the API, and change in any release.
 
 pub use crate::backend::{
-    Backend, BackendInfo, Limits, LocalData, Lookup, Request, Response, Scheduler, Submission,
+    Backend, BackendInfo, ChunkQuery, Freshness, KeyIdentity, Limits, LocalData, Lookup, Request, Response, Scheduler, Submission,
     SubmitMode,
 };
 pub use crate::codec::{ByteReader, checksum, put_bytes};
@@ -25,7 +25,7 @@ pub use crate::node::driver::{
     Driver, LogStorage, MAX_SNAPSHOT_JOBS, Mailbox, OpenedMember, SnapshotWorker, create,
     stuck_worker_error,
 };
-pub use crate::remote::{Client, ClientFrame, ClientHost, ClientTick, MemberFrame, MemberMessage};
+pub use crate::remote::{Client, ClientFrame, ClientHost, ClientTick, MemberFrame, MemberMessage, RelayedWrite};
 pub use crate::replication::consensus::{Consensus, ConsensusInit, RaftRole, Ticket};
 pub use crate::replication::envelope::{
     Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, TransferStage, decode_if_rare,
@@ -142,9 +142,15 @@ pub trait StoreInternals {
     fn new(node: Arc<dyn Backend>) -> Store {
         Store::new(node)
     }
+
+    fn to_backend(&self) -> Arc<dyn Backend>;
 }
 
-impl StoreInternals for Store {}
+impl StoreInternals for Store {
+    fn to_backend(&self) -> Arc<dyn Backend> {
+        self.clone_backend()
+    }
+}
 
 pub trait SessionInternals {
     fn managed_lease(&self) -> &Arc<ManagedLease>;

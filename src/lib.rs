@@ -198,18 +198,23 @@
 //!
 //! # Source code
 //!
-//! Each module uses only the modules below it. See `docs/architecture.md` in the repository.
+//! A request passes through these modules from the top. See `docs/architecture.md` in the repository.
 //!
 //! ```text
 //!   coordination         locks, elections, semaphores, barriers and queues
 //!        │
-//!       api              `Store`, and a builder for each request
+//!       api              `Store`, sessions, and a builder for each request
 //!        │
-//!      node              a running member: event loop, threads and clock
+//!     backend            requests and responses, as plain data
+//!      │  │
+//!      │ remote          a client, and the member's side of its link
+//!      │
+//!     node               a running member: event loop, threads and clock
 //!      │  │
 //!      │ storage         the log and the snapshots on disk
 //!      │
 //!   replication          one member of the cluster; consensus/ wraps the raft crate
+//!      ├─ agent            repeats writes and renews leases, also for a client
 //!      ├─ state_machine    applies the log entries
 //!      ├─ watch_hub        notifies watchers of changes
 //!      ├─ managed_lease    how long the holder of a lease can rely on it
@@ -325,7 +330,7 @@ pub mod barrier {
 /// # }
 /// ```
 pub mod client {
-    pub use crate::node::connect;
+    pub use crate::node::{LocalConnector, connect};
     pub use crate::remote::{ClientServer, Connector, Link};
 }
 
@@ -494,6 +499,8 @@ pub mod watch {
 mod pages {
     #[doc = include_str!("../README.md")]
     struct Readme;
+    #[doc = include_str!("../docs/clients.md")]
+    struct Clients;
     #[doc = include_str!("../docs/data-model.md")]
     struct DataModel;
     #[doc = include_str!("../docs/locks-and-elections.md")]

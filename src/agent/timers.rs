@@ -105,3 +105,6 @@ impl Deadlines {
         is_due
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -226,7 +226,12 @@ impl PendingWrites {
     /// Takes out the callers' writes that were not sent to this leader, because the disks are full.
     pub fn refuse_unsent(&mut self, route: u64, reason: &str) -> Vec<(WriteOwner, Response)> {
         let is_refused =
-            |pending: &mut PendingWrite| pending.owner.is_caller() && !pending.is_sent_on(route);
+            |pending: &mut PendingWrite| {
+            pending.owner.is_caller()
+                && !pending.is_sent_on(route)
+                // The log has a reserve for them. Those of clients are writes of callers here.
+                && !Command::encoded_is_renewal(&pending.payload)
+        };
         let unsent = self.window.iter_mut().skip(self.next_unsent);
         let refused = unsent.filter_map(|slot| slot.take_if(is_refused)).map(|pending| {
             let error = Error::new(ErrorKind::NoSpace, format!("{reason}: free some space"));

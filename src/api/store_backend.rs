@@ -32,6 +32,11 @@ impl Store {
         &self.backend
     }
 
+    #[cfg(any(test, feature = "internals"))]
+    pub(crate) fn clone_backend(&self) -> Arc<dyn Backend> {
+        Arc::clone(self.backend())
+    }
+
     pub(crate) fn scope(&self) -> &Scope {
         &self.scope
     }

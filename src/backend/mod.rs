@@ -157,6 +157,8 @@ pub struct Limits {
     pub quota_bytes: u64,
     /// Whether the history counts as live data ([`Config::retain_all`](crate::Config::retain_all)).
     pub quota_includes_history: bool,
+    pub max_pending_requests: usize,
+    pub max_pending_bytes: usize,
     pub request_timeout: Duration,
     pub election_timeout: Duration,
     /// The shortest TTL of a lease.
@@ -167,7 +169,7 @@ pub struct Limits {
 
 impl_encode!(struct Limits {
     max_request_bytes, max_txn_ops, request_timeout, election_timeout, min_ttl, min_session_ttl;
-    skip quota_bytes, quota_includes_history
+    skip quota_bytes, quota_includes_history, max_pending_requests, max_pending_bytes
 });
 
 /// Returns why a backend has shut down, for a call that has ended without a response.

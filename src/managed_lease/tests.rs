@@ -1,5 +1,6 @@
 use super::*;
 use crate::sync::wake_signal::WakeSignal;
+use crate::waker_set::WakerSlot;
 
 fn managed_lease() -> (ManagedLease, Arc<LeaseReleases>) {
     let releases = Arc::default();

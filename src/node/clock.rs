@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::sync::thread;
 use crate::time::{Instant, nanos};
 
 /// A monotonic clock that counts from its creation.
@@ -18,18 +17,6 @@ impl NodeClock {
     pub(crate) fn now(&self) -> Instant {
         let elapsed = Self::start().0.saturating_duration_since(self.0);
         Instant::from_nanos(nanos(elapsed))
-    }
-
-    /// Implements [`Scheduler::park`](crate::backend::Scheduler::park).
-    pub(crate) fn park(&self, is_woken: &dyn Fn() -> bool, deadline: Option<Instant>) -> bool {
-        while !is_woken() {
-            match deadline.map(|deadline| deadline.since(self.now())) {
-                None => thread::park(),
-                Some(Duration::ZERO) => return false,
-                Some(span) => thread::park_timeout(span),
-            }
-        }
-        true
     }
 
     /// Converts a time of this clock to one of the system's clock.

@@ -1,14 +1,16 @@
 //! A throwaway cluster for the tests of an application.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tempfile::TempDir;
 
-use super::{BlockingCall, LocalNetwork, Node};
-use crate::api::Store;
+use super::{BlockingCall, LocalConnector, LocalNetwork, Node, connect};
+use crate::api::{Access, Call, Store};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::membership::MAX_MEMBERS;
+use crate::remote::ClientServer;
 
 /// How long the members may take to elect their first leader.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,6 +38,9 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct LocalCluster {
     store: Store,
+    servers: Vec<ClientServer>,
+    /// The number of clients so far.
+    clients: AtomicUsize,
     nodes: Vec<Node>,
     network: LocalNetwork,
     /// The last field, so that it is deleted after the nodes have stopped.
@@ -95,12 +100,41 @@ impl LocalCluster {
         let nodes = names.clone().map(open).collect::<Result<Vec<_>>>()?;
         nodes.iter().try_for_each(|node| node.wait_ready(READY_TIMEOUT).wait())?;
         let store = nodes.first().ok_or_else(wrong_size)?.store();
-        Ok(Self { store, nodes, network, _dir: dir })
+        let servers = nodes.iter().map(Node::client_server).collect();
+        Ok(Self { store, servers, clients: AtomicUsize::new(0), nodes, network, _dir: dir })
     }
 
     /// Returns the store of the first member. Its clones work until the cluster is dropped.
     pub fn store(&self) -> &Store {
         &self.store
+    }
+
+    /// Connects a [client](crate::client) with a name and an access.
+    ///
+    /// The first client begins at the first member, the second one at the second, and so on. A
+    /// client continues with the next member when its own is closed or isolated.
+    ///
+    /// ```
+    /// use quorate::{Access, KeyRange, LocalCluster};
+    ///
+    /// let cluster = LocalCluster::open(1).wait()?;
+    /// let access = Access::none().read_write(KeyRange::prefix("jobs/"));
+    /// let worker = cluster.client("worker", access).wait()?;
+    /// worker.queue("jobs").enqueue("resize").wait()?;
+    /// assert!(worker.get("secret").wait().unwrap_err().is_permission_denied());
+    /// # Ok::<(), quorate::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`connect`].
+    pub fn client(&self, name: &str, access: Access) -> Call<Store> {
+        let (servers, name) = (self.servers.clone(), name.to_owned());
+        let links = AtomicUsize::new(self.clients.fetch_add(1, Ordering::Relaxed));
+        connect(LocalConnector::new(move || {
+            let server = &servers[links.fetch_add(1, Ordering::Relaxed) % servers.len()];
+            server.accept(&name, access.clone())
+        }))
     }
 
     /// Returns the members. [Close](Node::close) one to test how the others continue.

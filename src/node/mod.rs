@@ -24,10 +24,12 @@ mod halted;
 mod handle;
 #[cfg(feature = "test-util")]
 mod local_cluster;
+mod local_connector;
 mod local_network;
 mod log_queue;
 #[cfg(feature = "metrics")]
 mod metrics_publisher;
+mod park;
 mod receiver;
 mod shared;
 mod snapshot_pace;
@@ -42,5 +44,6 @@ pub use self::halted::Halted;
 pub use self::handle::Node;
 #[cfg(feature = "test-util")]
 pub use self::local_cluster::LocalCluster;
+pub use self::local_connector::LocalConnector;
 pub use self::local_network::{LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork};
 pub use self::status::{Role, StateHash, Status};

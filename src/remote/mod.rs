@@ -29,6 +29,6 @@ mod server;
 pub use self::client::ClientTick;
 pub use self::client::{Client, ClientHost};
 #[cfg(any(test, feature = "internals"))]
-pub use self::frame::{ClientFrame, MemberFrame, MemberMessage};
+pub use self::frame::{ClientFrame, MemberFrame, MemberMessage, RelayedWrite};
 pub use self::link::{Connector, Link};
 pub use self::server::ClientServer;

@@ -4,6 +4,7 @@ use super::attributes::MAX_ATTRIBUTES_BYTES;
 use super::client_origins::CLIENT_WINDOW;
 use super::dedup::MAX_WINDOW;
 use super::lease::LeaseTerms;
+use super::lease::MAX_OWNER_BYTES;
 use super::member::MemberRejection;
 use super::txn::{MAX_TXN_KEYS, TxnCommandResponse};
 use crate::codec::impl_encode;
@@ -121,6 +122,8 @@ pub enum Rejection {
     OriginUnknown,
     /// The client has more writes in flight than its window can record responses for.
     ClientWindowFull,
+    /// The leases of the clients with one name would have this size, which is above their limit.
+    OwnerFull(usize),
 }
 
 impl_encode!(enum Rejection {
@@ -140,6 +143,7 @@ impl_encode!(enum Rejection {
     14: LeaseDenied(lease),
     15: OriginUnknown,
     16: ClientWindowFull,
+    17: OwnerFull(bytes),
 });
 
 impl Rejection {
@@ -204,6 +208,13 @@ impl From<Rejection> for Error {
                 format!(
                     "the conditions of a transaction cover more than {MAX_TXN_KEYS} keys in \
                      total: compare smaller or fewer ranges"
+                ),
+            ),
+            Rejection::OwnerFull(bytes) => Self::new(
+                ErrorKind::NoSpace,
+                format!(
+                    "the leases of the clients with this name would take {bytes} bytes (limit \
+                     {MAX_OWNER_BYTES}): revoke some first"
                 ),
             ),
             Rejection::AttributesFull(bytes) => Self::new(

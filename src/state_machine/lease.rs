@@ -90,6 +90,12 @@ pub const MAX_EXPIRED: usize = 1000;
 /// The value at which the lease clock stops: about 146 million years. Adding a TTL cannot overflow.
 pub(super) const MAX_CLOCK_MS: u64 = 1 << 62;
 
+/// The maximum size of the leases of one owner. The quota does not count leases.
+pub const MAX_OWNER_BYTES: usize = 32 << 20;
+
+/// What a lease counts in addition to its scope and its owner.
+const LEASE_OVERHEAD_BYTES: usize = 256;
+
 /// The key of fresh leases in [`LeaseTable::by_expiry`]: after all others.
 const FRESH: u64 = u64::MAX;
 
@@ -103,6 +109,8 @@ pub struct LeaseTable {
     by_id: BTreeMap<LeaseId, Lease>,
     /// All leases in order of `until`. For a fresh lease, the number is [`FRESH`].
     by_expiry: BTreeSet<(u64, LeaseId)>,
+    /// The size of the leases of each owner. Never contains 0.
+    owner_bytes: BTreeMap<Bytes, usize>,
     /// True while a command is unfinished (`unfinished.rs`). Ticks then delete no leases.
     is_expiry_paused: bool,
 }
@@ -181,7 +189,11 @@ impl LeaseTable {
     ) -> Self {
         let by_id: BTreeMap<_, _> = leases.into_iter().collect();
         let by_expiry = by_id.iter().map(|(id, lease)| (lease.expiry_key(), *id)).collect();
-        Self { clock, last_tick_term, by_id, by_expiry, is_expiry_paused: false }
+        let mut owner_bytes = BTreeMap::new();
+        for lease in by_id.values().filter(|lease| !lease.owner.is_empty()) {
+            *owner_bytes.entry(lease.owner.clone()).or_default() += lease.bytes();
+        }
+        Self { clock, last_tick_term, by_id, by_expiry, owner_bytes, is_expiry_paused: false }
     }
 
     /// Returns the lease clock in milliseconds.
@@ -300,7 +312,15 @@ impl LeaseTable {
             return Err(Rejection::LeaseExists(id));
         }
         let owner = Bytes::copy_from_slice(owner);
-        self.by_id.insert(id, Lease { owner, ..Lease::new(ttl, index, None, scope) });
+        let lease = Lease { owner, ..Lease::new(ttl, index, None, scope) };
+        if !lease.owner.is_empty() {
+            let bytes = self.owner_bytes.get(&lease.owner).unwrap_or(&0) + lease.bytes();
+            if bytes > MAX_OWNER_BYTES {
+                return Err(Rejection::OwnerFull(bytes));
+            }
+            self.owner_bytes.insert(lease.owner.clone(), bytes);
+        }
+        self.by_id.insert(id, lease);
         self.start_ttl(id, term);
         Ok(id)
     }
@@ -347,7 +367,14 @@ impl LeaseTable {
         if !entry.get().keys.is_empty() {
             return false;
         }
-        let was_listed = self.by_expiry.remove(&(entry.remove().expiry_key(), id));
+        let lease = entry.remove();
+        if let Entry::Occupied(mut bytes) = self.owner_bytes.entry(lease.owner.clone()) {
+            *bytes.get_mut() -= lease.bytes();
+            if *bytes.get() == 0 {
+                bytes.remove();
+            }
+        }
+        let was_listed = self.by_expiry.remove(&(lease.expiry_key(), id));
         assert!(was_listed, "every lease is listed by its expiry");
         true
     }
@@ -475,6 +502,10 @@ impl Lease {
     /// Returns whether the key begins with the scope of the lease and is longer.
     fn covers(&self, key: &[u8]) -> bool {
         key.len() > self.scope.len() && key.starts_with(&self.scope)
+    }
+
+    fn bytes(&self) -> usize {
+        LEASE_OVERHEAD_BYTES + self.scope.len() + self.owner.len()
     }
 
     fn expiry_key(&self) -> u64 {

@@ -20,6 +20,7 @@ use super::MachineState;
 use super::command::Command;
 use super::command_response::Rejection;
 use super::lease::Lease;
+use super::queue::ItemName;
 use super::unfinished::LOOKUP_COST;
 use crate::codec::{Encode, impl_encode};
 use crate::ids::Index;
@@ -95,7 +96,7 @@ impl Restriction {
         for id in used {
             // The command itself finds out that a lease does not exist, if that matters.
             let Some(lease) = state.leases.get(id) else { continue };
-            if !self.sees(lease) {
+            if !self.sees(lease) && !returns_item(command) {
                 // The response to a renewal has a result for each lease.
                 if matches!(command, Command::Renew { .. }) {
                     continue;
@@ -111,4 +112,13 @@ impl Restriction {
         }
         Ok(())
     }
+}
+
+/// Returns whether the command puts an item back into its queue (`managed_lease/dequeues.rs`).
+///
+/// The item keeps the lease of its producer, which the consumer may not see.
+fn returns_item(command: &Command) -> bool {
+    let Command::Put(put) = command else { return false };
+    let directory_len = put.key.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
+    ItemName::parse(&put.key[..directory_len], &put.key).is_some()
 }

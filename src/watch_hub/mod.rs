@@ -93,7 +93,7 @@ pub struct WatchHub {
     state: Mutex<WatchHubState>,
     /// The number of watchers. While it is 0, `advance` returns at once.
     ///
-    /// [`open_cursor`](Self::open_cursor) increments this and then reads the published revision. `advance` is
+    /// `open_cursor` increments this and then reads the published revision. `advance` is
     /// called after the published revision has increased, and then reads this. A fence between
     /// these two steps ensures that at least one of the threads sees the change of the other.
     watcher_count: AtomicUsize,

@@ -39,7 +39,8 @@ use std::time::Duration;
 
 use goldenscript::{ArgumentConsumer, Command, Context};
 
-use super::{CursorOutput, Notifier, NotifyBudget, WatchCursor, WatchHub, WatchSpec};
+use super::cursor::WatchCursor;
+use super::{CursorOutput, EventCursor, Notifier, NotifyBudget, WatchHub, WatchSpec};
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::tests::script::{key_range, number};
 use crate::mvcc::{EventFilter, GcLimits, Mvcc, Record, RecordPages};
@@ -164,8 +165,9 @@ impl WatchScriptRunner {
             progress_interval: millis.map(Duration::from_millis),
             fragment_bytes,
             needs_leader,
+            sends_pages: false,
         };
-        let cursor = self.watch_hub.watch(&spec, Notifier::Own(Box::default()));
+        let cursor = self.watch_hub.open_cursor(&spec, Notifier::Own(Box::default()));
         let (created, next) = (cursor.created_revision(), cursor.next_revision());
         self.cursors.insert((*name).to_owned(), cursor);
         Ok(format!("{name} is created at revision {created} and starts at {next}\n"))
@@ -331,6 +333,7 @@ fn write_output(
         }
         CursorOutput::NoLeader => writeln!(out, "{name} ended: no leader")?,
         CursorOutput::Cancelled => writeln!(out, "{name} ended: cancelled")?,
+        CursorOutput::Failed(error) => unreachable!("only the watcher of a client fails: {error}"),
         CursorOutput::ShutDown => writeln!(out, "{name} ended: node shut down")?,
     }
     Ok(())

@@ -5,12 +5,15 @@ use std::time::Duration;
 use quorate::watch::WatchUpdate;
 use quorate::{Access, Bytes, Compare, KeyRange, LeaseId, Op, Result, Revision, Session, Store};
 
+use super::clients::Started;
+use super::closing::begin;
 use super::cluster::{TIMEOUT, TestCluster, value};
 use super::via::{Via, test_both};
 
 test_both! {
     every_call_outside_the_access_is_denied_and_has_no_effect,
     calls_within_the_access_succeed,
+    a_dropped_dequeue_passes_its_item_to_no_handle_without_access,
     a_lease_gives_no_access_to_other_keys,
     a_nested_handle_never_has_more_access,
     a_write_depends_on_an_attribute,
@@ -37,7 +40,11 @@ fn open_restricted(via: Via) -> (TestCluster, Store) {
     let cluster = TestCluster::open(1);
     for prefix in ["no/", "r/", "rw/", "w/"] {
         let store = cluster.store(0).scoped(prefix);
-        store.txn().then((Op::put("k", "secret"), store.queue("q").enqueue("secret"))).wait().unwrap();
+        store
+            .txn()
+            .then((Op::put("k", "secret"), store.queue("q").enqueue("secret")))
+            .wait()
+            .unwrap();
     }
     let access = Access::none().read(prefix("r/")).write(prefix("w/")).read_write(prefix("rw/"));
     let store = match via {
@@ -226,6 +233,16 @@ fn calls_within_the_access_succeed(via: Via) {
     for (call, result) in allowed {
         assert!(result.is_ok(), "{call}: {result:?}");
     }
+}
+
+fn a_dropped_dequeue_passes_its_item_to_no_handle_without_access(via: Via) {
+    let cluster = via.open(1);
+    let store = cluster.store(0);
+    let (queue, stranger) = (store.queue("q"), store.restricted(Access::none()).queue("q"));
+    let dropped = begin(queue.dequeue());
+    queue.enqueue("secret").wait().unwrap();
+    drop(Started::new(dropped));
+    assert_denied(attempts![stranger.try_dequeue(), stranger.dequeue()], "");
 }
 
 fn a_lease_gives_no_access_to_other_keys(via: Via) {

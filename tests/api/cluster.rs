@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate::client::{ClientServer, LocalConnector, connect};
 use quorate::{Access, Config, LocalNetwork, Node, NodeId, Role, StateHash, Store, Transport};
 use tempfile::TempDir;
 
@@ -21,6 +23,8 @@ pub(crate) struct TestCluster {
     via: Via,
     /// The clients that [`store`](Self::store) has connected, by member.
     clients: Mutex<BTreeMap<usize, Store>>,
+    /// The server of the last node that was opened for each member.
+    servers: Arc<Mutex<BTreeMap<usize, ClientServer>>>,
     configs: Vec<Config>,
     nodes: Vec<Option<Node>>,
     /// The id with which each member was last opened.
@@ -77,8 +81,8 @@ impl TestCluster {
         let configs = configs.collect();
         let nodes = names.iter().map(|_| None).collect();
         let ids = vec![NodeId::default(); members];
-        let (via, clients) = (Via::Node, Mutex::default());
-        Self { network: LocalNetwork::new(), via, clients, configs, nodes, ids, root }
+        let (via, (clients, servers)) = (Via::Node, Default::default());
+        Self { network: LocalNetwork::new(), via, clients, servers, configs, nodes, ids, root }
     }
 
     pub(crate) fn via(self, via: Via) -> Self {
@@ -116,6 +120,7 @@ impl TestCluster {
     pub(crate) fn open_member(&mut self, member: usize, config: Config, transport: impl Transport) {
         let node = Node::open(config, transport).wait().unwrap();
         self.ids[member] = node.id();
+        self.servers.lock().unwrap().insert(member, node.client_server());
         self.nodes[member] = Some(node);
     }
 
@@ -146,10 +151,30 @@ impl TestCluster {
         self.clients.lock().unwrap().entry(member).or_insert_with(connect).clone()
     }
 
+    /// Returns the server that the clients of a member share.
+    pub(crate) fn server(&self, member: usize) -> ClientServer {
+        self.servers.lock().unwrap()[&member].clone()
+    }
+
     /// Connects a new client to one of `members`.
     pub(crate) fn connect(&self, members: &[usize], name: &str, access: Access) -> Store {
-        let seeds = members.iter().map(|member| NAMES[*member]);
-        self.network.connect(seeds, name, access).wait().unwrap()
+        connect(self.connector(members, name, access)).wait_timeout(TIMEOUT).unwrap()
+    }
+
+    /// Returns a connector that opens links to `members` in turn.
+    pub(crate) fn connector(
+        &self,
+        members: &[usize],
+        name: &str,
+        access: Access,
+    ) -> LocalConnector {
+        let (servers, members, name) =
+            (Arc::clone(&self.servers), members.to_vec(), name.to_owned());
+        let links = AtomicUsize::new(0);
+        LocalConnector::new(move || {
+            let member = members[links.fetch_add(1, Ordering::Relaxed) % members.len()];
+            servers.lock().unwrap()[&member].accept(&name, access.clone())
+        })
     }
 
     pub(crate) fn id(&self, member: usize) -> NodeId {

@@ -17,10 +17,14 @@ test_both! {
 
 const TTL: Duration = Duration::from_secs(60);
 
-/// Returns the names of the members of the holders and of the waiters.
-fn names(contenders: &Contenders) -> [String; 2] {
+/// Checks the names of the members of the holders and of the waiters. A client has none: "-".
+#[track_caller]
+fn assert_names(via: Via, contenders: &Contenders, expected: [&str; 2]) {
     let name = |it: &Contender| it.member_name.clone().unwrap_or_else(|| "-".to_owned());
-    [&contenders.holders, &contenders.waiters].map(|list| list.iter().map(name).collect())
+    let lists = [&contenders.holders, &contenders.waiters];
+    let names: [String; 2] = lists.map(|list| list.iter().map(name).collect());
+    let hide = |names: &str| names.replace(|_| via == Via::Client, "-");
+    assert_eq!(names, expected.map(hide));
 }
 
 /// Runs a call in the background, and waits until its key exists.
@@ -43,23 +47,23 @@ async fn rec_49_holders_and_waiters_are_listed_with_their_members(via: Via) -> a
     enter(&cluster, c.lock("l").acquire(&at_c)).await;
     enter(&cluster, a.lock("l").acquire_with_lease(a.grant(TTL).await?.id)).await;
     let contenders = a.lock("l").contenders().await?;
-    assert_eq!(names(&contenders), ["b", "c-"]);
+    assert_names(via, &contenders, ["b", "c-"]);
     let Contender { member, lease, token, key, .. } = &contenders.holders[0];
-    assert_eq!((*member, *lease), (Some(cluster.id(1)), at_b.lease()));
+    assert_eq!((*member, *lease), ((via == Via::Node).then(|| cluster.id(1)), at_b.lease()));
     assert_eq!((*token, key), (guard.token(), guard.key()));
 
     enter(&cluster, c.rw_lock("rw").read(&at_c)).await;
     enter(&cluster, a.rw_lock("rw").read(&at_a)).await;
     enter(&cluster, b.rw_lock("rw").write(&at_b)).await;
     enter(&cluster, c.rw_lock("rw").read(&at_c)).await;
-    assert_eq!(names(&b.rw_lock("rw").contenders().await?), ["ca", "bc"]);
+    assert_names(via, &b.rw_lock("rw").contenders().await?, ["ca", "bc"]);
 
     for (store, session) in [(&b, &at_b), (&a, &at_a), (&c, &at_c)] {
         enter(&cluster, store.semaphore("s", 2).acquire(session)).await;
         enter(&cluster, store.election("e").campaign(session, "value")).await;
     }
-    assert_eq!(names(&c.semaphore("s", 2).contenders().await?), ["ba", "c"]);
-    assert_eq!(names(&c.election("e").contenders().await?), ["b", "ac"]);
+    assert_names(via, &c.semaphore("s", 2).contenders().await?, ["ba", "c"]);
+    assert_names(via, &c.election("e").contenders().await?, ["b", "ac"]);
     Ok(())
 }
 
@@ -80,7 +84,10 @@ async fn rec_49_a_timeout_names_the_holder(via: Via) -> anyhow::Result<()> {
         a.semaphore("s", 1).acquire(&at_a).wait_timeout(short).unwrap_err(),
     ];
     for error in errors {
-        let holder = format!("is held by member \"b\" (lease {}, token ", at_b.lease());
+        let holder = match via {
+            Via::Node => format!("is held by member \"b\" (lease {}, token ", at_b.lease()),
+            Via::Client => "call `contenders` to list the holders".to_owned(),
+        };
         assert!(error.is_timeout() && error.to_string().contains(&holder), "{error}");
     }
     Ok(())
@@ -92,7 +99,9 @@ async fn an_id_has_the_same_text_in_keys_errors_and_debug_output(via: Via) -> an
     let session = store.session(TTL).await?;
     let (lease, member) = (session.lease(), cluster.id(0));
     let _guard = store.lock("l").acquire(&session).await?;
-    let keys = store.range(KeyRange::prefix(format!("l/{lease}-{member}-"))).await?;
+    // The id of a client begins with 0.
+    let owner = if via == Via::Node { format!("{member}-") } else { "0".to_owned() };
+    let keys = store.range(KeyRange::prefix(format!("l/{lease}-{owner}"))).await?;
     assert_eq!(keys.count, 1);
     // `etcdctl` pads the id of a lease to 16 digits, but not that of a member.
     assert_eq!(lease.to_string(), format!("{:016x}", lease.get()));

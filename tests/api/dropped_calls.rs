@@ -65,7 +65,13 @@ async fn rec_48_an_undelivered_item_returns_to_its_position_for_other_members(vi
     let listing = there.watch(KeyRange::prefix("q/")).list().await.unwrap();
     let (first, mut changes) = (listing.kvs[0].clone(), listing.watcher);
     let mut dropped = here.queue("q").dequeue();
-    if poll_once(&mut dropped).await.is_some() {
+    let mut item = poll_once(&mut dropped).await;
+    if via == Via::Client && item.is_none() {
+        // A client first waits for its turn, which its member reports before this response.
+        here.get("any").await.unwrap();
+        item = poll_once(&mut dropped).await;
+    }
+    if item.is_some() {
         // The write has committed within the first poll, so nothing can be dropped.
         return;
     }

@@ -84,7 +84,9 @@ async fn rec_44_a_transient_error_inside_another_type_counts_as_a_loss(via: Via)
     assert_eq!(terms, 6);
 }
 
-async fn lead_is_a_temporary_in_select_and_changes_what_it_captures(via: Via) -> anyhow::Result<()> {
+async fn lead_is_a_temporary_in_select_and_changes_what_it_captures(
+    via: Via,
+) -> anyhow::Result<()> {
     let cluster = via.open(1);
     let store = cluster.store(0);
     let (sender, mut numbers) = mpsc::channel(3);
@@ -209,7 +211,9 @@ async fn rec_14_a_function_commits_only_while_its_lock_is_held(via: Via) -> anyh
     Ok(())
 }
 
-async fn rec_3_a_session_ends_with_its_last_clone_or_when_one_is_closed(via: Via) -> anyhow::Result<()> {
+async fn rec_3_a_session_ends_with_its_last_clone_or_when_one_is_closed(
+    via: Via,
+) -> anyhow::Result<()> {
     let cluster = via.open(1);
     let store = cluster.store(0);
     let session = store.session(TTL).await?;

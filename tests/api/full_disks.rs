@@ -120,6 +120,8 @@ fn a_full_disk_halts_nothing() {
     assert!(value(&store, "k").is_some());
     let lease = session.lease();
     store.keep_alive(lease).wait().unwrap();
+    let client = cluster.connect(&[(first + 1) % 3], "worker", quorate::Access::all());
+    client.keep_alive(lease).wait().unwrap();
 
     // There is room again.
     [first, second].into_iter().for_each(|member| disks.free(member));

@@ -59,7 +59,9 @@ fn a_call_returns_by_its_timeout_while_the_disk_hangs() {
             assert_times_out(|| store.put("k", "v").wait_timeout(SHORT_TIMEOUT));
             faults.wait_for_a_sync();
             assert_times_out(|| store.session(TIMEOUT).wait_timeout(SHORT_TIMEOUT));
-            assert_times_out(|| store.transact(async |tx| tx.put("k", "w")).wait_timeout(SHORT_TIMEOUT));
+            assert_times_out(|| {
+                store.transact(async |tx| tx.put("k", "w")).wait_timeout(SHORT_TIMEOUT)
+            });
             assert_times_out(|| guard.release().wait_timeout(SHORT_TIMEOUT));
             assert_times_out(|| store.lock("l").acquire(&session).timeout(SHORT_TIMEOUT).wait());
             assert_times_out(|| store.queue("q").claim(&session).wait_timeout(SHORT_TIMEOUT));

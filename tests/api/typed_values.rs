@@ -72,7 +72,9 @@ async fn a_typed_cache_decodes_reads_and_changes(via: Via) -> anyhow::Result<()>
     Ok(())
 }
 
-async fn typed_requests_have_options_and_are_operations_of_transactions(via: Via) -> anyhow::Result<()> {
+async fn typed_requests_have_options_and_are_operations_of_transactions(
+    via: Via,
+) -> anyhow::Result<()> {
     let cluster = via.open(1);
     let store = cluster.store(0);
     let sizes = store.scoped("sizes/").typed::<Resize>();

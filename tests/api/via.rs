@@ -1,5 +1,7 @@
 //! Runs a test twice: with the stores of nodes, and with clients of these nodes.
 
+use std::process::{ExitCode, Termination};
+
 use quorate::watch::Cache;
 use quorate::{Config, Revision};
 
@@ -41,29 +43,34 @@ macro_rules! test_both {
     (async: $($name:ident),+ $(,)?) => {$(
         mod $name {
             #[tokio::test]
-            async fn node() -> impl std::process::Termination {
-                super::$name($crate::via::Via::Node).await
+            async fn node() {
+                $crate::via::assert_success(super::$name($crate::via::Via::Node).await);
             }
 
             #[tokio::test]
-            async fn client() -> impl std::process::Termination {
-                super::$name($crate::via::Via::Client).await
+            async fn client() {
+                $crate::via::assert_success(super::$name($crate::via::Via::Client).await);
             }
         }
     )+};
     ($($name:ident),+ $(,)?) => {$(
         mod $name {
             #[test]
-            fn node() -> impl std::process::Termination {
-                super::$name($crate::via::Via::Node)
+            fn node() {
+                super::$name($crate::via::Via::Node);
             }
 
             #[test]
-            fn client() -> impl std::process::Termination {
-                super::$name($crate::via::Via::Client)
+            fn client() {
+                super::$name($crate::via::Via::Client);
             }
         }
     )+};
 }
 
 pub(crate) use test_both;
+
+/// Checks the result of a test that may return one. A failed test prints its error.
+pub(crate) fn assert_success(result: impl Termination) {
+    assert_eq!(result.report(), ExitCode::SUCCESS);
+}

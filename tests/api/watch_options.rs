@@ -56,7 +56,7 @@ fn a_watcher_filters_events_and_has_previous_values(via: Via) {
     let batch = next_batch(&mut watch().no_puts().prev_values().start().unwrap());
     let [event] = batch.events() else { panic!("{batch:?}") };
     assert_eq!((event.kind(), event.kv().key()), (EventKind::Delete, &b"k"[..]));
-    assert_eq!(event.prev_kv().map(|kv| (kv.key(), kv.value())), Some((&b"k"[..], &b"one"[..])));
+    assert_eq!(event.prev().map(|kv| (kv.key(), kv.value())), Some((&b"k"[..], &b"one"[..])));
     let last = put(&cluster.store(0), "outside", "");
     puts.request_progress();
     let batch = next_batch(&mut puts);

@@ -116,7 +116,9 @@ fn check_module_docs(tree: &SourceTree) -> Vec<String> {
 
 /// The internal modules. Their `pub` items are not part of the public API.
 const INTERNAL: &[&str] = &[
+    "src/agent/",
     "src/application_code.rs",
+    "src/backend/",
     "src/codec.rs",
     "src/managed_lease/",
     "src/mvcc/",
@@ -124,7 +126,9 @@ const INTERNAL: &[&str] = &[
     "src/entry.rs",
     "src/ids.rs",
     "src/internals.rs",
-    "src/node/node_api.rs",
+    "src/remote/client/",
+    "src/remote/frame.rs",
+    "src/waker_set.rs",
     "src/replication/",
     "src/state_machine/",
     "src/storage/",

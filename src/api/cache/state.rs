@@ -20,7 +20,7 @@ pub(super) struct CacheState {
     kvs: BTreeSet<CacheEntry>,
     /// The revision of the content.
     revision: Revision,
-    /// The revision of the last change. For a change that `replace` found, the revision of its read.
+    /// The revision of the last change. For one that `replace` found, the revision of its read.
     last_change: Revision,
     pub(super) callback_queue: CallbackQueue,
 }

@@ -11,7 +11,6 @@ use super::{Cache, CacheChange};
 use crate::api::Store;
 use crate::api::tests::fake::{FakeMode, FakeNode, fake_node, filled_node};
 use crate::mvcc::KeyRange;
-use crate::node::node_api::NodeApi;
 use crate::sync::wake_signal::WakeSignal;
 use crate::{KeyValue, Revision};
 

@@ -30,7 +30,8 @@ use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::managed_lease::{Dequeues, ItemWait};
 use crate::mvcc::KeyRange;
-use crate::state_machine::queue::item_range;
+use crate::state_machine::Command;
+use crate::state_machine::queue::{TakeCommand, item_range};
 use crate::sync::Mutex;
 
 /// The state that the clones of a queue handle share.
@@ -96,6 +97,15 @@ impl SharedQueue {
         Ok(())
     }
 
+    /// Fails unless the handle may take items.
+    ///
+    /// A consumer may never send a request: it can wait, or adopt the request of another handle.
+    fn check_access(&self) -> Result<()> {
+        let queue = self.full_directory.clone();
+        let take = TakeCommand { queue, hint: Bytes::new(), claim: None };
+        self.store.scope().check_command(&Command::Take(take))
+    }
+
     /// Creates a request that adds an item. It fails with the error in `value`, if there is one.
     pub(crate) fn enqueue(&self, priority: u16, value: Result<Bytes>) -> Enqueue {
         let directory = self.check_name().map(|()| self.full_directory.clone());
@@ -114,6 +124,7 @@ impl SharedQueue {
 
     /// Dequeues an item, after waiting until there is one.
     pub(crate) async fn dequeue(self: &Arc<Self>, request: &TakeRequest) -> Result<TakenItem> {
+        self.check_access()?;
         let slot = ConsumerSlot::join(self, true);
         loop {
             let mut watcher = None;
@@ -136,6 +147,7 @@ impl SharedQueue {
         self: &Arc<Self>,
         request: &TakeRequest,
     ) -> Result<Option<TakenItem>> {
+        self.check_access()?;
         let mut is_recent = false;
         loop {
             let pending = match PendingDequeue::adopt(self) {
@@ -158,6 +170,7 @@ impl SharedQueue {
         session_ref: &SessionRef,
         request: &TakeRequest,
     ) -> Result<ItemClaim> {
+        self.check_access()?;
         let slot = ConsumerSlot::join(self, false);
         loop {
             let mut watcher = None;
@@ -177,6 +190,7 @@ impl SharedQueue {
         session_ref: &SessionRef,
         request: &TakeRequest,
     ) -> Result<Option<ItemClaim>> {
+        self.check_access()?;
         let mut is_recent = false;
         while let Some(hint) = self.find_recent(&mut is_recent).await? {
             let pending = PendingClaim::new(self, session_ref, hint)?;

@@ -138,6 +138,8 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
             max_txn_ops: MAX_TXN_OPS,
             quota_bytes: u64::MAX,
             quota_includes_history: false,
+            max_pending_requests: usize::MAX,
+            max_pending_bytes: usize::MAX,
             request_timeout: DEFAULT_TIMEOUT,
             election_timeout: Duration::from_secs(1),
             min_ttl: MIN_TTL,

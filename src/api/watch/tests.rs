@@ -332,7 +332,7 @@ fn poll_next(watcher: &mut Watcher, signal: &Arc<WakeSignal>) -> Option<String> 
 
 impl FakeNode {
     fn set_leader(&self, led: bool, leaderless: bool) {
-        crate::node::node_api::NodeApi::watch_hub(self).set_leader(led, leaderless);
+        self.watch_hub().set_leader(led, leaderless);
         self.notify_watchers(Instant::default());
     }
 }

@@ -233,6 +233,8 @@ fn limits(config: &Config) -> Limits {
         max_txn_ops: config.max_txn_ops,
         quota_bytes: config.quota_bytes,
         quota_includes_history: config.retain_all,
+        max_pending_requests: config.max_pending_requests,
+        max_pending_bytes: config.max_pending_bytes,
         request_timeout: config.effective_request_timeout(),
         election_timeout: config.election_timeout,
         min_ttl: config.min_ttl(),

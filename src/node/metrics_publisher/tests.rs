@@ -10,8 +10,8 @@ use metrics::{Counter, Gauge, Histogram, KeyName, SharedString, Unit};
 use self::recorder::TextRecorder;
 use super::*;
 use crate::api::Store;
+use crate::backend::{Backend, LocalData};
 use crate::config::Config;
-use crate::node::node_api::NodeApi;
 use crate::node::{LocalNetwork, Node};
 
 const PAGE: &str = include_str!("../../../docs/metrics.md");
@@ -35,7 +35,7 @@ impl ThreadlessNode {
     }
 
     fn store(&self) -> Store {
-        Store::new(Arc::clone(&self.shared) as Arc<dyn NodeApi>)
+        Store::new(Arc::clone(&self.shared) as Arc<dyn Backend>)
     }
 }
 

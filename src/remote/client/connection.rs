@@ -88,7 +88,9 @@ impl ClientConnection {
         cx.wakeups.wakers.extend(link.waker);
         if cx.route.take().is_some() && self.attempts == 0 {
             let (member, reason) = (cx.info.member, reason.clone());
-            cx.log(move |cluster| tracing::info!(%cluster, %member, reason, "the client has left its member"));
+            cx.log(move |cluster| {
+                tracing::info!(%cluster, %member, reason, "the client has left its member");
+            });
         }
         cx.obstacle = Some(reason);
         self.open_at = cx.now.after(self.pause(cx));

@@ -17,6 +17,8 @@ struct ClientCursor {
     id: u64,
     canceller: WatchCanceller,
     created_revision: Revision,
+    /// As of the last poll, like on a node. The watcher itself also advances with each ping.
+    next_revision: Revision,
 }
 
 impl WatchSource for Arc<Client> {
@@ -35,7 +37,9 @@ impl WatchSource for Arc<Client> {
             ))
         });
         let (canceller, id, created_revision) = added.unwrap_or_else(|| Err(self.end_error()))?;
-        Ok(Box::new(ClientCursor { client: Self::clone(self), id, canceller, created_revision }))
+        let next_revision = spec.from.unwrap_or_else(|| created_revision.next());
+        let client = Self::clone(self);
+        Ok(Box::new(ClientCursor { client, id, canceller, created_revision, next_revision }))
     }
 
     fn catch_up(&self) -> Revision {
@@ -85,7 +89,7 @@ impl EventCursor for ClientCursor {
     }
 
     fn next_revision(&self) -> Revision {
-        self.client.state.lock().watchers.get(self.id).next_revision()
+        self.next_revision
     }
 
     /// The watcher gets a new id, so that no message for its old position concerns it.
@@ -99,6 +103,7 @@ impl EventCursor for ClientCursor {
             watchers.add(cx, watcher, key_bytes)
         });
         self.id = id.unwrap_or(self.id);
+        self.next_revision = self.next_revision.max(revision);
     }
 
     fn request_progress(&mut self) {
@@ -126,7 +131,10 @@ impl EventCursor for ClientCursor {
 
     fn poll(&mut self, waker: Option<&Waker>) -> CursorOutput {
         RemoteWatcher::register(&self.canceller, waker);
-        self.change(RemoteWatcher::poll).unwrap_or(CursorOutput::ShutDown)
+        let polled = self.change(|watcher| (watcher.poll(), watcher.next_revision()));
+        let Some((output, next_revision)) = polled else { return CursorOutput::ShutDown };
+        self.next_revision = next_revision;
+        output
     }
 
     fn next_index(&self) -> u32 {

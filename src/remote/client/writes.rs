@@ -22,7 +22,7 @@ use crate::agent::{
 use crate::api::call::unexpected_response;
 use crate::backend::{Request, Response, ResponseSender};
 use crate::error::{Error, ErrorKind};
-use crate::ids::Index;
+use crate::ids::{ClusterId, Index};
 use crate::remote::frame::{ClientFrame, MAX_FLIGHT_BYTES, RelayedWrite};
 use crate::state_machine::{
     CLIENT_WINDOW, COMMAND_HEADER_BYTES, Command, CommandResponse, Rejection, encoded_sequence,
@@ -216,6 +216,13 @@ impl ClientWrites {
                 self.origin = OriginState::Evicted;
                 self.pending.retry(sequence, false);
             }
+            // The cleanup has not run, and must be repeated.
+            Response::Applied(CommandResponse::Rejected(rejection))
+                if is_cleanup(&write.owner)
+                    && !matches!(rejection, Rejection::LeaseNotFound(_)) =>
+            {
+                self.on_refused(cx, sequence, rejection.into());
+            }
             Response::Applied(response) => {
                 // A repeated revocation may concern an earlier lease with the same id.
                 if let (CommandResponse::Revoked { lease, .. }, 1) = (&response, write.attempts) {
@@ -246,7 +253,7 @@ impl ClientWrites {
             ) => {
                 let response = match response {
                     Response::Failed(error) if is_final => {
-                        cx.log(move |cluster| tracing::warn!(%cluster, %error, "a client cannot clean up after a dropped call"));
+                        cx.log(move |cluster| report_lost_cleanup(cluster, &error));
                         Response::Applied(CommandResponse::Empty)
                     }
                     response => response,
@@ -351,11 +358,20 @@ impl ClientWrites {
     }
 }
 
+fn report_lost_cleanup(cluster: ClusterId, error: &Error) {
+    tracing::warn!(%cluster, %error, "a client cannot clean up after a dropped call");
+}
+
+fn is_cleanup(owner: &WriteOwner) -> bool {
+    matches!(owner, WriteOwner::Lease(LeaseWrite::Deletion(_) | LeaseWrite::Return(_)))
+}
+
 fn is_renewal(write: &PendingWrite) -> bool {
     Command::encoded_is_renewal(&write.payload)
 }
 
 fn evicted_error() -> Error {
-    let text = "the cluster has forgotten the writes of this client, because too many others have connected";
+    let text = "the cluster has forgotten the writes of this client, because too many \
+                others have connected";
     Error::new(ErrorKind::Unavailable, text)
 }

@@ -1,6 +1,6 @@
 //! The member's end of a link: it reads frames, polls what they have started, and writes frames.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -28,6 +28,9 @@ use crate::watch_hub::WatchSpec;
 /// its own limits reaches it only with requests that it has given up.
 const MAX_REQUESTS: usize = 4 * MAX_READS;
 
+/// The number of pending requests that a link may have even if the node is busy with others.
+const ASSURED_REQUESTS: usize = 2;
+
 /// The link produces no further messages in one call when it has this many bytes to write.
 const OUTPUT_BYTES: usize = 64 << 10;
 
@@ -47,6 +50,10 @@ pub(super) struct MemberLink {
     /// stay in the node until they end.
     requests: LinkTasks,
     last_request: u64,
+    /// What the link has added to [`pending`](super::ClientServerShared::pending).
+    counted: [usize; 2],
+    /// The sequences of the writes whose responses are not sent yet.
+    writes: BTreeSet<u64>,
     /// Completed requests. Their messages follow those of the watchers that they have concerned.
     completed: VecDeque<MemberMessage>,
     /// The waiting lookups, by the ids of the client.
@@ -79,6 +86,8 @@ impl MemberLink {
             output: BytesMut::new(),
             requests: LinkTasks::default(),
             last_request: 0,
+            counted: [0; 2],
+            writes: BTreeSet::new(),
             completed: VecDeque::new(),
             waits: LinkTasks::default(),
             watchers: LinkWatchers::default(),
@@ -97,6 +106,26 @@ impl MemberLink {
             && !self.input.is_incomplete(self.max_frame_bytes())
             && self.requests.len() + self.completed.len() < MAX_REQUESTS
             && self.requests.bytes() < 3 * MAX_FLIGHT_BYTES
+            && (self.requests.len() < ASSURED_REQUESTS || !self.is_node_busy())
+    }
+
+    /// Returns whether the clients have half of the requests that the node accepts.
+    ///
+    /// Busy clients then wait, and leave the rest to the others and to the callers on the node.
+    fn is_node_busy(&self) -> bool {
+        let [requests, bytes] = &self.client.server.pending;
+        requests.load(Ordering::Relaxed) >= self.limits.max_pending_requests / 2
+            || bytes.load(Ordering::Relaxed) >= self.limits.max_pending_bytes / 2
+    }
+
+    /// Sets the number and the size of the requests that the link has in the node.
+    fn count_pending(&mut self, pending: [usize; 2]) {
+        let counted = std::mem::replace(&mut self.counted, pending);
+        for ((total, old), new) in self.client.server.pending.iter().zip(counted).zip(pending) {
+            if new != old {
+                total.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
+            }
+        }
     }
 
     fn has_room(&self) -> bool {
@@ -139,6 +168,10 @@ impl MemberLink {
                 self.spawn(bytes, async move {
                     MemberMessage::Origin(applied(client.open_origin().await))
                 });
+            }
+            // Each copy would get the whole response, however small it is itself.
+            ClientFrame::Write(write) if !self.writes.insert(write.sequence) => {
+                return Err(Malformed { what: "sequence of a write" });
             }
             ClientFrame::Write(write) => self.spawn(bytes, async move {
                 let sequence = write.sequence;
@@ -217,15 +250,19 @@ impl MemberLink {
     fn spawn(&mut self, bytes: usize, task: impl Future<Output = MemberMessage> + Send + 'static) {
         self.last_request += 1;
         self.requests.spawn(self.last_request, bytes, task);
+        self.count_pending([self.requests.len(), self.requests.bytes()]);
     }
 
     fn poll_requests(&mut self) {
         // A new request first lets others join its batch, and needs a second poll.
         for _ in 0..2 {
             for _ in 0..self.requests.ready().queued().min(MAX_STEPS) {
-                self.completed.extend(self.requests.poll_next());
+                if self.completed.len() < MAX_STEPS {
+                    self.completed.extend(self.requests.poll_next());
+                }
             }
         }
+        self.count_pending([self.requests.len(), self.requests.bytes()]);
     }
 
     fn poll_waits(&mut self) {
@@ -357,6 +394,9 @@ impl LinkEnd for MemberLink {
         self.poll_watchers();
         // One message in any case, so that busy watchers do not hold back the requests.
         while let Some(message) = self.completed.pop_front() {
+            if let MemberMessage::Written { sequence, .. } = &message {
+                self.writes.remove(sequence);
+            }
             self.send(message);
             if !self.has_room() {
                 break;
@@ -381,6 +421,8 @@ impl LinkEnd for MemberLink {
 
     /// Consumers wait for a queue in turns, so a client that does not read must not keep its turn.
     fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        // Its requests end in the node without the link.
+        self.count_pending([0; 2]);
         self.poll_waits();
         if !self.waits.ready().wait(context.waker()) {
             Waker::wake_by_ref(context.waker());
@@ -398,6 +440,7 @@ impl LinkEnd for MemberLink {
 
 impl Drop for MemberLink {
     fn drop(&mut self) {
+        self.count_pending([0; 2]);
         self.client.server.reservations.end_link(self.client.number);
     }
 }

@@ -19,7 +19,7 @@ use crate::api::{Access, Store};
 use crate::backend::{Backend, Limits};
 use crate::error::{Error, ErrorKind, Result};
 use crate::membership::MAX_NAME_BYTES;
-use crate::sync::atomic::{AtomicU64, Ordering};
+use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 /// The size of the largest response, unless a single value needs more.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
@@ -53,6 +53,8 @@ struct ClientServerShared {
     store: Store,
     reservations: Reservations,
     last_link: AtomicU64,
+    /// The number and the size of the pending requests of all links whose clients read.
+    pending: [AtomicUsize; 2],
     /// When the last read was submitted that confirms the state for pings, in nanoseconds.
     confirming_since: AtomicU64,
 }
@@ -60,9 +62,15 @@ struct ClientServerShared {
 impl ClientServer {
     pub(crate) fn new(backend: Arc<dyn Backend>) -> Self {
         let store = Store::new(Arc::clone(&backend));
-        let (reservations, last_link, confirming_since) = Default::default();
-        let shared =
-            ClientServerShared { backend, store, reservations, last_link, confirming_since };
+        let (reservations, last_link, pending, confirming_since) = Default::default();
+        let shared = ClientServerShared {
+            backend,
+            store,
+            reservations,
+            last_link,
+            pending,
+            confirming_since,
+        };
         Self { shared: Arc::new(shared) }
     }
 

@@ -70,10 +70,10 @@ fn a_read_expires_in_every_state() {
     reads.expire(&mut cx);
     assert_eq!(take_responses(&mut cx), [0; 0]);
     cx.now = at(1_000);
-    assert!(cx.start_expiry());
+    assert!(cx.deadlines.start_expiry(cx.now));
     reads.expire(&mut cx);
     assert_eq!(take_responses(&mut cx), [3, 2, 1]);
-    assert!(!cx.start_expiry(), "no deadline is left");
+    assert!(!cx.deadlines.start_expiry(cx.now), "no deadline is left");
 }
 
 /// The state is current as of the first request, but only after the index is applied.

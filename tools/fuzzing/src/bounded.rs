@@ -124,6 +124,16 @@ fn frames() {
 }
 
 #[test]
+fn member_link() {
+    run("member_link", super::member_link, 30);
+}
+
+#[test]
+fn client_link() {
+    run("client_link", super::client_link, 30);
+}
+
+#[test]
 fn deliver() {
     run("deliver", super::deliver, 40);
 }

@@ -256,7 +256,7 @@ pub(super) fn restriction(input: &mut CaseReader<'_>, step: u8, command: &Comman
     if step & WITH_LEASE_KEYS != 0 {
         let keys = restriction.lease_keys.insert(RangeSet::default());
         let mut draw = StepDecoder { input, window: REVISION_WINDOW };
-        (0..draw.input.below(4)).for_each(|_| keys.insert(&draw.delete().range));
+        (0..draw.input.below(4)).for_each(|_| keys.insert(&draw.range()));
     }
     restriction
 }

@@ -7,7 +7,6 @@ use std::task::{Context, Poll};
 use super::*;
 use crate::Result;
 use crate::api::tests::fake::FakeResponse;
-use crate::node::node_api::NodeApi;
 use crate::watch::Listing;
 
 fn keys(listing: &Listing) -> Vec<String> {

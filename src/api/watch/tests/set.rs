@@ -6,7 +6,6 @@ use std::task::{Context, Poll};
 use futures_core::stream::{FusedStream, Stream};
 
 use super::*;
-use crate::node::node_api::NodeApi;
 use crate::watch::{WatchSet, WatchUpdate};
 
 fn id(number: u64) -> WatchId {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::*;
+use crate::backend::Submission;
 use crate::entry::{ConfState, HardState, SnapshotMetadata};
 use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Term};
 use crate::mvcc::KeyRange;
@@ -18,7 +19,7 @@ use crate::replication::{NodeIdentity, ReplicaSettings, RestoredMember};
 use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
 use crate::state_machine::{Command, Genesis, MAX_CHANGES, Member, StateMachine};
 use crate::sync::oneshot;
-use crate::watch_hub::{CursorOutput, Notifier, WatchSpec};
+use crate::watch_hub::{CursorOutput, EventCursor, Notifier, WatchSpec};
 
 const ME: NodeId = NodeId::new(1);
 const LEASE: LeaseId = LeaseId::new(7);
@@ -141,10 +142,7 @@ impl SingleMember {
         self.now.set(self.now.get().after(span));
     }
 
-    fn submit(
-        &self,
-        request: impl FnOnce(ResponseSender<CommandResponse>) -> Request,
-    ) -> oneshot::Receiver<Result<CommandResponse>> {
+    fn submit(&self, request: Request) -> oneshot::Receiver<Result<Response>> {
         submit(&self.mailbox, self.now.get(), request)
     }
 
@@ -156,10 +154,10 @@ impl SingleMember {
 fn submit(
     mailbox: &Mailbox,
     received_at: Instant,
-    request: impl FnOnce(ResponseSender<CommandResponse>) -> Request,
-) -> oneshot::Receiver<Result<CommandResponse>> {
-    let (response, receiver) = oneshot::channel();
-    mailbox.push_request(request(response), received_at).unwrap();
+    request: Request,
+) -> oneshot::Receiver<Result<Response>> {
+    let (submission, receiver) = Submission::new(request, Duration::from_secs(60));
+    mailbox.push_request(submission, received_at).unwrap();
     receiver
 }
 
@@ -172,10 +170,9 @@ fn ms(ms: u64) -> Duration {
 /// Here a request arrives after the iteration has read the clock.
 #[test]
 fn lse_11_an_iteration_is_not_earlier_than_its_input() {
-    let timeout = Duration::from_secs(60);
     let mut member = SingleMember::new();
     let payload = Command::Grant { lease: LEASE, ttl: 2000, scope: Bytes::new() }.encode();
-    let granted = member.submit(|response| Request::Write { payload, timeout, response });
+    let granted = member.submit(Request::Write(payload));
     member.run_until_idle();
     assert!(member.has_lease());
     drop(granted);
@@ -185,7 +182,7 @@ fn lse_11_an_iteration_is_not_earlier_than_its_input() {
     member.run_once(|mailbox, now| {
         // The thread is suspended for a second after it has read the clock.
         now.set(now.get().after(ms(1000)));
-        let keep_alive = |response| Request::KeepAlive { lease: LEASE, timeout, response };
+        let keep_alive = Request::KeepAlive(LEASE);
         requested = Some((now.get(), submit(mailbox, now.get(), keep_alive)));
     });
     let (requested, renewed) = requested.unwrap();
@@ -208,7 +205,7 @@ fn the_time_of_recovery_does_not_count_as_time_without_a_leader() {
     let mut member = SingleMember::open(vec![ME, NodeId::new(2)], Duration::from_secs(60), |_| ());
     let spec = WatchSpec { needs_leader: true, ..WatchSpec::new(KeyRange::all()) };
     let hub = Arc::clone(member.driver.replica.watch_hub());
-    let mut watcher = hub.watch(&spec, Notifier::Own(Box::default()));
+    let mut watcher = hub.open_cursor(&spec, Notifier::Own(Box::default()));
     assert!(matches!(watcher.poll(None), CursorOutput::Pending));
     member.advance_clock(Duration::from_secs(3));
     member.run_until_idle();
@@ -220,14 +217,13 @@ fn the_time_of_recovery_does_not_count_as_time_without_a_leader() {
 #[test]
 fn sel_14_an_iteration_makes_few_changes() {
     const KEYS: usize = MAX_CHANGES / 2 + 1;
-    let timeout = Duration::from_secs(60);
     let mut member = SingleMember::new();
     let mut submit = |commands: Vec<Command>| {
         let receivers: Vec<_> = commands
             .iter()
             .map(|command| {
                 let payload = command.encode();
-                member.submit(|response| Request::Write { payload, timeout, response })
+                member.submit(Request::Write(payload))
             })
             .collect();
         let mut iterations = 0;
@@ -254,24 +250,19 @@ fn sel_14_an_iteration_makes_few_changes() {
 #[test]
 fn timers_do_not_block_requests() {
     let mut member = SingleMember::new();
-    let hour = Duration::from_secs(3600);
     let mut receivers = Vec::new();
     for _ in 0..20 {
-        let (response, receiver) = oneshot::channel();
-        let request = Request::Timer { timeout: hour, response };
-        member.mailbox.push_request(request, member.now.get()).unwrap();
+        let receiver = member.submit(Request::Timer);
         member.run_once(|_, _| ());
         receivers.push(receiver);
     }
-    let rejected = |receiver: &mut oneshot::Receiver<Result<()>>| {
+    let rejected = |receiver: &mut oneshot::Receiver<Result<Response>>| {
         receiver.try_recv().is_ok_and(|receiver| receiver.unwrap_err().is_overloaded())
     };
     let rejected = receivers.iter_mut().map(rejected).filter(|rejected| *rejected).count();
     assert_eq!(rejected, 10, "timers have the same limit as requests");
     assert!(!member.mailbox.is_busy(), "timers are not pending requests");
-    let (response, receiver) = oneshot::channel();
-    let request = Request::Read { timeout: hour, response };
-    member.mailbox.push_request(request, member.now.get()).unwrap();
+    let receiver = member.submit(Request::Read);
     member.run_until_idle();
     assert!(receiver.has_message());
 }
@@ -293,7 +284,6 @@ fn put_command(key: u8) -> Command {
 fn cmp_8_garbage_collection_keeps_pace_with_writes() {
     const QUOTA: u64 = 1 << 20;
     const HISTORY: u64 = 1 << 16;
-    let timeout = Duration::from_secs(60);
     let mut member = SingleMember::with_settings(|settings| {
         settings.retention.bytes = Some(HISTORY);
         settings.quota_bytes = QUOTA;
@@ -304,7 +294,7 @@ fn cmp_8_garbage_collection_keeps_pace_with_writes() {
         for round in 0..rounds {
             for key in 0..5 {
                 let payload = put_command(key).encode();
-                drop(member.submit(|response| Request::Write { payload, timeout, response }));
+                drop(member.submit(Request::Write(payload)));
             }
             member.run_until_idle();
             // In every fourth round, a tick passes. The leader then compacts the history.
@@ -326,44 +316,4 @@ fn cmp_8_garbage_collection_keeps_pace_with_writes() {
     let largest = write(400, &mut member);
     assert!(largest < QUOTA + HISTORY, "{largest} bytes");
     assert!(chunk().unwrap_err().is_compacted(), "the reader is too far behind");
-}
-
-fn at(ms: u64) -> Instant {
-    Instant::from_nanos(ms * 1_000_000)
-}
-
-#[test]
-fn timers_expire_in_order_and_not_early() {
-    let mut timers = Timers::default();
-    let receivers = [30, 10, 20, 10].map(|ms| {
-        let (response, receiver) = oneshot::channel();
-        assert!(timers.add(at(ms), response, 100).is_ok());
-        receiver
-    });
-    assert!(timers.take_expired(at(9)).is_none());
-    for expired in
-        [[false, true, false, false], [false, true, false, true], [false, true, true, true]]
-    {
-        timers.take_expired(at(20)).unwrap().send(Ok(())).unwrap();
-        assert_eq!(receivers.each_ref().map(oneshot::Receiver::has_message), expired);
-    }
-    assert!(timers.take_expired(at(20)).is_none());
-    assert_eq!(timers.pending.len(), 1);
-}
-
-#[test]
-fn dropped_timers_are_removed_and_do_not_count_toward_the_limit() {
-    let mut timers = Timers::default();
-    let mut add = |limit| {
-        let (response, receiver) = oneshot::channel();
-        timers.add(at(1), response, limit).is_ok().then_some(receiver)
-    };
-    for _ in 0..10_000 {
-        drop(add(usize::MAX).unwrap());
-    }
-    let mut kept: Vec<_> = (0..3).map(|_| add(3).unwrap()).collect();
-    assert!(add(3).is_none());
-    kept.pop();
-    assert!(add(3).is_some(), "one caller has dropped its timer");
-    assert!(timers.pending.len() <= 3);
 }

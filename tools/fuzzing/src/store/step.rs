@@ -172,7 +172,7 @@ impl StepDecoder<'_, '_> {
         CompareCondition { range, operator, target }
     }
 
-    fn query(&mut self) -> Query {
+    pub(crate) fn query(&mut self) -> Query {
         let (range, at, flags) = (self.range(), self.revision(), self.input.byte());
         let sorts = [SortBy::Version, SortBy::CreateRevision, SortBy::ModRevision, SortBy::Value];
         let sort = sorts.get(usize::from(flags % 8)).copied().unwrap_or_default();
@@ -208,7 +208,7 @@ impl StepDecoder<'_, '_> {
         Bytes::from_static(SCOPES[self.input.below(SCOPES.len())])
     }
 
-    fn range(&mut self) -> KeyRange {
+    pub(crate) fn range(&mut self) -> KeyRange {
         match self.input.byte() % 8 {
             4 => KeyRange::all(),
             5 => KeyRange::prefix(self.key()),

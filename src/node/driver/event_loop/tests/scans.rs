@@ -2,14 +2,13 @@
 
 use super::*;
 use crate::mvcc::{Query, SortBy};
+use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, OpCommandResponse,
 };
 
 /// The number of keys that an entry may examine.
 const MAX_KEYS: usize = MAX_CHANGES * KEYS_PER_CHANGE;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 impl SingleMember {
     /// Opens a member with `keys` keys, which have `value` and are attached to [`LEASE`].
@@ -27,15 +26,15 @@ impl SingleMember {
         member
     }
 
-    fn start(&self, command: &Command) -> oneshot::Receiver<Result<CommandResponse>> {
-        let payload = command.encode();
-        self.submit(|response| Request::Write { payload, timeout: TIMEOUT, response })
+    fn start(&self, command: &Command) -> oneshot::Receiver<Result<Response>> {
+        self.submit(Request::Write(command.encode()))
     }
 
     fn write(&mut self, command: &Command) -> CommandResponse {
         let receiver = self.start(command);
         self.iterations_until(|| receiver.has_message());
-        receiver.recv().unwrap().unwrap()
+        let Ok(Ok(Response::Applied(response))) = receiver.recv() else { panic!("not applied") };
+        response
     }
 
     fn iterations_until(&mut self, is_done: impl Fn() -> bool) -> usize {
@@ -57,20 +56,15 @@ fn sel_15_reads_and_renewals_continue_while_conditions_are_evaluated() {
     let mut member = SingleMember::filled(MAX_KEYS / 4, b"");
     let txn = member.start(&compare_all(100, CompareTarget::Version(1)));
     for _ in 0..5 {
-        let renewal = member.submit(|response| Request::KeepAlive {
-            lease: LEASE,
-            timeout: TIMEOUT,
-            response,
-        });
-        let (response, read) = oneshot::channel();
-        let request = Request::Read { timeout: TIMEOUT, response };
-        member.mailbox.push_request(request, member.now.get()).unwrap();
+        let renewal = member.submit(Request::KeepAlive(LEASE));
+        let read = member.submit(Request::Read);
         member.iterations_until(|| renewal.has_message() && read.has_message());
         renewal.recv().unwrap().unwrap();
         assert!(!txn.has_message(), "the transaction needs 25 entries");
     }
     member.iterations_until(|| txn.has_message());
-    assert!(matches!(txn.recv(), Ok(Ok(CommandResponse::Txn(txn))) if txn.succeeded));
+    let response = txn.recv().unwrap().unwrap();
+    assert!(matches!(response, Response::Applied(CommandResponse::Txn(txn)) if txn.succeeded));
 }
 
 #[test]
@@ -116,11 +110,8 @@ fn txn_22_an_entry_leaves_large_reads_to_the_caller() {
 fn sel_15_lookups_share_the_limit_of_an_iteration() {
     let mut member = SingleMember::filled(MAX_KEYS / 2, b"");
     let lookups = [(); 10].map(|()| {
-        let (response, receiver) = oneshot::channel();
-        let (lease, scope, timeout) = (LEASE, Bytes::new(), TIMEOUT);
-        let request = Request::LeaseInfo { lease, scope, with_keys: true, timeout, response };
-        member.mailbox.push_request(request, member.now.get()).unwrap();
-        receiver
+        let filter = LeaseFilter::default();
+        member.submit(Request::lookup(Lookup::Lease { lease: LEASE, filter, with_keys: true }))
     });
     member.iterations_until(|| lookups[0].has_message());
     assert!(!lookups[2].has_message());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::manual_node::{ManualNode, submit_read, write};
 use super::{LONG_TIMEOUT, assert_response_counts, join, spawn};
-use crate::backend::{Scheduler, SubmitMode};
+use crate::backend::{Response, Scheduler, SubmitMode};
 use crate::node::shared::NodeShared;
 use crate::replication::io::Output;
 use crate::sync::oneshot::Receiver;
@@ -117,7 +117,7 @@ pub fn a_failed_iteration_responds_to_all_requests() {
 }
 
 /// Checks that each request to a halted node was rejected, or was accepted and got a response.
-fn assert_all_responded(responses: Vec<Result<Receiver<Result<()>>>>) {
+fn assert_all_responded(responses: Vec<Result<Receiver<Result<Response>>>>) {
     let mut refused = 0;
     for response in responses {
         match response {

@@ -14,6 +14,11 @@ impl<T> OnceLock<T> {
         self.0.get()
     }
 
+    pub(crate) fn get_or_init(&self, init: impl FnOnce() -> T) -> &T {
+        super::step();
+        self.0.get_or_init(init)
+    }
+
     pub(crate) fn set(&self, value: T) -> Result<(), T> {
         super::step();
         self.0.set(value)

@@ -1,0 +1,95 @@
+//! What a narrow or a busy client leaves to the others.
+
+use std::sync::Arc;
+use std::sync::mpsc::{Sender, channel};
+use std::task::{Context, Wake, Waker};
+use std::time::Duration;
+
+use futures_executor::block_on;
+use quorate::{Access, KeyRange};
+
+use super::closing::begin;
+use super::cluster::{TIMEOUT, TestCluster};
+
+const TTL: Duration = Duration::from_secs(600);
+
+fn jobs() -> Access {
+    Access::none().read_write(KeyRange::prefix("jobs/"))
+}
+
+struct WakeSender(Sender<()>);
+
+impl Wake for WakeSender {
+    fn wake(self: Arc<Self>) {
+        let _ = self.0.send(());
+    }
+}
+
+#[test]
+fn the_item_of_a_dropped_dequeue_returns_with_the_lease_of_another_name() {
+    let cluster = TestCluster::open(1);
+    let connector = cluster.connector(&[0], "worker", jobs());
+    let worker = quorate::client::connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
+    worker.delete("jobs/none").wait().unwrap();
+    let store = cluster.store(0);
+    let session = store.session(TTL).wait().unwrap();
+    let (mut dequeue, (sender, woken)) = (Box::pin(worker.queue("jobs").dequeue()), channel());
+    let waker = Waker::from(Arc::new(WakeSender(sender)));
+    let mut poll = || dequeue.as_mut().poll(&mut Context::from_waker(&waker));
+    assert!(poll().is_pending());
+    store.queue("jobs").enqueue("job").session(&session).wait().unwrap();
+    let mut changes = store.watch(..).start().unwrap();
+    // The second poll requests the item, and the response arrives only after the call is dropped.
+    woken.recv_timeout(TIMEOUT).unwrap();
+    connector.mute();
+    assert!(poll().is_pending());
+    changes.next_timeout(TIMEOUT).unwrap().expect("the item is taken");
+    drop(dequeue);
+    connector.cut();
+    worker.disconnect().wait_timeout(TIMEOUT).unwrap();
+    let items = store.range(..).wait().unwrap().kvs;
+    let items: Vec<_> = items.iter().map(|kv| (kv.value(), kv.lease())).collect();
+    assert_eq!(items, [(&b"job"[..], session.lease())]);
+}
+
+#[test]
+fn the_leases_of_one_name_have_a_limit() {
+    let cluster = TestCluster::open(1);
+    let [greedy, other] = ["a", "b"].map(|name| cluster.connect(&[0], name, Access::none()));
+    let greedy = greedy.scoped(vec![b'x'; 900_000]);
+    let grants = (0..100).map_while(|_| greedy.grant(TTL).wait().ok());
+    let granted: Vec<_> = grants.map(|granted| granted.id).collect();
+    assert_eq!(granted.len(), (32 << 20) / 900_257);
+    assert!(greedy.grant(TTL).wait().unwrap_err().is_no_space());
+    other.grant(TTL).wait().unwrap();
+    greedy.revoke(granted[0]).wait().unwrap();
+    greedy.grant(TTL).wait().unwrap();
+}
+
+#[test]
+fn a_client_repeats_a_cleanup_that_the_cluster_has_rejected() {
+    let cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    let worker = cluster.connect(&[0], "worker", jobs().only_while("frozen", None));
+    let session = worker.session(TTL).wait().unwrap();
+    let guard = worker.lock("jobs").acquire(&session).wait().unwrap();
+    store.attributes().put("frozen", "").wait().unwrap();
+    assert!(guard.release().wait().unwrap_err().is_conflict());
+    // The first of these writes lets the client propose the deletion again, if it has not yet.
+    for _ in 0..2 {
+        assert!(worker.put("jobs/k", "").wait().unwrap_err().is_conflict());
+    }
+    store.attributes().delete("frozen").wait().unwrap();
+    let own = store.session(TTL).wait().unwrap();
+    drop(store.lock("jobs").acquire(&own).wait_timeout(TIMEOUT).unwrap());
+}
+
+#[test]
+fn busy_clients_do_not_overload_their_member() {
+    let cluster = TestCluster::open_with(1, |_, config| config.max_pending_requests(32));
+    let workers = [(); 3].map(|()| cluster.connect(&[0], "worker", jobs()));
+    let puts = (0..600).map(|nth| begin(workers[nth % 3].put("jobs/k", "").timeout(TIMEOUT)));
+    for put in puts.collect::<Vec<_>>() {
+        block_on(put).unwrap();
+    }
+}

@@ -1,0 +1,333 @@
+//! What only clients do: they connect, move to other members, and disconnect.
+
+use std::sync::mpsc;
+use std::time::Duration;
+
+use futures_executor::block_on;
+use quorate::client::{ClientServer, Connector, Link, LocalConnector, connect};
+use quorate::watch::WatchEnd;
+use quorate::{Access, Event, KeyRange, Op, Store, WriteOutcome};
+
+use super::closing::begin;
+use super::cluster::{TIMEOUT, TestCluster, value};
+use super::routed::assert_says;
+use super::watch_options::{next_batch, put_many};
+
+const TTL: Duration = Duration::from_secs(600);
+
+/// Connects a client that moves through all three members, and has an origin for its writes.
+fn moving_client(cluster: &TestCluster) -> (Store, LocalConnector) {
+    let connector = cluster.connector(&[0, 1, 2], "worker", Access::all());
+    let client = connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
+    client.delete("none").wait().unwrap();
+    (client, connector)
+}
+
+/// Lets a member apply a write whose response the client never receives, and then ends the link.
+fn lose_response<F: Future + Unpin>(
+    cluster: &TestCluster,
+    connector: &LocalConnector,
+    write: F,
+) -> F::Output {
+    let mut changes = cluster.store(0).watch(..).list().wait().unwrap().watcher;
+    connector.mute();
+    let write = begin(write);
+    next_batch(&mut changes);
+    connector.cut();
+    block_on(write)
+}
+
+#[test]
+fn a_write_is_applied_once_and_has_its_response_after_a_failover() {
+    let cluster = TestCluster::open(3);
+    let (client, connector) = moving_client(&cluster);
+    let first = client.put("k", "one").wait().unwrap().header;
+    let put = lose_response(&cluster, &connector, client.put("k", "two").prev_value()).unwrap();
+    assert_eq!(put.prev_kv.unwrap().value(), b"one");
+    assert_eq!(put.header.revision, first.revision.next());
+
+    let txn = client.txn().then((Op::get("k"), Op::delete("k").prev_values()));
+    let (got, deleted) = lose_response(&cluster, &connector, txn).unwrap().branch.then().unwrap();
+    assert_eq!((got.kv.unwrap().version(), deleted.prev_kvs[0].value()), (2, &b"two"[..]));
+
+    let queue = client.queue("q");
+    lose_response(&cluster, &connector, queue.enqueue("a")).unwrap();
+    assert_eq!(queue.dequeue().wait().unwrap().value, "a");
+    // The consumer learns of the item before the link fails, and requests it afterwards.
+    let dequeue = begin(queue.dequeue());
+    client.txn().then(["b", "c"].map(|item| queue.enqueue(item))).wait().unwrap();
+    client.get("any").wait().unwrap();
+    assert_eq!(lose_response(&cluster, &connector, dequeue).unwrap().value, "b");
+    assert_eq!(queue.len().wait().unwrap(), 1);
+    cluster.assert_equal_hashes();
+}
+
+#[test]
+fn a_client_keeps_its_lock_and_its_waiting_calls_when_its_member_ends() {
+    let mut cluster = TestCluster::open(3);
+    let (client, _) = moving_client(&cluster);
+    let session = client.session(TTL).wait().unwrap();
+    let guard = client.lock("l").acquire(&session).wait().unwrap();
+    let item = begin(client.queue("q").dequeue());
+    let before = client.put("k", "v").wait().unwrap().header;
+    let member = (0..3).find(|member| cluster.id(*member) == before.member).unwrap();
+    drop(cluster.remove_node(member));
+    let read = client.get("k").serializable().wait().unwrap();
+    assert!(read.kv.is_some() && read.header.member != before.member);
+    guard.txn().then(client.queue("q").enqueue("job")).wait().unwrap();
+    assert_eq!(item.wait().unwrap().value, "job");
+    assert!(!guard.is_lost() && guard.release().wait().unwrap());
+}
+
+#[test]
+fn a_client_leaves_an_isolated_member_and_never_reads_an_older_revision() {
+    let cluster = TestCluster::open(3);
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let connector = cluster.connector(&[follower, leader], "worker", Access::all());
+    let client = connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
+    cluster.network.isolate(cluster.id(follower));
+    let written = client.put("k", "v").wait().unwrap().header;
+    assert_eq!(written.member, cluster.id(leader));
+    // The next link goes to the member that lacks the write.
+    connector.cut();
+    for _ in 0..20 {
+        assert!(client.get("k").serializable().wait().unwrap().kv.is_some());
+    }
+}
+
+#[test]
+fn a_watcher_resumes_on_another_member_without_a_gap() {
+    let cluster = TestCluster::open_with(3, |_, config| config.max_txn_ops(128));
+    let (client, connector) = moving_client(&cluster);
+    let watch = || client.watch(..).prev_values();
+    let mut watchers = [watch(), watch().fragment_bytes(100_000)].map(|it| it.start().unwrap());
+    let mut local = cluster.store(0).watch(..).prev_values().start().unwrap();
+    connector.mute();
+    // With the previous values, a revision takes several pages.
+    for _ in 0..3 {
+        put_many(&cluster.store(0), 50, 18_000);
+    }
+    let mut expected: Vec<Event> = Vec::new();
+    while expected.len() < 150 {
+        expected.extend(next_batch(&mut local));
+    }
+    for (watcher, is_fragmented) in watchers.iter_mut().zip([false, true]) {
+        let (mut events, mut batches) = (Vec::new(), 0);
+        while events.len() < expected.len() {
+            if batches % 8 == 0 || !is_fragmented {
+                connector.cut();
+            }
+            events.extend(next_batch(watcher));
+            batches += 1;
+            assert!(is_fragmented || events.len() % 50 == 0, "a revision is not atomic");
+        }
+        assert!(events == expected, "fragmented: {is_fragmented}");
+        assert_eq!(batches > 3, is_fragmented);
+    }
+}
+
+#[test]
+fn disconnecting_ends_the_sessions_and_all_calls() {
+    let cluster = TestCluster::open(1);
+    let client = cluster.connect(&[0], "worker", Access::all());
+    let session = client.session(TTL).wait().unwrap();
+    let guard = client.lock("l").acquire(&session).wait().unwrap();
+    let (mut watcher, item) = (client.watch("k").start().unwrap(), client.queue("q").dequeue());
+    let (item, put) = (begin(item), Started::new(client.put("last", "v")));
+    client.disconnect().wait().unwrap();
+    put.finish().unwrap();
+    assert!(guard.is_lost() && session.is_lost() && item.wait().unwrap_err().is_closed());
+    assert!(matches!(watcher.next_timeout(TIMEOUT), Err(WatchEnd::Closed)));
+    let error = client.put("k", "v").wait().unwrap_err();
+    assert!(error.is_closed() && error.outcome() == WriteOutcome::NotApplied, "{error}");
+    assert_eq!(cluster.store(0).range(KeyRange::prefix("l/")).wait().unwrap().count, 0);
+    assert!(cluster.store(0).leases().wait().unwrap().leases.is_empty());
+}
+
+#[test]
+fn a_client_cleans_up_and_ends_with_its_last_handle() {
+    struct DroppedConnector {
+        inner: LocalConnector,
+        _sender: mpsc::Sender<()>,
+    }
+
+    impl Connector for DroppedConnector {
+        fn open(&self, link: Link) {
+            self.inner.open(link);
+        }
+    }
+
+    let cluster = TestCluster::open(1);
+    let ((sender, dropped), inner) = (mpsc::channel(), cluster.connector(&[0], "w", Access::all()));
+    let client = connect(DroppedConnector { inner, _sender: sender }).wait().unwrap();
+    let session = client.session(TTL).wait().unwrap();
+    let guard = client.lock("l").acquire(&session).wait().unwrap();
+    let cache = client.cache(..).wait().unwrap();
+    let item = begin(client.queue("q").dequeue());
+    drop(client);
+    guard.txn().then(Op::put("k", "v")).wait().unwrap();
+    drop((guard, session, cache, item));
+    assert_eq!(dropped.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
+    assert_eq!(cluster.store(0).range(KeyRange::prefix("l/")).wait().unwrap().count, 0);
+    assert!(cluster.store(0).leases().wait().unwrap().leases.is_empty());
+}
+
+#[test]
+fn connecting_fails_with_the_reason() {
+    let refusing = LocalConnector::new(|| ClientServer::refuse("its name is unknown"));
+    let error = connect(refusing).wait().unwrap_err();
+    assert!(error.is_permission_denied(), "{error}");
+    assert_says(&error, "its name is unknown");
+    let cluster = TestCluster::without_quorum(|_, config| config);
+    let connector = cluster.connector(&[0], "worker", Access::all());
+    assert!(connect(connector).wait_timeout(Duration::from_millis(50)).unwrap_err().is_timeout());
+}
+
+#[test]
+fn a_client_never_moves_to_another_cluster() {
+    let clusters = [TestCluster::open(1), TestCluster::open(1)];
+    let servers = clusters.each_ref().map(|cluster| cluster.node(0).client_server());
+    let servers = std::sync::Mutex::new(servers.into_iter().cycle());
+    let accept = move || servers.lock().unwrap().next().unwrap().accept("w", Access::all());
+    let connector = LocalConnector::new(accept);
+    let client = connect(connector.clone()).wait().unwrap();
+    let home = client.header().unwrap().cluster;
+    for key in ["a", "b", "c"] {
+        connector.cut();
+        assert_eq!(client.put(key, "v").wait().unwrap().header.cluster, home);
+    }
+    let counts = clusters.each_ref().map(|it| it.store(0).range(..).wait().unwrap().count);
+    assert_eq!(counts[0] * counts[1], 0);
+}
+
+#[test]
+fn a_large_range_is_too_large_to_read_but_can_be_listed_and_cached() {
+    const KEYS: usize = 50;
+    let cluster = TestCluster::open(1);
+    for key in 0..KEYS {
+        cluster.store(0).put(format!("{key:02}"), vec![7; 100_000]).wait().unwrap();
+    }
+    let client = cluster.connect(&[0], "worker", Access::all());
+    let error = client.range(..).wait().unwrap_err();
+    assert!(error.is_too_large(), "{error}");
+    assert_says(&error, "read the range in chunks");
+    let ignoring = client.transact(async |tx| {
+        let keys = tx.range(..).await.unwrap_or_default().len();
+        tx.put("count", keys.to_string())
+    });
+    assert!(ignoring.wait().unwrap_err().is_too_large() && value(&client, "count").is_none());
+
+    let chunks = client.chunks(..).chunk_bytes(usize::MAX).wait().unwrap();
+    assert_eq!(chunks.into_iter().map(|chunk| chunk.unwrap().len()).sum::<usize>(), KEYS);
+    assert_eq!(client.watch(..).list().wait().unwrap().kvs.len(), KEYS);
+    assert_eq!(client.cache(..).wait().unwrap().len().unwrap(), KEYS);
+
+    let mut watcher = client.watch(..).prev_values().start().unwrap();
+    let error = client.delete(..).prev_values().wait().unwrap_err();
+    assert_eq!(error.outcome(), WriteOutcome::Unknown);
+    assert_says(&error, "was applied");
+    assert_eq!(next_batch(&mut watcher).events().len(), KEYS);
+}
+
+#[test]
+fn a_cache_of_a_client_lists_its_range_again_after_a_compaction() {
+    let cluster = TestCluster::open(3);
+    let ((client, connector), store) = (moving_client(&cluster), cluster.store(0));
+    store.put("gone", "v").wait().unwrap();
+    let cache = client.cache(..).wait().unwrap();
+    connector.mute();
+    store.delete("gone").wait().unwrap();
+    store.put("k", "one").wait().unwrap();
+    let last = store.put("k", "two").wait().unwrap().header.revision;
+    store.compact(last).physical().wait().unwrap();
+    (0..3).for_each(|member| cluster.catch_up(member));
+    connector.cut();
+    cache.wait_for(last).wait_timeout(TIMEOUT).unwrap();
+    assert_eq!(cache.range(..).unwrap(), store.range(..).wait().unwrap().kvs);
+}
+
+#[test]
+fn a_transaction_of_a_client_continues_after_its_revision_was_compacted() {
+    let cluster = TestCluster::open(1);
+    let (client, store) = (cluster.connect(&[0], "worker", Access::all()), cluster.store(0));
+    let first = client.header().unwrap().revision;
+    let read = client.transact(async |tx| {
+        if tx.revision() == first {
+            let written = store.put("k", "v").await?.header.revision;
+            store.compact(written).await?;
+        }
+        tx.get("k").await
+    });
+    let read = read.wait().unwrap();
+    assert_eq!((read.attempts, read.value.unwrap()), (2, "v".into()));
+}
+
+#[test]
+fn more_calls_than_a_link_carries_wait_in_the_client() {
+    let cluster = TestCluster::open(1);
+    let client = cluster.connect(&[0], "worker", Access::all());
+    let calls = (0..700).map(|_| (client.put("k", "v"), client.get("k").serializable()));
+    let calls: Vec<_> = calls.map(|(put, get)| (Started::new(put), Started::new(get))).collect();
+    for (put, get) in calls {
+        put.finish().unwrap();
+        get.finish().unwrap();
+    }
+    assert_eq!(client.get("k").wait().unwrap().kv.unwrap().version(), 700);
+}
+
+/// A call that was polled once, and may have completed then.
+pub(crate) struct Started<F: Future>(F, std::task::Poll<F::Output>);
+
+impl<F: Future + Unpin> Started<F> {
+    pub(crate) fn new(mut call: F) -> Self {
+        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+        let first = std::pin::Pin::new(&mut call).poll(&mut context);
+        Self(call, first)
+    }
+
+    fn finish(self) -> F::Output {
+        if let std::task::Poll::Ready(output) = self.1 { output } else { block_on(self.0) }
+    }
+}
+
+#[tokio::test]
+async fn one_item_wakes_one_waiting_client_of_each_member() {
+    const CLIENTS: u64 = 12;
+    // A long election timeout keeps a slow client from losing its turn.
+    let cluster = TestCluster::open_with(3, |_, config| config.election_timeout(TIMEOUT / 10));
+    let (sender, mut items) = tokio::sync::mpsc::unbounded_channel();
+    for number in 0..CLIENTS {
+        let client = cluster.connect(&[usize::try_from(number % 3).unwrap()], "w", Access::all());
+        client.delete("none").await.unwrap();
+        let (sender, dequeue) = (sender.clone(), client.queue("q").dequeue());
+        tokio::spawn(async move { sender.send(dequeue.await.unwrap().value) });
+        tokio::task::yield_now().await;
+        client.get("none").await.unwrap();
+    }
+    let entries = || cluster.hashes()[0].applied.get();
+    let before = entries();
+    cluster.store(0).queue("q").enqueue("job").await.unwrap();
+    assert_eq!(items.recv().await.unwrap(), "job");
+    // The enqueue, and at most one attempt to take the item through each member.
+    let added = entries() - before;
+    assert!((2..=4).contains(&added) && items.is_empty(), "{added} entries");
+    for _ in 1..CLIENTS {
+        cluster.store(1).queue("q").enqueue("more").await.unwrap();
+    }
+    for _ in 1..CLIENTS {
+        assert_eq!(tokio::time::timeout(TIMEOUT, items.recv()).await.unwrap().unwrap(), "more");
+    }
+}
+
+#[test]
+fn a_session_has_a_minimum_ttl_and_clients_share_the_leases_of_their_name() {
+    let cluster = TestCluster::open(1);
+    let access = || Access::none().read_write(KeyRange::prefix("jobs/"));
+    let [a, same, other] = ["a", "a", "b"].map(|name| cluster.connect(&[0], name, access()));
+    let session = a.session(Duration::ZERO).wait().unwrap();
+    assert_eq!(session.ttl(), 6 * Duration::from_millis(200));
+    let lease = a.grant(TTL).wait().unwrap().id;
+    assert!(other.leases().wait().unwrap().leases.is_empty());
+    assert!(other.revoke(lease).wait().unwrap_err().is_lease_not_found());
+    same.revoke(lease).wait().unwrap();
+}

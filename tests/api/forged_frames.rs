@@ -1,0 +1,232 @@
+//! A client that does not follow the protocol: it forges frames, or never reads.
+
+use std::future::poll_fn;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes, BytesMut};
+use futures_executor::block_on;
+use quorate::client::Link;
+use quorate::internals::{
+    COMMAND_HEADER_BYTES, ClientFrame, ClientStamp, Command, CommandResponse, EventFilter,
+    Freshness, KeyIdentity, Lookup, MemberChange, MemberFrame, MemberMessage, OpCommand,
+    PutCommand, Query, Rejection, RelayedWrite, Response, Restriction, TxnCommand,
+};
+use quorate::{Access, Index, KeyRange, LeaseId, Revision};
+
+use super::cluster::{TIMEOUT, TestCluster, value};
+
+/// The test's end of a link to a member.
+struct Forger {
+    link: Link,
+    input: BytesMut,
+    sequence: u64,
+}
+
+impl Forger {
+    /// Connects a client that may read and write the prefix `own/`.
+    fn connect(cluster: &TestCluster, name: &str) -> Self {
+        let access = Access::none().read_write(KeyRange::prefix("own/"));
+        let link = cluster.server(0).accept(name, access);
+        let mut forger = Self { link, input: BytesMut::new(), sequence: 0 };
+        let (cluster, seen) = Default::default();
+        let welcome = forger.request(&ClientFrame::Hello { version: 1, cluster, seen });
+        assert!(matches!(welcome, MemberMessage::Welcome { .. }), "{welcome:?}");
+        forger
+    }
+
+    fn send(&mut self, frame: &ClientFrame) {
+        let mut bytes = BytesMut::new();
+        frame.write_to(&mut bytes);
+        self.link.receive(&bytes);
+    }
+
+    /// Returns the next message, or `None` if the member has ended the link.
+    fn next(&mut self) -> Option<MemberMessage> {
+        while self.input.is_empty() {
+            self.input.extend(block_on(poll_fn(|context| self.link.poll_output(context)))?);
+        }
+        let len = self.input.get_u32_le() as usize;
+        match MemberFrame::decode(self.input.split_to(len).freeze()).unwrap().message {
+            MemberMessage::Pong { .. } => self.next(),
+            message => Some(message),
+        }
+    }
+
+    fn request(&mut self, frame: &ClientFrame) -> MemberMessage {
+        self.send(frame);
+        self.next().expect("the link has ended")
+    }
+
+    fn open_origin(&mut self) -> Index {
+        match self.request(&ClientFrame::OpenOrigin) {
+            MemberMessage::Origin(Response::Applied(CommandResponse::OriginOpened(it))) => it,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn write(&mut self, origin: Index, command: &Command, trailer: &Restriction) -> MemberMessage {
+        let mut payload = command.encode();
+        trailer.append_to(&mut payload);
+        self.sequence += 1;
+        self.request(&ClientFrame::Write(RelayedWrite {
+            origin,
+            sequence: self.sequence,
+            watermark: self.sequence,
+            timeout: TIMEOUT,
+            is_physical: false,
+            command: payload.freeze().slice(COMMAND_HEADER_BYTES..),
+        }))
+    }
+}
+
+fn lookup(id: u64, lookup: &Lookup) -> ClientFrame {
+    ClientFrame::Lookup { id, timeout: TIMEOUT, lookup: Some(lookup.encode()) }
+}
+
+fn put(key: &'static str) -> PutCommand {
+    PutCommand::new(key.into(), "forged".into())
+}
+
+fn keys(op: OpCommand) -> Lookup {
+    let txn = TxnCommand { success: vec![op], ..TxnCommand::default() };
+    Lookup::Keys { txn, freshness: Freshness { serializable: true, ..Freshness::default() } }
+}
+
+fn response(message: MemberMessage) -> quorate::Result<Response> {
+    match message {
+        MemberMessage::Written { response, .. } | MemberMessage::Reply { response, .. } => {
+            response.into_result()
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+fn rejection(message: MemberMessage) -> Rejection {
+    match response(message) {
+        Ok(Response::Applied(CommandResponse::Rejected(rejection))) => rejection,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_client_cannot_act_as_a_member() {
+    let cluster = TestCluster::open(1);
+    let mut forger = Forger::connect(&cluster, "worker");
+    let origin = forger.open_origin();
+    let before = cluster.node(0).status().last_index;
+    for command in [
+        Command::Announce { address: Some("elsewhere".to_owned()), version: "1".to_owned() },
+        Command::ChangeMembers(Box::new(MemberChange::Remove { id: cluster.id(0) })),
+        Command::ChangeMembers(Box::new(MemberChange::SetVoters { count: 3 })),
+        Command::FinishChange { requested_at: before, refusal: None, secret: 1 },
+        Command::Tick { advance: 1 << 30 },
+        Command::Continue,
+        Command::OpenOrigin { name: "admin".into() },
+        Command::SetAttribute { key: "own/k".into(), value: None },
+    ] {
+        let error = response(forger.write(origin, &command, &Restriction::default())).unwrap_err();
+        assert!(error.is_permission_denied() || error.is_invalid(), "{command:?}: {error}");
+    }
+    assert_eq!(cluster.node(0).status().last_index, before);
+}
+
+#[test]
+fn a_client_cannot_use_the_origin_or_the_leases_of_another_name() {
+    let cluster = TestCluster::open(1);
+    let foreign = Forger::connect(&cluster, "admin").open_origin();
+    let lease = cluster.store(0).grant(Duration::from_secs(600)).wait().unwrap().id;
+    let mut forger = Forger::connect(&cluster, "worker");
+    let (own, plain) = (forger.open_origin(), Restriction::default());
+    let written = forger.write(foreign, &Command::Put(put("own/k")), &plain);
+    assert_eq!(rejection(written), Rejection::OriginUnknown);
+
+    let (name, sequence, watermark) = ("admin".into(), 1, 1);
+    let stamp = ClientStamp { name, owns_all_leases: true, origin: foreign, sequence, watermark };
+    let stamped = Restriction { client: Some(stamp), ..Restriction::default() };
+    let revoke = Command::Revoke { lease, granted_at: Index::default(), scope: Bytes::new() };
+    let refused = response(forger.write(own, &revoke, &stamped));
+    assert!(!matches!(refused, Ok(Response::Applied(CommandResponse::Revoked { .. }))));
+    assert_eq!(cluster.store(0).leases().wait().unwrap().leases, [lease]);
+
+    let guess = Restriction { attributes: vec![("roles".into(), None)], ..Restriction::default() };
+    let error = response(forger.write(own, &Command::Put(put("own/k")), &guess)).unwrap_err();
+    assert!(error.is_permission_denied(), "{error}");
+    assert_eq!(value(&cluster.store(0), "own/k"), None);
+}
+
+#[test]
+fn a_lookup_neither_writes_nor_reveals_other_keys() {
+    let cluster = TestCluster::open(1);
+    let create_revision = cluster.store(0).put("secret", "v").wait().unwrap().header.revision;
+    let mut forger = Forger::connect(&cluster, "worker");
+    let writing = lookup(1, &keys(OpCommand::Put(put("own/k"))));
+    assert!(response(forger.request(&writing)).unwrap_err().is_invalid());
+    let key = KeyIdentity { key: "secret".into(), create_revision, lease: LeaseId::new(0) };
+    let (range, from, filter) = (KeyRange::all(), Revision::new(1), EventFilter::default());
+    for frame in [
+        lookup(2, &Lookup::AwaitKeyGone(key)),
+        lookup(3, &Lookup::AwaitItem("other/".into())),
+        ClientFrame::Watch { id: 4, range, from, filter, include_prev: true },
+    ] {
+        assert!(response(forger.request(&frame)).unwrap_err().is_permission_denied(), "{frame:?}");
+    }
+    assert_eq!(cluster.store(0).header().unwrap().revision, create_revision);
+}
+
+#[test]
+fn invalid_bytes_end_only_their_link() {
+    let cluster = TestCluster::open(1);
+    for bytes in [&[0xff; 8][..], &[1, 0, 0, 0, 0xee]] {
+        let mut forger = Forger::connect(&cluster, "worker");
+        forger.link.receive(bytes);
+        assert!(matches!(forger.next(), Some(MemberMessage::Refused(error)) if error.is_invalid()));
+        assert!(forger.next().is_none());
+    }
+    cluster.connect(&[0], "worker", Access::all()).put("k", "v").wait().unwrap();
+}
+
+#[test]
+fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
+    let cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    store.put("own/large", vec![7; 500_000]).wait().unwrap();
+    let (mut stalled, context) =
+        (Forger::connect(&cluster, "a"), &mut Context::from_waker(Waker::noop()));
+    // It is the first consumer of the queue, and then only sends.
+    stalled.send(&lookup(0, &Lookup::AwaitItem("own/q/".into())));
+    let read = keys(OpCommand::Range(Query::new(KeyRange::key("own/large"))));
+    (1..=100).for_each(|id| stalled.send(&lookup(id, &read)));
+    let Poll::Ready(Some(unread)) = stalled.link.poll_output(context) else { panic!("no output") };
+    assert!(unread.len() < 600_000, "{} bytes", unread.len());
+    let mut frames = 100;
+    while stalled.link.wants_input() {
+        frames += 1;
+        assert!(frames < 10_000, "the link reads without a limit");
+        stalled.send(&lookup(frames, &read));
+        assert!(stalled.link.poll_closed(context).is_pending());
+    }
+    let other = cluster.connect(&[0], "b", Access::all());
+    std::thread::scope(|scope| {
+        let dequeue = scope.spawn(|| other.queue("own/q").dequeue().wait_timeout(TIMEOUT));
+        store.queue("own/q").enqueue("job").wait().unwrap();
+        while !dequeue.is_finished() {
+            assert!(stalled.link.poll_closed(context).is_pending());
+            std::thread::yield_now();
+        }
+        assert_eq!(dequeue.join().unwrap().unwrap().value, "job");
+    });
+}
+
+/// Each copy of a write would get the whole response, so small frames could fill the memory.
+#[test]
+fn a_second_copy_of_a_pending_write_ends_the_link() {
+    let cluster = TestCluster::open(1);
+    let mut forger = Forger::connect(&cluster, "a");
+    let command = Command::Put(put("own/k")).encode().freeze().slice(COMMAND_HEADER_BYTES..);
+    let (origin, timeout, is_physical) = (forger.open_origin(), TIMEOUT, false);
+    let write = RelayedWrite { origin, sequence: 1, watermark: 1, timeout, is_physical, command };
+    forger.send(&ClientFrame::Write(write.clone()));
+    assert!(matches!(forger.request(&ClientFrame::Write(write)), MemberMessage::Refused(_)));
+    assert!(forger.next().is_none());
+}

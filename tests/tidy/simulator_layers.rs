@@ -19,7 +19,7 @@ const LAYERS: &[&str] = &[
     "network",
     "failure",
     "trace",
-    "node_api",
+    "backend",
     "node",
     "history",
     "checker",

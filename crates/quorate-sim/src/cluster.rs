@@ -22,7 +22,7 @@ use crate::rng::Seed;
 use crate::simulation::Simulation;
 use crate::trace::TraceEvent;
 use quorate::internals::{
-    ErrorInternals, ErrorKind, Instant, NodeApi, RaftRole, StoreInternals, nanos, transfer_leader,
+    Backend, ErrorInternals, ErrorKind, Instant, RaftRole, StoreInternals, nanos, transfer_leader,
 };
 use quorate::{Call, Error, NodeId, Result, Store};
 
@@ -115,7 +115,7 @@ impl Cluster {
     /// [`is_closed`](Error::is_closed) while the member is down; [`is_invalid`](Error::is_invalid)
     /// if no member has this name.
     pub fn store(&self, member: &str) -> Result<Store> {
-        Ok(Store::new(self.node_api(member)?))
+        Ok(Store::new(self.backend(member)?))
     }
 
     /// Transfers leadership from `member` to another member.
@@ -129,17 +129,17 @@ impl Cluster {
     /// member.
     pub fn transfer_leader(&self, member: &str, to: &str) -> Result<Call<()>> {
         let to = self.id(to)?;
-        Ok(transfer_leader(&self.node_api(member)?, to))
+        Ok(transfer_leader(&self.backend(member)?, to))
     }
 
-    fn node_api(&self, member: &str) -> Result<Arc<dyn NodeApi>> {
+    pub(super) fn backend(&self, member: &str) -> Result<Arc<dyn Backend>> {
         let position = self.position(member)?;
         let world = self.shared.world.lock();
         let running = world.nodes.get(position).and_then(SimNode::running);
         let Some(running) = running else {
             return Err(Error::new(ErrorKind::Closed, format!("{member} is down")));
         };
-        Ok(Arc::clone(&running.api) as Arc<dyn NodeApi>)
+        Ok(Arc::clone(&running.api) as Arc<dyn Backend>)
     }
 
     /// Returns the name of the leader with the highest term; `None` if no running member leads.

@@ -92,7 +92,7 @@
 //!     checker             the interface through which checkers observe members
 //!     history             the calls of clients and their results
 //!   the simulated parts
-//!     node, node_api      a member on its machine, and its interface to handles
+//!     node, backend       a member on its machine, and its interface to handles
 //!     trace, failure      the event log, and the report of a violation
 //!     network, disk, local_clock, tasks, faults, rng
 //! ```
@@ -106,6 +106,7 @@
 //!
 //! `docs/testing.md` in the repository contains the complete list.
 
+mod backend;
 #[doc(hidden)]
 #[allow(
     missing_docs,
@@ -136,7 +137,6 @@ pub mod history;
 mod local_clock;
 mod network;
 mod node;
-mod node_api;
 #[cfg(test)]
 mod scenarios;
 #[cfg(test)]

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::backend::SimBackend;
 use crate::disk::MemoryDisk;
 use crate::local_clock::LocalClock;
-use crate::node_api::SimNodeApi;
 use bytes::Bytes;
 use quorate::internals::{
     DirLock, Driver, LogStorage, LogWrite, MAX_SNAPSHOT_JOBS, MemberPlan, Output, Replica,
@@ -75,7 +75,7 @@ pub(super) enum ProcessState {
 
 /// The running process of a member.
 pub(super) struct RunningProcess {
-    pub(super) api: Arc<SimNodeApi>,
+    pub(super) api: Arc<SimBackend>,
     pub(super) driver: Driver,
     pub(super) log: LogStorage,
     pub(super) worker: SnapshotWorker,

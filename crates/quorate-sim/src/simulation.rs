@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::node_api::Runtime;
+use crate::backend::Runtime;
 use crate::tasks::Tasks;
 use crate::world::World;
 use quorate::internals::Instant;
@@ -16,7 +16,7 @@ use quorate::internals::Instant;
 /// Invariant: the simulation never polls a task or drops a user-supplied value while the world is
 /// locked. Either action may call a handle, which would lock the world again and deadlock. Only
 /// response callbacks may run while the world is locked.
-/// [`SimNodeApi`](crate::node_api::SimNodeApi) relies on this invariant.
+/// [`SimBackend`](crate::backend::SimBackend) relies on this invariant.
 pub(super) struct Simulation {
     pub(super) world: Mutex<World>,
     pub(super) tasks: Tasks,

@@ -17,13 +17,13 @@ use bytes::Bytes;
 
 use self::fault_injection::ActiveFault;
 use self::machines::{Configure, MAX_MACHINES, running_members};
+use crate::backend::{Runtime, Wakeups};
 use crate::checker::{Checker, Clocks, MemberEvent};
 use crate::coverage::Coverage;
 use crate::failure::Failure;
 use crate::faults::{Fault, Faults};
 use crate::network::{HeldEnvelope, Network};
 use crate::node::SimNode;
-use crate::node_api::{Runtime, Wakeups};
 use crate::rng::{Seed, SimRng};
 
 use self::stranger::Stranger;

@@ -42,7 +42,7 @@ impl Cluster {
     ///
     /// Fails with [`is_closed`](Error::is_closed) while the member is down.
     pub fn members(&self, member: &str) -> Result<Members> {
-        Ok(quorate::internals::members(&self.node_api(member)?))
+        Ok(quorate::internals::members(&self.backend(member)?))
     }
 
     /// Returns whether a member takes part in the cluster, or why it has halted permanently.
@@ -63,7 +63,7 @@ impl Cluster {
     ///
     /// Fails with [`is_closed`](Error::is_closed) while the replica is down.
     pub fn found(&self, member: &str) -> Result<Call<()>> {
-        let (node, has_backup) = (self.node_api(member)?, self.shared.world.lock().has_backup);
+        let (node, has_backup) = (self.backend(member)?, self.shared.world.lock().has_backup);
         self.with_machine(member, |it| it.running_mut().map(|running| running.may_found = true))?;
         Ok(quorate::internals::found(&node, has_backup.then(|| backup::PATH.into())))
     }
@@ -84,7 +84,7 @@ impl Cluster {
     ///
     /// The machine is switched off even if the removal fails.
     pub async fn leave(self, member: impl AsRef<str>, timeout: Duration) -> Result<()> {
-        let left = quorate::internals::leave(self.node_api(member.as_ref())?, timeout).await;
+        let left = quorate::internals::leave(self.backend(member.as_ref())?, timeout).await;
         self.switch_off(member.as_ref()).and(left)
     }
 

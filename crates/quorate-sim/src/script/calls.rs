@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{ClusterScript, ScriptArgs, ScriptResult, output};
 use quorate::internals::{
     Command, CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand,
-    PendingDeletion, SessionInternals, StoreInternals, TxnCommand, end_sessions,
+    PendingDeletion, SessionInternals, TxnCommand, end_sessions,
 };
 use quorate::kv::{GetResponse, RangeRead, RangeResponse};
 use quorate::txn::Branch;
@@ -190,7 +190,7 @@ impl ClusterScript {
         match name {
             "close" | "release" | "abandon" => self.end_session(name, args)?,
             "delete-later" => self.delete_later(args)?,
-            "end-sessions" => end_sessions(self.store(&args.next::<String>()?)?.node())?,
+            "end-sessions" => end_sessions(&self.cluster()?.backend(&args.next::<String>()?)?)?,
             _ => {
                 let store = self.store(&args.next::<String>()?)?;
                 let ttl = if name == "grant" { args.next()? } else { 0 };
@@ -274,8 +274,9 @@ impl ClusterScript {
     /// Queues the deletion of a key at the node of a session, as a dropped lock guard does.
     fn delete_later(&self, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let opened_by: u64 = args.next()?;
-        let (store, key) = (self.store(&args.next::<String>()?)?, args.next::<String>()?);
-        let (_, found) = store.node().reader()?.get(key.as_bytes(), None)?;
+        let (member, key) = (args.next::<String>()?, args.next::<String>()?);
+        let backend = self.cluster()?.backend(&member)?;
+        let (_, found) = backend.local().ok_or("no member")?.reader()?.get(key.as_bytes(), None)?;
         let range = KeyRange::key(key);
         let created = CompareTarget::CreateRevision(found.ok_or("no such key")?.create_revision());
         let (operator, target) = (CompareOperator::Equal, created);

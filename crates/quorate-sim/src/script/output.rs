@@ -9,7 +9,7 @@ use crate::network::HeldEnvelope;
 use crate::node::{ProcessState, SimNode};
 use crate::trace::TraceEvent;
 use crate::world::World;
-use quorate::internals::{HardState, LogWrite, Output, RaftRole, Record, Replica, Ticket};
+use quorate::internals::{HardState, LeaseFilter, LogWrite, Output, RaftRole, Record, Replica, Ticket};
 use quorate::members::MemberState;
 use quorate::watch::{WatchBatch, WatchEnd};
 use quorate::{Event as Change, EventKind, KeyValue, NodeId, Revision};
@@ -259,7 +259,7 @@ fn format_leases(replica: &Replica) -> String {
     let leases = replica.machine().leases();
     let mut text = format!(" lease clock {}", leases.clock());
     for id in leases.ids_by_expiry() {
-        let Some(info) = replica.lease_info(id, b"") else { continue };
+        let Some(info) = replica.lease_info(id, &LeaseFilter::default()) else { continue };
         let (remaining, granted) = (info.remaining_ttl.as_millis(), info.granted_ttl.as_millis());
         let _ = write!(text, ", {id}: {remaining} of {granted} ms");
     }

@@ -27,7 +27,7 @@ use crate::failure::Failure;
 use crate::local_clock::system_time;
 use crate::node::SimNode;
 use crate::rng::SimRng;
-use quorate::internals::{Instant, RaftRole, Replica};
+use quorate::internals::{Instant, LeaseFilter, RaftRole, Replica};
 use quorate::{Index, KeyRange, LeaseId, NodeId, Revision, Term};
 
 /// The prefixes of all entries in wait queues. No other keys have these prefixes.
@@ -395,7 +395,7 @@ impl Cluster {
         let mut replicas = world.nodes.iter().filter_map(SimNode::replica);
         let leads = |replica: &&Replica| replica.status().role == RaftRole::Leader;
         let Some(leader) = replicas.find(leads) else { return Vec::new() };
-        let left = |lease| Some((lease, leader.lease_info(lease, b"")?.remaining_ttl));
+        let left = |lease| Some((lease, leader.lease_info(lease, &LeaseFilter::default())?.remaining_ttl));
         leader.machine().leases().ids_by_expiry().filter_map(left).collect()
     }
 

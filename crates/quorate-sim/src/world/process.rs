@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{SimEvent, World};
+use crate::backend::SimBackend;
 use crate::checker::MemberEvent;
 use crate::coverage::{RarePath, broken_snapshots};
 use crate::disk::Plan;
 use crate::faults::Fault;
 use crate::node::{OutputQueues, ProcessState, RunningProcess, SimNode};
-use crate::node_api::SimNodeApi;
 use crate::rng::SimRng;
 use crate::trace::TraceEvent;
 use quorate::Error;
@@ -90,7 +90,7 @@ impl World {
         };
         let runtime = self.runtime.clone().expect("the builder sets the runtime first");
         let replica = &opened.driver.replica;
-        let api = Arc::new(SimNodeApi::new(
+        let api = Arc::new(SimBackend::new(
             runtime,
             position,
             opened.limits,

@@ -1,4 +1,4 @@
-//! The [`NodeApi`] of a simulated member, which its handles use.
+//! The [`Backend`] of a simulated member, which its handles use.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,12 +9,14 @@ use parking_lot::Mutex;
 
 use crate::local_clock::system_time;
 use quorate::internals::{
-    ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits, Mailbox, MvccReader, NodeApi,
-    NodeInfo, Replica, Request, SubmitMode, WatchHub, next_unique_number,
+    Backend, BackendInfo, ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits, LocalData,
+    Mailbox, MvccReader, Replica, Scheduler, Submission, SubmitMode, WatchHub, WatchSource,
 };
 use quorate::{ClusterId, Error, Index, NodeId, Result, Term};
 
-/// The operations of the simulation that [`SimNodeApi`] needs.
+const TASK_BLOCKS: &str = "a task of a simulation cannot block: await the call instead";
+
+/// The operations of the simulation that [`SimBackend`] needs.
 ///
 /// With this trait, this module does not depend on `simulation`, which is a higher layer.
 pub(super) trait Runtime: Send + Sync {
@@ -38,10 +40,10 @@ pub(super) trait Runtime: Send + Sync {
     fn fail(&self, message: String);
 }
 
-/// The API of one process of a member. Each restart creates a new instance.
+/// The backend of one process of a member. Each restart creates a new instance.
 ///
 /// After the process has ended, calls on its handles fail, even if the member has restarted.
-pub(super) struct SimNodeApi {
+pub(super) struct SimBackend {
     runtime: Weak<dyn Runtime>,
     pub(super) position: usize,
     pub(super) limits: Limits,
@@ -53,8 +55,6 @@ pub(super) struct SimNodeApi {
     ended: OnceLock<Option<Arc<Error>>>,
     /// Whether this node is the leader and the only voter.
     leads_alone: AtomicBool,
-    /// The last number that `unique_number` returned.
-    numbers: AtomicU64,
     /// `Replica::current_as_of` in nanoseconds of the member's own clock; 0 if unknown.
     current_as_of: AtomicU64,
     term: AtomicU64,
@@ -84,7 +84,7 @@ impl Wakeups {
     }
 }
 
-impl SimNodeApi {
+impl SimBackend {
     pub(super) fn new(
         runtime: Weak<dyn Runtime>,
         position: usize,
@@ -103,7 +103,6 @@ impl SimNodeApi {
             lease_releases: replica.lease_releases(),
             ended: OnceLock::new(),
             leads_alone: AtomicBool::new(false),
-            numbers: AtomicU64::new(0),
             current_as_of: AtomicU64::new(0),
             term: AtomicU64::new(0),
             cluster: AtomicU64::new(0),
@@ -156,42 +155,54 @@ impl SimNodeApi {
     }
 }
 
-impl NodeApi for SimNodeApi {
-    fn submit(&self, request: Request, then: SubmitMode) -> Result<()> {
+impl Backend for SimBackend {
+    fn submit(&self, submission: Submission, mode: SubmitMode) -> Result<()> {
         let Some(runtime) = self.runtime.upgrade().filter(|_| self.ended.get().is_none()) else {
             return Err(self.end_error());
         };
-        if then == SubmitMode::Blocking && runtime.is_running() {
-            let text = "a task of a simulation cannot block: await the call instead";
-            return Err(Error::invalid(text));
+        if mode == SubmitMode::Blocking && runtime.is_running() {
+            return Err(Error::invalid(TASK_BLOCKS));
         }
         let received_at = self.local_now(&*runtime);
-        self.mailbox.push_request(request, received_at)?;
+        self.mailbox.push_request(submission, received_at)?;
         if !runtime.try_wake(self.position) {
             self.wakeups.push(self.position);
         }
         Ok(())
     }
 
-    fn is_busy(&self) -> bool {
-        false
+    fn local(&self) -> Option<&dyn LocalData> {
+        Some(self)
     }
 
-    fn process_submitted(&self) {}
-
-    fn run_log_io(&self, done: &mut dyn FnMut() -> bool) {
-        let Some(runtime) = self.runtime.upgrade() else { return };
-        // A blocking call from outside the simulation runs the simulation until the call completes.
-        while !done() && runtime.step() {}
+    fn watches(&self) -> &dyn WatchSource {
+        &self.watches
     }
 
-    fn defer(&self, job: Box<dyn FnOnce() + Send>) {
-        // Run the job later, as a task. Responses are sent while the world is locked, and the job
-        // may need to lock the world itself.
-        let Some(runtime) = self.runtime.upgrade() else { return };
-        runtime.defer(job);
+    fn lease_releases(&self) -> &LeaseReleases {
+        &self.lease_releases
     }
 
+    fn info(&self) -> BackendInfo {
+        BackendInfo {
+            cluster: ClusterId::new(self.cluster.load(Ordering::Relaxed)),
+            member: NodeId::new(self.member.load(Ordering::Relaxed)),
+            term: Term::new(self.term.load(Ordering::Relaxed)),
+            revision: self.reader.revision(),
+            client: None,
+        }
+    }
+
+    fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    fn check_open(&self) -> Result<()> {
+        if self.ended.get().is_some() { Err(self.end_error()) } else { Ok(()) }
+    }
+}
+
+impl Scheduler for SimBackend {
     fn now(&self) -> Instant {
         let Some(runtime) = self.runtime.upgrade() else { return Instant::default() };
         self.local_now(&*runtime)
@@ -201,36 +212,26 @@ impl NodeApi for SimNodeApi {
         system_time(at)
     }
 
-    fn park(&self, woken: &dyn Fn() -> bool, until: Option<Instant>) -> bool {
-        // As in `run_log_io`, a blocking call runs the simulation.
-        let Some(runtime) = self.runtime.upgrade() else { return false };
-        if runtime.is_running() {
-            let why = "a task of a simulation cannot block: await the call instead";
-            runtime.fail(why.to_owned());
-            return false;
-        }
-        while !woken() {
-            if until.is_some_and(|until| until <= self.now()) || !runtime.step() {
-                return false;
-            }
-        }
-        true
+    fn park(&self, is_woken: &dyn Fn() -> bool, deadline: Option<Instant>) -> bool {
+        park(&self.runtime, is_woken, || deadline.is_some_and(|at| at <= self.now()))
     }
 
+    fn defer(&self, task: Box<dyn FnOnce() + Send>) {
+        // Responses are sent while the world is locked, and the task may need to lock it itself.
+        let Some(runtime) = self.runtime.upgrade() else { return };
+        runtime.defer(task);
+    }
+
+    fn run_log_io(&self, is_done: &mut dyn FnMut() -> bool) {
+        let Some(runtime) = self.runtime.upgrade() else { return };
+        // As in `park`, a blocking call runs the simulation.
+        while !is_done() && runtime.step() {}
+    }
+}
+
+impl LocalData for SimBackend {
     fn reader(&self) -> Result<&MvccReader> {
-        if self.ended.get().is_some() { Err(self.end_error()) } else { Ok(&self.reader) }
-    }
-
-    fn watch_hub(&self) -> &Arc<WatchHub> {
-        &self.watches
-    }
-
-    fn lease_releases(&self) -> &LeaseReleases {
-        &self.lease_releases
-    }
-
-    fn shutdown_error(&self) -> Error {
-        Self::end_error(self)
+        self.check_open().map(|()| &self.reader)
     }
 
     fn leads_alone(&self) -> bool {
@@ -244,23 +245,26 @@ impl NodeApi for SimNodeApi {
         as_of > 0 && now.since(Instant::from_nanos(as_of)) <= age
     }
 
-    fn node_info(&self) -> NodeInfo {
-        NodeInfo {
-            cluster: ClusterId::new(self.cluster.load(Ordering::Relaxed)),
-            member: NodeId::new(self.member.load(Ordering::Relaxed)),
-            term: Term::new(self.term.load(Ordering::Relaxed)),
-        }
-    }
-
     fn member_name(&self, member: NodeId) -> Option<String> {
         self.names.lock().1.get(&member).cloned()
     }
+}
 
-    fn limits(&self) -> Limits {
-        self.limits
+/// Runs the simulation for a blocking call from outside of it. Returns whether the call was woken.
+pub(super) fn park(
+    runtime: &Weak<dyn Runtime>,
+    is_woken: &dyn Fn() -> bool,
+    is_late: impl Fn() -> bool,
+) -> bool {
+    let Some(runtime) = runtime.upgrade() else { return false };
+    if runtime.is_running() {
+        runtime.fail(TASK_BLOCKS.to_owned());
+        return false;
     }
-
-    fn unique_number(&self, least: u64) -> u64 {
-        next_unique_number(&self.numbers, least)
+    while !is_woken() {
+        if is_late() || !runtime.step() {
+            return false;
+        }
     }
+    true
 }

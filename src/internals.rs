@@ -50,7 +50,7 @@ pub use crate::state_machine::txn::{
     PutCommand, TxnCommand, TxnCommandResponse,
 };
 pub use crate::state_machine::{
-    CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, MAX_ORIGINS, Rejection, Restriction,
+    CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, MAX_ORIGINS, MachineLimits, Rejection, Restriction,
     decode_proposal, decode_request,
 };
 pub use crate::state_machine::{
@@ -244,7 +244,16 @@ pub fn open(
     max_changes: usize,
     seed: SecretSeed,
 ) -> Result<OpenedMember> {
-    crate::node::driver::open(config, now, max_changes, crate::storage::read_in_turn, seed)
+    open_with_limits(config, now, MachineLimits { max_changes, ..MachineLimits::default() }, seed)
+}
+
+pub fn open_with_limits(
+    config: &Config,
+    now: Instant,
+    limits: MachineLimits,
+    seed: SecretSeed,
+) -> Result<OpenedMember> {
+    crate::node::driver::open(config, now, limits, crate::storage::read_in_turn, seed)
 }
 
 pub fn with_name(config: Config, name: String) -> Config {

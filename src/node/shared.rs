@@ -19,8 +19,7 @@ use crate::node::driver::{self, Driver, MAX_SNAPSHOT_JOBS, Mailbox, stuck_worker
 use crate::replication::Replica;
 use crate::replication::io::Output;
 use crate::replication::members::SecretSeed;
-use crate::state_machine::AttributesVersion;
-use crate::state_machine::MAX_CHANGES;
+use crate::state_machine::{AttributesVersion, MachineLimits};
 use crate::storage::SnapshotStore;
 use crate::storage::vfs::absolute;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -146,7 +145,7 @@ impl NodeShared {
             driver::open(
                 &config,
                 clock.now(),
-                MAX_CHANGES,
+                MachineLimits::default(),
                 read_ahead,
                 SecretSeed(random_number()?),
             )

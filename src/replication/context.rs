@@ -42,6 +42,8 @@ pub struct ReplicaSettings {
     /// The maximum number of changes that one entry makes. It must be the same on all members. Only
     /// tests use another value than [`MAX_CHANGES`](crate::state_machine::MAX_CHANGES).
     pub max_changes: usize,
+    /// The maximum number of origins of clients, which likewise only tests change.
+    pub max_origins: usize,
     pub name: String,
     /// The address of this member, if its configuration sets one.
     pub address: Option<String>,
@@ -343,6 +345,7 @@ pub mod tests {
             retention: RetentionPolicy::default(),
             quota_bytes: 0,
             max_changes: 0,
+            max_origins: 0,
             name: String::new(),
             address: None,
             seeds: Vec::new(),

@@ -143,6 +143,7 @@ impl Replica {
         let saved_snapshot = restored.saved_snapshot;
         machine.respond_only_to(identity.node, identity.boot);
         machine.limit_changes(settings.max_changes);
+        machine.limit_origins(settings.max_origins);
         let election_ticks = consensus_init.election_ticks;
         let mut consensus = Consensus::new(consensus_init)?;
         saved_snapshot.iter().for_each(|it| consensus.snapshot_saved(it.metadata.clone()));

@@ -75,13 +75,14 @@ impl ClientOrigins {
         &mut self,
         name: &[u8],
         index: Index,
+        max_origins: usize,
         examined: &mut usize,
     ) -> CommandResponse {
         if !is_valid_name(name) {
             return CommandResponse::Rejected(Rejection::OriginUnknown);
         }
-        if self.by_id.len() >= MAX_ORIGINS {
-            *examined += MAX_ORIGINS;
+        if self.by_id.len() >= max_origins {
+            *examined += max_origins;
             self.evict(name);
         }
         // A slice would keep the whole message that contained the command.
@@ -96,7 +97,8 @@ impl ClientOrigins {
     /// loop cannot evict all others.
     fn evict(&mut self, opener: &[u8]) {
         let owned = self.by_id.values().filter(|it| it.name == opener).count();
-        let candidates = self.iter().filter(|(_, it)| owned < MAX_ORIGINS / 2 || it.name == opener);
+        let half = self.by_id.len() / 2;
+        let candidates = self.iter().filter(|(_, it)| owned < half || it.name == opener);
         let (oldest, _) = candidates.min_by_key(|(_, it)| it.last_use).expect("the table is full");
         self.by_id.remove(&oldest);
     }

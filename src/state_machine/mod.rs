@@ -89,9 +89,7 @@ pub use attributes::{
     AttributeChanges, AttributeTable, AttributesVersion, check_attribute_changes,
 };
 pub use backup::{BackupHead, BackupLease, BackupVersion};
-#[cfg(any(test, feature = "internals"))]
-pub use client_origins::MAX_ORIGINS;
-pub use client_origins::{CLIENT_WINDOW, ClientWrite};
+pub use client_origins::{CLIENT_WINDOW, ClientWrite, MAX_ORIGINS};
 pub use command::{
     COMMAND_HEADER_BYTES, Command, MAX_RENEWALS, Origin, decode_command, decode_proposal,
     decode_request, encoded_sequence, set_origin,
@@ -133,6 +131,21 @@ pub struct Genesis {
     pub secret: u64,
 }
 
+/// The limits of a state machine, which must be equal on all members. Only tests lower them.
+#[derive(Clone, Copy, Debug)]
+pub struct MachineLimits {
+    /// The maximum number of changes that one entry makes.
+    pub max_changes: usize,
+    /// The maximum number of origins of clients, at least 2.
+    pub max_origins: usize,
+}
+
+impl Default for MachineLimits {
+    fn default() -> Self {
+        Self { max_changes: MAX_CHANGES, max_origins: MAX_ORIGINS }
+    }
+}
+
 /// The replicated state of one member. See the module documentation.
 pub struct StateMachine {
     state: MachineState,
@@ -145,6 +158,8 @@ pub struct StateMachine {
     unfinished: Option<UnfinishedCommand>,
     /// The maximum number of changes that one entry makes: [`MAX_CHANGES`], or less in tests.
     max_changes: usize,
+    /// The maximum number of origins of clients: [`MAX_ORIGINS`], or less in tests.
+    max_origins: usize,
     /// Old versions that a large command kept until its end. GC steps free them, because freeing
     /// all of them at once would delay other entries.
     discarded: Vec<KeyValue>,
@@ -211,6 +226,7 @@ impl StateMachine {
             respond_to: None,
             unfinished: None,
             max_changes: MAX_CHANGES,
+            max_origins: MAX_ORIGINS,
             discarded: Vec::new(),
             examined: 0,
             attributes_version: AttributesVersion::default(),
@@ -220,6 +236,11 @@ impl StateMachine {
     /// Sets the maximum number of changes that one entry makes. It must be equal on all members.
     pub fn limit_changes(&mut self, max_changes: usize) {
         self.max_changes = max_changes;
+    }
+
+    /// Sets the maximum number of origins of clients. It must be equal on all members.
+    pub fn limit_origins(&mut self, max_origins: usize) {
+        self.max_origins = max_origins;
     }
 
     /// Makes `apply` skip the reads and responses of transactions from all other nodes and boots.

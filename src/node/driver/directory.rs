@@ -7,7 +7,7 @@ use super::recovery::StateRecovery;
 use crate::entry::HardState;
 use crate::error::Result;
 use crate::replication::members::{CreatedMember, MemberPlan, OldFiles};
-use crate::state_machine::{MAX_CHANGES, StateMachine, StateSnapshot};
+use crate::state_machine::{MachineLimits, StateMachine, StateSnapshot};
 use crate::storage::vfs::Vfs;
 use crate::storage::{
     self, Bootstrap, InitialSnapshot, LockedDirs, SnapshotFileId, SnapshotHeader, Wal,
@@ -55,7 +55,7 @@ pub(super) fn create_member(
             sections: Box::new(state.sections().map(Ok)),
         }),
     };
-    let mut recovery = StateRecovery::new(plan.genesis.cluster, MAX_CHANGES, 0);
+    let mut recovery = StateRecovery::new(plan.genesis.cluster, MachineLimits::default(), 0);
     let opened = dirs.create(bootstrap, &mut recovery)?;
     let snapshot = opened.snapshot.map(snapshot_file);
     Ok((opened.wal, CreatedMember { machine: recovery.machine, snapshot }))

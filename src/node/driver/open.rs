@@ -12,6 +12,7 @@ use crate::replication::consensus::ConsensusInit;
 use crate::replication::envelope::EnvelopeAddress;
 use crate::replication::members::{DirectoryState, MemberPlan, SearchCause, SecretSeed};
 use crate::replication::{NodeIdentity, Replica, ReplicaSettings, RestoredMember, RetentionPolicy};
+use crate::state_machine::MachineLimits;
 use crate::storage::vfs::Disk;
 use crate::storage::{
     DirLock, LockedDirs, OpenedStorage, ReadAhead, SnapshotStore, StorageOptions,
@@ -57,11 +58,11 @@ pub struct OpenedMember {
 pub fn open(
     config: &Config,
     now: Instant,
-    max_changes: usize,
+    machine_limits: MachineLimits,
     read_ahead: ReadAhead,
     seed: SecretSeed,
 ) -> Result<OpenedMember> {
-    let (dirs, settings) = (lock(config)?, replica_settings(config, max_changes));
+    let (dirs, settings) = (lock(config)?, replica_settings(config, machine_limits));
     let address = config.address.as_ref().unwrap_or(&config.name);
     let has_seeds = config.seeds.iter().any(|seed| seed != address);
     let founds_alone = config.found_if_all_empty && !has_seeds && settings.voters == 1;
@@ -75,7 +76,7 @@ pub fn open(
     let cluster = dirs.identity().ok().flatten().map(|found| found.owner.cluster);
     let (cluster, max_newest_bytes) =
         (cluster.unwrap_or_default(), config.snapshot_log_bytes / NEWEST_LOG_DIVISOR);
-    let mut recovery = StateRecovery::new(cluster, max_changes, max_newest_bytes);
+    let mut recovery = StateRecovery::new(cluster, machine_limits, max_newest_bytes);
     let (mut storage, cause) = match dirs.open(&config.name, &mut recovery, read_ahead) {
         Ok(Some(storage)) => {
             let is_outdated = dirs.is_outdated(storage.identity.node)?;
@@ -89,7 +90,7 @@ pub fn open(
     };
     let mut restored = match &mut storage {
         Some(storage) => restore(config, seed, recovery, storage)?,
-        None => without_data(config, seed, cluster, max_changes),
+        None => without_data(config, seed, cluster, machine_limits),
     };
     restored.directory = DirectoryState { cause, has_healed: dirs.has_healed()? };
     let replica = Replica::new(settings, restored, now)?;
@@ -146,14 +147,14 @@ fn without_data(
     config: &Config,
     seed: SecretSeed,
     cluster: ClusterId,
-    max_changes: usize,
+    machine_limits: MachineLimits,
 ) -> RestoredMember {
     let identity = seed.identity(0);
     RestoredMember {
         identity,
         cluster,
         consensus_init: consensus_init(config, identity),
-        machine: StateRecovery::new(cluster, max_changes, 0).machine,
+        machine: StateRecovery::new(cluster, machine_limits, 0).machine,
         saved_snapshot: None,
         applied_bytes: 0,
         directory: DirectoryState::default(),
@@ -242,7 +243,7 @@ fn limits(config: &Config) -> Limits {
     }
 }
 
-fn replica_settings(config: &Config, max_changes: usize) -> ReplicaSettings {
+fn replica_settings(config: &Config, machine_limits: MachineLimits) -> ReplicaSettings {
     ReplicaSettings {
         tick: config.tick(),
         heartbeat: config.heartbeat_interval,
@@ -260,7 +261,8 @@ fn replica_settings(config: &Config, max_changes: usize) -> ReplicaSettings {
             bytes: config.max_history_bytes(),
         },
         quota_bytes: config.quota_bytes,
-        max_changes,
+        max_changes: machine_limits.max_changes,
+        max_origins: machine_limits.max_origins,
         name: config.name.clone(),
         address: config.address.clone(),
         seeds: config.seeds.clone(),

@@ -6,7 +6,7 @@ use crate::entry::{Entry, EntryKind};
 use crate::error::Result;
 use crate::ids::{BootId, ClusterId, NodeId};
 use crate::mvcc::GcLimits;
-use crate::state_machine::{Genesis, StateMachine};
+use crate::state_machine::{Genesis, MachineLimits, StateMachine};
 use crate::storage::{SnapshotHeader, SnapshotReader, StateReceiver};
 
 /// Garbage is collected while the log is applied only if there is more of it than this, in bytes.
@@ -23,7 +23,7 @@ const GC_RECORDS: usize = 4096;
 /// them. Older entries are dropped, so a long log needs little memory.
 pub(super) struct StateRecovery {
     cluster: ClusterId,
-    max_changes: usize,
+    limits: MachineLimits,
     /// The maximum size of `newest`.
     max_newest_bytes: u64,
     pub(super) machine: StateMachine,
@@ -35,11 +35,11 @@ pub(super) struct StateRecovery {
 }
 
 impl StateRecovery {
-    pub(super) fn new(cluster: ClusterId, max_changes: usize, max_newest_bytes: u64) -> Self {
+    pub(super) fn new(cluster: ClusterId, limits: MachineLimits, max_newest_bytes: u64) -> Self {
         Self {
             machine: StateMachine::new(Genesis { cluster, ..Genesis::default() }),
             cluster,
-            max_changes,
+            limits,
             max_newest_bytes,
             newest: VecDeque::new(),
             newest_bytes: 0,
@@ -50,12 +50,13 @@ impl StateRecovery {
 
 impl StateReceiver for StateRecovery {
     fn restore(&mut self, snapshot: Option<(&SnapshotHeader, &mut SnapshotReader)>) -> Result<()> {
-        let Self { max_changes, max_newest_bytes, .. } = *self;
-        *self = Self::new(self.cluster, max_changes, max_newest_bytes);
+        let Self { limits, max_newest_bytes, .. } = *self;
+        *self = Self::new(self.cluster, limits, max_newest_bytes);
         if let Some((header, sections)) = snapshot {
             self.machine = StateMachine::restore(sections, &header.metadata)?;
         }
-        self.machine.limit_changes(max_changes);
+        self.machine.limit_changes(limits.max_changes);
+        self.machine.limit_origins(limits.max_origins);
         // No caller waits for the responses.
         self.machine.respond_only_to(NodeId::default(), BootId::default());
         Ok(())

@@ -101,6 +101,12 @@ impl Client {
         ClientTick { link: number.flatten().map(link).map(Link::new), wake_at }
     }
 
+    /// Ends the client at once and without cleanup, as the death of its process does.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn abort(&self) {
+        self.update(|state| state.cx.end = Some(Error::closed()));
+    }
+
     /// Changes the state, and then sends what is due. Returns `None` if the client has ended.
     fn update<T>(&self, change: impl FnOnce(&mut ClientState) -> T) -> Option<T> {
         let mut state = self.state.lock();
@@ -126,7 +132,8 @@ impl Client {
         result.ok()
     }
 
-    fn check_open(&self) -> Result<()> {
+    /// Fails with the reason if the client has ended.
+    pub fn check_open(&self) -> Result<()> {
         self.end.get().map_or(Ok(()), |end| Err(end.duplicate()))
     }
 

@@ -9,7 +9,9 @@ use crate::network::HeldEnvelope;
 use crate::node::{ProcessState, SimNode};
 use crate::trace::TraceEvent;
 use crate::world::World;
-use quorate::internals::{HardState, LeaseFilter, LogWrite, Output, RaftRole, Record, Replica, Ticket};
+use quorate::internals::{
+    HardState, LeaseFilter, LogWrite, Output, RaftRole, Record, Replica, Ticket,
+};
 use quorate::members::MemberState;
 use quorate::watch::{WatchBatch, WatchEnd};
 use quorate::{Event as Change, EventKind, KeyValue, NodeId, Revision};

@@ -395,7 +395,8 @@ impl Cluster {
         let mut replicas = world.nodes.iter().filter_map(SimNode::replica);
         let leads = |replica: &&Replica| replica.status().role == RaftRole::Leader;
         let Some(leader) = replicas.find(leads) else { return Vec::new() };
-        let left = |lease| Some((lease, leader.lease_info(lease, &LeaseFilter::default())?.remaining_ttl));
+        let left =
+            |lease| Some((lease, leader.lease_info(lease, &LeaseFilter::default())?.remaining_ttl));
         leader.machine().leases().ids_by_expiry().filter_map(left).collect()
     }
 

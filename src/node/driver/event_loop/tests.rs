@@ -63,6 +63,7 @@ impl SingleMember {
             max_message_bytes: 1 << 20,
             quota_bytes: u64::MAX,
             max_changes: MAX_CHANGES,
+            max_origins: crate::state_machine::MAX_ORIGINS,
             ..crate::replication::test_settings()
         };
         change(&mut settings);

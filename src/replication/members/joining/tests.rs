@@ -11,7 +11,7 @@ use crate::node::driver;
 use crate::replication::io::{Input, Output};
 use crate::replication::{ReplicaSettings, test_settings};
 use crate::simulated_disk::disk::MemoryDisk;
-use crate::state_machine::MAX_CHANGES;
+use crate::state_machine::MachineLimits;
 use crate::storage::read_in_turn;
 use crate::time::Instant;
 
@@ -29,7 +29,7 @@ fn leader(autopilot: bool, seeds: Vec<String>) -> Replica {
     let (seed, now) = (SecretSeed(1), Instant::default());
     driver::create(&config, &MemberPlan::founder(&settings, &address, seed, 7)).unwrap();
     let mut replica =
-        driver::open(&config, now, MAX_CHANGES, read_in_turn, seed).unwrap().driver.replica;
+        driver::open(&config, now, MachineLimits::default(), read_in_turn, seed).unwrap().driver.replica;
     while let Some(output) = replica.poll().unwrap() {
         if let Output::Persist(write) = output {
             replica.handle(now, Input::Persisted(write.ticket)).unwrap();

@@ -25,7 +25,9 @@ pub use crate::node::driver::{
     Driver, LogStorage, MAX_SNAPSHOT_JOBS, Mailbox, OpenedMember, SnapshotWorker, create,
     stuck_worker_error,
 };
-pub use crate::remote::{Client, ClientFrame, ClientHost, ClientTick, MemberFrame, MemberMessage, RelayedWrite};
+pub use crate::remote::{
+    Client, ClientFrame, ClientHost, ClientTick, MemberFrame, MemberMessage, RelayedWrite,
+};
 pub use crate::replication::consensus::{Consensus, ConsensusInit, RaftRole, Ticket};
 pub use crate::replication::envelope::{
     Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, TransferStage, decode_if_rare,
@@ -50,8 +52,8 @@ pub use crate::state_machine::txn::{
     PutCommand, TxnCommand, TxnCommandResponse,
 };
 pub use crate::state_machine::{
-    CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, MAX_ORIGINS, MachineLimits, Rejection, Restriction,
-    decode_proposal, decode_request,
+    CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, MAX_ORIGINS, MachineLimits, Rejection,
+    Restriction, decode_proposal, decode_request,
 };
 pub use crate::state_machine::{
     Command, CommandResponse, Genesis, InviteCommand, MAX_CHANGES, Member, MemberChange,

@@ -116,7 +116,9 @@ impl StateMachine {
                 });
                 Ok(CommandResponse::Renewed(renewed.collect()))
             }
-            Command::OpenOrigin { name } => Ok(clients.open(&name, entry.index, self.max_origins, examined)),
+            Command::OpenOrigin { name } => {
+                Ok(clients.open(&name, entry.index, self.max_origins, examined))
+            }
             Command::Tick { .. } | Command::Continue | Command::FinishChange { .. } => {
                 unreachable!("the callers handle these commands")
             }

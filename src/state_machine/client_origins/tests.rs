@@ -17,7 +17,10 @@ fn full_table(count: usize) -> ClientOrigins {
 
 fn open(origins: &mut ClientOrigins, name: &str, id: usize) {
     let id = Index::new(id as u64);
-    assert_eq!(origins.open(name.as_bytes(), id, MAX_ORIGINS, &mut 0), CommandResponse::OriginOpened(id));
+    assert_eq!(
+        origins.open(name.as_bytes(), id, MAX_ORIGINS, &mut 0),
+        CommandResponse::OriginOpened(id)
+    );
 }
 
 fn missing(origins: &ClientOrigins) -> Vec<usize> {

@@ -28,8 +28,10 @@ fn leader(autopilot: bool, seeds: Vec<String>) -> Replica {
     let settings = ReplicaSettings { name, seeds, autopilot: false, ..test_settings() };
     let (seed, now) = (SecretSeed(1), Instant::default());
     driver::create(&config, &MemberPlan::founder(&settings, &address, seed, 7)).unwrap();
-    let mut replica =
-        driver::open(&config, now, MachineLimits::default(), read_in_turn, seed).unwrap().driver.replica;
+    let mut replica = driver::open(&config, now, MachineLimits::default(), read_in_turn, seed)
+        .unwrap()
+        .driver
+        .replica;
     while let Some(output) = replica.poll().unwrap() {
         if let Output::Persist(write) = output {
             replica.handle(now, Input::Persisted(write.ticket)).unwrap();

@@ -243,7 +243,7 @@ async fn the_users_and_roles_leave_room_for_other_attributes() {
     let anyone = AuthSession::of(&member, &AUTH);
     let attributes = member.node.store().attributes();
     // Valid roles that have only a long name field.
-    let record = [&[0x0a, 0xfc, 0xff, 0x03][..], &[b'x'; 65_532]].concat();
+    let record = [&[0x0a, 0xfc, 0xff, 0x03][..], &vec![b'x'; 65_532]].concat();
     for number in 0..47 {
         attributes.put(format!("auth/role/{number}"), record.clone()).await.unwrap();
     }

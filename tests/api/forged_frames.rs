@@ -123,7 +123,7 @@ fn a_client_cannot_act_as_a_member() {
         Command::Tick { advance: 1 << 30 },
         Command::Continue,
         Command::OpenOrigin { name: "admin".into() },
-        Command::SetAttribute { key: "own/k".into(), value: None },
+        Command::SetAttributes([("own/k".into(), None)].into()),
     ] {
         let error = response(forger.write(origin, &command, &Restriction::default())).unwrap_err();
         assert!(error.is_permission_denied() || error.is_invalid(), "{command:?}: {error}");

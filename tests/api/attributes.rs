@@ -85,8 +85,8 @@ fn dm_19_a_write_of_several_attributes_is_atomic(via: Via) {
     attributes.write([("a", Some("1")), ("b", Some("old")), ("b", Some("2"))]).wait().unwrap();
     attributes.write([("a", None), ("c", Some("3"))]).wait().unwrap();
     let large = |keys: std::ops::Range<u8>| keys.map(|key| (vec![key], Some(vec![0; 64 << 10])));
-    for first in [0, 21, 42] {
-        cluster.store(0).attributes().write(large(first..first + 21)).wait().unwrap();
+    for first in (0..63).step_by(9) {
+        cluster.store(0).attributes().write(large(first..first + 9)).wait().unwrap();
     }
     let deletion = [(b"b".to_vec(), None)];
     let error = attributes.write(large(0..1).chain(deletion.clone())).wait().unwrap_err();

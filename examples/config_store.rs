@@ -63,7 +63,9 @@ fn replace(
 /// Adds a worker. Concurrent updates are never lost, because conflicting ones are repeated.
 fn add_worker(service: &TypedStore<Settings>) -> Result<(), BoxError> {
     let update = service.store().transact(async |tx| -> quorate::Result<_> {
-        let Some(stored) = tx.get("db").await? else { return Ok(Err("there are no settings".into())) };
+        let Some(stored) = tx.get("db").await? else {
+            return Ok(Err("there are no settings".into()));
+        };
         let changed = Json::decode(&stored).and_then(|mut settings: Settings| {
             settings.workers += 1;
             Json::encode(&settings)

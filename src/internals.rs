@@ -3,8 +3,8 @@
 //! They are not part of the API, and change in any release.
 
 pub use crate::backend::{
-    Backend, BackendInfo, ChunkQuery, Freshness, KeyIdentity, Limits, LocalData, Lookup, Request, Response, Scheduler, Submission,
-    SubmitMode,
+    Backend, BackendInfo, ChunkQuery, Freshness, KeyIdentity, Limits, LocalData, Lookup, Request,
+    Response, Scheduler, Submission, SubmitMode,
 };
 pub use crate::codec::{ByteReader, checksum, put_bytes};
 pub use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, TICKS_PER_HEARTBEAT};

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use criterion::{Bencher, BenchmarkId, Criterion};
 use quorate::KeyRange;
-use quorate::internals::{self, CursorOutput, Mvcc, Notifier, NotifyBudget, WatchHub, WatchSpec};
+use quorate::internals::{
+    self, CursorOutput, EventCursor, Mvcc, Notifier, NotifyBudget, WatchHub, WatchSpec,
+};
 
 use crate::{compact, key, put};
 
@@ -30,7 +32,7 @@ fn deliver(bench: &mut Bencher<'_>, watchers: u64, range: fn(Vec<u8>) -> KeyRang
     let hub = Arc::new(WatchHub::new(store.reader()));
     let watch = |key: Vec<u8>| {
         let spec = WatchSpec::new(range(key.clone()));
-        let mut cursor = hub.watch(&spec, Notifier::Own(Box::default()));
+        let mut cursor = hub.open_cursor(&spec, Notifier::Own(Box::default()));
         // A watcher is idle after it has found nothing to read.
         cursor.poll(None);
         (key, cursor)

@@ -44,12 +44,7 @@ pub enum LeaseWrite {
     /// Returns an item to its queue (`managed_lease/dequeues.rs`).
     Return(Box<UndeliveredItem>),
     /// Grants a lease to manage, or renews the existing lease `adopted`.
-    Opening {
-        request_id: RequestId,
-        requested_at: Instant,
-        adopted: Option<LeaseId>,
-        scope: Bytes,
-    },
+    Opening { request_id: RequestId, requested_at: Instant, adopted: Option<LeaseId>, scope: Bytes },
 }
 
 /// The caller or the managed lease that receives the result of a renewal.

@@ -225,8 +225,7 @@ impl PendingWrites {
 
     /// Takes out the callers' writes that were not sent to this leader, because the disks are full.
     pub fn refuse_unsent(&mut self, route: u64, reason: &str) -> Vec<(WriteOwner, Response)> {
-        let is_refused =
-            |pending: &mut PendingWrite| {
+        let is_refused = |pending: &mut PendingWrite| {
             pending.owner.is_caller()
                 && !pending.is_sent_on(route)
                 // The log has a reserve for them. Those of clients are writes of callers here.

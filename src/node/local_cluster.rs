@@ -1,6 +1,5 @@
 //! A throwaway cluster for the tests of an application.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tempfile::TempDir;
@@ -11,6 +10,7 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::membership::MAX_MEMBERS;
 use crate::remote::ClientServer;
+use crate::sync::atomic::{AtomicUsize, Ordering};
 
 /// How long the members may take to elect their first leader.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);

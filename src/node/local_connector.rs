@@ -2,14 +2,11 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread;
-
-use crossbeam_utils::sync::{Parker, Unparker};
-use parking_lot::Mutex;
 
 use crate::remote::{Connector, Link};
+use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::sync::{Mutex, Parker, Unparker, thread};
 
 /// Connects a client to members in the same process. Clones refer to the same connector.
 ///
@@ -70,7 +67,7 @@ impl Connector for LocalConnector {
     #[expect(clippy::disallowed_methods, reason = "the thread ends with its link")]
     fn open(&self, client: Link) {
         let (member, parker) = ((self.accept)(), Parker::new());
-        let (is_cut, is_muted) = Default::default();
+        let (is_cut, is_muted) = (AtomicBool::new(false), AtomicBool::new(false));
         let unparker = parker.unparker().clone();
         let control = Arc::new(LocalLinkControl { is_cut, is_muted, unparker });
         *self.current.lock() = Some(Arc::clone(&control));
@@ -102,7 +99,7 @@ impl LocalLinkControl {
                 Poll::Ready(Some(bytes)) => client.receive(&bytes),
                 Poll::Ready(None) => return,
                 Poll::Pending if request.is_pending() && was_reading == member.wants_input() => {
-                    parker.park();
+                    parker.park_timeout(member.idle_timeout());
                 }
                 Poll::Pending => {}
             }

@@ -121,6 +121,14 @@ impl AttributesVersion {
     }
 }
 
+/// Returns the error for a write after which all attributes would have this size.
+pub(super) fn attributes_full_error(bytes: usize) -> Error {
+    let text = format!(
+        "the attributes would have {bytes} bytes (limit {MAX_ATTRIBUTES_BYTES}): delete some first"
+    );
+    Error::new(ErrorKind::TooLarge, text)
+}
+
 fn size_of_attribute(key: &[u8], value: &[u8]) -> usize {
     OVERHEAD_BYTES + key.len() + value.len()
 }

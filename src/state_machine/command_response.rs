@@ -1,6 +1,6 @@
 //! Responses to applied commands.
 
-use super::attributes::MAX_ATTRIBUTES_BYTES;
+use super::attributes::attributes_full_error;
 use super::client_origins::CLIENT_WINDOW;
 use super::dedup::MAX_WINDOW;
 use super::lease::LeaseTerms;
@@ -217,13 +217,7 @@ impl From<Rejection> for Error {
                      {MAX_OWNER_BYTES}): revoke some first"
                 ),
             ),
-            Rejection::AttributesFull(bytes) => Self::new(
-                ErrorKind::TooLarge,
-                format!(
-                    "the attributes would have {bytes} bytes (limit {MAX_ATTRIBUTES_BYTES}): \
-                     delete some first"
-                ),
-            ),
+            Rejection::AttributesFull(bytes) => attributes_full_error(bytes),
             Rejection::AttributeChanged => Self::new(
                 ErrorKind::Conflict,
                 "an attribute that the request depends on has changed: retry",

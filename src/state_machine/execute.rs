@@ -84,10 +84,10 @@ impl StateMachine {
         command: Command,
     ) -> Result<CommandResponse> {
         let ProposalEntry { entry, origin, restriction } = proposal;
-        if let Err(rejection) = restriction.check(&command, &self.state, &mut self.examined) {
+                let Self { mvcc, state, examined, .. } = self;
+        if let Err(rejection) = restriction.check(&command, state, &mvcc.view(), examined) {
             return Ok(CommandResponse::Rejected(rejection));
         }
-        let Self { mvcc, state, examined, .. } = self;
         let MachineState { leases, attributes, clients, .. } = state;
         match command {
             Command::Put(put) => Ok(put.apply(mvcc, leases)),

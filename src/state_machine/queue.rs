@@ -101,7 +101,8 @@ pub fn claim_range(queue: &[u8]) -> KeyRange {
 
 /// Returns the key of the claim on an item, whose key begins with `queue`.
 pub fn claim_key(queue: &[u8], item: &[u8]) -> Bytes {
-    [queue, b"~", &item[queue.len()..]].concat().into()
+    // A faulty member can send a shorter key to a client.
+    [queue, b"~", item.get(queue.len()..).unwrap_or_default()].concat().into()
 }
 
 /// The name of an item: its position in its queue, and the last part of its key.

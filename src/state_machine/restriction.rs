@@ -24,7 +24,7 @@ use super::queue::ItemName;
 use super::unfinished::LOOKUP_COST;
 use crate::codec::{Encode, impl_encode};
 use crate::ids::Index;
-use crate::mvcc::RangeSet;
+use crate::mvcc::{MvccView, RangeSet};
 
 /// The conditions under which a command is applied. The default has none.
 ///
@@ -80,6 +80,7 @@ impl Restriction {
         &self,
         command: &Command,
         state: &MachineState,
+        view: &MvccView<'_>,
         examined: &mut usize,
     ) -> Result<(), Rejection> {
         *examined += self.attributes.len() * LOOKUP_COST;
@@ -96,7 +97,7 @@ impl Restriction {
         for id in used {
             // The command itself finds out that a lease does not exist, if that matters.
             let Some(lease) = state.leases.get(id) else { continue };
-            if !self.sees(lease) && !returns_item(command) {
+            if !self.sees(lease) && !returns_item(command, view) {
                 // The response to a renewal has a result for each lease.
                 if matches!(command, Command::Renew { .. }) {
                     continue;
@@ -116,9 +117,12 @@ impl Restriction {
 
 /// Returns whether the command puts an item back into its queue (`managed_lease/dequeues.rs`).
 ///
-/// The item keeps the lease of its producer, which the consumer may not see.
-fn returns_item(command: &Command) -> bool {
+/// The item keeps the lease of its producer, which the consumer may not see. The history must show
+/// the item with this lease. Otherwise a client could attach a key to any lease.
+fn returns_item(command: &Command, view: &MvccView<'_>) -> bool {
     let Command::Put(put) = command else { return false };
     let directory_len = put.key.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-    ItemName::parse(&put.key[..directory_len], &put.key).is_some()
+        let name = ItemName::parse(&put.key[..directory_len], &put.key);
+    let item = name.and_then(|name| view.get_since(&put.key, name.revision));
+    item.is_some_and(|item| item.lease() == put.lease)
 }

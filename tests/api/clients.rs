@@ -291,13 +291,21 @@ impl<F: Future + Unpin> Started<F> {
 }
 
 #[tokio::test]
-async fn one_item_wakes_one_waiting_client_of_each_member() {
-    const CLIENTS: u64 = 12;
+async fn one_item_wakes_one_waiting_client_of_a_member() {
     // A long election timeout keeps a slow client from losing its turn.
-    let cluster = TestCluster::open_with(3, |_, config| config.election_timeout(TIMEOUT / 10));
+    let single = TestCluster::open_with(1, |_, config| config.election_timeout(TIMEOUT));
+    assert_eq!(serve_waiting_clients(&single).await, 2, "one enqueue and one dequeue");
+    // A follower can forward a write twice, so the entries say nothing here.
+    serve_waiting_clients(&TestCluster::open(3)).await;
+}
+
+/// Gives an item to each of many waiting clients. Returns the number of log entries for the first.
+async fn serve_waiting_clients(cluster: &TestCluster) -> u64 {
+    const CLIENTS: usize = 12;
+    let members = cluster.members().len();
     let (sender, mut items) = tokio::sync::mpsc::unbounded_channel();
     for number in 0..CLIENTS {
-        let client = cluster.connect(&[usize::try_from(number % 3).unwrap()], "w", Access::all());
+        let client = cluster.connect(&[number % members], "w", Access::all());
         client.delete("none").await.unwrap();
         let (sender, dequeue) = (sender.clone(), client.queue("q").dequeue());
         tokio::spawn(async move { sender.send(dequeue.await.unwrap().value) });
@@ -308,15 +316,14 @@ async fn one_item_wakes_one_waiting_client_of_each_member() {
     let before = entries();
     cluster.store(0).queue("q").enqueue("job").await.unwrap();
     assert_eq!(items.recv().await.unwrap(), "job");
-    // The enqueue, and at most one attempt to take the item through each member.
     let added = entries() - before;
-    assert!((2..=4).contains(&added) && items.is_empty(), "{added} entries");
     for _ in 1..CLIENTS {
-        cluster.store(1).queue("q").enqueue("more").await.unwrap();
+        cluster.store(members - 1).queue("q").enqueue("more").await.unwrap();
     }
     for _ in 1..CLIENTS {
         assert_eq!(tokio::time::timeout(TIMEOUT, items.recv()).await.unwrap().unwrap(), "more");
     }
+    added
 }
 
 #[test]

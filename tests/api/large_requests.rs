@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_executor::block_on;
 use quorate::kv::RangeRead;
-use quorate::{Compare, KeyRange, LeaseId, Op, SortBy, Store};
+use quorate::{Access, Compare, KeyRange, LeaseId, Op, SortBy, Store};
 
-use super::cluster::TestCluster;
+use super::cluster::{TIMEOUT, TestCluster};
 
 /// More keys than one log entry examines.
 const KEYS: usize = 100_000;
@@ -22,7 +22,11 @@ fn jobs() -> KeyRange {
 
 /// Opens a cluster with [`KEYS`] keys of one lease. The values descend.
 fn filled(members: usize) -> (TestCluster, LeaseId) {
-    let cluster = TestCluster::open_with(members, |_, config| config.max_txn_ops(5000));
+    let cluster = TestCluster::open_with(members, |_, config| {
+        // A client leaves a member that takes an election timeout to encode a large response.
+        let config = if members == 1 { config.election_timeout(TIMEOUT) } else { config };
+        config.max_txn_ops(5000)
+    });
     let store = cluster.store(0);
     let lease = store.grant(Duration::from_secs(3600)).wait().unwrap().id;
     for first in (0..KEYS).step_by(5000) {
@@ -75,6 +79,9 @@ fn sel_16_every_large_read_lets_other_tasks_run() {
     store.put("jobs/other", "").wait().unwrap();
     let keys = in_steps(store.time_to_live(lease).keys()).keys;
     assert!(keys.len() == KEYS && keys.is_sorted());
+    let client = cluster.connect(&[0], "worker", Access::all());
+    assert!(client.time_to_live(lease).keys().wait().unwrap().keys == keys);
+    assert_eq!(client.range(jobs()).count_only().wait().unwrap().count, KEYS as u64 + 1);
 }
 
 #[test]
@@ -128,14 +135,17 @@ fn sel_16_leases_are_listed_in_pages() {
     let mut granted: Vec<_> = (0..5000).map(|nth| grant(nth).wait().unwrap().id).collect();
     granted.reverse();
     assert_eq!(store.leases().wait().unwrap().leases, granted);
+    let client = cluster.connect(&[0], "worker", Access::all());
+    assert_eq!(client.leases().wait().unwrap().leases, granted);
 }
 
 #[test]
 fn sel_17_a_lock_refuses_a_name_with_too_many_keys_below_it() {
     let (cluster, _) = filled(1);
-    let store = cluster.store(0);
-    let session = store.session(Duration::from_secs(3600)).wait().unwrap();
-    let error = store.lock("jobs").acquire(&session).wait().unwrap_err();
-    assert!(error.is_too_large() && error.to_string().contains("65536"), "{error}");
-    assert!(store.election("jobs").campaign(&session, "a").wait().unwrap_err().is_too_large());
+    for store in [cluster.store(0), cluster.connect(&[0], "worker", Access::all())] {
+        let session = store.session(Duration::from_secs(3600)).wait().unwrap();
+        let error = store.lock("jobs").acquire(&session).wait().unwrap_err();
+        assert!(error.is_too_large() && error.to_string().contains("65536"), "{error}");
+        assert!(store.election("jobs").campaign(&session, "a").wait().unwrap_err().is_too_large());
+    }
 }

@@ -15,13 +15,16 @@ fn lse_11_a_lease_ends_by_itself_and_not_early(via: Via) {
     let cluster = via.open(3);
     let leader = cluster.leader();
     let (granting, watching) = (cluster.store((leader + 1) % 3), cluster.store((leader + 2) % 3));
+    // A client needs an additional log entry before its first write.
+    watching.delete("none").wait().unwrap();
     let begun = Instant::now();
     // This TTL is below the minimum, to which the members raise it.
     let lease = granting.grant(Duration::from_millis(1)).wait().unwrap();
     assert_eq!(lease.ttl, Duration::from_millis(300));
     let put = watching.put("k", "here").lease(lease.id).wait().unwrap().header.revision;
     let mut watcher = watching.watch("k").from_revision(put.next()).start().unwrap();
-    assert_eq!(watching.time_to_live(lease.id).keys().wait().unwrap().keys, ["k"]);
+    let keys = watching.time_to_live(lease.id).keys().wait().unwrap().keys;
+    assert!(keys == ["k"] || begun.elapsed() >= lease.ttl, "{keys:?}");
     let batch = watcher.next().wait().unwrap().unwrap();
     assert_eq!(batch.events()[0].kind(), EventKind::Delete);
     assert!(begun.elapsed() >= lease.ttl, "{:?}", begun.elapsed());

@@ -100,9 +100,10 @@ impl ClaimMethod {
     fn convert(&self, response: CommandResponse) -> Result<Option<ItemClaim>> {
         let (token, Some(kv)) = take_response(response)? else { return Ok(None) };
         let queue = &self.counted.queue;
+        let TakenItem { item, kv } = TakenItem::new(queue, kv)?;
         let item_key = queue.store.scope().strip_key(&Bytes::copy_from_slice(kv.key()));
         let key = claim_key(&queue.directory, &item_key);
-        Ok(Some(ItemClaim { item: TakenItem::new(queue, kv).item, item_key, key, token }))
+        Ok(Some(ItemClaim { item, item_key, key, token }))
     }
 }
 

@@ -76,7 +76,7 @@ impl<'a> PendingDequeue<'a> {
             result
         });
         match result.await {
-            Ok(kv) => Ok(kv.map(|kv| TakenItem::new(self.queue, kv))),
+            Ok(kv) => kv.map(|kv| TakenItem::new(self.queue, kv)).transpose(),
             // The error concerns this consumer only if an item may be lost.
             Err(error) if self.is_adopted && !error.is_unknown() => Ok(None),
             Err(error) => Err(error),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::QueueItem;
 use super::shared_queue::SharedQueue;
+use crate::api::call::unexpected_response;
 use crate::api::kv::write_error;
 use crate::api::map_missing_lease;
 use crate::error::Result;
@@ -39,11 +40,12 @@ pub(crate) struct TakenItem {
 }
 
 impl TakenItem {
-    pub(super) fn new(queue: &SharedQueue, kv: KeyValue) -> Self {
+    /// Fails if the key is no item of the queue. Only a faulty member sends that to a client.
+    pub(super) fn new(queue: &SharedQueue, kv: KeyValue) -> Result<Self> {
+        let name = ItemName::parse(&queue.full_directory, kv.key());
         let ItemName { priority, revision, index } =
-            ItemName::parse(&queue.full_directory, kv.key())
-                .expect("the state machine takes only items of the requested queue");
-        Self { item: QueueItem { revision, index, priority, value: kv.value_bytes() }, kv }
+            name.ok_or_else(|| unexpected_response().with_unknown_outcome())?;
+        Ok(Self { item: QueueItem { revision, index, priority, value: kv.value_bytes() }, kv })
     }
 }
 

@@ -7,11 +7,14 @@ use std::time::Duration;
 
 use super::pull::{Next, Pull, PullResult, WatchEndState, WatchIter, impl_stream};
 use super::{Listing, Watch, WatchBatch, WatchCompacted, WatchEnd};
-use crate::api::call::StepsLeft;
+use crate::api::call::{StepsLeft, wait_for_timer};
 use crate::api::{Scope, Store};
 use crate::ids::{Revision, WatchId};
 use crate::mvcc::{Event, KeyValue, Query, RangePage};
 use crate::watch_hub::{CursorOutput, EventCursor, WatchCanceller};
+
+/// How long a client waits before it asks an overloaded member for a listing again.
+const RELIST_PAUSE: Duration = Duration::from_millis(100);
 
 /// Delivers every change in a key range exactly once and in order.
 ///
@@ -155,11 +158,16 @@ impl Watcher {
             *self = watcher;
             return Poll::Ready(Ok(listed));
         }
-        let list = || {
+                let list = || {
+            let store = self.store.clone();
             StepsLeft::new(async move {
                 loop {
                     match watch.clone().list().serializable().timeout(Duration::MAX).await {
-                        Err(error) if error.is_compacted() || error.is_timeout() => {}
+                                                Err(error) if error.is_compacted() || error.is_timeout() => {}
+                        Err(error) if error.is_overloaded() => {
+                            wait_for_timer(&store, RELIST_PAUSE).await?;
+                        }
+
                         result => return result,
                     }
                 }

@@ -139,8 +139,12 @@ impl Pull for Observer {
                     let Poll::Ready(listed) = self.watcher.poll_relist(waker) else {
                         return PullResult::Pending;
                     };
-                    let Ok((_, kvs)) = listed else {
-                        return PullResult::End(node_end(self.store()));
+                                        let kvs = match listed {
+                        Ok((_, kvs)) => kvs,
+                        Err(error) if self.store().check_open().is_ok() => {
+                            return PullResult::End(WatchEnd::Failed(error.into()));
+                        }
+                        Err(_) => return PullResult::End(node_end(self.store())),
                     };
                     self.pending.push_back(Observed::Skipped);
                     self.last_observed = None;

@@ -32,7 +32,10 @@ struct FakeClient {
 #[derive(Default)]
 struct FakeClientState {
     waiting: Vec<Submission>,
-    is_overloaded: bool,
+        is_overloaded: bool,
+    /// Whether reads wait too.
+    holds_reads: bool,
+
     /// The timeout of each read so far.
     reads: Vec<Duration>,
     max_txn_ops: Option<usize>,
@@ -78,7 +81,7 @@ impl Backend for FakeClient {
         };
         let mut state = self.state.lock();
         let response = match &**lookup {
-            Lookup::Keys { txn, .. } => {
+                        Lookup::Keys { txn, .. } if !state.holds_reads => {
                 state.reads.push(submission.timeout);
                 let read = LongRead::default().step(txn, self.node.reader()?, usize::MAX);
                 read.map(|response| Response::Keys(response.unwrap()))
@@ -170,6 +173,22 @@ fn a_turn_is_not_granted_to_an_entry_that_is_gone() {
         member.delete(..).wait().unwrap();
         assert!(client.notify_and_poll(&mut second).unwrap().unwrap_err().is_lost());
     }
+}
+
+#[test]
+fn a_repeated_call_that_is_dropped_during_its_read_leaves_the_key_of_the_holder() {
+    let (client, store, member) = connect();
+    let session = open_session(&store);
+    let lock = store.lock("l");
+    lock.acquire_with_lease(session.lease()).wait().unwrap();
+    let held = all_keys(&member);
+    client.state.lock().holds_reads = true;
+    let mut repeated = lock.acquire_with_lease(session.lease());
+    assert!(poll_once(&mut repeated).is_none());
+    assert_eq!(client.waiting(), 1);
+    drop(repeated);
+    client.node.clean_up();
+    assert_eq!(all_keys(&member), held);
 }
 
 #[test]

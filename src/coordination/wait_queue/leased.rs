@@ -66,7 +66,7 @@ struct LeasedEntry {
     create_revision: Revision,
     /// The revision of the write with which this call has entered.
     entered_at: Revision,
-    /// Whether the caller has received the key, or the key is gone.
+    /// Whether a caller may have received the key, or the key is gone.
     is_settled: bool,
 }
 
@@ -119,14 +119,15 @@ impl LeasedEntry {
         });
         let done = tracked?.run(context).await?;
         let entered_at = done.header.revision;
-        let create_revision = match done.branch {
-            Branch::Then(_) => entered_at,
-            Branch::Else((_, own, _)) => {
+                let (create_revision, is_settled) = match done.branch {
+            Branch::Then(_) => (entered_at, false),
+            Branch::Else((_, own, oldest)) => {
                 let own = own.kv.filter(|kv| kv.lease() == lease);
-                own.ok_or_else(|| lost_error(&key))?.create_revision()
+                let own = own.ok_or_else(|| lost_error(&key))?;
+                (own.create_revision(), !waits(&queue.directory, &own, &oldest.kvs))
             }
         };
-        Ok(Self { queue, lease, key, create_revision, entered_at, is_settled: false })
+        Ok(Self { queue, lease, key, create_revision, entered_at, is_settled })
     }
 
     /// Waits until no entry is older. Fails if the key is gone.
@@ -151,6 +152,7 @@ impl LeasedEntry {
                 let header = Header::new(&store, revision);
                 return Ok(LeasedKey { header, key, create_revision });
             };
+                        self.is_settled = false;
             let watch = |range: KeyRange| store.watch(range).from_revision(revision.next()).start();
             let (mut own, mut blocker) = (watch(KeyRange::key(key.clone()))?, watch(blocker)?);
             let is_lost = |event: &Event| !self.matches(event.kv());

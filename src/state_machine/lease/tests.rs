@@ -99,8 +99,7 @@ impl LeaseModel {
         let not_found =
             |id: u64| CommandResponse::Rejected(Rejection::LeaseNotFound(LeaseId::new(id)));
         Some(match step {
-            LeaseTestStep::Grant(id, ttl) if self.position(*id).is_some() => {
-                let _ = ttl;
+            LeaseTestStep::Grant(id, _) if self.position(*id).is_some() => {
                 CommandResponse::Rejected(Rejection::LeaseExists(LeaseId::new(*id)))
             }
             LeaseTestStep::Grant(id, ttl) => {

@@ -187,7 +187,8 @@ impl MachineScriptRunner {
         for (node, window) in self.machine.state.windows.iter() {
             write!(out, "window {node} boot {}, {}", window.boot, format_slots(&window.responses))?;
         }
-        Ok(out + &self.origins()?)
+        out.push_str(&self.origins()?);
+        Ok(out)
     }
 
     fn origins(&self) -> MachineScriptResult {

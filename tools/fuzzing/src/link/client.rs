@@ -96,7 +96,7 @@ impl DeceivedClient {
         match input.byte() % 12 {
             0 => self.settle(),
             1 | 2 if self.calls.len() < MAX_CALLS => {
-                self.calls.push(start_call(&self.store, input))
+                self.calls.push(start_call(&self.store, input));
             }
             1..=3 => {
                 let at = input.below(self.calls.len());

@@ -156,7 +156,7 @@ impl ForgedClient {
         for _ in 0..MAX_ROUNDS {
             match poll_link(&mut self.link) {
                 Poll::Ready(Some(output)) => {
-                    split_frames(output).iter().for_each(|it| self.check(it))
+                    split_frames(output).iter().for_each(|it| self.check(it));
                 }
                 Poll::Ready(None) => return,
                 Poll::Pending => self.member.work(),

@@ -9,10 +9,10 @@ use std::time::Duration;
 use super::LONG_TIMEOUT;
 use super::disk::BlockingDisk;
 use crate::api::Store;
+use crate::backend::{Backend, LocalData, Request, Response, Submission, SubmitMode};
 use crate::entry::{ConfState, SnapshotMetadata};
 use crate::ids::{BootId, ClusterId, Incarnation, Index, Term};
 use crate::node::driver::directory::{create_member, first_state};
-use crate::backend::{Backend, LocalData, Request, Response, Submission, SubmitMode};
 use crate::node::shared::NodeShared;
 use crate::replication::NodeIdentity;
 use crate::replication::members::{MemberPlan, OldFiles};
@@ -141,7 +141,10 @@ impl ManualNode {
 }
 
 /// Submits a read, which does not need the disk.
-pub(super) fn submit_read(shared: &NodeShared, mode: SubmitMode) -> Result<Receiver<Result<Response>>> {
+pub(super) fn submit_read(
+    shared: &NodeShared,
+    mode: SubmitMode,
+) -> Result<Receiver<Result<Response>>> {
     let (submission, response) = Submission::new(Request::Read, LONG_TIMEOUT);
     shared.submit(submission, mode)?;
     Ok(response)

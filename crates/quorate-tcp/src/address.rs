@@ -63,7 +63,7 @@ impl<'a> AddressPart<'a> {
         }
         if tls.is_none() && matches!(scheme, "https" | "unixs") {
             return Err(invalid_data(format!(
-                "{scheme}://{location} needs TLS, and this member has none: give it a certificate"
+                "{scheme}://{location} needs TLS, and this side has none: give it a certificate"
             )));
         }
         Ok(tls.filter(|_| !(allows_plain && self.is_plain())))

@@ -27,7 +27,7 @@ use crate::tls::{PeerCertificate, Tls, wait_for_distrust};
 use crate::transport::PeerListener;
 
 /// The time limit for a new connection to identify its node, and then for a message of the search.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of connections that have not identified their node yet: both lanes, a probe
 /// and an answer from each member of the largest cluster.
 const MAX_HANDSHAKES: usize = 128;
@@ -37,7 +37,7 @@ const MAX_UNLISTED: usize = 64;
 /// The maximum number of identified connections whose message of the search has not arrived yet.
 const MAX_SEARCHES: usize = 64;
 /// The pause after an error of the operating system, such as too many open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How often an open connection in plain text checks that this member still accepts it.
 const PLAIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -464,7 +464,7 @@ impl Incoming {
 }
 
 /// Returns whether the other side has closed the connection without an error.
-fn is_disconnect(error: &io::Error) -> bool {
+pub(crate) fn is_disconnect(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
 }

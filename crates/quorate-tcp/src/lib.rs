@@ -42,6 +42,12 @@
 //!   a connection. With the feature `metrics`, it publishes metrics. The page `docs/metrics.md` of
 //!   the repository lists both.
 //!
+//! # Clients
+//!
+//! A client is a process that uses the store, and neither votes nor holds data. Each member calls
+//! [`serve_clients`] with a second port and a [second authority](ClientPortTls), and the client
+//! calls [`connect`]. A client needs only this crate, which re-exports [`quorate`].
+//!
 //! # How it works
 //!
 //! Each member opens two connections to each other member, one for each lane. A connection carries
@@ -65,6 +71,7 @@
 
 mod address;
 mod address_check;
+mod clients;
 mod codec;
 mod connection_limit;
 mod counters;
@@ -78,6 +85,7 @@ mod metrics_publisher;
 mod outgoing;
 mod queue;
 mod resolver;
+mod runtime;
 mod scoped_task;
 mod search;
 mod socket;
@@ -88,7 +96,11 @@ mod tests;
 mod tls;
 mod transport;
 
-pub use tls::Tls;
+pub use clients::{
+    ClientListener, Connect, connect, connect_without_tls, serve_clients, serve_clients_without_tls,
+};
+pub use quorate;
+pub use tls::{ClientPortTls, Tls};
 pub use transport::TcpTransport;
 
 /// Items for `quorate-etcd`, such as the TLS, name resolution and log limit that its clients need.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use metrics::{Key, Label, Level, Metadata, Recorder};
 use quorate::{ClusterId, Lane};
 
+use crate::clients::ClientPort;
 use crate::counters::{Counters, LaneCounters};
 use crate::endpoint::Endpoint;
 
@@ -40,6 +41,9 @@ const ROUND_TRIP: (&str, &str) =
     ("quorate_tcp_round_trip_seconds", "longest round trip of the urgent lane in each second");
 const REJECTED: (&str, &str) =
     ("quorate_tcp_rejected_connections_total", "incoming connections that were rejected");
+const CLIENTS: (&str, &str) = ("quorate_tcp_client_connections", "connected clients");
+const REJECTED_CLIENTS: (&str, &str) =
+    ("quorate_tcp_rejected_clients_total", "connections of clients that were rejected");
 const EXPIRY: (&str, &str) = (
     "quorate_tcp_certificate_expiry_seconds",
     "time until the first certificate in a file expires; negative after that",
@@ -151,9 +155,62 @@ impl Drop for MetricsPublisher {
     }
 }
 
+/// Publishes the metrics of a port for clients, for the last time when it is dropped.
+pub(crate) struct ClientMetricsPublisher {
+    port: Arc<ClientPort>,
+    /// The last known cluster of the node.
+    cluster: ClusterId,
+}
+
+impl ClientMetricsPublisher {
+    pub(crate) fn new(port: &Arc<ClientPort>) -> Self {
+        Self { port: Arc::clone(port), cluster: port.cluster() }
+    }
+
+    /// Publishes the metrics once a second. If the recorder panics, this ends.
+    pub(crate) async fn run(mut self) {
+        let mut interval = tokio::time::interval(INTERVAL);
+        while self.publish() {
+            interval.tick().await;
+        }
+    }
+
+    /// Returns false if the recorder, which belongs to the application, has panicked.
+    fn publish(&mut self) -> bool {
+        let publish = || {
+            metrics::describe_gauge!(CLIENTS.0, CLIENTS.1);
+            metrics::describe_counter!(REJECTED_CLIENTS.0, REJECTED_CLIENTS.1);
+            let current = self.port.cluster();
+            if current != self.cluster && current.get() != 0 {
+                metrics::gauge!(CLIENTS.0, self.labels()).set(0);
+                self.cluster = current;
+            }
+            let connections = u32::try_from(self.port.connections()).unwrap_or(u32::MAX);
+            metrics::gauge!(CLIENTS.0, self.labels()).set(connections);
+            let rejected = self.port.rejected.swap(0, Ordering::Relaxed);
+            metrics::counter!(REJECTED_CLIENTS.0, self.labels()).increment(rejected);
+        };
+        catch_unwind(AssertUnwindSafe(publish)).is_ok()
+    }
+
+    fn labels(&self) -> Vec<Label> {
+        vec![
+            Label::new("cluster", self.cluster.to_string()),
+            Label::new("member", self.port.member.clone()),
+            Label::new("port", self.port.address.port().to_string()),
+        ]
+    }
+}
+
+impl Drop for ClientMetricsPublisher {
+    fn drop(&mut self) {
+        self.publish();
+    }
+}
+
 #[cfg(test)]
 #[path = "../../../examples/metrics/recorder.rs"]
-mod recorder;
+pub(crate) mod recorder;
 
 #[cfg(test)]
 mod tests {
@@ -224,6 +281,8 @@ mod tests {
             [(CONNECTIONS.0, "gauge", CONNECTIONS.1)].into_iter().chain(counters).chain([
                 (ROUND_TRIP.0, "histogram", ROUND_TRIP.1),
                 (REJECTED.0, "counter", REJECTED.1),
+                (CLIENTS.0, "gauge", CLIENTS.1),
+                (REJECTED_CLIENTS.0, "counter", REJECTED_CLIENTS.1),
                 (EXPIRY.0, "gauge", EXPIRY.1),
             ]);
         let expected: Vec<String> =

@@ -101,11 +101,17 @@ impl HostResolver {
             return Ok(known);
         }
         self.wait_for_lookup().await;
-        let LookupState { addresses, failure, .. } = self.state.borrow().clone();
-        match failure.filter(|_| addresses.is_empty()) {
-            Some(failure) => Err(io::Error::other(format!("resolving {}: {failure}", self.host))),
-            None => Ok(addresses),
+        let addresses = self.state.borrow().addresses.clone();
+        if addresses.is_empty() {
+            return Err(io::Error::other(self.describe_failure()));
         }
+        Ok(addresses)
+    }
+
+    /// Returns why no address is known.
+    pub(crate) fn describe_failure(&self) -> String {
+        let state = self.state.borrow();
+        format!("resolving {}: {}", self.host, state.failure.as_deref().unwrap_or("no response"))
     }
 
     /// Resolves the name. If this fails or is slow, it logs why, and returns the last addresses.

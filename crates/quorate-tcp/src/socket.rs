@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 #[cfg(unix)]
 use tokio::net::{UnixListener, UnixStream};
@@ -44,6 +44,12 @@ impl Socket {
     /// If the runtime shuts down.
     pub async fn readable(&self) -> io::Result<()> {
         with_stream!(self, stream => stream.readable().await)
+    }
+
+    /// Like [`readable`](Self::readable), but returns whether the other side has closed the socket.
+    pub(crate) async fn has_ended(&self) -> bool {
+        let ready = with_stream!(self, stream => stream.ready(Interest::READABLE).await);
+        ready.map_or(true, tokio::io::Ready::is_read_closed)
     }
 }
 

@@ -5,12 +5,10 @@ use std::fmt;
 use std::io;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use quorate::{Inbox, Lane, NodeId, Peer, Transport};
-use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 
 use crate::endpoint::{Endpoint, KnownPeer, OwnIds, PeerTable};
 use crate::incoming::Incoming;
@@ -18,13 +16,12 @@ use crate::incoming::Incoming;
 use crate::metrics_publisher::MetricsPublisher;
 use crate::outgoing::Outgoing;
 use crate::queue::{QueueSender, queue};
+use crate::runtime::ChosenRuntime;
 use crate::scoped_task::ScopedTask;
 use crate::search::{MAX_SEARCH_MESSAGES, SearchSender};
 use crate::socket::SocketListener;
 use crate::tls::Tls;
 
-/// The threads of an own runtime. With two, a lane can deliver while the other one is busy.
-const WORKER_THREADS: usize = 2;
 /// The sizes of the queues to each member. The urgent lane carries only small envelopes. The bulk
 /// lane has room for what a node sends before it waits for replies: 64 MiB by default.
 const URGENT_QUEUE_BYTES: usize = 1 << 20;
@@ -42,9 +39,8 @@ pub struct TcpTransport {
     /// Taken when the node starts the transport.
     listeners: Mutex<Vec<PeerListener>>,
     started: OnceLock<StartedTransport>,
-    runtime: Handle,
-    /// `None` if the transport uses the runtime of the application.
-    own_runtime: Option<Runtime>,
+    /// Dropped last, because the sockets must be closed before the runtime ends.
+    runtime: ChosenRuntime,
 }
 
 struct StartedTransport {
@@ -143,23 +139,8 @@ impl TcpTransport {
         tls: Option<Tls>,
         listen: impl FnOnce() -> io::Result<Vec<PeerListener>>,
     ) -> io::Result<Self> {
-        let (runtime, own_runtime) = match Handle::try_current() {
-            // A runtime with one thread does not run while the application blocks that thread.
-            Ok(current) if current.runtime_flavor() == RuntimeFlavor::MultiThread => {
-                (current, None)
-            }
-            _ => {
-                let runtime = Builder::new_multi_thread()
-                    .worker_threads(WORKER_THREADS)
-                    .thread_name("quorate-tcp")
-                    .enable_all()
-                    .build()?;
-                (runtime.handle().clone(), Some(runtime))
-            }
-        };
-        let _context = runtime.enter();
-        // Without timers, this panics. Otherwise, only the tasks would, and isolate the member.
-        drop(tokio::time::interval(Duration::from_secs(1)));
+        let runtime = ChosenRuntime::new()?;
+        let _context = runtime.handle.enter();
         let listeners = listen()?;
         let first = listeners.first().ok_or_else(|| io::Error::other("there is no listener"))?;
         Ok(Self {
@@ -169,7 +150,6 @@ impl TcpTransport {
             listeners: Mutex::new(listeners),
             started: OnceLock::new(),
             runtime: runtime.clone(),
-            own_runtime,
         })
     }
 
@@ -198,8 +178,8 @@ impl TcpTransport {
         let listens_with_tls = listeners.iter().any(|listener| listener.uses_tls);
         let incoming = Arc::new(Incoming::new(Arc::clone(&endpoint), listens_with_tls));
         let accept = |listener| {
-            let task = Arc::clone(&incoming).accept(listener, self.runtime.clone());
-            ScopedTask::spawn(&self.runtime, task)
+            let task = Arc::clone(&incoming).accept(listener, self.runtime.handle.clone());
+            ScopedTask::spawn(&self.runtime.handle, task)
         };
         #[cfg(feature = "metrics")]
         let metrics = MetricsPublisher::new(Arc::clone(&endpoint)).run();
@@ -210,9 +190,9 @@ impl TcpTransport {
             links: RwLock::default(),
             search_tasks: Mutex::default(),
             _accept: listeners.into_iter().map(accept).collect(),
-            _certificates: monitor.map(|monitor| ScopedTask::spawn(&self.runtime, monitor)),
+            _certificates: monitor.map(|monitor| ScopedTask::spawn(&self.runtime.handle, monitor)),
             #[cfg(feature = "metrics")]
-            _metrics: ScopedTask::spawn(&self.runtime, metrics),
+            _metrics: ScopedTask::spawn(&self.runtime.handle, metrics),
         };
         // The listeners were there, so this is the first call.
         let _ = self.started.set(started);
@@ -233,7 +213,7 @@ impl TcpTransport {
         let tasks = lanes.map(|(lane, queue)| {
             let (endpoint, known) = (Arc::clone(endpoint), Arc::clone(&known));
             let outgoing = Outgoing { endpoint, own, known, lane, queue };
-            ScopedTask::spawn(&self.runtime, outgoing.run())
+            ScopedTask::spawn(&self.runtime.handle, outgoing.run())
         });
         PeerLink { own, known, urgent, bulk, _tasks: tasks }
     }
@@ -286,19 +266,7 @@ impl Transport for TcpTransport {
         tasks.retain(|task| !task.is_finished());
         if tasks.len() < MAX_SEARCH_MESSAGES {
             let send = Arc::clone(&started.search).send(address.to_owned(), message);
-            tasks.push(ScopedTask::spawn(&self.runtime, send));
-        }
-    }
-}
-
-impl Drop for TcpTransport {
-    fn drop(&mut self) {
-        // The sockets must be closed before the runtime ends.
-        drop(self.started.take());
-        self.listeners.lock().clear();
-        if let Some(runtime) = self.own_runtime.take() {
-            // `drop` would panic on a thread of another runtime. All tasks have ended already.
-            runtime.shutdown_background();
+            tasks.push(ScopedTask::spawn(&self.runtime.handle, send));
         }
     }
 }

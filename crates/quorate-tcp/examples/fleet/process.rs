@@ -77,6 +77,14 @@ impl Process {
         self.input.is_none()
     }
 
+    /// Sends a signal, such as `STOP` or `CONT`.
+    #[allow(dead_code, reason = "only the example `remote_workers` uses it")]
+    pub(crate) fn signal(&self, name: &str) {
+        let kill = format!("kill -{name} {}", self.child.id());
+        let status = Command::new("sh").args(["-c", &kill]).status();
+        assert!(status.is_ok_and(|status| status.success()), "`{kill}` has failed");
+    }
+
     /// Waits until the process has ended, and returns its exit status.
     pub(crate) fn wait(mut self) -> ExitStatus {
         self.child.wait().expect("cannot wait for the process")

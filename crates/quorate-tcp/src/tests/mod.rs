@@ -2,6 +2,8 @@
 #![expect(clippy::disallowed_methods, reason = "writes certificates, and measures real time")]
 
 mod addresses;
+mod client_certificates;
+mod clients;
 mod connections;
 mod members;
 mod nodes;
@@ -227,19 +229,24 @@ impl TestMember {
     /// Waits for a log event that contains all these texts, and returns it.
     #[track_caller]
     fn wait_for_event(&self, texts: &[&str]) -> String {
-        let mut others = Vec::new();
-        loop {
-            match self.log.recv_timeout(TIMEOUT) {
-                Ok(event) if texts.iter().all(|text| event.contains(text)) => return event,
-                Ok(event) => others.push(event),
-                Err(_) => panic!("no event contains {texts:?}: {others:#?}"),
-            }
-        }
+        wait_for_event(&self.log, texts)
     }
 
     /// Returns the log events that have arrived and contain `text`, and discards the others.
     fn take_events(&self, text: &str) -> Vec<String> {
         self.log.try_iter().filter(|event| event.contains(text)).collect()
+    }
+}
+
+#[track_caller]
+fn wait_for_event(log: &Receiver<String>, texts: &[&str]) -> String {
+    let mut others = Vec::new();
+    loop {
+        match log.recv_timeout(TIMEOUT) {
+            Ok(event) if texts.iter().all(|text| event.contains(text)) => return event,
+            Ok(event) => others.push(event),
+            Err(_) => panic!("no event contains {texts:?}: {others:#?}"),
+        }
     }
 }
 
@@ -266,9 +273,7 @@ fn tls(authority: &TestAuthority, name: &str) -> Tls {
 }
 
 fn read_tls(authority: &TestAuthority, name: &str) -> Tls {
-    let [certificate, key] =
-        ["pem", "key"].map(|end| authority.dir().join(format!("{name}.{end}")));
-    Tls::from_pem_files(authority.dir().join("ca.pem"), certificate, key).unwrap()
+    authority.read(name, authority)
 }
 
 thread_local! {

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 
 use tokio_rustls::rustls::pki_types::{
-    CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
+    CertificateDer, ServerName, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime,
 };
-use webpki::EndEntityCert;
+use webpki::{EndEntityCert, RawPublicKeyEntity};
 use x509_cert::der::oid::ObjectIdentifier;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::oid::db::rfc5280::{ID_KP_CLIENT_AUTH, ID_KP_SERVER_AUTH};
@@ -111,6 +111,22 @@ pub(super) fn public_key(
     }
     let fields = CertificateFields::parse(certificate)?;
     fields.0.subject_public_key_info().to_der().ok().map(Into::into)
+}
+
+/// Returns whether the key of `issuer` has signed `certificate`.
+pub(super) fn is_signed_by(
+    certificate: &CertificateDer<'_>,
+    issuer: &CertificateDer<'_>,
+    algorithms: &[&dyn SignatureVerificationAlgorithm],
+) -> bool {
+    let check = || {
+        let (certificate, key) = (Certificate::from_der(certificate).ok()?, public_key(issuer)?);
+        let key = RawPublicKeyEntity::try_from(&key).ok()?;
+        let message = certificate.tbs_certificate().to_der().ok()?;
+        let signature = certificate.signature().as_bytes()?;
+        algorithms.iter().find_map(|it| key.verify_signature(*it, &message, signature).ok())
+    };
+    check().is_some()
 }
 
 /// Returns whether a subject alternative name of the certificate matches `name`.

@@ -25,6 +25,11 @@ use super::verifier::HandshakeVerifier;
 use super::{MemberNameCheck, Tls, TlsOptions, names_of};
 use crate::codec::invalid_data;
 
+/// The limit of the library for the name of a client.
+const MAX_NAME_BYTES: usize = 255;
+
+type AcceptResult<S> = Result<(server::TlsStream<S>, Option<PeerCertificate>), (io::Error, S)>;
+
 /// Performs handshakes with the current content of the files. Clones share the files.
 #[derive(Clone)]
 pub struct TlsContext(Arc<CertificateFiles>);
@@ -44,6 +49,32 @@ impl TlsContext {
         Tls(self)
     }
 
+    pub(super) fn options(&self) -> &TlsOptions {
+        &self.0.options
+    }
+
+    /// Fails if the authorities of both contexts overlap, and prevents that from now on.
+    pub(super) fn separate_from(&self, other: &Self) -> io::Result<()> {
+        self.0.separate_from(&other.0).map_err(invalid_data)
+    }
+
+    /// Fails if a client with this context would accept its own certificate as that of a member.
+    pub(crate) fn check_client(&self) -> io::Result<()> {
+        let Credentials { trusted, own, .. } = self.0.current();
+        match trusted.zip(own) {
+            Some((trusted, own)) if own.key.cert.iter().any(|it| trusted.covers(it)) => {
+                Err(invalid_data(format!(
+                    "the certificate of the client in {} is trusted by {}, so its holder can pose \
+                     as a member: sign clients with a separate authority, and let them trust only \
+                     the authority of the members",
+                    own.path.display(),
+                    trusted.path.display()
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Watches the files: ends [`wait_for_distrust`], and reports when the certificates expire.
     pub async fn monitor(self) -> Infallible {
         self.0.monitor().await
@@ -55,12 +86,22 @@ impl TlsContext {
     ///
     /// If the handshake fails. Then this also returns the socket, which should be read to its end:
     /// otherwise, the system resets the connection, and the client misses the alert.
-    pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
-        &self,
-        socket: S,
-    ) -> Result<(server::TlsStream<S>, Option<PeerCertificate>), (io::Error, S)> {
+    pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, socket: S) -> AcceptResult<S> {
+        self.accept_with(self.read_files().await, socket).await
+    }
+
+    /// Reads the files for one handshake.
+    pub(crate) async fn read_files(&self) -> HandshakeFiles {
         let settled = self.0.settled.subscribe();
-        let credentials = self.0.reload().await;
+        HandshakeFiles { settled, credentials: self.0.reload().await }
+    }
+
+    /// Like [`accept`](Self::accept), but waits only for the socket.
+    pub(crate) async fn accept_with<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        HandshakeFiles { settled, credentials }: HandshakeFiles,
+        socket: S,
+    ) -> AcceptResult<S> {
         let verifier = self.verifier(&credentials, None);
         let config = match self.server_config(&credentials, &verifier) {
             Ok(config) => config,
@@ -117,8 +158,7 @@ impl TlsContext {
         accepted: Option<Vec<ServerName<'static>>>,
         socket: S,
     ) -> io::Result<(client::TlsStream<S>, Option<PeerCertificate>)> {
-        let settled = self.0.settled.subscribe();
-        let credentials = self.0.reload().await;
+        let HandshakeFiles { settled, credentials } = self.read_files().await;
         let verifier = self.verifier(&credentials, accepted);
         let connector = TlsConnector::from(Arc::new(self.client_config(&credentials, &verifier)?));
         let stream = connector.connect(requested, socket).await;
@@ -234,15 +274,14 @@ impl TlsContext {
         credentials: &Credentials,
         verifier: &Arc<HandshakeVerifier>,
     ) -> io::Result<ClientConfig> {
-        let builder = ClientConfig::builder_with_provider(Arc::clone(&self.0.provider))
+        let own = credentials.own_as_client.as_deref().or(credentials.own.as_deref());
+        let own = own.ok_or_else(|| io::Error::other("a client needs a key"))?;
+        let mut config = ClientConfig::builder_with_provider(Arc::clone(&self.0.provider))
             .with_protocol_versions(ALL_VERSIONS)
             .map_err(io::Error::other)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::clone(verifier) as _);
-        let mut config = match credentials.own_as_client.as_ref().or(credentials.own.as_ref()) {
-            Some(own) => builder.with_client_cert_resolver(resolver_of(own)),
-            None => builder.with_no_client_auth(),
-        };
+            .with_custom_certificate_verifier(Arc::clone(verifier) as _)
+            .with_client_cert_resolver(resolver_of(own));
         config.alpn_protocols.clone_from(&self.0.options.protocols);
         config.resumption = Resumption::disabled();
         Ok(config)
@@ -253,6 +292,12 @@ impl fmt::Debug for TlsContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.options.fmt(f)
     }
+}
+
+/// The content of the files at the start of a handshake, and their later changes.
+pub(crate) struct HandshakeFiles {
+    settled: watch::Receiver<Option<Arc<TrustedCertificates>>>,
+    credentials: Credentials,
 }
 
 fn resolver_of(own: &OwnCertificate) -> Arc<SingleCertAndKey> {
@@ -274,6 +319,18 @@ impl PeerCertificate {
     /// Returns the common name of the subject.
     pub fn common_name(&self) -> Option<String> {
         CertificateFields::parse(self.chain.first()?)?.common_name()
+    }
+
+    /// Returns the name of a client: its common name, or else its first subject alternative name.
+    pub(crate) fn client_name(&self) -> Result<String, String> {
+        let fields = self.chain.first().and_then(|first| CertificateFields::parse(first));
+        let name = fields.and_then(|it| it.common_name().or_else(|| it.names().into_iter().next()));
+        name.filter(|name| (1..=MAX_NAME_BYTES).contains(&name.len())).ok_or_else(|| {
+            format!(
+                "the certificate of the client needs a common name of 1 to {MAX_NAME_BYTES} bytes: \
+                 {CREATE_CERTIFICATE}"
+            )
+        })
     }
 
     /// Fails with the reason for a rejection unless the certificate identifies `peer`.

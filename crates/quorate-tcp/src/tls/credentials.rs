@@ -14,7 +14,7 @@ use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 use x509_cert::der::Encode;
 
 use super::advice::{CREATE_CERTIFICATE, SUPPORTED_KEYS, explain_rejection, explain_revocation};
-use super::certificate::{CertificateFields, KeyPurpose, ValidityPeriod, public_key};
+use super::certificate::{CertificateFields, KeyPurpose, ValidityPeriod, is_signed_by, public_key};
 use super::revocation::RevokedSerials;
 
 /// The path and the content of a file.
@@ -157,6 +157,30 @@ impl TrustedCertificates {
         let algorithms = self.algorithms;
         first.verify_for_usage(algorithms, anchors, intermediates, time, usage, None, None)?;
         Ok(())
+    }
+
+    /// Fails if a certificate of either file is covered by the other one.
+    pub(super) fn check_separate(&self, other: &Self) -> Result<(), String> {
+        let covers = |a: &Self, b: &Self| b.certificates.iter().any(|it| a.covers(it));
+        if !covers(self, other) && !covers(other, self) {
+            return Ok(());
+        }
+        Err(format!(
+            "{} and {} contain the same authority, or one has signed the other, so a client could \
+             act as a member: create a separate authority for the clients",
+            self.path.display(),
+            other.path.display()
+        ))
+    }
+
+    /// Returns whether the file has the key of a certificate, or the authority that has signed it.
+    ///
+    /// Unlike [`verify`](Self::verify), this works for authorities, and ignores dates and purposes.
+    pub(super) fn covers(&self, certificate: &CertificateDer<'_>) -> bool {
+        let key = public_key(certificate);
+        self.certificates.iter().any(|listed| {
+            public_key(listed) == key || is_signed_by(certificate, listed, self.algorithms)
+        })
     }
 
     /// Fails if a side with these authorities could not even read `own`.

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -21,7 +21,7 @@ use tokio_rustls::rustls::pki_types::UnixTime;
 use super::TlsOptions;
 use super::advice::date;
 use super::certificate::ValidityPeriod;
-use super::credentials::{OwnCertificate, TrustedCertificates};
+use super::credentials::{FileContent, OwnCertificate, TrustedCertificates};
 use super::revocation::RevokedSerials;
 use crate::codec::invalid_data;
 use crate::logging::log_event;
@@ -33,6 +33,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// The earliest warning before a certificate expires.
 const WARNING_SECONDS: u64 = 30 * DAY_SECONDS;
+
+/// Locked while new authorities are compared and adopted, because two files can change together.
+static ADOPTION: Mutex<()> = Mutex::new(());
 
 /// What the files contained when they were last valid.
 #[derive(Clone, Debug, Default)]
@@ -54,6 +57,10 @@ pub(super) struct CertificateFiles {
     started_reads: AtomicU64,
     /// Whether the last wait for the files has timed out.
     is_slow: AtomicBool,
+    /// The files whose authorities must not overlap with these: those of members, or of clients.
+    separate: Mutex<Vec<Weak<Self>>>,
+    /// Locked by the running [`monitor`](Self::monitor), because many clients can share the files.
+    monitoring: tokio::sync::Mutex<()>,
 }
 
 /// The content of each file, or why it cannot be read.
@@ -78,6 +85,8 @@ impl CertificateFiles {
             last_read: Arc::default(),
             started_reads: AtomicU64::new(0),
             is_slow: AtomicBool::new(false),
+            separate: Mutex::default(),
+            monitoring: tokio::sync::Mutex::default(),
         };
         let mut last_read = files.last_read.try_lock().map_err(io::Error::other)?;
         if let Some(error) = files.read(&mut last_read).into_iter().next() {
@@ -86,6 +95,32 @@ impl CertificateFiles {
         drop(last_read);
         files.settled.send_replace(files.current.lock().trusted.clone());
         Ok(files)
+    }
+
+    /// Fails if the authorities of both overlap. Otherwise, both reject such files from now on.
+    pub(super) fn separate_from(self: &Arc<Self>, other: &Arc<Self>) -> Result<(), String> {
+        let _adoption = ADOPTION.lock();
+        if let Some((own, other)) = self.current().trusted.zip(other.current().trusted) {
+            own.check_separate(&other)?;
+        }
+        for (files, other) in [(self, other), (other, self)] {
+            let mut separate = files.separate.lock();
+            separate.retain(|it| it.strong_count() > 0);
+            separate.push(Arc::downgrade(other));
+        }
+        Ok(())
+    }
+
+    fn parse_authorities(&self, file: FileContent<'_>) -> Result<TrustedCertificates, String> {
+        let trusted = TrustedCertificates::parse(file, &self.provider)?;
+        let separate = self.separate.lock().clone();
+        let mut others = separate.iter().filter_map(|it| it.upgrade()?.current().trusted);
+        others.try_for_each(|other| trusted.check_separate(&other)).map(|()| trusted)
+    }
+
+    /// Returns the content of the files at the last read.
+    pub(super) fn current(&self) -> Credentials {
+        self.current.lock().clone()
     }
 
     /// Returns the content of the files at a time after the start of the call, if that is valid.
@@ -116,7 +151,7 @@ impl CertificateFiles {
                 tracing::warn!("reading the certificates takes too long: using the previous ones");
             });
         }
-        self.current.lock().clone()
+        self.current()
     }
 
     /// Reads the files, and adopts the valid ones. Returns the errors if the content has changed.
@@ -137,12 +172,13 @@ impl CertificateFiles {
         if last_read.as_ref() == Some(&contents) {
             return Vec::new();
         }
-        let (mut new, mut errors) = (self.current.lock().clone(), Vec::new());
+        let _adoption = ADOPTION.lock();
+        let (mut new, mut errors) = (self.current(), Vec::new());
         if let Some((path, content)) =
             options.authorities.as_ref().zip(contents.authorities.clone())
             && last_read.as_ref().is_none_or(|last| last.authorities != contents.authorities)
         {
-            match content.and_then(|it| TrustedCertificates::parse((path, &it), &self.provider)) {
+            match content.and_then(|it| self.parse_authorities((path, &it))) {
                 Ok(mut trusted) => {
                     trusted.revoked = new.trusted.and_then(|previous| previous.revoked.clone());
                     new.trusted = Some(Arc::new(trusted));
@@ -183,6 +219,7 @@ impl CertificateFiles {
 
     /// Reads the files once a second, announces new authorities, and reports the times to expiry.
     pub(super) async fn monitor(self: Arc<Self>) -> Infallible {
+        let _monitoring = self.monitoring.lock().await;
         let mut interval = interval(READ_INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut previous, mut warnings) = (None, BTreeMap::new());

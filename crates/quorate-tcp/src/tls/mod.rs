@@ -1,8 +1,9 @@
-//! TLS between members, and for the clients of `quorate-etcd`.
+//! TLS between members, with their clients, and with the clients of `quorate-etcd`.
 //!
 //! | file | content |
 //! |---|---|
 //! | `options.rs` | the files, the allowed names and the cipher suites |
+//! | `client_port.rs` | the certificates of the port for clients |
 //! | `context.rs` | the handshakes, and the certificate of the other side of a connection |
 //! | `files.rs` | reads the files again and again, and warns before a certificate expires |
 //! | `credentials.rs` | parses the files, and decides whether a certificate is trusted |
@@ -13,6 +14,7 @@
 
 mod advice;
 mod certificate;
+mod client_port;
 mod context;
 mod credentials;
 mod files;
@@ -27,6 +29,7 @@ use std::path::PathBuf;
 
 use quorate::Peer;
 
+pub use self::client_port::ClientPortTls;
 pub use self::context::{PeerCertificate, TlsContext, wait_for_distrust};
 pub use self::options::{AllowedNames, MemberNameCheck, TlsOptions};
 use crate::address::hosts;
@@ -65,7 +68,8 @@ use crate::address::hosts;
 /// in the repository lists the limits. Certificates cannot be revoked: if the key of a current
 /// member may have been stolen, replace the authority.
 ///
-/// Clones share the certificates.
+/// A [client](crate::connect) uses this type too, with a certificate of [another
+/// authority](Self::for_clients). Clones share the certificates.
 #[derive(Clone, Debug)]
 pub struct Tls(pub(crate) TlsContext);
 

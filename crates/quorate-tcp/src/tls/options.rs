@@ -17,7 +17,7 @@ pub struct TlsOptions {
     pub revocations: Option<PathBuf>,
     /// The other side must have one of these names. This needs `authorities`.
     pub allowed_names: Option<AllowedNames>,
-    /// The certificate and its key. A server needs them.
+    /// The certificate and its key, which every handshake needs.
     pub identity: Option<(PathBuf, PathBuf)>,
     /// The files that replace `identity` in the handshake of a client.
     pub client_identity: Option<(PathBuf, PathBuf)>,

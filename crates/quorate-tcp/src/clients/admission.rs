@@ -1,0 +1,159 @@
+//! Counts, limits and closes the connections of the clients of one port.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+/// The default limit of the connections: a cluster has at most this number of clients that write.
+const MAX_CONNECTIONS: usize = 4_096;
+/// The default limit for one name, which leaves room for the other names.
+const MAX_CONNECTIONS_PER_NAME: usize = 2_048;
+/// The maximum number of connections whose client is not accepted yet.
+const MAX_HANDSHAKES: usize = 2_048;
+
+/// The connections whose client has a name.
+#[derive(Debug)]
+pub(super) struct ClientAdmission {
+    /// The number of files that the process may open.
+    open_files: usize,
+    table: Mutex<AdmissionTable>,
+}
+
+#[derive(Debug)]
+struct AdmissionTable {
+    max_connections: usize,
+    max_per_name: usize,
+    count: usize,
+    /// The number of connections of each name, which is never 0, and a sender that closes them.
+    names: BTreeMap<String, (usize, watch::Sender<()>)>,
+}
+
+impl ClientAdmission {
+    pub(super) fn new(open_files: usize) -> Self {
+        let table = Mutex::new(AdmissionTable {
+            max_connections: MAX_CONNECTIONS,
+            max_per_name: MAX_CONNECTIONS_PER_NAME,
+            count: 0,
+            names: BTreeMap::new(),
+        });
+        Self { open_files, table }
+    }
+
+    pub(super) fn set_limits(&self, max_connections: usize, max_per_name: usize) {
+        let mut table = self.table.lock();
+        (table.max_connections, table.max_per_name) = (max_connections, max_per_name);
+    }
+
+    /// Counts a connection until the result is dropped. Fails with the reason if there is no room.
+    pub(super) fn admit<'a>(&'a self, name: &'a str) -> Result<AdmittedClient<'a>, String> {
+        let mut table = self.table.lock();
+        let AdmissionTable { max_connections, max_per_name, count, .. } = *table;
+        // With the handshakes, this leaves a quarter for the log, the members and the application.
+        if count >= self.open_files / 2 {
+            return Err(format!(
+                "too many connections of clients: the limit is half of the {} files that the \
+                 process may open: raise `ulimit -n`",
+                self.open_files
+            ));
+        }
+        if count >= max_connections {
+            return Err(format!("too many connections of clients (limit {max_connections})"));
+        }
+        if table.names.get(name).map_or(0, |(count, _)| *count) >= max_per_name {
+            return Err(format!("too many connections of {name:?} (limit {max_per_name})"));
+        }
+        table.count += 1;
+        let (count, closing) = table.names.entry(name.to_owned()).or_default();
+        *count += 1;
+        Ok(AdmittedClient { admission: self, name, closing: closing.subscribe() })
+    }
+
+    /// Ends [`AdmittedClient::closed`] for the current connections of the selected names.
+    pub(super) fn close(&self, mut is_selected: impl FnMut(&str) -> bool) {
+        // The function belongs to the application, so it runs without the lock.
+        let names = self.table.lock().names.clone();
+        for (_, (_, closing)) in names.iter().filter(|(name, _)| is_selected(name)) {
+            closing.send_replace(());
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.table.lock().count
+    }
+
+    pub(super) fn max_handshakes(&self) -> usize {
+        MAX_HANDSHAKES.min(self.open_files / 4)
+    }
+}
+
+/// A connection that counts towards the limits.
+#[derive(Debug)]
+pub(super) struct AdmittedClient<'a> {
+    admission: &'a ClientAdmission,
+    name: &'a str,
+    closing: watch::Receiver<()>,
+}
+
+impl AdmittedClient<'_> {
+    /// Waits until the application closes the connections of this name.
+    pub(super) async fn closed(&mut self) {
+        // The table keeps the sender while this connection counts.
+        let _ = self.closing.changed().await;
+    }
+}
+
+impl Drop for AdmittedClient<'_> {
+    fn drop(&mut self) {
+        let mut table = self.admission.table.lock();
+        table.count -= 1;
+        match table.names.get_mut(self.name) {
+            Some((count, _)) if *count > 1 => *count -= 1,
+            _ => drop(table.names.remove(self.name)),
+        }
+    }
+}
+
+/// Returns the number of files that this process may open.
+pub(super) fn open_file_limit() -> usize {
+    #[cfg(unix)]
+    if let Some(limit) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
+        return usize::try_from(limit).unwrap_or(usize::MAX);
+    }
+    usize::MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn each_limit_applies_until_a_connection_ends() {
+        let admission = ClientAdmission::new(8);
+        admission.set_limits(3, 2);
+        let admit = |name| admission.admit(name);
+        let mut open = vec![admit("a").unwrap(), admit("a").unwrap()];
+        assert!(admit("a").unwrap_err().contains("of \"a\" (limit 2)"));
+        open.push(admit("b").unwrap());
+        assert!(admit("c").unwrap_err().contains("of clients (limit 3)"));
+        admission.set_limits(9, 2);
+        open.push(admit("c").unwrap());
+        assert!(admit("d").unwrap_err().contains("half of the 8 files"));
+        drop(open.remove(0));
+        open.push(admit("a").unwrap());
+        drop(open);
+        assert!(admission.count() == 0 && admission.table.lock().names.is_empty());
+    }
+
+    #[test]
+    fn only_the_current_connections_of_the_selected_names_are_closed() {
+        let admission = ClientAdmission::new(100);
+        let [first, second, other] = ["a", "a", "b"].map(|name| admission.admit(name).unwrap());
+        admission.close(|name| name == "a");
+        let all = [first, second, other, admission.admit("a").unwrap()];
+        let are_closed = all.map(|mut client| client.closed().now_or_never().is_some());
+        assert_eq!(are_closed, [true, true, false, false]);
+    }
+}

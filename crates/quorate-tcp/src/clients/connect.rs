@@ -1,0 +1,256 @@
+//! The side of a client: chooses an address, and connects.
+
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use quorate::client::{Connector, Link};
+use quorate::{Call, Error, ErrorKind, Store};
+use tokio::runtime::{self, Handle};
+
+use super::pump::{PumpEnd, close, pump};
+use crate::address::{AddressPart, parts};
+use crate::dial::{connect_socket, run_step};
+use crate::frames::Connection;
+use crate::resolver::HostResolver;
+use crate::runtime::ChosenRuntime;
+use crate::scoped_task::ScopedTask;
+use crate::socket::SocketTarget;
+use crate::tls::{PeerCertificate, Tls, wait_for_distrust};
+
+/// Connects to a cluster as a client, and returns its [`Store`].
+///
+/// `seeds` are the addresses at which the members [serve clients](crate::serve_clients), each with
+/// a port. One DNS name can stand for all members. The client uses one member at a time, starting
+/// at a random one. If that fails, it resolves the seeds again and continues at the next address.
+///
+/// The authorities of `tls` are those of the **members**, and its certificate is that of the
+/// client. The client accepts every certificate of these authorities, so no certificate has to
+/// contain the name of a seed.
+///
+/// If the calling thread belongs to a multi-threaded tokio runtime, the client uses that runtime,
+/// on the terms of [`TcpTransport::bind`](crate::TcpTransport::bind). All other clients of the
+/// process share a runtime with two threads. Give clients with the same files clones of one `Tls`,
+/// so that they also share the reading of the files.
+///
+/// ```no_run
+/// use quorate_tcp::Tls;
+///
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let tls = Tls::from_pem_files("tls/ca.pem", "tls/worker.pem", "tls/worker.key")?;
+/// let store = quorate_tcp::connect(["store.internal:7001"], tls).await?;
+/// store.put("jobs/state", "running").await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+///
+/// - [`is_config`](Error::is_config) if there is no seed, if a seed has no port, or if the
+///   authorities of `tls` have signed its own certificate. That is either the certificate of a
+///   member, or other clients could pose as members.
+/// - [`is_permission_denied`](Error::is_permission_denied) if a member gives this client no access.
+/// - [`is_timeout`](Error::is_timeout) if no member accepts the connection in time. The message
+///   contains the last reason, such as a rejected certificate.
+/// - [`is_io`](Error::is_io) if the threads cannot be started.
+///
+/// # Panics
+///
+/// If time is not enabled in the runtime of the calling thread.
+pub fn connect(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Tls) -> Connect {
+    Connect(TcpConnector::new(seeds, Some(tls)).map(quorate::client::connect))
+}
+
+/// Connects to a cluster that [serves clients without TLS](crate::serve_clients_without_tls).
+///
+/// Apart from this, it works like [`connect`], and has its errors.
+///
+/// ```no_run
+/// # fn main() -> quorate::Result<()> {
+/// let store = quorate_tcp::connect_without_tls(["127.0.0.1:7001"]).wait()?;
+/// # Ok(())
+/// # }
+/// ```
+pub fn connect_without_tls(seeds: impl IntoIterator<Item: AsRef<str>>) -> Connect {
+    Connect(TcpConnector::new(seeds, None).map(quorate::client::connect))
+}
+
+/// A future that returns the [`Store`] of a client, created by [`connect`].
+///
+/// A program without an async runtime blocks instead:
+///
+/// ```no_run
+/// # fn example(tls: quorate_tcp::Tls) -> quorate::Result<()> {
+/// let limit = std::time::Duration::from_secs(60);
+/// let store = quorate_tcp::connect(["store.internal:7001"], tls).timeout(limit).wait()?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct Connect(quorate::Result<Call<Store>>);
+
+impl Connect {
+    /// Sets the time limit for the first connection. The default is 10 seconds.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self(self.0.map(|call| call.timeout(timeout)))
+    }
+
+    /// Blocks the thread until a member has accepted the client.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`connect`].
+    pub fn wait(self) -> quorate::Result<Store> {
+        self.0?.wait()
+    }
+}
+
+impl Future for Connect {
+    type Output = quorate::Result<Store>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        match &mut self.0 {
+            Ok(call) => Pin::new(call).poll(context),
+            Err(error) => Poll::Ready(Err(Error::new(error.kind(), error.to_string()))),
+        }
+    }
+}
+
+struct TcpConnector {
+    _certificates: Option<ScopedTask>,
+    dialer: Arc<ClientDialer>,
+}
+
+impl TcpConnector {
+    fn new(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Option<Tls>) -> quorate::Result<Self> {
+        let invalid = |error: io::Error| Error::new(ErrorKind::Config, error.to_string());
+        tls.iter().try_for_each(|tls| tls.0.check_client()).map_err(invalid)?;
+        let runtime = ChosenRuntime::shared().map_err(|error| {
+            Error::new(ErrorKind::Io, format!("cannot start the threads of the client: {error}"))
+        })?;
+        let mut resolvers = Vec::new();
+        for seed in seeds {
+            for part in parts(seed.as_ref()) {
+                check_seed(part, tls.as_ref()).map_err(invalid)?;
+                resolvers.push(shared_resolver(part.location, &runtime.handle));
+            }
+        }
+        if resolvers.is_empty() {
+            let text = "the client has no seeds: pass the address of at least one member";
+            return Err(Error::new(ErrorKind::Config, text));
+        }
+        let monitor = tls.clone().map(|tls| async { match tls.0.monitor().await {} });
+        let first = getrandom::u32().unwrap_or_default() as usize;
+        Ok(Self {
+            _certificates: monitor.map(|monitor| ScopedTask::spawn(&runtime.handle, monitor)),
+            dialer: Arc::new(ClientDialer { resolvers, tls, next: first.into(), runtime }),
+        })
+    }
+}
+
+impl Connector for TcpConnector {
+    fn open(&self, link: Link) {
+        // The task ends with its link. It outlives the connector while it writes the last bytes.
+        self.dialer.runtime.handle.spawn(Arc::clone(&self.dialer).run(link));
+    }
+}
+
+fn check_seed(seed: AddressPart<'_>, tls: Option<&Tls>) -> io::Result<()> {
+    seed.select_tls(tls, false)?;
+    if seed.is_usable() {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("the seed {:?} is invalid: use HOST:PORT", seed.location)))
+}
+
+/// Returns the resolver that all clients on a runtime use for `host`.
+///
+/// A lookup takes a thread, and all clients of a member that has failed need one at the same time.
+fn shared_resolver(host: &str, runtime: &Handle) -> Arc<HostResolver> {
+    static RESOLVERS: Mutex<Vec<(runtime::Id, Weak<HostResolver>)>> = Mutex::new(Vec::new());
+    let mut all = RESOLVERS.lock();
+    all.retain(|(_, resolver)| resolver.strong_count() > 0);
+    let own = all.iter().filter(|(id, _)| *id == runtime.id());
+    let found = own.filter_map(|(_, it)| it.upgrade()).find(|it| it.host() == host);
+    found.unwrap_or_else(|| {
+        let resolver = Arc::new(HostResolver::new(host));
+        all.push((runtime.id(), Arc::downgrade(&resolver)));
+        resolver
+    })
+}
+
+/// What all links of a client share.
+struct ClientDialer {
+    /// One for each seed.
+    resolvers: Vec<Arc<HostResolver>>,
+    tls: Option<Tls>,
+    /// Counts the attempts from a random number, and selects the address of each.
+    next: AtomicUsize,
+    runtime: ChosenRuntime,
+}
+
+type MemberConnection = (SocketAddr, Box<dyn Connection>, Option<PeerCertificate>);
+
+impl ClientDialer {
+    /// Connects to the next member, and runs the link until it ends.
+    async fn run(self: Arc<Self>, mut link: Link) {
+        let dialed = tokio::select! {
+            dialed = Box::pin(self.dial()) => dialed,
+            () = poll_fn(|context| link.poll_closed(context)) => return,
+        };
+        let (address, mut connection, certificate) = match dialed {
+            Ok(dialed) => dialed,
+            Err(error) => return link.fail(error),
+        };
+        let end = tokio::select! {
+            end = pump(&mut link, &mut *connection) => end,
+            error = wait_for_distrust(certificate) => Err(error),
+        };
+        match end {
+            Ok(PumpEnd::Finished) => {
+                drop(link);
+                close(&mut *connection).await;
+            }
+            Ok(PumpEnd::Abandoned) => {}
+            Err(error) => {
+                let error = self.tls.iter().fold(error, |error, tls| tls.0.explain(error));
+                link.fail(format_args!("connection to {address}: {error}"));
+            }
+        }
+    }
+
+    async fn dial(&self) -> io::Result<MemberConnection> {
+        let (address, host) = self.choose_address().await?;
+        let socket = connect_socket(address).await?;
+        let Some(Tls(tls)) = &self.tls else { return Ok((address, Box::new(socket), None)) };
+        let (target, handshake) = (SocketTarget::Tcp(address), tls.connect_to_any(host, socket));
+        let (stream, certificate) = run_step("TLS handshake with", &target, handshake).await?;
+        Ok((address, Box::new(stream), certificate))
+    }
+
+    /// Resolves the seeds, and returns the next address and the host of its seed.
+    async fn choose_address(&self) -> io::Result<(SocketAddr, &str)> {
+        let resolved = join_all(self.resolvers.iter().map(|resolver| resolver.resolve())).await;
+        let mut all = Vec::new();
+        for (resolver, resolved) in self.resolvers.iter().zip(resolved) {
+            let host = parts(resolver.host()).next().map_or("", AddressPart::host);
+            all.extend(resolved.addresses.into_iter().map(|address| (address, host)));
+        }
+        // A name server changes the order of its answers.
+        all.sort_unstable();
+        all.dedup_by_key(|(address, _)| *address);
+        let position = self.next.fetch_add(1, Ordering::Relaxed).checked_rem(all.len());
+        position.map(|position| all[position]).ok_or_else(|| {
+            let reasons: Vec<_> = self.resolvers.iter().map(|it| it.describe_failure()).collect();
+            io::Error::other(reasons.join("; "))
+        })
+    }
+}

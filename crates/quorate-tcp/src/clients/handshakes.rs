@@ -1,0 +1,86 @@
+//! Orders the computations of TLS handshakes, and limits their threads.
+//!
+//! All clients of a member that has failed connect at once. Their handshakes must leave threads for
+//! the heartbeats and for the connected clients. Those that have begun must also end first: if all
+//! advanced together, all could miss the time limit of their clients.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::ready;
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+pub(super) struct HandshakeQueue {
+    /// A new handshake holds a permit until its first poll, so that few wait for `threads`.
+    turns: Semaphore,
+    /// A handshake holds a permit during each poll. One that waits for its client delays no other.
+    threads: Semaphore,
+}
+
+impl HandshakeQueue {
+    pub(super) fn new(threads: usize) -> Self {
+        Self { turns: Semaphore::new(threads), threads: Semaphore::new(threads) }
+    }
+
+    /// Waits until the earlier new handshakes have begun.
+    pub(super) async fn wait_for_turn(&self) -> HandshakeTurn<'_> {
+        let permit = self.turns.acquire().await.expect("the semaphore is never closed");
+        HandshakeTurn { permit, threads: &self.threads }
+    }
+}
+
+pub(super) struct HandshakeTurn<'a> {
+    permit: SemaphorePermit<'a>,
+    threads: &'a Semaphore,
+}
+
+impl HandshakeTurn<'_> {
+    pub(super) async fn run<T>(self, handshake: impl Future<Output = T>) -> T {
+        let (threads, mut turn) = (self.threads, Some(self.permit));
+        let (mut handshake, mut thread) = (pin!(handshake), pin!(threads.acquire()));
+        poll_fn(|context| {
+            let _permits = (ready!(thread.as_mut().poll(context)), turn.take());
+            thread.set(threads.acquire());
+            handshake.as_mut().poll(context)
+        })
+        .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use futures_util::FutureExt;
+    use futures_util::future::join_all;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[test]
+    fn a_handshake_that_has_begun_overtakes_the_queue_and_a_stalled_one_holds_nothing() {
+        let (queue, order) = (HandshakeQueue::new(1), RefCell::new(Vec::new()));
+        let run = async |name, input: Option<oneshot::Receiver<()>>| {
+            let handshake = async {
+                if let Some(input) = input {
+                    input.await.unwrap();
+                }
+                order.borrow_mut().push(name);
+            };
+            queue.wait_for_turn().await.run(handshake).await;
+        };
+        let (answer, input) = oneshot::channel();
+        let mut begun = Box::pin(run("begun", Some(input)));
+        assert!((&mut begun).now_or_never().is_none());
+
+        let busy = queue.threads.try_acquire().unwrap();
+        let mut new = join_all(["first", "second", "third"].map(|name| run(name, None)));
+        assert!((&mut new).now_or_never().is_none());
+        answer.send(()).unwrap();
+        assert!((&mut begun).now_or_never().is_none() && order.borrow().is_empty());
+        drop(busy);
+        assert!((&mut new).now_or_never().is_none());
+        assert!(begun.now_or_never().is_some() && new.now_or_never().is_some());
+        assert_eq!(*order.borrow(), ["first", "begun", "second", "third"]);
+    }
+}

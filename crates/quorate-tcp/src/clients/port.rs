@@ -1,0 +1,228 @@
+//! The side of a member: accepts and authenticates the connections of clients.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use quorate::client::{ClientServer, Link};
+use quorate::{Access, ClusterId, Halted, Node, Store};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::admission::{ClientAdmission, open_file_limit};
+use super::handshakes::HandshakeQueue;
+use super::pump::{PumpEnd, close, pump};
+use crate::connection_limit::ConnectionLimit;
+use crate::frames::Connection;
+use crate::incoming::{ACCEPT_PAUSE, HANDSHAKE_TIMEOUT, is_disconnect};
+use crate::logging::{RecentReasons, log_event};
+use crate::scoped_task::ScopedTask;
+use crate::socket::{Socket, SocketListener};
+use crate::tls::{PeerCertificate, TlsContext, wait_for_distrust};
+
+/// The name of every client without TLS.
+const ANONYMOUS: &str = "anonymous";
+
+/// Returns what the client with a name may do, or `None` to refuse it.
+pub(super) type AccessPolicy = Box<dyn Fn(&str) -> Option<Access> + Send + Sync>;
+
+/// What all connections of a client port share.
+pub(crate) struct ClientPort {
+    /// The name of the member.
+    pub(crate) member: String,
+    pub(crate) address: SocketAddr,
+    /// The rejected connections since the metrics were last published.
+    pub(crate) rejected: AtomicU64,
+    pub(super) admission: ClientAdmission,
+    server: ClientServer,
+    store: Store,
+    tls: Option<TlsContext>,
+    access: AccessPolicy,
+    handshakes: HandshakeQueue,
+    logged_rejections: RecentReasons,
+}
+
+/// A connection after its handshake.
+type ClientConnection = (Box<dyn Connection>, Option<PeerCertificate>);
+
+impl ClientPort {
+    pub(super) fn new(
+        node: &Node,
+        runtime: &Handle,
+        address: SocketAddr,
+        tls: Option<TlsContext>,
+        access: AccessPolicy,
+    ) -> Self {
+        Self {
+            member: node.status().name,
+            address,
+            rejected: AtomicU64::new(0),
+            admission: ClientAdmission::new(open_file_limit()),
+            server: node.client_server(),
+            store: node.store(),
+            tls,
+            access,
+            handshakes: HandshakeQueue::new(runtime.metrics().num_workers().div_ceil(2)),
+            logged_rejections: RecentReasons::default(),
+        }
+    }
+
+    /// Accepts connections until the node stops, and serves each in a task of its own.
+    ///
+    /// Dropping the future closes the port and all connections.
+    pub(super) async fn accept(self: Arc<Self>, listener: SocketListener, mut halted: Halted) {
+        let mut tasks: Vec<ScopedTask> = Vec::new();
+        let pending = ConnectionLimit::new(self.admission.max_handshakes());
+        let mut is_failing = false;
+        loop {
+            // A burst of connections waits in the queue of the operating system, so that it does
+            // not displace the handshakes that have begun.
+            drop(self.handshakes.wait_for_turn().await);
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                _ = &mut halted => break,
+            };
+            tasks.retain(|task| !task.is_finished());
+            let was_failing = std::mem::replace(&mut is_failing, accepted.is_err());
+            match accepted {
+                Ok((socket, remote)) => {
+                    let (handshake, replaced) = oneshot::channel();
+                    if let Some(oldest) = pending.add(remote, handshake) {
+                        self.reject(oldest, "too many connections without a known client");
+                    }
+                    let serve = Arc::clone(&self).serve(socket, remote, replaced);
+                    tasks.push(ScopedTask::spawn(&Handle::current(), serve));
+                }
+                Err(error) => {
+                    if !was_failing {
+                        let (cluster, member) = (self.cluster(), &*self.member);
+                        log_event(|| {
+                            tracing::warn!(%cluster, member, %error, "cannot accept connections");
+                        });
+                    }
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+        drop(listener);
+        // The tasks end with their links. Dropping them could deadlock: see `ConnectionLimit`.
+        std::future::pending::<()>().await;
+    }
+
+    /// Serves a connection. It counts as a handshake until its client is accepted.
+    async fn serve(
+        self: Arc<Self>,
+        socket: Socket,
+        remote: SocketAddr,
+        mut replaced: oneshot::Receiver<()>,
+    ) {
+        // With the box, the task does not keep the memory of the handshake.
+        let handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, self.handshake(socket, remote)));
+        let (mut connection, certificate) = match unless_replaced(&mut replaced, handshake).await {
+            Some(Ok(Some(connection))) => connection,
+            Some(Ok(None)) | None => return,
+            Some(Err(_)) => return self.reject(remote, "the TLS handshake has not ended in time"),
+        };
+        let connection = &mut *connection;
+        let name = certificate.as_ref().map_or(Ok(ANONYMOUS.into()), PeerCertificate::client_name);
+        let name = match name {
+            Ok(name) => name,
+            Err(reason) => return self.refuse(connection, remote, &reason, replaced).await,
+        };
+        // This precedes the call of `access`, so no connection misses a later change of its result.
+        let mut admitted = match self.admission.admit(&name) {
+            Ok(admitted) => admitted,
+            // A refusal would be final, but another member may have room.
+            Err(reason) => return self.reject(remote, &reason),
+        };
+        let Some(access) = (self.access)(&name) else {
+            drop(admitted);
+            let reason =
+                format!("the client {name:?} has no access: allow its name on the members");
+            return self.refuse(connection, remote, &reason, replaced).await;
+        };
+        drop(replaced);
+        tokio::select! {
+            biased;
+            () = admitted.closed() => {}
+            error = wait_for_distrust(certificate) => self.reject(remote, &error.to_string()),
+            () = run_link(self.server.accept(&name, access), connection) => {}
+        }
+    }
+
+    async fn handshake(&self, socket: Socket, remote: SocketAddr) -> Option<ClientConnection> {
+        let Some(tls) = &self.tls else { return Some((Box::new(socket), None)) };
+        socket.readable().await.ok()?;
+        let files = tls.read_files().await;
+        let turn = self.handshakes.wait_for_turn().await;
+        // Under overload, the clients at the front of the queue have given up already.
+        if socket.has_ended().await {
+            return None;
+        }
+        match turn.run(tls.accept_with(files, socket)).await {
+            Ok((stream, certificate)) => Some((Box::new(stream), certificate)),
+            Err((error, mut socket)) => {
+                // Port scanners and health checks only connect and disconnect.
+                if !is_disconnect(&error) {
+                    self.reject(remote, &error.to_string());
+                    close(&mut socket).await;
+                }
+                None
+            }
+        }
+    }
+
+    /// Tells a client why it has no access.
+    async fn refuse(
+        &self,
+        connection: &mut dyn Connection,
+        remote: SocketAddr,
+        reason: &str,
+        mut replaced: oneshot::Receiver<()>,
+    ) {
+        self.reject(remote, reason);
+        let refusal =
+            timeout(HANDSHAKE_TIMEOUT, run_link(ClientServer::refuse(reason), connection));
+        unless_replaced(&mut replaced, Box::pin(refusal)).await;
+    }
+
+    /// Counts a rejected connection. Logs each reason once for each machine, within a rate limit.
+    fn reject(&self, remote: SocketAddr, reason: &str) {
+        self.rejected.fetch_add(1, Ordering::Relaxed);
+        if self.logged_rejections.allows_event(&format!("{} {reason}", remote.ip())) {
+            let (cluster, member) = (self.cluster(), &*self.member);
+            log_event(|| tracing::warn!(%cluster, member, %remote, %reason, "rejected a client"));
+        }
+    }
+
+    /// Returns the id of the cluster, or 0 if the node has none or has stopped.
+    pub(crate) fn cluster(&self) -> ClusterId {
+        self.store.header().map_or(ClusterId::new(0), |header| header.cluster)
+    }
+
+    pub(crate) fn connections(&self) -> usize {
+        self.admission.count()
+    }
+}
+
+async fn run_link(mut link: Link, connection: &mut dyn Connection) {
+    match pump(&mut link, connection).await {
+        Ok(PumpEnd::Finished) => {
+            drop(link);
+            close(connection).await;
+        }
+        Ok(PumpEnd::Abandoned) => {}
+        Err(error) => link.fail(error),
+    }
+}
+
+async fn unless_replaced<T>(
+    replaced: &mut oneshot::Receiver<()>,
+    future: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        result = future => Some(result),
+        _ = replaced => None,
+    }
+}

@@ -1,0 +1,150 @@
+//! Moves bytes between a link and its connection, on a client and on a member.
+
+use std::future::poll_fn;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use quorate::client::Link;
+use tokio::io::{AsyncWriteExt, ReadBuf};
+use tokio::time::timeout;
+
+use crate::frames::Connection;
+
+/// The size of the largest TLS record. The buffer is on the stack, so an idle link has none.
+const READ_BYTES: usize = 16 << 10;
+/// How long a side that closes a connection waits for the other side to close it too.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why [`pump`] has ended without an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PumpEnd {
+    /// The link has ended, and all of its output is written. The caller must call [`close`].
+    Finished,
+    /// The library has given up the link while a write was blocked.
+    Abandoned,
+}
+
+/// Runs a link until it ends. Fails if the connection fails, ends or is idle for too long.
+pub(super) async fn pump(link: &mut Link, connection: &mut dyn Connection) -> io::Result<PumpEnd> {
+    let unsent = Bytes::new();
+    let mut pump = LinkPump { link, connection, unsent, is_flushed: true, has_written: false };
+    loop {
+        let limit = pump.link.idle_timeout();
+        let Ok(step) = timeout(limit, poll_fn(|context| pump.poll_step(context))).await else {
+            let reason = format!("the other side has neither sent nor read data for {limit:?}");
+            return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
+        };
+        if let Some(end) = step? {
+            return Ok(end);
+        }
+        if std::mem::take(&mut pump.has_written) {
+            yield_to_callers().await;
+        }
+    }
+}
+
+/// Moves this task to the end of the run queue.
+///
+/// tokio runs a task directly after the task that has woken it, even if it has called `yield_now`.
+/// The request of each caller would therefore get a system call of its own.
+async fn yield_to_callers() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Closes a connection, so that the other side can read all that was written.
+pub(super) async fn close(connection: &mut dyn Connection) {
+    // This fails only if the other side has gone.
+    let _ = timeout(CLOSE_TIMEOUT, async {
+        connection.shutdown().await?;
+        // If there were unread data, the operating system would discard what was sent last.
+        tokio::io::copy(connection, &mut tokio::io::sink()).await
+    })
+    .await;
+}
+
+struct LinkPump<'a> {
+    link: &'a mut Link,
+    connection: &'a mut dyn Connection,
+    /// The rest of the last output of the link.
+    unsent: Bytes,
+    is_flushed: bool,
+    /// Whether the last step has written.
+    has_written: bool,
+}
+
+impl LinkPump<'_> {
+    /// Reads once and writes once. Returns `None` if the link continues, and bytes have moved.
+    fn poll_step(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Option<PumpEnd>>> {
+        let wanted_input = self.link.wants_input();
+        let mut has_moved = wanted_input && self.poll_read(context)?.is_ready();
+        if self.is_flushed {
+            match self.link.poll_output(context) {
+                Poll::Ready(Some(output)) => (self.unsent, self.is_flushed) = (output, false),
+                Poll::Ready(None) => return Poll::Ready(Ok(Some(PumpEnd::Finished))),
+                Poll::Pending => {}
+            }
+        }
+        if !self.is_flushed {
+            if self.poll_write(context)?.is_ready() {
+                (has_moved, self.has_written) = (true, true);
+            } else if self.link.poll_closed(context).is_ready() {
+                return Poll::Ready(Ok(Some(PumpEnd::Abandoned)));
+            }
+        }
+        if has_moved {
+            return Poll::Ready(Ok(None));
+        }
+        if !wanted_input && self.link.wants_input() {
+            // No read has registered the waker.
+            context.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+
+    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut buffer = [MaybeUninit::uninit(); READ_BYTES];
+        let mut buffer = ReadBuf::uninit(&mut buffer);
+        match ready!(Pin::new(&mut *self.connection).poll_read(context, &mut buffer)) {
+            Ok(()) if !buffer.filled().is_empty() => self.link.receive(buffer.filled()),
+            // rustls reports this error if a process ends without closing its connection.
+            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
+                return Poll::Ready(Err(error));
+            }
+            _ => {
+                let reason = "the other side has closed the connection";
+                return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason)));
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Writes a part of the output, and flushes after its last part.
+    fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut connection = Pin::new(&mut *self.connection);
+        let has_unsent = !self.unsent.is_empty();
+        if has_unsent {
+            match ready!(connection.as_mut().poll_write(context, &self.unsent))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.unsent.advance(written),
+            }
+        }
+        if self.unsent.is_empty() {
+            // Even an empty slice keeps its allocation.
+            self.unsent = Bytes::new();
+            self.is_flushed = connection.poll_flush(context)?.is_ready();
+        }
+        if has_unsent || self.is_flushed { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+}

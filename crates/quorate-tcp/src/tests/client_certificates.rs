@@ -1,0 +1,119 @@
+//! Clients and members have separate authorities, and neither can act as the other.
+
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
+use quorate::Access;
+
+use super::clients::{ServingMember, seed, wait_until};
+use super::{TIMEOUT, tls};
+use crate::test_authority::TestAuthority;
+use crate::{Tls, connect};
+
+#[test]
+fn each_port_rejects_the_certificates_of_the_other_one() {
+    let member = ServingMember::start();
+    let listener = member.serve_all();
+    let (port, worker) = ([member.member_address.clone()], member.client_tls("worker"));
+    member.assert_rejected(port, worker, &["WARN rejected a connection", "CN=worker", "that key"]);
+
+    // The file trusts only member `a`, so that the client does not notice its mistake.
+    member.members.issue("b", 2090);
+    let [trusted, certificate, key] =
+        ["a.pem", "b.pem", "b.key"].map(|name| member.members.dir().join(name));
+    let other = Tls::from_pem_files(trusted, certificate, key).unwrap();
+    member.assert_rejected(seed(&listener), other, &["WARN rejected a client", "CN=b", "that key"]);
+}
+
+#[test]
+fn a_client_cannot_pose_as_a_member() {
+    let member = ServingMember::start();
+    member.clients.issue("a", 2090);
+    // The impostor lets the client in, so only the check of the client can fail.
+    let impostor = member.clients.read("a", &member.members);
+    let impostor = impostor.for_clients(member.clients.dir().join("ca.pem")).unwrap();
+    let listener = member.serve(impostor, |_| Some(Access::all()));
+    let worker = member.client_tls("worker");
+    wait_until(|| {
+        let attempt = connect(seed(&listener), worker.clone()).timeout(Duration::from_millis(200));
+        attempt.wait().unwrap_err().to_string().contains("ca.pem has that key")
+    });
+
+    let error = connect(seed(&listener), tls(&member.clients, "trusting")).wait().unwrap_err();
+    assert!(error.is_config() && error.to_string().contains("can pose as a member"), "{error}");
+}
+
+#[test]
+fn overlapping_authorities_are_refused() {
+    let (root, other) = (TestAuthority::new(), TestAuthority::new());
+    let (first, second) = (root.intermediate(), root.intermediate());
+    let combine = |members: &TestAuthority, clients: &TestAuthority| {
+        tls(members, "a").for_clients(clients.dir().join("ca.pem"))
+    };
+    for (members, clients) in [(&root, &root), (&root, &first), (&first, &root)] {
+        let error = combine(members, clients).unwrap_err().to_string();
+        assert!(error.contains("a client could act as a member"), "{error}");
+    }
+    assert!(combine(&root, &other).is_ok() && combine(&first, &second).is_ok());
+
+    let unverified = Tls::without_verification(root.dir().join("a.pem"), root.dir().join("a.key"));
+    assert!(unverified.unwrap().for_clients(other.dir().join("ca.pem")).is_err());
+}
+
+#[test]
+fn neither_file_of_authorities_can_adopt_the_other_one_later() {
+    for is_member_port in [true, false] {
+        let member = ServingMember::start();
+        let listener = member.serve_all();
+        let path = |authority: &TestAuthority| authority.dir().join("ca.pem");
+        let both = [&member.members, &member.clients].map(|it| std::fs::read(path(it)).unwrap());
+        // The client keeps the former file.
+        let trusted = member.clients.dir().join("members.pem");
+        std::fs::write(&trusted, &both[0]).unwrap();
+        let changed = if is_member_port { &member.members } else { &member.clients };
+        let next = changed.dir().join("next.pem");
+        std::fs::write(&next, both.concat()).unwrap();
+        std::fs::rename(next, path(changed)).unwrap();
+        member.wait_for_event(&["WARN cannot load the certificates", "could act as a member"]);
+
+        member.clients.issue("worker", 2090);
+        let [certificate, key] =
+            ["worker.pem", "worker.key"].map(|it| member.clients.dir().join(it));
+        let worker = Tls::from_pem_files(trusted, certificate, key).unwrap();
+        connect(seed(&listener), worker.clone()).timeout(TIMEOUT).wait().unwrap();
+        let port = [member.member_address.clone()];
+        member.assert_rejected(port, worker, &["WARN rejected a connection", "CN=worker"]);
+    }
+}
+
+#[test]
+fn the_name_is_the_common_name_or_else_the_first_alternative_name() {
+    let (member, (sender, names)) = (ServingMember::start(), channel());
+    let listener = member.serve(member.port_tls(), move |name| {
+        sender.send(name.to_owned()).unwrap();
+        None
+    });
+    let long = "x".repeat(256);
+    for (common_name, expected) in
+        [(Some("a b"), Some("a b")), (None, Some("w")), (Some(&long), None)]
+    {
+        member.clients.issue_with("w", common_name, 2090);
+        let tls = member.clients.read("w", &member.members);
+        let error = connect(seed(&listener), tls).timeout(TIMEOUT).wait().unwrap_err();
+        assert!(error.is_permission_denied(), "{error}");
+        assert_eq!(names.try_iter().last().as_deref(), expected);
+    }
+}
+
+#[test]
+fn a_revoked_certificate_loses_its_open_connection() {
+    let member = ServingMember::start();
+    member.clients.revoke(&[]);
+    let tls = member.port_tls().with_revocations(member.clients.dir().join("revoked.crl"));
+    let listener = member.serve(tls.unwrap(), |_| Some(Access::all()));
+    let [_revoked, kept] = ["revoked", "kept"].map(|name| member.connect(&listener, name).unwrap());
+    member.clients.revoke(&["revoked"]);
+    member.wait_for_event(&["WARN rejected a client", "CN=revoked", "is revoked by"]);
+    wait_until(|| listener.connections() == 1);
+    kept.put("key", "value").wait().unwrap();
+}

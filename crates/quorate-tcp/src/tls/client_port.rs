@@ -1,0 +1,79 @@
+//! The certificates of the port for clients.
+
+use std::io;
+use std::path::PathBuf;
+
+use super::{Tls, TlsContext, TlsOptions};
+use crate::codec::invalid_data;
+
+/// The certificates with which a member and its clients authenticate each other.
+///
+/// There are two authorities. The member presents its usual certificate, which a client verifies
+/// with the authority of the members. A client presents a certificate of the authority of the
+/// clients. Neither members nor other clients trust that one, so a client cannot pose as a member.
+///
+/// ```no_run
+/// # fn main() -> std::io::Result<()> {
+/// let tls = quorate_tcp::Tls::from_pem_files("tls/ca.pem", "tls/a.pem", "tls/a.key")?;
+/// let for_clients = tls.for_clients("tls/clients-ca.pem")?.with_revocations("tls/clients.crl")?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct ClientPortTls {
+    pub(crate) context: TlsContext,
+    members: TlsContext,
+}
+
+impl Tls {
+    /// Reads the authorities that sign clients, for [`serve_clients`](crate::serve_clients).
+    ///
+    /// Call this on the `Tls` of the transport, or on a clone. You can replace the file like the
+    /// [others](Self::from_pem_files). From now on, a new file of either kind of authorities is
+    /// ignored with a warning if it would cause the second error below.
+    ///
+    /// # Errors
+    ///
+    /// - If the file cannot be read or is invalid.
+    /// - If a certificate in one of the two files of authorities is also in the other one, or is
+    ///   signed by an authority in the other one. A client could then act as a member.
+    /// - If the members [verify no certificates](Self::without_verification).
+    pub fn for_clients(&self, authorities: impl Into<PathBuf>) -> io::Result<ClientPortTls> {
+        let members = self.0.options();
+        if members.authorities.is_none() {
+            return Err(invalid_data(
+                "the members accept every certificate, also that of a client: use \
+                 `Tls::from_pem_files` for them",
+            ));
+        }
+        let options = TlsOptions {
+            authorities: Some(authorities.into()),
+            identity: members.identity.clone(),
+            cipher_suites: members.cipher_suites.clone(),
+            ..TlsOptions::default()
+        };
+        ClientPortTls::load(self.0.clone(), options)
+    }
+}
+
+impl ClientPortTls {
+    fn load(members: TlsContext, options: TlsOptions) -> io::Result<Self> {
+        let context = TlsContext::load(options)?;
+        context.separate_from(&members)?;
+        Ok(Self { context, members })
+    }
+
+    /// Rejects the certificates whose serial numbers are in the revocation lists of a file.
+    ///
+    /// The file contains lists in the PEM format, or one in the DER format. Their signatures and
+    /// dates are not checked. You can replace the file at any time: an open connection ends within
+    /// three seconds after its certificate is revoked.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read or is invalid, and the errors of [`Tls::for_clients`].
+    pub fn with_revocations(self, path: impl Into<PathBuf>) -> io::Result<Self> {
+        let options = self.context.options().clone();
+        Self::load(self.members, TlsOptions { revocations: Some(path.into()), ..options })
+    }
+}

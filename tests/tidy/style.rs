@@ -12,9 +12,12 @@ const LEFTOVER_MARKERS: &[&str] =
 
 /// The files that may sleep, with the reason. All other code must wait for an event.
 const MAY_SLEEP: &[(&str, &str)] = &[
+    ("tools/load/etcd-client/src/main.rs", "it renews leases, and pauses after a failure"),
     ("tools/load/src/stalls.rs", "it measures how much later than planned a thread wakes up"),
     ("tools/load/src/bench.rs", "it measures idle members, and puts before a compaction"),
     ("tools/load/src/callers.rs", "callers can pause between two operations"),
+    ("tools/load/src/clients/generator.rs", "it measures idle clients"),
+    ("tools/load/src/clients/servers.rs", "it waits for a leader before the measurement"),
     ("tools/load/src/cluster.rs", "it waits for a leader before the measurement"),
     ("tools/load/src/failover.rs", "it waits between two failovers"),
     ("tools/load/src/leases.rs", "it measures idle sessions"),

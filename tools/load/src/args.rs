@@ -13,7 +13,8 @@ Workloads:
   watch-same watch-distinct watch-same-paced watch-distinct-paced watch-idle
   lease lease-expiry idle-sessions mutex failover
   join member-changes (with --members 3) resize (with --members 1)
-  rest (not together with others)";
+  rest (not together with others)
+  with --via clients: put get-lin mutex idle-clients";
 
 /// Measures clusters under load, and prints a line of JSON for each measurement.
 #[derive(Clone, Debug, Parser)]
@@ -89,6 +90,20 @@ pub(crate) struct LoadOptions {
     /// The members that the callers use
     #[arg(long, default_value = "leader")]
     pub(crate) via: MemberChoice,
+    /// The numbers of connections that the callers share. Requires --via clients
+    #[arg(long, value_delimiter = ',', default_value = "3,64")]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
+    pub(crate) connections: Vec<usize>,
+    /// The number of clients in the workload `idle-clients`
+    #[arg(long, default_value_t = 1000)]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
+    pub(crate) idle_clients: usize,
+    /// The program of etcd, against which the workloads also run. Requires --via clients
+    #[arg(long, requires = "etcd_client")]
+    pub(crate) etcd: Option<PathBuf>,
+    /// The program that was built from tools/load/etcd-client
+    #[arg(long, requires = "etcd")]
+    pub(crate) etcd_client: Option<PathBuf>,
     /// The number of log entries between two snapshots [default: the library's default]
     #[arg(long)]
     pub(crate) snapshot_count: Option<u64>,
@@ -120,6 +135,8 @@ pub(crate) enum MemberChoice {
     Leader,
     Follower,
     All,
+    /// All members, through sockets with TLS from another process. Requires the feature tcp
+    Clients,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -155,6 +172,18 @@ impl LoadOptions {
             && (self.via != MemberChoice::Leader || self.workloads.iter().any(needs_followers))
         {
             return Err("--network processes supports only workloads that use the leader");
+        }
+        let has_clients = self.via == MemberChoice::Clients;
+        if has_clients && !cfg!(feature = "tcp") {
+            return Err("--via clients requires --features tcp");
+        }
+        if has_clients
+            && (self.networks != [NetworkKind::Local] || self.callers != CallerKind::Tasks)
+        {
+            return Err("--via clients has its own network and callers");
+        }
+        if !has_clients && self.etcd.is_some() {
+            return Err("--etcd requires --via clients");
         }
         if !self.rest.is_zero() && self.callers != CallerKind::Threads {
             return Err("--rest-ms requires --callers threads");

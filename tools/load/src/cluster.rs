@@ -267,7 +267,7 @@ impl LoadCluster {
         let wanted = |index: usize| match self.options.via {
             MemberChoice::Leader => index == leader,
             MemberChoice::Follower => index != leader,
-            MemberChoice::All => true,
+            MemberChoice::All | MemberChoice::Clients => true,
         };
         let nodes = self.nodes.iter().enumerate();
         let stores: Vec<Store> =
@@ -326,7 +326,7 @@ impl LoadCluster {
     }
 }
 
-fn cluster_dir(options: &LoadOptions) -> PathBuf {
+pub(crate) fn cluster_dir(options: &LoadOptions) -> PathBuf {
     options.dir.join("quorate-load")
 }
 

@@ -60,10 +60,32 @@ pub(crate) fn peak_rss_mb() -> f64 {
     status_mb("VmHWM:")
 }
 
+/// Returns the resident memory of another process in KiB, without mapped files.
+#[cfg(feature = "tcp")]
+pub(crate) fn anonymous_kib(process: u32) -> f64 {
+    status_kib(&process.to_string(), "RssAnon:")
+}
+
+/// Lets this process and its children open as many files as the system allows, as etcd does.
+#[cfg(feature = "tcp")]
+pub(crate) fn raise_open_file_limit() {
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        // After a failure, the clients report that they cannot connect.
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    }
+}
+
 fn status_mb(name: &str) -> f64 {
-    let status = read("/proc/self/status");
+    status_kib("self", name) / 1024.0
+}
+
+fn status_kib(process: &str, name: &str) -> f64 {
+    let status = read(&format!("/proc/{process}/status"));
     let line = status.lines().find(|line| line.starts_with(name)).unwrap_or_default();
-    number(&line.split_whitespace().collect::<Vec<_>>(), 1) / 1024.0
+    number(&line.split_whitespace().collect::<Vec<_>>(), 1)
 }
 
 /// Returns the type of the file system that contains `dir`.

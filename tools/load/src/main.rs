@@ -38,6 +38,7 @@
 //!
 //! With `--network processes`, this process contains the leader and the callers, and each follower
 //! has its own process. The CPU time includes the followers; the memory and the syncs do not.
+//! `--via clients` has its own workloads, which `clients/mod.rs` describes.
 
 #![expect(
     clippy::disallowed_methods,
@@ -51,6 +52,8 @@
 mod args;
 mod bench;
 mod callers;
+#[cfg(feature = "tcp")]
+mod clients;
 mod cluster;
 mod compare_and_set;
 mod disk;
@@ -113,6 +116,14 @@ fn run_with(options: &LoadOptions) -> BoxResult<()> {
             "disk" => disk::measure(options)?,
             #[cfg(feature = "tcp")]
             processes::WORKLOAD => processes::run(options)?,
+            #[cfg(feature = "tcp")]
+            clients::MEMBER_WORKLOAD => clients::run_member(options)?,
+            #[cfg(feature = "tcp")]
+            clients::CLIENT_WORKLOAD => {
+                clients::generator::run::<quorate::Store>().map_err(|error| error as BoxError)?;
+            }
+            #[cfg(feature = "tcp")]
+            _ if options.via == args::MemberChoice::Clients => clients::measure(workload, options)?,
             "rest" => rest::measure(options)?,
             step if step.starts_with("rest-") => rest::run_step(step, options)?,
             _ => {

@@ -27,16 +27,7 @@ impl MemberProcess {
         founders: &[(String, String)],
         tls_dir: &Path,
     ) -> BoxResult<Self> {
-        let mut command = Command::new(std::env::current_exe()?);
-        command
-            .arg(WORKLOAD)
-            .args(["--heartbeat-ms", &options.heartbeat.as_millis().to_string()])
-            .args(["--election-ms", &options.election.as_millis().to_string()])
-            .arg("--dir")
-            .arg(&options.dir);
-        if let Some(count) = options.snapshot_count {
-            command.args(["--snapshot-count", &count.to_string()]);
-        }
+        let mut command = own_command(options, WORKLOAD)?;
         let mut process = Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
         let input = serde_json::to_string(&(name, founders, tls_dir))?;
         writeln!(process.0.stdin.as_mut().ok_or("no input")?, "{input}")?;
@@ -61,6 +52,21 @@ impl Drop for MemberProcess {
         drop(self.0.kill());
         drop(self.0.wait());
     }
+}
+
+/// Returns the command that runs this program with a workload and the settings of the members.
+pub(crate) fn own_command(options: &LoadOptions, workload: &str) -> BoxResult<Command> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command
+        .arg(workload)
+        .args(["--heartbeat-ms", &options.heartbeat.as_millis().to_string()])
+        .args(["--election-ms", &options.election.as_millis().to_string()])
+        .arg("--dir")
+        .arg(&options.dir);
+    if let Some(count) = options.snapshot_count {
+        command.args(["--snapshot-count", &count.to_string()]);
+    }
+    Ok(command)
 }
 
 /// Runs the member that the first line of the input describes, until the input ends.

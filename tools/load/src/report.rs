@@ -124,6 +124,7 @@ impl Meter {
             MemberChoice::Leader => {}
             MemberChoice::Follower => record.set("via", "follower"),
             MemberChoice::All => record.set("via", "all"),
+            MemberChoice::Clients => record.set("via", "clients"),
         }
         record.0.extend(extra_fields.0);
         record.print();

@@ -1,0 +1,282 @@
+//! The process of the clients. The program in `etcd-client/` compiles this file too, so both stores
+//! receive their load from the same code.
+//!
+//! The process reads a line of JSON with its task, and prints a line of JSON with each result.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::histogram::LatencyHistogram;
+
+/// The number of callers that fill the store.
+const FILLERS: u64 = 256;
+/// The TTL of the sessions of the idle clients, and of the clients that use the lock.
+const IDLE_TTL: Duration = Duration::from_secs(10);
+const LOCK_TTL: Duration = Duration::from_secs(60);
+/// The number of idle clients that connect concurrently at the start.
+const CONNECTING_CLIENTS: usize = 50;
+/// How long the idle clients are idle before the memory is measured.
+const IDLE_TIME: Duration = Duration::from_secs(5);
+/// How long a client tries to work again.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause before a failed request is repeated.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+pub(crate) type ClientResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+/// A client of one of the stores. Clones share the connection.
+pub(crate) trait LoadClient: Clone + Send + Sync + 'static {
+    type Tls: Clone + Send + Sync;
+    type Session: Send + Sync;
+    type Watcher: Send;
+
+    /// Reads the authority of the members, the certificate of the client, and its key.
+    fn read_tls(files: [&str; 3]) -> ClientResult<Self::Tls>;
+
+    /// Connects to one of the addresses. If that member fails, the client uses the others.
+    fn connect(
+        addresses: &[String],
+        tls: Self::Tls,
+    ) -> impl Future<Output = ClientResult<Self>> + Send;
+
+    fn put(&self, key: String, value: Vec<u8>) -> impl Future<Output = ClientResult<()>> + Send;
+
+    /// Returns the length of a value, from a linearizable read.
+    fn get(&self, key: String) -> impl Future<Output = ClientResult<Option<usize>>> + Send;
+
+    /// Grants a lease, and renews it in the background.
+    fn session(&self, ttl: Duration) -> impl Future<Output = ClientResult<Self::Session>> + Send;
+
+    /// Returns whether the lease of a session still exists, and the client still relies on it.
+    fn is_alive(&self, session: &Self::Session) -> impl Future<Output = ClientResult<bool>> + Send;
+
+    /// Acquires the one lock, passes its token to `hold`, and releases it.
+    fn with_lock(
+        &self,
+        session: &Self::Session,
+        hold: impl FnOnce(u64) + Send,
+    ) -> impl Future<Output = ClientResult<()>> + Send;
+
+    fn watch(&self, key: String) -> impl Future<Output = ClientResult<Self::Watcher>> + Send;
+
+    /// Waits for an event. If the member fails, the watcher resumes at another one.
+    fn next_event(
+        &self,
+        watcher: &mut Self::Watcher,
+    ) -> impl Future<Output = ClientResult<()>> + Send;
+}
+
+/// The input of the process.
+struct ClientTask<C: LoadClient> {
+    input: Value,
+    addresses: Vec<String>,
+    tls: C::Tls,
+}
+
+/// Runs the task in the first line of the input, and then waits for the end of the input.
+pub(crate) fn run<C: LoadClient>() -> ClientResult<()> {
+    let input: Value = serde_json::from_str(&read_line()?)?;
+    let files: [String; 3] = serde_json::from_value(input["tls"].clone())?;
+    let tls = C::read_tls(files.each_ref().map(String::as_str))?;
+    let addresses = serde_json::from_value(input["addresses"].clone())?;
+    let task = ClientTask::<C> { input, addresses, tls };
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    runtime.worker_threads(2).enable_all().build()?.block_on(async {
+        let result = match task.input["workload"].as_str().unwrap_or_default() {
+            "fill" => task.fill().await?,
+            "put" => task.puts().await?,
+            "get-lin" => task.gets().await?,
+            "mutex" => task.hand_overs().await?,
+            "idle-clients" => task.idle_clients().await?,
+            other => return Err(format!("unknown workload {other}").into()),
+        };
+        println!("{result}");
+        read_line().map(drop)
+    })
+}
+
+impl<C: LoadClient> ClientTask<C> {
+    fn number(&self, name: &str) -> ClientResult<u64> {
+        Ok(self.input[name].as_u64().ok_or_else(|| format!("the task has no {name}"))?)
+    }
+
+    fn value(&self) -> ClientResult<Vec<u8>> {
+        let length = usize::try_from(self.number("value_bytes")?)?;
+        Ok(std::iter::repeat_with(|| fastrand::u8(..)).take(length).collect())
+    }
+
+    /// Returns a client for each caller. The connections go to the members in turn.
+    async fn connect(&self, callers: u64) -> ClientResult<Vec<C>> {
+        let mut clients = Vec::new();
+        for address in self.addresses.iter().cycle().take(self.number("connections")?.try_into()?) {
+            clients.push(C::connect(std::slice::from_ref(address), self.tls.clone()).await?);
+        }
+        Ok(clients.iter().cycle().take(callers.try_into()?).cloned().collect())
+    }
+
+    async fn fill(&self) -> ClientResult<Value> {
+        let (keys, mut fillers) = (self.number("keys")?, JoinSet::<ClientResult<()>>::new());
+        for (first, client) in (0..).zip(self.connect(FILLERS).await?) {
+            let value = self.value()?;
+            fillers.spawn(async move {
+                for at in (0..).map(|turn| first + turn * FILLERS).take_while(|at| *at < keys) {
+                    client.put(key(at), value.clone()).await?;
+                }
+                Ok(())
+            });
+        }
+        fillers.join_all().await.into_iter().collect::<ClientResult<()>>()?;
+        Ok(json!({}))
+    }
+
+    async fn puts(&self) -> ClientResult<Value> {
+        let (keys, value) = (self.number("keys")?, Arc::new(self.value()?));
+        let clients = self.connect(self.number("concurrency")?).await?;
+        self.measure(clients, move |client| {
+            let value = value.to_vec();
+            async move { client.put(key(fastrand::u64(..keys)), value).await }
+        })
+        .await
+    }
+
+    async fn gets(&self) -> ClientResult<Value> {
+        let (keys, length) = (self.number("keys")?, self.value()?.len());
+        let clients = self.connect(self.number("concurrency")?).await?;
+        self.measure(clients, move |client| async move {
+            let found = client.get(key(fastrand::u64(..keys))).await?;
+            if found == Some(length) { Ok(()) } else { Err("wrong response".into()) }
+        })
+        .await
+    }
+
+    async fn hand_overs(&self) -> ClientResult<Value> {
+        let mut holders = Vec::new();
+        for client in self.connect(self.number("concurrency")?).await? {
+            holders.push((client.session(LOCK_TTL).await?, client));
+        }
+        let newest = Arc::new(AtomicU64::new(0));
+        self.measure(holders, move |holder| {
+            let newest = Arc::clone(&newest);
+            async move {
+                let ((session, client), mut is_newer) = (&*holder, false);
+                let hold = |token| is_newer = newest.swap(token, Ordering::Relaxed) < token;
+                client.with_lock(session, hold).await?;
+                if is_newer { Ok(()) } else { Err("the token has not risen".into()) }
+            }
+        })
+        .await
+    }
+
+    /// Repeats an operation in a closed loop for each caller. The first error ends the process.
+    async fn measure<S: Send + Sync + 'static, F: Future<Output = ClientResult<()>> + Send>(
+        &self,
+        callers: Vec<S>,
+        operation: impl Fn(Arc<S>) -> F + Clone + Send + 'static,
+    ) -> ClientResult<Value> {
+        let start = Instant::now() + Duration::from_millis(self.number("warm_ms")?);
+        let span = Duration::from_millis(self.number("span_ms")?);
+        let mut tasks = JoinSet::<ClientResult<_>>::new();
+        // These stay connected, and keep their sessions, until all callers have ended.
+        let callers: Vec<_> = callers.into_iter().map(Arc::new).collect();
+        for caller in &callers {
+            let (caller, operation) = (Arc::clone(caller), operation.clone());
+            tasks.spawn(async move {
+                let mut latencies = LatencyHistogram::new();
+                loop {
+                    let begun = Instant::now();
+                    operation(Arc::clone(&caller)).await?;
+                    match Instant::now() {
+                        ended if ended > start + span => return Ok(latencies),
+                        ended if ended > start => latencies.add(ended - begun),
+                        _ => {}
+                    }
+                }
+            });
+        }
+        let mut all = LatencyHistogram::new();
+        while let Some(latencies) = tasks.join_next().await {
+            all.merge(&latencies??);
+        }
+        Ok(json!({
+            "ops": all.total(),
+            "secs": span.as_secs_f64(),
+            "ops_per_s": all.total() as f64 / span.as_secs_f64(),
+            "p50_us": all.quantile_us(0.5),
+            "p99_us": all.quantile_us(0.99),
+            "max_us": all.max_us(),
+        }))
+    }
+
+    /// Connects idle clients, and prints an empty result. The next line says that the member is
+    /// dead. Each client then puts its key, and works again when it receives the event.
+    async fn idle_clients(&self) -> ClientResult<Value> {
+        let (mut clients, mut connecting) = (Vec::new(), JoinSet::<ClientResult<_>>::new());
+        for number in 0..self.number("connections")? {
+            if connecting.len() == CONNECTING_CLIENTS {
+                clients.extend(connecting.join_next().await.transpose()?.transpose()?);
+            }
+            let (addresses, tls) = (self.addresses.clone(), self.tls.clone());
+            connecting.spawn(async move {
+                let (client, key) = (C::connect(&addresses, tls).await?, format!("idle/{number}"));
+                let session = client.session(IDLE_TTL).await?;
+                let mut watcher = client.watch(key.clone()).await?;
+                client.put(key.clone(), Vec::new()).await?;
+                client.next_event(&mut watcher).await?;
+                let event = tokio::spawn({
+                    let client = client.clone();
+                    async move { client.next_event(&mut watcher).await }
+                });
+                Ok((client, key, session, event))
+            });
+        }
+        for client in connecting.join_all().await {
+            clients.push(client?);
+        }
+        sleep(IDLE_TIME).await;
+        println!("{}", json!({}));
+        read_line()?;
+
+        let (killed_at, mut recoveries) = (Instant::now(), JoinSet::<ClientResult<_>>::new());
+        for (client, key, session, event) in clients {
+            recoveries.spawn(async move {
+                while client.put(key.clone(), Vec::new()).await.is_err() {
+                    sleep(RETRY_PAUSE).await;
+                }
+                event.await??;
+                Ok((killed_at.elapsed(), client, session))
+            });
+        }
+        let recovered = timeout(RECOVERY_TIMEOUT, recoveries.join_all()).await;
+        let recovered = recovered.map_err(|_| "some clients do not work again")?;
+        // A new leader gives each lease its whole TTL again.
+        sleep(IDLE_TTL + IDLE_TIME).await;
+        let (mut times, mut lost) = (LatencyHistogram::new(), 0);
+        for recovery in recovered {
+            let (time, client, session) = recovery?;
+            times.add(time);
+            lost += u64::from(!client.is_alive(&session).await?);
+        }
+        Ok(json!({
+            "median_recovery_s": times.quantile_us(0.5) / 1e6,
+            "recovery_s": times.max_us() / 1e6,
+            "lost_sessions": lost,
+        }))
+    }
+}
+
+/// Returns a key of 32 bytes.
+fn key(at: u64) -> String {
+    format!("bench/{at:026}")
+}
+
+/// Blocks the main thread, which runs no tasks.
+fn read_line() -> ClientResult<String> {
+    let mut line = String::new();
+    std::io::stdin().read_line(&mut line)?;
+    Ok(line)
+}

@@ -1,0 +1,194 @@
+//! `--via clients`: the callers are clients in a process of their own, and each member has one too.
+//!
+//! With `--etcd` and `--etcd-client`, each workload also runs against etcd, directly afterwards.
+//! `compare_clients.py` builds these programs, runs all workloads, and prints a table.
+//!
+//! - `put` and `get-lin`: the callers share `--connections` connections, to all members.
+//! - `mutex`: 16 callers hand one lock over. Each has its own connection.
+//! - `idle-clients`: one member has all clients, each with a session and a watcher. This measures
+//!   the memory of that member, and the time until all clients work again after it is killed.
+
+pub(crate) mod generator;
+mod servers;
+mod store_client;
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Instant;
+
+use serde_json::{Value, json};
+
+use self::servers::ServerCluster;
+pub(crate) use self::servers::{MEMBER_WORKLOAD, run_member};
+use crate::BoxResult;
+use crate::args::LoadOptions;
+use crate::machine::{self, CpuTimes};
+use crate::processes::own_command;
+use crate::report::ResultRecord;
+
+/// The workload name that makes this program run as the process of the clients.
+pub(crate) const CLIENT_WORKLOAD: &str = "client-process";
+
+/// One of the two stores.
+struct ClientBench<'a> {
+    options: &'a LoadOptions,
+    /// The programs of the members and of the clients, or `None` for quorate.
+    etcd: Option<(&'a Path, &'a Path)>,
+}
+
+/// Runs a workload against quorate, and then against etcd.
+pub(crate) fn measure(workload: &str, options: &LoadOptions) -> BoxResult<()> {
+    machine::raise_open_file_limit();
+    let etcd = options.etcd.as_deref().zip(options.etcd_client.as_deref());
+    for etcd in [None].into_iter().chain(etcd.map(Some)) {
+        let bench = ClientBench { options, etcd };
+        match workload {
+            "put" | "get-lin" => {
+                let callers = options.concurrency(&[64]).into_iter();
+                let loads = callers.flat_map(|callers| {
+                    options.connections.iter().map(move |count| (callers, callers.min(*count)))
+                });
+                bench.throughput(workload, loads.collect())?;
+            }
+            "mutex" => bench.throughput(workload, vec![(16, 16)])?,
+            "idle-clients" if options.members < 3 => {
+                return Err("idle-clients requires --members 3 or more".into());
+            }
+            "idle-clients" => (0..options.repeat).try_for_each(|_| {
+                bench.idle_clients("follower").and_then(|()| bench.idle_clients("leader"))
+            })?,
+            _ => return Err(format!("--via clients has no workload {workload}").into()),
+        }
+    }
+    Ok(())
+}
+
+impl ClientBench<'_> {
+    /// Measures a workload for each pair of the numbers of callers and of connections.
+    fn throughput(&self, workload: &str, loads: Vec<(usize, usize)>) -> BoxResult<()> {
+        let mut cluster = ServerCluster::start(self.options, self.etcd.map(|it| it.0))?;
+        cluster.leader()?;
+        (0..self.options.members).try_for_each(|at| cluster.serve(at))?;
+        if workload != "mutex" {
+            self.start_clients(&cluster, "fill", (0, self.options.members))?.receive()?;
+        }
+        for load in loads.into_iter().flat_map(|it| std::iter::repeat_n(it, self.options.repeat)) {
+            let mut clients = self.start_clients(&cluster, workload, load)?;
+            let ids = cluster.members.iter().flatten().chain([&clients]).map(|it| it.child.id());
+            let ids: Vec<_> = ids.collect();
+            let (begun, before) = (Instant::now(), CpuTimes::read(&ids));
+            let result = clients.receive()?;
+            let (seconds, after) = (begun.elapsed().as_secs_f64(), CpuTimes::read(&ids));
+            let mut record = self.record(workload, load, &result);
+            let own = after.process - before.process;
+            record.set("own_cpu", own / seconds);
+            record.set("others_cpu", (after.busy - before.busy - own) / seconds);
+            record.print();
+        }
+        Ok(())
+    }
+
+    /// Connects all clients to the leader or to a follower, and kills it.
+    fn idle_clients(&self, role: &str) -> BoxResult<()> {
+        let (members, count) = (self.options.members, self.options.idle_clients);
+        let mut cluster = ServerCluster::start(self.options, self.etcd.map(|it| it.0))?;
+        let leader = cluster.leader()?;
+        let at = (leader + usize::from(role != "leader")) % members;
+        // A client of etcd starts at its first address, and one of quorate at any open port.
+        cluster.serve(at)?;
+        cluster.client_addresses.rotate_left(at);
+        let id = cluster.member(at)?.child.id();
+        let before = machine::anonymous_kib(id);
+        let mut clients = self.start_clients(&cluster, "idle-clients", (count, count))?;
+        clients.receive()?;
+        let grown = machine::anonymous_kib(id) - before;
+
+        (0..members).filter(|other| *other != at).try_for_each(|other| cluster.serve(other))?;
+        if cluster.leader()? != leader {
+            return Err("the leader has changed while the clients were connecting".into());
+        }
+        cluster.member(at)?.child.kill()?;
+        let result = clients.request(&json!("killed"))?;
+        let mut record = self.record("idle-clients", (count, count), &result);
+        record.set("member", role);
+        record.set("kib_per_client", grown / count as f64);
+        record.print();
+        Ok(())
+    }
+
+    fn start_clients(
+        &self,
+        cluster: &ServerCluster,
+        workload: &str,
+        (callers, connections): (usize, usize),
+    ) -> BoxResult<ChildProcess> {
+        let mut command = match self.etcd {
+            Some((_, program)) => Command::new(program),
+            None => own_command(self.options, CLIENT_WORKLOAD)?,
+        };
+        let mut process = ChildProcess::start(&mut command)?;
+        process.send(&json!({
+            "workload": workload,
+            "addresses": cluster.client_addresses,
+            "tls": cluster.client_files(),
+            "concurrency": callers,
+            "connections": connections,
+            "keys": self.options.keys,
+            "value_bytes": self.options.value_bytes,
+            "warm_ms": u64::try_from(self.options.warm.as_millis())?,
+            "span_ms": u64::try_from(self.options.span.as_millis())?,
+        }))?;
+        Ok(process)
+    }
+
+    fn record(&self, workload: &str, load: (usize, usize), result: &Value) -> ResultRecord {
+        let mut record = ResultRecord::new();
+        record.set("peer", if self.etcd.is_some() { "etcd" } else { "quorate" });
+        record.set("via", "clients");
+        record.set("members", self.options.members);
+        record.set("workload", workload);
+        record.set("concurrency", load.0);
+        record.set("connections", load.1);
+        record.set("disk", machine::file_system(&self.options.dir));
+        result.as_object().into_iter().flatten().for_each(|(a, b)| record.set(a, b.clone()));
+        record
+    }
+}
+
+/// A process that reads and prints lines of JSON. Dropping it kills the process.
+struct ChildProcess {
+    child: Child,
+    output: BufReader<ChildStdout>,
+}
+
+impl ChildProcess {
+    fn start(command: &mut Command) -> BoxResult<Self> {
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut child = child.map_err(|error| format!("{:?}: {error}", command.get_program()))?;
+        let output = BufReader::new(child.stdout.take().ok_or("no output")?);
+        Ok(Self { child, output })
+    }
+
+    fn send(&mut self, line: &Value) -> BoxResult<()> {
+        Ok(writeln!(self.child.stdin.as_mut().ok_or("no input")?, "{line}")?)
+    }
+
+    fn receive(&mut self) -> BoxResult<Value> {
+        let line = (&mut self.output).lines().next().ok_or("a child process has ended")??;
+        Ok(serde_json::from_str(&line)?)
+    }
+
+    fn request(&mut self, line: &Value) -> BoxResult<Value> {
+        self.send(line)?;
+        self.receive()
+    }
+}
+
+impl Drop for ChildProcess {
+    fn drop(&mut self) {
+        // Both calls fail only if the process has ended already.
+        drop(self.child.kill());
+        drop(self.child.wait());
+    }
+}

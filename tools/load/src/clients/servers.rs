@@ -1,0 +1,209 @@
+//! A cluster of either store, with a process for each member, and mutual TLS on all ports.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use quorate::{Access, Node};
+use quorate_tcp::internals::TestAuthority;
+use quorate_tcp::{TcpTransport, Tls};
+use serde_json::{Value, json};
+
+use super::ChildProcess;
+use crate::BoxResult;
+use crate::args::LoadOptions;
+use crate::cluster::{cluster_dir, member_config, with_founders};
+use crate::processes::own_command;
+
+/// The workload name that makes this program run as a member that serves clients.
+pub(crate) const MEMBER_WORKLOAD: &str = "serving-member-process";
+/// The name in the one certificate of all members. etcd needs their address there.
+const HOST: &str = "127.0.0.1";
+/// The time limit for the start of a cluster.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The input of a member of quorate: its name, the founders, its address for clients, and files.
+type ServerInput = (String, Vec<(String, String)>, String, [PathBuf; 4]);
+
+pub(super) struct ServerCluster {
+    /// `None` after the member was killed.
+    pub(super) members: Vec<Option<ChildProcess>>,
+    pub(super) client_addresses: Vec<String>,
+    /// The addresses of the metrics of etcd. Empty for quorate.
+    metrics_addresses: Vec<String>,
+    /// The authorities of the members and of the clients.
+    authorities: [TestAuthority; 2],
+    dir: PathBuf,
+}
+
+impl ServerCluster {
+    /// Starts the members, from the program `etcd` if there is one. They serve no clients yet.
+    pub(super) fn start(options: &LoadOptions, etcd: Option<&Path>) -> BoxResult<Self> {
+        let authorities = [TestAuthority::new(), TestAuthority::new()];
+        authorities[0].issue(HOST, 2090);
+        authorities[1].issue("load", 2090);
+        let [peers, client_addresses, mut metrics_addresses] = free_addresses(options.members)?;
+        metrics_addresses.retain(|_| etcd.is_some());
+        let dir = cluster_dir(options);
+        drop(fs::remove_dir_all(&dir));
+        fs::create_dir_all(&dir)?;
+        let mut cluster =
+            Self { members: Vec::new(), client_addresses, metrics_addresses, authorities, dir };
+        let founders: Vec<_> = (0..).map(|at| format!("m{at}")).zip(peers).collect();
+        for (at, (name, _)) in founders.iter().enumerate() {
+            let member = if let Some(etcd) = etcd {
+                ChildProcess::start(&mut cluster.etcd_command(options, etcd, at, &founders)?)?
+            } else {
+                let mut member = ChildProcess::start(&mut own_command(options, MEMBER_WORKLOAD)?)?;
+                let address = &cluster.client_addresses[at];
+                member.send(&json!((name, &founders, address, cluster.member_files())))?;
+                member
+            };
+            cluster.members.push(Some(member));
+        }
+        Ok(cluster)
+    }
+
+    /// Waits until all members are ready, and returns the position of the leader.
+    pub(super) fn leader(&mut self) -> BoxResult<usize> {
+        let begun = Instant::now();
+        while begun.elapsed() < START_TIMEOUT {
+            let roles: Vec<_> = (0..self.members.len()).map(|at| self.is_leader(at)).collect();
+            let roles = roles.into_iter().collect::<BoxResult<Option<Vec<bool>>>>()?;
+            if let Some(leader) = roles.and_then(|roles| roles.iter().position(|it| *it)) {
+                return Ok(leader);
+            }
+            thread::sleep(Duration::from_millis(100));
+        }
+        Err(format!("no leader within {START_TIMEOUT:?}").into())
+    }
+
+    /// Returns whether a member is the leader, or `None` if it is not ready.
+    fn is_leader(&mut self, at: usize) -> BoxResult<Option<bool>> {
+        let Some(address) = self.metrics_addresses.get(at) else {
+            return Ok(self.member(at)?.request(&json!("role"))?.as_bool());
+        };
+        let is_ready = http_get(address, "/health").is_ok_and(|it| it.contains("\"true\""));
+        let metrics = http_get(address, "/metrics").ok().filter(|_| is_ready);
+        Ok(metrics.map(|text| text.contains("\netcd_server_is_leader 1")))
+    }
+
+    /// Lets a member open its port for clients. That of etcd is always open.
+    pub(super) fn serve(&mut self, at: usize) -> BoxResult<()> {
+        if self.metrics_addresses.is_empty() {
+            self.member(at)?.request(&json!("serve"))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn member(&mut self, at: usize) -> BoxResult<&mut ChildProcess> {
+        Ok(self.members[at].as_mut().ok_or("the member was killed")?)
+    }
+
+    /// Returns the authority of the members, the certificate of the clients, and its key.
+    pub(super) fn client_files(&self) -> [PathBuf; 3] {
+        let [members, clients] = self.authorities.each_ref().map(TestAuthority::dir);
+        [members.join("ca.pem"), clients.join("load.pem"), clients.join("load.key")]
+    }
+
+    /// Returns the authority, the certificate and the key of the members, and that of the clients.
+    fn member_files(&self) -> [PathBuf; 4] {
+        let [members, clients] = self.authorities.each_ref().map(TestAuthority::dir);
+        let [certificate, key] = ["pem", "key"].map(|end| members.join(format!("{HOST}.{end}")));
+        [members.join("ca.pem"), certificate, key, clients.join("ca.pem")]
+    }
+
+    fn etcd_command(
+        &self,
+        options: &LoadOptions,
+        etcd: &Path,
+        at: usize,
+        founders: &[(String, String)],
+    ) -> BoxResult<Command> {
+        let (name, peer) = &founders[at];
+        let [authority, certificate, key, clients] =
+            self.member_files().map(|path| path.display().to_string());
+        let cluster: Vec<_> = founders.iter().map(|(a, b)| format!("{a}=https://{b}")).collect();
+        let client = &self.client_addresses[at];
+        let flags = [
+            format!("name={name}"),
+            format!("data-dir={}", self.dir.join(name).display()),
+            format!("initial-cluster={}", cluster.join(",")),
+            format!("listen-peer-urls=https://{peer}"),
+            format!("initial-advertise-peer-urls=https://{peer}"),
+            format!("listen-client-urls=https://{client}"),
+            format!("advertise-client-urls=https://{client}"),
+            // With HTTP on its own port, gRPC uses its own server, which is faster.
+            format!("listen-client-http-urls=unix://{name}:0"),
+            format!("listen-metrics-urls=http://{}", self.metrics_addresses[at]),
+            format!("peer-trusted-ca-file={authority}"),
+            format!("peer-cert-file={certificate}"),
+            format!("peer-key-file={key}"),
+            format!("trusted-ca-file={clients}"),
+            format!("cert-file={certificate}"),
+            format!("key-file={key}"),
+            format!("heartbeat-interval={}", options.heartbeat.as_millis()),
+            format!("election-timeout={}", options.election.as_millis()),
+            format!("quota-backend-bytes={}", 8_u64 << 30),
+        ];
+        let mut command = Command::new(etcd.canonicalize()?);
+        command.args(flags.map(|flag| format!("--{flag}"))).current_dir(&self.dir);
+        command.args(["--peer-client-cert-auth", "--client-cert-auth", "--log-level=error"]);
+        command.arg("--enable-grpc-gateway=false");
+        command.stderr(File::create(self.dir.join(format!("{name}.log")))?);
+        Ok(command)
+    }
+}
+
+impl Drop for ServerCluster {
+    fn drop(&mut self) {
+        self.members.clear();
+        drop(fs::remove_dir_all(&self.dir));
+    }
+}
+
+/// Runs the member of quorate that the first line of the input describes, until the input ends.
+pub(crate) fn run_member(options: &LoadOptions) -> BoxResult<()> {
+    let mut lines = io::stdin().lines();
+    let (name, founders, client_address, [authority, certificate, key, clients]): ServerInput =
+        serde_json::from_str(&lines.next().ok_or("no input")??)?;
+    let own = founders.iter().find(|(founder, _)| *founder == name);
+    let (_, address) = own.ok_or("the member is not a founder")?;
+    let config = with_founders(member_config(options, &name).address(address), &founders);
+    let tls = Tls::from_pem_files(authority, certificate, key)?;
+    // As in an application, the transport and the port for clients share a runtime.
+    let runtime = tokio::runtime::Runtime::new()?;
+    let _context = runtime.enter();
+    let node = Node::open(config, TcpTransport::bind(address, tls.clone())?).wait()?;
+    let mut listeners = Vec::new();
+    for line in lines {
+        if serde_json::from_str::<Value>(&line?)? == "serve" {
+            let (tls, access) = (tls.for_clients(&clients)?, |_: &str| Some(Access::all()));
+            listeners.push(quorate_tcp::serve_clients(&node, &client_address, tls, access)?);
+        }
+        let is_ready = node.wait_ready(options.election).wait().is_ok();
+        println!("{}", json!(is_ready.then(|| node.status().leader == Some(node.id()))));
+    }
+    Ok(())
+}
+
+/// Returns three lists of different local addresses.
+fn free_addresses(count: usize) -> io::Result<[Vec<String>; 3]> {
+    // Outgoing connections use higher ports, and could take a port before its member binds it.
+    let mut free = (12_000..21_000).filter(|port| TcpListener::bind((HOST, *port)).is_ok());
+    let lists: [Vec<_>; 3] =
+        [(); 3].map(|()| free.by_ref().take(count).map(|port| format!("{HOST}:{port}")).collect());
+    if lists[2].len() == count { Ok(lists) } else { Err(io::Error::other("no free ports")) }
+}
+
+fn http_get(address: &str, path: &str) -> io::Result<String> {
+    let (mut socket, mut response) = (TcpStream::connect(address)?, String::new());
+    socket.set_read_timeout(Some(START_TIMEOUT))?;
+    write!(socket, "GET {path} HTTP/1.0\r\n\r\n")?;
+    socket.read_to_string(&mut response)?;
+    Ok(response)
+}

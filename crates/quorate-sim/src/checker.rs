@@ -1,5 +1,6 @@
 //! The interface between the simulation and its checkers.
 
+use crate::client::SimClient;
 use crate::node::SimNode;
 use quorate::internals::{
     ConfState, Driver, Instant, LogWrite, Mailbox, Member, MemberPlan, Replica,
@@ -40,12 +41,13 @@ impl<'a> MemberEvent<'a> {
     }
 }
 
-/// The clocks of all members at the time of an event.
+/// The clocks of all members and clients at the time of an event.
 #[derive(Clone, Copy)]
 pub(crate) struct Clocks<'a> {
     /// The simulated time in nanoseconds, on which all clocks are based.
     pub(super) true_time: u64,
     pub(super) nodes: &'a [SimNode],
+    pub(super) clients: &'a [SimClient],
 }
 
 impl Clocks<'_> {
@@ -58,9 +60,11 @@ impl Clocks<'_> {
         self.nodes.iter().find(|it| it.id == node).map_or(&[], |it| &it.addresses)
     }
 
-    /// Returns the time of each member's own clock.
+    /// Returns the time of the own clock of each member and client.
     pub(crate) fn all(&self) -> impl Iterator<Item = (NodeId, Instant)> {
-        self.nodes.iter().map(|node| (node.id, node.clock.at(self.true_time)))
+        let clients = self.clients.iter().map(|client| (client.id, client.clock));
+        let all = self.nodes.iter().map(|node| (node.id, node.clock)).chain(clients);
+        all.map(|(id, clock)| (id, clock.at(self.true_time)))
     }
 }
 
@@ -77,6 +81,9 @@ pub(crate) trait Checker: Send {
 
     /// Notes that the disk of this member was deliberately replaced by an empty one or an old copy.
     fn on_disk_replaced(&mut self, _node: NodeId) {}
+
+    /// Notes that a client has crashed or disconnected.
+    fn on_client_ended(&mut self, _client: NodeId) {}
 
     /// Checks that a member that halts as removed or with lost data has given the true reason.
     fn on_retired(&mut self, _node: NodeId, _error: &Error) -> CheckOutcome {

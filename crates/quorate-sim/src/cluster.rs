@@ -2,6 +2,7 @@
 
 mod backup;
 pub(crate) mod builder;
+mod clients;
 mod faults;
 mod members;
 
@@ -231,7 +232,7 @@ impl Cluster {
                 return Ok(true);
             }
             let next = self.shared.world.lock().next_at();
-            let idle = self.shared.tasks.is_idle();
+            let idle = self.shared.is_idle();
             if idle && next.is_none_or(|at| Duration::from_nanos(at) > end) {
                 self.shared.world.lock().advance_to(nanos(end));
                 return Ok(holds(self));
@@ -344,7 +345,7 @@ impl Cluster {
         let world = self.shared.world.lock();
         let is_due = world.next_at().is_some_and(|at| at <= world.now);
         drop(world);
-        (is_due || !self.shared.tasks.is_idle()) && self.shared.step()
+        (is_due || !self.shared.is_idle()) && self.shared.step()
     }
 
     pub(super) fn has_failed(&self) -> bool {

@@ -48,13 +48,22 @@ macro_rules! coverage {
             /// ([`Run::holders`](crate::selftest::run::Run)), and `false` for runs whose clients
             /// read and write.
             pub const fn is_reachable(self, holders: bool) -> bool {
-                let clients = match self {
-                    $($(Self::$path)|+ => ClientKind::$group,)+
-                };
-                match clients {
-                    ClientKind::All => true,
+                match self.kind() {
+                    ClientKind::All | ClientKind::Remote => true,
                     ClientKind::Callers => !holders,
                     ClientKind::HolderWorkload => holders,
+                }
+            }
+
+            /// Returns whether only runs with [`clients`](crate::selftest::run::Run::clients) can
+            /// reach this path.
+            pub const fn needs_clients(self) -> bool {
+                matches!(self.kind(), ClientKind::Remote)
+            }
+
+            const fn kind(self) -> ClientKind {
+                match self {
+                    $($(Self::$path)|+ => ClientKind::$group,)+
                 }
             }
 
@@ -74,6 +83,8 @@ enum ClientKind {
     Callers,
     /// Clients that hold leases.
     HolderWorkload,
+    /// Clients in processes that are no members.
+    Remote,
 }
 
 coverage! {
@@ -167,6 +178,14 @@ coverage! {
         AckTooLate = "a claim is lost before it is acknowledged";
         DequeueUnknown = "the outcome of a dequeue is unknown";
         ParticipantLost = "a participant without a session leaves a double barrier";
+    }
+    Remote {
+        ConnectionFull = "the buffer of a connection is full";
+        StampRepeated = "a repeated write of a client is not applied again";
+        StampSuperseded = "an abandoned write of a client is not applied";
+        OriginEvicted = "a client writes with an evicted origin";
+        IntruderRefused = "a forged request of a client is refused";
+        ReaderStalled = "a member stops reading from a client that does not read";
     }
 }
 

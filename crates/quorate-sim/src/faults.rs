@@ -54,12 +54,22 @@ pub enum Fault {
     /// Members may then refuse to open, but must keep all other guarantees.
     BitRotAnywhere,
     /// A member's clock jumps ahead by the duration of the fault, or almost stops for that long.
+    ///
+    /// The clock of a client can jump ahead too.
     ClockJump,
+    /// A [client](crate::Cluster::connect) is killed, and is not restarted.
+    ClientCrash,
+    /// A client is paused, and does not notice the pause.
+    ClientPause,
+    /// The connection of a client breaks. Either end may fail to notice that.
+    ConnectionReset,
+    /// Nothing arrives on the connection of a client until the fault ends.
+    BlackHole,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 19] = [
         Self::Partition,
         Self::OneWay,
         Self::SlowLink,
@@ -75,7 +85,19 @@ impl Fault {
         Self::BitRot,
         Self::BitRotAnywhere,
         Self::ClockJump,
+        Self::ClientCrash,
+        Self::ClientPause,
+        Self::ConnectionReset,
+        Self::BlackHole,
     ];
+
+    /// Returns whether the fault affects only clients. No [`Profile`] contains such a fault.
+    pub const fn needs_clients(self) -> bool {
+        matches!(
+            self,
+            Self::ClientCrash | Self::ClientPause | Self::ConnectionReset | Self::BlackHole
+        )
+    }
 
     /// Returns whether the fault can end a process.
     pub(crate) const fn ends_processes(self) -> bool {
@@ -110,6 +132,10 @@ impl Fault {
             Self::BitRot => "bit rot",
             Self::BitRotAnywhere => "bit rot anywhere",
             Self::ClockJump => "clock jump",
+            Self::ClientCrash => "client crash",
+            Self::ClientPause => "client pause",
+            Self::ConnectionReset => "connection reset",
+            Self::BlackHole => "black hole",
         }
     }
 }
@@ -206,7 +232,7 @@ impl Faults {
         self
     }
 
-    /// Sets the maximum drift of each member's clock in parts per million, up to 900,000.
+    /// Sets the maximum drift of each clock in parts per million, up to 900,000.
     pub fn clock_rate(mut self, per_million: u32) -> Self {
         self.clock_rate = per_million.min(900_000);
         self

@@ -39,7 +39,7 @@ pub struct History {
 #[derive(Clone, Debug)]
 pub struct RecordedCall {
     pub client: u32,
-    /// The member that received the call.
+    /// The member that received the call, or the client process that did.
     pub member: NodeId,
     pub op: Operation,
     /// The state of the cluster when the call began.

@@ -15,6 +15,7 @@
 //! rates that [`Faults`] specifies.
 //! Replicas can also [found](Cluster::found) the cluster, [join](Cluster::join) or
 //! [leave](Cluster::leave) it, [move](Cluster::move_to) and [lose their disks](Cluster::wipe).
+//! A program that is no member [connects](Cluster::connect) as a client.
 //!
 //! ```
 //! use quorate_sim::{Builder, Fault, Faults, Seed};
@@ -84,6 +85,7 @@
 //!     cluster             the handle to a cluster, and its builder
 //!     clock               the time for the tasks of a user
 //!   the simulation
+//!     transport           the threads of clients, and what carries their links
 //!     simulation          runs the world and the tasks in turn
 //!     world               the machines and the queue of events; injects faults
 //!   the observers
@@ -93,6 +95,7 @@
 //!     history             the calls of clients and their results
 //!   the simulated parts
 //!     node, backend       a member on its machine, and its interface to handles
+//!     client              the process of a client, and its connections
 //!     trace, failure      the event log, and the report of a violation
 //!     network, disk, local_clock, tasks, faults, rng
 //! ```
@@ -118,6 +121,7 @@ mod backend;
 )]
 pub mod check;
 mod checker;
+mod client;
 mod clock;
 mod cluster;
 mod control;
@@ -146,6 +150,7 @@ pub mod selftest;
 mod simulation;
 mod tasks;
 mod trace;
+mod transport;
 mod world;
 
 use quorate::internals::disk;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use crate::faults::Faults;
 use crate::rng::SimRng;
@@ -100,6 +100,12 @@ impl Network {
         Delivery::Once(first)
     }
 
+    /// Returns the delay of bytes on the connection of a client. Lost bytes are sent again.
+    pub(super) fn draw_stream_delay(&mut self) -> Duration {
+        let slow = if self.rng.chance(self.loss) { self.delay.end * 3 } else { Duration::ZERO };
+        self.draw_delay(Link { slow, ..Link::default() })
+    }
+
     fn draw_delay(&mut self, link: Link) -> Duration {
         let mut delay = self.rng.duration(self.delay.start, self.delay.end) + link.slow;
         if self.rng.chance(self.stragglers) {
@@ -168,6 +174,14 @@ pub(super) fn named_ends(envelope: &[u8]) -> [NodeId; 2] {
 /// Returns the id of the sender's cluster from the header of an envelope.
 pub(super) fn named_cluster(envelope: &[u8]) -> ClusterId {
     ClusterId::new(number_at(envelope, CLUSTER_OFFSET))
+}
+
+/// Returns the frames in the output of a link, without their lengths.
+pub(super) fn split_frames(mut output: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || {
+        let len = output.try_get_u32_le().ok()?;
+        Some(output.split_to(len as usize))
+    })
 }
 
 fn number_at(envelope: &[u8], offset: usize) -> u64 {

@@ -8,6 +8,7 @@ use crate::backend::SimBackend;
 use crate::disk::MemoryDisk;
 use crate::local_clock::LocalClock;
 use bytes::Bytes;
+use quorate::client::ClientServer;
 use quorate::internals::{
     DirLock, Driver, LogStorage, LogWrite, MAX_SNAPSHOT_JOBS, MemberPlan, Output, Replica,
     Settings, SnapshotWorker, stuck_worker_error,
@@ -76,6 +77,8 @@ pub(super) enum ProcessState {
 /// The running process of a member.
 pub(super) struct RunningProcess {
     pub(super) api: Arc<SimBackend>,
+    /// Serves the clients, after the first one has connected.
+    pub(super) server: Option<ClientServer>,
     pub(super) driver: Driver,
     pub(super) log: LogStorage,
     pub(super) worker: SnapshotWorker,

@@ -20,13 +20,25 @@ use quorate::internals::Instant;
 pub(super) struct Simulation {
     pub(super) world: Mutex<World>,
     pub(super) tasks: Tasks,
+    /// The tasks of `transport.rs`. Users do not see them, and they outlive the other tasks.
+    pub(super) background: Tasks,
     /// Whether the simulation is running, which means that the caller is a simulated task.
     running: AtomicBool,
 }
 
 impl Simulation {
     pub(super) fn new(world: World) -> Self {
-        Self { world: Mutex::new(world), tasks: Tasks::default(), running: AtomicBool::new(false) }
+        let (tasks, background, running) = Default::default();
+        Self { world: Mutex::new(world), tasks, background, running }
+    }
+
+    /// Returns whether no task waits to be polled.
+    pub(super) fn is_idle(&self) -> bool {
+        self.tasks.is_idle() && self.background.is_idle()
+    }
+
+    fn poll_task(&self) -> bool {
+        self.tasks.poll_one() || self.background.poll_one()
     }
 
     /// Polls a task, or processes the next event.
@@ -37,7 +49,7 @@ impl Simulation {
             if self.world.lock().has_failed() {
                 return false;
             }
-            self.tasks.poll_one() || self.world.lock().step()
+            self.poll_task() || self.world.lock().step()
         })
     }
 
@@ -46,7 +58,7 @@ impl Simulation {
     pub(super) fn run_until(&self, end: u64) -> bool {
         self.run_unless_nested(|| {
             loop {
-                while self.tasks.poll_one() {}
+                while self.poll_task() {}
                 let mut world = self.world.lock();
                 loop {
                     if world.has_failed() {
@@ -57,7 +69,7 @@ impl Simulation {
                         return true;
                     }
                     world.step();
-                    if !self.tasks.is_idle() {
+                    if !self.is_idle() {
                         break;
                     }
                 }

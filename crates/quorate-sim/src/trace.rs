@@ -6,9 +6,11 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::faults::Fault;
-use crate::network::{named_cluster, named_ends};
+use crate::network::{named_cluster, named_ends, split_frames};
 use crate::rng::FNV_BASIS;
-use quorate::internals::{Answer, Envelope, EnvelopeAddress, Probe, SearchMessage};
+use quorate::internals::{
+    Answer, ClientFrame, Envelope, EnvelopeAddress, MemberFrame, Probe, SearchMessage,
+};
 
 /// The number of recent events that are kept for the report of a failure.
 const MAX_RECENT_EVENTS: usize = 256;
@@ -39,6 +41,13 @@ pub(super) enum TraceEvent {
         to: usize,
         message: Box<SearchMessage>,
         arrives: Option<u64>,
+    },
+    /// A client or its member has produced frames.
+    Streamed {
+        client: String,
+        member: usize,
+        is_from_client: bool,
+        frames: Bytes,
     },
     Iterated {
         node: usize,
@@ -236,12 +245,24 @@ impl Trace {
             TraceEvent::FaultEnded { fault, message } => {
                 [11, *fault as u64, bytes(message.as_bytes()), 0]
             }
+            TraceEvent::Streamed { client, member, frames, .. } => {
+                [15, pack_positions(*member, 0), bytes(client.as_bytes()), bytes(frames)]
+            }
             TraceEvent::Note { text } => [12, bytes(text.as_bytes()), 0, 0],
         };
         for value in values {
             self.add_to_hash(value);
         }
     }
+}
+
+fn describe_frame(frame: Bytes, is_from_client: bool) -> String {
+    let text = if is_from_client {
+        ClientFrame::decode(frame).map(|frame| format!("{frame:?}"))
+    } else {
+        MemberFrame::decode(frame).map(|it| format!("{:?} at {}", it.message, it.revision))
+    };
+    text.unwrap_or_else(|error| error.to_string())
 }
 
 fn pack_positions(from: usize, to: usize) -> u64 {
@@ -295,6 +316,12 @@ impl fmt::Display for TraceLine<'_> {
             TraceEvent::Arrived { from, to, envelope } => {
                 let text = self.names.envelope(*to, envelope);
                 write!(f, "{} ← {} {text}", self.names.name(*to), self.names.name(*from))
+            }
+            TraceEvent::Streamed { client, member, is_from_client, frames } => {
+                let arrow = if *is_from_client { "⇒" } else { "⇐" };
+                write!(f, "{client} {arrow} {}", self.names.name(*member))?;
+                split_frames(frames.clone())
+                    .try_for_each(|it| write!(f, " {:.400}", describe_frame(it, *is_from_client)))
             }
             TraceEvent::Searched { from, to, message, arrives } => {
                 let text = describe_search(message);

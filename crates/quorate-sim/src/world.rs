@@ -1,5 +1,6 @@
 //! The state of a simulation: members, network, disks, and a queue of future events.
 
+mod clients;
 mod fault_injection;
 mod jobs;
 pub(crate) mod machines;
@@ -8,7 +9,7 @@ mod routing;
 pub(crate) mod stranger;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use self::fault_injection::ActiveFault;
 use self::machines::{Configure, MAX_MACHINES, running_members};
 use crate::backend::{Runtime, Wakeups};
 use crate::checker::{Checker, Clocks, MemberEvent};
+use crate::client::{SimClient, SimConnection};
 use crate::coverage::Coverage;
 use crate::failure::Failure;
 use crate::faults::{Fault, Faults};
@@ -28,7 +30,7 @@ use crate::rng::{Seed, SimRng};
 
 use self::stranger::Stranger;
 use crate::trace::{Trace, TraceEvent};
-use quorate::internals::{Contact, Instant, MAX_CHANGES, ReadStep, SearchMessage, nanos};
+use quorate::internals::{Contact, Instant, MachineLimits, ReadStep, SearchMessage, nanos};
 use quorate::{Error, NodeId};
 
 /// The number of event loop iterations between two checks of a driver and its mailbox.
@@ -132,6 +134,10 @@ pub(super) struct World {
     iterations: u32,
     queue: BinaryHeap<Reverse<QueuedEvent>>,
     pub(super) nodes: Vec<SimNode>,
+    pub(super) clients: Vec<SimClient>,
+    /// The connections of clients of which at least one end is open, by their numbers.
+    connections: BTreeMap<u64, SimConnection>,
+    last_connection: u64,
     /// The change that the test makes to the configuration of every new machine.
     pub(super) configure: Configure,
     /// Whether the first machines have a backup, from which the cluster starts.
@@ -168,8 +174,7 @@ pub(super) struct World {
     pub(super) is_manual: bool,
     /// The limits on the work that a member does for its watchers in one step.
     pub(super) watch_limits: WatchLimits,
-    /// The maximum number of changes that one log entry makes to the store.
-    pub(super) max_changes: usize,
+    pub(super) machine_limits: MachineLimits,
     /// Envelopes on links that are held, oldest first.
     pub(super) held: Vec<HeldEnvelope>,
     /// Whether a member has received a forged message, in which case members are allowed to halt.
@@ -209,7 +214,7 @@ impl World {
             coverage: Coverage::default(),
             is_manual: false,
             watch_limits: WatchLimits::default(),
-            max_changes: MAX_CHANGES,
+            machine_limits: MachineLimits::default(),
             held: Vec::new(),
             is_byzantine: false,
             stranger: None,
@@ -219,6 +224,9 @@ impl World {
             runtime: None,
             wakeups: Arc::default(),
             nodes: Vec::new(),
+            clients: Vec::new(),
+            connections: BTreeMap::new(),
+            last_connection: 0,
             configure,
             has_backup: false,
             lost: BTreeSet::new(),
@@ -247,7 +255,7 @@ impl World {
     pub(super) fn replay_opened(&mut self) {
         let Some(checker) = self.checkers.last_mut() else { return };
         let up = self.nodes.iter().filter_map(|node| Some((node.id, node.replica()?)));
-        let clocks = Clocks { true_time: self.now, nodes: &self.nodes };
+        let clocks = Clocks { true_time: self.now, nodes: &self.nodes, clients: &self.clients };
         let mut results = up.map(|(node, replica)| {
             checker.on_event(&MemberEvent::Opened { node, replica }, clocks)
         });
@@ -259,8 +267,9 @@ impl World {
         self.now
     }
 
-    pub(super) fn local_now(&self, node: usize) -> Instant {
-        self.nodes.get(node).map_or(Instant::default(), |node| node.clock.at(self.now))
+    pub(super) fn local_now(&self, position: usize) -> Instant {
+        let of_node = self.nodes.get(position).map(|node| node.clock);
+        of_node.or_else(|| Some(self.client(position)?.clock)).unwrap_or_default().at(self.now)
     }
 
     // ---- failure
@@ -292,7 +301,7 @@ impl World {
         let Some(node) = self.nodes.get(position) else { return };
         let Some(event) = make_event(node.id, node) else { return };
         self.coverage.on_event(self.now, &event);
-        let clocks = Clocks { true_time: self.now, nodes: &self.nodes };
+        let clocks = Clocks { true_time: self.now, nodes: &self.nodes, clients: &self.clients };
         let violation = first_violation(&mut self.checkers, |it| it.on_event(&event, clocks));
         self.fail_on_violation(position, violation);
     }
@@ -325,7 +334,7 @@ impl World {
     ) {
         let Some(event) = self.nodes.get(position).map(|node| make_event(node.id)) else { return };
         self.coverage.on_event(self.now, &event);
-        let clocks = Clocks { true_time: self.now, nodes: &self.nodes };
+        let clocks = Clocks { true_time: self.now, nodes: &self.nodes, clients: &self.clients };
         let violation = first_violation(&mut self.checkers, |it| it.on_event(&event, clocks));
         self.fail_on_violation(position, violation);
     }
@@ -459,7 +468,8 @@ impl World {
     }
 
     pub(super) fn name(&self, position: usize) -> String {
-        self.nodes.get(position).map_or_else(|| "?".to_owned(), |node| node.name.clone())
+        let of_node = self.nodes.get(position).map(|node| &*node.name);
+        of_node.or_else(|| Some(&*self.client(position)?.name)).unwrap_or("?").to_owned()
     }
 
     pub(super) fn add(&mut self, event: TraceEvent) {

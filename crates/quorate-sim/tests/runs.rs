@@ -24,6 +24,9 @@ const CALLS: u64 = 400;
 /// The number of seeds for each profile in which clients use leases and locks.
 const HOLDER_SEEDS: u64 = 40;
 
+/// The number of seeds for each profile and workload with clients that are no members.
+const CLIENT_SEEDS: u64 = 5;
+
 /// INV-1 to INV-11, WAT-1 to WAT-36, LIN-1 to LIN-15, DUR-8 to DUR-11, SEL-10 to SEL-12: no fault
 /// violates these rules.
 fn run_seeds(profile: Profile) {
@@ -70,11 +73,25 @@ fn leases_and_locks_with_every_profile() {
     }
 }
 
+/// The same rules hold for clients that are no members, and so do the invariants at the top of
+/// `src/check/replay/clients.rs`.
+#[test]
+fn clients_with_every_profile() {
+    for profile in Profile::ALL {
+        for seed in 0..CLIENT_SEEDS {
+            let run = Run::new(Seed::new(seed)).profile(profile).clients();
+            run.clone().calls(CALLS).run().unwrap();
+            run.holders().run().unwrap();
+        }
+    }
+}
+
 /// Returns one line for each of a few runs, with hashes of the run's events and client results.
 fn describe_runs() -> String {
     let mut text = String::new();
     for seed in 0..5 {
-        let report = Run::new(Seed::new(seed)).calls(300).history().run().unwrap();
+        let run = Run::new(Seed::new(seed)).calls(300).history();
+        let report = if seed < 3 { run } else { run.clients() }.run().unwrap();
         let (hash, events) = (report.trace_hash, report.events);
         let mut results = DefaultHasher::new();
         report.history.hash(&mut results);

@@ -55,6 +55,9 @@ pub(crate) struct Options {
     /// Clients use leases and locks instead of reads and writes
     #[arg(long)]
     pub(crate) holders: bool,
+    /// Most calls are made in processes that are no members, with their own faults
+    #[arg(long)]
+    pub(crate) clients: bool,
     /// The number of calls of all clients together [default: 2000]
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
     pub(crate) calls: Option<u64>,

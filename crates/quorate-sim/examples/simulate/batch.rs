@@ -95,6 +95,9 @@ pub(crate) fn new_run(job: SeedRun, options: &Options) -> Run {
     if options.holders {
         run = run.holders();
     }
+    if options.clients {
+        run = run.clients();
+    }
     if let Some(calls) = options.calls {
         run = run.calls(calls);
     }

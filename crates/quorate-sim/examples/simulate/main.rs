@@ -142,7 +142,8 @@ mod tests {
     /// The command in a failure message repeats the run that failed.
     #[test]
     fn a_failure_names_the_command_that_shows_it_again() {
-        let options = Options { holders: true, calls: Some(50), ..Options::default() };
+        let options =
+            Options { holders: true, clients: true, calls: Some(50), ..Options::default() };
         let job = SeedRun { seed: 7, profile: Profile::Disk };
         let command = batch::new_run(job, &options).command();
         let (_, arguments) = command.split_once(" -- ").unwrap();

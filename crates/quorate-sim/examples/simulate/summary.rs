@@ -84,8 +84,9 @@ impl Summary {
 
     /// Returns the rare paths that runs with these options can reach.
     fn reachable_paths(&self) -> impl Iterator<Item = &'static RarePath> {
-        let holders = self.options.holders;
-        RarePath::ALL.iter().filter(move |path| path.is_reachable(holders))
+        let (holders, clients) = (self.options.holders, self.options.clients);
+        let reachable = RarePath::ALL.iter().filter(move |path| path.is_reachable(holders));
+        reachable.filter(move |path| clients || !path.needs_clients())
     }
 
     /// Returns the number of rare paths that were not reached.
@@ -145,7 +146,9 @@ impl Summary {
         let has_occurred = |fault: &&Fault| self.faults.contains_key(*fault);
         let never: Vec<String> = Fault::ALL
             .iter()
-            .filter(|fault| !has_occurred(fault))
+            .filter(|fault| {
+                !has_occurred(fault) && (self.options.clients || !fault.needs_clients())
+            })
             .map(ToString::to_string)
             .collect();
         if !never.is_empty() {

@@ -19,6 +19,7 @@
 //! watchers, locks, queues and so on.
 
 mod calls;
+pub mod clients;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,14 +28,15 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use self::calls::AppliedWrite;
+use self::clients::{ReplayedClients, remove_page_limits};
 use super::model::{Change, Model};
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::history::{CallError, CallResponse, Operation, StateVersion};
 use quorate::internals::{
-    BootId, Command, CommandResponse, ConfState, Entry, EntryKind, OpCommand, Origin, Replica,
-    StateMachine, decode_command,
+    BootId, Command, CommandResponse, ConfState, Entry, EntryKind, MachineLimits, OpCommand,
+    Origin, Rejection, Replica, StateMachine, decode_proposal,
 };
-use quorate::{ClusterId, Incarnation, Index, NodeId, Revision};
+use quorate::{ClusterId, Incarnation, Index, NodeId, Revision, Term};
 
 /// The replay of a cluster, which its checkers and clients share.
 pub type SharedReplay = Arc<Mutex<Replay>>;
@@ -43,6 +45,7 @@ pub type SharedReplay = Arc<Mutex<Replay>>;
 #[derive(Debug, Default)]
 pub struct Replay {
     pub model: Model,
+    pub clients: ReplayedClients,
     /// Applies the same entries as the model. `None` until a cluster has opened.
     machine: Option<StateMachine>,
     /// The cluster that is replayed, which is the first one that opened.
@@ -53,10 +56,9 @@ pub struct Replay {
     ///
     /// They are copied here because a leader can remove an entry from its log before applying it.
     committed: BTreeMap<Index, Entry>,
-    /// The maximum number of changes that one log entry makes.
-    max_changes: usize,
+    limits: MachineLimits,
     /// A command that makes too many changes for one entry, so a later entry completes it.
-    unfinished: Option<Command>,
+    unfinished: Option<SentCommand>,
     /// The proposals that have taken effect.
     applied: BTreeSet<(Proposer, u64)>,
     /// For each member, its newest boot and the lowest sequence number that was still pending.
@@ -69,6 +71,13 @@ pub struct Replay {
     unconfirmed: Vec<AppliedWrite>,
     /// The newest state in any response to a client.
     acknowledged: StateVersion,
+}
+
+/// A command, and the client that has sent it to the proposing member.
+#[derive(Debug)]
+struct SentCommand {
+    command: Command,
+    client: Option<NodeId>,
 }
 
 /// A member and the number of its boot. Each boot numbers its proposals from 1.
@@ -87,11 +96,16 @@ pub struct ReplayedMember {
 }
 
 impl Replay {
-    pub fn new(max_changes: usize) -> Self {
-        Self { max_changes, ..Self::default() }
+    pub fn new(limits: MachineLimits) -> Self {
+        Self { limits, ..Self::default() }
     }
 
+    /// Returns the state of a member. A client counts as a member that has the newest revision.
     pub fn member(&self, node: NodeId) -> ReplayedMember {
+        if let Some(client) = self.clients.get(node) {
+            let (is_up, revision) = (client.is_up, self.model.revision());
+            return ReplayedMember { is_up, revision, ..ReplayedMember::default() };
+        }
         self.members.get(&node).copied().unwrap_or_default()
     }
 
@@ -152,10 +166,16 @@ impl Replay {
         let snapshot = replica.machine().snapshot();
         let restored = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata());
         let mut machine = restored.map_err(|error| error.to_string())?;
-        machine.limit_changes(self.max_changes);
+        machine.limit_changes(self.limits.max_changes);
+        machine.limit_origins(self.limits.max_origins);
         self.model = Model::of_state(&machine);
         (self.machine, self.cluster) = (Some(machine), Some(replica.address().cluster));
         Ok(())
+    }
+
+    /// Returns the newest entry that any member has applied.
+    pub fn applied(&self) -> (Index, Term) {
+        self.machine.as_ref().map(StateMachine::applied).unwrap_or_default()
     }
 
     fn last_index(&self) -> Option<Index> {
@@ -171,8 +191,18 @@ impl Replay {
         let applied = machine.apply(entry).map_err(|error| error.to_string())?;
         machine.publish();
         let revision = machine.mvcc().revision();
-        let Ok((origin, command)) = decode_command(entry.data.clone()) else { return Ok(()) };
-        let may_apply = self.may_apply(&origin);
+        let Ok((origin, mut command, restriction)) = decode_proposal(entry.data.clone()) else {
+            return Ok(());
+        };
+        let (may_apply, stamp) = (self.may_apply(&origin), restriction.client.as_ref());
+        if may_apply {
+            let checked = self.clients.check_proposal(&command, stamp, &applied.response);
+            checked.map_err(|message| format!("entry {}: {message}", entry.index))?;
+        }
+        if let (Command::Txn(txn), Some(_)) = (&mut command, stamp) {
+            remove_page_limits(txn);
+        }
+        let client = stamp.and_then(|stamp| self.clients.id_of(&stamp.name));
         let command = match (command, &applied.response) {
             (Command::Continue, CommandResponse::Unfinished) => return Ok(()),
             (Command::Continue, _) => self.unfinished.take(),
@@ -180,10 +210,10 @@ impl Replay {
             // `unfinished`, because other commands do not wait for it.
             (Command::ChangeMembers(_), CommandResponse::Unfinished) => return Ok(()),
             (command, CommandResponse::Unfinished) => {
-                self.unfinished = Some(command);
+                self.unfinished = Some(SentCommand { command, client });
                 return Ok(());
             }
-            (command, _) => Some(command),
+            (command, _) => Some(SentCommand { command, client }),
         };
         let origin = applied.origin.unwrap_or(origin);
         if may_apply {
@@ -220,13 +250,18 @@ impl Replay {
         &mut self,
         index: Index,
         origin: &Origin,
-        command: Option<Command>,
+        sent: Option<SentCommand>,
         response: &CommandResponse,
         revision: Revision,
     ) -> CheckOutcome {
+        let (command, client) = sent.map(|sent| (sent.command, sent.client)).unzip();
         let whole_store = Bytes::new();
         match response {
             CommandResponse::Postponed | CommandResponse::Superseded => return Ok(()),
+            CommandResponse::Repeated(_) | CommandResponse::Rejected(Rejection::OriginUnknown) => {
+                self.record_applied(origin);
+                return Ok(());
+            }
             CommandResponse::Ticked { expired } => {
                 expired.iter().for_each(|lease| self.model.revoke(*lease, &whole_store));
                 return Ok(());
@@ -257,6 +292,7 @@ impl Replay {
         }
         self.record_applied(origin);
         let member = self.machines.get(&origin.node).copied().unwrap_or(origin.node);
+        let member = client.flatten().unwrap_or(member);
         let is_change = self.model.revision() != before;
         self.unconfirmed.push(AppliedWrite { index, member, op, response, is_change });
         Ok(())
@@ -326,6 +362,10 @@ impl Checker for ReplayChecker {
             }
             _ => Ok(()),
         }
+    }
+
+    fn on_client_ended(&mut self, client: NodeId) {
+        self.0.lock().clients.on_ended(client);
     }
 
     fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckOutcome {

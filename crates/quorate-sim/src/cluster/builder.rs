@@ -11,8 +11,8 @@ use crate::simulation::Simulation;
 use crate::world::World;
 use crate::world::machines::Configure;
 use quorate::internals::{
-    ConfState, ErrorInternals, Genesis, MAX_CHANGES, Member, MemberPlan, NodeIdentity, OldFiles,
-    SecretSeed, SnapshotMetadata,
+    ConfState, ErrorInternals, Genesis, MAX_CHANGES, MachineLimits, Member, MemberPlan,
+    NodeIdentity, OldFiles, SecretSeed, SnapshotMetadata,
 };
 use quorate::{ClusterId, Config, Error, Index, Result, Term};
 
@@ -53,7 +53,7 @@ pub struct Builder {
     faults: Faults,
     replay: Option<String>,
     config: Configure,
-    max_changes: usize,
+    limits: MachineLimits,
     is_founded: bool,
     pub(crate) backup: Option<Vec<u8>>,
 }
@@ -67,7 +67,7 @@ impl Builder {
             faults: Faults::none(),
             replay: None,
             config: Box::new(|config| config),
-            max_changes: MAX_CHANGES,
+            limits: MachineLimits::default(),
             is_founded: true,
             backup: None,
         }
@@ -120,7 +120,13 @@ impl Builder {
     ///
     /// With a low limit, even small commands need several entries.
     pub(crate) fn max_changes(mut self, count: usize) -> Self {
-        self.max_changes = count;
+        self.limits.max_changes = count;
+        self
+    }
+
+    /// Lowers the maximum number of origins, so that a few clients evict each other.
+    pub(crate) fn max_origins(mut self, count: usize) -> Self {
+        self.limits.max_origins = count;
         self
     }
 
@@ -136,7 +142,7 @@ impl Builder {
     ///
     /// [`is_config`](Error::is_config) if the number of members or a setting is invalid.
     pub fn build(self) -> Result<Cluster> {
-        let Self { seed, members, faults, replay, config, max_changes, is_founded, backup } = self;
+        let Self { seed, members, faults, replay, config, limits, is_founded, backup } = self;
         if !(1..=MAX_MEMBERS).contains(&members) {
             let text = format!("invalid number of members: {members} (1 to {MAX_MEMBERS})");
             return Err(Error::config(text));
@@ -147,7 +153,7 @@ impl Builder {
             world.add_machine(world.new_config(&name, &name)?, name)?;
         }
         world.replay = replay;
-        world.max_changes = max_changes;
+        world.machine_limits = limits;
         for (node, file) in world.nodes.iter().zip(backup.iter().cycle()) {
             let provided = backup::write_backup(&node.disk, file);
             provided.map_err(|error| Error::io("cannot write the backup", error))?;

@@ -70,7 +70,7 @@ pub(crate) struct LeaseHolder {
     pub(crate) lease: LeaseId,
 }
 
-/// Identifies one process of a member. Each restart of the member starts another process.
+/// Identifies the process of a client or a member. Each restart of a member starts another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ProcessId {
     pub(crate) node: NodeId,
@@ -129,7 +129,8 @@ impl HolderChecks {
         until: Reliance,
     ) {
         self.record(|records| records.counts.0 += 1);
-        let (applied, term) = self.cluster.applied(process);
+        let applied = self.cluster.applied(process);
+        let (applied, term) = applied.unwrap_or_else(|| self.replay.lock().applied());
         let mut leases = self.leases.lock();
         leases.begin(lease, ttl, applied, term);
         leases.claim(process.node, lease, until);
@@ -349,28 +350,40 @@ impl Cluster {
         Some(ProcessId { node: node.id, position, generation: node.generation })
     }
 
-    /// Returns the time of the member's own clock.
+    pub(crate) fn client_process(&self, position: usize) -> ProcessId {
+        let node =
+            self.shared.world.lock().client(position).expect("a client has this position").id;
+        ProcessId { node, position, generation: 0 }
+    }
+
+    /// Returns the time of the own clock of a process.
     pub(crate) fn local_time(&self, process: ProcessId) -> Instant {
         self.shared.world.lock().local_now(process.position)
     }
 
     /// Returns whether this process is still running.
     pub(crate) fn is_running(&self, process: ProcessId) -> bool {
-        self.shared.world.lock().is_current_generation(process.position, process.generation)
+        let world = self.shared.world.lock();
+        world.is_current_generation(process.position, process.generation)
+            || world.client(process.position).is_some_and(|client| client.is_running)
     }
 
     /// Returns whether the member's process is paused, or was paused during the last `duration`.
     pub(crate) fn was_paused(&self, process: ProcessId, duration: Duration) -> bool {
         let world = self.shared.world.lock();
-        let paused = world.nodes.get(process.position).map(|node| node.paused_until);
-        Instant::from_nanos(paused.unwrap_or_default()).after(duration)
+        Instant::from_nanos(world.paused_until(process.position)).after(duration)
             >= Instant::from_nanos(world.now())
     }
 
-    fn applied(&self, process: ProcessId) -> (Index, Term) {
+    pub(crate) fn pause_process(&self, process: ProcessId, duration: Duration) {
+        self.shared.world.lock().pause(process.position, duration);
+    }
+
+    /// Returns the last entry that a member has applied, or `None` for a client.
+    fn applied(&self, process: ProcessId) -> Option<(Index, Term)> {
         let world = self.shared.world.lock();
-        let replica = world.nodes.get(process.position).and_then(SimNode::replica);
-        replica.map_or(<(Index, Term)>::default(), |replica| replica.machine().applied())
+        let replica = world.nodes.get(process.position)?.replica();
+        Some(replica.map(|replica| replica.machine().applied()).unwrap_or_default())
     }
 
     /// Advances the clock of each member by a random offset.

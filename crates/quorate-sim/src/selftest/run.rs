@@ -1,7 +1,9 @@
 //! A complete run of the simulator: clients with faults, then recovery, then the checkers.
 
+mod clients;
 mod founding;
 mod holders;
+mod settings;
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,10 +14,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use self::founding::Founding;
+use self::settings::RunSettings;
 use super::holder_checks::HolderChecks;
 use super::operator::{Operator, OperatorPlan};
 use super::watch_checks::{WatchChecks, WatchPhase};
-use super::workload::{CheckedCaller, HolderWorkload, KvWorkload, WatchWorkload};
+use super::workload::{CheckedCaller, Endpoints, HolderWorkload, KvWorkload, WatchWorkload};
 use crate::checker::has_final_role;
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
@@ -25,8 +28,8 @@ use crate::history::{CallResponse, History, Operation, RecordedCall};
 use crate::node::SimNode;
 use crate::rng::{Seed, SimRng};
 use crate::simulation::panic_text;
-use quorate::internals::{PutCommand, Settings};
-use quorate::{Config, Store};
+use quorate::Store;
+use quorate::internals::PutCommand;
 
 /// The default number of calls in a run.
 const DEFAULT_CALLS: u64 = 2_000;
@@ -37,9 +40,6 @@ const RECOVERY_ELECTIONS: u32 = 20;
 /// The time limit for membership changes after the last fault, in election timeouts. The wait for
 /// invitations to expire does not count.
 const MEMBER_CHANGE_ELECTIONS: u32 = 150;
-
-/// The number of election timeouts after which the autopilot removes a silent member.
-const REMOVAL_ELECTIONS: u32 = 5;
 
 /// The time after which an unused invitation expires.
 const INVITATION_TTL: Duration = Duration::from_secs(2);
@@ -67,6 +67,7 @@ const RECOVERY_KEY: &str = "probe";
 /// ```
 #[derive(Clone, Debug)]
 #[must_use]
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct Run {
     seed: Seed,
     profile: Profile,
@@ -76,6 +77,8 @@ pub struct Run {
     calls: u64,
     /// Whether the clients hold leases.
     holders: bool,
+    /// Whether most calls are made in processes that are no members.
+    clients: bool,
     ticks: Option<u64>,
     trace: bool,
     history: bool,
@@ -133,6 +136,7 @@ impl Run {
             members: None,
             calls: DEFAULT_CALLS,
             holders: false,
+            clients: false,
             ticks: None,
             trace: false,
             history: false,
@@ -169,6 +173,15 @@ impl Run {
     /// clock faults exceed these limits, and those runs do not check lease deadlines.
     pub fn holders(mut self) -> Self {
         self.holders = true;
+        self
+    }
+
+    /// Makes most calls on [clients](Cluster::connect) instead of members.
+    ///
+    /// Each profile except [`Profile::Calm`] then also injects the faults of clients. Other clients
+    /// have a narrow access, forge requests, or never read.
+    pub fn clients(mut self) -> Self {
+        self.clients = true;
         self
     }
 
@@ -215,9 +228,10 @@ impl Run {
             |name, value: Option<u64>| value.map_or(String::new(), |it| format!(" {name} {it}"));
         let (calls, ticks) = (option("--calls", calls), option("--ticks", self.ticks));
         let holders = if self.holders { " --holders" } else { "" };
+        let clients = if self.clients { " --clients" } else { "" };
         format!(
             "cargo run --release -p quorate-sim --example simulate -- \
-             --replay {seed} --profile {profile}{holders}{calls}{ticks} --trace"
+             --replay {seed} --profile {profile}{holders}{clients}{calls}{ticks} --trace"
         )
     }
 
@@ -255,12 +269,7 @@ impl Run {
         };
         let mut watchers = WatchWorkload::draw(self.seed, duration);
         let (member_settings, max_pinned) = (settings.clone(), watchers.max_pinned);
-        let faults = self.faults.clone().unwrap_or_else(|| self.profile.faults(self.seed));
-        let (faults, unreliable_clocks) = if self.holders {
-            holders::limit_clock_faults(faults, self.seed)
-        } else {
-            (faults, true)
-        };
+        let (faults, unreliable_clocks) = self.draw_faults();
         let founding = Founding::draw(self.seed, &settings, self.changes_members());
         let cluster = founding
             .builder(self.seed, move |it| {
@@ -269,6 +278,7 @@ impl Run {
             .faults(faults)
             .replay(self.command())
             .draw_max_changes()
+            .max_origins(clients::draw_max_origins(self.seed))
             .build()
             .map_err(|error| Failure::before(self.seed, &error))?;
         if self.trace {
@@ -278,6 +288,10 @@ impl Run {
         let watch_checks = WatchChecks::new(&cluster, max_pinned);
         let (history, replay) = (Arc::clone(history), Arc::clone(&watch_checks.replay));
         let recorder = CheckedCaller { cluster: cluster.clone(), history, replay };
+        let endpoints = Endpoints::new(&cluster, &watch_checks.replay);
+        if self.clients {
+            clients::start(&endpoints, duration);
+        }
         let workload = KvWorkload::draw(&mut rng, self.calls, duration);
         let holder_checks = self
             .holders
@@ -285,19 +299,19 @@ impl Run {
         let observers = match &holder_checks {
             Some(holder_checks) => {
                 let min_ttl = settings.election * 3 / 2;
-                HolderWorkload::draw(self.seed, min_ttl, duration).start(&cluster, holder_checks)
+                HolderWorkload::draw(self.seed, min_ttl, duration).start(&endpoints, holder_checks)
             }
             None => {
-                workload.start(&cluster, &mut rng, &recorder);
+                workload.start(&endpoints, &mut rng, &recorder);
                 0
             }
         };
-        let endless_tasks = observers + watchers.start(&cluster, workload.keys, &watch_checks);
+        let endless_tasks = observers + watchers.start(&endpoints, workload.keys, &watch_checks);
         founding.start(&cluster, duration)?;
         self.run_faults(&cluster, &settings, duration)?;
-        let recovery_ticks = check_recovery(&cluster, &settings, &recorder, endless_tasks)?;
+        let recovery_ticks = check_recovery(&endpoints, &settings, &recorder, endless_tasks)?;
         if let Some(holder_checks) = &holder_checks {
-            holders::check_after_faults(&cluster, &settings, holder_checks)?;
+            holders::check_after_faults(&endpoints, &settings, holder_checks)?;
         }
         check_watchers_catch_up(&cluster, &settings, &watch_checks)?;
         cluster.settle()?;
@@ -305,10 +319,20 @@ impl Run {
             Some(holder_checks) => holder_checks.check_end()?,
             None => recorder.check_end()?,
         }
+        clients::record_paths(&endpoints);
         let report = self.report(&cluster, &settings, &recorder.history.lock(), recovery_ticks);
         let (watchers, watch_events) = watch_checks.counts();
         let (leases, locks) = holder_checks.map_or((0, 0), |holder_checks| holder_checks.counts());
         Ok(Report { watchers, watch_events, leases, locks, ..report })
+    }
+
+    /// Returns the faults, and whether the clock errors may exceed what leases tolerate.
+    fn draw_faults(&self) -> (Faults, bool) {
+        let mut faults = self.faults.clone().unwrap_or_else(|| self.profile.faults(self.seed));
+        if self.clients && self.faults.is_none() && self.profile != Profile::Calm {
+            faults = clients::add_faults(faults, self.seed);
+        }
+        if self.holders { holders::limit_clock_faults(faults, self.seed) } else { (faults, true) }
     }
 
     fn changes_members(&self) -> bool {
@@ -388,11 +412,12 @@ impl Run {
 ///
 /// Returns the number of ticks until reads and writes succeed on every member that can open.
 fn check_recovery(
-    cluster: &Cluster,
+    endpoints: &Endpoints,
     settings: &RunSettings,
     recorder: &CheckedCaller,
     endless_tasks: usize,
 ) -> Result<u64, Failure> {
+    let cluster = &endpoints.cluster;
     cluster.end_faults();
     cluster.run_until(Duration::from_secs(60), |it| it.shared.world.lock().is_unblocked())?;
     // Writes fail until all reports of a full disk have expired, both at the leader and at the
@@ -414,6 +439,8 @@ fn check_recovery(
         if !cluster.shared.world.lock().nodes.iter().any(|node| node.is_damaged) {
             cluster.fail("the voters have no quorum, although no disk is damaged");
         }
+        // A client that no member serves cannot finish its work.
+        endpoints.stop_clients();
         return cluster.run_for(bound).map(|()| 0);
     }
     if !cluster.run_until(bound, |it| find_joining(it).is_none())? {
@@ -425,19 +452,10 @@ fn check_recovery(
             cluster.fail(format!("{name} is not up {bound:?} after the last fault"));
             break;
         };
-        let value = Bytes::from(name.clone());
-        let put = Operation::Put(PutCommand::new(RECOVERY_KEY.into(), value));
-        let get = Operation::Get { key: RECOVERY_KEY.into(), at: None, serializable: false };
-        for op in [get, put] {
-            let limit = bound.saturating_sub(cluster.clock().now().saturating_sub(begun));
-            let limit = limit.max(Duration::from_millis(1));
-            let response = call_and_record(cluster, recorder, &name, &store, op, limit)?;
-            if let CallResponse::Failed { error, .. } = response {
-                cluster.fail(format!("{name} fails {bound:?} after the last fault: {error:?}"));
-            }
-        }
+        check_serves(recorder, &name, &store, begun + bound)?;
     }
     let took = cluster.clock().now().saturating_sub(begun);
+    clients::check_recovery(endpoints, settings, recorder)?;
     let all = |cluster: &Cluster| cluster.tasks() == endless_tasks;
     if !cluster.run_until(Duration::from_secs(3_600), all)? {
         cluster.fail("a client got no result within an hour");
@@ -461,6 +479,11 @@ fn check_watchers_catch_up(
 ) -> Result<(), Failure> {
     watch_checks.set_phase(WatchPhase::ReceiveOnly);
     cluster.run_until(SETTLE_TIMEOUT, Cluster::is_settled)?;
+    // A client needs a round trip for each page of events, and a ping to learn the newest revision.
+    let (has_clients, mut received) = (!cluster.shared.world.lock().clients.is_empty(), None);
+    while has_clients && received.replace(watch_checks.counts()) != received {
+        cluster.run_for(settings.election)?;
+    }
     let missing = retry_until_none(cluster, settings, || watch_checks.first_missing(|_| true))?;
     watch_checks.set_phase(WatchPhase::RequestProgress);
     let lagging = retry_until_none(cluster, settings, || watch_checks.first_without_progress())?;
@@ -486,76 +509,27 @@ fn retry_until_none(
     Ok(find_problem())
 }
 
-/// Makes a call from an additional client and records it.
-fn call_and_record(
-    cluster: &Cluster,
+/// Checks that a read and a write through a member or a client succeed before the `deadline`.
+fn check_serves(
     recorder: &CheckedCaller,
     name: &str,
     store: &Store,
-    op: Operation,
-    limit: Duration,
-) -> Result<CallResponse, Failure> {
-    let (recorder, name, store) = (recorder.clone(), name.to_owned(), store.clone());
-    cluster.block_on(async move { recorder.call(u32::MAX, &name, &store, &op, limit).await })
+    deadline: Duration,
+) -> Result<(), Failure> {
+    let cluster = &recorder.cluster;
+    let put = Operation::Put(PutCommand::new(RECOVERY_KEY.into(), Bytes::from(name.to_owned())));
+    let get = Operation::Get { key: RECOVERY_KEY.into(), at: None, serializable: false };
+    for op in [get, put] {
+        let limit = deadline.saturating_sub(cluster.clock().now()).max(Duration::from_millis(1));
+        let (caller, via, store) = (recorder.clone(), name.to_owned(), store.clone());
+        let call = async move { caller.call(u32::MAX, &via, &store, &op, limit).await };
+        if let CallResponse::Failed { error, .. } = cluster.block_on(call)? {
+            cluster.fail(format!("{name} fails long after the last fault: {error:?}"));
+        }
+    }
+    Ok(())
 }
 
 fn count_ticks(duration: Duration, tick: Duration) -> u64 {
     u64::try_from(duration.as_nanos() / tick.as_nanos().max(1)).unwrap_or(u64::MAX)
-}
-
-/// The random settings of a cluster.
-#[derive(Clone, Debug)]
-struct RunSettings {
-    members: usize,
-    heartbeat: Duration,
-    election: Duration,
-    snapshot_count: u64,
-    catchup: u64,
-    snapshots: usize,
-    /// Members whose names sort before this string get the smallest limit on the size of envelopes.
-    small_envelopes_before: &'static str,
-    inflight: usize,
-    autopilot: bool,
-}
-
-impl RunSettings {
-    fn draw(rng: &mut SimRng) -> Self {
-        let heartbeat = rng.duration(Duration::from_millis(4), Duration::from_millis(100));
-        let ratio = u32::try_from(5 + rng.below(10)).unwrap_or(10);
-        Self {
-            members: [1, 3, 3, 3, 3, 3, 5, 5, 2, 4].get(rng.position(10)).copied().unwrap_or(3),
-            heartbeat,
-            election: heartbeat * ratio,
-            snapshot_count: [10, 50, 300, 100_000].get(rng.position(4)).copied().unwrap_or(50),
-            catchup: [0, 5, 5_000].get(rng.position(3)).copied().unwrap_or(0),
-            snapshots: 1 + rng.position(5),
-            small_envelopes_before: ["", "", "b", "z"]
-                .get(rng.position(4))
-                .copied()
-                .unwrap_or_default(),
-            inflight: 1 + rng.position(64),
-            autopilot: rng.chance(500_000),
-        }
-    }
-
-    fn apply(&self, config: Config) -> Config {
-        let config = config
-            .heartbeat_interval(self.heartbeat)
-            .election_timeout(self.election)
-            .snapshot_count(self.snapshot_count)
-            .snapshot_catchup_entries(self.catchup)
-            .max_snapshots(self.snapshots)
-            .max_inflight_appends(self.inflight)
-            .promotion_delay(self.election / 2)
-            .invitation_ttl(INVITATION_TTL)
-            .autopilot(self.autopilot)
-            .remove_after(self.election * REMOVAL_ELECTIONS)
-            .segment_bytes(64 << 10);
-        if Settings::new(&config).name.as_str() >= self.small_envelopes_before {
-            return config;
-        }
-        // The smallest allowed limits: snapshots are sent in many chunks, and other members must
-        // split what they would otherwise send in one envelope.
-        config.max_request_bytes(48 << 10).max_message_bytes(64 << 10).snapshot_log_bytes(64 << 10)
-    }
 }

@@ -68,7 +68,7 @@ impl WatchChecks {
     /// Creates the records of a new cluster. Call this before the cluster runs.
     pub(crate) fn new(cluster: &Cluster, max_pinned: u64) -> Self {
         let mut world = cluster.shared.world.lock();
-        let replay = Arc::new(Mutex::new(Replay::new(world.max_changes)));
+        let replay = Arc::new(Mutex::new(Replay::new(world.machine_limits)));
         world.add_checker(Box::new(ReplayChecker(Arc::clone(&replay))));
         world.replay_opened();
         drop(world);
@@ -129,6 +129,15 @@ impl WatchChecks {
         id
     }
 
+    /// Checks that a new watcher of a client begins after all that the client has seen.
+    pub(crate) fn check_start(&self, cluster: &Cluster, node: NodeId, created: Revision) {
+        let seen = self.replay.lock().clients.get(node).map(|client| client.seen);
+        if let Some(seen) = seen.filter(|seen| created < *seen) {
+            cluster
+                .fail(format!("client invariant 2: a watcher starts at {created}, after {seen}"));
+        }
+    }
+
     /// Calls `check` with a recorded watcher and the replayed log, and fails the run on an error.
     fn check_watcher<T: Default>(
         &self,
@@ -167,13 +176,16 @@ impl WatchChecks {
         };
         let (upto, is_fragment) = (batch.revision(), batch.is_fragment());
         self.events.fetch_add(batch.events().len() as u64, Ordering::Relaxed);
-        let paths = self.check_watcher(cluster, id, |watcher, replay| {
+        let (node, paths) = self.check_watcher(cluster, id, |watcher, replay| {
             let scope = &watcher.options().scope;
             let delivered = batch.events().iter().map(|event| DeliveredEvent::within(scope, event));
             let delivered: Vec<DeliveredEvent> = delivered.collect();
             let paths = watcher.rare_paths(replay, &delivered, is_fragment);
-            watcher.check_batch(replay, &delivered, upto, is_fragment).map(|()| paths)
+            watcher
+                .check_batch(replay, &delivered, upto, is_fragment)
+                .map(|()| (watcher.node(), paths))
         });
+        self.replay.lock().clients.on_seen(node, upto);
         paths.into_iter().for_each(|path| cluster.record_rare_path(path));
         None
     }
@@ -227,17 +239,15 @@ impl WatchChecks {
     }
 
     /// Records a new watcher of a watch set.
-    ///
-    /// A watch set does not report the revision at which it created a watcher, so this method uses
-    /// the member's current revision.
     pub(crate) fn begin_in_set(
         &self,
         cluster: &Cluster,
         node: NodeId,
         set: SetId,
+        created: Revision,
         options: &WatcherSpec,
     ) -> WatcherId {
-        let created = self.replay.lock().member(node).revision;
+        self.check_start(cluster, node, created);
         let id = self.begin(cluster, node, created, options);
         self.check_watcher(cluster, id, |watcher, _| {
             watcher.set = Some(set);

@@ -1,7 +1,9 @@
 //! Random clients that read and write keys.
 
 mod draw;
+mod endpoints;
 mod holder;
+pub(crate) mod hostile;
 mod perform;
 mod waker;
 mod watch;
@@ -10,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+pub(crate) use self::endpoints::Endpoints;
 pub(crate) use self::holder::{HolderWorkload, election_names, is_priority_queue, queue_names};
 pub(crate) use self::perform::CheckedCaller;
 pub(crate) use self::watch::WatchWorkload;
@@ -107,11 +110,13 @@ impl KvWorkload {
     }
 
     /// Starts the clients as tasks.
-    pub(crate) fn start(&self, cluster: &Cluster, rng: &mut SimRng, recorder: &CheckedCaller) {
+    pub(crate) fn start(&self, endpoints: &Endpoints, rng: &mut SimRng, recorder: &CheckedCaller) {
+        let cluster = &endpoints.cluster;
         for number in 0..self.clients {
             let client = KvClient {
                 number,
                 cluster: cluster.clone(),
+                endpoints: endpoints.clone(),
                 rng: rng.fork(),
                 workload: self.clone(),
                 recorder: recorder.clone(),
@@ -123,10 +128,11 @@ impl KvWorkload {
     }
 }
 
-/// A client. It makes one call after the other, each through a random member.
+/// A client. It makes one call after the other, each through a random endpoint.
 struct KvClient {
     number: u32,
     cluster: Cluster,
+    endpoints: Endpoints,
     rng: SimRng,
     workload: KvWorkload,
     recorder: CheckedCaller,
@@ -150,8 +156,13 @@ impl KvClient {
                 self.transfer_leadership(&names).await;
             }
             let Some(name) = self.rng.pick(&names) else { return };
-            // Skip members that are down.
-            let Ok(store) = self.cluster.store(name) else { continue };
+            let client = self.endpoints.draw_any_client(&mut self.rng);
+            let (name, store) = match (&client, self.cluster.store(name)) {
+                (Some(client), _) => (&client.name, client.store.clone()),
+                (None, Ok(store)) => (name, store),
+                // Skip members that are down.
+                (None, Err(_)) => continue,
+            };
             if self.rng.chance(self.workload.mix.txns) {
                 self.transact(name, &store).await;
                 continue;

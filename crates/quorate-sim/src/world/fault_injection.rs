@@ -7,7 +7,7 @@ use crate::disk::Plan;
 use crate::faults::{Fault, Faults};
 use crate::node::SimNode;
 use crate::trace::TraceEvent;
-use quorate::internals::nanos;
+use quorate::internals::{ClientHost, nanos};
 
 /// A fault that lasts until its scheduled end.
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ impl World {
         for fault in kinds {
             self.schedule_next_fault(fault);
         }
-        for position in 0..self.nodes.len() {
+        for position in (0..self.nodes.len()).chain(self.running_clients()) {
             self.set_rate(position);
         }
     }
@@ -63,6 +63,7 @@ impl World {
             self.start_if_down(position);
             self.set_rate(position);
         }
+        self.running_clients().into_iter().for_each(|position| self.set_rate(position));
     }
 
     /// Restores all cut links and removes all added link delays.
@@ -74,6 +75,7 @@ impl World {
     /// Returns whether all pauses and stalls have ended.
     pub(crate) fn is_unblocked(&self) -> bool {
         self.nodes.iter().all(|node| node.blocked_until() <= self.now)
+            && self.clients.iter().all(|client| client.paused_until <= self.now)
     }
 
     fn schedule_next_fault(&mut self, fault: Fault) {
@@ -117,6 +119,12 @@ impl World {
                 Some("all members".to_owned())
             }
             Fault::Pause => self.pause(position, duration),
+            Fault::ClientCrash | Fault::ClientPause | Fault::ConnectionReset | Fault::BlackHole => {
+                self.inject_client_fault(fault, duration)
+            }
+            Fault::ClockJump if !self.clients.is_empty() && self.rng.chance(300_000) => {
+                self.inject_client_fault(fault, duration)
+            }
             Fault::ClockJump => self.inject_clock_fault(position, duration),
             Fault::SlowDisk | Fault::StalledDisk => self.slow_disk(fault, position, duration),
             Fault::FailedWrite | Fault::FailedRead | Fault::FullDisk => {
@@ -225,6 +233,10 @@ impl World {
 
     pub(crate) fn pause(&mut self, position: usize, duration: Duration) -> Option<String> {
         let until = self.now.saturating_add(nanos(duration));
+        if let Some(client) = self.client_mut(position) {
+            client.paused_until = client.paused_until.max(until);
+            return Some(client.name.clone());
+        }
         let node = self.nodes.get_mut(position)?;
         node.paused_until = node.paused_until.max(until);
         Some(node.name.clone())
@@ -245,11 +257,15 @@ impl World {
     }
 
     /// Gives a clock a random rate, within the drift that the configured faults allow.
-    fn set_rate(&mut self, position: usize) {
+    pub(super) fn set_rate(&mut self, position: usize) {
         let max_rate = u64::from(self.faults.clock_rate);
         let drawn = i64::try_from(self.rng.below(2 * max_rate + 1)).unwrap_or_default();
         let rate = drawn - i64::from(self.faults.clock_rate);
         let now = self.now;
+        if let Some(client) = self.client_mut(position) {
+            client.clock.set_rate(now, rate);
+            return client.host.wake();
+        }
         if let Some(node) = self.nodes.get_mut(position) {
             node.clock.set_rate(now, rate);
         }

@@ -15,7 +15,9 @@ use crate::node::{OutputQueues, ProcessState, RunningProcess, SimNode};
 use crate::rng::SimRng;
 use crate::trace::TraceEvent;
 use quorate::Error;
-use quorate::internals::{Input, LogRoom, LogWrite, NotifyBudget, SecretSeed, nanos};
+use quorate::internals::{
+    Input, LogRoom, LogWrite, NotifyBudget, SecretSeed, nanos, open_with_limits,
+};
 use quorate::members::MemberState;
 
 /// The minimum and maximum duration of a sync on a healthy disk.
@@ -71,7 +73,7 @@ impl World {
         let seed = SecretSeed(self.rng.number());
         let now = self.local_now(position);
         let open_crash = self.draw_open_crash();
-        let max_changes = self.max_changes;
+        let limits = self.machine_limits;
         let Some(node) = self.nodes.get_mut(position) else { return };
         if !matches!(node.state, ProcessState::Down) {
             return;
@@ -81,10 +83,10 @@ impl World {
         if let Some((within, power)) = open_crash {
             node.disk.plan(Plan::StopAt(within));
             // The process crashes, so the result does not matter.
-            drop(quorate::internals::open(&node.config, now, max_changes, seed));
+            drop(open_with_limits(&node.config, now, limits, seed));
             return self.on_open_crash(position, power);
         }
-        let opened = match quorate::internals::open(&node.config, now, max_changes, seed) {
+        let opened = match open_with_limits(&node.config, now, limits, seed) {
             Ok(opened) => opened,
             Err(error) => return self.on_open_error(position, &error),
         };
@@ -108,6 +110,7 @@ impl World {
         let was_torn = opened.was_truncated;
         node.state = ProcessState::Up(Box::new(RunningProcess {
             api,
+            server: None,
             driver: opened.driver,
             log: opened.log,
             worker: opened.worker,
@@ -498,6 +501,7 @@ impl World {
         }
         let loses_power = !matches!(power, PowerFailure::None);
         crash_disk(node, power);
+        self.end_connections(position, !loses_power);
         if let Some(batch) = reached {
             self.on_durable(position, &batch);
         }

@@ -39,6 +39,16 @@ impl Bug {
         self.assert_detected(seeds, &texts, |run| run.profile(profile).calls(0).holders());
     }
 
+    /// Like [`Self::fails_runs`], with most calls on clients that are no members.
+    pub fn fails_client_runs<const N: usize>(
+        &self,
+        seeds: u64,
+        profile: Profile,
+        texts: [&str; N],
+    ) {
+        self.assert_detected(seeds, &texts, |run| run.profile(profile).calls(400).clients());
+    }
+
     /// Like [`Self::fails_runs`], but some envelopes arrive twice or up to one second late.
     ///
     /// The simulation injects `fault` often. Each time, the fault lasts for a number of

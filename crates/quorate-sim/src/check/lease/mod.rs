@@ -124,6 +124,8 @@ impl Leases {
             self.claims.retain(|claim| claim.lease != lease);
             let record = LeaseRecord { ttl, from, term, revoked: false, ended: None };
             self.leases.insert(lease, record);
+            // The lease may have ended while its grant was on the way to a client.
+            self.applied.clear();
         }
     }
 

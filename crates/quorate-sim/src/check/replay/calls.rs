@@ -12,7 +12,7 @@ use quorate::{Index, NodeId, WriteOutcome};
 pub(super) struct AppliedWrite {
     /// The index of the entry at which the write took effect.
     pub(super) index: Index,
-    /// The member that received the call.
+    /// The member or the client that received the call.
     pub(super) member: NodeId,
     pub(super) op: Operation,
     pub(super) response: CallResponse,
@@ -31,10 +31,11 @@ impl Replay {
     /// Returns the state to record at the start of a call to `node`.
     pub fn begin_call(&self, node: NodeId) -> CallStart {
         let member = self.member(node);
+        let revision = self.clients.get(node).map_or(member.revision, |client| client.seen);
         CallStart {
             boot: member.boot.saturating_sub(1),
             applied: self.last_index().unwrap_or_default(),
-            member: StateVersion { revision: member.revision, compacted: member.compacted },
+            member: StateVersion { revision, compacted: member.compacted },
             acknowledged: self.acknowledged,
         }
     }
@@ -42,6 +43,7 @@ impl Replay {
     /// Checks the response to a call that has just ended.
     pub fn check_response(&mut self, call: &RecordedCall) -> CheckOutcome {
         let Some(response) = call.response() else { return Ok(()) };
+        self.clients.check_access(call)?;
         let mut shown = StateVersion::default();
         match response {
             CallResponse::Failed { outcome: WriteOutcome::NotApplied, error } => match error {
@@ -63,6 +65,7 @@ impl Replay {
         if let (Operation::Compact { revision }, Some(_)) = (&call.op, response.revision()) {
             shown.compacted = *revision;
         }
+        self.clients.on_seen(call.member, shown.revision);
         self.acknowledged = self.acknowledged.max(shown);
         Ok(())
     }
@@ -118,7 +121,8 @@ impl Replay {
             }
         };
         if is_old {
-            let rule = if shown.revision < start.member.revision { "LIN-4" } else { "INV-1" };
+            let own = self.clients.get(call.member).map_or("LIN-4", |_| "client invariant 2");
+            let rule = if shown.revision < start.member.revision { own } else { "INV-1" };
             return Err(format!(
                 "{rule}: a read returns an old state, expected at least {minimum:?}"
             ));

@@ -154,7 +154,8 @@ impl WatcherCheck {
         max_pinned: u64,
     ) -> Result<Self, String> {
         let member = replay.member(node);
-        if member.revision != created {
+        let is_client = replay.clients.get(node).is_some();
+        if member.revision < created || (member.revision > created && !is_client) {
             let revision = member.revision;
             return Err(format!(
                 "WAT-1: the watcher starts at revision {created}, but its member is at {revision}"
@@ -168,7 +169,8 @@ impl WatcherCheck {
             boot: member.boot,
             created,
             installs: member.installs,
-            start_was_readable: member.compacted <= first,
+            // No member delays a compaction for a client that is between two members.
+            start_was_readable: member.compacted <= first && !is_client,
             max_pinned,
             first,
             next: first,
@@ -193,6 +195,10 @@ impl WatcherCheck {
     /// Records that the consumer cancels the watcher.
     pub fn cancel(&mut self) {
         self.cancelled = true;
+    }
+
+    pub fn node(&self) -> NodeId {
+        self.node
     }
 
     pub fn options(&self) -> &WatcherSpec {

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use self::cleanup::Participant;
 use super::{RunSettings, retry_until_none};
-use crate::cluster::Cluster;
 use crate::failure::Failure;
 use crate::faults::{Fault, Faults};
 use crate::rng::{Seed, SimRng};
 use crate::selftest::holder_checks::HolderChecks;
+use crate::selftest::workload::Endpoints;
 
 /// The maximum drift of a clock in parts per million. Two clocks then drift apart by less than
 /// 0.1%, which is the safety margin of lease deadlines.
@@ -38,10 +38,11 @@ pub(super) fn limit_clock_faults(faults: Faults, seed: Seed) -> (Faults, bool) {
 ///
 /// Abandoned leases must expire in time, even if the leader changes, and no session may be lost.
 pub(super) fn check_after_faults(
-    cluster: &Cluster,
+    endpoints: &Endpoints,
     settings: &RunSettings,
     checks: &HolderChecks,
 ) -> Result<(), Failure> {
+    let cluster = &endpoints.cluster;
     if !cluster.has_quorum() {
         return Ok(());
     }
@@ -56,7 +57,7 @@ pub(super) fn check_after_faults(
     if let Some(key) = leftover.filter(|_| cluster.remaining_ttls().is_empty()) {
         cluster.fail(format!("REC-25: no lease is left, but the key {key} still exists"));
     }
-    check_sessions(cluster, settings, checks)
+    check_sessions(endpoints, settings, checks)
 }
 
 /// Checks that no session is lost without a fault (`REC-1`).
@@ -65,13 +66,16 @@ pub(super) fn check_after_faults(
 ///
 /// The sessions have the shortest TTL.
 fn check_sessions(
-    cluster: &Cluster,
+    endpoints: &Endpoints,
     settings: &RunSettings,
     checks: &HolderChecks,
 ) -> Result<(), Failure> {
-    let mut participants = Vec::new();
-    for name in cluster.names() {
-        let Ok(store) = cluster.store(&name) else { continue };
+    let (cluster, mut participants) = (&endpoints.cluster, Vec::new());
+    // The first and the last participant do the most, so they are clients if there are enough.
+    let mut clients = endpoints.clients().into_iter().flatten().map(|it| (it.name, it.store));
+    let with_store = |name: String| cluster.store(&name).ok().map(|store| (name, store));
+    let members = cluster.names().into_iter().filter_map(with_store);
+    for (name, store) in clients.next().into_iter().chain(members).chain(clients) {
         let open = store.session(Duration::ZERO);
         match cluster.block_on(open)? {
             Ok(session) => participants.push(Participant { store, session }),

@@ -1,6 +1,6 @@
 //! Random clients that use leases, sessions, locks, elections, queues and barriers.
 //!
-//! A client uses one lease after the other, each through a random member:
+//! A client uses one lease after the other, each through a random endpoint, its "member":
 //!
 //! - It opens a session, or adopts the lease of another client. It puts keys with the lease and
 //!   detaches keys from it, and is sometimes paused together with its member. In the end it closes,
@@ -30,15 +30,16 @@ use parking_lot::Mutex;
 use self::election::AbandonedLeadership;
 pub(crate) use self::queue::{is_priority_queue, queue_names};
 pub(crate) use self::request::election_names;
+use super::endpoints::{Endpoint, Endpoints};
 use super::waker::with_timeout;
 use crate::check::lease::Reliance;
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
 use crate::rng::{Seed, SimRng};
-use crate::selftest::holder_checks::{Guard, HolderChecks, LeaseHolder, ProcessId};
+use crate::selftest::holder_checks::{Guard, HolderChecks, LeaseHolder};
 use quorate::internals::{Instant, SessionInternals, deadline};
 use quorate::lease::OpenSession;
-use quorate::{LeaseId, Result, Session, Store};
+use quorate::{LeaseId, Result, Session};
 
 /// The number of the client that enqueues items.
 const PRODUCER: u64 = 1;
@@ -85,7 +86,8 @@ impl HolderWorkload {
     /// Starts the clients as tasks, and returns the number of observers.
     ///
     /// All tasks except the observers end by themselves.
-    pub(crate) fn start(&mut self, cluster: &Cluster, checks: &HolderChecks) -> usize {
+    pub(crate) fn start(&mut self, endpoints: &Endpoints, checks: &HolderChecks) -> usize {
+        let cluster = &endpoints.cluster;
         cluster.randomize_clock_offsets(&mut self.rng);
         let mut observers = 0;
         let shared = Arc::<SharedByHolders>::default();
@@ -93,6 +95,7 @@ impl HolderWorkload {
             let holder = Holder {
                 number,
                 cluster: cluster.clone(),
+                endpoints: endpoints.clone(),
                 rng: self.rng.fork(),
                 checks: checks.clone(),
                 workload: self.clone(),
@@ -135,6 +138,7 @@ struct SharedByHolders {
 struct Holder {
     number: u64,
     cluster: Cluster,
+    endpoints: Endpoints,
     rng: SimRng,
     checks: HolderChecks,
     workload: HolderWorkload,
@@ -144,18 +148,10 @@ struct Holder {
     leaked: Vec<Arc<dyn Guard>>,
 }
 
-/// A running member through which a client makes its calls.
-#[derive(Clone)]
-struct MemberHandle {
-    name: String,
-    process: ProcessId,
-    store: Store,
-}
-
 /// A session, and the state that its client tracks to check the session.
 struct HeldSession {
     session: Session,
-    member: MemberHandle,
+    member: Endpoint,
     view: SessionView,
     /// Whether the session has a key that is never released.
     ///
@@ -175,7 +171,7 @@ struct HeldSession {
 }
 
 impl HeldSession {
-    fn new(session: Session, member: MemberHandle) -> Self {
+    fn new(session: Session, member: Endpoint) -> Self {
         let (view, has_leaked_key, has_waited) = (SessionView::default(), false, false);
         Self {
             session,
@@ -197,7 +193,7 @@ impl Holder {
     async fn run(mut self) {
         while self.cluster.clock().now() < self.workload.until && !self.cluster.has_failed() {
             self.pause(Duration::from_millis(200)).await;
-            let Some(member) = self.draw_member() else { continue };
+            let Some(member) = self.draw_endpoint() else { continue };
             let abandoned = self.shared.abandoned.lock().pop();
             if let Some(abandoned) = abandoned {
                 let session = member.store.session(Duration::ZERO).lease(abandoned.lease);
@@ -222,13 +218,8 @@ impl Holder {
         self.shared.active_clients.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Returns a random member that is up.
-    fn draw_member(&mut self) -> Option<MemberHandle> {
-        let mut names = self.cluster.names();
-        names.retain(|name| self.cluster.is_up(name).unwrap_or_default());
-        let name = self.rng.pick(&names)?.clone();
-        let (process, store) = (self.cluster.process_of(&name)?, self.cluster.store(&name).ok()?);
-        Some(MemberHandle { name, process, store })
+    fn draw_endpoint(&mut self) -> Option<Endpoint> {
+        self.endpoints.draw(&mut self.rng)
     }
 
     /// Draws a TTL.
@@ -262,14 +253,14 @@ impl Holder {
     // ---- leases without sessions
 
     /// Opens a session and drops the call after up to 5 ms, which may leak a lease.
-    async fn open_and_cancel(&mut self, member: &MemberHandle) {
+    async fn open_and_cancel(&mut self, member: &Endpoint) {
         let open = member.store.session(self.ttl()).timeout(self.workload.timeout);
         let max_wait = self.rng.duration(Duration::ZERO, Duration::from_millis(5));
         drop(with_timeout(&self.cluster.clock(), max_wait, open).await);
     }
 
     /// Grants a lease and uses it for a while. May renew or revoke it.
-    async fn grant(&mut self, member: &MemberHandle) {
+    async fn grant(&mut self, member: &Endpoint) {
         let requested_at = self.cluster.local_time(member.process);
         let call = member.store.grant(self.ttl()).timeout(self.workload.timeout);
         let Ok(granted) = call.await else { return };
@@ -294,7 +285,7 @@ impl Holder {
     /// An ended lease must not be renewed (`LSE-13`), and an existing lease must be found
     /// (`LSE-15`).
     async fn keep_alive(&mut self, lease: LeaseId) {
-        let Some(member) = self.draw_member() else { return };
+        let Some(member) = self.draw_endpoint() else { return };
         let (requested_at, began) =
             (self.cluster.local_time(member.process), self.cluster.instant());
         let call = member.store.keep_alive(lease).timeout(self.workload.timeout);
@@ -318,15 +309,15 @@ impl Holder {
         }
     }
 
-    async fn put(&mut self, member: &MemberHandle, lease: LeaseId) -> Result<()> {
+    async fn put(&mut self, member: &Endpoint, lease: LeaseId) -> Result<()> {
         let (key, value) = (self.key(), self.value());
         let put = member.store.put(key, value).timeout(self.workload.timeout);
         put.lease(lease).await.map(|_| ())
     }
 
     /// Revokes a lease through a random member.
-    async fn revoke(&mut self, member: &MemberHandle, lease: LeaseId) {
-        let other = self.draw_member().unwrap_or_else(|| member.clone());
+    async fn revoke(&mut self, member: &Endpoint, lease: LeaseId) {
+        let other = self.draw_endpoint().unwrap_or_else(|| member.clone());
         self.note(|| format!("revokes {lease} at {}", other.name));
         self.checks.leases.lock().record_revoke(lease);
         drop(other.store.revoke(lease).timeout(self.workload.timeout).await);
@@ -337,7 +328,7 @@ impl Holder {
     /// Opens a session, uses it for a while and ends it.
     async fn run_session(
         &mut self,
-        member: MemberHandle,
+        member: Endpoint,
         open: OpenSession,
         abandoned: Option<AbandonedLeadership>,
     ) {
@@ -408,7 +399,7 @@ impl Holder {
         // The member must not be paused after the last fault.
         let ends = self.cluster.clock().now() + duration;
         if self.cluster.is_running(held.member.process) && ends < self.workload.until {
-            drop(self.cluster.pause(&held.member.name, duration));
+            self.cluster.pause_process(held.member.process, duration);
         }
         self.cluster.clock().sleep(duration).await;
         if !held.view.was_lost && self.check_session(held) {

@@ -24,7 +24,7 @@ pub(crate) struct CheckedCaller {
 }
 
 impl CheckedCaller {
-    /// Makes a call through a member, records it and returns its response.
+    /// Makes a call through a member or a client, records it and returns its response.
     pub(crate) async fn call(
         &self,
         client: u32,
@@ -33,7 +33,8 @@ impl CheckedCaller {
         op: &Operation,
         timeout: Duration,
     ) -> CallResponse {
-        let member = self.cluster.machine_id(name).unwrap_or_default();
+        let process = self.replay.lock().clients.id_of(name.as_bytes());
+        let member = process.or_else(|| self.cluster.machine_id(name).ok()).unwrap_or_default();
         let start = self.replay.lock().begin_call(member);
         let began = self.cluster.instant();
         let index = self.history.lock().begin(client, member, start, began, op.clone());

@@ -17,6 +17,7 @@ use std::time::Duration;
 use self::client::{ActiveWatcher, StreamItem, WakeReason, WatchClient};
 use self::draw::scoped_store;
 pub(crate) use self::draw::watch;
+use super::endpoints::{Endpoint, Endpoints};
 use crate::check::watch::WatcherSpec;
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
@@ -71,13 +72,15 @@ impl WatchWorkload {
     /// Starts the consumers as tasks, which run until the last phase. Returns their number.
     pub(crate) fn start(
         &mut self,
-        cluster: &Cluster,
+        endpoints: &Endpoints,
         keys: u64,
         watch_checks: &WatchChecks,
     ) -> usize {
+        let cluster = &endpoints.cluster;
         for _ in 0..self.count {
             let consumer = Consumer {
                 cluster: cluster.clone(),
+                endpoints: endpoints.clone(),
                 rng: self.rng.fork(),
                 watch_checks: watch_checks.clone(),
                 watchers: self.clone(),
@@ -94,6 +97,7 @@ impl WatchWorkload {
 /// A client that reads from watchers, usually resuming where its previous watcher ended.
 struct Consumer {
     cluster: Cluster,
+    endpoints: Endpoints,
     rng: SimRng,
     watch_checks: WatchChecks,
     watchers: WatchWorkload,
@@ -116,12 +120,6 @@ struct ConsumerBehavior {
     requests_progress: bool,
 }
 
-/// The member on which a watcher runs.
-struct WatchedMember {
-    node: NodeId,
-    store: Store,
-}
-
 /// The options that resume a dropped or ended watcher, and the reason why the watcher ended.
 struct ResumePoint {
     options: WatcherSpec,
@@ -139,8 +137,10 @@ impl Consumer {
                 self.pause(Duration::from_millis(100)).await;
                 continue;
             };
-            let moved =
-                self.last_member.replace(target.node).is_some_and(|last| last != target.node);
+            let moved = self
+                .last_member
+                .replace(target.process.node)
+                .is_some_and(|last| last != target.process.node);
             if previous.is_some() && moved {
                 self.cluster.record_rare_path(RarePath::WatcherMoved);
             }
@@ -150,13 +150,10 @@ impl Consumer {
 
     // ---- beginning
 
-    /// Starts a single watcher, a list-and-watch, or a watch set on a random running member.
-    async fn begin(&mut self, options: &WatcherSpec) -> Option<(WatchedMember, WatchClient)> {
-        let mut names = self.cluster.names();
-        names.retain(|name| self.cluster.is_up(name).unwrap_or_default());
-        let name = self.rng.pick(&names)?;
-        let (node, store) = (self.cluster.machine_id(name).ok()?, self.cluster.store(name).ok()?);
-        let target = WatchedMember { node, store };
+    /// Starts a single watcher, a list-and-watch, or a watch set at a random endpoint.
+    async fn begin(&mut self, options: &WatcherSpec) -> Option<(Endpoint, WatchClient)> {
+        let target = self.endpoints.draw(&mut self.rng)?;
+        let node = target.process.node;
         let client = if options.from.is_none() && self.rng.chance(250_000) {
             let list = self.watch_request(&target.store, options).list();
             self.list_and_watch(&target, list, options).await?
@@ -165,6 +162,7 @@ impl Consumer {
         } else {
             let watcher = self.watch_request(&target.store, options).start().ok()?;
             let created = watcher.created_revision();
+            self.watch_checks.check_start(&self.cluster, node, created);
             let id = self.watch_checks.begin(&self.cluster, node, created, options);
             self.note(|| format!("watcher {} at {node}: {options:?}, made at {created}", id.0));
             WatchClient::one(watcher, id, options.clone())
@@ -188,7 +186,7 @@ impl Consumer {
     }
 
     /// Creates a watch set with this watcher and up to three others.
-    fn start_set(&mut self, target: &WatchedMember, options: &WatcherSpec) -> Option<WatchClient> {
+    fn start_set(&mut self, target: &Endpoint, options: &WatcherSpec) -> Option<WatchClient> {
         let mut client = WatchClient::set(target.store.watch_set(), &self.watch_checks);
         let (others, at) = (self.rng.below(4), self.rng.below(4));
         for number in 0..=others {
@@ -206,21 +204,23 @@ impl Consumer {
     fn add(
         &mut self,
         client: &mut WatchClient,
-        target: &WatchedMember,
+        target: &Endpoint,
         options: &WatcherSpec,
     ) -> Option<()> {
         let watch = self.watch_request(&target.store, options);
         let is_named = self.rng.chance(200_000);
         let watch = if is_named { watch.id(WatchId::new(self.rng.below(6))) } else { watch };
-        let id = client.add(&self.cluster, &self.watch_checks, target.node, watch, options)?;
-        self.note(|| format!("watcher {} of {client} at {}: {options:?}", id.0, target.node));
+        let id = client.add(&self.cluster, &self.watch_checks, target, watch, options)?;
+        self.note(|| {
+            format!("watcher {} of {client} at {}: {options:?}", id.0, target.process.node)
+        });
         Some(())
     }
 
     /// Lists a range, and starts a watcher directly after the revision of the list.
     async fn list_and_watch(
         &mut self,
-        target: &WatchedMember,
+        target: &Endpoint,
         list: ListAndWatch,
         options: &WatcherSpec,
     ) -> Option<WatchClient> {
@@ -230,13 +230,15 @@ impl Consumer {
         self.check_list_revision(options, at)?;
         self.watch_checks.check_list(&self.cluster, options, at, &listing.kvs);
         let options = WatcherSpec { from: None, ..options.clone() };
-        let id = self.watch_checks.begin(&self.cluster, target.node, at, &options);
-        self.note(|| format!("watcher {} at {}: {options:?}, listed at {at}", id.0, target.node));
+        let id = self.watch_checks.begin(&self.cluster, target.process.node, at, &options);
+        self.note(|| {
+            format!("watcher {} at {}: {options:?}, listed at {at}", id.0, target.process.node)
+        });
         Some(WatchClient::one(listing.watcher, id, options))
     }
 
     /// Lists a range, and returns options for a watcher that starts at the next revision.
-    async fn list(&mut self, target: &WatchedMember, options: &WatcherSpec) -> Option<WatcherSpec> {
+    async fn list(&mut self, target: &Endpoint, options: &WatcherSpec) -> Option<WatcherSpec> {
         let read = scoped_store(&target.store, options).range(options.range.clone()).serializable();
         let listed = read.timeout(LIST_TIMEOUT).await.ok()?;
         let at = listed.header.revision;
@@ -262,11 +264,7 @@ impl Consumer {
     /// Uses watchers at one member, and starts again from a list after a compaction.
     ///
     /// Returns the options of the consumer's next watcher, or `None` to draw new options.
-    async fn watch(
-        &mut self,
-        target: &WatchedMember,
-        mut client: WatchClient,
-    ) -> Option<WatcherSpec> {
+    async fn watch(&mut self, target: &Endpoint, mut client: WatchClient) -> Option<WatcherSpec> {
         loop {
             let resume = self.consume(target, &mut client).await;
             client.forget(&self.watch_checks);
@@ -286,7 +284,7 @@ impl Consumer {
 
     async fn relist(
         &mut self,
-        target: &WatchedMember,
+        target: &Endpoint,
         compacted: &WatchCompacted,
         options: &WatcherSpec,
     ) -> Option<WatchClient> {
@@ -300,7 +298,7 @@ impl Consumer {
     /// Returns the point from which the consumer can resume, if any.
     async fn consume(
         &mut self,
-        target: &WatchedMember,
+        target: &Endpoint,
         client: &mut WatchClient,
     ) -> Option<ResumePoint> {
         let mut behavior = self.draw_behavior();
@@ -410,7 +408,7 @@ impl Consumer {
     async fn keeps_set(
         &mut self,
         client: &mut WatchClient,
-        target: &WatchedMember,
+        target: &Endpoint,
         resume: Option<&ResumePoint>,
     ) -> bool {
         let Some(resume) = resume.filter(|_| client.is_watch_set() && !client.watchers.is_empty())
@@ -432,7 +430,7 @@ impl Consumer {
     /// Randomly cancels or adds a watcher when the consumer's deadline has passed.
     ///
     /// Returns false if the consumer should drop the client instead.
-    fn cancel_or_add(&mut self, client: &mut WatchClient, target: &WatchedMember) -> bool {
+    fn cancel_or_add(&mut self, client: &mut WatchClient, target: &Endpoint) -> bool {
         let chance = self.rng.below(10);
         if chance < 3 {
             let active = self.rng.pick(&client.watchers).cloned();

@@ -14,7 +14,7 @@ use crate::selftest::workload::{is_priority_queue, queue_names};
 use quorate::queue::QueueItem;
 use quorate::{Session, Store};
 
-/// A store handle and a session, both at the same member.
+/// A store handle and a session, both in the same process.
 pub(super) struct Participant {
     pub(super) store: Store,
     pub(super) session: Session,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::queue::WaitingClient;
 use super::request::MAX_WAIT;
-use super::{HeldSession, Holder, MemberHandle};
+use super::{Endpoint, HeldSession, Holder};
 use crate::check::lock::QueueName;
 use crate::coverage::RarePath;
 use crate::selftest::holder_checks::Guard;
@@ -20,7 +20,7 @@ const BARRIERS_PER_KIND: u64 = 2;
 /// The prefix of the names of all barriers that are not double barriers.
 const BARRIER_PREFIX: &[u8] = b"k/gates/";
 
-fn barrier_handle(member: &MemberHandle, name: &Bytes) -> Barrier {
+fn barrier_handle(member: &Endpoint, name: &Bytes) -> Barrier {
     member.store.scoped("k/").barrier(name.slice(2..))
 }
 
@@ -57,7 +57,7 @@ impl Holder {
     ///
     /// If the call succeeds, checks that the barrier's key was absent at some moment during the
     /// call.
-    pub(super) async fn release_barrier(&mut self, member: &MemberHandle, name: &Bytes) {
+    pub(super) async fn release_barrier(&mut self, member: &Endpoint, name: &Bytes) {
         let since = self.checks.newest();
         let released = barrier_handle(member, name).release().timeout(self.workload.timeout).await;
         if released.is_ok() {
@@ -66,7 +66,7 @@ impl Holder {
     }
 
     /// Waits until a barrier is released. The producer (`produce`) eventually releases the barrier.
-    async fn pass(&mut self, member: &MemberHandle, name: &Bytes) {
+    async fn pass(&mut self, member: &Endpoint, name: &Bytes) {
         let gives_up = self.rng.chance(250_000);
         let limit = self.rng.duration(Duration::ZERO, self.workload.max_session_time);
         let limit = if gives_up { limit } else { MAX_WAIT };
@@ -145,7 +145,7 @@ impl Holder {
     /// Releases `name` if it is a barrier, so that waiting clients pass.
     ///
     /// Returns false if `name` is a queue.
-    pub(super) async fn release_if_barrier(&mut self, member: &MemberHandle, name: &Bytes) -> bool {
+    pub(super) async fn release_if_barrier(&mut self, member: &Endpoint, name: &Bytes) -> bool {
         let is_barrier = name.starts_with(BARRIER_PREFIX);
         if is_barrier {
             self.release_barrier(member, name).await;

@@ -204,7 +204,7 @@ impl Holder {
     pub(super) async fn observe(mut self) {
         while !self.cluster.has_failed() {
             self.pause(Duration::from_millis(200)).await;
-            let Some(member) = self.draw_member() else { continue };
+            let Some(member) = self.draw_endpoint() else { continue };
             let (name, scope, election) = draw_election(&mut self.rng, &member);
             let since = self.checks.newest();
             let observe = election.observe().timeout(self.workload.timeout);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::request::MAX_WAIT;
-use super::{HeldSession, Holder, MemberHandle, SharedByHolders};
+use super::{Endpoint, HeldSession, Holder, SharedByHolders};
 use crate::check::queue::{CallOutcome, ReceivedItem, done_key};
 use crate::coverage::RarePath;
 use crate::selftest::holder_checks::{Guard, ProcessId};
@@ -108,7 +108,7 @@ impl Holder {
                 let waiting = self.shared.waiting.lock().clone();
                 self.rng.pick(&waiting).cloned()
             };
-            let (Some(queue), Some(member)) = (queue, self.draw_member()) else { continue };
+            let (Some(queue), Some(member)) = (queue, self.draw_endpoint()) else { continue };
             if self.release_if_barrier(&member, &queue).await {
                 continue;
             }
@@ -116,7 +116,7 @@ impl Holder {
         }
     }
 
-    async fn enqueue(&mut self, member: &MemberHandle, queue: &Bytes, session: Option<&Session>) {
+    async fn enqueue(&mut self, member: &Endpoint, queue: &Bytes, session: Option<&Session>) {
         let value = Bytes::from(self.value());
         let timeout = self.workload.timeout;
         self.checks.record(|it| it.queues.begin_enqueue(queue, value.clone(), session.is_some()));
@@ -147,7 +147,7 @@ impl Holder {
     }
 
     /// Returns a queue handle of this process, usually shared with other clients.
-    fn draw_queue_handle(&mut self, member: &MemberHandle) -> SharedQueueHandle {
+    fn draw_queue_handle(&mut self, member: &Endpoint) -> SharedQueueHandle {
         let queue = self.draw_queue();
         let mut handles = self.shared.handles.lock();
         handles.retain(|handle| self.cluster.is_running(handle.process));
@@ -296,7 +296,7 @@ pub(crate) fn is_priority_queue(queue: &Bytes) -> bool {
     queue.starts_with(b"k/urgent/")
 }
 
-fn open_queue(member: &MemberHandle, queue: &Bytes) -> EitherQueue {
+fn open_queue(member: &Endpoint, queue: &Bytes) -> EitherQueue {
     if !is_priority_queue(queue) {
         return EitherQueue::Fifo(member.store.queue(queue.clone()));
     }

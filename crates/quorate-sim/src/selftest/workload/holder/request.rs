@@ -4,7 +4,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
-use super::{HeldSession, Holder, MemberHandle};
+use super::{Endpoint, HeldSession, Holder};
 use crate::check::lock::{HoldMode, QueueName};
 use crate::rng::SimRng;
 use crate::selftest::holder_checks::QueueGuard;
@@ -70,7 +70,7 @@ enum WaitLimit {
 /// Draws an election. Returns its name within a scope, the scope and the handle.
 pub(super) fn draw_election(
     rng: &mut SimRng,
-    member: &MemberHandle,
+    member: &Endpoint,
 ) -> (String, &'static str, Election) {
     let (_, name, scope, store) = draw_name(rng, member, "roles");
     (name.clone(), scope, store.election(name))
@@ -86,7 +86,7 @@ pub(crate) fn election_names() -> impl Iterator<Item = String> {
 /// Returns its number, the name within the scope, the scope and a handle with this scope.
 fn draw_name(
     rng: &mut SimRng,
-    member: &MemberHandle,
+    member: &Endpoint,
     kind: &str,
 ) -> (u64, String, &'static str, Store) {
     let number = rng.below(NAMES_PER_KIND);
@@ -97,7 +97,7 @@ fn draw_name(
 }
 
 impl GuardRequest {
-    pub(super) fn draw(rng: &mut SimRng, member: &MemberHandle) -> Self {
+    pub(super) fn draw(rng: &mut SimRng, member: &Endpoint) -> Self {
         match rng.below(20) {
             0..7 => {
                 let (_, name, scope, store) = draw_name(rng, member, "locks");

@@ -11,10 +11,11 @@ use crate::check::watch::{SetId, WatcherSpec};
 use crate::clock::Sleep;
 use crate::cluster::Cluster;
 use crate::selftest::watch_checks::{WatchChecks, WatchPhase, WatcherId};
+use crate::selftest::workload::endpoints::Endpoint;
 use crate::selftest::workload::waker::WakeTracker;
 use futures_core::stream::Stream;
 use quorate::watch::{Watch, WatchEnd, WatchSet, WatchUpdate, Watcher};
-use quorate::{NodeId, Revision, WatchId};
+use quorate::{Revision, WatchId};
 
 /// A single watcher or a watch set, which one consumer reads.
 pub(super) struct WatchClient {
@@ -80,14 +81,16 @@ impl WatchClient {
         &mut self,
         cluster: &Cluster,
         watch_checks: &WatchChecks,
-        node: NodeId,
+        target: &Endpoint,
         watch: Watch,
         options: &WatcherSpec,
     ) -> Option<WatcherId> {
         let WatchSource::Set { set, id, .. } = &mut self.source else { return None };
         let name = set.add(watch).ok()?;
         self.waker.mark_woken();
-        let id = watch_checks.begin_in_set(cluster, node, *id, options);
+        // A watch set does not report the revision at which it has created a watcher.
+        let created = target.store.header().ok()?.revision;
+        let id = watch_checks.begin_in_set(cluster, target.process.node, *id, created, options);
         if self.watchers.iter().any(|active| active.name == name) {
             cluster.fail(format!("WAT-6: two watchers of a set have the id {name}"));
         }

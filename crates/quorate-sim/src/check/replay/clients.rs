@@ -1,0 +1,223 @@
+//! Checks the writes and the access of clients that are no members. An error names an invariant:
+//!
+//! 1. A stamp takes effect at most once, through all members and after the eviction of its origin.
+//!    It takes no effect after its client has given it up.
+//! 2. The revisions that a client sees never fall.
+//! 3. The guarantees of leases and guards hold on the client's own clock (`lease/`, `lock.rs`).
+//! 4. No request reads or changes anything outside of its access, or uses the origin of another
+//!    name. A client that never reads takes bounded memory, and delays no other.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use crate::checker::CheckOutcome;
+use crate::coverage::RarePath;
+use crate::history::{CallError, CallResponse, Operation, RecordedCall};
+use quorate::internals::{ClientStamp, Command, CommandResponse, OpCommand, Rejection, TxnCommand};
+use quorate::{Access, Index, KeyRange, NodeId, Revision};
+
+/// The prefix of the names of the clients that have [`guest_access`].
+pub const GUEST: &str = "guest";
+
+/// Each range of a workload that leaves [`guest_access`] contains one of these keys.
+const UNREADABLE: [&[u8]; 3] = [b"a", b"k0002", b"z"];
+const UNWRITABLE: [&[u8]; 3] = [b"a", b"k0000", b"z"];
+
+/// No workload requests this many keys, so a higher limit was set by a member.
+const MAX_REQUESTED_KEYS: usize = 1_000;
+
+/// Returns a narrow access. Of the hot keys, one is only readable and one is only writable.
+pub fn guest_access() -> Access {
+    let range = |start: &'static str, end: &'static str| {
+        KeyRange::from(Bytes::from(start)..Bytes::from(end))
+    };
+    let readable = Access::none().read(range("k0000", "k0002")).read(range("k0003", "o"));
+    readable.write(range("k0001", "o"))
+}
+
+/// What the log and the responses have shown of the clients.
+#[derive(Debug, Default)]
+pub struct ReplayedClients {
+    processes: BTreeMap<NodeId, ReplayedClient>,
+    /// All origins that were ever opened.
+    origins: BTreeMap<Index, ReplayedOrigin>,
+    /// The rare paths that the stamps have reached.
+    pub paths: Vec<RarePath>,
+}
+
+#[derive(Debug)]
+pub struct ReplayedClient {
+    name: String,
+    pub is_up: bool,
+    /// The highest revision in the responses and batches that the client has returned.
+    pub seen: Revision,
+}
+
+#[derive(Debug, Default)]
+struct ReplayedOrigin {
+    name: Bytes,
+    watermark: u64,
+    /// The sequences that were applied or rejected.
+    executed: BTreeSet<u64>,
+}
+
+impl ReplayedClients {
+    /// Adds a client whose name no other client has.
+    pub fn add(&mut self, id: NodeId, name: String) {
+        self.processes.insert(id, ReplayedClient { name, is_up: true, seen: Revision::default() });
+    }
+
+    pub fn on_ended(&mut self, id: NodeId) {
+        self.processes.entry(id).and_modify(|client| client.is_up = false);
+    }
+
+    /// Records that a process has returned a revision, if it is a client.
+    pub fn on_seen(&mut self, id: NodeId, revision: Revision) {
+        self.processes.entry(id).and_modify(|client| client.seen = client.seen.max(revision));
+    }
+
+    pub fn get(&self, id: NodeId) -> Option<&ReplayedClient> {
+        self.processes.get(&id)
+    }
+
+    pub fn id_of(&self, name: &[u8]) -> Option<NodeId> {
+        self.processes.iter().find(|(_, it)| it.name.as_bytes() == name).map(|(id, _)| *id)
+    }
+
+    /// Returns the newest origin of a client that is no guest.
+    pub fn foreign_origin(&self) -> Option<Index> {
+        self.origins.iter().rfind(|(_, it)| !is_guest(&it.name)).map(|(id, _)| *id)
+    }
+
+    /// Checks a proposal that the window of its member has accepted.
+    pub(super) fn check_proposal(
+        &mut self,
+        command: &Command,
+        stamp: Option<&ClientStamp>,
+        response: &CommandResponse,
+    ) -> CheckOutcome {
+        if let (Command::OpenOrigin { name }, CommandResponse::OriginOpened(id)) =
+            (command, response)
+        {
+            let origin = ReplayedOrigin { name: name.clone(), ..ReplayedOrigin::default() };
+            self.origins.insert(*id, origin);
+        }
+        let Some(stamp) = stamp else { return Ok(()) };
+        if is_guest(&stamp.name) && is_forbidden_command(command) {
+            return Err(format!("client invariant 4: a guest has proposed {command:?}"));
+        }
+        // A renewal is harmless to repeat, and needs no origin.
+        if matches!(command, Command::Renew { .. }) {
+            return Ok(());
+        }
+        self.check_stamp(stamp, response)
+    }
+
+    fn check_stamp(&mut self, stamp: &ClientStamp, response: &CommandResponse) -> CheckOutcome {
+        use Rejection::{BootRepeated, IncarnationMismatch, NotMember};
+        if let CommandResponse::Rejected(
+            NotMember(_) | IncarnationMismatch { .. } | BootRepeated(_),
+        ) = response
+        {
+            // The proposing member was rejected, so the client can still use another one.
+            return Ok(());
+        }
+        let origin = self.origins.get_mut(&stamp.origin).filter(|it| it.name == stamp.name);
+        let origin = match (response, origin) {
+            (CommandResponse::Rejected(Rejection::OriginUnknown), Some(_)) => {
+                self.paths.push(RarePath::OriginEvicted);
+                return Ok(());
+            }
+            (CommandResponse::Superseded, Some(_)) => {
+                self.paths.push(RarePath::StampSuperseded);
+                return Ok(());
+            }
+            (CommandResponse::Postponed | CommandResponse::Superseded, _)
+            | (CommandResponse::Rejected(_), None) => return Ok(()),
+            (_, None) => return Err(format!("client invariant 4: {stamp:?} has a foreign origin")),
+            (_, Some(origin)) => origin,
+        };
+        origin.watermark = origin.watermark.max(stamp.watermark);
+        let is_first = origin.executed.insert(stamp.sequence);
+        let wrong = match response {
+            CommandResponse::Repeated(_) if is_first => "is skipped, but was never applied",
+            CommandResponse::Repeated(_) => {
+                self.paths.push(RarePath::StampRepeated);
+                return Ok(());
+            }
+            CommandResponse::Rejected(_) => return Ok(()),
+            _ if !is_first => "is applied again",
+            _ if stamp.sequence < origin.watermark => "is applied after its client gave it up",
+            _ => return Ok(()),
+        };
+        Err(format!("client invariant 1: {stamp:?} {wrong}"))
+    }
+
+    /// Checks that a call outside of the access of a guest has revealed nothing.
+    pub(super) fn check_access(&self, call: &RecordedCall) -> CheckOutcome {
+        use CallError::{Compacted, FutureRevision, KeyNotFound};
+        let reveals = match call.response() {
+            Some(CallResponse::Failed { error, .. }) => {
+                matches!(error, Compacted(_) | FutureRevision(_) | KeyNotFound)
+            }
+            response => response.is_some(),
+        };
+        let by_guest = self.get(call.member).is_some_and(|it| is_guest(it.name.as_bytes()));
+        if by_guest && reveals && is_forbidden(&call.op) {
+            return Err(format!("client invariant 4: a guest has left its access: {call}"));
+        }
+        Ok(())
+    }
+}
+
+/// Removes the limits that a member sets on the reads in the transaction of a client.
+pub(super) fn remove_page_limits(txn: &mut TxnCommand) {
+    for op in txn.success.iter_mut().chain(&mut txn.failure) {
+        match op {
+            OpCommand::Range(query) if query.limit > MAX_REQUESTED_KEYS => query.limit = 0,
+            OpCommand::Txn(nested) => remove_page_limits(nested),
+            _ => {}
+        }
+    }
+}
+
+fn is_guest(name: &[u8]) -> bool {
+    name.starts_with(GUEST.as_bytes())
+}
+
+fn is_forbidden_command(command: &Command) -> bool {
+    // Whose lease it is depends on the state, so these commands reach the log.
+    let is_about_lease = matches!(command, Command::Revoke { .. } | Command::Renew { .. });
+    !is_about_lease && Operation::of_command(command.clone()).is_none_or(|op| is_forbidden(&op))
+}
+
+fn is_forbidden(op: &Operation) -> bool {
+    match op {
+        Operation::Put(put) => is_forbidden_write(&KeyRange::key(&put.key), put.prev),
+        Operation::Delete(delete) => is_forbidden_write(&delete.range, delete.prev),
+        Operation::Get { key, .. } => is_forbidden_read(&KeyRange::key(key)),
+        Operation::Range { query, .. } => is_forbidden_read(&query.range),
+        Operation::Txn { txn, .. } => is_forbidden_txn(txn),
+        Operation::Compact { .. } => true,
+    }
+}
+
+fn is_forbidden_txn(txn: &TxnCommand) -> bool {
+    txn.compares.iter().any(|compare| is_forbidden_read(&compare.range))
+        || txn.success.iter().chain(&txn.failure).any(|op| match op {
+            OpCommand::Put(put) => is_forbidden_write(&KeyRange::key(&put.key), put.prev),
+            OpCommand::Delete(delete) => is_forbidden_write(&delete.range, delete.prev),
+            OpCommand::Range(query) => is_forbidden_read(&query.range),
+            OpCommand::Txn(nested) => is_forbidden_txn(nested),
+            OpCommand::Enqueue(_) => true,
+        })
+}
+
+fn is_forbidden_read(range: &KeyRange) -> bool {
+    UNREADABLE.iter().any(|key| range.contains(key))
+}
+
+fn is_forbidden_write(range: &KeyRange, returns_prev: bool) -> bool {
+    UNWRITABLE.iter().any(|key| range.contains(key)) || (returns_prev && is_forbidden_read(range))
+}

@@ -1,0 +1,131 @@
+//! A simulated client: its process, and the byte streams that connect it to members.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::backend::{Runtime, park};
+use crate::local_clock::{LocalClock, system_time};
+use quorate::internals::{ClientHost, Instant, Scheduler};
+use quorate::{Access, NodeId};
+
+/// The process of a client. It never restarts. All times are simulated times in nanoseconds.
+pub(super) struct SimClient {
+    /// The id by which the checkers identify the client, as they identify a machine.
+    pub(super) id: NodeId,
+    pub(super) name: String,
+    pub(super) access: Access,
+    pub(super) host: Arc<SimClientHost>,
+    pub(super) clock: LocalClock,
+    pub(super) is_running: bool,
+    /// The time at which the pause of the process ends.
+    pub(super) paused_until: u64,
+    /// A counter that selects the member for the next connection.
+    pub(super) turn: usize,
+}
+
+/// The clock of a client, and the waker of the task that replaces its thread.
+pub(super) struct SimClientHost {
+    runtime: Weak<dyn Runtime>,
+    position: usize,
+    /// The last reading of the clock in nanoseconds, which is used while the world is locked.
+    last_now: AtomicU64,
+    pub(super) waker: Mutex<Option<Waker>>,
+}
+
+impl SimClientHost {
+    pub(super) fn new(runtime: Weak<dyn Runtime>, position: usize) -> Self {
+        Self { runtime, position, last_now: AtomicU64::new(0), waker: Mutex::new(None) }
+    }
+}
+
+impl ClientHost for SimClientHost {
+    fn wake(&self) {
+        self.waker.lock().iter().for_each(Waker::wake_by_ref);
+    }
+}
+
+impl Scheduler for SimClientHost {
+    fn now(&self) -> Instant {
+        if let Some(now) = self.runtime.upgrade().and_then(|it| it.try_local_now(self.position)) {
+            self.last_now.store(now.nanos(), Ordering::Relaxed);
+        }
+        Instant::from_nanos(self.last_now.load(Ordering::Relaxed))
+    }
+
+    fn system_time(&self, at: Instant) -> std::time::Instant {
+        system_time(at)
+    }
+
+    fn park(&self, is_woken: &dyn Fn() -> bool, deadline: Option<Instant>) -> bool {
+        park(&self.runtime, is_woken, || deadline.is_some_and(|at| at <= self.now()))
+    }
+
+    fn defer(&self, task: Box<dyn FnOnce() + Send>) {
+        let Some(runtime) = self.runtime.upgrade() else { return };
+        runtime.defer(task);
+    }
+}
+
+/// An ordered stream of bytes in both directions, like a TCP connection.
+pub(super) struct SimConnection {
+    /// The end of the client, and the end of the member.
+    pub(super) sockets: [SimSocket; 2],
+    /// The number of bytes that one end can write before the other end reads.
+    pub(super) capacity: usize,
+    /// Nothing arrives before this time, not even the end of the stream.
+    pub(super) held_until: u64,
+}
+
+/// Identifies one end of a connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SocketId {
+    pub(super) connection: u64,
+    /// [`CLIENT_END`] or [`MEMBER_END`].
+    pub(super) end: usize,
+}
+
+pub(super) const CLIENT_END: usize = 0;
+pub(super) const MEMBER_END: usize = 1;
+
+/// One end of a connection.
+#[derive(Default)]
+pub(super) struct SimSocket {
+    /// The position of the client or the member that has this end.
+    pub(super) owner: usize,
+    /// The bytes for this end, each with its time of arrival. Empty bytes end the stream.
+    pub(super) inbox: VecDeque<(u64, Bytes)>,
+    pub(super) inbox_bytes: usize,
+    /// Whether the owner has closed this end, or is about to find out that it was reset.
+    pub(super) is_closed: bool,
+    /// Whether the owner waits for room in the inbox of the other end.
+    pub(super) is_blocked: bool,
+    pub(super) waker: Option<Waker>,
+}
+
+impl SimSocket {
+    pub(super) fn wake(&self) {
+        self.waker.iter().for_each(Waker::wake_by_ref);
+    }
+}
+
+impl SimConnection {
+    /// Loses all bytes, now and later. Only the ends for which `notices` is true find out.
+    pub(super) fn reset(&mut self, notices: [bool; 2]) {
+        self.held_until = u64::MAX;
+        for (socket, _) in self.sockets.iter_mut().zip(notices).filter(|(_, notices)| *notices) {
+            socket.is_closed = true;
+            socket.wake();
+        }
+    }
+
+    /// Returns one end, and then the other end.
+    pub(super) fn ends(&mut self, own: usize) -> [&mut SimSocket; 2] {
+        let [client, member] = &mut self.sockets;
+        if own == CLIENT_END { [client, member] } else { [member, client] }
+    }
+}

@@ -1,0 +1,95 @@
+//! The methods of [`Cluster`] that start clients and inject their faults.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Cluster;
+use crate::transport::spawn_host;
+use crate::world::World;
+use quorate::internals::{Client, ErrorInternals};
+use quorate::{Access, Call, Error, Result, Store};
+
+/// These methods concern [clients](quorate::client), which use the cluster without being members.
+///
+/// A fault affects all running clients with the given name. It fails with
+/// [`is_invalid`](Error::is_invalid) if there is none. There are no other errors.
+#[allow(clippy::missing_errors_doc, reason = "the errors are described once, above")]
+impl Cluster {
+    /// Starts a client in its own process, as [`connect`](quorate::client::connect) does.
+    ///
+    /// All members accept the client under `name` and give it `access`. The client begins at a
+    /// random member, and has its own clock. It ends with its last handle or when it crashes, and
+    /// is never restarted.
+    ///
+    /// ```
+    /// use quorate::{Access, KeyRange};
+    /// use quorate_sim::{Cluster, Seed};
+    ///
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let cluster = Cluster::new(Seed::new(7))?;
+    /// let access = Access::none().read_write(KeyRange::prefix("jobs/"));
+    /// let store = cluster.connect("worker", access).wait()?;
+    /// assert!(store.put("config", "1").wait().unwrap_err().is_permission_denied());
+    ///
+    /// // The client moves to another member by itself.
+    /// cluster.crash(&cluster.member_of("worker").unwrap())?;
+    /// store.put("jobs/1", "done").wait()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn connect(&self, name: &str, access: Access) -> Call<Store> {
+        self.start_client(name, access).1
+    }
+
+    /// Like [`connect`](Self::connect), but also returns the position of the client.
+    pub(crate) fn start_client(&self, name: &str, access: Access) -> (usize, Call<Store>) {
+        let mut world = self.shared.world.lock();
+        let (position, id) = (world.add_client(name, access), world.rng.number());
+        let host = Arc::clone(&world.client(position).expect("it was just added").host);
+        drop(world);
+        let (client, store) = Client::create(host, id);
+        spawn_host(&self.shared, client, position);
+        (position, Client::connect(&store, || Ok(())))
+    }
+
+    /// Returns the member to which the oldest running client with this name has a connection.
+    pub fn member_of(&self, client: &str) -> Option<String> {
+        let world = self.shared.world.lock();
+        let position = *clients_named(&world, client).first()?;
+        world.member_of(position).map(|member| world.name(member))
+    }
+
+    /// Kills the process of a client. Its handles are closed, and its sessions expire.
+    pub fn crash_client(&self, client: &str) -> Result<()> {
+        self.for_each_client(client, World::crash_client)
+    }
+
+    /// Pauses a client for `duration`: it sends, receives and renews nothing.
+    pub fn pause_client(&self, client: &str, duration: Duration) -> Result<()> {
+        self.for_each_client(client, |world, position| drop(world.pause(position, duration)))
+    }
+
+    /// Breaks the connection of a client, and loses the bytes on their way. Both ends find out.
+    pub fn reset_connection(&self, client: &str) -> Result<()> {
+        self.for_each_client(client, |world, at| world.reset_connections(at, [true; 2]))
+    }
+
+    /// Lets nothing arrive on the current connection of a client for `duration`.
+    pub fn hold_connection(&self, client: &str, duration: Duration) -> Result<()> {
+        self.for_each_client(client, |world, position| world.hold_connections(position, duration))
+    }
+
+    fn for_each_client(&self, name: &str, inject: impl Fn(&mut World, usize)) -> Result<()> {
+        let mut world = self.shared.world.lock();
+        let positions = clients_named(&world, name);
+        if positions.is_empty() {
+            return Err(Error::invalid(format!("no running client has the name {name:?}")));
+        }
+        positions.into_iter().for_each(|position| inject(&mut world, position));
+        Ok(())
+    }
+}
+
+fn clients_named(world: &World, name: &str) -> Vec<usize> {
+    world.running_clients().into_iter().filter(|position| world.name(*position) == name).collect()
+}

@@ -1,0 +1,244 @@
+//! Scenarios with clients that are no members.
+
+use std::time::Duration;
+
+use super::{Scenario, TTL};
+use crate::selftest::watch_checks::WatchChecks;
+use crate::selftest::workload::hostile::stall;
+use crate::{Builder, Seed};
+use quorate::internals::Settings;
+use quorate::{Access, Config, KeyRange, LeaseId, Op, Revision, Store};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+impl Scenario {
+    /// Creates a cluster whose log is replayed, so that the stamps of clients are checked.
+    fn replayed(builder: Builder) -> Self {
+        let cluster = builder.build().unwrap();
+        WatchChecks::new(&cluster, u64::MAX);
+        let leader = cluster.wait_for_leader().unwrap();
+        cluster.run_for(SECOND).unwrap();
+        let others: Vec<_> = cluster.names().into_iter().filter(|name| *name != leader).collect();
+        Self { cluster, leader, others: others.try_into().unwrap() }
+    }
+
+    fn for_clients() -> Self {
+        Self::replayed(Builder::new(Seed::new(7)))
+    }
+
+    /// Returns a client that is connected to `member`, and has an origin.
+    fn client(&self, name: &str, member: &str) -> Store {
+        let store = self.wait(self.cluster.connect(name, Access::all())).unwrap();
+        while self.cluster.member_of(name).as_deref() != Some(member) {
+            self.cluster.reset_connection(name).unwrap();
+            self.wait(store.get("k")).unwrap();
+        }
+        self.wait(store.put(name.to_owned(), "connected")).unwrap();
+        self.run(Duration::from_millis(10));
+        store
+    }
+
+    /// Makes a write on a client, and resets the connection as soon as its member has applied it.
+    ///
+    /// The client repeats the write after `meanwhile` has run. Checks that it is applied once.
+    fn lose_response<F>(&self, client: &str, write: F, meanwhile: impl FnOnce()) -> F::Output
+    where
+        F: IntoFuture<IntoFuture: Send + 'static, Output: Send + 'static> + Send + 'static,
+    {
+        let member = self.store(&self.cluster.member_of(client).unwrap());
+        let (before, (sender, receiver)) = (revision(&member), std::sync::mpsc::channel());
+        self.cluster.spawn(async move {
+            let result = write.await;
+            sender.send(result).unwrap();
+        });
+        assert!(self.cluster.run_until(SECOND, |_| revision(&member) > before).unwrap());
+        self.cluster.reset_connection(client).unwrap();
+        self.cluster.pause_client(client, SECOND / 2).unwrap();
+        meanwhile();
+        self.run(SECOND / 10);
+        let applied = revision(&member);
+        assert!(receiver.try_recv().is_err(), "the response has arrived");
+        self.run(SECOND * 2);
+        assert_eq!(revision(&member), applied, "the write was applied again");
+        receiver.try_recv().unwrap()
+    }
+
+    fn count(&self, prefix: &'static str) -> usize {
+        self.wait(self.store(&self.leader).range(KeyRange::prefix(prefix))).unwrap().kvs.len()
+    }
+
+    fn applied_entries(&self) -> u64 {
+        self.cluster.shared.world.lock().newest().unwrap().machine().applied().0.get()
+    }
+}
+
+fn revision(store: &Store) -> Revision {
+    store.header().unwrap().revision
+}
+
+#[test]
+fn another_member_returns_the_whole_response_to_a_write() {
+    let scenario = Scenario::for_clients();
+    let store = scenario.client("worker", "a");
+    let put = scenario.lose_response("worker", store.put("worker", "new").prev_value(), || ());
+    assert_eq!(put.unwrap().prev_kv.unwrap().value(), b"connected");
+
+    let txn = store.txn().then((Op::put("k", "1"), Op::range(KeyRange::key("worker"))));
+    let txn = scenario.lose_response("worker", txn, || ()).unwrap();
+    assert!(format!("{txn:?}").contains("new"), "the read is missing: {txn:?}");
+
+    scenario.wait(store.queue("jobs").enqueue("first")).unwrap();
+    scenario.wait(store.queue("jobs").enqueue("second")).unwrap();
+    let item = scenario.lose_response("worker", store.queue("jobs").dequeue(), || ());
+    assert_eq!(item.unwrap().value, "first");
+}
+
+/// The next member knows the write only from a snapshot, which has no previous values.
+#[test]
+fn a_lost_response_is_an_error_and_not_a_missing_key() {
+    let config = |config: Config| config.snapshot_count(3).snapshot_catchup_entries(0);
+    let scenario = Scenario::replayed(Builder::new(Seed::new(7)).config(config));
+    let store = scenario.client("worker", "a");
+    let put = scenario.lose_response("worker", store.put("worker", "new").prev_value(), || {
+        for _ in 0..10 {
+            scenario.wait(scenario.store("a").put("k", "1")).unwrap();
+        }
+        scenario.run(SECOND / 20);
+        scenario.cluster.crash("b").unwrap();
+        scenario.cluster.start("b").unwrap();
+    });
+    assert!(put.unwrap_err().is_unknown());
+}
+
+#[test]
+fn a_repeat_with_an_evicted_origin_is_not_applied() {
+    let scenario = Scenario::replayed(Builder::new(Seed::new(7)).max_origins(2));
+    let store = scenario.client("worker", "a");
+    let evict = || drop([scenario.client("one", "a"), scenario.client("other", "a")]);
+    let put = scenario.lose_response("worker", store.put("k", "1"), evict);
+    assert!(put.unwrap_err().is_unknown());
+    scenario.wait(store.put("k", "2")).unwrap();
+
+    // A write that no other member has seen is sent again with a new origin.
+    evict();
+    scenario.wait(store.put("k", "3")).unwrap();
+    assert_eq!(scenario.wait(store.get("k")).unwrap().kv.unwrap().version(), 3);
+}
+
+#[test]
+fn the_refusal_of_a_repeat_has_an_unknown_outcome() {
+    let config = |config: Config| {
+        if Settings::new(&config).name == "a" { config } else { config.max_request_bytes(4 << 10) }
+    };
+    let scenario = Scenario::replayed(Builder::new(Seed::new(7)).config(config));
+    let store = scenario.client("worker", "a");
+    let put = scenario.lose_response("worker", store.put("k", vec![0; 8 << 10]), || ());
+    assert!(put.unwrap_err().is_unknown());
+}
+
+#[test]
+fn a_session_outlives_a_member_that_fails_in_any_way() {
+    let faults: [fn(&Scenario, &str) -> quorate::Result<()>; 4] = [
+        |it, member| it.cluster.isolate(member),
+        |it, member| it.cluster.stall_disk(member, SECOND * 60),
+        |it, member| it.cluster.pause(member, SECOND * 60),
+        |it, member| it.cluster.cut_power(member),
+    ];
+    for (number, fault) in faults.into_iter().enumerate() {
+        for is_leader in [false, true] {
+            let scenario = Scenario::for_clients();
+            let member = if is_leader { &scenario.leader } else { &scenario.others[0] };
+            let store = scenario.client("worker", member);
+            let session = scenario.wait(store.session(Duration::ZERO)).unwrap();
+            let guard = scenario.wait(store.lock("l").acquire(&session)).unwrap();
+            // The fault begins just before a renewal.
+            scenario.run(session.ttl() / 3 - SECOND / 5);
+            fault(&scenario, member).unwrap();
+            scenario.run(session.ttl() * 2);
+            assert!(!guard.is_lost(), "fault {number}, at the leader: {is_leader}");
+            scenario.wait(guard.txn().then(Op::put("k", "1"))).unwrap();
+        }
+    }
+}
+
+/// On the state of the next member, the waiter would have no predecessor.
+#[test]
+fn a_member_that_lags_does_not_serve_a_client() {
+    let scenario = Scenario::for_clients();
+    let next = |name: &str| ["b", "c", "a"][usize::from(name.as_bytes()[0] - b'a')];
+    let store = scenario.client("worker", &scenario.leader);
+    let session = scenario.wait(store.session(TTL)).unwrap();
+    scenario.cluster.isolate(next(&scenario.leader)).unwrap();
+    let holder = scenario.session(&scenario.leader);
+    let _guard = scenario.lock(&scenario.leader, &holder);
+    let written = scenario.wait(store.put("k", "1")).unwrap().header.revision;
+    scenario.cluster.reset_connection("worker").unwrap();
+    let read = scenario.wait(store.get("k").serializable()).unwrap();
+    assert!(read.header.revision >= written && read.kv.is_some());
+    assert!(scenario.wait(store.lock("l").try_acquire(&session)).unwrap().is_none());
+}
+
+#[test]
+fn a_session_does_not_renew_a_later_lease_with_its_id() {
+    let scenario = Scenario::for_clients();
+    let (store, member) = (scenario.client("worker", "a"), scenario.store("b"));
+    let lease = scenario.wait(member.grant(TTL * 3).id(LeaseId::new(7))).unwrap().id;
+    let session = scenario.wait(store.session(TTL).lease(lease)).unwrap();
+    scenario.wait(member.revoke(lease)).unwrap();
+    scenario.wait(member.grant(TTL * 3).id(lease)).unwrap();
+    scenario.run(TTL + SECOND);
+    assert!(session.is_lost());
+}
+
+#[test]
+fn the_entry_of_a_dropped_call_is_deleted_although_it_arrives_late() {
+    let scenario = Scenario::for_clients();
+    let store = scenario.client("worker", "a");
+    let session = scenario.wait(store.session(TTL * 10)).unwrap();
+    scenario.cluster.hold_connection("worker", SECOND * 4).unwrap();
+    let acquire = store.lock("l").acquire(&session).timeout(SECOND / 2);
+    assert!(scenario.wait(acquire).unwrap_err().is_timeout());
+    scenario.run(SECOND * 6);
+    assert_eq!((scenario.count("l/"), session.is_lost()), (0, false));
+}
+
+#[test]
+fn a_dead_client_loses_its_locks_and_claims() {
+    let scenario = Scenario::for_clients();
+    let store = scenario.client("worker", "a");
+    let session = scenario.wait(store.session(TTL)).unwrap();
+    let guard = scenario.wait(store.lock("l").acquire(&session)).unwrap();
+    scenario.wait(store.queue("jobs").enqueue("job")).unwrap();
+    let _claim = scenario.wait(store.queue("jobs").claim(&session)).unwrap();
+    scenario.cluster.crash_client("worker").unwrap();
+    scenario.run(session.ttl() - SECOND);
+    assert!(guard.is_lost() && scenario.count("l/") == 1, "a broken link revokes nothing");
+    scenario.run(SECOND * 2);
+    assert_eq!((scenario.count("l/"), scenario.count("jobs/")), (0, 1));
+}
+
+#[test]
+fn an_item_causes_one_take_however_many_clients_wait() {
+    let scenario = Scenario::for_clients();
+    let clients = (0..8).map(|number| scenario.client(&format!("worker{number}"), "a"));
+    let waiting: Vec<_> = clients.map(|it| scenario.start(it.queue("jobs").dequeue())).collect();
+    for items in 1..=3 {
+        let before = scenario.applied_entries();
+        scenario.wait(scenario.store("b").queue("jobs").enqueue("job")).unwrap();
+        scenario.run(SECOND);
+        assert_eq!(scenario.applied_entries() - before, 2);
+        assert_eq!(waiting.iter().filter(|slot| slot.lock().is_some()).count(), items);
+    }
+}
+
+#[test]
+fn a_client_that_never_reads_does_not_keep_an_item_from_others() {
+    let scenario = Scenario::for_clients();
+    let cluster = scenario.cluster.clone();
+    let stalled = scenario.start(async move { stall(&cluster, "a", vec!["jobs".into()]).await });
+    let item = scenario.start(scenario.client("worker", "a").queue("jobs").dequeue());
+    scenario.wait(scenario.store("b").queue("jobs").enqueue("job")).unwrap();
+    scenario.run(SECOND);
+    assert!(item.lock().take().unwrap().is_ok() && stalled.lock().is_none());
+    scenario.cluster.settle().unwrap();
+}

@@ -1,0 +1,62 @@
+//! Runs with clients that are no members: their faults, and the checks after the faults.
+
+use std::time::Duration;
+
+use super::{RECOVERY_ELECTIONS, RunSettings, check_serves};
+use crate::failure::Failure;
+use crate::faults::{Fault, Faults};
+use crate::rng::{Seed, SimRng};
+use crate::selftest::workload::hostile::run_hostile;
+use crate::selftest::workload::{CheckedCaller, Endpoints};
+use quorate::internals::MAX_ORIGINS;
+
+/// Adds a random selection of the faults of clients.
+pub(super) fn add_faults(mut faults: Faults, seed: Seed) -> Faults {
+    let mut rng = SimRng::for_component(seed, "client faults");
+    for fault in Fault::ALL.into_iter().filter(|fault| fault.needs_clients()) {
+        // A reset needs a write in flight to have an effect, so it is more frequent.
+        let shortest =
+            Duration::from_millis(if fault == Fault::ConnectionReset { 10 } else { 300 });
+        let every = rng.duration(shortest, shortest * 20);
+        let longest = rng.duration(Duration::from_millis(50), Duration::from_secs(3));
+        if rng.chance(700_000) {
+            faults = faults.with(fault, every, Duration::from_millis(1)..longest);
+        }
+    }
+    faults
+}
+
+/// Returns the maximum number of origins. In half of the runs, the clients evict each other.
+pub(super) fn draw_max_origins(seed: Seed) -> usize {
+    let drawn = SimRng::for_component(seed, "max origins").position(4);
+    [2, 3].get(drawn).copied().unwrap_or(MAX_ORIGINS)
+}
+
+/// Starts the clients of the workloads, and a hostile one that stops after `duration`.
+pub(super) fn start(endpoints: &Endpoints, duration: Duration) {
+    let mut rng = SimRng::for_component(endpoints.cluster.seed(), "clients");
+    endpoints.start_clients(1 + rng.position(4));
+    endpoints.cluster.spawn(run_hostile(endpoints.clone(), rng, duration));
+}
+
+/// Checks that all clients soon read and write again, after the members have recovered.
+pub(super) fn check_recovery(
+    endpoints: &Endpoints,
+    settings: &RunSettings,
+    recorder: &CheckedCaller,
+) -> Result<(), Failure> {
+    // Until its first welcome, a client assumes an election timeout of one second.
+    let bound = settings.election * RECOVERY_ELECTIONS + Duration::from_secs(3);
+    if !endpoints.cluster.run_until(bound, |_| endpoints.clients().is_some())? {
+        endpoints.cluster.fail(format!("a client cannot connect {bound:?} after the last fault"));
+    }
+    let mut clients = endpoints.clients().into_iter().flatten();
+    let deadline = endpoints.cluster.clock().now() + settings.election * RECOVERY_ELECTIONS;
+    clients.try_for_each(|client| check_serves(recorder, &client.name, &client.store, deadline))
+}
+
+/// Counts the rare paths that the replay has found.
+pub(super) fn record_paths(endpoints: &Endpoints) {
+    let paths = std::mem::take(&mut endpoints.replay.lock().clients.paths);
+    paths.into_iter().for_each(|path| endpoints.cluster.record_rare_path(path));
+}

@@ -1,0 +1,115 @@
+//! The processes through which the workloads make their calls: members and clients.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::check::replay::SharedReplay;
+use crate::check::replay::clients::{GUEST, guest_access};
+use crate::cluster::Cluster;
+use crate::rng::SimRng;
+use crate::selftest::holder_checks::ProcessId;
+use quorate::{Access, Store};
+
+/// The chance, in parts per million, that a call is made on a client, if there are clients.
+const CLIENT_RATE: u32 = 700_000;
+
+/// A running member or client.
+#[derive(Clone)]
+pub(crate) struct Endpoint {
+    pub(crate) name: String,
+    pub(crate) process: ProcessId,
+    pub(crate) store: Store,
+}
+
+/// The members and clients of a run. A new client replaces one that has crashed. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Endpoints {
+    pub(crate) cluster: Cluster,
+    pub(crate) replay: SharedReplay,
+    /// The clients, each `None` while it connects. The first one is a guest.
+    slots: Arc<Mutex<Vec<Option<Endpoint>>>>,
+}
+
+impl Endpoints {
+    /// Creates the endpoints of a run without clients.
+    pub(crate) fn new(cluster: &Cluster, replay: &SharedReplay) -> Self {
+        Self { cluster: cluster.clone(), replay: Arc::clone(replay), slots: Arc::default() }
+    }
+
+    /// Starts a guest, and `count` clients that may do everything.
+    pub(crate) fn start_clients(&self, count: usize) {
+        self.slots.lock().resize(count + 1, None);
+        (0..=count).for_each(|slot| self.connect(slot));
+    }
+
+    /// Kills all clients, and starts no more.
+    pub(crate) fn stop_clients(&self) {
+        let stopped = std::mem::take(&mut *self.slots.lock());
+        let mut world = self.cluster.shared.world.lock();
+        world.running_clients().into_iter().for_each(|position| world.crash_client(position));
+        drop((world, stopped));
+    }
+
+    fn connect(&self, slot: usize) {
+        let (kind, access) =
+            if slot == 0 { (GUEST, guest_access()) } else { ("app", Access::all()) };
+        let name = format!("{kind}{}", self.cluster.shared.world.lock().clients.len());
+        let (position, connect) = self.cluster.start_client(&name, access);
+        let (process, endpoints) = (self.cluster.client_process(position), self.clone());
+        self.replay.lock().clients.add(process.node, name.clone());
+        self.cluster.spawn(async move {
+            let connected = connect.await;
+            let mut slots = endpoints.slots.lock();
+            match (slots.get_mut(slot), connected) {
+                (Some(slot), Ok(store)) => *slot = Some(Endpoint { name, process, store }),
+                (Some(_), Err(_)) => endpoints.connect(slot),
+                (None, _) => {}
+            }
+        });
+    }
+
+    /// Returns the client in a slot if it is connected, and replaces it if it has crashed.
+    fn client(&self, slot: usize) -> Option<Endpoint> {
+        let client = self.slots.lock()[slot].clone()?;
+        if self.cluster.is_running(client.process) {
+            return Some(client);
+        }
+        self.slots.lock()[slot] = None;
+        self.connect(slot);
+        None
+    }
+
+    /// Returns the clients that may do everything, or `None` while one of them connects.
+    pub(crate) fn clients(&self) -> Option<Vec<Endpoint>> {
+        let slots = self.slots.lock().len();
+        let clients: Vec<_> = (1..slots).map(|slot| self.client(slot)).collect();
+        clients.into_iter().collect()
+    }
+
+    /// Draws a client, which may be a guest. Returns `None` if the call goes to a member.
+    pub(super) fn draw_any_client(&self, rng: &mut SimRng) -> Option<Endpoint> {
+        self.draw_client(rng, 0)
+    }
+
+    fn draw_client(&self, rng: &mut SimRng, first: usize) -> Option<Endpoint> {
+        let slots = self.slots.lock().len();
+        if slots == 0 || !rng.chance(CLIENT_RATE) {
+            return None;
+        }
+        self.client(first + rng.position(slots - first))
+    }
+
+    /// Draws a running member, or a client that may do everything.
+    pub(super) fn draw(&self, rng: &mut SimRng) -> Option<Endpoint> {
+        self.draw_client(rng, 1).or_else(|| self.draw_member(rng))
+    }
+
+    pub(super) fn draw_member(&self, rng: &mut SimRng) -> Option<Endpoint> {
+        let mut names = self.cluster.names();
+        names.retain(|name| self.cluster.is_up(name).unwrap_or_default());
+        let name = rng.pick(&names)?.clone();
+        let (process, store) = (self.cluster.process_of(&name)?, self.cluster.store(&name).ok()?);
+        Some(Endpoint { name, process, store })
+    }
+}

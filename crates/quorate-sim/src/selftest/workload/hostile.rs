@@ -1,0 +1,180 @@
+//! Clients that do not run the library's code: one forges requests, and one never reads.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+
+use super::endpoints::Endpoints;
+use super::queue_names;
+use super::waker::with_timeout;
+use crate::check::replay::clients::{GUEST, guest_access};
+use crate::cluster::Cluster;
+use crate::coverage::RarePath;
+use crate::network::split_frames;
+use crate::rng::SimRng;
+use quorate::client::Link;
+use quorate::internals::{
+    COMMAND_HEADER_BYTES, ClientFrame, Command, CommandResponse, EventFilter, LeaseFilter, Lookup,
+    MemberFrame, MemberMessage, PutCommand, RelayedWrite, Response, TakeCommand,
+};
+use quorate::{Access, ClusterId, Index, KeyRange, LeaseId, Revision};
+
+/// The number of bytes that a member may accept from a client that has stopped reading.
+const MAX_UNPROCESSED_BYTES: usize = 128 << 10;
+
+/// The longest pause between two links, and the longest use of a link.
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+
+/// The number of forged requests on one link.
+const FORGERIES: u64 = 6;
+
+/// Opens hostile links, one after the other, until the time `until`.
+pub(crate) async fn run_hostile(endpoints: Endpoints, mut rng: SimRng, until: Duration) {
+    let (cluster, clock) = (&endpoints.cluster, endpoints.cluster.clock());
+    while clock.now() < until {
+        clock.sleep(rng.duration(Duration::ZERO, MAX_PAUSE)).await;
+        let Some(member) = endpoints.draw_member(&mut rng) else { continue };
+        let limit = rng.duration(Duration::ZERO, MAX_PAUSE);
+        if rng.chance(500_000) {
+            with_timeout(&clock, limit, forge(&endpoints, &member.name, &mut rng)).await;
+        } else {
+            with_timeout(&clock, limit, stall(cluster, &member.name, queue_names())).await;
+        }
+    }
+}
+
+/// Waits for items and events, and then sends as much as possible without ever reading.
+pub(crate) async fn stall(cluster: &Cluster, member: &str, queues: Vec<Bytes>) -> Option<()> {
+    let mut raw = RawLink::open(cluster, member, "stalled", Access::all()).await?;
+    raw.send(&watch_all(1));
+    for (id, queue) in (2..).zip(queues) {
+        raw.send(&lookup(id, &Lookup::AwaitItem([&queue[..], b"/"].concat().into())));
+    }
+    drop(raw.link.poll_output(&mut Context::from_waker(Waker::noop())));
+    let (flood, mut bytes) = (lookup(0, &Lookup::AwaitItem(vec![b'/'; 8 << 10].into())), 0);
+    while raw.link.wants_input() {
+        bytes += raw.send(&flood);
+        if bytes > MAX_UNPROCESSED_BYTES {
+            cluster.fail(format!("client invariant 4: {member} buffers {bytes} bytes of a client"));
+            return None;
+        }
+    }
+    cluster.record_rare_path(RarePath::ReaderStalled);
+    poll_fn(|context| raw.link.poll_closed(context).map(Some)).await
+}
+
+/// Sends requests that a guest may not make, and checks that each one is refused.
+async fn forge(endpoints: &Endpoints, member: &str, rng: &mut SimRng) -> Option<()> {
+    let cluster = &endpoints.cluster;
+    let mut raw = RawLink::open(cluster, member, GUEST, guest_access()).await?;
+    raw.send(&ClientFrame::OpenOrigin);
+    let MemberMessage::Origin(Response::Applied(CommandResponse::OriginOpened(origin))) =
+        raw.receive().await?
+    else {
+        return None;
+    };
+    for id in 1..=FORGERIES {
+        let frame = draw_forgery(endpoints, rng, origin, id);
+        raw.send(&frame);
+        let message = raw.receive().await?;
+        if is_refusal(&message) {
+            cluster.record_rare_path(RarePath::IntruderRefused);
+        } else {
+            cluster.fail(format!("client invariant 4: a guest's {frame:?} returns {message:?}"));
+        }
+    }
+    Some(())
+}
+
+fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) -> ClientFrame {
+    let replay = endpoints.replay.lock();
+    let lease = rng.pick(&replay.model.leases()).map_or(LeaseId::new(1), |(lease, ..)| *lease);
+    let (allowed, queue) = (PutCommand::new("n/forged".into(), "1".into()), "k/jobs/0/".into());
+    let (scope, any_grant) = (Bytes::new(), Index::default());
+    let write = |origin, sequence, command: Command| {
+        let command = command.encode().freeze().slice(COMMAND_HEADER_BYTES..);
+        let (watermark, timeout, is_physical) = (sequence, MAX_PAUSE, false);
+        let write = RelayedWrite { origin, sequence, watermark, timeout, is_physical, command };
+        ClientFrame::Write(write)
+    };
+    let command = match rng.below(10) {
+        0 => return watch_all(id),
+        1 => return lookup(id, &Lookup::AwaitItem(queue)),
+        2 => {
+            let filter = LeaseFilter::default();
+            return lookup(id, &Lookup::Lease { lease, filter, with_keys: true });
+        }
+        3 => {
+            let foreign = replay.clients.foreign_origin().unwrap_or_default();
+            return write(foreign, u64::from(u32::MAX), Command::Put(allowed));
+        }
+        4 => Command::Put(PutCommand { lease, ..allowed }),
+        5 => Command::Put(PutCommand { key: "a".into(), ..allowed }),
+        6 => Command::Revoke { lease, granted_at: any_grant, scope },
+        7 => Command::Renew { leases: vec![(lease, any_grant)], scope },
+        8 => Command::Take(TakeCommand { queue, hint: Bytes::new(), claim: None }),
+        _ => Command::Tick { advance: 1_000_000 },
+    };
+    write(own, id, command)
+}
+
+fn is_refusal(message: &MemberMessage) -> bool {
+    let (MemberMessage::Written { response, .. } | MemberMessage::Reply { response, .. }) = message
+    else {
+        return false;
+    };
+    match response {
+        Response::Failed(_)
+        | Response::Applied(CommandResponse::Rejected(_) | CommandResponse::Superseded) => true,
+        Response::Applied(CommandResponse::Renewed(terms)) => terms.iter().all(Option::is_none),
+        Response::Lease(state) => state.info.is_none(),
+        _ => false,
+    }
+}
+
+fn watch_all(id: u64) -> ClientFrame {
+    let (range, from, filter) = (KeyRange::all(), Revision::new(1), EventFilter::default());
+    ClientFrame::Watch { id, range, from, filter, include_prev: true }
+}
+
+fn lookup(id: u64, lookup: &Lookup) -> ClientFrame {
+    ClientFrame::Lookup { id, timeout: MAX_PAUSE, lookup: Some(lookup.encode()) }
+}
+
+/// The member's end of a link, without a connection.
+struct RawLink {
+    link: Link,
+    received: VecDeque<Bytes>,
+}
+
+impl RawLink {
+    /// Returns a link after the member has welcomed it.
+    async fn open(cluster: &Cluster, member: &str, name: &str, access: Access) -> Option<Self> {
+        let position = cluster.position(member).ok()?;
+        let server = cluster.shared.world.lock().client_server(position)?;
+        let mut raw = Self { link: server.accept(name, access), received: VecDeque::new() };
+        let (cluster, seen) = (ClusterId::default(), Revision::default());
+        raw.send(&ClientFrame::Hello { version: 1, cluster, seen });
+        matches!(raw.receive().await?, MemberMessage::Welcome { .. }).then_some(raw)
+    }
+
+    /// Sends a frame, and returns its size.
+    fn send(&mut self, frame: &ClientFrame) -> usize {
+        let mut bytes = BytesMut::new();
+        frame.write_to(&mut bytes);
+        self.link.receive(&bytes);
+        bytes.len()
+    }
+
+    async fn receive(&mut self) -> Option<MemberMessage> {
+        if self.received.is_empty() {
+            let output = poll_fn(|context| self.link.poll_output(context)).await?;
+            self.received.extend(split_frames(output));
+        }
+        let frame = MemberFrame::decode(self.received.pop_front()?);
+        Some(frame.expect("a member sends valid frames").message)
+    }
+}

@@ -67,7 +67,7 @@ impl<'a> MvccView<'a> {
         self.index.get(key, self.at).map(KeyValue::new)
     }
 
-        /// Returns the key if it was live at `at`, or at the oldest revision if `at` is compacted.
+    /// Returns the key if it was live at `at`, or at the oldest revision if `at` is compacted.
     pub fn get_since(&self, key: &[u8], at: Revision) -> Option<KeyValue> {
         let at = at.max(self.compacted.unwrap_or_default()).min(self.at);
         self.index.get(key, at).map(KeyValue::new)

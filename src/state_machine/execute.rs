@@ -84,7 +84,7 @@ impl StateMachine {
         command: Command,
     ) -> Result<CommandResponse> {
         let ProposalEntry { entry, origin, restriction } = proposal;
-                let Self { mvcc, state, examined, .. } = self;
+        let Self { mvcc, state, examined, .. } = self;
         if let Err(rejection) = restriction.check(&command, state, &mvcc.view(), examined) {
             return Ok(CommandResponse::Rejected(rejection));
         }

@@ -122,7 +122,7 @@ impl Restriction {
 fn returns_item(command: &Command, view: &MvccView<'_>) -> bool {
     let Command::Put(put) = command else { return false };
     let directory_len = put.key.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-        let name = ItemName::parse(&put.key[..directory_len], &put.key);
+    let name = ItemName::parse(&put.key[..directory_len], &put.key);
     let item = name.and_then(|name| view.get_since(&put.key, name.revision));
     item.is_some_and(|item| item.lease() == put.lease)
 }

@@ -256,7 +256,7 @@ fn a_lease_gives_no_access_to_other_keys(via: Via) {
         store.keep_alive(foreign),
         store.session(TTL).lease(foreign),
         store.put("rw/k", "").lease(foreign),
-                store.put("rw/q/p00000-0000000000000002", "").lease(foreign),
+        store.put("rw/q/p00000-0000000000000002", "").lease(foreign),
         store.txn().then(put()),
         store.txn().or_else(Op::txn().then(put())),
         store.transact(async |tx| tx.put_leased("rw/k", "", foreign)),

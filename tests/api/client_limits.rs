@@ -38,7 +38,7 @@ fn the_item_of_a_dropped_dequeue_returns_with_the_lease_of_another_name() {
     let mut poll = || dequeue.as_mut().poll(&mut Context::from_waker(&waker));
     assert!(poll().is_pending());
     store.queue("jobs").enqueue("job").session(&session).wait().unwrap();
-        // The revision in the name of the item is no longer in the history.
+    // The revision in the name of the item is no longer in the history.
     store.put("other", "").wait().unwrap();
     store.compact(store.delete("other").wait().unwrap().header.revision).wait().unwrap();
     let mut changes = store.watch(..).start().unwrap();

@@ -48,8 +48,9 @@ fn in_steps_with<T>(
         polls += 1;
         call.as_mut().poll(context)
     }));
+    let response = result.unwrap();
     assert!(polls >= MIN_POLLS, "{polls} polls");
-    result.unwrap()
+    response
 }
 
 fn in_steps<T>(call: impl Future<Output = quorate::Result<T>>) -> T {

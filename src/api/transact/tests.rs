@@ -17,7 +17,7 @@ fn count_attempts(
     store: &Store,
     isolation: Isolation,
     meanwhile: impl Fn(),
-    body: impl AsyncFn(&mut Transaction) -> Result<()>,
+    body: impl AsyncFn(&mut Transaction) -> Result<()> + Copy,
 ) -> u32 {
     let first = Cell::new(true);
     let call = store.transact(async |tx| -> Result<_> {

@@ -158,12 +158,12 @@ impl Watcher {
             *self = watcher;
             return Poll::Ready(Ok(listed));
         }
-                let list = || {
+        let list = || {
             let store = self.store.clone();
             StepsLeft::new(async move {
                 loop {
                     match watch.clone().list().serializable().timeout(Duration::MAX).await {
-                                                Err(error) if error.is_compacted() || error.is_timeout() => {}
+                        Err(error) if error.is_compacted() || error.is_timeout() => {}
                         Err(error) if error.is_overloaded() => {
                             wait_for_timer(&store, RELIST_PAUSE).await?;
                         }

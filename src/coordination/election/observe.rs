@@ -139,7 +139,7 @@ impl Pull for Observer {
                     let Poll::Ready(listed) = self.watcher.poll_relist(waker) else {
                         return PullResult::Pending;
                     };
-                                        let kvs = match listed {
+                    let kvs = match listed {
                         Ok((_, kvs)) => kvs,
                         Err(error) if self.store().check_open().is_ok() => {
                             return PullResult::End(WatchEnd::Failed(error.into()));

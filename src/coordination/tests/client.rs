@@ -32,7 +32,7 @@ struct FakeClient {
 #[derive(Default)]
 struct FakeClientState {
     waiting: Vec<Submission>,
-        is_overloaded: bool,
+    is_overloaded: bool,
     /// Whether reads wait too.
     holds_reads: bool,
 
@@ -81,7 +81,7 @@ impl Backend for FakeClient {
         };
         let mut state = self.state.lock();
         let response = match &**lookup {
-                        Lookup::Keys { txn, .. } if !state.holds_reads => {
+            Lookup::Keys { txn, .. } if !state.holds_reads => {
                 state.reads.push(submission.timeout);
                 let read = LongRead::default().step(txn, self.node.reader()?, usize::MAX);
                 read.map(|response| Response::Keys(response.unwrap()))

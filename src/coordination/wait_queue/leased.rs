@@ -119,7 +119,7 @@ impl LeasedEntry {
         });
         let done = tracked?.run(context).await?;
         let entered_at = done.header.revision;
-                let (create_revision, is_settled) = match done.branch {
+        let (create_revision, is_settled) = match done.branch {
             Branch::Then(_) => (entered_at, false),
             Branch::Else((_, own, oldest)) => {
                 let own = own.kv.filter(|kv| kv.lease() == lease);
@@ -152,7 +152,7 @@ impl LeasedEntry {
                 let header = Header::new(&store, revision);
                 return Ok(LeasedKey { header, key, create_revision });
             };
-                        self.is_settled = false;
+            self.is_settled = false;
             let watch = |range: KeyRange| store.watch(range).from_revision(revision.next()).start();
             let (mut own, mut blocker) = (watch(KeyRange::key(key.clone()))?, watch(blocker)?);
             let is_lost = |event: &Event| !self.matches(event.kv());

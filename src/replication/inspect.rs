@@ -219,7 +219,7 @@ impl<'a> ReplicaInspector<'a> {
         consensus.sizes(out);
     }
 
-    fn client_sizes(&self, out: &mut Vec<BoundedSize>) {
+    fn client_sizes(self, out: &mut Vec<BoundedSize>) {
         let (origins, max_responses) = self.replica.machine.client_stats();
         let bytes = self.replica.client_responses.bytes();
         out.extend([

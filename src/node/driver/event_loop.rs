@@ -315,7 +315,7 @@ impl Driver {
             }
             (Request::EndSessions, Response::Done) => self.closers.push(pending),
             (Request::Lookup(_) | Request::ListMembers, Response::Done) => {
-                self.lookups.push_back(pending)
+                self.lookups.push_back(pending);
             }
             (_, response) => self.responses.push(pending, response),
         }

@@ -130,7 +130,7 @@ impl ClientState {
             Request::EndSessions => self.begin_close(timeout).responses.push(response),
             Request::Read => self.lookups.add(cx, None, Some(deadline), response),
             Request::Lookup(it) => {
-                self.lookups.add(cx, lookup, (!it.waits()).then_some(deadline), response)
+                self.lookups.add(cx, lookup, (!it.waits()).then_some(deadline), response);
             }
             write => self.writes.add(cx, write, deadline, response),
         }
@@ -314,7 +314,7 @@ impl ClientState {
             }
             MemberMessage::Origin(response) => self.writes.on_origin(cx, response),
             MemberMessage::Written { sequence, response } => {
-                self.writes.on_written(cx, sequence, response)
+                self.writes.on_written(cx, sequence, response);
             }
             MemberMessage::Reply { id, response: Response::Failed(error) }
                 if self.watchers.contains(id) =>

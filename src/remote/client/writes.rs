@@ -112,7 +112,7 @@ impl ClientWrites {
             self.backlog_bytes -= request.payload_bytes();
             match request {
                 Request::OpenLease(opening) => {
-                    self.leases.open(cx, &mut self.pending, id, *opening, deadline)
+                    self.leases.open(cx, &mut self.pending, id, *opening, deadline);
                 }
                 Request::Write(payload) | Request::Compact(payload) => {
                     let pushed = self.pending.push(cx, WriteOwner::Caller(id), payload, deadline);
@@ -195,7 +195,7 @@ impl ClientWrites {
         self.origin = OriginState::Missing(cx.now.after(cx.heartbeat()));
         match response {
             Response::Applied(CommandResponse::OriginOpened(origin)) => {
-                self.origin = OriginState::Open(origin)
+                self.origin = OriginState::Open(origin);
             }
             // The member would refuse the writes for the same reason.
             Response::Failed(error) if error.is_no_space() || error.is_overloaded() => {

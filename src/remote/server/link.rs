@@ -178,7 +178,7 @@ impl MemberLink {
                 MemberMessage::Written { sequence, response: applied(client.relay(write).await) }
             }),
             ClientFrame::Lookup { id, timeout, lookup } => {
-                self.look_up(id, lookup, timeout, bytes)?
+                self.look_up(id, lookup, timeout, bytes)?;
             }
             ClientFrame::Watch { id, range, from, filter, include_prev } => {
                 let from = Some(from.max(Revision::new(1)));

@@ -207,7 +207,7 @@ pub(super) fn limit_pages(txn: &mut TxnCommand) -> usize {
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
             match op {
                 OpCommand::Range(query) if query.range.single().is_none() => {
-                    on_limit(&mut query.limit)
+                    on_limit(&mut query.limit);
                 }
                 OpCommand::Txn(nested) => visit(nested, on_limit),
                 _ => {}

@@ -37,7 +37,7 @@ impl ServedClient {
         match &mut command {
             Command::Txn(txn) => max_keys = limit_pages(txn),
             Command::Take(take) => {
-                _reservation = self.server.reservations.take(self.number, &take.queue)
+                _reservation = self.server.reservations.take(self.number, &take.queue);
             }
             Command::Grant { ttl, .. } => {
                 let min_ttl = self.store.limits().min_ttl.as_millis();

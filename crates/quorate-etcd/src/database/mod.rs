@@ -17,7 +17,8 @@ pub use self::bolt::{BoltLayout, is_database, meta_checksum};
 pub use self::load::DatabaseReader;
 pub use self::save::DatabaseContent;
 pub use self::users::{
-    AUTH_ATTRIBUTE, AuthMode, ROLE_ATTRIBUTES, SECRET_ATTRIBUTE, USER_ATTRIBUTES,
+    AUTH_ATTRIBUTE, AuthMode, PASSWORD_ATTRIBUTES, ROLE_ATTRIBUTES, SECRET_ATTRIBUTE,
+    USER_ATTRIBUTES,
 };
 
 /// Returns the error for a damaged page.

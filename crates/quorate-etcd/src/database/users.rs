@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `auth/` | [`AuthMode`]; absent until the first change |
 //! | `auth/role/NAME`, `auth/user/NAME` | the record of etcd |
+//! | `auth/password/NAME` | the auth revision that set the password; absent after a restore |
 //! | `auth/secret` | the key that signs tokens, while authentication is on |
 //!
 //! A database never contains the secret, so the reader of a snapshot cannot create tokens.
@@ -23,6 +24,8 @@ pub const AUTH_ATTRIBUTE: &str = "auth/";
 pub const ROLE_ATTRIBUTES: &str = "auth/role/";
 /// The prefix of the attributes of users.
 pub const USER_ATTRIBUTES: &str = "auth/user/";
+/// The prefix of the attributes with the auth revision at which a user got its password.
+pub const PASSWORD_ATTRIBUTES: &str = "auth/password/";
 /// The attribute with the key that signs tokens.
 pub const SECRET_ATTRIBUTE: &str = "auth/secret";
 

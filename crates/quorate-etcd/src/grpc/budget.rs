@@ -20,6 +20,9 @@ use tonic::Request;
 /// Responses up to this size need no reservation.
 pub(super) const MAX_EXEMPT_BYTES: usize = 32 << 10;
 
+/// The number of logins of one connection that are in progress at a time. Further ones fail.
+const MAX_CONNECTION_LOGINS: usize = 128;
+
 /// Responses above this size are in [`ResponseClass::Large`].
 const MAX_REGULAR_BYTES: usize = 4 << 20;
 
@@ -120,18 +123,25 @@ pub struct ClientConnection(Arc<ConnectionShare>);
 struct ConnectionShare {
     pools: ClassPools,
     stall: Notify,
+    logins: Semaphore,
 }
 
 impl Default for ClientConnection {
     fn default() -> Self {
         let pools = ClassPools::new(SHARE_DIVISOR);
-        Self(Arc::new(ConnectionShare { pools, stall: Notify::new() }))
+        let logins = Semaphore::new(MAX_CONNECTION_LOGINS);
+        Self(Arc::new(ConnectionShare { pools, stall: Notify::new(), logins }))
     }
 }
 
 impl ClientConnection {
     pub(super) fn of<T>(request: &Request<T>) -> Self {
         request.extensions().get::<Self>().cloned().unwrap_or_default()
+    }
+
+    /// Returns the permits for the logins of this connection.
+    pub(super) fn logins(&self) -> &Semaphore {
+        &self.0.logins
     }
 
     /// Completes when the client holds a part of the budget, and reads too slowly.

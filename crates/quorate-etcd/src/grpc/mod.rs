@@ -34,7 +34,9 @@ use tonic::service::Routes;
 
 pub use self::alarm::{alarm_attribute, alarms};
 use self::auth::Authenticator;
-pub use self::auth::{AuthSettings, CertificateUser, JwtKeys, prepare_restored_users};
+pub use self::auth::{
+    AuthSettings, CertificateUser, JwtKeys, StartingMember, prepare_restored_users,
+};
 pub use self::budget::ClientConnection;
 use self::budget::ResponseBudget;
 pub use self::cluster::{advertised_peer_urls, is_learner, publish_client_urls};

@@ -27,18 +27,17 @@ impl Services {
         mut caller: RpcCaller,
         request: &pb::TxnRequest,
     ) -> Result<(Header, BranchResponses), EtcdError> {
-        let call = |rights: Arc<UserRights>| async move {
-            self.try_txn(&rights.store, request.clone()).await
-        };
+        let call =
+            |rights: Arc<UserRights>| async move { self.try_txn(&rights.store, request).await };
         if changes_keys(request) { caller.write(call).await } else { caller.read(call).await }
     }
 
     async fn try_txn(
         &self,
         store: &Store,
-        request: pb::TxnRequest,
+        request: &pb::TxnRequest,
     ) -> Result<(Header, BranchResponses), EtcdError> {
-        let size = self.check_size(&request);
+        let size = self.check_size(request);
         let mut contents = TxnContents::default();
         let parts = contents.convert(request, self.settings.max_txn_ops, MAX_DEPTH)?;
         if contents.is_write {
@@ -95,39 +94,39 @@ impl TxnContents {
     /// Converts a transaction. A nested one may have as many operations as the outer one has left.
     fn convert(
         &mut self,
-        request: pb::TxnRequest,
+        request: &pb::TxnRequest,
         max_ops: usize,
         max_depth: usize,
     ) -> Result<TxnParts, EtcdError> {
         let pb::TxnRequest { compare, success, failure } = request;
         let longest = compare.len().max(success.len()).max(failure.len());
         let max_ops = max_ops.checked_sub(longest).ok_or(EtcdError::TooManyOps)?;
-        let compares = compare.into_iter().map(condition).collect::<Result<_, _>>()?;
-        let mut branch = |ops: Vec<pb::RequestOp>| -> Result<Vec<Op>, EtcdError> {
-            ops.into_iter().map(|op| self.convert_op(op, max_ops, max_depth)).collect()
+        let compares = compare.iter().cloned().map(condition).collect::<Result<_, _>>()?;
+        let mut branch = |ops: &[pb::RequestOp]| -> Result<Vec<Op>, EtcdError> {
+            ops.iter().map(|op| self.convert_op(op, max_ops, max_depth)).collect()
         };
         Ok(TxnParts { compares, success: branch(success)?, failure: branch(failure)? })
     }
 
     fn convert_op(
         &mut self,
-        op: pb::RequestOp,
+        op: &pb::RequestOp,
         max_ops: usize,
         max_depth: usize,
     ) -> Result<Op, EtcdError> {
-        let request = op.request.ok_or(EtcdError::KeyNotFound)?;
+        let request = op.request.as_ref().ok_or(EtcdError::KeyNotFound)?;
         self.is_write |= !matches!(request, Request::RequestRange(_));
         Ok(match request {
             Request::RequestRange(range) => {
                 self.has_serializable_read |= range.serializable;
                 self.has_linearizable_read |= !range.serializable;
-                kv::range_op(range)?.into()
+                kv::range_op(range.clone())?.into()
             }
             Request::RequestPut(put) => {
                 self.has_put = true;
-                kv::put_op(put)?.into()
+                kv::put_op(put.clone())?.into()
             }
-            Request::RequestDeleteRange(delete) => kv::delete_op(delete)?.into(),
+            Request::RequestDeleteRange(delete) => kv::delete_op(delete.clone())?.into(),
             Request::RequestTxn(txn) => {
                 let max_depth = max_depth.checked_sub(1).ok_or(EtcdError::TooManyOps)?;
                 self.convert(txn, max_ops, max_depth)?.into_op().into()

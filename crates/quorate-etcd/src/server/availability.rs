@@ -14,7 +14,7 @@ use axum::response::{IntoResponse, Response};
 use prost::Message;
 use quorate::members::MemberState;
 use quorate::{Node, NodeId};
-use quorate_etcd::grpc::PREFIX_BYTES;
+use quorate_etcd::grpc::{PREFIX_BYTES, StartingMember};
 use quorate_etcd::proto::etcdserverpb::{
     MemberListRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
@@ -124,8 +124,13 @@ impl Availability {
     }
 
     /// Returns the request if the member accepts it.
-    async fn accept(&self, request: Request) -> Option<Request> {
-        let (phase, path) = (*self.phase.borrow(), request.uri().path());
+    async fn accept(&self, mut request: Request) -> Option<Request> {
+        let phase = *self.phase.borrow();
+        // A member can stop before it has caught up.
+        if matches!(phase, ServicePhase::Starting | ServicePhase::Stopping) {
+            request.extensions_mut().insert(StartingMember);
+        }
+        let path = request.uri().path();
         let is_accepted = match phase {
             ServicePhase::Serving => true,
             ServicePhase::Starting | ServicePhase::Stopping => {

@@ -75,10 +75,9 @@ async fn machines(State(api): State<Arc<V2Api>>, request: Request) -> MembersRes
 }
 
 /// Returns the fields from which scripts and clients learn the leader. `/metrics` has the counters.
-async fn own_statistics(State(api): State<Arc<V2Api>>, request: Request) -> Response {
-    if let Some(refusal) = auth_refusal(&api, request).await {
-        return refusal.into_response();
-    }
+async fn own_statistics(State(api): State<Arc<V2Api>>, request: Request) -> MembersResult {
+    // This fails while authentication is on.
+    read_members(&api, request).await?;
     let status = api.node.status();
     let leader = visible_leader(&status);
     let body = json!({
@@ -87,7 +86,7 @@ async fn own_statistics(State(api): State<Arc<V2Api>>, request: Request) -> Resp
         "state": if leader == Some(status.id) { "StateLeader" } else { "StateFollower" },
         "leaderInfo": { "leader": leader.map(|id| hex(id.get())).unwrap_or_default() },
     });
-    reply(StatusCode::OK, &body)
+    Ok(reply(StatusCode::OK, &body))
 }
 
 /// Succeeds only on the leader, which is how load balancers find it.
@@ -101,13 +100,13 @@ async fn leader_statistics(State(api): State<Arc<V2Api>>, request: Request) -> M
     Ok(reply(StatusCode::OK, &json!({ "leader": hex(status.id.get()), "followers": followers })))
 }
 
-async fn auth_status(State(api): State<Arc<V2Api>>, request: Request) -> Response {
-    reply(StatusCode::OK, &json!({ "enabled": auth_refusal(&api, request).await.is_some() }))
-}
-
-/// Returns the error of all requests, if authentication is on.
-async fn auth_refusal(api: &V2Api, request: Request) -> Option<MembersError> {
-    read_members(api, request).await.err().filter(|error| error.0 == StatusCode::UNAUTHORIZED)
+async fn auth_status(State(api): State<Arc<V2Api>>, request: Request) -> MembersResult {
+    let is_enabled = match read_members(&api, request).await {
+        Ok(_) => false,
+        Err(MembersError(StatusCode::UNAUTHORIZED, _)) => true,
+        Err(error) => return Err(error),
+    };
+    Ok(reply(StatusCode::OK, &json!({ "enabled": is_enabled })))
 }
 
 async fn read_members(api: &V2Api, request: Request) -> Result<Vec<pb::Member>, MembersError> {

@@ -1,12 +1,15 @@
 //! What each call needs while authentication is on, and the end of a permission.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::Request;
 use futures_util::future::{join, join_all};
-use futures_util::{FutureExt, StreamExt};
-use quorate::{KeyRange, LocalNetwork};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use quorate::{Config, KeyRange, LocalNetwork};
+use quorate_etcd::proto::etcdserverpb::lease_client::LeaseClient;
+use quorate_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_etcd::proto::etcdserverpb::{self as pb, kv_client::KvClient};
 use quorate_etcd::v2::{self, V2Settings};
 use serde_json::{Value, json};
@@ -26,6 +29,26 @@ async fn root_and_user(member: &TestMember) -> (AuthSession, AuthSession) {
     }
     let user = root.log_in("a").await;
     (root, user)
+}
+
+/// Returns a leader and its learner.
+async fn two_members(
+    network: &LocalNetwork,
+    configure_learner: impl FnOnce(Config) -> Config,
+) -> (TestMember, TestMember) {
+    let leader = TestMember::start("a", network, |it| it.found_if_all_empty(true)).await;
+    leader.node.wait_ready(PATIENCE).await.unwrap();
+    leader.node.members().invite_learner("", "http://b:1").await.unwrap();
+    let configure = |config: Config| configure_learner(config.seeds(["http://a:1"]));
+    let learner = TestMember::start("b", network, configure).await;
+    learner.node.wait_ready(PATIENCE).await.unwrap();
+    (leader, learner)
+}
+
+fn request_of<T>(session: &AuthSession, message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert("token", session.token.parse().unwrap());
+    request
 }
 
 fn name(name: &str) -> Value {
@@ -53,6 +76,8 @@ async fn each_call_needs_its_permissions() {
         root.ok("lease/grant", json!({ "ID": id, "TTL": 600 })).await;
         root.ok("kv/put", with(key(attached), "lease", id)).await;
     }
+    let listed = user.ok("lease/leases", json!({})).await;
+    assert_eq!(listed["leases"], json!([{ "ID": "1" }, { "ID": "2" }]));
     root.permit("a", "READ", "r0", "s").await;
     let prev = |name| with(key(name), "prev_kv", true);
     let leader = |name| json!({ "leader": key(name) });
@@ -187,15 +212,86 @@ async fn a_range_stream_ends_with_its_permission() {
     }
     let (root, user) = root_and_user(&member).await;
     let start = async |range: pb::RangeRequest| {
-        let mut request = tonic::Request::new(range);
-        request.metadata_mut().insert("token", user.token.parse().unwrap());
-        KvClient::new(user.calls.clone()).range_stream(request).await
+        KvClient::new(user.calls.clone()).range_stream(request_of(&user, range)).await
     };
     assert_eq!(start(range("r/", "s")).await.unwrap_err().message(), DENIED);
     let mut messages = start(range("r/", "r0")).await.unwrap().into_inner();
     next(&mut messages).await.unwrap().unwrap();
     root.forbid("a", "r/", "r0").await;
     assert_eq!(next(&mut messages).await.unwrap().unwrap_err().message(), DENIED);
+}
+
+#[tokio::test]
+async fn a_snapshot_ends_when_its_user_loses_the_role_root() {
+    let member = TestMember::single().await;
+    for number in 0..4 {
+        member.node.store().put(format!("{number}"), vec![0; 60_000]).await.unwrap();
+    }
+    let (root, user) = root_and_user(&member).await;
+    root.ok("auth/user/grant", json!({ "user": "a", "role": "root" })).await;
+    let mut client = MaintenanceClient::new(user.calls.clone());
+    let parts = client.snapshot(request_of(&user, pb::SnapshotRequest {})).await;
+    let mut parts = parts.unwrap().into_inner();
+    next(&mut parts).await.unwrap().unwrap();
+    root.ok("auth/user/revoke", json!({ "name": "a", "role": "root" })).await;
+    assert_eq!(parts.try_collect::<Vec<_>>().await.map(drop).unwrap_err().message(), DENIED);
+}
+
+#[tokio::test]
+async fn renewals_end_with_their_user() {
+    let member = TestMember::single().await;
+    let (root, user) = root_and_user(&member).await;
+    user.ok("lease/grant", json!({ "ID": 1, "TTL": 600 })).await;
+    let (requests, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+    let request = request_of(&user, stream::poll_fn(move |context| receiver.poll_recv(context)));
+    let responses = LeaseClient::new(user.calls.clone()).lease_keep_alive(request).await;
+    let mut responses = responses.unwrap().into_inner();
+    let mut renew = async || {
+        requests.send(pb::LeaseKeepAliveRequest { id: 1 }).unwrap();
+        next(&mut responses).await.unwrap()
+    };
+    assert_eq!(renew().await.unwrap().ttl, 600);
+    root.ok("auth/user/delete", json!({ "name": "a" })).await;
+    assert_eq!(renew().await.unwrap_err().message(), DENIED);
+}
+
+#[tokio::test]
+async fn a_watcher_ends_with_its_token_when_authentication_is_turned_on_again() {
+    let member = TestMember::single().await;
+    let (root, user) = root_and_user(&member).await;
+    let mut stream = user.open("watch", watch(key("a/"))).await;
+    next_message(&mut stream).await.unwrap();
+    for path in ["auth/disable", "auth/enable"] {
+        root.ok(path, json!({})).await;
+    }
+    let ended = next_message(&mut stream).await.unwrap();
+    assert_eq!(ended["cancel_reason"], refusal("Unauthenticated", BAD_TOKEN));
+}
+
+#[tokio::test]
+async fn a_refused_watcher_leaves_its_stream_open_if_the_member_cannot_catch_up() {
+    let network = LocalNetwork::new();
+    let impatient = |config: Config| config.request_timeout(Duration::from_millis(100));
+    let (leader, learner) = two_members(&network, impatient).await;
+    AuthSession::of(&leader, &AUTH).enable().await;
+    learner.node.wait_ready(PATIENCE).await.unwrap();
+    let mut stream = learner.watch_stream().await;
+    network.isolate(learner.node.id());
+    for _ in 0..2 {
+        let response = stream.create(crate::harness::watch("a", "")).await;
+        assert_eq!(response.cancel_reason, refusal("InvalidArgument", NO_USER));
+    }
+}
+
+#[tokio::test]
+async fn the_v2_api_does_not_take_an_error_for_authentication_being_off() {
+    let member = TestMember::single().await;
+    let settings = V2Settings { prefix: "/p".into(), max_request_bytes: 1_024 };
+    let api = v2::router(axum::Router::new(), Arc::clone(&member.node), &settings);
+    for path in ["/v2/stats/self", "/v2/auth/enable"] {
+        let response = api.clone().oneshot(Request::get(path).body(Body::empty()).unwrap()).await;
+        assert_eq!(response.unwrap().status(), 500, "{path}");
+    }
 }
 
 #[tokio::test]
@@ -235,11 +331,7 @@ async fn enabling_ends_the_v2_api_and_the_watchers_without_a_user() {
 #[tokio::test]
 async fn a_member_that_lags_follows_the_policy_of_the_log() {
     let network = LocalNetwork::new();
-    let leader = TestMember::start("a", &network, |it| it.found_if_all_empty(true)).await;
-    leader.node.wait_ready(PATIENCE).await.unwrap();
-    leader.node.members().invite_learner("", "http://b:1").await.unwrap();
-    let learner = TestMember::start("b", &network, |it| it.seeds(["http://a:1"])).await;
-    learner.node.wait_ready(PATIENCE).await.unwrap();
+    let (leader, learner) = two_members(&network, |config| config).await;
     let late = AuthSession::of(&learner, &AUTH);
     late.ok("kv/put", key("r/")).await;
     let heal_during = async |session: AuthSession, calls: [(&str, Value); 2]| {
@@ -263,8 +355,16 @@ async fn a_member_that_lags_follows_the_policy_of_the_log() {
     assert_eq!(heal_during(late.with_token(&user.token), calls.clone()).await.0, refused(DENIED));
     assert_eq!(leader.node.status().revision.get(), 2);
 
-    network.isolate(learner.node.id());
-    root.permit("a", "READWRITE", "r/", "x").await;
-    let (results, had_leader) = heal_during(late.with_token(&user.token), calls).await;
-    assert!(results == [Ok(()), Ok(())] || !had_leader, "{results:?}");
+    // A member without a leader refuses at once, and a slow machine can make it lose the leader.
+    loop {
+        learner.node.wait_ready(PATIENCE).await.unwrap();
+        network.isolate(learner.node.id());
+        root.permit("a", "READWRITE", "r/", "x").await;
+        let (results, had_leader) = heal_during(late.with_token(&user.token), calls.clone()).await;
+        if had_leader {
+            assert_eq!(results, [Ok(()), Ok(())]);
+            break;
+        }
+        root.forbid("a", "r/", "x").await;
+    }
 }

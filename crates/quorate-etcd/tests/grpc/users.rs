@@ -282,13 +282,50 @@ async fn a_simple_token_ends_with_its_password_its_user_and_authentication() {
 
     let second = root.log_in("a").await;
     root.ok("auth/user/delete", json!({ "name": "a" })).await;
-    root.ok("auth/user/add", login("a", "a")).await;
     assert_eq!(probe(&second).await, Err(BAD_TOKEN.into()));
+    root.ok("auth/user/add", json!({ "name": "a", "hashedPassword": hash })).await;
+    assert_eq!(probe(&second).await, Err(BAD_TOKEN.into()), "the hash is the same");
 
     root.ok("auth/disable", json!({})).await;
     assert_eq!(probe(&second).await, Ok(()));
     root.ok("auth/enable", json!({})).await;
     assert_eq!(probe(&root).await, Err(BAD_TOKEN.into()));
+}
+
+/// Building the rights would fail, because the role is damaged.
+#[tokio::test]
+async fn a_caller_without_credentials_cannot_make_a_member_read_roles() {
+    let member = TestMember::single().await;
+    let root = AuthSession::of(&member, &AUTH).enable().await;
+    root.add_user("a").await;
+    let user = root.log_in("a").await;
+    member.node.store().attributes().put("auth/role/a", vec![0xff]).await.unwrap();
+    assert!(user.error("kv/range", key("a")).await.contains("is damaged"));
+    let forged = root.with_token(&format!("AAAAAAAA{}", &user.token[8..]));
+    assert_eq!(forged.error("kv/range", key("a")).await, BAD_TOKEN);
+    assert_eq!(root.error("auth/authenticate", login("a", "b")).await, BAD_LOGIN);
+}
+
+#[tokio::test]
+async fn a_stream_outlives_the_expiry_of_its_token() {
+    let member = TestMember::single().await;
+    let root = AuthSession::of(&member, &AUTH).enable().await;
+    let keys = JwtKeys::new("HS256", Some(&[7; 32]), None, Duration::from_secs(1)).unwrap();
+    let anyone = AuthSession::of(&member, &AuthSettings { jwt: Some(keys.into()), ..AUTH });
+    // On a slow machine, the token can expire before its first use.
+    let (session, mut stream) = loop {
+        let session = anyone.log_in("root").await;
+        let mut stream = session.open("watch", json!({ "create_request": key("a") })).await;
+        if next_message(&mut stream).await.unwrap()["canceled"] != true {
+            break (session, stream);
+        }
+    };
+    let mut polls = tokio::time::interval(Duration::from_millis(100));
+    while session.call("kv/range", key("a")).await != Err(BAD_TOKEN.into()) {
+        polls.tick().await;
+    }
+    root.ok("kv/put", key("a")).await;
+    assert_eq!(next_message(&mut stream).await.unwrap()["events"][0]["kv"]["key"], base64("a"));
 }
 
 #[tokio::test]

@@ -7,13 +7,14 @@ use quorate_etcd::database::{DatabaseReader, SECRET_ATTRIBUTE};
 use quorate_etcd::proto::authpb::UserAddOptions;
 use quorate_etcd::proto::etcdserverpb::auth_client::AuthClient;
 use quorate_etcd::proto::etcdserverpb::kv_client::KvClient;
+use quorate_etcd::proto::etcdserverpb::watch_client::WatchClient;
 use quorate_etcd::proto::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
 use rustix::process::Signal;
-use tonic::Request;
 use tonic::transport::Channel;
+use tonic::{Code, Request};
 
 use crate::certificates::GuardedMember;
-use crate::process::{MemberAddresses, Program, READY, connect, initial_cluster, range};
+use crate::process::{MemberAddresses, Program, READY, connect, initial_cluster, put, range};
 use crate::single::connect_tls;
 use crate::snapshots::sample;
 
@@ -61,6 +62,41 @@ async fn a_user_of_etcd_logs_in_and_saves_a_snapshot_without_a_quorum() {
     });
     assert!(original.contains_key(&b"auth/user/root"[..]));
     assert_eq!(saved, original);
+}
+
+/// The member has the state in which a crash before it applies `auth enable` leaves it.
+#[tokio::test]
+async fn a_member_that_may_have_missed_auth_enable_requires_root() {
+    let dir = tempfile::tempdir().unwrap();
+    let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
+    let flags = format!("{} --bcrypt-cost 4", initial_cluster([&a, &b]));
+    let lost = b.start(dir.path(), &flags);
+    let (survivor, channel) = a.start_ready(dir.path(), &flags);
+    let mut auth = AuthClient::new(channel.clone());
+    let (name, password) = ("root".into(), "root".into());
+    auth.user_add(pb::AuthUserAddRequest { name, password, ..Default::default() }).await.unwrap();
+    let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
+    auth.user_grant_role(grant).await.unwrap();
+    for key in ["a", "b"] {
+        put(&channel, key, 0).await;
+    }
+    drop((lost, survivor, auth, channel));
+
+    let mut survivor = a.start(dir.path(), &flags);
+    survivor.wait_for("listening for clients");
+    let channel = connect(&a.client);
+    let mut client = MaintenanceClient::new(channel.clone());
+    let refused = client.snapshot(pb::SnapshotRequest {}).await.unwrap_err();
+    assert_eq!(refused.message(), "etcdserver: user name is empty");
+    let read = pb::RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
+    let refused = KvClient::new(channel.clone()).range(read).await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unavailable);
+    let requests = futures_util::stream::pending::<pb::WatchRequest>();
+    let refused = WatchClient::new(channel.clone()).watch(requests).await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unavailable);
+    let parts = client.snapshot(as_root(&channel, pb::SnapshotRequest {}).await).await;
+    let mut parts = parts.unwrap().into_inner();
+    while parts.message().await.unwrap().is_some() {}
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use bytes::Bytes;
 use quorate::Node;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::interval;
@@ -14,7 +15,7 @@ use super::policy::{AuthPolicy, UserRights};
 use super::simple_token::SimpleTokens;
 use crate::database::AUTH_ATTRIBUTE;
 use crate::grpc::error::EtcdError;
-use crate::grpc::visible_leader;
+use crate::grpc::{ClientConnection, visible_leader};
 use crate::proto::etcdserverpb::AuthenticateRequest;
 
 /// The number of reads at a time for callers that may have no user, so that they cannot overload
@@ -54,7 +55,7 @@ pub(in crate::grpc) struct Authenticator {
 }
 
 impl Authenticator {
-    /// Starts the task that follows the attributes. It ends with the node, or with the result.
+    /// Starts the task that follows the attributes. It ends with the node or the authenticator.
     pub(in crate::grpc) fn start(node: Arc<Node>, settings: &AuthSettings) -> Self {
         let (sender, loaded) = watch::channel(None);
         let followed = Arc::clone(&node);
@@ -93,6 +94,12 @@ impl Authenticator {
         .await
     }
 
+    /// Returns the policy for a call. See [`StartingMember`](super::StartingMember).
+    pub(super) async fn policy_for(&self, is_starting: bool) -> Result<Arc<AuthPolicy>, EtcdError> {
+        let policy = self.policy().await?;
+        Ok(if is_starting { policy.enabled_if_possible() } else { policy })
+    }
+
     /// Waits until this member has all changes of users and roles that have completed.
     pub(super) async fn catch_up(&self) -> Result<(), EtcdError> {
         let _permit = self.catch_ups.acquire().await.expect("the semaphore is never closed");
@@ -108,33 +115,38 @@ impl Authenticator {
     }
 
     /// Checks a password, and returns a token.
-    pub(super) async fn log_in(&self, request: AuthenticateRequest) -> Result<String, EtcdError> {
-        let turn = self.hasher.take_turn()?;
+    pub(super) async fn log_in(
+        &self,
+        request: AuthenticateRequest,
+        connection: &ClientConnection,
+        is_starting: bool,
+    ) -> Result<String, EtcdError> {
+        let permit = self.hasher.admit_login(connection)?;
         // The call keeps only a few bytes while it waits. No user has a name above this length.
         let name = if request.name.len() > 1 << 10 { String::new() } else { request.name.clone() };
         let password: Vec<u8> = request.password.bytes().take(MAX_PASSWORD_BYTES).collect();
         drop(request);
         self.catch_up_if_possible().await?;
-        let mut verified: Option<Arc<UserRights>> = None;
+        let mut verified: Option<Bytes> = None;
         for _ in 0..MAX_ATTEMPTS {
-            let policy = self.policy().await?;
+            let policy = self.policy_for(is_starting).await?;
             if !policy.mode.is_enabled {
                 return Err(EtcdError::AuthNotEnabled);
             }
-            let rights = policy.rights(&name)?;
-            if verified.is_some_and(|it| it.password_hash() == rights.password_hash()) {
+            let hash = policy.password_hash(&name)?;
+            if verified.is_some_and(|it| it == hash) {
                 let Some(keys) = self.jwt.clone() else {
-                    return Ok(SimpleTokens::issue(&policy, wall_clock_ms(), &rights));
+                    return Ok(SimpleTokens::issue(&policy, wall_clock_ms(), &name));
                 };
-                let claims = keys.claims(&policy, wall_clock_ms(), &rights);
-                return turn.run(move || keys.sign(&claims)).await?;
+                let claims = keys.claims(&policy, wall_clock_ms(), &name);
+                return permit.run(move || keys.sign(&claims)).await?;
             }
             // Waiting logins would keep many versions of the policy in memory.
             drop(policy);
-            if !turn.verify(&password, rights.password_hash()).await? {
+            if !permit.verify(&password, &hash).await? {
                 return Err(EtcdError::AuthFailed);
             }
-            verified = Some(rights);
+            verified = Some(hash);
         }
         Err(EtcdError::OldAuthRevision)
     }

@@ -22,6 +22,19 @@ use crate::grpc::error::EtcdError;
 #[derive(Clone, Debug)]
 pub struct CertificateUser(pub Arc<str>);
 
+/// Marks a request to a member that may not have caught up since its start, as an extension.
+///
+/// Such a member may not have applied the entry that turned authentication on. So it treats
+/// authentication as on if the user `root` has the role `root`.
+#[derive(Clone, Copy, Debug)]
+pub struct StartingMember;
+
+impl StartingMember {
+    pub(super) fn marks<T>(request: &Request<T>) -> bool {
+        request.extensions().get::<Self>().is_some()
+    }
+}
+
 /// The sender of a call or a stream.
 #[derive(Clone)]
 pub(in crate::grpc) struct RpcCaller {
@@ -31,6 +44,7 @@ pub(in crate::grpc) struct RpcCaller {
     /// The user of the token. The call continues after the token has expired.
     login: Option<Arc<UserRights>>,
     accepts_old_token: bool,
+    is_starting: bool,
 }
 
 impl Services {
@@ -43,6 +57,7 @@ impl Services {
             certificate: request.extensions().get().cloned(),
             login: None,
             accepts_old_token: false,
+            is_starting: StartingMember::marks(request),
         }
     }
 }
@@ -128,7 +143,7 @@ impl RpcCaller {
 
     /// Returns the rights under the current policy of this member.
     pub(in crate::grpc) async fn rights(&mut self) -> Result<Arc<UserRights>, EtcdError> {
-        let policy = self.auth.policy().await?;
+        let policy = self.auth.policy_for(self.is_starting).await?;
         self.rights_under(&policy)
     }
 
@@ -142,7 +157,7 @@ impl RpcCaller {
         let rights = match (&self.login, &self.token, &self.certificate) {
             (Some(login), ..) => match policy.rights(&login.name)? {
                 rights if rights.user.is_none() => return Err(EtcdError::PermissionDenied),
-                rights if rights.password_hash() == login.password_hash() => rights,
+                rights if rights.login_id == login.login_id => rights,
                 _ => return Err(EtcdError::InvalidToken),
             },
             (None, Some(token), _) => {
@@ -179,7 +194,8 @@ impl RpcCaller {
             if !refusal.is_refusal() || std::mem::replace(&mut has_caught_up, true) {
                 return Err(refusal);
             }
-            self.auth.catch_up_if_possible().await?;
+            // Another error would end a whole stream because of one refused watcher.
+            self.auth.catch_up_if_possible().await.or(Err(refusal))?;
         }
         Err(EtcdError::OldAuthRevision)
     }

@@ -8,7 +8,8 @@ use tonic::Code;
 
 use super::policy::{AuthPolicy, ROOT, attribute_key, is_valid_range, new_secret};
 use crate::database::{
-    AUTH_ATTRIBUTE, AuthMode, ROLE_ATTRIBUTES, SECRET_ATTRIBUTE, USER_ATTRIBUTES,
+    AUTH_ATTRIBUTE, AuthMode, PASSWORD_ATTRIBUTES, ROLE_ATTRIBUTES, SECRET_ATTRIBUTE,
+    USER_ATTRIBUTES,
 };
 use crate::grpc::error::EtcdError;
 use crate::proto::authpb::permission::Type as PermissionType;
@@ -63,13 +64,15 @@ impl AuthPolicy {
             password: hash.unwrap_or_default(),
             roles: Vec::new(),
         };
-        self.put(USER_ATTRIBUTES, name, &user)
+        self.put_with_new_password(name, &user)
     }
 
     pub(super) fn delete_user(&self, name: &str) -> PolicyChange {
         self.protect_root(name == ROOT)?;
         self.user(name)?;
-        Ok(vec![mode_change(self.next_mode()), (attribute_key(USER_ATTRIBUTES, name), None)])
+        let deletions =
+            [USER_ATTRIBUTES, PASSWORD_ATTRIBUTES].map(|it| (attribute_key(it, name), None));
+        Ok([mode_change(self.next_mode())].into_iter().chain(deletions).collect())
     }
 
     pub(super) fn change_password(&self, name: &str, hash: Bytes) -> PolicyChange {
@@ -78,7 +81,7 @@ impl AuthPolicy {
             let text = format!("the user {name:?} has no_password: delete it, and add it again");
             return Err(EtcdError::Other(Code::FailedPrecondition, text));
         }
-        self.put(USER_ATTRIBUTES, name, &User { password: hash, ..user })
+        self.put_with_new_password(name, &User { password: hash, ..user })
     }
 
     pub(super) fn grant_role(&self, name: &str, role: &str) -> PolicyChange {
@@ -160,11 +163,24 @@ impl AuthPolicy {
     }
 
     fn put(&self, prefix: &str, name: &str, record: &impl Message) -> PolicyChange {
-        let (key, value) = (attribute_key(prefix, name), Bytes::from(record.encode_to_vec()));
-        let others = self.attributes.iter().filter(|(other, _)| **other != key);
-        check_limits(others.chain([(&key, &value)]))
+        self.put_all([(attribute_key(prefix, name), record.encode_to_vec().into())].into())
+    }
+
+    /// Writes a user, and ends its tokens. The hash cannot do that, because a client can repeat it.
+    fn put_with_new_password(&self, name: &str, user: &User) -> PolicyChange {
+        let revision = Bytes::copy_from_slice(&self.next_mode().revision.to_be_bytes());
+        self.put_all(BTreeMap::from([
+            (attribute_key(USER_ATTRIBUTES, name), user.encode_to_vec().into()),
+            (attribute_key(PASSWORD_ATTRIBUTES, name), revision),
+        ]))
+    }
+
+    fn put_all(&self, new: BTreeMap<Bytes, Bytes>) -> PolicyChange {
+        let others = self.attributes.iter().filter(|(key, _)| !new.contains_key(*key));
+        check_limits(others.chain(&new))
             .map_err(|text| EtcdError::Other(Code::InvalidArgument, text))?;
-        Ok(vec![mode_change(self.next_mode()), (key, Some(value))])
+        let puts = new.into_iter().map(|(key, value)| (key, Some(value)));
+        Ok([mode_change(self.next_mode())].into_iter().chain(puts).collect())
     }
 
     fn next_mode(&self) -> AuthMode {
@@ -191,7 +207,8 @@ fn record_name(key: &[u8]) -> Option<(&'static str, &[u8])> {
 
 fn check_limits<'a>(all: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Result<(), String> {
     let mut total = 0;
-    for (key, value) in all {
+    for (key, value) in all.filter(|(key, _)| key.starts_with(AUTH_ATTRIBUTE.as_bytes())) {
+        total += ATTRIBUTE_OVERHEAD_BYTES + key.len() + value.len();
         let Some((kind, name)) = record_name(key) else { continue };
         if name.len() > MAX_NAME_BYTES {
             let bytes = name.len();
@@ -203,7 +220,6 @@ fn check_limits<'a>(all: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Result
                 "the {kind} {name:?} needs {bytes} bytes (limit {MAX_RECORD_BYTES}): split it"
             ));
         }
-        total += ATTRIBUTE_OVERHEAD_BYTES + key.len() + value.len();
     }
     if total > MAX_TOTAL_BYTES {
         return Err(format!(

@@ -1,6 +1,6 @@
 //! JSON web tokens with the claims of etcd: `username`, `revision` and `exp`.
 //!
-//! A token of this program also has the claim `login`, which ends with the password of its user.
+//! This program adds the claim `login`, which becomes invalid when the user's password changes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -75,12 +75,12 @@ impl JwtKeys {
         Ok(keys)
     }
 
-    pub(super) fn claims(&self, policy: &AuthPolicy, now_ms: u64, rights: &UserRights) -> Value {
+    pub(super) fn claims(&self, policy: &AuthPolicy, now_ms: u64, name: &str) -> Value {
         json!({
-            "username": rights.name,
+            "username": name,
             "revision": policy.mode.revision,
             "exp": Duration::from_millis(now_ms).saturating_add(self.ttl).as_secs(),
-            "login": login_claim(policy, rights),
+            "login": login_claim(policy, name),
         })
     }
 
@@ -105,15 +105,14 @@ impl JwtKeys {
         let claims = self.decode(token).ok_or(EtcdError::InvalidToken)?;
         let user = claims["username"].as_str().zip(claims["revision"].as_u64());
         let (name, revision) = user.ok_or(EtcdError::InvalidToken)?;
-        let rights = policy.rights(name)?;
-        let is_same_login = claims.get("login").map(|it| *it == login_claim(policy, &rights));
+        let is_same_login = claims.get("login").map(|it| *it == login_claim(policy, name));
         if revision < policy.mode.revision && !(accepts_old && is_same_login == Some(true)) {
             return Err(EtcdError::OldAuthRevision);
         }
         if is_same_login == Some(false) {
             return Err(EtcdError::InvalidToken);
         }
-        Ok(rights)
+        policy.rights(name)
     }
 
     fn decode(&self, token: &[u8]) -> Option<Value> {
@@ -127,8 +126,8 @@ impl fmt::Debug for JwtKeys {
     }
 }
 
-fn login_claim(policy: &AuthPolicy, rights: &UserRights) -> String {
-    BASE64_URL_SAFE_NO_PAD.encode(policy.sign(rights, b"JWT"))
+fn login_claim(policy: &AuthPolicy, name: &str) -> String {
+    BASE64_URL_SAFE_NO_PAD.encode(policy.login_id(name))
 }
 
 fn private_key(algorithm: Algorithm, key: &[u8]) -> Result<EncodingKey> {

@@ -20,7 +20,7 @@ use tonic::{Code, Request, Response};
 pub use self::authenticator::AuthSettings;
 pub(super) use self::authenticator::Authenticator;
 use self::authenticator::MAX_ATTEMPTS;
-pub use self::caller::CertificateUser;
+pub use self::caller::{CertificateUser, StartingMember};
 pub(super) use self::caller::{PolicyChanges, RpcCaller};
 use self::changes::PolicyChange;
 pub use self::changes::prepare_restored_users;
@@ -39,7 +39,9 @@ impl Auth for Services {
         &self,
         request: Request<pb::AuthenticateRequest>,
     ) -> RpcResult<pb::AuthenticateResponse> {
-        let token = self.auth.log_in(request.into_inner()).await?;
+        let (connection, is_starting) =
+            (ClientConnection::of(&request), StartingMember::marks(&request));
+        let token = self.auth.log_in(request.into_inner(), &connection, is_starting).await?;
         Ok(Response::new(pb::AuthenticateResponse { header: self.current_header()?, token }))
     }
 

@@ -10,37 +10,48 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Code;
 
+use crate::grpc::ClientConnection;
 use crate::grpc::error::EtcdError;
 
 /// bcrypt ignores the rest of a longer password.
 pub(super) const MAX_PASSWORD_BYTES: usize = 72;
 
-/// The number of calls with a password that are in progress at a time. Further ones fail.
-const MAX_PENDING_CALLS: usize = 1_024;
+/// The number of logins that are in progress at a time. Further ones fail.
+const MAX_PENDING_LOGINS: usize = 1_024;
 
 pub(super) struct PasswordHasher {
     cost: u32,
-    places: Semaphore,
+    permits: Semaphore,
     /// Half of the processors, so that a flood of logins leaves the others to the remaining calls.
-    threads: Arc<Semaphore>,
+    login_threads: Arc<Semaphore>,
+    /// Root can set a password during a flood of logins.
+    new_password_thread: Arc<Semaphore>,
 }
 
-/// A place among the calls that wait for a hash.
-pub(super) struct HashingTurn<'a> {
+/// Counts a login against the limits of its connection and of the member.
+pub(super) struct HashingPermit<'a> {
     hasher: &'a PasswordHasher,
-    _place: SemaphorePermit<'a>,
+    _permits: [SemaphorePermit<'a>; 2],
 }
 
 impl PasswordHasher {
     pub(super) fn new(cost: u32) -> Self {
         let processors = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
-        let threads = Arc::new(Semaphore::new((processors / 2).max(1)));
-        Self { cost, places: Semaphore::new(MAX_PENDING_CALLS), threads }
+        Self {
+            cost,
+            permits: Semaphore::new(MAX_PENDING_LOGINS),
+            login_threads: Arc::new(Semaphore::new((processors / 2).max(1))),
+            new_password_thread: Arc::new(Semaphore::new(1)),
+        }
     }
 
-    pub(super) fn take_turn(&self) -> Result<HashingTurn<'_>, EtcdError> {
-        let place = self.places.try_acquire().or(Err(EtcdError::TooManyRequests))?;
-        Ok(HashingTurn { hasher: self, _place: place })
+    pub(super) fn admit_login<'a>(
+        &'a self,
+        connection: &'a ClientConnection,
+    ) -> Result<HashingPermit<'a>, EtcdError> {
+        let take = |from: &'a Semaphore| from.try_acquire().or(Err(EtcdError::TooManyRequests));
+        let permits = [take(connection.logins())?, take(&self.permits)?];
+        Ok(HashingPermit { hasher: self, _permits: permits })
     }
 
     /// Returns the hash to store: that of `password`, or else the one that a client sent in Base64.
@@ -58,14 +69,15 @@ impl PasswordHasher {
             )));
         }
         let (password, cost) = (password.to_owned(), self.cost);
-        let hash = self.take_turn()?.run(move || bcrypt::hash_with_result(password, cost)).await?;
+        let work = move || bcrypt::hash_with_result(password, cost);
+        let hash = run_on(&self.new_password_thread, work).await?;
         let hash = hash.map_err(|error| EtcdError::Other(Code::Internal, error.to_string()))?;
         // The version that etcd writes.
         Ok(hash.format_for_version(Version::TwoA).into())
     }
 }
 
-impl HashingTurn<'_> {
+impl HashingPermit<'_> {
     /// Returns whether a password matches. Without a valid hash, this takes as long as with one.
     pub(super) async fn verify(&self, password: &[u8], hash: &[u8]) -> Result<bool, EtcdError> {
         let (password, hash) = (password.to_vec(), parse(hash).map(str::to_owned));
@@ -80,19 +92,26 @@ impl HashingTurn<'_> {
         .await
     }
 
-    /// Runs slow work on another thread. It keeps that thread also if the client cancels its call.
+    /// Runs the slow work of a login on another thread.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, EtcdError> {
-        let thread = Arc::clone(&self.hasher.threads).acquire_owned().await;
-        let thread = thread.expect("the semaphore is never closed");
-        let task = tokio::task::spawn_blocking(move || {
-            let _thread = thread;
-            work()
-        });
-        task.await.map_err(|error| EtcdError::Other(Code::Internal, error.to_string()))
+        run_on(&self.hasher.login_threads, work).await
     }
+}
+
+/// Runs work on one of `threads`. The work keeps its thread also if the client cancels its call.
+async fn run_on<T: Send + 'static>(
+    threads: &Arc<Semaphore>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, EtcdError> {
+    let thread = Arc::clone(threads).acquire_owned().await.expect("the semaphore is never closed");
+    let task = tokio::task::spawn_blocking(move || {
+        let _thread = thread;
+        work()
+    });
+    task.await.map_err(|error| EtcdError::Other(Code::Internal, error.to_string()))
 }
 
 /// Returns the text of a valid hash.
@@ -108,23 +127,29 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_waiting_calls_are_limited() {
+    async fn logins_are_limited_for_each_connection_and_delay_no_new_password() {
         let hasher = PasswordHasher::new(4);
-        let turns: Vec<_> = (0..MAX_PENDING_CALLS).map(|_| hasher.take_turn().unwrap()).collect();
-        assert!(matches!(hasher.hash("a", "").await, Err(EtcdError::TooManyRequests)));
-        drop(turns);
+        let connections: [ClientConnection; 9] = Default::default();
+        let fill = |it| std::iter::from_fn(|| hasher.admit_login(it).ok()).collect::<Vec<_>>();
+        let permits = connections.each_ref().map(fill);
+        assert_eq!(permits.each_ref().map(Vec::len), [128, 128, 128, 128, 128, 128, 128, 128, 0]);
+        hasher.login_threads.forget_permits(usize::MAX);
         assert!(hasher.hash("a", "").await.unwrap().starts_with(b"$2a$04$"));
+        drop(permits);
+        assert_eq!(fill(&connections[8]).len(), 128);
     }
 
     /// The runtime of this test has one thread, which the work must not block.
     #[tokio::test]
     async fn a_cancelled_call_keeps_its_thread_until_the_work_ends() {
-        let hasher =
-            PasswordHasher { threads: Arc::new(Semaphore::new(1)), ..PasswordHasher::new(4) };
-        let (turn, (finish, finished)) = (hasher.take_turn().unwrap(), std::sync::mpsc::channel());
-        assert!(turn.run(move || finished.recv()).now_or_never().is_none());
-        assert_eq!(hasher.threads.available_permits(), 0);
+        let login_threads = Arc::new(Semaphore::new(1));
+        let hasher = PasswordHasher { login_threads, ..PasswordHasher::new(4) };
+        let (connection, (finish, finished)) =
+            (ClientConnection::default(), std::sync::mpsc::channel());
+        let permit = hasher.admit_login(&connection).unwrap();
+        assert!(permit.run(move || finished.recv()).now_or_never().is_none());
+        assert_eq!(hasher.login_threads.available_permits(), 0);
         finish.send(()).unwrap();
-        assert!(!turn.verify(b"", b"").await.unwrap());
+        assert!(!permit.verify(b"", b"").await.unwrap());
     }
 }

@@ -1,7 +1,7 @@
 //! The users and roles at one position of the log, and the rights that follow from them.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use aws_lc_rs::hmac;
 use bytes::Bytes;
@@ -11,7 +11,8 @@ use quorate::{Access, KeyRange, Store};
 use tonic::Code;
 
 use crate::database::{
-    AUTH_ATTRIBUTE, AuthMode, ROLE_ATTRIBUTES, SECRET_ATTRIBUTE, USER_ATTRIBUTES,
+    AUTH_ATTRIBUTE, AuthMode, PASSWORD_ATTRIBUTES, ROLE_ATTRIBUTES, SECRET_ATTRIBUTE,
+    USER_ATTRIBUTES,
 };
 use crate::grpc::error::EtcdError;
 use crate::proto::authpb::permission::Type as PermissionType;
@@ -36,6 +37,8 @@ pub(in crate::grpc) struct AuthPolicy {
     pub(super) unlimited: Arc<UserRights>,
     /// The rights of the users that have made calls, and their size in bytes.
     cache: Mutex<(HashMap<String, Arc<UserRights>>, usize)>,
+    /// The result of [`Self::enabled_if_possible`], if it differs from this policy.
+    enabled: OnceLock<Option<Arc<Self>>>,
 }
 
 impl AuthPolicy {
@@ -47,9 +50,28 @@ impl AuthPolicy {
             secret: hmac::Key::new(hmac::HMAC_SHA256, &secret.unwrap_or_else(new_secret)),
             unlimited: Arc::new(UserRights::new(&store, mode, "", None, None)),
             cache: Mutex::default(),
+            enabled: OnceLock::new(),
             store,
             attributes,
         }
+    }
+
+    /// Returns the policy that `auth enable` would create, or this one if it would change nothing.
+    pub(super) fn enabled_if_possible(self: Arc<Self>) -> Arc<Self> {
+        let enabled = self.enabled.get_or_init(|| {
+            let changes = self.enable().ok().filter(|changes| !changes.is_empty())?;
+            let mut attributes = self.attributes.clone();
+            attributes.extend(changes.into_iter().filter_map(|(key, value)| Some((key, value?))));
+            Some(Arc::new(Self::new(self.store.clone(), attributes)))
+        });
+        enabled.clone().unwrap_or(self)
+    }
+
+    /// Returns the bcrypt hash of a user, which is empty if the user cannot log in.
+    pub(super) fn password_hash(&self, name: &str) -> Result<Bytes, EtcdError> {
+        let user: Option<User> = self.record(USER_ATTRIBUTES, name)?;
+        let user = user.filter(|user| !user.options.is_some_and(|it| it.no_password));
+        Ok(user.map(|user| user.password).unwrap_or_default())
     }
 
     pub(super) fn user(&self, name: &str) -> Result<User, EtcdError> {
@@ -92,7 +114,8 @@ impl AuthPolicy {
         }
         let access = roles.iter().all(|role| role != ROOT).then_some(access);
         let mode = self.attributes.get(AUTH_ATTRIBUTE.as_bytes());
-        let rights = Arc::new(UserRights::new(&self.store, mode, name, user, access));
+        let rights = UserRights::new(&self.store, mode, name, user, access);
+        let rights = Arc::new(UserRights { login_id: self.login_id(name), ..rights });
         if rights.user.is_some() {
             let mut cache = self.cache.lock();
             if cache.1 + bytes > MAX_CACHED_BYTES {
@@ -104,10 +127,21 @@ impl AuthPolicy {
         Ok(rights)
     }
 
-    /// Signs `data` for a user. Another password or another secret gives another signature.
-    pub(super) fn sign(&self, rights: &UserRights, data: &[u8]) -> hmac::Tag {
+    /// Returns a value that stays the same as long as the logins of a user stay valid.
+    pub(super) fn login_id(&self, name: &str) -> Vec<u8> {
+        self.sign(name, b"login").as_ref().to_vec()
+    }
+
+    /// Signs `data` for a user, without decoding a record.
+    ///
+    /// The signature changes with the secret, and when the user is added, deleted or gets a
+    /// password, even an earlier one.
+    pub(super) fn sign(&self, name: &str, data: &[u8]) -> hmac::Tag {
+        let attribute = |prefix| self.attributes.get(&attribute_key(prefix, name));
+        let exists = [u8::from(attribute(USER_ATTRIBUTES).is_some())];
+        let revision = attribute(PASSWORD_ATTRIBUTES).map_or(&[][..], |it| it);
         let mut context = hmac::Context::with_key(&self.secret);
-        for part in [rights.name.as_bytes(), rights.password_hash(), data] {
+        for part in [name.as_bytes(), &exists, revision, data] {
             context.update(&(part.len() as u64).to_be_bytes());
             context.update(part);
         }
@@ -124,6 +158,8 @@ pub(in crate::grpc) struct UserRights {
     pub(super) user: Option<User>,
     /// `None` allows everything.
     pub(super) access: Option<Access>,
+    /// See [`AuthPolicy::login_id`]. Empty while authentication is off.
+    pub(super) login_id: Vec<u8>,
 }
 
 impl UserRights {
@@ -137,7 +173,7 @@ impl UserRights {
         // Each put reads the alarms, which are attributes. The services reserve the rest for root.
         let enforced = access.clone().map_or_else(Access::all, Access::maintenance);
         let store = store.restricted(enforced.only_while(AUTH_ATTRIBUTE, mode.cloned()));
-        Self { store, name: name.to_owned(), user, access }
+        Self { store, name: name.to_owned(), user, access, login_id: Vec::new() }
     }
 
     pub(in crate::grpc) fn check_root(&self) -> Result<(), EtcdError> {
@@ -158,12 +194,6 @@ impl UserRights {
 
     fn check(&self, allows: impl FnOnce(&Access) -> bool) -> Result<(), EtcdError> {
         self.access.as_ref().is_none_or(allows).then_some(()).ok_or(EtcdError::PermissionDenied)
-    }
-
-    /// Returns the bcrypt hash, which is empty if the user cannot log in.
-    pub(super) fn password_hash(&self) -> &[u8] {
-        let user = self.user.as_ref().filter(|user| !user.options.is_some_and(|it| it.no_password));
-        user.map_or(&[], |user| &user.password)
     }
 }
 

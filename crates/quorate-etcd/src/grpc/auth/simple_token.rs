@@ -32,9 +32,9 @@ impl SimpleTokens {
         Self { ttl_ms: ttl.as_millis().try_into().unwrap_or(u64::MAX), uses: Mutex::default() }
     }
 
-    pub(super) fn issue(policy: &AuthPolicy, now_ms: u64, rights: &UserRights) -> String {
+    pub(super) fn issue(policy: &AuthPolicy, now_ms: u64, name: &str) -> String {
         let time = now_ms.to_be_bytes();
-        let token = [policy.sign(rights, &time).as_ref(), &time, rights.name.as_bytes()].concat();
+        let token = [policy.sign(name, &time).as_ref(), &time, name.as_bytes()].concat();
         BASE64_URL_SAFE_NO_PAD.encode(token)
     }
 
@@ -52,11 +52,10 @@ impl SimpleTokens {
             Some((signature, time, str::from_utf8(name).ok()?))
         };
         let (signature, time, name) = split().ok_or(EtcdError::InvalidToken)?;
-        let rights = policy.rights(name)?;
-        let is_valid = verify_slices_are_equal(policy.sign(&rights, time).as_ref(), signature)
-            .is_ok()
+        let is_valid = verify_slices_are_equal(policy.sign(name, time).as_ref(), signature).is_ok()
             && self.uses.lock().extend(now_ms, *signature, u64::from_be_bytes(*time), self.ttl_ms);
-        is_valid.then_some(rights).ok_or(EtcdError::InvalidToken)
+        // Building the rights can be slow, so a forged token must not cause it.
+        if is_valid { policy.rights(name) } else { Err(EtcdError::InvalidToken) }
     }
 }
 

@@ -301,7 +301,7 @@ async fn a_caller_without_credentials_cannot_make_a_member_read_roles() {
     let user = root.log_in("a").await;
     member.node.store().attributes().put("auth/role/a", vec![0xff]).await.unwrap();
     assert!(user.error("kv/range", key("a")).await.contains("is damaged"));
-    let forged = root.with_token(&format!("AAAAAAAA{}", &user.token[8..]));
+    let forged = root.with_token(&format!("AAAAAAAA{}", user.token.split_at(8).1));
     assert_eq!(forged.error("kv/range", key("a")).await, BAD_TOKEN);
     assert_eq!(root.error("auth/authenticate", login("a", "b")).await, BAD_LOGIN);
 }

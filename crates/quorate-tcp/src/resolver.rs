@@ -108,6 +108,11 @@ impl HostResolver {
         Ok(addresses)
     }
 
+    /// Returns the IP address of the host, or the result of the last successful lookup.
+    pub(crate) fn known_addresses(&self) -> Vec<SocketAddr> {
+        self.host.parse().map_or_else(|_| self.state.borrow().addresses.clone(), |it| vec![it])
+    }
+
     /// Returns why no address is known.
     pub(crate) fn describe_failure(&self) -> String {
         let state = self.state.borrow();

@@ -34,8 +34,10 @@ impl TestAuthority {
     /// Creates an authority that this one has signed.
     #[must_use]
     pub fn intermediate(&self) -> Self {
-        let issuer = CertifiedIssuer::signed_by(authority_params(), new_key(), &self.issuer);
-        Self::with_issuer(issuer.unwrap())
+        let mut params = authority_params();
+        // All authorities have the same name.
+        params.use_authority_key_identifier_extension = true;
+        Self::with_issuer(CertifiedIssuer::signed_by(params, new_key(), &self.issuer).unwrap())
     }
 
     fn with_issuer(issuer: CertifiedIssuer<'static, KeyPair>) -> Self {

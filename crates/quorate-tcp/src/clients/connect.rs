@@ -15,7 +15,7 @@ use quorate::client::{Connector, Link};
 use quorate::{Call, Error, ErrorKind, Store};
 use tokio::runtime::{self, Handle};
 
-use super::pump::{PumpEnd, close, pump};
+use super::pump::run_link;
 use crate::address::{AddressPart, parts};
 use crate::dial::{connect_socket, run_step};
 use crate::frames::Connection;
@@ -29,7 +29,8 @@ use crate::tls::{PeerCertificate, Tls, wait_for_distrust};
 ///
 /// `seeds` are the addresses at which the members [serve clients](crate::serve_clients), each with
 /// a port. One DNS name can stand for all members. The client uses one member at a time, starting
-/// at a random one. If that fails, it resolves the seeds again and continues at the next address.
+/// at a random one. If that fails, it continues at the next address. Each attempt resolves the
+/// seeds again, but waits for the name server only if no address is known.
 ///
 /// The authorities of `tls` are those of the **members**, and its certificate is that of the
 /// client. The client accepts every certificate of these authorities, so no certificate has to
@@ -54,8 +55,8 @@ use crate::tls::{PeerCertificate, Tls, wait_for_distrust};
 /// # Errors
 ///
 /// - [`is_config`](Error::is_config) if there is no seed, if a seed has no port, or if the
-///   authorities of `tls` have signed its own certificate. That is either the certificate of a
-///   member, or other clients could pose as members.
+///   authorities of `tls` have signed its own certificate. Such a certificate may belong to a
+///   member. If it belongs to a client, other clients could pose as members.
 /// - [`is_permission_denied`](Error::is_permission_denied) if a member gives this client no access.
 /// - [`is_timeout`](Error::is_timeout) if no member accepts the connection in time. The message
 ///   contains the last reason, such as a rejected certificate.
@@ -210,21 +211,11 @@ impl ClientDialer {
             Ok(dialed) => dialed,
             Err(error) => return link.fail(error),
         };
-        let end = tokio::select! {
-            end = pump(&mut link, &mut *connection) => end,
-            error = wait_for_distrust(certificate) => Err(error),
+        let describe = |error: io::Error| {
+            let error = self.tls.iter().fold(error, |error, tls| tls.0.explain(error));
+            format!("connection to {address}: {error}")
         };
-        match end {
-            Ok(PumpEnd::Finished) => {
-                drop(link);
-                close(&mut *connection).await;
-            }
-            Ok(PumpEnd::Abandoned) => {}
-            Err(error) => {
-                let error = self.tls.iter().fold(error, |error, tls| tls.0.explain(error));
-                link.fail(format_args!("connection to {address}: {error}"));
-            }
-        }
+        run_link(link, &mut *connection, wait_for_distrust(certificate), describe).await;
     }
 
     async fn dial(&self) -> io::Result<MemberConnection> {
@@ -238,11 +229,18 @@ impl ClientDialer {
 
     /// Resolves the seeds, and returns the next address and the host of its seed.
     async fn choose_address(&self) -> io::Result<(SocketAddr, &str)> {
-        let resolved = join_all(self.resolvers.iter().map(|resolver| resolver.resolve())).await;
+        if self.resolvers.iter().all(|resolver| resolver.known_addresses().is_empty()) {
+            join_all(self.resolvers.iter().map(|resolver| resolver.resolve())).await;
+        } else {
+            // The wait for a dead name server can outlast the link, so no attempt would connect.
+            for resolver in self.resolvers.iter().map(Arc::clone) {
+                self.runtime.handle.spawn(async move { resolver.resolve().await });
+            }
+        }
         let mut all = Vec::new();
-        for (resolver, resolved) in self.resolvers.iter().zip(resolved) {
+        for resolver in &self.resolvers {
             let host = parts(resolver.host()).next().map_or("", AddressPart::host);
-            all.extend(resolved.addresses.into_iter().map(|address| (address, host)));
+            all.extend(resolver.known_addresses().into_iter().map(|address| (address, host)));
         }
         // A name server changes the order of its answers.
         all.sort_unstable();
@@ -252,5 +250,40 @@ impl ClientDialer {
             let reasons: Vec<_> = self.resolvers.iter().map(|it| it.describe_failure()).collect();
             io::Error::other(reasons.join("; "))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use futures_util::FutureExt;
+    use tokio::task::yield_now;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_known_address_is_chosen_at_once_and_the_lookup_continues() {
+        let (answer, answers) = channel();
+        let answers = Mutex::new(answers);
+        let slow = move |_: &str| answers.lock().recv().map_err(io::Error::other);
+        let resolvers = vec![
+            Arc::new(HostResolver::with_lookup("slow:1", Arc::new(slow))),
+            Arc::new(HostResolver::with_lookup("unknown:1", Arc::new(|_| Ok(Vec::new())))),
+        ];
+        let runtime = ChosenRuntime::shared().unwrap();
+        let dialer = ClientDialer { resolvers, tls: None, next: 0.into(), runtime };
+        for address in [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 1))) {
+            answer.send(vec![address]).unwrap();
+            let learn = async {
+                while dialer.choose_address().await.ok() != Some((address, "slow")) {
+                    yield_now().await;
+                }
+            };
+            timeout(Duration::from_secs(30), learn).await.unwrap();
+            // The name server is silent now.
+            assert_eq!(dialer.choose_address().now_or_never().unwrap().unwrap().0, address);
+        }
     }
 }

@@ -7,6 +7,7 @@ use std::{fmt, io};
 use quorate::{Access, Node};
 use tokio::net::{TcpListener, TcpSocket};
 
+use super::admission::open_file_limit;
 use super::port::{AccessPolicy, ClientPort};
 #[cfg(feature = "metrics")]
 use crate::metrics_publisher::ClientMetricsPublisher;
@@ -57,7 +58,7 @@ pub fn serve_clients(
     tls: ClientPortTls,
     access: impl Fn(&str) -> Option<Access> + Send + Sync + 'static,
 ) -> io::Result<ClientListener> {
-    ClientListener::new(node, address, Some(tls.context), Box::new(access))
+    ClientListener::new(node, address, Some(tls.context), Box::new(access), open_file_limit())
 }
 
 /// Lets clients use the store of `node` without encryption and without authentication.
@@ -85,7 +86,8 @@ pub fn serve_clients_without_tls(
     address: impl ToSocketAddrs,
     access: Access,
 ) -> io::Result<ClientListener> {
-    ClientListener::new(node, address, None, Box::new(move |_| Some(access.clone())))
+    let access: AccessPolicy = Box::new(move |_| Some(access.clone()));
+    ClientListener::new(node, address, None, access, open_file_limit())
 }
 
 /// The port at which a member serves clients, created by [`serve_clients`].
@@ -107,18 +109,21 @@ pub struct ClientListener {
 }
 
 impl ClientListener {
-    fn new(
+    /// Binds the port. `open_files` is the number of files that the process may open.
+    pub(crate) fn new(
         node: &Node,
         address: impl ToSocketAddrs,
         tls: Option<TlsContext>,
         access: AccessPolicy,
+        open_files: usize,
     ) -> io::Result<Self> {
         let runtime = ChosenRuntime::new()?;
         let handle = runtime.handle.clone();
         let _context = handle.enter();
         let listener = SocketListener::Tcp(bind(address)?);
         let address = listener.local_addr()?;
-        let port = Arc::new(ClientPort::new(node, &handle, address, tls.clone(), access));
+        let port =
+            Arc::new(ClientPort::new(node, &handle, address, tls.clone(), access, open_files));
         let accept = Arc::clone(&port).accept(listener, node.halted());
         let mut tasks = vec![ScopedTask::spawn(&handle, accept)];
         let monitor = tls.map(|tls| async { match tls.monitor().await {} });

@@ -10,9 +10,9 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::admission::{ClientAdmission, open_file_limit};
+use super::admission::ClientAdmission;
 use super::handshakes::HandshakeQueue;
-use super::pump::{PumpEnd, close, pump};
+use super::pump::{close, run_link};
 use crate::connection_limit::ConnectionLimit;
 use crate::frames::Connection;
 use crate::incoming::{ACCEPT_PAUSE, HANDSHAKE_TIMEOUT, is_disconnect};
@@ -53,12 +53,13 @@ impl ClientPort {
         address: SocketAddr,
         tls: Option<TlsContext>,
         access: AccessPolicy,
+        open_files: usize,
     ) -> Self {
         Self {
             member: node.status().name,
             address,
             rejected: AtomicU64::new(0),
-            admission: ClientAdmission::new(open_file_limit()),
+            admission: ClientAdmission::new(open_files),
             server: node.client_server(),
             store: node.store(),
             tls,
@@ -147,7 +148,7 @@ impl ClientPort {
             biased;
             () = admitted.closed() => {}
             error = wait_for_distrust(certificate) => self.reject(remote, &error.to_string()),
-            () = run_link(self.server.accept(&name, access), connection) => {}
+            () = serve_link(self.server.accept(&name, access), connection) => {}
         }
     }
 
@@ -183,7 +184,7 @@ impl ClientPort {
     ) {
         self.reject(remote, reason);
         let refusal =
-            timeout(HANDSHAKE_TIMEOUT, run_link(ClientServer::refuse(reason), connection));
+            timeout(HANDSHAKE_TIMEOUT, serve_link(ClientServer::refuse(reason), connection));
         unless_replaced(&mut replaced, Box::pin(refusal)).await;
     }
 
@@ -206,15 +207,8 @@ impl ClientPort {
     }
 }
 
-async fn run_link(mut link: Link, connection: &mut dyn Connection) {
-    match pump(&mut link, connection).await {
-        Ok(PumpEnd::Finished) => {
-            drop(link);
-            close(connection).await;
-        }
-        Ok(PumpEnd::Abandoned) => {}
-        Err(error) => link.fail(error),
-    }
+async fn serve_link(link: Link, connection: &mut dyn Connection) {
+    run_link(link, connection, std::future::pending(), |error| error.to_string()).await;
 }
 
 async fn unless_replaced<T>(

@@ -21,15 +21,38 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why [`pump`] has ended without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PumpEnd {
+enum PumpEnd {
     /// The link has ended, and all of its output is written. The caller must call [`close`].
     Finished,
     /// The library has given up the link while a write was blocked.
     Abandoned,
 }
 
-/// Runs a link until it ends. Fails if the connection fails, ends or is idle for too long.
-pub(super) async fn pump(link: &mut Link, connection: &mut dyn Connection) -> io::Result<PumpEnd> {
+/// Runs a link until it ends, and closes its connection.
+///
+/// If the connection fails or `interruption` returns, the link fails with the text of `describe`.
+pub(super) async fn run_link(
+    mut link: Link,
+    connection: &mut dyn Connection,
+    interruption: impl Future<Output = io::Error>,
+    describe: impl FnOnce(io::Error) -> String,
+) {
+    let end = tokio::select! {
+        end = pump(&mut link, connection) => end,
+        error = interruption => Err(error),
+    };
+    match end {
+        Ok(PumpEnd::Finished) => {
+            drop(link);
+            close(connection).await;
+        }
+        Ok(PumpEnd::Abandoned) => {}
+        Err(error) => link.fail(describe(error)),
+    }
+}
+
+/// Moves bytes until the link ends. Fails if the connection fails, ends or is idle for too long.
+async fn pump(link: &mut Link, connection: &mut dyn Connection) -> io::Result<PumpEnd> {
     let unsent = Bytes::new();
     let mut pump = LinkPump { link, connection, unsent, is_flushed: true, has_written: false };
     loop {

@@ -61,6 +61,38 @@ fn overlapping_authorities_are_refused() {
 }
 
 #[test]
+fn an_authority_of_clients_needs_a_known_issuer() {
+    let (root, other) = (TestAuthority::new(), TestAuthority::new());
+    let (child, foreign) = (root.intermediate(), other.intermediate());
+    let (grandchild, sibling) = (child.intermediate(), child.intermediate());
+    let great_grandchild = grandchild.intermediate();
+    root.issue("a", 2090);
+    let path = |name: &str| root.dir().join(name);
+    let write = |name, authorities: &[&TestAuthority]| {
+        let all = authorities.iter().flat_map(|it| std::fs::read(it.dir().join("ca.pem")).unwrap());
+        std::fs::write(path(name), all.collect::<Vec<_>>()).unwrap();
+        path(name)
+    };
+    let combine = |members: &[&TestAuthority], clients: &[&TestAuthority]| {
+        let tls = Tls::from_pem_files(write("members.pem", members), path("a.pem"), path("a.key"));
+        tls.unwrap().for_clients(write("clients.pem", clients))
+    };
+    for result in [
+        combine(&[&root], &[&grandchild]),
+        combine(&[&root], &[&other, &great_grandchild, &grandchild]),
+        combine(&[&child], &[&great_grandchild]),
+        combine(&[&sibling, &root], &[&grandchild]),
+        combine(&[&root], &[&foreign]),
+    ] {
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains("clients.pem lacks the issuer"), "{error}");
+    }
+    combine(&[&root], &[&foreign, &other]).unwrap();
+    combine(&[&sibling], &[&great_grandchild, &grandchild]).unwrap();
+    combine(&[&grandchild], &[&other]).unwrap();
+}
+
+#[test]
 fn neither_file_of_authorities_can_adopt_the_other_one_later() {
     for is_member_port in [true, false] {
         let member = ServingMember::start();
@@ -116,4 +148,15 @@ fn a_revoked_certificate_loses_its_open_connection() {
     member.wait_for_event(&["WARN rejected a client", "CN=revoked", "is revoked by"]);
     wait_until(|| listener.connections() == 1);
     kept.put("key", "value").wait().unwrap();
+}
+
+#[test]
+fn a_client_loses_its_open_connection_with_its_authority() {
+    let (member, next) = (ServingMember::start(), TestAuthority::new());
+    let listener = member.serve_all();
+    let _store = member.connect(&listener, "worker").unwrap();
+    assert_eq!(listener.connections(), 1);
+    std::fs::copy(next.dir().join("ca.pem"), member.clients.dir().join("ca.pem")).unwrap();
+    wait_until(|| listener.connections() == 0);
+    member.wait_for_event(&["WARN rejected a client", "CN=worker", "that key"]);
 }

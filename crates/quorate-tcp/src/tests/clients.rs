@@ -216,6 +216,24 @@ fn a_burst_of_clients_connects_beside_stalled_handshakes() {
     assert!(!member.log.try_iter().any(|event| event.contains("too many connections")));
 }
 
+#[test]
+fn a_new_handshake_displaces_the_oldest_one() {
+    let member = ServingMember::start();
+    let (tls, context) = (Some(member.port_tls().context), member.runtime.enter());
+    // Eight files leave room for two handshakes.
+    let access = Box::new(|_: &str| Some(Access::all()));
+    let listener = ClientListener::new(&member.node, "127.0.0.1:0", tls, access, 8).unwrap();
+    drop(context);
+    let [oldest, _second, _third] =
+        [(); 3].map(|()| TcpStream::connect(listener.local_addr()).unwrap());
+    let remote = format!("remote={} ", oldest.local_addr().unwrap());
+    member.wait_for_event(&["too many connections without a known client", &remote]);
+    Stranger::new(oldest).wait_for_end();
+    // The time limit of the handshake would have logged another event.
+    assert!(!member.log.try_iter().any(|event| event.contains(&remote)));
+    member.connect(&listener, "worker").unwrap();
+}
+
 /// Passes the links of a client to the test.
 struct TestConnector(Sender<Link>);
 

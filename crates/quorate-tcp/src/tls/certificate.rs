@@ -11,7 +11,9 @@ use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::oid::db::rfc5280::{ID_KP_CLIENT_AUTH, ID_KP_SERVER_AUTH};
 use x509_cert::der::{Decode, Encode};
 use x509_cert::ext::pkix::name::GeneralName;
-use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, SubjectAltName};
+use x509_cert::ext::pkix::{
+    AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, SubjectAltName,
+};
 use x509_cert::{Certificate, TbsCertificate, Version};
 
 /// The role of a certificate in a handshake.
@@ -63,6 +65,14 @@ impl CertificateFields {
             return self.0.issuer() == self.0.subject();
         }
         matches!(self.0.get_extension(), Ok(Some((_, BasicConstraints { ca: true, .. }))))
+    }
+
+    /// Returns whether both certificates name the same issuer, and the same id of its key, if any.
+    pub(super) fn has_same_issuer(&self, other: &Self) -> bool {
+        let key_id = |fields: &Self| {
+            fields.0.get_extension::<AuthorityKeyIdentifier>().ok()??.1.key_identifier
+        };
+        self.0.issuer() == other.0.issuer() && key_id(self) == key_id(other)
     }
 
     pub(super) fn allows(&self, purpose: KeyPurpose) -> bool {

@@ -30,13 +30,20 @@ impl Tls {
     ///
     /// Call this on the `Tls` of the transport, or on a clone. You can replace the file like the
     /// [others](Self::from_pem_files). From now on, a new file of either kind of authorities is
-    /// ignored with a warning if it would cause the second error below.
+    /// ignored with a warning for as long as it would cause the second or the third error below.
+    ///
+    /// Prefer a self-signed authority. The checks see only the two files, so they miss a second
+    /// certificate for the key of an authority (cross-signing). They compare an issuer that is in
+    /// neither file only by its name and its key identifier.
     ///
     /// # Errors
     ///
     /// - If the file cannot be read or is invalid.
     /// - If a certificate in one of the two files of authorities is also in the other one, or is
     ///   signed by an authority in the other one. A client could then act as a member.
+    /// - If a certificate in `authorities` is not self-signed, and its issuer is not in that file,
+    ///   because an authority of the members could be above that issuer. The exception is an issuer
+    ///   that has also signed all authorities of the members.
     /// - If the members [verify no certificates](Self::without_verification).
     pub fn for_clients(&self, authorities: impl Into<PathBuf>) -> io::Result<ClientPortTls> {
         let members = self.0.options();

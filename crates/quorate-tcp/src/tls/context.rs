@@ -53,9 +53,9 @@ impl TlsContext {
         &self.0.options
     }
 
-    /// Fails if the authorities of both contexts overlap, and prevents that from now on.
-    pub(super) fn separate_from(&self, other: &Self) -> io::Result<()> {
-        self.0.separate_from(&other.0).map_err(invalid_data)
+    /// Fails if these authorities of clients may overlap with `members`, and prevents that later.
+    pub(super) fn separate_from(&self, members: &Self) -> io::Result<()> {
+        self.0.separate_from(&members.0).map_err(invalid_data)
     }
 
     /// Fails if a client with this context would accept its own certificate as that of a member.

@@ -159,18 +159,42 @@ impl TrustedCertificates {
         Ok(())
     }
 
-    /// Fails if a certificate of either file is covered by the other one.
-    pub(super) fn check_separate(&self, other: &Self) -> Result<(), String> {
+    /// Fails if `members` could accept a certificate that this file accepts for a client.
+    pub(super) fn check_separate(&self, members: &Self) -> Result<(), String> {
+        let (path, members_path) = (self.path.display(), members.path.display());
         let covers = |a: &Self, b: &Self| b.certificates.iter().any(|it| a.covers(it));
-        if !covers(self, other) && !covers(other, self) {
+        if covers(self, members) || covers(members, self) {
+            return Err(format!(
+                "{path} and {members_path} contain the same authority, or one has signed the \
+                 other, so a client could act as a member: create a separate authority for the \
+                 clients"
+            ));
+        }
+        // A client can present intermediate certificates that neither file contains.
+        if self.certificates.iter().all(|it| self.contains_issuer(it) || members.is_sibling(it)) {
             return Ok(());
         }
         Err(format!(
-            "{} and {} contain the same authority, or one has signed the other, so a client could \
-             act as a member: create a separate authority for the clients",
-            self.path.display(),
-            other.path.display()
+            "{path} lacks the issuer of one of its certificates, and an authority in \
+             {members_path} may have signed that issuer, so a client could act as a member: create \
+             a self-signed authority for the clients, or add all issuers up to the root"
         ))
+    }
+
+    fn contains_issuer(&self, certificate: &CertificateDer<'_>) -> bool {
+        self.certificates.iter().any(|listed| is_signed_by(certificate, listed, self.algorithms))
+    }
+
+    /// Returns whether all authorities are intermediate ones with the issuer of `certificate`.
+    ///
+    /// One such authority is not enough, because another one could be above their issuer.
+    fn is_sibling(&self, certificate: &CertificateDer<'_>) -> bool {
+        let Some(fields) = CertificateFields::parse(certificate) else { return false };
+        self.certificates.iter().all(|listed| {
+            CertificateFields::parse(listed).is_some_and(|it| {
+                !it.is_authority() || (it.has_same_issuer(&fields) && !self.contains_issuer(listed))
+            })
+        })
     }
 
     /// Returns whether the file has the key of a certificate, or the authority that has signed it.
@@ -178,9 +202,8 @@ impl TrustedCertificates {
     /// Unlike [`verify`](Self::verify), this works for authorities, and ignores dates and purposes.
     pub(super) fn covers(&self, certificate: &CertificateDer<'_>) -> bool {
         let key = public_key(certificate);
-        self.certificates.iter().any(|listed| {
-            public_key(listed) == key || is_signed_by(certificate, listed, self.algorithms)
-        })
+        self.certificates.iter().any(|it| public_key(it) == key)
+            || self.contains_issuer(certificate)
     }
 
     /// Fails if a side with these authorities could not even read `own`.

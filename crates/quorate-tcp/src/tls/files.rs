@@ -21,7 +21,7 @@ use tokio_rustls::rustls::pki_types::UnixTime;
 use super::TlsOptions;
 use super::advice::date;
 use super::certificate::ValidityPeriod;
-use super::credentials::{FileContent, OwnCertificate, TrustedCertificates};
+use super::credentials::{OwnCertificate, TrustedCertificates};
 use super::revocation::RevokedSerials;
 use crate::codec::invalid_data;
 use crate::logging::log_event;
@@ -57,8 +57,12 @@ pub(super) struct CertificateFiles {
     started_reads: AtomicU64,
     /// Whether the last wait for the files has timed out.
     is_slow: AtomicBool,
-    /// The files whose authorities must not overlap with these: those of members, or of clients.
-    separate: Mutex<Vec<Weak<Self>>>,
+    /// The files of the members, if these are the files of a port for clients.
+    members: Mutex<Weak<Self>>,
+    /// The files of the ports for clients, if these are the files of the members.
+    client_ports: Mutex<Vec<Weak<Self>>>,
+    /// Whether the last read has rejected the authorities because of those of the other side.
+    has_overlap: AtomicBool,
     /// Locked by the running [`monitor`](Self::monitor), because many clients can share the files.
     monitoring: tokio::sync::Mutex<()>,
 }
@@ -85,7 +89,9 @@ impl CertificateFiles {
             last_read: Arc::default(),
             started_reads: AtomicU64::new(0),
             is_slow: AtomicBool::new(false),
-            separate: Mutex::default(),
+            members: Mutex::default(),
+            client_ports: Mutex::default(),
+            has_overlap: AtomicBool::new(false),
             monitoring: tokio::sync::Mutex::default(),
         };
         let mut last_read = files.last_read.try_lock().map_err(io::Error::other)?;
@@ -97,25 +103,25 @@ impl CertificateFiles {
         Ok(files)
     }
 
-    /// Fails if the authorities of both overlap. Otherwise, both reject such files from now on.
-    pub(super) fn separate_from(self: &Arc<Self>, other: &Arc<Self>) -> Result<(), String> {
+    /// Fails if the authorities of both may overlap. Otherwise, both reject such files from now on.
+    pub(super) fn separate_from(self: &Arc<Self>, members: &Arc<Self>) -> Result<(), String> {
         let _adoption = ADOPTION.lock();
-        if let Some((own, other)) = self.current().trusted.zip(other.current().trusted) {
-            own.check_separate(&other)?;
+        if let Some((own, members)) = self.current().trusted.zip(members.current().trusted) {
+            own.check_separate(&members)?;
         }
-        for (files, other) in [(self, other), (other, self)] {
-            let mut separate = files.separate.lock();
-            separate.retain(|it| it.strong_count() > 0);
-            separate.push(Arc::downgrade(other));
-        }
+        *self.members.lock() = Arc::downgrade(members);
+        let mut ports = members.client_ports.lock();
+        ports.retain(|it| it.strong_count() > 0);
+        ports.push(Arc::downgrade(self));
         Ok(())
     }
 
-    fn parse_authorities(&self, file: FileContent<'_>) -> Result<TrustedCertificates, String> {
-        let trusted = TrustedCertificates::parse(file, &self.provider)?;
-        let separate = self.separate.lock().clone();
-        let mut others = separate.iter().filter_map(|it| it.upgrade()?.current().trusted);
-        others.try_for_each(|other| trusted.check_separate(&other)).map(|()| trusted)
+    /// Fails if the new authorities may overlap with the current ones of the other side.
+    fn check_overlap(&self, new: &TrustedCertificates) -> Result<(), String> {
+        let trusted_by = |files: &Weak<Self>| files.upgrade()?.current().trusted;
+        let (members, ports) = (self.members.lock().clone(), self.client_ports.lock().clone());
+        trusted_by(&members).map_or(Ok(()), |members| new.check_separate(&members))?;
+        ports.iter().filter_map(trusted_by).try_for_each(|clients| clients.check_separate(new))
     }
 
     /// Returns the content of the files at the last read.
@@ -169,21 +175,29 @@ impl CertificateFiles {
             revocations: options.revocations.as_deref().map(read_file),
             identities: identities.map(|paths| paths.as_ref().map(read_both)),
         };
-        if last_read.as_ref() == Some(&contents) {
+        let is_unchanged = last_read.as_ref() == Some(&contents);
+        // An overlap also ends when the file of the other side changes.
+        let had_overlap = self.has_overlap.swap(false, Ordering::Relaxed);
+        if is_unchanged && !had_overlap {
             return Vec::new();
         }
         let _adoption = ADOPTION.lock();
         let (mut new, mut errors) = (self.current(), Vec::new());
+        let is_new = last_read.as_ref().is_none_or(|last| last.authorities != contents.authorities);
         if let Some((path, content)) =
             options.authorities.as_ref().zip(contents.authorities.clone())
-            && last_read.as_ref().is_none_or(|last| last.authorities != contents.authorities)
+            && (is_new || had_overlap)
         {
-            match content.and_then(|it| self.parse_authorities((path, &it))) {
+            let parsed =
+                content.and_then(|it| TrustedCertificates::parse((path, &it), &self.provider));
+            let overlap = parsed.as_ref().ok().and_then(|it| self.check_overlap(it).err());
+            self.has_overlap.store(overlap.is_some(), Ordering::Relaxed);
+            match overlap.map_or(parsed, Err) {
                 Ok(mut trusted) => {
                     trusted.revoked = new.trusted.and_then(|previous| previous.revoked.clone());
                     new.trusted = Some(Arc::new(trusted));
                 }
-                Err(error) => errors.push(error),
+                Err(error) => errors.extend(is_new.then_some(error)),
             }
         }
         if let Some((path, content)) =
@@ -214,7 +228,7 @@ impl CertificateFiles {
             }
         }
         (*self.current.lock(), *last_read) = (new, Some(contents));
-        errors
+        if is_unchanged { Vec::new() } else { errors }
     }
 
     /// Reads the files once a second, announces new authorities, and reports the times to expiry.
@@ -294,6 +308,32 @@ fn due_warning(periods: &[ValidityPeriod], now: u64) -> Option<ExpiryWarning> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_authority::TestAuthority;
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "replaces certificates")]
+    fn authorities_that_overlapped_are_adopted_when_the_other_file_changes() {
+        for (first, second) in [(0, 1), (1, 0)] {
+            let authorities = [(); 3].map(|()| TestAuthority::new());
+            let path = |index: usize| authorities[index].dir().join("ca.pem");
+            let files = [0, 1].map(|index| {
+                let options = TlsOptions { authorities: Some(path(index)), ..Default::default() };
+                Arc::new(CertificateFiles::load(options).unwrap())
+            });
+            files[0].separate_from(&files[1]).unwrap();
+            // Returns the number of warnings, and whether the authorities have changed.
+            let read = |index: usize| {
+                let files = &files[index];
+                let before = files.current().trusted.unwrap();
+                let errors = files.read(&mut files.last_read.try_lock().unwrap());
+                (errors.len(), !Arc::ptr_eq(&before, &files.current().trusted.unwrap()))
+            };
+            std::fs::copy(path(second), path(first)).unwrap();
+            assert_eq!([read(first), read(first)], [(1, false), (0, false)]);
+            std::fs::copy(path(2), path(second)).unwrap();
+            assert_eq!([second, first, first].map(read), [(0, true), (0, true), (0, false)]);
+        }
+    }
 
     #[test]
     fn a_warning_is_due_30_days_before_the_end_or_in_the_last_quarter() {

@@ -14,7 +14,7 @@ use crate::api::txn::complete_reads;
 use crate::backend::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::remote::frame::RelayedWrite;
-use crate::state_machine::{ClientStamp, Command, CommandResponse, decode_request};
+use crate::state_machine::{ClientStamp, Command, CommandResponse, Rejection, decode_request};
 
 impl ServedClient {
     pub(super) async fn open_origin(&self) -> Result<CommandResponse> {
@@ -76,7 +76,23 @@ impl ServedClient {
 async fn submit(store: &Store, request: Request, timeout: Duration) -> Result<CommandResponse> {
     let mut call = MethodCall::new(store, PlainMethod::<_, true>::new(request));
     call.set_timeout(timeout);
-    std::future::poll_fn(|context| call.poll(context)).await
+    check_proposer(std::future::poll_fn(|context| call.poll(context)).await?)
+}
+
+/// Fails if the cluster has rejected this member and not the write.
+///
+/// Such a response is not final, because another member may have relayed the write before.
+fn check_proposer(response: CommandResponse) -> Result<CommandResponse> {
+    match response {
+        // This ends the link, so the client repeats the write on the next member.
+        CommandResponse::Rejected(
+            Rejection::NotMember(_)
+            | Rejection::IncarnationMismatch { .. }
+            | Rejection::BootRepeated(_),
+        ) => Err(Error::closed()),
+        CommandResponse::Rejected(full @ Rejection::WindowFull(_)) => Err(full.into()),
+        response => Ok(response),
+    }
 }
 
 /// The usual kind of the cause would tell the caller that nothing was written.
@@ -84,3 +100,6 @@ fn response_lost(cause: Error) -> Error {
     let text = "the write was applied, but its response cannot be sent";
     Error::new(ErrorKind::Unavailable, text).because(cause).with_unknown_outcome()
 }
+
+#[cfg(test)]
+mod tests;

@@ -198,7 +198,7 @@
 //!
 //! # Source code
 //!
-//! A request passes through these modules from the top. See `docs/architecture.md` in the repository.
+//! A request passes through these modules from the top. See also `docs/architecture.md`.
 //!
 //! ```text
 //!   coordination         locks, elections, semaphores, barriers and queues

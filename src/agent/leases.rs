@@ -44,7 +44,7 @@ pub enum LeaseWrite {
     /// Returns an item to its queue (`managed_lease/dequeues.rs`).
     Return(Box<UndeliveredItem>),
     /// Grants a lease to manage, or renews the existing lease `adopted`.
-    Opening { request_id: RequestId, requested_at: Instant, adopted: Option<LeaseId>, scope: Bytes },
+    Opening { caller: RequestId, requested_at: Instant, adopted: Option<LeaseId>, scope: Bytes },
 }
 
 /// The caller or the managed lease that receives the result of a renewal.
@@ -162,7 +162,8 @@ impl LeaseAgent {
                 .respond(request_id, Response::Failed(Error::new(ErrorKind::Overloaded, text)));
         }
         let LeaseOpening { payload, adopted, scope } = opening;
-        let write = LeaseWrite::Opening { request_id, requested_at: cx.now(), adopted, scope };
+        let write =
+            LeaseWrite::Opening { caller: request_id, requested_at: cx.now(), adopted, scope };
         if let Err(error) = writes.push(cx, WriteOwner::Lease(write), payload, deadline) {
             self.managed.free_slot();
             cx.respond(request_id, Response::Failed(error));
@@ -320,7 +321,7 @@ impl LeaseAgent {
                 self.deletions.finish(deletion, matches!(response, Response::Applied(_)));
             }
             LeaseWrite::Return(item) => self.complete_return(cx.now(), *item, response),
-            LeaseWrite::Opening { request_id, requested_at, adopted, scope } => {
+            LeaseWrite::Opening { caller, requested_at, adopted, scope } => {
                 self.managed.free_slot();
                 let response = match response {
                     // The node is closing, and the caller never received the lease. Let it expire.
@@ -332,7 +333,7 @@ impl LeaseAgent {
                     }
                     other => other,
                 };
-                cx.respond(request_id, response);
+                cx.respond(caller, response);
             }
         }
     }

@@ -17,11 +17,6 @@ pub struct RangeSet {
 }
 
 impl RangeSet {
-    /// Returns the set of all keys.
-    pub fn all() -> Self {
-        Self { intervals: vec![KeyInterval { start: Bytes::from_static(MIN_KEY), end: None }] }
-    }
-
     /// Adds the keys of a range. An interval with an empty start begins at the smallest key.
     pub fn insert(&mut self, range: &KeyRange) {
         let mut new = KeyInterval::new(range);

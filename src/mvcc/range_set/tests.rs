@@ -63,7 +63,7 @@ proptest! {
         let both = set.intersection(&set_of(&others));
         prop_assert_eq!(keys_where(|key| both.contains(key)), &model & &other_keys);
         prop_assert_eq!(round_trip(&both), Ok(both));
-        prop_assert_eq!(RangeSet::all().intersection(&set), set);
+        prop_assert_eq!(set_of(&[KeyRange::all()]).intersection(&set), set);
     }
 }
 

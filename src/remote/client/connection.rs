@@ -5,6 +5,7 @@
 //! covers a member that is cut off or whose disk hangs, but waits for an ordinary election. So a
 //! client has moved after about three timeouts, and its sessions have four to renew.
 
+use std::collections::VecDeque;
 use std::task::Waker;
 use std::time::Duration;
 
@@ -30,6 +31,23 @@ pub(super) struct ClientConnection {
     open_at: Instant,
     /// When a member was last known to be current.
     confirmed_at: Instant,
+    failures: RecentFailures,
+}
+
+/// Why the last links have ended, since a member last welcomed the client.
+///
+/// With only the last reason, a member that is down would hide why the others refuse the client.
+#[derive(Default)]
+struct RecentFailures(VecDeque<String>);
+
+impl RecentFailures {
+    /// Adds a reason, and returns the distinct ones of the last links, the newest first.
+    fn add(&mut self, reason: String) -> String {
+        self.0.retain(|other| *other != reason);
+        self.0.push_front(reason);
+        self.0.truncate(PROMPT_ATTEMPTS as usize);
+        self.0.make_contiguous().join("; before that: ")
+    }
 }
 
 struct CurrentLink {
@@ -50,7 +68,14 @@ struct CurrentLink {
 
 impl ClientConnection {
     pub(super) fn new(now: Instant) -> Self {
-        Self { link: None, last_number: 0, attempts: 0, open_at: now, confirmed_at: now }
+        Self {
+            link: None,
+            last_number: 0,
+            attempts: 0,
+            open_at: now,
+            confirmed_at: now,
+            failures: RecentFailures::default(),
+        }
     }
 
     /// Gives up a silent link. Returns the number of a new link if one is due.
@@ -92,7 +117,7 @@ impl ClientConnection {
                 tracing::info!(%cluster, %member, reason, "the client has left its member");
             });
         }
-        cx.obstacle = Some(reason);
+        cx.obstacle = Some(self.failures.add(reason));
         self.open_at = cx.now.after(self.pause(cx));
     }
 
@@ -117,6 +142,7 @@ impl ClientConnection {
         let link = self.link.as_mut().expect("the frame has arrived on a link");
         (link.trusted_at, link.has_leader) = (cx.now, true);
         (cx.route, cx.obstacle) = (Some(link.number), None);
+        self.failures.0.clear();
         if self.attempts == 1 {
             self.confirmed_at = cx.now;
         }
@@ -219,3 +245,6 @@ impl CurrentLink {
         self.heard_at.after(cx.limits.election_timeout.saturating_mul(timeouts))
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -211,9 +211,9 @@ impl ClientDialer {
             Ok(dialed) => dialed,
             Err(error) => return link.fail(error),
         };
-        let describe = |error: io::Error| {
-            let error = self.tls.iter().fold(error, |error, tls| tls.0.explain(error));
-            format!("connection to {address}: {error}")
+        let describe = |error: io::Error| match &self.tls {
+            Some(tls) => format!("connection to {address}: {}", tls.0.explain(error)),
+            None => format!("connection to {address}: {error} (or the port requires TLS)"),
         };
         run_link(link, &mut *connection, wait_for_distrust(certificate), describe).await;
     }

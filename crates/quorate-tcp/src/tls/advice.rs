@@ -59,7 +59,8 @@ pub(super) fn explain_rejection(
             let issuer = quoted(|it| it.0.issuer().to_string());
             (
                 format!("is signed by {issuer}, and no authority (CA:TRUE) in {file} has that key"),
-                "add the authority to this file, append the intermediate certificates to the \
+                "add the authority to this file (unless this is a client on the port for members, \
+                 which would become a member), append the intermediate certificates to the \
                  certificate, or ",
             )
         }

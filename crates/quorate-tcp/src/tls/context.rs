@@ -191,7 +191,7 @@ impl TlsContext {
                 let cause = match alert {
                     Alert::CertificateExpired => "it has expired, or the clocks differ",
                     Alert::CertificateRevoked => "it is revoked",
-                    Alert::UnknownCA => "its authority is not trusted there",
+                    Alert::UnknownCA => "its authority is not trusted there, or the port is wrong",
                     Alert::UnsupportedCertificate => "its form or its purposes are not supported",
                     Alert::BadCertificate | Alert::CertificateUnknown => {
                         "it lacks the expected name, or is not trusted there"

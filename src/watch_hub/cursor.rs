@@ -91,7 +91,6 @@ pub struct WatchCursor {
     sends_pages: bool,
     /// The caller has requested a progress notification.
     is_progress_requested: bool,
-    fragment_bytes: Option<NonZeroUsize>,
     /// The revision that was current when the watcher was created.
     created_revision: Revision,
     /// Every event before this position was delivered or is in `buffer`.
@@ -133,7 +132,7 @@ impl WatchHub {
             .progress_interval
             .map_or(0, |interval| interval.max(MIN_PROGRESS_INTERVAL).as_millis());
         let interval = u32::try_from(interval).unwrap_or(u32::MAX);
-        let slot = WatcherSlot::new(state.next_id(), notifier, from, spec.needs_leader, interval);
+        let slot = WatcherSlot::new(state.next_id(), notifier, from, spec, interval);
         let slot = Arc::new(slot);
         let group = state
             .matcher
@@ -160,7 +159,7 @@ impl WatchHub {
             include_prev: spec.include_prev,
             sends_pages: spec.sends_pages,
             is_progress_requested: false,
-            fragment_bytes: spec.fragment_bytes,
+
             created_revision,
             position: (from, 0),
             buffer: Vec::new(),
@@ -179,7 +178,7 @@ impl EventCursor for WatchCursor {
             include_prev: self.include_prev,
             progress_interval: (self.slot.progress_millis > 0)
                 .then(|| millis(self.slot.progress_millis)),
-            fragment_bytes: self.fragment_bytes,
+            fragment_bytes: self.slot.fragment_bytes,
             needs_leader: self.slot.needs_leader,
             sends_pages: self.sends_pages,
         }
@@ -400,7 +399,7 @@ impl WatchCursor {
             let (upto, fragment) = (previous_revision(self.position.0), self.position.1 > 0);
             CursorOutput::Events { events: std::mem::take(&mut self.buffer), upto, fragment }
         } else {
-            take_batch(&mut self.buffer, self.position.0, self.fragment_bytes)?
+            take_batch(&mut self.buffer, self.position.0, self.slot.fragment_bytes)?
         };
         self.slot.record_delivery();
         Some(batch)

@@ -1,11 +1,13 @@
 //! The watchers of one range, and which of them are idle.
 
 use std::collections::VecDeque;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::Bytes;
 
+use super::WatchSpec;
 use super::watcher_list::WatcherList;
 use crate::ids::Revision;
 use crate::mvcc::{Event, EventFilter, KeyRange, Position};
@@ -85,6 +87,9 @@ pub struct WatcherSlot {
     /// The watcher is in its [`NotifierQueue`] and has not been polled since it was added.
     is_queued: AtomicBool,
     pub(super) needs_leader: bool,
+    /// Only the cursor uses this, but it would make the cursor need a larger block of memory.
+    pub(super) fragment_bytes: Option<NonZeroUsize>,
+
     /// The interval between progress notifications, in milliseconds. 0: there are none.
     pub(super) progress_millis: u32,
 }
@@ -130,7 +135,7 @@ impl WatcherSlot {
         id: u64,
         notifier: Notifier,
         cursor: Revision,
-        needs_leader: bool,
+        spec: &WatchSpec,
         progress_millis: u32,
     ) -> Self {
         Self {
@@ -143,7 +148,8 @@ impl WatcherSlot {
             has_delivered: AtomicBool::new(false),
             is_cancelled: AtomicBool::new(false),
             is_queued: AtomicBool::new(false),
-            needs_leader,
+            needs_leader: spec.needs_leader,
+            fragment_bytes: spec.fragment_bytes,
             progress_millis,
         }
     }

@@ -50,7 +50,7 @@ impl RemoteWatcher {
         let mut spec = spec.clone();
         spec.progress_interval = spec.progress_interval.map(|it| it.max(MIN_PROGRESS_INTERVAL));
         Self {
-            slot: Arc::new(WatcherSlot::new(0, notifier, from, spec.needs_leader, 0)),
+            slot: Arc::new(WatcherSlot::new(0, notifier, from, &spec, 0)),
             position: (from, 0),
             buffer: Vec::new(),
             end: None,

@@ -223,9 +223,7 @@ impl Scheduler for SimBackend {
     }
 
     fn run_log_io(&self, is_done: &mut dyn FnMut() -> bool) {
-        let Some(runtime) = self.runtime.upgrade() else { return };
-        // As in `park`, a blocking call runs the simulation.
-        while !is_done() && runtime.step() {}
+        run_blocking(&self.runtime, is_done);
     }
 }
 
@@ -248,6 +246,12 @@ impl LocalData for SimBackend {
     fn member_name(&self, member: NodeId) -> Option<String> {
         self.names.lock().1.get(&member).cloned()
     }
+}
+
+/// Runs the simulation for a blocking call that waits for its response without [`park`].
+pub(super) fn run_blocking(runtime: &Weak<dyn Runtime>, is_done: &mut dyn FnMut() -> bool) {
+    let Some(runtime) = runtime.upgrade() else { return };
+    while !is_done() && runtime.step() {}
 }
 
 /// Runs the simulation for a blocking call from outside of it. Returns whether the call was woken.

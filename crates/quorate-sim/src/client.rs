@@ -8,7 +8,7 @@ use std::task::Waker;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::backend::{Runtime, park};
+use crate::backend::{Runtime, park, run_blocking};
 use crate::local_clock::{LocalClock, system_time};
 use quorate::internals::{ClientHost, Instant, Scheduler};
 use quorate::{Access, NodeId};
@@ -68,6 +68,10 @@ impl Scheduler for SimClientHost {
     fn defer(&self, task: Box<dyn FnOnce() + Send>) {
         let Some(runtime) = self.runtime.upgrade() else { return };
         runtime.defer(task);
+    }
+
+    fn run_log_io(&self, is_done: &mut dyn FnMut() -> bool) {
+        run_blocking(&self.runtime, is_done);
     }
 }
 

@@ -9,7 +9,8 @@ fn rev(revision: u64) -> Revision {
 /// Returns a group with `count` idle watchers that have read up to revision 1.
 fn idle_group(count: u64) -> (WatchGroup, Vec<Arc<WatcherSlot>>) {
     let group = WatchGroup::new(&KeyRange::key("k"));
-    let slot = |id| Arc::new(WatcherSlot::new(id, Notifier::Own(Box::default()), rev(2), false, 0));
+    let spec = WatchSpec::new(KeyRange::key("k"));
+    let slot = |id| Arc::new(WatcherSlot::new(id, Notifier::Own(Box::default()), rev(2), &spec, 0));
     let slots: Vec<_> = (0..count).map(slot).collect();
     for slot in &slots {
         group.join(slot);

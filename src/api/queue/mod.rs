@@ -62,7 +62,7 @@ pub struct QueueItem {
     pub revision: Revision,
     /// Orders the items that one transaction has enqueued. It is 0 for the first or only one.
     pub index: u16,
-    /// The priority, or 0 if the item was added with [`Queue::enqueue`].
+    /// The priority, or 0 if the item was added with [`enqueue`](crate::queue::Queue::enqueue).
     pub priority: u16,
     /// The value that was enqueued.
     pub value: Bytes,

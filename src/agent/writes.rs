@@ -194,7 +194,7 @@ impl PendingWrites {
         &mut self,
         cx: &mut impl AgentContext,
         max_bytes: usize,
-        may_send: impl Fn(usize, &PendingWrite) -> bool,
+        mut may_send: impl FnMut(usize, &PendingWrite) -> bool,
     ) -> Vec<Bytes> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         let Some(route) = cx.route() else { return batch };

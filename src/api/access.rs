@@ -95,8 +95,9 @@ impl Access {
     /// `None` means that the attribute does not exist. The cluster checks this together with each
     /// write, which otherwise fails with [`is_conflict`](Error::is_conflict). So if permissions are
     /// stored with a version, no write uses them after they have changed. Every log entry contains
-    /// the key and the value. Reads do not check the condition. The background work for sessions
-    /// and guards does so only on a client, so end its links when the attribute changes.
+    /// the key and the value. Reads do not check the condition. Background writes for sessions
+    /// and guards check it on a client, but not on a node. When the attribute changes, end the
+    /// links of the clients that have the old value.
     pub fn only_while(mut self, key: impl IntoBytes, value: Option<Bytes>) -> Self {
         self.conditions.push((key.into_bytes(), value));
         self

@@ -115,9 +115,9 @@ impl Link {
         self.call(|end| end.poll_closed(context)).unwrap_or(Poll::Ready(()))
     }
 
-    /// Returns after how long the transport ends a link on which it can neither read nor write.
+    /// Returns how long the transport waits for a read or a write before it ends the link.
     ///
-    /// This is ten election timeouts. A client sends a ping twice in each.
+    /// This is ten election timeouts. A client sends two pings per election timeout.
     pub fn idle_timeout(&self) -> Duration {
         let timeout = |end: &dyn LinkEnd| end.election_timeout().saturating_mul(IDLE_TIMEOUTS);
         self.end.as_deref().map_or(Duration::ZERO, timeout)

@@ -24,15 +24,13 @@ use super::dedup::{Execution, ResponseSlots};
 use super::restriction::ClientStamp;
 use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::ids::Index;
+use crate::membership::MAX_NAME_BYTES;
 
 /// The maximum number of origins. With full windows, they take about 25 MiB.
 pub const MAX_ORIGINS: usize = 4096;
 
 /// The maximum number of sequences in the window of a client, which begins at its watermark.
 pub const CLIENT_WINDOW: usize = 256;
-
-/// The maximum length of the name of a client.
-const MAX_NAME_BYTES: usize = 255;
 
 /// The origins of all clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -28,7 +28,7 @@ use crate::mvcc::{MvccView, RangeSet};
 
 /// The conditions under which a command is applied. The default has none.
 ///
-/// Every value can be decoded from a log entry, because an entry that cannot halts all members.
+/// Decoding accepts every value, because a log entry that cannot be decoded halts all members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restriction {
     /// The keys of attributes, each with the value that it must have, or `None` if it must not

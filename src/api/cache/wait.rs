@@ -58,7 +58,7 @@ pub(super) fn reached(cache: &Cache, revision: Revision) -> Call<Revision> {
 
 /// Waits until the member of a handle has reached a revision.
 pub(crate) async fn await_revision(store: &Store, revision: Revision) -> Result<()> {
-    if store.backend().local().is_none() {
+    if store.is_client() {
         let request = Request::lookup(Lookup::AwaitRevision(revision));
         return store.start(request, Duration::MAX)?.await.map(drop);
     }

@@ -271,8 +271,7 @@ impl WatchSet {
         // No watcher has delivered an event after this revision, so a notification can report it.
         let newest = self.store.backend().watches().catch_up();
         // The watchers of a client may never catch up with the revisions of its other responses.
-        let has_goal =
-            self.store.backend().local().is_none() && self.progress == ProgressRequest::Requested;
+        let has_goal = self.store.is_client() && self.progress == ProgressRequest::Requested;
         let matched = if has_goal { self.progress_goal } else { newest };
         self.progress_goal = matched;
         if let ProgressRequest::BlockedBy(id) = self.progress {

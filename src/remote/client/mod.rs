@@ -222,7 +222,9 @@ impl LinkEnd for ClientLink {
         self.client.update(|state| state.receive(self.number, frames));
         if let Err(cause) = result {
             self.input = FrameReader::default();
-            self.fail(format!("the peer is no member, or has another version: {cause}"));
+            self.fail(format!(
+                "the peer is not a member, or uses another protocol version: {cause}"
+            ));
         }
     }
 

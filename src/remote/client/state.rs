@@ -43,7 +43,7 @@ pub(super) struct ClientState {
     pub(super) watchers: ClientWatchers,
     timers: Timers<Instant>,
     closing: Option<ClientClosing>,
-    /// When the work is due that has no exact time.
+    /// The time of the next periodic maintenance.
     upkeep_at: Instant,
     /// When the host calls `tick` by itself.
     planned_tick: Instant,
@@ -76,7 +76,7 @@ pub(super) struct ClientContext {
     last_id: u64,
 }
 
-/// What runs code of the application, and therefore waits until the lock is released.
+/// Notifications. They run code of the application, so they wait until the lock is released.
 #[derive(Default)]
 pub(super) struct ClientWakeups {
     pub(super) responses: Vec<(ResponseSender, Response)>,

@@ -137,13 +137,13 @@ impl ClientWrites {
         if std::mem::take(&mut self.has_skipped) {
             self.pending.rewind();
         }
-        let has_skipped = std::cell::Cell::new(false);
+
         let batch = self.pending.next_batch(cx, usize::MAX, |position, write| {
             let may_send = (origin.is_some() && position < CLIENT_WINDOW) || is_renewal(write);
-            has_skipped.set(has_skipped.get() || !may_send);
+            self.has_skipped |= !may_send;
             may_send
         });
-        self.has_skipped = has_skipped.get();
+
         for payload in batch {
             let (sequence, command) =
                 (encoded_sequence(&payload), payload.slice(COMMAND_HEADER_BYTES..));

@@ -169,7 +169,7 @@ impl MemberLink {
                     MemberMessage::Origin(applied(client.open_origin().await))
                 });
             }
-            // Each copy would get the whole response, however small it is itself.
+            // Each duplicate of a small write could cause a large response.
             ClientFrame::Write(write) if !self.writes.insert(write.sequence) => {
                 return Err(Malformed { what: "sequence of a write" });
             }

@@ -193,8 +193,13 @@ impl ServedClient {
 
     async fn await_item(&self, id: u64, queue: Bytes) -> Result<Bytes> {
         let name = queue.strip_suffix(b"/").filter(|name| !name.is_empty());
-        let name =
-            queue.slice(..name.ok_or_else(|| Error::invalid("no directory of a queue"))?.len());
+        let name = queue.slice(
+            ..name
+                .ok_or_else(|| {
+                    Error::invalid("the directory of a queue must be a name followed by \"/\"")
+                })?
+                .len(),
+        );
         let take = Command::Take(TakeCommand { queue, hint: Bytes::new(), claim: None });
         self.store.scope().check_command(&take)?;
         self.server.reservations.reserve(self, id, name).await

@@ -95,7 +95,7 @@ fn check_proposer(response: CommandResponse) -> Result<CommandResponse> {
     }
 }
 
-/// The usual kind of the cause would tell the caller that nothing was written.
+/// Reports an unknown outcome, because the kind of `cause` would imply that nothing was written.
 fn response_lost(cause: Error) -> Error {
     let text = "the write was applied, but its response cannot be sent";
     Error::new(ErrorKind::Unavailable, text).because(cause).with_unknown_outcome()

@@ -44,7 +44,7 @@ pub(crate) struct ClientPort {
 }
 
 /// A connection after its handshake.
-type ClientConnection = (Box<dyn Connection>, Option<PeerCertificate>);
+type AcceptedConnection = (Box<dyn Connection>, Option<PeerCertificate>);
 
 impl ClientPort {
     pub(super) fn new(
@@ -152,7 +152,7 @@ impl ClientPort {
         }
     }
 
-    async fn handshake(&self, socket: Socket, remote: SocketAddr) -> Option<ClientConnection> {
+    async fn handshake(&self, socket: Socket, remote: SocketAddr) -> Option<AcceptedConnection> {
         let Some(tls) = &self.tls else { return Some((Box::new(socket), None)) };
         socket.readable().await.ok()?;
         let files = tls.read_files().await;

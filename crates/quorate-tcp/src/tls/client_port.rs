@@ -29,8 +29,8 @@ impl Tls {
     /// Reads the authorities that sign clients, for [`serve_clients`](crate::serve_clients).
     ///
     /// Call this on the `Tls` of the transport, or on a clone. You can replace the file like the
-    /// [others](Self::from_pem_files). From now on, a new file of either kind of authorities is
-    /// ignored with a warning for as long as it would cause the second or the third error below.
+    /// [others](Self::from_pem_files). From now on, the member ignores a new file of either kind
+    /// of authorities, and logs a warning, while the two files may overlap (see the errors).
     ///
     /// Prefer a self-signed authority. The checks see only the two files, so they miss a second
     /// certificate for the key of an authority (cross-signing). They compare an issuer that is in

@@ -9,6 +9,7 @@ use quorate::Node;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::interval;
 
+use super::changes::MAX_NAME_BYTES;
 use super::jwt::JwtKeys;
 use super::passwords::{MAX_PASSWORD_BYTES, PasswordHasher};
 use super::policy::{AuthPolicy, UserRights};
@@ -18,8 +19,7 @@ use crate::grpc::error::EtcdError;
 use crate::grpc::{ClientConnection, visible_leader};
 use crate::proto::etcdserverpb::AuthenticateRequest;
 
-/// The number of reads at a time for callers that may have no user, so that they cannot overload
-/// the node.
+/// Limits concurrent catch-up reads, so that unauthenticated callers cannot overload the node.
 const MAX_CATCH_UPS: usize = 64;
 
 /// The time between attempts to read the attributes of an overloaded node.
@@ -123,7 +123,8 @@ impl Authenticator {
     ) -> Result<String, EtcdError> {
         let permit = self.hasher.admit_login(connection)?;
         // The call keeps only a few bytes while it waits. No user has a name above this length.
-        let name = if request.name.len() > 1 << 10 { String::new() } else { request.name.clone() };
+        let name =
+            if request.name.len() > MAX_NAME_BYTES { String::new() } else { request.name.clone() };
         let password: Vec<u8> = request.password.bytes().take(MAX_PASSWORD_BYTES).collect();
         drop(request);
         self.catch_up_if_possible().await?;

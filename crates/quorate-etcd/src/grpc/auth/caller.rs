@@ -68,7 +68,7 @@ impl RpcCaller {
         Self { accepts_old_token: true, ..self }
     }
 
-    /// Runs a call that only reads. Its result is allowed by the policy that followed the read.
+    /// Runs a call that only reads. The rights are checked again after it has its result.
     pub(in crate::grpc) async fn read<T, F: Future<Output = Result<T, EtcdError>>>(
         &mut self,
         call: impl Fn(Arc<UserRights>) -> F,
@@ -92,7 +92,7 @@ impl RpcCaller {
         self.read(|rights| std::future::ready(check(&rights))).await
     }
 
-    /// Fails unless the caller is root now. This is for changes that are no writes of the store.
+    /// Fails unless the caller is root now. Use this for changes outside the store.
     pub(in crate::grpc) async fn require_current_root(&mut self) -> Result<(), EtcdError> {
         self.auth.catch_up().await?;
         self.require(UserRights::check_root).await

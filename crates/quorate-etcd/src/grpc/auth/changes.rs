@@ -15,7 +15,7 @@ use crate::grpc::error::EtcdError;
 use crate::proto::authpb::permission::Type as PermissionType;
 use crate::proto::authpb::{Permission, Role, User, UserAddOptions};
 
-const MAX_NAME_BYTES: usize = 1_000;
+pub(super) const MAX_NAME_BYTES: usize = 1_000;
 
 /// The limit of one user or role, which is that of an attribute.
 const MAX_RECORD_BYTES: usize = 64 << 10;
@@ -166,7 +166,7 @@ impl AuthPolicy {
         self.put_all([(attribute_key(prefix, name), record.encode_to_vec().into())].into())
     }
 
-    /// Writes a user, and ends its tokens. The hash cannot do that, because a client can repeat it.
+    /// Writes a user, and invalidates its tokens even if the hash of the password is unchanged.
     fn put_with_new_password(&self, name: &str, user: &User) -> PolicyChange {
         let revision = Bytes::copy_from_slice(&self.next_mode().revision.to_be_bytes());
         self.put_all(BTreeMap::from([

@@ -174,6 +174,8 @@ pub struct Mvcc {
     suspended: Option<SuspendedTxn>,
     /// The number of live keys.
     live_keys: usize,
+    /// The wrapping sum of the [digests](Record::digest) of the newest records of all live keys.
+    live_hash: u64,
     /// The sizes of the records that were overwritten or deleted, by revision.
     superseded: SupersededSizes,
     /// The number of records written since [`take_written`](Self::take_written) was called.
@@ -211,6 +213,7 @@ impl Mvcc {
             revision: INITIAL_REVISION,
             suspended: None,
             live_keys: 0,
+            live_hash: 0,
             superseded: SupersededSizes::new(),
             written: 0,
             gc: GcProgress::default(),
@@ -267,6 +270,7 @@ impl Mvcc {
             self.superseded.add(at, record.size());
             if !record.is_tombstone() {
                 self.index.sizes.supersede(record);
+                self.live_hash = self.live_hash.wrapping_sub(record.digest());
             }
         }
     }
@@ -274,12 +278,22 @@ impl Mvcc {
     /// Adds a new record to the history. The index must contain the record already.
     fn push(&mut self, record: Record) {
         self.written += 1;
+        if !record.is_tombstone() {
+            self.live_hash = self.live_hash.wrapping_add(record.digest());
+        }
         self.index.push_to_history(record);
     }
 
     /// Returns the number of records written since the last call.
     pub fn take_written(&mut self) -> usize {
         std::mem::take(&mut self.written)
+    }
+
+    /// Returns a hash of the live keys at the newest revision, with their values and metadata.
+    ///
+    /// It does not depend on compactions, on garbage collection, or on which values are in memory.
+    pub fn live_hash(&self) -> u64 {
+        self.suspended.map_or(self.live_hash, |txn| txn.live_hash_before)
     }
 
     /// Returns the total size of the newest records of all live keys, in bytes.

@@ -4,8 +4,9 @@ use std::fmt;
 
 use append_only_bytes::{AppendOnlyBytes, BytesSlice};
 use bytes::{BufMut, BytesMut};
+use twox_hash::XxHash3_64;
 
-use crate::codec::Encode;
+use crate::codec::{Encode, checksum};
 use crate::ids::{LeaseId, Revision};
 
 /// The offset of the tag in a record.
@@ -323,6 +324,13 @@ impl Record {
 
     pub fn value(&self) -> &[u8] {
         &self.as_bytes()[self.key_at() + self.key_len()..]
+    }
+
+    /// Returns a hash of the position, the metadata, the key and the value.
+    pub fn digest(&self) -> u64 {
+        let (head, value) = self.as_bytes().split_at(self.key_at() + self.key_len());
+        let seed = (value.len() as u64) << 32 | u64::from(checksum(0, value));
+        XxHash3_64::oneshot_with_seed(seed, &head[TAG_AT..])
     }
 
     pub fn main(&self) -> Revision {

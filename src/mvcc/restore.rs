@@ -49,16 +49,18 @@ impl Mvcc {
             sizes: &sizes,
             superseded: Vec::new(),
             live_keys: 0,
+            live_hash: 0,
             error: None,
         };
         let tree = KeyTree::from_sorted(&mut keys);
-        let KeyReader { mut superseded, live_keys, error, .. } = keys;
+        let KeyReader { mut superseded, live_keys, live_hash, error, .. } = keys;
         if let Some(error) = error {
             return Err(error);
         }
         let gc = GcProgress::complete(compacted);
         let index = KeyIndex::restored(tree, history, sizes);
-        let mut mvcc = Self { index: index.into(), revision, live_keys, gc, ..Self::new() };
+        let mut mvcc =
+            Self { index: index.into(), revision, live_keys, live_hash, gc, ..Self::new() };
         superseded.sort_unstable();
         for (at, bytes) in superseded {
             mvcc.superseded.add(at, bytes);
@@ -109,6 +111,7 @@ struct KeyReader<'a, I: Iterator<Item = Record>> {
     /// that happened.
     superseded: Vec<(Revision, usize)>,
     live_keys: usize,
+    live_hash: u64,
     error: Option<Error>,
 }
 
@@ -123,7 +126,10 @@ impl<I: Iterator<Item = Record>> Iterator for KeyReader<'_, I> {
             self.add_record(Some(key.newest()), &record)?;
             key.push(record);
         }
-        self.live_keys += usize::from(!key.newest().is_tombstone());
+        if !key.newest().is_tombstone() {
+            self.live_keys += 1;
+            self.live_hash = self.live_hash.wrapping_add(key.newest().digest());
+        }
         Some(key)
     }
 }

@@ -21,8 +21,9 @@ pub struct WriteTxn<'a> {
     main: Revision,
     /// The sub-revision of the next change, which counts from 0.
     sub: u32,
-    /// The number of live keys before the transaction.
+    /// The number of live keys before the transaction, and their hash.
     live_keys_before: usize,
+    live_hash_before: u64,
 }
 
 /// A write transaction that is not finished.
@@ -31,17 +32,20 @@ pub(super) struct SuspendedTxn {
     main: Revision,
     sub: u32,
     pub(super) live_keys_before: usize,
+    pub(super) live_hash_before: u64,
 }
 
 impl<'a> WriteTxn<'a> {
     pub(super) fn new(mvcc: &'a mut Mvcc) -> Self {
-        if let Some(SuspendedTxn { main, sub, live_keys_before }) = mvcc.suspended.take() {
+        if let Some(suspended) = mvcc.suspended.take() {
+            let SuspendedTxn { main, sub, live_keys_before, live_hash_before } = suspended;
             mvcc.revision = main;
-            return Self { mvcc, main, sub, live_keys_before };
+            return Self { mvcc, main, sub, live_keys_before, live_hash_before };
         }
-        let (main, live_keys_before) = (mvcc.revision.next(), mvcc.live_keys);
+        let main = mvcc.revision.next();
+        let (live_keys_before, live_hash_before) = (mvcc.live_keys, mvcc.live_hash);
         assert!(main <= MAX_REVISION, "a revision fits into the 63 bits of a record");
-        Self { mvcc, main, sub: 0, live_keys_before }
+        Self { mvcc, main, sub: 0, live_keys_before, live_hash_before }
     }
 
     /// Puts a key and returns its previous version. An equal value also creates a new version.
@@ -126,10 +130,10 @@ impl<'a> WriteTxn<'a> {
 
     /// Stops the transaction for now. The next call of [`Mvcc::begin`] continues it.
     pub fn suspend(self) {
-        let Self { mvcc, main, sub, live_keys_before } = self;
+        let Self { mvcc, main, sub, live_keys_before, live_hash_before } = self;
         if sub > 0 {
             mvcc.revision = Revision::new(main.get() - 1);
-            mvcc.suspended = Some(SuspendedTxn { main, sub, live_keys_before });
+            mvcc.suspended = Some(SuspendedTxn { main, sub, live_keys_before, live_hash_before });
         }
     }
 

@@ -103,8 +103,8 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     ),
     (
         &["twox_hash::"],
-        &["src/storage/snapshot/file.rs", "src/replication/peers.rs"],
-        "only to identify a snapshot or a large message; use CRCs as checksums",
+        &["src/mvcc/record.rs", "src/storage/snapshot/file.rs", "src/replication/peers.rs"],
+        "only to identify a record, a snapshot or a large message; use CRCs as checksums",
     ),
     (
         &["Instant::now", "SystemTime"],

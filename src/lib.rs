@@ -220,7 +220,8 @@
 //!      ├─ managed_lease    how long the holder of a lease can rely on it
 //!      └─ mvcc             keys, revisions and history
 //! ```
-#![forbid(unsafe_code)]
+// The only exception is in `storage/vfs/mapped.rs`.
+#![deny(unsafe_code)]
 #![cfg_attr(
     feature = "internals",
     allow(

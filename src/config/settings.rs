@@ -261,6 +261,37 @@ define_config! {
     /// Default: 2. Minimum: 1. Maximum: 100.
     max_snapshots(usize): usize = 2, range (1, 100);
 
+    /// Sets the memory for values of more than 64 bytes.
+    ///
+    /// Beyond this size, the oldest values that a snapshot has saved leave the memory. They are
+    /// then read from the history files, through the page cache of the operating system. There is
+    /// no other cache. Keys, smaller values, and values that no snapshot has saved yet always stay
+    /// in memory. Members can have different values.
+    ///
+    /// Default: 256 MiB. With 0, each such value leaves the memory once a snapshot has saved it.
+    value_memory_bytes(u64): u64 = 256 << 20;
+
+    /// Sets the time in which the member checks all its history files once for damage.
+    ///
+    /// The member checks at most about 1 MiB in half a
+    /// [heartbeat interval](Self::heartbeat_interval), so large files can take longer.
+    /// Default: 1 hour. Minimum: 1 ms.
+    scrub_interval(Duration): Duration = ms(3_600_000), range (ms(1), Duration::MAX);
+
+    /// Sets whether the history files are mapped into memory.
+    ///
+    /// A value beyond [`value_memory_bytes`](Self::value_memory_bytes) that is in the page cache is
+    /// then read without a system call. It is still checked against its checksum. A file that the
+    /// system cannot map is read as usual. Mapping has these costs:
+    ///
+    /// - **If the device fails, or another program truncates a file, the process is killed** with
+    ///   `SIGBUS`. Without the mapping, only the read fails.
+    /// - If a value is not in the page cache, a future blocks its thread until it is read.
+    /// - The mapped pages count as resident memory of the process.
+    ///
+    /// `true` cannot be combined with [`vfs`](Self::vfs). Default: `false`.
+    map_history_files(bool): bool = false;
+
     /// Sets the size of each log file.
     ///
     /// The disk space of old entries is freed one file at a time.

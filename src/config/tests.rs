@@ -182,6 +182,23 @@ fn snapshot_and_segment_settings_are_validated() {
     );
 }
 
+/// CFG-44.
+#[test]
+fn the_settings_of_history_files_are_validated() {
+    assert_valid(|config| config.value_memory_bytes(0).scrub_interval(ms(1)));
+    assert_valid(|config| config.value_memory_bytes(u64::MAX).scrub_interval(Duration::MAX));
+    assert_invalid(
+        |config| config.scrub_interval(Duration::ZERO),
+        "scrub_interval is 0ns: it must be at least 1ms",
+    );
+    assert!(!valid_config().map_history_files);
+    assert_valid(|config| config.map_history_files(true));
+    assert_invalid(
+        |config| config.map_history_files(true).vfs(Arc::new(crate::Disk::new())),
+        "map_history_files is true: vfs must not be set",
+    );
+}
+
 /// CFG-17, CFG-42, SEL-10.
 #[test]
 fn sizes_are_validated() {

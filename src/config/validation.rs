@@ -30,6 +30,9 @@ impl Config {
         for (name, value) in settings {
             check_min(name, value, request, " (max_request_bytes)")?;
         }
+        if self.map_history_files && self.vfs.0.is_some() {
+            return Err(Error::config("map_history_files is true: vfs must not be set"));
+        }
         let limits = [
             ("retain_revisions", self.retain_revisions.is_some()),
             ("retain_time", self.retain_time.is_some()),

@@ -127,6 +127,11 @@ impl Vfs for FaultyDisk {
         Ok(Box::new(FaultyFile { file, faults: Arc::clone(&self.faults) }))
     }
 
+    fn open_sealed(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
+        self.faults.check_open()?;
+        self.disk.open_sealed(path)
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.disk.rename(from, to)
     }

@@ -97,6 +97,11 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         "use Vfs for file access, so that tests can inject faults",
     ),
     (
+        &["memmap2::", "unsafe"],
+        &["src/storage/vfs/mapped.rs"],
+        "one small file has all unsafe code, with the argument for its safety",
+    ),
+    (
         &["sha1_smol::"],
         &["src/replication/members/probe.rs"],
         "only to derive numbers from a secret; use CRCs as checksums",

@@ -26,7 +26,8 @@ fn every_field_is_read() {
         "max_pending_bytes": "32MiB", "max_inflight_appends": 10,
         "retain_revisions": 11, "retain_time": "1h", "retain_bytes": "256MiB",
         "retain_all": true, "max_pinned_revisions": 12, "quota_bytes": "8GiB",
-        "max_watch_history_bytes": "3MiB"
+        "max_watch_history_bytes": "3MiB", "value_memory_bytes": "5MiB", "scrub_interval": "2h",
+        "map_history_files": true
     }"#;
     let expected = Config::new("b", "d")
         .wal_dir("w")
@@ -59,6 +60,9 @@ fn every_field_is_read() {
         .retain_all(true)
         .max_pinned_revisions(12)
         .max_watch_history_bytes(3 << 20)
+        .value_memory_bytes(5 << 20)
+        .scrub_interval(Duration::from_secs(7_200))
+        .map_history_files(true)
         .quota_bytes(8 << 30);
     assert_eq!(format!("{:?}", parse(text).unwrap()), format!("{expected:?}"));
     expected.retain_all(false).validate().unwrap();

@@ -132,7 +132,8 @@ fn create_in(dirs: &LockedDirs, config: &Config, plan: &MemberPlan) -> Result<()
 fn lock(config: &Config) -> Result<LockedDirs> {
     // Validate every setting before touching the file system.
     config.validate()?;
-    let vfs = config.vfs.0.clone().unwrap_or_else(|| Arc::new(Disk::new()));
+    let disk = Disk::with_mapping(config.map_history_files);
+    let vfs = config.vfs.0.clone().unwrap_or_else(|| Arc::new(disk));
     let options = StorageOptions {
         data_dir: config.data_dir.clone(),
         wal_dir: config.effective_wal_dir(),

@@ -22,6 +22,15 @@ fn contain<T>(call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     })
 }
 
+/// Contains a read into a buffer of `len` bytes, and checks the returned number of bytes.
+fn contain_read(len: usize, call: impl FnOnce() -> io::Result<usize>) -> io::Result<usize> {
+    let read = contain(call)?;
+    if read > len {
+        return Err(io::Error::other(format!("the file system read {read} of {len} bytes")));
+    }
+    Ok(read)
+}
+
 impl Vfs for ContainedVfs {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         contain(|| self.0.create_dir(dir))
@@ -33,6 +42,11 @@ impl Vfs for ContainedVfs {
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn VfsFile>> {
         let file = contain(|| self.0.open(path, mode))?;
+        Ok(Box::new(ContainedFile(file)))
+    }
+
+    fn open_sealed(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
+        let file = contain(|| self.0.open_sealed(path))?;
         Ok(Box::new(ContainedFile(file)))
     }
 
@@ -59,11 +73,11 @@ impl Vfs for ContainedVfs {
 
 impl VfsFile for ContainedFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
-        let (read, len) = (contain(|| self.0.read_at(offset, buf))?, buf.len());
-        if read > len {
-            return Err(io::Error::other(format!("the file system read {read} of {len} bytes")));
-        }
-        Ok(read)
+        contain_read(buf.len(), || self.0.read_at(offset, buf))
+    }
+
+    fn try_read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+        contain_read(buf.len(), || self.0.try_read_at(offset, buf))
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {

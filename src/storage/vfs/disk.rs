@@ -9,6 +9,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use crate::storage::vfs::mapped::MappedFile;
 use crate::storage::vfs::{OpenMode, Vfs, VfsFile, VfsLock, parent_dir};
 
 /// The number of bytes that [`Disk::discard`] frees in one step.
@@ -30,7 +31,10 @@ const TRUNCATE_STEP_BYTES: u64 = 8 << 20;
 /// # }
 /// ```
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Disk(());
+pub struct Disk {
+    /// Whether sealed files are mapped into memory. If they are, no file is ever truncated.
+    maps_sealed_files: bool,
+}
 
 impl Disk {
     /// Returns the file system of the operating system.
@@ -41,7 +45,14 @@ impl Disk {
     /// let files: Box<dyn Vfs> = Box::new(Disk::new());
     /// ```
     pub const fn new() -> Self {
-        Self(())
+        Self::with_mapping(false)
+    }
+
+    /// Returns a disk that maps sealed files into memory if `maps_sealed_files` is true.
+    ///
+    /// This is not public, because the caller must never write a mapped file.
+    pub(crate) const fn with_mapping(maps_sealed_files: bool) -> Self {
+        Self { maps_sealed_files }
     }
 }
 
@@ -80,6 +91,21 @@ impl Vfs for Disk {
         Ok(Box::new(DiskFile(options.open(path)?)))
     }
 
+    /// Opens the file, and on Linux turns off reading ahead.
+    fn open_sealed(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
+        let file = File::open(path)?;
+        // If the address space is full or the file system cannot map, the file is still readable.
+        if self.maps_sealed_files
+            && let Ok(mapped) = MappedFile::new(&file)
+        {
+            return Ok(Box::new(mapped));
+        }
+        // The advice only affects the speed.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
+        Ok(Box::new(DiskFile(file)))
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         fs::rename(from, to)
     }
@@ -95,7 +121,8 @@ impl Vfs for Disk {
     /// partly truncated file. On Windows, an open file may keep its name, so this removes the file
     /// in one step.
     fn discard(&self, path: &Path) -> io::Result<()> {
-        if cfg!(windows) {
+        // Reading a mapping of a truncated file would end the process.
+        if cfg!(windows) || self.maps_sealed_files {
             return fs::remove_file(path);
         }
         let file = OpenOptions::new().write(true).open(path)?;
@@ -227,6 +254,26 @@ impl VfsFile for DiskFile {
             }
         }
         Ok(done)
+    }
+
+    /// Reads from the page cache with `RWF_NOWAIT`.
+    ///
+    /// Every error becomes `WouldBlock`: kernels, file systems and sandboxes reject the flag with
+    /// different errors, and `read_at` reports a real one.
+    #[cfg(target_os = "linux")]
+    fn try_read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+        use rustix::io::{ReadWriteFlags, preadv2};
+
+        // For `preadv2`, this offset means the position of the descriptor.
+        if offset == u64::MAX {
+            return Ok(0);
+        }
+        let len = buf.len();
+        match preadv2(&self.0, &mut [io::IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
+            // A read also ends at the first page that is not cached, in Linux 5.10 even with 0.
+            Ok(read) if read == len || offset + read as u64 >= self.size()? => Ok(read),
+            _ => Err(ErrorKind::WouldBlock.into()),
+        }
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {

@@ -5,6 +5,7 @@
 
 mod contained;
 pub(crate) mod disk;
+mod mapped;
 #[cfg(test)]
 mod tests;
 
@@ -133,6 +134,20 @@ pub trait Vfs: Send + Sync + 'static {
     /// with [`AlreadyExists`](io::ErrorKind::AlreadyExists) if the file to create exists.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn VfsFile>>;
 
+    /// Opens a *sealed* file, which never changes again, for small reads at random offsets.
+    ///
+    /// Storage never writes, truncates or [discards](Self::discard) such a file: it only
+    /// [removes](Self::remove) it. An implementation can therefore cache the content, and should
+    /// not read ahead. To check the bytes on the device, storage uses [`open`](Self::open) instead.
+    /// By default, this calls `open` with [`OpenMode::Read`].
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`NotFound`](io::ErrorKind::NotFound) if the file does not exist.
+    fn open_sealed(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
+        self.open(path, OpenMode::Read)
+    }
+
     /// Renames a file within a directory, and replaces an existing file with the new name.
     ///
     /// The change is durable after [`sync_dir`](Self::sync_dir). Storage closes both files before.
@@ -217,6 +232,20 @@ pub trait VfsFile: Send + Sync {
     ///
     /// Fails if the file cannot be read. The content of `buf` is then unspecified.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize>;
+
+    /// Reads like [`read_at`](Self::read_at), but only if that need not wait for a device.
+    ///
+    /// A future calls this on the thread of its executor. After `WouldBlock`, another thread calls
+    /// `read_at`. By default, this always fails with `WouldBlock`.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`WouldBlock`](io::ErrorKind::WouldBlock) if any of the bytes are not in memory,
+    /// or if the file system cannot tell. After an error, the content of `buf` is unspecified.
+    fn try_read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+        let _ = (offset, buf);
+        Err(io::ErrorKind::WouldBlock.into())
+    }
 
     /// Writes all of `bytes` and extends the file if necessary.
     ///

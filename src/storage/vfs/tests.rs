@@ -18,6 +18,64 @@ fn the_real_disk_meets_the_requirements() {
 }
 
 #[test]
+fn a_disk_that_maps_files_meets_the_requirements() {
+    let dir = tempfile::tempdir().unwrap();
+    check_vfs(&Disk::with_mapping(true), dir.path());
+}
+
+/// The wrapper must forward both methods: their defaults would fail with `WouldBlock`.
+#[test]
+#[cfg(unix)]
+fn a_mapped_file_is_readable_at_once_and_is_never_truncated() {
+    let dir = tempfile::tempdir().unwrap();
+    let vfs = ContainedVfs(std::sync::Arc::new(Disk::with_mapping(true)));
+    let path = dir.path().join("a");
+    drop(create(&vfs, &path, &[7; 10_000]));
+    let file = vfs.open_sealed(&path).unwrap();
+    if cfg!(target_os = "linux") {
+        assert!(is_mapped(&path));
+    }
+    vfs.discard(&path).unwrap();
+    let mut bytes = [0; 4];
+    assert_eq!((file.try_read_at(9_000, &mut bytes).unwrap(), bytes), (4, [7; 4]));
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn by_default_a_sealed_file_is_not_mapped_and_a_partly_cached_read_is_never_short() {
+    use rustix::fs::{Advice, fadvise};
+    use rustix::io::{ReadWriteFlags, preadv2};
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("a");
+    create(&Disk::new(), &path, &[7; 16_384]).sync().unwrap();
+    let file = Disk::new().open_sealed(&path).unwrap();
+    assert!(!is_mapped(&path));
+    let raw = rustix::fs::open(&path, rustix::fs::OFlags::RDONLY, 0.into()).unwrap();
+    fadvise(&raw, 0, None, Advice::DontNeed).unwrap();
+    let mut bytes = vec![0; 16_384];
+    // This caches only the first page.
+    file.read_at(0, &mut bytes[..1]).unwrap();
+    match file.try_read_at(0, &mut bytes) {
+        Ok(read) => assert_eq!(read, 16_384),
+        Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
+    }
+    file.read_at(0, &mut bytes).unwrap();
+    let slices = &mut [io::IoSliceMut::new(&mut bytes)];
+    let is_supported = preadv2(&raw, slices, 0, ReadWriteFlags::NOWAIT).is_ok();
+    assert_eq!(file.try_read_at(16_000, &mut bytes).ok(), is_supported.then_some(384));
+}
+
+/// Returns whether this process has mapped the file. It works only on Linux.
+#[cfg(unix)]
+fn is_mapped(path: &Path) -> bool {
+    let mut maps = vec![0; 4 << 20];
+    let file = Disk::new().open(Path::new("/proc/self/maps"), OpenMode::Read).unwrap();
+    let len = file.read_at(0, &mut maps).unwrap();
+    String::from_utf8_lossy(&maps[..len]).contains(path.to_str().unwrap())
+}
+
+#[test]
 fn the_memory_disk_meets_the_requirements() {
     check_vfs(&MemoryDisk::new(), Path::new("here"));
     check_vfs(&MemoryDisk::new(), Path::new("/there/and/beyond"));
@@ -27,11 +85,12 @@ type VfsCheck = fn(&dyn Vfs, &Path);
 
 /// Runs all checks in `dir`, which is empty or missing. None of them simulates a power failure.
 fn check_vfs(vfs: &dyn Vfs, dir: &Path) {
-    let checks: [(&str, VfsCheck); 10] = [
+    let checks: [(&str, VfsCheck); 11] = [
         ("directories", check_directories),
         ("modes", check_modes),
         ("bytes", check_bytes),
         ("handles", check_handles),
+        ("sealed", check_sealed),
         ("rename", check_rename),
         ("remove", check_remove),
         ("discard", check_discard),
@@ -150,6 +209,34 @@ fn check_handles(vfs: &dyn Vfs, dir: &Path) {
     assert_eq!((read_all(&*one), one.size().unwrap()), (b"abcdef".to_vec(), 6));
     drop(one);
     assert_eq!(read_all(&*other), b"abcdef");
+}
+
+fn check_sealed(vfs: &dyn Vfs, dir: &Path) {
+    assert_error_kind(vfs.open_sealed(&dir.join("missing")), ErrorKind::NotFound);
+    for size in [0, 1, 4_096, 10_000] {
+        let path = dir.join(size.to_string());
+        let content: Vec<u8> = (0..251).cycle().take(size).collect();
+        drop(create(vfs, &path, &content));
+        let file = vfs.open_sealed(&path).unwrap();
+        assert!(file.write_at(0, b"x").is_err());
+        assert_eq!(read_all(&*file), content);
+        for offset in [0, 1, 4_090, 4_096, 9_999, 10_000, 1 << 30] {
+            for len in [0, 1, 5_000] {
+                let expected = &content[offset.min(size)..(offset + len).min(size)];
+                let mut bytes = vec![0xee; len];
+                let read = file.read_at(offset as u64, &mut bytes).unwrap();
+                assert_eq!(&bytes[..read], expected);
+                bytes.fill(0xee);
+                match file.try_read_at(offset as u64, &mut bytes) {
+                    Ok(read) => assert_eq!(&bytes[..read], expected),
+                    Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
+                }
+            }
+        }
+        assert_eq!(file.try_read_at(u64::MAX, &mut [0]).unwrap_or(0), 0);
+        drop(file);
+        vfs.remove(&path).unwrap();
+    }
 }
 
 fn check_rename(vfs: &dyn Vfs, dir: &Path) {

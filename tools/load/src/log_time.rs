@@ -59,6 +59,10 @@ impl Vfs for RecordingDisk {
         if is_log(path) { Ok(Box::new(RecordingFile(self.0.clone(), file))) } else { Ok(file) }
     }
 
+    fn open_sealed(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
+        Disk::new().open_sealed(path)
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.0.record(is_log(from), || Disk::new().rename(from, to))
     }

@@ -1,7 +1,7 @@
 //! Every setting of etcd 3.3 to 3.7, and what this program does with it.
 //!
-//! Only `found-with-majority` and `force-peer-urls` are not settings of etcd.
-//! `client-cert-allowed-cn` is one only in the YAML file.
+//! Only `found-with-majority`, `force-peer-urls` and the settings of the history files are not
+//! settings of etcd. `client-cert-allowed-cn` is one only in the YAML file.
 
 use quorate_etcd::v2;
 
@@ -46,8 +46,12 @@ pub(super) const PROTECTIONS: [&str; 14] = [
 ];
 
 /// The supported settings for which a number in the YAML file means nanoseconds, as in Go.
-pub(super) const DURATIONS: [&str; 3] =
-    ["grpc-keepalive-interval", "grpc-keepalive-timeout", "watch-progress-notify-interval"];
+pub(super) const DURATIONS: [&str; 4] = [
+    "grpc-keepalive-interval",
+    "grpc-keepalive-timeout",
+    "scrub-interval",
+    "watch-progress-notify-interval",
+];
 
 const DISCOVERY: &str = "this program has no discovery: list the members in initial-cluster";
 
@@ -97,7 +101,7 @@ pub(crate) const SERVER: &[Setting] = &[
     text("heartbeat-interval", "100", "milliseconds between heartbeats"),
     text("election-timeout", "1000", "milliseconds without a leader before an election"),
     text("snapshot-count", "100000", "log entries between snapshots"),
-    text("max-snapshots", "2", "snapshots to keep, each with all data; 0 means the limit of 100"),
+    text("max-snapshots", "2", "snapshots to keep; 0 means the limit of 100"),
     text("quota-backend-bytes", "0", "limit of data and history; 0 is 2 GiB, negative is none"),
     text("auto-compaction-mode", "periodic", "periodic or revision"),
     text("auto-compaction-retention", "0", "hours, a duration or revisions to keep; 0 keeps all"),
@@ -107,6 +111,10 @@ pub(crate) const SERVER: &[Setting] = &[
     text("grpc-keepalive-interval", "2h", "time between pings to a silent client; 0 for none"),
     text("grpc-keepalive-timeout", "20s", "time in which a client must respond to a ping"),
     text("watch-progress-notify-interval", "10m", "time between progress notifications"),
+    // The history files
+    text("value-memory-bytes", "268435456", "memory for values; older ones are read from files"),
+    text("scrub-interval", "1h", "time in which all history files are checked for damage"),
+    switch("map-history-files", "reads faster, but a failure of the disk kills the process"),
     // TLS
     text("cert-file", "", "certificate for https client URLs"),
     text("key-file", "", "key of cert-file"),

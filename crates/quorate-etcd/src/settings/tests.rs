@@ -300,6 +300,23 @@ fn snapshots_and_timers_reach_the_node() {
     assert_config("--max-snapshots 0", &["max_snapshots: 100"]);
 }
 
+#[test]
+fn the_settings_of_history_files_reach_the_node() {
+    let defaults =
+        ["value_memory_bytes: 268435456", "scrub_interval: 3600s", "map_history_files: false"];
+    assert_config("", &defaults);
+    let library = format!("{:?}", Config::new("a", "d"));
+    assert!(defaults.iter().all(|field| library.contains(field)), "{library}");
+    assert_config(
+        "--value-memory-bytes 0 --scrub-interval 90s --map-history-files",
+        &["value_memory_bytes: 0,", "scrub_interval: 90s", "map_history_files: true"],
+    );
+    let values = read_yaml("scrub-interval: 2000000000", "").unwrap();
+    assert_eq!(values.duration("scrub-interval").unwrap(), Duration::from_secs(2));
+    assert_fails(settings("--value-memory-bytes -1"), "must be a number");
+    assert_fails(settings("--scrub-interval 0"), "must be at least 1ms");
+}
+
 const PAIR: &str = "--initial-cluster default=http://localhost:2380,b=http://b:1";
 
 /// Returns whether the configurations for an empty and a used directory have `field`.

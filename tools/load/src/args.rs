@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
 use clap::{Parser, ValueEnum};
+use quorate::Config;
+
+use crate::rest::snapshot_log_bytes;
 
 const WORKLOADS: &str = "\
 Workloads:
@@ -13,7 +16,7 @@ Workloads:
   watch-same watch-distinct watch-same-paced watch-distinct-paced watch-idle
   lease lease-expiry idle-sessions mutex failover
   join member-changes (with --members 3) resize (with --members 1)
-  rest (not together with others)
+  rest soak (not together with others)
   with --via clients: put get-lin mutex idle-clients";
 
 /// Measures clusters under load, and prints a line of JSON for each measurement.
@@ -51,15 +54,21 @@ pub(crate) struct LoadOptions {
     /// The size of each value in bytes
     #[arg(long, default_value_t = 256)]
     pub(crate) value_bytes: usize,
-    /// The number of keys that exist before a measurement starts
+    /// The number of keys that exist before a measurement starts. For soak, the default is 1000000
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(default_value_if("workloads", "soak", "1000000"))]
     pub(crate) keys: u64,
-    /// The length of a measurement
+    /// The length of a measurement. The default is 2 for rest, and 1200 for soak
     #[arg(long = "seconds", value_name = "SECONDS", default_value = "10", value_parser = seconds)]
+    #[arg(default_value_ifs([("workloads", "rest", "2"), ("workloads", "soak", "1200")]))]
     pub(crate) span: Duration,
-    /// The length of the warm-up
+    /// The length of the warm-up. For rest, the default is 0.3
     #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = seconds)]
+    #[arg(default_value_if("workloads", "rest", "0.3"))]
     pub(crate) warm: Duration,
+    /// The time between two lines of the workload `soak`
+    #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = seconds)]
+    pub(crate) interval: Duration,
     /// How many times to run each measurement
     #[arg(long, default_value_t = 1)]
     pub(crate) repeat: usize,
@@ -107,6 +116,18 @@ pub(crate) struct LoadOptions {
     /// The number of log entries between two snapshots [default: the library's default]
     #[arg(long)]
     pub(crate) snapshot_count: Option<u64>,
+    /// The memory for values [default: the library's default, and 64 for soak]
+    #[arg(long, value_name = "MIB", default_value_if("workloads", "soak", "64"))]
+    pub(crate) value_memory_mib: Option<u32>,
+    /// Maps the history files into memory
+    #[arg(long)]
+    pub(crate) map_history_files: bool,
+    /// The parts of the workload `rest` that do not run
+    #[arg(long, value_delimiter = ',')]
+    pub(crate) skip: Vec<RestPart>,
+    /// The number of snapshots whose mean is the `snapshot_share` of the workload `rest`
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) rounds: u64,
     /// When the workload `put` compacts the store
     #[arg(long, default_value = "never")]
     pub(crate) compact: Compaction,
@@ -156,6 +177,20 @@ pub(crate) enum Compaction {
     Never,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum RestPart {
+    /// Gets from memory and from files
+    Gets,
+    /// Puts during backups
+    Backups,
+    /// The memory after each key was overwritten
+    History,
+    /// The bytes of a snapshot and of a catch-up
+    Shares,
+    /// The directory and the start after large values were overwritten
+    Overwrite,
+}
+
 impl LoadOptions {
     /// Checks the constraints that the parser does not check, such as those between options.
     pub(crate) fn validate(&self) -> Result<(), &'static str> {
@@ -188,7 +223,35 @@ impl LoadOptions {
         if !self.rest.is_zero() && self.callers != CallerKind::Threads {
             return Err("--rest-ms requires --callers threads");
         }
+        let runs = |name: &str| self.workloads.iter().any(|workload| workload == name);
+        if self.map_history_files && runs("load") {
+            return Err("the workload load has its own Vfs, which excludes --map-history-files");
+        }
+        // One write must be able to fill the log of a round.
+        if runs("rest") && self.has(RestPart::Shares) && snapshot_log_bytes(self) > 64 << 20 {
+            return Err("1 % of the data needs more than 64 MiB of log: use --skip shares");
+        }
+        if self.interval.is_zero() {
+            return Err("--interval must be greater than 0");
+        }
         Ok(())
+    }
+
+    /// Returns whether a part of the workload `rest` runs.
+    pub(crate) fn has(&self, part: RestPart) -> bool {
+        !self.skip.contains(&part)
+    }
+
+    /// Adds the options for snapshots and values to the settings of a member, and lifts its quota.
+    pub(crate) fn with_storage_settings(&self, config: Config) -> Config {
+        let mut config = config.quota_bytes(u64::MAX).map_history_files(self.map_history_files);
+        if let Some(count) = self.snapshot_count {
+            config = config.snapshot_count(count);
+        }
+        if let Some(mib) = self.value_memory_mib {
+            config = config.value_memory_bytes(u64::from(mib) << 20);
+        }
+        config
     }
 
     /// Returns how many callers run concurrently, for each measurement.

@@ -87,6 +87,7 @@ impl Bench {
             "idle-sessions" => self.idle_sessions(),
             "mutex" => self.mutexes(),
             "failover" => self.failovers(),
+            "soak" => self.soak(),
             "join" => self.joins(),
             "member-changes" => self.member_changes(),
             "resize" => self.resizes(),
@@ -119,7 +120,7 @@ impl Bench {
 
     fn reads(&self, serializable: bool) -> Arc<Gets> {
         let LoadOptions { keys, value_bytes, .. } = self.options;
-        Arc::new(Gets { keys, serializable, value_bytes })
+        Arc::new(Gets { keys: 0..keys, serializable, value_bytes })
     }
 
     fn gets_under_writes(&mut self) -> BoxResult<()> {
@@ -497,7 +498,7 @@ impl Bench {
         })
     }
 
-    fn measure_in<W: LoadWorkload>(
+    pub(crate) fn measure_in<W: LoadWorkload>(
         &self,
         window: Window,
         name: &str,
@@ -524,7 +525,7 @@ impl Bench {
 }
 
 /// Compacts the store at the current revision, and waits until garbage collection is complete.
-fn compact(store: &Store) -> quorate::Result<Revision> {
+pub(crate) fn compact(store: &Store) -> quorate::Result<Revision> {
     let revision = store.get(key(0)).wait()?.header.revision;
     match store.compact(revision).physical().wait_timeout(COMPACTION_TIMEOUT) {
         // Ignore a "compacted" error: after a large delete, automatic compaction may run first.

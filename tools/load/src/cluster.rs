@@ -128,7 +128,12 @@ impl LoadCluster {
     }
 
     fn config(&self, name: &str) -> Config {
-        member_config(&self.options, name).vfs(Arc::new(RecordingDisk(self.log.clone())))
+        let config = member_config(&self.options, name);
+        // Only the default disk maps files.
+        if self.options.map_history_files {
+            return config;
+        }
+        config.vfs(Arc::new(RecordingDisk(self.log.clone())))
     }
 
     /// Invites and opens a new member, and returns its index.
@@ -335,12 +340,8 @@ pub(crate) fn member_config(options: &LoadOptions, name: &str) -> Config {
     let config = Config::new(name, cluster_dir(options).join(name))
         .heartbeat_interval(options.heartbeat)
         .election_timeout(options.election)
-        .promotion_delay(Duration::ZERO)
-        .quota_bytes(u64::MAX);
-    match options.snapshot_count {
-        Some(count) => config.snapshot_count(count),
-        None => config,
-    }
+        .promotion_delay(Duration::ZERO);
+    options.with_storage_settings(config)
 }
 
 /// Configures a member to found a cluster of `founders`, which are pairs of name and address.

@@ -3,6 +3,7 @@
 //! On systems other than Linux, all numbers are 0.
 
 use std::fs::{self, Metadata};
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -53,6 +54,13 @@ pub(crate) fn load1() -> f64 {
 /// Returns the resident memory of this process in MiB, with and without mapped files.
 pub(crate) fn rss_mb() -> (f64, f64) {
     (status_mb("VmRSS:"), status_mb("RssAnon:"))
+}
+
+/// Returns the resident memory of the files that this process has mapped, in MiB.
+///
+/// The program itself is such a file.
+pub(crate) fn mapped_rss_mb() -> f64 {
+    status_mb("RssFile:")
 }
 
 /// Returns the peak resident memory of this process in MiB.
@@ -118,6 +126,24 @@ pub(crate) fn disk_mb(dir: &Path, counts: &dyn Fn(&Path) -> bool) -> f64 {
         }
     }
     bytes as f64 / MIB
+}
+
+/// Removes the synced files in `dir` from the page cache, except for pages that are mapped.
+#[cfg(target_os = "linux")]
+pub(crate) fn drop_cached_pages(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        match fs::File::open(entry?.path()) {
+            // The member has removed the file meanwhile.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            file => rustix::fs::fadvise(file?, 0, None, rustix::fs::Advice::DontNeed)?,
+        }
+    }
+    Ok(())
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn drop_cached_pages(_: &Path) -> io::Result<()> {
+    Err(io::Error::other("cold reads require Linux: use --skip gets"))
 }
 
 /// Returns the space that a file uses on the disk, which can differ from its length.

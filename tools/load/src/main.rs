@@ -38,7 +38,8 @@
 //!
 //! With `--network processes`, this process contains the leader and the callers, and each follower
 //! has its own process. The CPU time includes the followers; the memory and the syncs do not.
-//! `--via clients` has its own workloads, which `clients/mod.rs` describes.
+//! `--via clients` has its own workloads, which `clients/mod.rs` describes. `rest.rs` and `soak.rs`
+//! describe the workloads that measure memory and disk use.
 
 #![expect(
     clippy::disallowed_methods,
@@ -68,6 +69,7 @@ mod pacer;
 mod processes;
 mod report;
 mod rest;
+mod soak;
 mod stalls;
 #[cfg(feature = "tcp")]
 mod tcp;

@@ -66,6 +66,12 @@ pub(crate) fn own_command(options: &LoadOptions, workload: &str) -> BoxResult<Co
     if let Some(count) = options.snapshot_count {
         command.args(["--snapshot-count", &count.to_string()]);
     }
+    if let Some(mib) = options.value_memory_mib {
+        command.args(["--value-memory-mib", &mib.to_string()]);
+    }
+    if options.map_history_files {
+        command.arg("--map-history-files");
+    }
     Ok(command)
 }
 

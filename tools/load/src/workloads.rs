@@ -1,5 +1,6 @@
 //! The basic workloads. Keys, values, checks and names are the same as in the Go program for etcd.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate::KeyRange;
@@ -90,7 +91,7 @@ impl LoadWorkload for Fill {
 
 /// Reads random keys, which all exist.
 pub(crate) struct Gets {
-    pub(crate) keys: u64,
+    pub(crate) keys: Range<u64>,
     pub(crate) serializable: bool,
     pub(crate) value_bytes: usize,
 }
@@ -99,7 +100,7 @@ impl LoadWorkload for Gets {
     type LoadCall = Get;
 
     fn begin(&self, caller: &mut LoadCaller) -> Option<Get> {
-        let get = caller.store.get(key(caller.random.u64(..self.keys)));
+        let get = caller.store.get(key(caller.random.u64(self.keys.clone())));
         Some(if self.serializable { get.serializable() } else { get })
     }
 

@@ -171,6 +171,16 @@ pub fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
+/// Returns the byte strings that [`put_bytes`] has written, up to the first incomplete one.
+pub fn byte_strings(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (len, after) = rest.split_first_chunk()?;
+        let (item, after) = after.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+        rest = after;
+        Some(item)
+    })
+}
+
 /// Computes the CRC-32 of `bytes`, starting from `seed`, which is 0 for the first record.
 ///
 /// Each later record uses the checksum of the previous record as its seed. The check therefore

@@ -24,7 +24,7 @@ use crate::api::call::{FromResponse, PendingResponse, Steps};
 use crate::backend::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Response};
 use crate::error::Result;
 use crate::ids::Revision;
-use crate::mvcc::{KeyRange, KeyValue, MvccReader, RevisionPin};
+use crate::mvcc::{KeyRange, KeyValue, KeyValues, MissingValues, MvccReader, RevisionPin};
 
 /// The number of keys in the first chunk.
 const FIRST_CHUNK_KEYS: usize = 10;
@@ -119,6 +119,8 @@ enum ChunksState {
     /// The next chunk can be read or requested.
     Idle,
     Requested(PendingResponse),
+    /// The node reads the values that the page lacks.
+    Loading(ChunkPage, PendingResponse),
     Received(ChunkPage),
     Ended,
 }
@@ -231,6 +233,14 @@ impl RangeChunks {
                     };
                     ChunksState::Received(ChunkPage::from_response(response?)?)
                 }
+                ChunksState::Loading(mut page, mut pending) => {
+                    let Poll::Ready(response) = Pin::new(&mut pending).poll(context) else {
+                        self.state = ChunksState::Loading(page, pending);
+                        return Poll::Pending;
+                    };
+                    page.replace_stubs(Vec::from_response(response?)?);
+                    ChunksState::Received(page)
+                }
                 ChunksState::Received(page) => return Poll::Ready(Ok(Some(page))),
                 ChunksState::Ended => return Poll::Ready(Ok(None)),
             };
@@ -240,8 +250,13 @@ impl RangeChunks {
     fn start_read(&self) -> Result<ChunksState> {
         if let Some(pin) = &self.pin {
             // Fails if the node has shut down.
-            self.store.local_reader()?;
-            return read_chunk(pin, &self.query).map(ChunksState::Received);
+            let reader = self.store.local_reader()?.expect("only a node has pins");
+            return Ok(match read_chunk(reader, pin, &self.query)? {
+                (page, None) => ChunksState::Received(page),
+                (page, Some(missing)) => {
+                    ChunksState::Loading(page, self.store.request_values(missing)?)
+                }
+            });
         }
         let freshness = Freshness { at_least: self.revision, ..Freshness::default() };
         let request = Request::lookup(Lookup::Chunk { query: self.query.clone(), freshness });
@@ -264,8 +279,12 @@ impl RangeChunks {
     }
 }
 
-/// Reads one chunk at the pinned revision.
-pub(crate) fn read_chunk(pin: &RevisionPin, query: &ChunkQuery) -> Result<ChunkPage> {
+/// Reads one chunk at the pinned revision. Returns it with the values that it lacks.
+pub(crate) fn read_chunk(
+    reader: &MvccReader,
+    pin: &RevisionPin,
+    query: &ChunkQuery,
+) -> Result<(ChunkPage, Option<MissingValues>)> {
     let max_keys = query.max_keys.max(1);
     let mut kvs = pin.chunk(&query.range, query.after.as_deref(), max_keys)?;
     if query.keys_only {
@@ -274,14 +293,15 @@ pub(crate) fn read_chunk(pin: &RevisionPin, query: &ChunkQuery) -> Result<ChunkP
     let fitting_keys = count_fitting(&kvs, query.max_bytes);
     let more = fitting_keys < kvs.len() || kvs.len() == max_keys;
     kvs.truncate(fitting_keys);
-    Ok(ChunkPage { revision: pin.revision(), kvs, more })
+    let missing = reader.fill_cached(pin.revision(), &mut kvs)?;
+    Ok((ChunkPage { revision: pin.revision(), kvs, more }, missing))
 }
 
 /// Returns how many of the keys fit into `bytes`. At least 1, unless there are no keys.
 fn count_fitting(kvs: &[KeyValue], bytes: usize) -> usize {
     let mut total = 0;
     let fits = |kv: &&KeyValue| {
-        total += kv.key().len() + kv.value().len();
+        total += kv.key().len() + kv.value_len();
         total <= bytes
     };
     kvs.iter().take_while(fits).count().max(1).min(kvs.len())

@@ -54,6 +54,7 @@ mod transact;
 pub(crate) mod txn;
 #[cfg(feature = "serde")]
 pub(crate) mod typed;
+mod values;
 pub(crate) mod watch;
 
 pub(crate) use self::members::changed_member;

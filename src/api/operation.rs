@@ -19,7 +19,7 @@ use crate::api::Store;
 use crate::backend::{Freshness, LocalData, Lookup, Request, Response};
 use crate::error::{Error, Result};
 use crate::ids::Revision;
-use crate::mvcc::{LongRead, MvccReader, ReadInSteps, STEP_KEYS};
+use crate::mvcc::{LongRead, MissingValues, MvccReader, ReadInSteps, STEP_KEYS};
 
 /// A request to a [`Store`], or an operation of a [transaction](crate::txn::Txn).
 ///
@@ -149,22 +149,35 @@ pub(crate) fn read_in_steps<Q, R>(
     convert: impl FnOnce(&Store, Q::Output) -> R + Send + 'static,
 ) -> Result<Steps<R>>
 where
-    Q: ReadInSteps<Progress: Send> + Clone + Send + 'static,
+    Q: ReadInSteps<Progress: Send, Output: Send> + Clone + Send + 'static,
 {
     let mut read = LongRead::default();
-    if let Some(output) = read.step(query, reader, STEP_KEYS)? {
-        return Ok(Steps::Done(convert(store, output)));
+    if let Some((output, missing)) = step(&mut read, query, reader)? {
+        return Ok(store.finish_read(output, missing, convert));
     }
     let (store, query) = (store.clone(), query.clone());
     Ok(Steps::of(async move {
         loop {
             yield_now().await;
-            let local = store.backend().local().expect("the read has begun on a node");
-            if let Some(output) = read.step(&query, local.response_reader()?, STEP_KEYS)? {
-                return Ok(convert(&store, output));
+            let oldest = read.oldest_revision();
+            store.provide_values(&mut read, oldest).await?;
+            if let Some((output, missing)) = step(&mut read, &query, store.response_reader()?)? {
+                return Ok(convert(&store, store.load_values(output, missing).await?));
             }
         }
     }))
+}
+
+/// Runs one step of a read. Returns the result if it is complete, and the values that it lacks.
+fn step<Q: ReadInSteps>(
+    read: &mut LongRead<Q>,
+    query: &Q,
+    reader: &MvccReader,
+) -> Result<Option<(Q::Output, Option<MissingValues>)>> {
+    let Some(mut output) = read.step(query, reader, STEP_KEYS)? else { return Ok(None) };
+    // If the revision has been freed just now, the read starts again.
+    let missing = reader.fill_cached(read.oldest_revision(), &mut output).ok();
+    Ok(missing.map(|missing| (output, missing)))
 }
 
 impl<Q> Read<Q> {

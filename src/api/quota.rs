@@ -76,7 +76,7 @@ fn put_cost(reader: &MvccReader, put: &txn::PutCommand) -> WriteCost {
     if put.ignore_value {
         // The new version contains a copy of the current value.
         let current = reader.get(&put.key, None).ok().and_then(|(_, kv)| kv);
-        value = current.map_or(0, |kv| kv.value().len());
+        value = current.map_or(0, |kv| kv.value_len());
     }
     let bytes = VERSION_BYTES + put.key.len() + value;
     WriteCost { bytes, is_permanent: put.lease.get() == 0 }

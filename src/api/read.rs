@@ -90,10 +90,19 @@ impl ReadQuery for GetQuery {
     }
 
     fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<GetResponse>> {
-        let (read_revision, kv) = reader.get(&self.key, self.at)?;
+        let (read_revision, kv, missing) = loop {
+            let (revision, mut kv) = reader.get(&self.key, self.at)?;
+            // If the revision has been freed just now, the next attempt fails or reads a newer one.
+            if let Ok(missing) = reader.fill_cached(revision, &mut kv) {
+                break (revision, kv, missing);
+            }
+        };
         // The header has the current revision, also for a read of an older one.
         let header = Header::new(store, self.at.map_or(read_revision, |_| reader.revision()));
-        Ok(Steps::Done(GetResponse { header, kv: kv.map(|kv| store.scope().strip_kv(kv)) }))
+        Ok(store.finish_read(kv, missing, move |store, kv| GetResponse {
+            header,
+            kv: kv.map(|kv| store.scope().strip_kv(kv)),
+        }))
     }
 }
 

@@ -134,6 +134,8 @@ pub enum SubmitMode {
     /// The caller runs the event loop, and then writes the log itself ([`Scheduler::run_log_io`]).
     /// This saves waking the log thread.
     Blocking,
+    /// The caller does nothing. A thread of the backend runs the event loop.
+    Deferred,
 }
 
 /// The member that serves a handle, and how far the handle has seen the store.

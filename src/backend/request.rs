@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::ids::{Index, LeaseId, NodeId, Revision};
 use crate::managed_lease::{LeaseOpened, LeaseOpening, LeaseState};
 use crate::membership::MemberList;
-use crate::mvcc::{KeyRange, KeyValue, PinnedHistory};
+use crate::mvcc::{KeyRange, KeyValue, KeyValues, MissingValues, PinnedHistory};
 use crate::state_machine::CommandResponse;
 use crate::state_machine::lease::{LeaseFilter, LeasePage};
 use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
@@ -40,6 +40,11 @@ pub enum Request {
     // Only a node accepts the following requests.
     /// Pins the local history, so that the caller can read it on its own thread.
     Pin,
+    /// Reads values from the disk. If `is_limited` is false, a full node accepts it too.
+    Values {
+        missing: MissingValues,
+        is_limited: bool,
+    },
     /// Returns the members that this member knows.
     ListMembers,
     /// The response is sent when the version of the members is higher than this one. Dropping the
@@ -156,6 +161,8 @@ pub enum Response {
     /// The history of the published state, pinned so that it stays readable.
     Pinned(PinnedHistory),
     Members(Box<MemberList>),
+    /// The keys of a request for values, with these.
+    Values(Vec<KeyValue>),
     /// The agent and the replica report errors in this way. A caller receives them as `Err`.
     Failed(Error),
 
@@ -174,6 +181,24 @@ pub enum Response {
 impl Response {
     pub fn into_result(self) -> Result<Self, Error> {
         if let Self::Failed(error) = self { Err(error) } else { Ok(self) }
+    }
+}
+
+impl KeyValues for Response {
+    fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
+        match self {
+            Self::Applied(response) => response.for_each_kv(visit),
+            Self::Values(kvs) => kvs.for_each_kv(visit),
+            Self::Keys(response) => response.for_each_kv(visit),
+            Self::Chunk(page) => page.for_each_kv(visit),
+            _ => {}
+        }
+    }
+}
+
+impl KeyValues for ChunkPage {
+    fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
+        self.kvs.for_each_kv(visit);
     }
 }
 

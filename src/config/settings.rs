@@ -244,7 +244,7 @@ define_config! {
     /// [`snapshot_count`](Self::snapshot_count). This limits the disk space for large values, and
     /// the memory for entries that another member lacks.
     /// Default: 256 MiB. Minimum: [`max_request_bytes`](Self::max_request_bytes).
-    snapshot_log_bytes(u64): u64 = 256 << 20;
+    snapshot_log_bytes(u64): u64 = 32 << 20;
 
     /// Sets how many log entries before a snapshot stay in memory, for members that lag slightly.
     ///

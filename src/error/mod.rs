@@ -383,6 +383,13 @@ impl Error {
         self.root_kind() == ErrorKind::DataLost
     }
 
+    /// Returns whether a full disk or a lack of file descriptors has caused the error, at any depth.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        let cause = self.0.cause.as_deref().and_then(|cause| cause.downcast_ref::<Self>());
+        self.io_error().is_some_and(crate::storage::vfs::disk::is_exhausted)
+            || cause.is_some_and(Self::is_exhausted)
+    }
+
     /// Returns the kind of the error that has halted the node, or else the kind of this error.
     fn root_kind(&self) -> ErrorKind {
         let cause = self.0.cause.as_deref().and_then(|cause| cause.downcast_ref::<Arc<Self>>());

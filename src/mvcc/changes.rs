@@ -11,7 +11,7 @@ use std::fmt;
 use super::history::HistoryChunk;
 use super::index::KeyIndex;
 use super::record::{Position, Record};
-use super::{KeyValue, MvccReader};
+use super::{KeyValue, KeyValues, MvccReader};
 use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::ids::Revision;
 use crate::mvcc::KeyRange;
@@ -134,8 +134,15 @@ impl Event {
 
     /// Returns the total size of the visible keys and values, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        let bytes = |kv: &KeyValue| kv.key().len() + kv.value().len();
+        let bytes = |kv: &KeyValue| kv.key().len() + kv.value_len();
         bytes(&self.kv) + self.prev.as_ref().map_or(0, bytes)
+    }
+}
+
+impl KeyValues for Event {
+    fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
+        visit(&mut self.kv);
+        self.prev.for_each_kv(visit);
     }
 }
 

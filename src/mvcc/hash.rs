@@ -28,8 +28,8 @@ impl PinnedHistory {
     ///
     /// Records that the compaction discards are left out, whether they are garbage collected or
     /// not. A tombstone exactly at the compacted revision is left out too, as in etcd. The hash
-    /// uses quorate's own record format and the checksum of its files, so it cannot be compared
-    /// with an etcd hash.
+    /// covers the [digests](Record::digest) of the records, so it reads no file, and cannot be
+    /// compared with an etcd hash.
     pub fn start_hash(&self, at: Option<Revision>) -> Result<HashProgress<'_>> {
         let compacted = self.compacted();
         let revision = resolve_revision(at, compacted, self.revision())?;
@@ -78,9 +78,9 @@ impl HashProgress<'_> {
             };
             let is_garbage = self.garbage.pop() == Some(true);
             if !(is_garbage || (record.is_tombstone() && Some(record.main()) == compacted)) {
-                self.hash.value = checksum(self.hash.value, record.as_bytes());
+                self.hash.value = checksum(self.hash.value, &record.digest().to_le_bytes());
             }
-            budget = budget.saturating_sub(1 + record.size() / HASHED_BYTES_PER_KEY);
+            budget = budget.saturating_sub(1 + record.as_bytes().len() / HASHED_BYTES_PER_KEY);
         }
         None
     }

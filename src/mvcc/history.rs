@@ -226,6 +226,36 @@ impl MvccHistory {
         RepackStep { examined, next }
     }
 
+    /// Replaces up to `max` consecutive records in `range` by the results of `copy`.
+    ///
+    /// Stops at the end of a block, and when `copy` returns `None`. Returns the position after the
+    /// last replaced record, or `None` if no record was replaced.
+    pub(super) fn replace(
+        &mut self,
+        range: Range<Position>,
+        max: usize,
+        mut copy: impl FnMut(&Record) -> Option<Record>,
+    ) -> Option<Position> {
+        let first = self.iter_from(range.start).next()?.position();
+        let (records, usage) = match self.block_of(first).and_then(|id| self.blocks.get_mut(&id)) {
+            Some(block) => {
+                let HistoryBlock { records, usage, .. } = Arc::make_mut(block);
+                (records, usage)
+            }
+            None => (&mut self.tail, &mut self.tail_usage),
+        };
+        let (begin, mut next) = (records.partition_point(|it| it.position() < first), None);
+        for record in records[begin..].iter_mut().take(max) {
+            let Some(new) = (record.position() < range.end).then(|| copy(record)).flatten() else {
+                break;
+            };
+            usage.used = usage.used + new.page_bytes() - record.page_bytes();
+            next = Some(new.next_position());
+            *record = new;
+        }
+        next
+    }
+
     /// Merges a block with a neighbor if the records of both fit into one block.
     pub(super) fn merge_small_block(&mut self, block_id: Position) {
         if let Some(len) = self.blocks.get(&block_id).map(|block| block.records.len()) {
@@ -327,6 +357,14 @@ impl PinnedRecords {
     pub(super) fn len(&self) -> usize {
         let in_blocks: usize = self.blocks.iter().map(|block| block.records.len()).sum();
         in_blocks + self.tail.len()
+    }
+
+    /// Returns the records from position `first` on.
+    pub(super) fn iter_from(&self, first: Position) -> impl Iterator<Item = &Record> {
+        let is_before = move |record: &Record| record.position() < first;
+        let skipped = self.blocks.partition_point(|it| it.records.last().is_some_and(is_before));
+        let blocks = self.blocks[skipped..].iter().flat_map(|block| &block.records);
+        blocks.chain(&self.tail).skip_while(move |record| is_before(record))
     }
 
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &Record> {

@@ -13,7 +13,8 @@
 
 use std::borrow::Cow;
 use std::ops::{ControlFlow, Range};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{RwLock, RwLockUpgradableReadGuard as Upgradable};
 
@@ -24,6 +25,7 @@ use super::query::Order;
 use super::record::{Position, Record};
 use super::sizes::RecordSizes;
 use super::tree::{KeyTree, SPARSE_SLOTS, Visitor, Walk, WalkStop};
+use super::values::ValueFiles;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::KeyRange;
@@ -45,6 +47,10 @@ pub(super) struct KeyIndex {
     pub(super) history: RwLock<MvccHistory>,
     /// The sizes of the records in `history`.
     pub(super) sizes: RecordSizes,
+    /// The files with the values of all stubs in `history`. Set before a value is evicted.
+    pub(super) files: RwLock<Option<Arc<dyn ValueFiles>>>,
+    /// Set before the first stub enters the tree, and never cleared.
+    has_stubs: AtomicBool,
 }
 
 /// The error of a walk during which the whole tree was replaced.
@@ -79,6 +85,10 @@ impl<'a> WalkRange<'a> {
 impl KeyIndex {
     pub(super) fn published(&self) -> Revision {
         Revision::new(self.published.load(Ordering::Acquire))
+    }
+
+    pub(super) fn has_stubs(&self) -> bool {
+        self.has_stubs.load(Ordering::Acquire)
     }
 
     pub(super) fn compacted(&self) -> Option<Revision> {
@@ -311,12 +321,31 @@ impl KeyIndex {
         tree.leaf_of(old.key()).write().relocate(old, new)
     }
 
+    /// Replaces `old` in the tree by `new`, which can have the other form. Returns `new`.
+    pub(super) fn replace(&self, old: &Record, new: Record) -> Record {
+        assert!(self.relocate(old, new.clone()), "the index has the records of the history");
+        self.sizes.change_values(new.evictable_bytes(), old.evictable_bytes());
+        new
+    }
+
+    /// Announces to readers that they can meet stubs from now on.
+    pub(super) fn expect_stubs(&self) {
+        self.has_stubs.store(true, Ordering::Release);
+    }
+
     /// Exchanges the contents of two indexes. Readers see either the old or the new content.
     pub(super) fn swap(&self, other: &Self) {
         let mut history = std::mem::take(&mut *other.history.write());
         let mut own_history = self.history.write();
         std::mem::swap(&mut *own_history, &mut history);
+        if other.has_stubs() {
+            self.expect_stubs();
+        }
+        // A reader that gets the new files also sees the new GC bound, and no new tree is older.
+        let mut files = self.files.write();
         self.swap_trees(other);
+        std::mem::swap(&mut *files, &mut *other.files.write());
+        drop(files);
         self.sizes.swap(&other.sizes);
         drop(own_history);
         *other.history.write() = history;

@@ -31,7 +31,9 @@ impl KeyValue {
 
     /// Copies the key and the value, so that a cache can keep them without other records.
     pub(crate) fn detached(&self) -> Self {
-        Self { record: self.record.detached(), ..*self }
+        // A hidden value would take memory that nothing counts.
+        let record = if self.hides_value { self.record.to_stub() } else { self.record.detached() };
+        Self { record, ..*self }
     }
 
     /// Hides the value.
@@ -51,14 +53,27 @@ impl KeyValue {
 
     /// Returns an upper bound for the encoded size, with a length of up to 5 bytes.
     pub(crate) fn encoded_bytes(&self) -> usize {
-        5 + self.visible_record().len() - self.hidden_prefix_len as usize
+        let hidden = if self.hides_value { self.record.value_len() } else { 0 };
+        5 + self.record.whole_bytes() - hidden - self.hidden_prefix_len as usize
     }
 
-    /// Returns the bytes of the record, without a hidden value.
-    fn visible_record(&self) -> &[u8] {
-        let bytes = self.record.as_bytes();
-        let hidden = if self.hides_value { self.record.value().len() } else { 0 };
-        &bytes[..bytes.len() - hidden]
+    /// Returns whether the value is requested, but must still be read from the disk.
+    pub(crate) fn lacks_value(&self) -> bool {
+        !self.hides_value && self.record.is_stub()
+    }
+
+    /// Returns the length of [`value`](Self::value), also if it must still be read.
+    pub(crate) fn value_len(&self) -> usize {
+        if self.hides_value { 0 } else { self.record.value_len() }
+    }
+
+    pub(crate) fn record(&self) -> &Record {
+        &self.record
+    }
+
+    /// Replaces the record by another form of it.
+    pub(super) fn set_record(&mut self, record: Record) {
+        self.record = record;
     }
 
     /// Returns the position of the change that wrote this version.
@@ -207,8 +222,10 @@ impl Encode for KeyValue {
 
     fn encode_to(&self, out: &mut impl ByteWriter) {
         let header;
-        let parts: [&[u8]; 3] = if self.hidden_prefix_len == 0 {
-            [self.visible_record(), &[], &[]]
+        let parts: [&[u8]; 3] = if self.hidden_prefix_len == 0 && !self.record.is_stub() {
+            let (bytes, hidden) =
+                (self.record.as_bytes(), self.record.value_len() - self.value_len());
+            [&bytes[..bytes.len() - hidden], &[], &[]]
         } else {
             header = self.record.header_for_key(self.key().len());
             [&header, self.key(), self.value()]
@@ -237,9 +254,14 @@ impl PartialEq for KeyValue {
         let same = self.record.ptr_eq(&other.record)
             && (self.hidden_prefix_len, self.hides_value)
                 == (other.hidden_prefix_len, other.hides_value);
-        same || (metadata(self) == metadata(other)
-            && self.key() == other.key()
-            && self.value() == other.value())
+        let is_value_equal = || {
+            if self.lacks_value() || other.lacks_value() {
+                return self.value_len() == other.value_len()
+                    && self.record.digest() == other.record.digest();
+            }
+            self.value() == other.value()
+        };
+        same || (metadata(self) == metadata(other) && self.key() == other.key() && is_value_equal())
     }
 }
 
@@ -247,7 +269,7 @@ impl Eq for KeyValue {}
 
 impl fmt::Debug for KeyValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt_version(f, &self.record, self.key(), self.value())
+        fmt_version(f, &self.record, self.key(), (!self.lacks_value()).then(|| self.value()))
     }
 }
 

@@ -5,7 +5,7 @@ use super::pins::RevisionPin;
 use super::query::{Query, RangePage};
 use super::scan::{RangeScan, ReadPoint};
 use super::view::{MvccView, ReadError};
-use super::{MvccReader, Revision};
+use super::{KeyValue, KeyValues, MvccReader, Revision};
 use crate::error::Result;
 
 /// The number of keys that a read examines before it lets other tasks of its thread run.
@@ -17,11 +17,20 @@ pub const STEP_KEYS: usize = 4096;
 /// How often a read can lose its pin before it fails.
 const MAX_ATTEMPTS: u32 = 3;
 
+/// Work that can need values to continue, because it compares them.
+pub trait NeedsValues {
+    /// Returns the stubs whose values the next step needs, up to a full batch.
+    fn missing(&self) -> Vec<KeyValue>;
+
+    /// Accepts the result of [`missing`](Self::missing), with the values.
+    fn provide(&mut self, whole: Vec<KeyValue>);
+}
+
 /// A read that can run in steps on one view of the store.
 pub trait ReadInSteps {
     /// The default has not started.
-    type Progress: Default;
-    type Output;
+    type Progress: Default + NeedsValues;
+    type Output: KeyValues;
 
     /// Returns the oldest revision that the read requests, or `None` if it reads only the newest.
     fn oldest_revision(&self) -> Option<Revision>;
@@ -61,6 +70,7 @@ impl ReadInSteps for Query {
 pub struct LongRead<R: ReadInSteps> {
     started: Option<StartedRead<R::Progress>>,
     lost_pins: u32,
+    oldest: Revision,
 }
 
 struct StartedRead<P> {
@@ -74,11 +84,16 @@ struct StartedRead<P> {
 
 impl<R: ReadInSteps> Default for LongRead<R> {
     fn default() -> Self {
-        Self { started: None, lost_pins: 0 }
+        Self { started: None, lost_pins: 0, oldest: Revision::default() }
     }
 }
 
 impl<R: ReadInSteps> LongRead<R> {
+    /// Returns the oldest revision that the read has seen since it has last started.
+    pub fn oldest_revision(&self) -> Revision {
+        self.oldest
+    }
+
     /// Examines about `budget` keys. Returns the result if the read is complete.
     pub fn step(
         &mut self,
@@ -115,11 +130,26 @@ impl<R: ReadInSteps> LongRead<R> {
         if !is_intact {
             return Ok(None);
         }
+        self.oldest = oldest();
         if output.is_none() {
             let pin = started.pin.or_else(|| reader.pin(Some(oldest())).ok());
             self.started = pin.map(|pin| StartedRead { pin: Some(pin), ..started });
         }
         Ok(output)
+    }
+}
+
+impl<R: ReadInSteps> NeedsValues for LongRead<R> {
+    fn missing(&self) -> Vec<KeyValue> {
+        self.started.as_ref().map(|started| started.progress.missing()).unwrap_or_default()
+    }
+
+    fn provide(&mut self, whole: Vec<KeyValue>) {
+        self.started
+            .as_mut()
+            .expect("a started read has requested the values")
+            .progress
+            .provide(whole);
     }
 }
 
@@ -134,6 +164,11 @@ pub struct DeferredRange {
 }
 
 impl DeferredRange {
+    /// Returns the revision that the read sees.
+    pub fn revision(&self) -> Revision {
+        self.at.revision
+    }
+
     /// Continues the read until it is complete or `budget` is 0. Returns the result if complete.
     ///
     /// Fails if the pin has fallen too far behind.

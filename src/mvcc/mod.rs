@@ -86,6 +86,12 @@
 //! history lists these keys. The cost of GC is therefore proportional to the number of changes, not
 //! to the number of keys.
 //!
+//! # Values on disk
+//!
+//! A snapshot saves the records in history files. Beyond a budget, the oldest saved values then
+//! leave the memory (`evict.rs`), and their records become *stubs*. Keys and metadata always stay,
+//! so only a read that returns or compares such a value needs a file (`values.rs`).
+//!
 //! # Invariants
 //!
 //! - The index and the history hold the same records. Positions ascend, per key and over the whole
@@ -94,8 +100,8 @@
 //!   published.
 //! - compacted ≤ published ≤ revision, and none of the three ever decreases.
 //! - Let G be the revision up to which GC is complete. At or before G, each key has at most one
-//!   record, which is a tombstone only if it is exactly at G. In a state snapshot, G is the
-//!   compacted revision, and a restore rejects records that violate this.
+//!   record, which is a tombstone only if it is exactly at G. In a backup, G is the compacted
+//!   revision. A restore rejects records that violate this.
 //!
 //! # Limitations
 //!
@@ -107,6 +113,7 @@
 
 mod changes;
 mod compact;
+mod evict;
 mod fence_keys;
 mod hash;
 mod history;
@@ -119,6 +126,7 @@ mod long_read;
 mod older_versions;
 mod pinned;
 mod pins;
+mod positions;
 mod query;
 mod range_set;
 mod read;
@@ -130,12 +138,14 @@ mod sort;
 #[cfg(test)]
 pub mod tests;
 mod tree;
+mod values;
 mod view;
 mod write;
 
 use std::sync::Arc;
 
 use self::compact::GcProgress;
+use self::evict::Eviction;
 use self::index::KeyIndex;
 use self::sizes::SupersededSizes;
 
@@ -144,14 +154,18 @@ pub use self::compact::GcLimits;
 pub use self::key_value::KeyValue;
 pub(crate) use self::key_value::decode_text;
 pub use self::keys::{IntoBytes, KeyRange};
-pub use self::long_read::{DeferredRange, LongRead, ReadInSteps, STEP_KEYS};
+pub use self::long_read::{DeferredRange, LongRead, NeedsValues, ReadInSteps, STEP_KEYS};
 pub use self::pinned::PinnedHistory;
 pub use self::pins::RevisionPin;
+pub use self::positions::{PositionCursor, PositionList};
 pub use self::query::{Order, Query, RangePage, RevisionBounds, SortBy};
 pub use self::range_set::RangeSet;
 pub use self::read::MvccReader;
-pub use self::record::{Position, Record, RecordFields, RecordPages};
+pub use self::record::{MAX_PINNED_VALUE_BYTES, Position, Record, RecordFields, RecordPages};
 pub use self::scan::RangeScan;
+pub use self::values::{
+    FileDamage, KeyValues, MissingValues, ReadPattern, VALUE_BATCH_BYTES, ValueFiles,
+};
 pub use self::view::{MvccView, ReadError};
 use self::write::SuspendedTxn;
 pub use self::write::WriteTxn;
@@ -182,6 +196,9 @@ pub struct Mvcc {
     written: usize,
     /// The progress of garbage collection.
     gc: GcProgress,
+    eviction: Eviction,
+    /// The total size of the values written so far that can be evicted.
+    written_value_bytes: u64,
     /// The memory of new records.
     pages: RecordPages,
     /// The memory of the records that garbage collection copies.
@@ -217,6 +234,8 @@ impl Mvcc {
             superseded: SupersededSizes::new(),
             written: 0,
             gc: GcProgress::default(),
+            eviction: Eviction::default(),
+            written_value_bytes: 0,
             pages: RecordPages::default(),
             packed_pages: RecordPages::default(),
         }
@@ -278,6 +297,7 @@ impl Mvcc {
     /// Adds a new record to the history. The index must contain the record already.
     fn push(&mut self, record: Record) {
         self.written += 1;
+        self.written_value_bytes += record.evictable_bytes() as u64;
         if !record.is_tombstone() {
             self.live_hash = self.live_hash.wrapping_add(record.digest());
         }
@@ -342,9 +362,7 @@ impl Mvcc {
     /// The pinned history can be read on any thread while writes continue. It does not contain the
     /// changes of a suspended transaction.
     pub fn pin_history(&self) -> PinnedHistory {
-        let compacted = self.compacted();
-        let records = self.index.history.read().pin(self.revision);
-        PinnedHistory::new(records, self.revision, compacted, self.gc.is_complete(compacted))
+        PinnedHistory::new(self)
     }
 
     /// Replaces the content of this store with that of `other`, atomically for all readers.

@@ -6,11 +6,17 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::OnceLock;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
 
-use super::Record;
 use super::history::PinnedRecords;
+use super::values::{ReadPattern, VALUE_BATCH_BYTES, ValueFiles, check_whole};
+use super::{Mvcc, Position, Record};
+use crate::error::{Error, Result};
 use crate::ids::Revision;
+
+/// The maximum number of records whose values are read together.
+const BATCH_RECORDS: usize = 1024;
 
 /// The history at one moment. See the module documentation.
 #[derive(Clone)]
@@ -19,21 +25,80 @@ pub struct PinnedHistory {
     records: PinnedRecords,
     revision: Revision,
     compacted: Option<Revision>,
-    /// Whether `records` is known to contain no garbage.
-    is_clean: bool,
+    /// The revision up to which `records` contains no garbage.
+    collected: Option<Revision>,
+    live_hash: u64,
+    /// The files with the values of the stubs in `records`.
+    files: Option<Arc<dyn ValueFiles>>,
     /// The indexes of the garbage in `records`. Computed on first use.
     garbage: OnceLock<BitSet>,
 }
 
 impl PinnedHistory {
-    /// Creates a pinned history. `is_clean` means that `records` contains no garbage.
-    pub(super) fn new(
-        records: PinnedRecords,
-        revision: Revision,
-        compacted: Option<Revision>,
-        is_clean: bool,
-    ) -> Self {
-        Self { records, revision, compacted, is_clean, garbage: OnceLock::new() }
+    pub(super) fn new(mvcc: &Mvcc) -> Self {
+        Self {
+            records: mvcc.index.history.read().pin(mvcc.revision),
+            revision: mvcc.revision,
+            compacted: mvcc.compacted(),
+            collected: mvcc.collected(),
+            live_hash: mvcc.live_hash(),
+            files: mvcc.files(),
+            garbage: OnceLock::new(),
+        }
+    }
+
+    /// Returns [`Mvcc::collected`] as it was at that moment.
+    pub fn collected(&self) -> Option<Revision> {
+        self.collected
+    }
+
+    /// Returns [`Mvcc::live_hash`] as it was at that moment.
+    pub fn live_hash(&self) -> u64 {
+        self.live_hash
+    }
+
+    /// Returns the files that have the values of the stubs.
+    pub fn files(&self) -> Option<&Arc<dyn ValueFiles>> {
+        self.files.as_ref()
+    }
+
+    /// Returns the records in a range of positions, including garbage.
+    pub fn records_in(&self, range: Range<Position>) -> impl Iterator<Item = &Record> {
+        self.records.iter_from(range.start).take_while(move |it| it.position() < range.end)
+    }
+
+    /// Returns the whole forms of some of the records, which must ascend. Blocks for stubs.
+    pub fn whole<'a>(
+        &'a self,
+        mut records: impl Iterator<Item = &'a Record>,
+    ) -> impl Iterator<Item = Result<Record>> {
+        let mut batch = Vec::new().into_iter();
+        std::iter::from_fn(move || {
+            if batch.len() == 0 {
+                match self.read_batch(&mut records) {
+                    Ok(next) => batch = next.into_iter(),
+                    Err(error) => return Some(Err(error)),
+                }
+            }
+            batch.next().map(Ok)
+        })
+    }
+
+    fn read_batch<'a>(&self, records: impl Iterator<Item = &'a Record>) -> Result<Vec<Record>> {
+        let (mut batch, mut missing_bytes) = (Vec::new(), 0);
+        for record in records.take(BATCH_RECORDS) {
+            batch.push(record.clone());
+            missing_bytes += if record.is_stub() { record.value_len() } else { 0 };
+            if missing_bytes >= VALUE_BATCH_BYTES {
+                break;
+            }
+        }
+        let read = match &self.files {
+            _ if missing_bytes == 0 => Ok(()),
+            Some(files) => files.read(&mut batch, ReadPattern::Sequential),
+            None => Err(Error::corrupt("the store has no history files")),
+        };
+        read.or_else(|cause| check_whole(&batch, cause)).map(|()| batch)
     }
 
     /// Returns the newest revision.
@@ -71,7 +136,7 @@ impl PinnedHistory {
     }
 
     /// Returns all records by position, including garbage.
-    pub(super) fn all_records(&self) -> impl Iterator<Item = &Record> {
+    pub fn all_records(&self) -> impl Iterator<Item = &Record> {
         self.records.iter()
     }
 
@@ -80,7 +145,7 @@ impl PinnedHistory {
     /// At or before the compacted revision, only the newest record of each key is kept, unless it
     /// is a tombstone before that revision.
     pub(super) fn find_garbage(&self) -> impl Iterator<Item = bool> {
-        let at = self.compacted.filter(|_| !self.is_clean);
+        let at = self.compacted.filter(|_| self.collected != self.compacted);
         let mut seen = BTreeSet::new();
         self.records.iter().rev().map_while(move |record| {
             let at = at?;

@@ -101,6 +101,11 @@ impl Query {
         self.range.check()
     }
 
+    /// Returns the field that a scan must sort by. A single key needs no sort.
+    pub(super) fn sorts_by(&self) -> SortBy {
+        if self.range.single().is_some() { SortBy::Key } else { self.sort }
+    }
+
     pub(super) fn has_filters(&self) -> bool {
         let none = RevisionBounds::default();
         (self.mod_revision, self.create_revision) != (none, none)

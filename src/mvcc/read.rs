@@ -1,5 +1,6 @@
 //! Reads on any thread, concurrent with the writer.
 
+use std::fmt;
 use std::sync::Arc;
 
 use super::KeyValue;
@@ -87,6 +88,12 @@ impl MvccReader {
     pub fn count(&self, range: &KeyRange, at: Option<Revision>) -> Result<(Revision, u64)> {
         let page = self.query(&Query { at, count_only: true, ..Query::new(range.clone()) })?;
         Ok((page.revision, page.count))
+    }
+}
+
+impl fmt::Debug for MvccReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MvccReader").field("revision", &self.revision()).finish_non_exhaustive()
     }
 }
 

@@ -1,12 +1,13 @@
 //! A record: one version of a key, as shared bytes that never change.
 
+mod stub;
+
 use std::fmt;
 
 use append_only_bytes::{AppendOnlyBytes, BytesSlice};
 use bytes::{BufMut, BytesMut};
-use twox_hash::XxHash3_64;
 
-use crate::codec::{Encode, checksum};
+use crate::codec::Encode;
 use crate::ids::{LeaseId, Revision};
 
 /// The offset of the tag in a record.
@@ -27,6 +28,15 @@ const MAX_HEADER_BYTES: usize = NUMBERS_AT + 10 * (LEASE + 1);
 
 /// The position of a change in the history: main revision and index within the transaction.
 pub type Position = (Revision, u32);
+
+/// Values of up to this size always stay in memory, so locks and counters never need the disk.
+pub const MAX_PINNED_VALUE_BYTES: usize = 64;
+
+/// The bit in the first byte that marks a stub.
+const STUB_FLAG: u8 = 0x80;
+
+/// The size of what a stub has in place of its value.
+const STUB_TAIL_BYTES: usize = 8;
 
 /// The size of a page.
 ///
@@ -66,6 +76,10 @@ const OVERHEAD_BYTES: usize = 40;
 ///   omitted, so the first version of a short key takes 10 bytes more than its key and value.
 ///
 /// A tombstone has no age, no updates, no lease and an empty value.
+///
+/// A record is *whole*, or a *stub*, whose value is in a history file (`values.rs`). In a stub, the
+/// highest bit of `key at` is set, and the value is replaced by its length and its CRC, in 4 bytes
+/// each. Both forms have the same [`size`](Self::size) and [`digest`](Self::digest).
 ///
 /// Records are stored one after the other in [`RecordPages`], because separate allocations would
 /// take some 30 bytes more each. A `Record` refers to its page, and takes two words.
@@ -148,11 +162,26 @@ impl RecordPages {
         Record(page.slice(start..))
     }
 
+    /// Copies a record like [`copy`](Self::copy), but as a stub if its value can be evicted.
+    pub fn copy_as_stub(&mut self, record: &Record) -> Record {
+        if record.evictable_bytes() == 0 {
+            return self.copy(record);
+        }
+        let (head, tail) = (record.head(), record.stub_tail());
+        self.store(&[&[head[0] | STUB_FLAG], &head[1..], &tail])
+    }
+
     /// Copies a record to the current page. Large records are only referenced.
     pub(super) fn copy(&mut self, record: &Record) -> Record {
         let bytes = record.as_bytes();
         if bytes.len() < LARGE_BYTES { self.store(&[bytes]) } else { record.clone() }
     }
+}
+
+fn decode_numbers(bytes: &[u8]) -> impl Iterator<Item = u64> {
+    bytes.split_inclusive(|byte| byte & 0x80 == 0).map(|bytes| {
+        bytes.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f))
+    })
 }
 
 /// Writes the header of a record to `out`, which is cleared first.
@@ -203,15 +232,20 @@ impl Record {
         record
     }
 
-    /// Returns the encoded record, which state snapshots store and hashes cover.
+    /// Returns the encoded record, in its current form.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Decodes a record and checks that its fields are consistent with each other.
+    /// Decodes a whole record and checks that its fields are consistent with each other.
     ///
     /// [`super::Mvcc::restore`] checks that a record is consistent with the records before it.
     pub fn from_bytes(pages: &mut RecordPages, bytes: &[u8]) -> Result<Self, &'static str> {
+        Self::from_stored(pages, bytes)?.checked_whole()
+    }
+
+    /// Like [`from_bytes`](Self::from_bytes), but also accepts a stub.
+    pub fn from_stored(pages: &mut RecordPages, bytes: &[u8]) -> Result<Self, &'static str> {
         Self::check_length(bytes)?;
         pages.store(&[bytes]).checked(&mut pages.header)
     }
@@ -219,7 +253,12 @@ impl Record {
     /// Like [`from_bytes`](Self::from_bytes), but the record has its own allocation.
     pub(super) fn detached_from_bytes(bytes: &[u8]) -> Result<Self, &'static str> {
         Self::check_length(bytes)?;
-        Self(BytesSlice::from_bytes(bytes)).checked(&mut BytesMut::with_capacity(MAX_HEADER_BYTES))
+        let header = &mut BytesMut::with_capacity(MAX_HEADER_BYTES);
+        Self(BytesSlice::from_bytes(bytes)).checked(header)?.checked_whole()
+    }
+
+    fn checked_whole(self) -> Result<Self, &'static str> {
+        if self.is_stub() { Err("header of a record is malformed") } else { Ok(self) }
     }
 
     fn check_length(bytes: &[u8]) -> Result<(), &'static str> {
@@ -236,14 +275,14 @@ impl Record {
     fn checked(self, header: &mut BytesMut) -> Result<Self, &'static str> {
         let (record, bytes) = (&self, self.as_bytes());
         let malformed = "header of a record is malformed";
-        let key_at = usize::from(bytes[0]);
+        let key_at = record.key_at();
         if !(NUMBERS_AT..=bytes.len()).contains(&key_at) {
             return Err(malformed);
         }
         // Every record has exactly one encoding.
         let numbers = record.all_numbers();
         write_header(header, record.tag(), numbers);
-        if !bytes.starts_with(header) || u32::try_from(numbers[SUB]).is_err() {
+        if header[TAG_AT..] != bytes[TAG_AT..key_at] || u32::try_from(numbers[SUB]).is_err() {
             return Err(malformed);
         }
         if numbers[KEY_LEN] > (bytes.len() - key_at) as u64 {
@@ -252,10 +291,13 @@ impl Record {
         if record.key().is_empty() {
             return Err("key of a record is empty");
         }
+        if record.is_stub() && !record.has_valid_stub_tail() {
+            return Err("stub of a record is malformed");
+        }
         let (main, _) = record.position();
         let is_consistent = if record.is_tombstone() {
             let [_, age, updates, _, lease] = numbers;
-            (age, updates, lease) == (0, 0, 0) && record.value().is_empty()
+            (age, updates, lease) == (0, 0, 0) && record.value_len() == 0
         } else {
             record.create_revision().get() > 1
                 && record.create_revision() <= main
@@ -276,9 +318,8 @@ impl Record {
     }
 
     /// Returns the size that counts toward the quota, in bytes.
-    pub(super) fn size(&self) -> usize {
-        let metadata_bytes = self.key_at();
-        self.as_bytes().len() - metadata_bytes + OVERHEAD_BYTES
+    pub fn size(&self) -> usize {
+        self.whole_bytes() - self.key_at() + OVERHEAD_BYTES
     }
 
     /// Returns the size that the record takes in a shared page, or 0 if it has its own allocation.
@@ -287,15 +328,12 @@ impl Record {
     }
 
     fn key_at(&self) -> usize {
-        usize::from(self.as_bytes()[0])
+        usize::from(self.as_bytes()[0] & !STUB_FLAG)
     }
 
     /// Returns the numbers of variable length that are not omitted.
     fn numbers(&self) -> impl Iterator<Item = u64> {
-        let bytes = &self.as_bytes()[NUMBERS_AT..self.key_at()];
-        bytes.split_inclusive(|byte| byte & 0x80 == 0).map(|bytes| {
-            bytes.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f))
-        })
+        decode_numbers(&self.as_bytes()[NUMBERS_AT..self.key_at()])
     }
 
     fn all_numbers(&self) -> [u64; LEASE + 1] {
@@ -322,15 +360,15 @@ impl Record {
         &self.as_bytes()[self.key_at()..][..self.key_len()]
     }
 
-    pub fn value(&self) -> &[u8] {
-        &self.as_bytes()[self.key_at() + self.key_len()..]
+    /// Returns the header and the key.
+    fn head(&self) -> &[u8] {
+        &self.as_bytes()[..self.key_at() + self.key_len()]
     }
 
-    /// Returns a hash of the position, the metadata, the key and the value.
-    pub fn digest(&self) -> u64 {
-        let (head, value) = self.as_bytes().split_at(self.key_at() + self.key_len());
-        let seed = (value.len() as u64) << 32 | u64::from(checksum(0, value));
-        XxHash3_64::oneshot_with_seed(seed, &head[TAG_AT..])
+    /// Returns the value of a whole record.
+    pub fn value(&self) -> &[u8] {
+        assert!(!self.is_stub(), "a stub is filled in before its value is used");
+        &self.as_bytes()[self.key_at() + self.key_len()..]
     }
 
     pub fn main(&self) -> Revision {
@@ -342,7 +380,7 @@ impl Record {
     }
 
     /// Returns the first position after this record.
-    pub(super) fn next_position(&self) -> Position {
+    pub fn next_position(&self) -> Position {
         let (main, sub) = self.position();
         (main, sub.checked_add(1).expect("no record of a store has the last sub-revision"))
     }
@@ -380,16 +418,18 @@ impl Record {
 
 impl fmt::Debug for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt_version(f, self, self.key(), self.value())
+        fmt_version(f, self, self.key(), (!self.is_stub()).then(|| self.value()))
     }
 }
 
 /// Formats a record for test output and debugging, with the given key and value.
+///
+/// `None` stands for a value that is not in memory.
 pub(super) fn fmt_version(
     f: &mut fmt::Formatter<'_>,
     record: &Record,
     key: &[u8],
-    value: &[u8],
+    value: Option<&[u8]>,
 ) -> fmt::Result {
     let (main, sub) = record.position();
     write!(f, "({main},{sub}) {}", key.escape_ascii())?;
@@ -397,7 +437,11 @@ pub(super) fn fmt_version(
         return f.write_str(" deleted");
     }
     let (create, version, lease) = (record.create_revision(), record.version(), record.lease());
-    write!(f, "={} create {create} version {version}", value.escape_ascii())?;
+    match value {
+        Some(value) => write!(f, "={}", value.escape_ascii())?,
+        None => write!(f, " with {} bytes on disk", record.value_len())?,
+    }
+    write!(f, " create {create} version {version}")?;
     if lease.get() == 0 { Ok(()) } else { write!(f, " lease {lease}") }
 }
 

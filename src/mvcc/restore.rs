@@ -31,20 +31,38 @@ impl Mvcc {
         revision: Revision,
         records: impl Iterator<Item = Result<Record>>,
     ) -> Result<Self> {
+        Self::restore_with_garbage(compacted, compacted, revision, records)
+    }
+
+    /// Like [`restore`](Self::restore), for records of which only those up to `collected` are freed.
+    ///
+    /// After that revision, any number of the oldest compacted versions of a key can be missing.
+    pub fn restore_with_garbage(
+        collected: Option<Revision>,
+        compacted: Option<Revision>,
+        revision: Revision,
+        records: impl Iterator<Item = Result<Record>>,
+    ) -> Result<Self> {
         let valid = INITIAL_REVISION..Revision::new(COUNTER_LIMIT);
-        if !valid.contains(&revision) || compacted.is_some_and(|compacted| compacted > revision) {
+        if !valid.contains(&revision) || compacted > Some(revision) || collected > compacted {
             let compacted = compacted.unwrap_or_default();
             let message =
                 format!("invalid store revisions: current {revision}, compacted {compacted}");
             return Err(Error::corrupt(message));
         }
         let (mut sorter, sizes) = (KeySorter::default(), RecordSizes::default());
+        let (mut has_stubs, mut first_evictable) = (false, None);
         let history = restore_history(revision, records, |record| {
+            has_stubs |= record.is_stub();
+            if first_evictable.is_none() && record.evictable_bytes() > 0 {
+                first_evictable = Some(record.position());
+            }
             sizes.add(record);
             sorter.push(record.clone());
         })?;
         let mut keys = KeyReader {
             records: sorter.into_sorted().peekable(),
+            collected,
             compacted,
             sizes: &sizes,
             superseded: Vec::new(),
@@ -57,7 +75,7 @@ impl Mvcc {
         if let Some(error) = error {
             return Err(error);
         }
-        let gc = GcProgress::complete(compacted);
+        let gc = GcProgress::complete(collected);
         let index = KeyIndex::restored(tree, history, sizes);
         let mut mvcc =
             Self { index: index.into(), revision, live_keys, live_hash, gc, ..Self::new() };
@@ -65,6 +83,13 @@ impl Mvcc {
         for (at, bytes) in superseded {
             mvcc.superseded.add(at, bytes);
         }
+        if let Some(compacted) = compacted.filter(|_| collected != compacted) {
+            mvcc.index.sizes.set_history(mvcc.superseded.after(compacted));
+        }
+        if has_stubs {
+            mvcc.index.expect_stubs();
+        }
+        mvcc.eviction.next = first_evictable.unwrap_or((revision.next(), 0));
         mvcc.index.set_compacted(compacted);
         mvcc.index.pins.set_gc_bound(compacted);
         mvcc.publish();
@@ -105,6 +130,7 @@ fn restore_history(
 struct KeyReader<'a, I: Iterator<Item = Record>> {
     /// Ascending by key, then by position.
     records: Peekable<I>,
+    collected: Option<Revision>,
     compacted: Option<Revision>,
     sizes: &'a RecordSizes,
     /// The sizes of the records that were overwritten or deleted, each with the revision at which
@@ -141,10 +167,11 @@ impl<I: Iterator<Item = Record>> KeyReader<'_, I> {
     fn add_record(&mut self, previous: Option<&Record>, record: &Record) -> Option<()> {
         let live = previous.filter(|previous| !previous.is_tombstone());
         let is_consistent = match live {
-            _ if self.compacted.is_some_and(|compacted| record.main() <= compacted) => {
+            _ if Some(record.main()) <= self.collected => {
                 previous.is_none()
-                    && (!record.is_tombstone() || Some(record.main()) == self.compacted)
+                    && (!record.is_tombstone() || Some(record.main()) == self.collected)
             }
+            None if previous.is_none() && Some(record.main()) <= self.compacted => true,
             Some(live) if !record.is_tombstone() => {
                 record.create_revision() == live.create_revision()
                     && live.version().checked_add(1) == Some(record.version())

@@ -18,7 +18,7 @@ use super::leaf::{LEAF_SLOTS, Leaf, key_head};
 use super::live_count::LiveCount;
 use super::query::{Order, Query, RangePage, SortBy};
 use super::tree::Visitor;
-use super::{KeyValue, Record};
+use super::{KeyValue, NeedsValues, Record, VALUE_BATCH_BYTES};
 use crate::ids::Revision;
 
 /// Adding a key to the heap, or taking one out, costs as much as examining this many keys.
@@ -56,6 +56,8 @@ pub struct RangeScan {
     kvs: Vec<KeyValue>,
     /// The keys that a sort has not added to `heap` yet.
     unsorted: Vec<SortedKey>,
+    /// The keys of a sort by value whose values are not in memory. Their ranks are not set.
+    stubs: Vec<SortedKey>,
     /// The first keys in the order of a sort. The top is the last of them.
     heap: BinaryHeap<SortedKey>,
 }
@@ -63,7 +65,8 @@ pub struct RangeScan {
 impl RangeScan {
     /// Continues the query until it is complete or `budget` is 0. Returns the result if complete.
     ///
-    /// A step can exceed its budget by the keys of one leaf.
+    /// A step can exceed its budget by the keys of one leaf. It ends early if values are
+    /// [missing](NeedsValues::missing).
     pub(super) fn step(
         &mut self,
         index: &KeyIndex,
@@ -72,8 +75,8 @@ impl RangeScan {
         budget: &mut usize,
     ) -> Result<Option<RangePage>, IndexReplaced> {
         let limit = if query.limit == 0 { usize::MAX } else { query.limit };
-        while !(self.is_walk_complete && self.unsorted.is_empty() && self.heap.is_empty()) {
-            if *budget == 0 {
+        while !self.is_complete() {
+            if *budget == 0 || (self.unsorted.is_empty() && !self.stubs.is_empty()) {
                 return Ok(None);
             }
             if let Some(key) = self.unsorted.pop() {
@@ -87,7 +90,7 @@ impl RangeScan {
             }
         }
         let Self { count, matches, mut kvs, .. } = std::mem::take(self);
-        if query.sort != SortBy::Key {
+        if query.sorts_by() != SortBy::Key {
             kvs.reverse();
         }
         let matches = if query.has_filters() { matches } else { count };
@@ -96,7 +99,12 @@ impl RangeScan {
         Ok(Some(RangePage { revision, kvs, more, count: count as u64 }))
     }
 
-    /// Runs a whole query in one step.
+    fn is_complete(&self) -> bool {
+        let Self { unsorted, stubs, heap, .. } = self;
+        self.is_walk_complete && unsorted.is_empty() && stubs.is_empty() && heap.is_empty()
+    }
+
+    /// Runs a whole query in one step. It must not sort by values that are not in memory.
     pub(super) fn run(
         index: &KeyIndex,
         query: &Query,
@@ -108,6 +116,7 @@ impl RangeScan {
             if let Some(page) = scan.step(index, query, at.into(), &mut budget)? {
                 return Ok(page);
             }
+            assert!(scan.stubs.is_empty(), "a sort by value runs in steps");
         }
     }
 
@@ -118,10 +127,10 @@ impl RangeScan {
         at: ReadPoint,
         budget: &mut usize,
     ) -> Result<(), IndexReplaced> {
-        let order = if query.sort == SortBy::Key { query.order } else { Order::Ascending };
+        let order = if query.sorts_by() == SortBy::Key { query.order } else { Order::Ascending };
         let wanted = match query.limit {
             _ if query.count_only => 0,
-            limit if limit == 0 || query.sort != SortBy::Key => usize::MAX,
+            limit if limit == 0 || query.sorts_by() != SortBy::Key => usize::MAX,
             limit => limit,
         };
         let after = self.last_key.take();
@@ -140,6 +149,26 @@ impl RangeScan {
             self.heap.push(key);
         } else if let Some(mut last) = self.heap.peek_mut().filter(|last| key < **last) {
             *last = key;
+        }
+    }
+}
+
+impl NeedsValues for RangeScan {
+    fn missing(&self) -> Vec<KeyValue> {
+        let mut bytes = 0;
+        let has_room = |kv: &&KeyValue| {
+            bytes += kv.value_len();
+            bytes - kv.value_len() < VALUE_BATCH_BYTES
+        };
+        let stubs = self.stubs.iter().filter(|_| self.unsorted.is_empty());
+        stubs.map(|key| &key.kv).take_while(has_room).cloned().collect()
+    }
+
+    fn provide(&mut self, whole: Vec<KeyValue>) {
+        for (key, kv) in self.stubs.drain(..whole.len()).zip(whole) {
+            let head = key_head(kv.value(), 0);
+            let rank = if key.value_order == Some(Order::Descending) { !head } else { head };
+            self.unsorted.push(SortedKey { rank, kv, ..key });
         }
     }
 }
@@ -183,12 +212,13 @@ impl ScanVisitor<'_> {
         // A slice has a known length, so `extend` builds each `KeyValue` in place. With `live`, it
         // copies each one from the stack, which takes longer than the clone.
         let kvs = records.iter().map(|&record| KeyValue::new(record.clone()));
-        match query.sort {
+        match query.sorts_by() {
             SortBy::Key if query.keys_only => scan.kvs.extend(kvs.map(KeyValue::without_value)),
             SortBy::Key => scan.kvs.extend(kvs),
             _ => {
-                let keys = kvs.zip(first..).map(|(kv, nth)| SortedKey::new(kv, nth, query));
-                scan.unsorted.extend(keys);
+                for key in kvs.zip(first..).map(|(kv, nth)| SortedKey::new(kv, nth, query)) {
+                    if key.lacks_value() { &mut scan.stubs } else { &mut scan.unsorted }.push(key);
+                }
             }
         }
     }
@@ -236,10 +266,15 @@ impl SortedKey {
             SortBy::Version => kv.version(),
             SortBy::CreateRevision => kv.create_revision().get(),
             SortBy::ModRevision => kv.mod_revision().get(),
+            SortBy::Value if kv.lacks_value() => 0,
             SortBy::Value => key_head(kv.value(), 0),
         };
         let rank = if query.order == Order::Descending { !rank } else { rank };
         Self { rank, value_order: (query.sort == SortBy::Value).then_some(query.order), nth, kv }
+    }
+
+    fn lacks_value(&self) -> bool {
+        self.value_order.is_some() && self.kv.lacks_value()
     }
 
     fn cost(&self) -> usize {

@@ -22,6 +22,8 @@ pub(super) struct RecordSizes {
     live: AtomicUsize,
     /// The live keys and the history, without garbage.
     readable: AtomicUsize,
+    /// The values that an eviction can remove from memory.
+    values: AtomicUsize,
 }
 
 impl RecordSizes {
@@ -40,8 +42,20 @@ impl RecordSizes {
         self.readable.load(Ordering::Relaxed).min(self.all())
     }
 
+    /// Returns the size of the values that an eviction can remove from memory.
+    pub(super) fn values(&self) -> usize {
+        self.values.load(Ordering::Relaxed)
+    }
+
+    /// Counts that `added` bytes of values have entered the memory, and `removed` have left it.
+    pub(super) fn change_values(&self, added: usize, removed: usize) {
+        let values = (self.values() + added).checked_sub(removed);
+        self.values.store(values.expect("the value was counted"), Ordering::Relaxed);
+    }
+
     /// Counts a new record.
     pub(super) fn add(&self, record: &Record) {
+        self.change_values(record.evictable_bytes(), 0);
         let bytes = record.size();
         let is_live = !record.is_tombstone();
         let live = is_live.then_some(&self.live);
@@ -57,6 +71,7 @@ impl RecordSizes {
 
     /// Counts a record as freed. It must be garbage.
     pub(super) fn remove(&self, record: &Record) {
+        self.change_values(0, record.evictable_bytes());
         subtract(&self.all, record);
     }
 
@@ -73,8 +88,9 @@ impl RecordSizes {
 
     /// Exchanges the sizes of two stores whose contents are exchanged.
     pub(super) fn swap(&self, other: &Self) {
-        let Self { all, live, readable } = self;
-        for (own, other) in [(all, &other.all), (live, &other.live), (readable, &other.readable)] {
+        let theirs = [&other.all, &other.live, &other.readable, &other.values];
+        let Self { all, live, readable, values } = self;
+        for (own, other) in [all, live, readable, values].into_iter().zip(theirs) {
             own.store(
                 other.swap(own.load(Ordering::Relaxed), Ordering::Relaxed),
                 Ordering::Relaxed,

@@ -27,6 +27,7 @@ impl Backend for NodeShared {
         }
         match mode {
             SubmitMode::Batched => {}
+            SubmitMode::Deferred => self.node_thread.unpark(),
             SubmitMode::Async => self.run_event_loop(),
             SubmitMode::Blocking => self.run_event_loop_for_log_io(),
         }

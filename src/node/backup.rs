@@ -1,9 +1,7 @@
 //! Backups: the whole state of a member in one file, from which a new cluster can start.
 //!
-//! A backup has the format of a snapshot (`docs/on-disk.md`). A snapshot that is copied out of a
-//! data directory is therefore a backup too.
+//! Unlike a snapshot in a data directory, it contains the records itself (`docs/on-disk.md`).
 
-use std::cell::Cell;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,8 +41,8 @@ pub struct Backup {
 impl Backup {
     /// Reads a backup file and verifies that a cluster can start from it.
     ///
-    /// The file is not modified. Reading needs as much time, and temporarily as much memory, as
-    /// opening a member with the same data.
+    /// The file is not modified. Reading temporarily needs the memory for the keys of all
+    /// versions, but not for their values.
     ///
     /// The file must be in the file system of the operating system. For any other file system use
     /// [`read_in`](Self::read_in).
@@ -143,13 +141,9 @@ impl Backup {
             revision,
             compacted,
         };
-        let (mut pages, failure) = (RecordPages::default(), Cell::new(None));
-        let records = versions.into_iter().map_while(|version| {
-            let record = version.and_then(|version| version.to_record(&mut pages, revision));
-            record.map_err(|error| failure.set(Some(error))).ok()
-        });
-        let failed = std::iter::from_fn(|| failure.take().map(Err));
-        let sections = encode_sections(&encoded, records).map(Ok).chain(failed);
+        let mut pages = RecordPages::default();
+        let records = versions.into_iter().map(|version| version?.to_record(&mut pages, revision));
+        let sections = encode_sections(&encoded, records);
         let temp = with_suffix(&path, ".part");
         storage::save(&vfs, &temp, &temp, &header, sections)?;
         // If the removal fails, the next call for this path removes the file.
@@ -185,7 +179,7 @@ impl Backup {
     ) -> Result<Self> {
         let temp_path = with_suffix(path, &format!(".{:016x}.part", writer.get()));
         let head = snapshot_head(snapshot);
-        let sections = snapshot.sections().inspect(|_| pause()).map(Ok);
+        let sections = snapshot.sections().inspect(|_| pause());
         let info = storage::save(vfs, &temp_path, path, &head, sections)?;
         Ok(Self::new(&head, snapshot.keys(), info.file_bytes, info.hash))
     }
@@ -199,7 +193,7 @@ impl Backup {
         let failed = |error| Error::io("cannot write the backup", error);
         let (head, sections) = (snapshot_head(snapshot), snapshot.sections().inspect(|_| pause()));
         let sink = |bytes: &[u8]| writer.write_all(bytes).map_err(failed);
-        let digest = storage::encode_snapshot(&head, sections.map(Ok), sink)?;
+        let digest = storage::encode_snapshot(&head, sections, sink)?;
         writer.flush().map_err(failed)?;
         Ok(Self::new(&head, snapshot.keys(), digest.file_bytes, digest.hash))
     }

@@ -66,8 +66,10 @@ impl BackupReader {
 
     /// Returns every stored version, ordered by revision. Each call starts at the first one.
     ///
-    /// The reader of a node pauses while callers write, so that it delays them little, and never
-    /// fails. The reader of a file opens it again, and ends after its first error, which is one of
+    /// The reader of a node pauses while callers write, so that it delays them little. It
+    /// fails if a value cannot be read from the disk.
+    ///
+    /// The reader of a file opens it again, and ends after its first error, which is one of
     /// [`Backup::read`](crate::Backup::read). The versions are complete only if there is no error.
     pub fn versions(&self) -> impl Iterator<Item = Result<BackupVersion>> {
         let records: Box<dyn Iterator<Item = Result<Record>>> = match &self.source {
@@ -81,13 +83,12 @@ impl BackupReader {
             },
             BackupSource::Node(shared, snapshot) => {
                 let (pace, mut bytes) = (SnapshotPace::new(shared), 0);
-                Box::new(snapshot.records().map(move |record| {
-                    bytes += record.as_bytes().len();
+                Box::new(snapshot.records().inspect(move |record| {
+                    bytes += record.as_ref().map_or(0, Record::whole_bytes);
                     if bytes >= PAUSE_BYTES {
                         bytes = 0;
                         pace.pause();
                     }
-                    Ok(record.clone())
                 }))
             }
         };

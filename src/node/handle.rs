@@ -560,6 +560,7 @@ impl NodeShared {
         self.signal_shutdown();
         let joined = threads.join(left());
         let closed = self.log.close(left());
+        self.snapshots.history().close_files();
         joined.and(closed).and(self.drop_transport(left()))?;
         *open_threads = None;
         tracing::info!(%cluster, member, "closed the member");

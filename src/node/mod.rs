@@ -35,6 +35,7 @@ mod shared;
 mod snapshot_pace;
 mod status;
 mod threads;
+mod value_readers;
 
 pub use self::backup::Backup;
 pub use self::backup_reader::BackupReader;

@@ -32,6 +32,7 @@ use crate::watch_hub::{NotifyBudget, WatchHub};
 use super::clock::NodeClock;
 use super::log_queue::LogQueue;
 use super::threads::{DeferredTasks, ThreadParts, Threads, read_ahead};
+use super::value_readers::ValueReadQueue;
 
 /// The maximum number of event-loop iterations in one call. The node thread runs the rest.
 const MAX_ITERATIONS: usize = 16;
@@ -63,6 +64,7 @@ pub(super) struct NodeShared {
     pub(super) log: LogQueue,
     /// The queue of the snapshot thread. `None` wakes the thread, so that it ends.
     pub(super) snapshot_jobs: Sender<Option<Output>>,
+    pub(super) value_reads: ValueReadQueue,
     pub(super) snapshots: SnapshotStore,
     /// Held while a backup is written, because all backups use the same temporary file name.
     pub(super) backup_lock: Mutex<()>,
@@ -181,6 +183,7 @@ impl NodeShared {
             // snapshots cover. The log thread releases them now.
             log: LogQueue::new(opened.log, opened.snapshots.oldest_index()),
             snapshot_jobs,
+            value_reads: ValueReadQueue::default(),
             snapshots: opened.snapshots,
             backup_lock: Mutex::new(()),
             halted: OnceLock::new(),
@@ -314,6 +317,7 @@ impl NodeShared {
             Output::Persist(write) => self.log.push(write),
             Output::ReleaseLog(upto) => self.log.release(upto),
             Output::Members(peers) => outbox.peers = Some(peers),
+            Output::ReadValues(read) => self.value_reads.push(read, &self.node_thread),
             job => return self.queue_snapshot_job(job),
         }
         Ok(())

@@ -17,8 +17,8 @@ const PAUSE_FACTOR: u32 = 6;
 const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 /// After the log has grown by this much, there are no more pauses, so that a snapshot ends before
-/// the log takes much space.
-const MAX_LOG_GROWTH: u64 = 128 << 20;
+/// the log and the unsaved values take much space.
+const MAX_LOG_GROWTH: u64 = 16 << 20;
 
 /// The pace of one snapshot.
 pub(super) struct SnapshotPace<'a> {

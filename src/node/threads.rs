@@ -24,6 +24,7 @@ use super::log_queue;
 use super::metrics_publisher::MetricsPublisher;
 use super::shared::{NodeShared, panic_error};
 use super::snapshot_pace::SnapshotPace;
+use super::value_readers::ValueReaders;
 
 /// The maximum work for watchers that the node thread does before it checks the time again.
 const NOTIFY_BUDGET: NotifyBudget = NotifyBudget { records: 4096, watchers: 4096 };
@@ -82,11 +83,14 @@ impl Threads {
     }
 
     pub(super) fn start(&mut self, shared: &Arc<NodeShared>) -> Result<()> {
-        let ThreadParts { parker, worker, jobs } = self.parts.take().expect("a node starts once");
-        self.spawn("quorate-node", shared, move |shared| run_node_thread(shared, &parker))?;
+        let ThreadParts { parker, mut worker, jobs } =
+            self.parts.take().expect("a node starts once");
+        self.spawn("quorate-node", shared, move |shared| {
+            ValueReaders::beside(shared, |readers| run_node_thread(shared, &parker, readers));
+        })?;
         self.spawn("quorate-log", shared, log_queue::run_log_thread)?;
         self.spawn("quorate-snapshot", shared, move |shared| {
-            run_snapshot_thread(shared, &worker, &jobs);
+            run_snapshot_thread(shared, &mut worker, &jobs);
         })
     }
 
@@ -157,7 +161,7 @@ pub(super) fn read_ahead(read: &mut ReadLog<'_>, receive: &mut dyn FnMut(Vec<Ent
 ///
 /// It keeps time, runs the event loop when no other thread does, runs deferred tasks, notifies
 /// watchers and collects garbage.
-fn run_node_thread(shared: &NodeShared, parker: &Parker) {
+fn run_node_thread(shared: &NodeShared, parker: &Parker, readers: &mut ValueReaders<'_, '_>) {
     let mut is_overdue = false;
     // The earliest time of the next GC step. This thread may wake before that time.
     let mut next_gc = None;
@@ -166,6 +170,7 @@ fn run_node_thread(shared: &NodeShared, parker: &Parker) {
     while !shared.has_ended() {
         shared.check_disk(&mut is_overdue);
         shared.run_event_loop_blocking();
+        readers.start_if_needed();
         shared.deferred_tasks.run();
         #[cfg(feature = "metrics")]
         metrics.publish_if_due();
@@ -264,7 +269,7 @@ impl NodeShared {
 /// Runs the jobs of the snapshot thread, one after the other, until the node closes.
 fn run_snapshot_thread(
     shared: &NodeShared,
-    worker: &SnapshotWorker,
+    worker: &mut SnapshotWorker,
     jobs: &Receiver<Option<Output>>,
 ) {
     let is_closing = || shared.is_closing.load(Ordering::Acquire);

@@ -189,7 +189,11 @@ impl Encode for Response {
             Self::Hash(hash) => put(9, hash, out),
             Self::MemberNames(names) => put(10, names, out),
             Self::Item(key) => put(11, key, out),
-            Self::Lease(_) | Self::Opened(_) | Self::Pinned(_) | Self::Members(_) => {
+            Self::Lease(_)
+            | Self::Opened(_)
+            | Self::Pinned(_)
+            | Self::Members(_)
+            | Self::Values(_) => {
                 unreachable!("no request of a client has this response")
             }
         }

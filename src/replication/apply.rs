@@ -75,11 +75,25 @@ impl ApplyQueue {
         self.committed.is_empty()
     }
 
-    /// Removes the next entry, unless this iteration has done enough work.
-    fn pop(&mut self, max_changes: usize) -> Option<(Entry, Option<ConfState>)> {
+    /// Returns whether the entries have more than `max` bytes.
+    pub fn exceeds(&self, max: u64) -> bool {
+        let mut bytes = 0;
+        self.committed.iter().any(|(entry, _)| {
+            bytes += entry.log_bytes();
+            bytes > max
+        })
+    }
+
+    /// Returns the next entry, unless this iteration has done enough work.
+    pub fn next(&self, max_changes: usize) -> Option<&Entry> {
         let has_budget =
             self.work_done < max_changes && self.examined < max_changes * KEYS_PER_CHANGE;
-        if has_budget { self.committed.pop_front() } else { None }
+        self.committed.front().filter(|_| has_budget).map(|(entry, _)| entry)
+    }
+
+    fn pop(&mut self, max_changes: usize) -> Option<(Entry, Option<ConfState>)> {
+        self.next(max_changes)?;
+        self.committed.pop_front()
     }
 }
 

@@ -8,11 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-
-use crate::codec::{ByteReader, Encode, decode_all};
 use crate::ids::Index;
-use crate::state_machine::txn::MAX_DEPTH;
+use crate::mvcc::KeyValues;
 use crate::state_machine::{ClientWrite, CommandResponse};
 use crate::time::Instant;
 
@@ -25,8 +22,9 @@ const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// How long a response is kept if its client sends no further write.
 const MAX_AGE: Duration = Duration::from_secs(600);
 
-/// The memory that a response takes in addition to its encoding.
+/// The memory that a response takes in addition to its encoding, and each of its keys.
 const OVERHEAD_BYTES: usize = 256;
+const KEY_OVERHEAD_BYTES: usize = 96;
 
 /// The responses that clients may still ask for. See the module documentation.
 #[derive(Debug, Default)]
@@ -41,8 +39,8 @@ pub struct ClientResponses {
 
 #[derive(Debug)]
 struct KeptResponse {
-    /// A response is encoded, because each of its keys would keep a whole page of records.
-    encoded: Bytes,
+    /// Its keys are copies, because each would keep a whole page of records. Some can be stubs.
+    response: CommandResponse,
     /// The allocated size, with the overhead.
     bytes: usize,
     completed_by: Index,
@@ -73,12 +71,10 @@ impl ClientResponses {
         );
         let size = (write.returns_data && has_data).then(|| response.data_bytes());
         let Some(size) = size.filter(|size| *size <= MAX_RESPONSE_BYTES) else { return 0 };
-        let bytes = size + OVERHEAD_BYTES;
+        let (mut response, mut bytes) = (response.clone(), size + OVERHEAD_BYTES);
+        response.for_each_kv(&mut |kv| (*kv, bytes) = (kv.detached(), bytes + KEY_OVERHEAD_BYTES));
         self.remove_oldest_while(|all_bytes, _| all_bytes + bytes > MAX_CLIENT_RESPONSES_BYTES);
-        let mut encoded = BytesMut::with_capacity(size);
-        response.encode_to(&mut encoded);
-        let kept =
-            KeptResponse { encoded: encoded.freeze(), bytes, completed_by: index, kept_at: now };
+        let kept = KeptResponse { response, bytes, completed_by: index, kept_at: now };
         let key = (write.origin, write.sequence);
         let replaced = self.by_write.insert(key, kept);
         assert!(replaced.is_none(), "the write of a client is applied once");
@@ -99,9 +95,7 @@ impl ClientResponses {
 
     /// Returns the whole response to a write, if this member has it.
     pub fn get(&self, write: &ClientWrite) -> Option<CommandResponse> {
-        let encoded = self.by_write.get(&(write.origin, write.sequence))?.encoded.clone();
-        let reader = ByteReader::with_limits(encoded, usize::MAX, MAX_DEPTH + 1);
-        Some(decode_all(reader, "kept response").expect("this member has encoded the response"))
+        Some(self.by_write.get(&(write.origin, write.sequence))?.response.clone())
     }
 
     #[cfg(any(test, feature = "internals"))]

@@ -29,6 +29,8 @@ pub struct ReplicaSettings {
     pub snapshot_count: u64,
     pub snapshot_log_bytes: u64,
     pub snapshot_catchup_entries: u64,
+    pub value_memory_bytes: u64,
+    pub scrub_interval: Duration,
     pub max_message_bytes: usize,
     pub max_request_bytes: usize,
     /// The maximum number of revisions that a pinned read or a watcher can be behind. Garbage
@@ -338,6 +340,8 @@ pub mod tests {
             snapshot_count: 0,
             snapshot_log_bytes: 0,
             snapshot_catchup_entries: 0,
+            value_memory_bytes: 0,
+            scrub_interval: second,
             max_message_bytes: MIN_MESSAGE_BYTES,
             max_request_bytes: MIN_MESSAGE_BYTES,
             max_pinned_revisions: 0,

@@ -30,7 +30,13 @@ const MAX_RESERVE_APPEND_BYTES: usize = 16 << 10;
 pub struct DiskState {
     /// Whether the disk of this member has no room for new entries.
     pub is_full: bool,
-    /// When the running log sync became overdue. `None` if it is not overdue.
+    /// Whether the log has no room, and whether too many values wait for a snapshot.
+    is_log_full: bool,
+    is_snapshot_overdue: bool,
+    /// Whether a log sync is overdue, and whether committed entries wait too long for their values.
+    is_sync_overdue: bool,
+    is_apply_overdue: bool,
+    /// Since when one of these two is true.
     overdue_since: Option<Instant>,
     /// When it was last known that no majority of the members has room. Followers learn this from
     /// the leader.
@@ -40,23 +46,52 @@ pub struct DiskState {
 impl DiskState {
     /// Records that the running log sync is overdue, or that it has completed.
     pub fn set_overdue(&mut self, cx: &Context, is_overdue: bool) {
-        if is_overdue && self.overdue_since.is_none() {
+        if is_overdue && !self.is_sync_overdue {
             cx.report(move |cluster, member| {
                 tracing::warn!(
                     %cluster, member, "the disk is too slow: a log write has not completed"
                 );
             });
-        } else if !is_overdue && self.overdue_since.is_some() {
+        } else if !is_overdue && self.is_sync_overdue {
             cx.report(move |cluster, member| {
                 tracing::info!(%cluster, member, "the disk has completed the slow log write");
             });
         }
-        self.overdue_since = is_overdue.then_some(cx.now);
+        self.is_sync_overdue = is_overdue;
+        self.update(cx);
+    }
+
+    /// Records whether the member lags with its snapshots or with its entries. Runs once per tick.
+    ///
+    /// It then takes no new entries, as with a full or a slow disk, so its memory stays bounded.
+    pub fn set_backlog(&mut self, cx: &Context, is_snapshot_overdue: bool, is_apply_overdue: bool) {
+        let was_lagging = self.is_snapshot_overdue || self.is_apply_overdue;
+        (self.is_snapshot_overdue, self.is_apply_overdue) = (is_snapshot_overdue, is_apply_overdue);
+        if (is_snapshot_overdue || is_apply_overdue) && !was_lagging {
+            let waiting =
+                if is_snapshot_overdue { "values for a snapshot" } else { "entries for values" };
+            cx.report(move |cluster, member| {
+                tracing::warn!(%cluster, member, waiting, "the history files hold up new entries");
+            });
+        }
+        self.update(cx);
+    }
+
+    fn update(&mut self, cx: &Context) {
+        self.is_full = self.is_log_full || self.is_snapshot_overdue;
+        let is_overdue = self.is_sync_overdue || self.is_apply_overdue;
+        self.overdue_since = self.overdue_since.or(Some(cx.now)).filter(|_| is_overdue);
+    }
+
+    /// Returns whether the member must take no entries for now, because its disk is slow.
+    pub fn is_overdue(&self) -> bool {
+        self.overdue_since.is_some()
     }
 
     /// Records that the disk is full, or has room again.
     pub fn set_full(&mut self, cx: &Context, is_full: bool) {
-        self.is_full = is_full;
+        self.is_log_full = is_full;
+        self.update(cx);
         cx.report(move |cluster, member| {
             if is_full {
                 tracing::warn!(%cluster, member, "the disk is full: this member takes no entries");
@@ -94,8 +129,11 @@ impl DiskState {
     /// A member that takes no entries never learns the results of its writes, so it fails them at
     /// once, even if the other members have room.
     pub fn refusal(&self, cx: &Context) -> Option<&'static str> {
-        if self.is_full {
+        if self.is_log_full {
             return Some("the disk of this member is full");
+        }
+        if self.is_snapshot_overdue {
+            return Some("this member cannot save its new values in a snapshot");
         }
         self.is_cluster_full(cx).then_some("no majority of the members has room on its disk")
     }

@@ -10,7 +10,7 @@ use crate::error::Result;
 impl Replica {
     pub(super) fn execute_effects(&mut self) -> Result<()> {
         while let Some(effect) = self.effects.pop_front() {
-            let Self { cx, reads, snapshots, .. } = self;
+            let Self { cx, reads, snapshots, machine, .. } = self;
             match effect {
                 ConsensusEffect::Send { to, message } => cx.send(to, &EnvelopeBody::Raft(message)),
                 ConsensusEffect::Persist(log_write) => {
@@ -27,7 +27,7 @@ impl Replica {
                     reads.on_round_confirmed(cx, round, index);
                 }
                 ConsensusEffect::SendSnapshot { to, term, metadata } => {
-                    snapshots.send(cx, to, term, &metadata);
+                    snapshots.send(cx, machine.mvcc(), to, term, &metadata);
                 }
                 ConsensusEffect::CreateSnapshot => snapshots.is_requested = true,
                 ConsensusEffect::DiscardEntries { entries } => {
@@ -44,7 +44,9 @@ impl Replica {
 
     /// Applies committed entries in order, until this iteration has done enough work.
     pub(super) fn apply_committed(&mut self) -> Result<()> {
-        while let Some(outcome) = self.apply_handler().apply_next()? {
+        while self.has_values()
+            && let Some(outcome) = self.apply_handler().apply_next()?
+        {
             if outcome.has_changed_members {
                 self.on_members_changed();
             }
@@ -58,9 +60,24 @@ impl Replica {
         Ok(())
     }
 
+    /// Returns whether the next entry has the values that it needs. If not, they are being read.
+    fn has_values(&mut self) -> bool {
+        if self.values.entry.is_some() {
+            return false;
+        }
+        let next = self.apply_queue.next(self.cx.settings.max_changes);
+        let stubs = next.map(|entry| self.machine.missing_values(entry)).unwrap_or_default();
+        let has_values = stubs.is_empty();
+        if !has_values {
+            self.read_for_entry(stubs);
+        }
+        has_values
+    }
+
     /// Replaces the state machine after consensus has installed a received snapshot.
     fn install_snapshot(&mut self, metadata: &SnapshotMetadata) -> Result<()> {
         let machine = self.snapshots.install(&mut self.cx, &mut self.consensus, metadata)?;
+        self.values.cancel_entry();
         self.apply_handler().replace_state(machine);
         self.on_members_changed();
         self.complete_recorded_writes();

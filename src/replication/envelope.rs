@@ -25,6 +25,7 @@ use crate::config::MIN_MESSAGE_BYTES;
 use crate::error::{Error, ErrorKind};
 use crate::ids::{ClusterId, Incarnation, Index, NodeId, Term};
 use crate::membership::MAX_LISTED_MEMBERS;
+use crate::mvcc::PositionList;
 use crate::state_machine::encoded_sequence;
 use crate::transport::Lane;
 
@@ -42,6 +43,9 @@ const KIND_CHUNK_ACK: u8 = 7;
 const KIND_PIECE: u8 = 8;
 const KIND_HELLO: u8 = 10;
 const KIND_PROGRESS: u8 = 11;
+
+/// The maximum number of records that one request asks for.
+pub const MAX_FETCHED_RECORDS: usize = 8192;
 
 /// The maximum number of items in all lists of a hello or a progress report.
 const MAX_LIST_ITEMS: usize = 4 * MAX_LISTED_MEMBERS;
@@ -87,6 +91,10 @@ pub enum EnvelopeBody {
     Chunk { transfer: u64, offset: u64, bytes: Bytes },
     /// The number of bytes that the receiver has stored, and the stage of the transfer.
     ChunkAck { transfer: u64, stored_bytes: u64, stage: TransferStage },
+    /// Asks for the records at these positions, for a catch-up or a repair.
+    FetchRecords { request: u64, positions: PositionList },
+    /// The first of the requested records, each with a length in front. A missing one is empty.
+    Records { request: u64, records: Bytes },
     /// A part of a message that is too large for one envelope.
     Piece(MessagePiece),
     /// From a member to its leader: its disk is full. From the leader: no majority has disk space.
@@ -223,6 +231,8 @@ bodies! {
     9 DiskFull {}
     KIND_HELLO Hello { 0: hello }
     KIND_PROGRESS Progress { 0: report }
+    20 FetchRecords { request: request, positions: positions }
+    21 Records { request: request, records: records }
 }
 
 impl EnvelopeBody {
@@ -248,6 +258,11 @@ impl EnvelopeBody {
         match Self::decode_fields(kind, reader)? {
             Self::Hello(hello) if !hello.is_valid() => Err(Malformed { what: "hello" }),
             Self::Progress(report) if !report.is_valid() => Err(Malformed { what: "report" }),
+            Self::FetchRecords { positions, .. }
+                if positions.len() > MAX_FETCHED_RECORDS as u64 =>
+            {
+                Err(Malformed { what: "number of records" })
+            }
             body => Ok(body),
         }
     }
@@ -365,6 +380,7 @@ impl EnvelopeBody {
         match self {
             Self::Raft(message) => message.log_position(),
             Self::Forward(writes) => writes.first().map_or(0, |write| encoded_sequence(write)),
+            Self::FetchRecords { request, .. } | Self::Records { request, .. } => *request,
             _ => 0,
         }
     }
@@ -382,6 +398,8 @@ impl EnvelopeBody {
             | Self::SnapshotOffer { .. }
             | Self::Chunk { .. }
             | Self::ChunkAck { .. }
+            | Self::FetchRecords { .. }
+            | Self::Records { .. }
             | Self::Piece(_) => Lane::Bulk,
         }
     }
@@ -410,7 +428,7 @@ impl EnvelopeBody {
         match self {
             Self::Raft(message) => message.size_hint(),
             Self::Forward(writes) => 4 + writes.iter().map(|write| write.len() + 4).sum::<usize>(),
-            Self::Chunk { bytes, .. } => 20 + bytes.len(),
+            Self::Chunk { bytes, .. } | Self::Records { records: bytes, .. } => 20 + bytes.len(),
             Self::Piece(piece) => MessagePiece::HEADER_BYTES + piece.bytes.len(),
             _ => 128,
         }

@@ -8,6 +8,7 @@
 //! | the position and the configuration of an offered snapshot | here, before the file is stored |
 //! | offsets of chunks | against the size of the file, in `snapshots/` |
 //! | sizes and numbers of pieces | when they are decoded, in `envelope.rs` |
+//! | positions of records | when they are decoded; records against their stubs or their list |
 //! | numbers in commands | when they are applied, by the state machine |
 //! | read indexes, versions of views, acknowledged entries | none: they are only compared |
 
@@ -23,6 +24,7 @@ use super::snapshots::Snapshots;
 use crate::application_code::log_event;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Index, NodeId};
+use crate::mvcc::PositionList;
 
 /// The numbers of dropped envelopes, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,6 +43,14 @@ pub enum ReplicaMessage {
     Hello(Box<Hello>),
     Progress(ProgressReport),
     Forward(Vec<Bytes>),
+    FetchRecords {
+        request: u64,
+        positions: PositionList,
+    },
+    Records {
+        request: u64,
+        records: Bytes,
+    },
     /// A Raft message that proves that this member has lost acknowledged entries.
     EntriesLost,
 }
@@ -80,6 +90,12 @@ impl EnvelopeHandler<'_> {
             EnvelopeBody::Raft(message) if message.is_append() && !disk.accepts(cx, &message) => {}
             EnvelopeBody::Raft(message) => return self.step(from, message),
             EnvelopeBody::Forward(writes) => return Ok(Some(ReplicaMessage::Forward(writes))),
+            EnvelopeBody::FetchRecords { request, positions } => {
+                return Ok(Some(ReplicaMessage::FetchRecords { request, positions }));
+            }
+            EnvelopeBody::Records { request, records } => {
+                return Ok(Some(ReplicaMessage::Records { request, records }));
+            }
             EnvelopeBody::ReadIndex { request } => {
                 if cx.is_leader() {
                     reads.push(cx, ReadWaiter::Peer { id: from, request });

@@ -16,8 +16,10 @@ use super::members::{MemberInput, MemberPlan};
 pub use crate::agent::RequestId;
 pub use crate::backend::Response;
 use crate::entry::{Entry, HardState, SnapshotMetadata};
+use crate::error::Result;
 use crate::ids::{Index, LeaseId, NodeId};
 use crate::managed_lease::{LeaseOpening, ManagedLease};
+use crate::mvcc::{MissingValues, MvccReader, PinnedHistory, PositionList, ValueFiles};
 use crate::state_machine::{StateMachine, StateSnapshot};
 use crate::time::Instant;
 use crate::transport::{Lane, Peer};
@@ -46,6 +48,8 @@ pub enum Input {
     TransferLeadership { request_id: RequestId, to: NodeId, deadline: Instant },
     /// A request to pin the current history, so that it stays readable.
     Pin { request_id: RequestId },
+    /// A request for values that are not in memory.
+    Values { request_id: RequestId, missing: MissingValues, deadline: Instant },
     /// A request to inspect the current state.
     Inspect { request_id: RequestId },
     /// A request to renew a lease.
@@ -64,7 +68,7 @@ pub enum Input {
     DiskFull(bool),
     /// The snapshot of a `TakeSnapshot` is durable. `oldest_retained` is the index of the oldest
     /// snapshot on disk.
-    SnapshotTaken { file: SnapshotFile, oldest_retained: Index },
+    SnapshotTaken { file: SnapshotFile, files: Arc<dyn ValueFiles>, oldest_retained: Index },
     /// The disk could not store the snapshot of a `TakeSnapshot`, or the received snapshot with the
     /// hash `received`. The log is not affected.
     SnapshotFailed { received: Option<u64>, reason: String },
@@ -74,10 +78,18 @@ pub enum Input {
     ChunkLost { to: NodeId, transfer: u64 },
     /// The staging file is open and has the first `stored_bytes` bytes of the incoming snapshot.
     Staged { hash: u64, stored_bytes: u64 },
-    /// A staged snapshot is complete, verified and decoded.
-    StageReady { hash: u64, machine: Box<StateMachine> },
+    /// The staged snapshot lacks records. These are the positions of the next ones.
+    RecordsWanted { hash: u64, positions: PositionList },
+    /// A staged snapshot is complete, verified and decoded. `file` is what this member stores of it.
+    StageReady { hash: u64, file: SnapshotFile, machine: Box<StateMachine> },
     /// A staged snapshot is invalid.
     StageFailed { hash: u64, reason: String },
+    /// The records that a `ReadRecords` requested.
+    RecordsRead { to: NodeId, request: u64, records: Bytes },
+    /// A `ReadValues` has ended. After an error, some values are still missing.
+    ValuesRead { read: Box<ValueRead>, result: Result<()> },
+    /// A `Scrub` has ended.
+    Scrubbed,
     /// An event that concerns the membership of this node.
     Member(Box<MemberInput>),
 }
@@ -104,9 +116,19 @@ pub enum Output {
     Stage(SnapshotFile),
     /// Write a chunk to the staging file, then pass [`Input::Staged`].
     StageChunk { hash: u64, offset: u64, bytes: Bytes },
-    /// Verify and decode the staging file, then pass [`Input::StageReady`] or
-    /// [`Input::StageFailed`].
-    StageFinish { hash: u64 },
+    /// Verify the staging file, and find the records that the history `base` lacks. Then pass
+    /// [`Input::RecordsWanted`], [`Input::StageReady`] or [`Input::StageFailed`].
+    StageFinish { hash: u64, base: Option<Box<PinnedHistory>> },
+    /// Store the next records of the staged snapshot, then pass one of the same inputs.
+    StageRecords { hash: u64, records: Bytes },
+    /// Read records for another member, then pass [`Input::RecordsRead`].
+    ReadRecords(Box<RecordsRead>),
+    /// Run [`ValueRead::run`], and pass its result. It must not wait for the other jobs.
+    ReadValues(Box<ValueRead>),
+    /// Check one part of the files, then pass [`Input::Scrubbed`].
+    Scrub { files: Arc<dyn ValueFiles>, step: u64 },
+    /// Remove the history files that only replaced states and snapshots have needed.
+    RemoveUnused,
     /// Delete a staged snapshot that will not be installed.
     Unstage { hash: u64 },
     /// Drop a state that is no longer needed. This is slow for a large state.
@@ -136,4 +158,41 @@ pub struct LogWrite {
     /// If set, first replace the log with the staged snapshot that has this metadata. The log then
     /// continues after the snapshot.
     pub install_snapshot: Option<SnapshotMetadata>,
+}
+
+/// A response that lacks values, and where they are.
+#[derive(Debug)]
+pub struct ValueRead {
+    pub(super) id: u64,
+    files: Arc<dyn ValueFiles>,
+    reader: MvccReader,
+    pub(super) response: Response,
+}
+
+impl ValueRead {
+    pub(super) fn new(
+        files: Arc<dyn ValueFiles>,
+        reader: MvccReader,
+        response: Response,
+    ) -> Box<Self> {
+        Box::new(Self { id: 0, files, reader, response })
+    }
+
+    /// Reads the values, and returns the report for the replica. Blocks.
+    pub fn run(mut self: Box<Self>) -> Input {
+        let result = self.reader.fill(&*self.files, &mut self.response);
+        Input::ValuesRead { read: self, result }
+    }
+}
+
+/// The request of another member for records, and where this member has them.
+#[derive(Debug)]
+pub struct RecordsRead {
+    pub to: NodeId,
+    pub request: u64,
+    pub positions: PositionList,
+    pub files: Option<Arc<dyn ValueFiles>>,
+    pub reader: MvccReader,
+    /// The size of the response, unless its first record is larger.
+    pub max_bytes: usize,
 }

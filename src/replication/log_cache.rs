@@ -59,9 +59,9 @@ impl LogCache {
         if std::mem::take(&mut self.is_snapshot_awaited) { Index::default() } else { old }
     }
 
-    /// Returns the size of the old entries that stay. A larger state makes a snapshot more costly.
-    fn kept_bytes(settings: &ReplicaSettings, state_bytes: u64) -> u64 {
-        KEPT_BYTES.min(settings.snapshot_log_bytes / 32).max(state_bytes / 8)
+    /// Returns the size of the old entries that stay.
+    fn kept_bytes(settings: &ReplicaSettings) -> u64 {
+        KEPT_BYTES.min(settings.snapshot_log_bytes / 4)
     }
 }
 
@@ -78,7 +78,7 @@ impl LogCacheHandler<'_> {
     /// Discards some of the entries that all members have. Runs in every iteration.
     pub fn discard_replicated(&mut self) {
         let reported = self.acknowledged_by_others().map(|(_, index)| index).min();
-        let part_bytes = PART_BYTES.min(self.cx.settings.snapshot_log_bytes / 256);
+        let part_bytes = PART_BYTES.min(self.cx.settings.snapshot_log_bytes / 32);
         self.consensus.discard_replicated(reported.unwrap_or_default(), part_bytes);
     }
 
@@ -93,8 +93,8 @@ impl LogCacheHandler<'_> {
         self.log_cache.period_end = self.cx.now.after(period);
         let acknowledged = self.acknowledged_by_others().collect();
         let old = self.log_cache.next_period(self.machine.applied().0, acknowledged);
-        let state_bytes = self.machine.mvcc().stats().bytes as u64;
-        let kept_bytes = LogCache::kept_bytes(&self.cx.settings, state_bytes);
+
+        let kept_bytes = LogCache::kept_bytes(&self.cx.settings);
         self.consensus.compact(old.min(self.consensus.last_before_newest(kept_bytes)));
         true
     }

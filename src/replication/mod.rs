@@ -14,7 +14,9 @@
 //!  │ reads       read rounds for linearizable reads           │
 //!  │ leases      lease clock, keep-alives, managed leases     │
 //!  │ snapshots   taking snapshots, transfers between members  │
-//!  │ log_cache   how long applied entries stay in memory      │
+//!  │ values      reads of values that are not in memory       │
+//!  │ repair      scrub, and repair of damaged history files   │
+//!  │ log_cache    how long applied entries stay in memory      │
 //!  │ retention   automatic compaction                         │
 //!  │ leadership  transfers of the leadership                  │
 //!  │ disk        slow and full disks                          │
@@ -60,9 +62,11 @@ mod log_cache;
 pub mod members;
 mod peers;
 mod reads;
+mod repair;
 mod retention;
 mod snapshots;
 mod status;
+mod values;
 mod writes;
 
 use std::collections::VecDeque;
@@ -85,12 +89,15 @@ use self::log_cache::{KEPT_QUEUE_ITEMS, LogCache, LogCacheHandler};
 use self::members::{Admission, ChangeCoordinator, MemberHealth, Search};
 use self::peers::Peers;
 use self::reads::{PendingReads, ReadWaiter};
+use self::repair::Repair;
 pub use self::retention::RetentionPolicy;
 use self::retention::{GarbageCollector, Retention};
 use self::snapshots::Snapshots;
 use self::status::ReplicaStatus;
+pub use self::values::MAX_VALUE_READS;
+use self::values::ValueReads;
 use self::writes::{ContinuedStep, ForwardedWrites};
-use crate::agent::{LeaseAgent, PendingWrites, WriteOwner};
+use crate::agent::{LeaseAgent, PendingWrites};
 use crate::entry::HardState;
 use crate::error::Result;
 use crate::ids::{NodeId, Term};
@@ -121,6 +128,8 @@ pub struct Replica {
     leases: LeaseAgent,
     lease_clock: LeaseTicker,
     snapshots: Snapshots,
+    values: ValueReads,
+    repair: Repair,
     log_cache: LogCache,
     disk: DiskState,
     retention: Retention,
@@ -167,6 +176,8 @@ impl Replica {
             leases: LeaseAgent::new(settings.heartbeat),
             lease_clock: LeaseTicker::new(now, settings.election),
             snapshots: Snapshots::new(boot),
+            values: ValueReads::default(),
+            repair: Repair::new(boot, now),
             log_cache: LogCache::default(),
             disk: DiskState::default(),
             retention: Retention::new(settings.retention),
@@ -193,16 +204,16 @@ impl Replica {
     /// a request to renew a lease, the lease could expire before its holder's deadline.
     pub fn handle(&mut self, now: Instant, input: Input) -> Result<()> {
         self.dirty = true;
-        let Self { cx, writes, leases, snapshots, .. } = self;
+        let Self { cx, writes, leases, .. } = self;
         cx.now = cx.now.max(now);
         match input {
             Input::Time => {}
             Input::Deliver(envelope) => self.deliver(envelope)?,
             Input::Write { request_id, payload, deadline } => {
-                let owner = WriteOwner::Caller(request_id);
-                if let Err(error) = writes.push(cx, owner, payload, deadline) {
-                    cx.respond(request_id, Response::Failed(error));
-                }
+                self.accept_write(request_id, payload, deadline)
+            }
+            Input::Values { request_id, missing, deadline } => {
+                self.read_values(request_id, missing, deadline)
             }
             Input::Read { request_id, deadline } => {
                 self.reads.push(cx, ReadWaiter::Local { request_id, deadline });
@@ -229,38 +240,15 @@ impl Replica {
             Input::Persisted(ticket) => self.consensus.persisted(ticket),
             Input::DiskOverdue(is_overdue) => {
                 self.disk.set_overdue(cx, is_overdue);
-                self.consensus.set_disk_overdue(is_overdue);
+                self.consensus.set_disk_overdue(self.disk.is_overdue());
             }
             Input::DiskFull(is_full) => {
                 self.disk.set_full(cx, is_full);
                 self.report_disk();
             }
-            Input::SnapshotFailed { received, reason } => {
-                snapshots.on_failed(cx, received, reason);
-                // A follower waits for this snapshot, and another leader may be able to write it.
-                if received.is_none() && snapshots.is_requested {
-                    self.leadership_handler().hand_over();
-                }
-            }
-            Input::SnapshotTaken { file, oldest_retained } => {
-                snapshots.on_taken(cx, &mut self.consensus, file);
-                cx.push(Output::ReleaseLog(oldest_retained));
-            }
-            Input::ChunkRead { to, transfer, offset, bytes } => {
-                snapshots.on_chunk_read(cx, to, transfer, offset, bytes);
-            }
-            Input::ChunkLost { to, transfer } => snapshots.on_chunk_lost(cx, to, transfer),
-            Input::Staged { hash, stored_bytes } => snapshots.on_staged(cx, hash, stored_bytes),
-            Input::StageReady { hash, machine } => {
-                if let Some((from, message)) = snapshots.on_stage_ready(hash, machine)
-                    && self.admission.is_admitted()
-                    && let Some(ReplicaMessage::EntriesLost) =
-                        self.envelope_handler().step(from, message)?
-                {
-                    self.on_outdated();
-                }
-            }
-            Input::StageFailed { hash, reason } => snapshots.on_stage_failed(cx, hash, reason),
+            Input::ValuesRead { read, result } => self.on_values_read(read, result),
+            Input::Scrubbed => self.repair.on_scrubbed(cx.now),
+            input => self.handle_snapshot_input(input)?,
         }
         Ok(())
     }
@@ -277,7 +265,7 @@ impl Replica {
 
     /// Returns the time by which the caller must pass [`Input::Time`].
     pub fn wake_at(&self) -> Instant {
-        if self.has_unapplied() {
+        if self.has_unapplied() && self.values.entry.is_none() {
             return self.cx.now;
         }
         let next = self.timekeeper.next_tick.min(self.cx.deadlines.earliest());
@@ -314,8 +302,10 @@ impl Replica {
     }
 
     pub fn garbage_collector(&mut self) -> GarbageCollector<'_> {
-        let Self { cx, retention, machine, watch_hub, .. } = self;
-        GarbageCollector { cx, retention, machine, watch_hub }
+        let Self { cx, retention, machine, watch_hub, repair, snapshots, .. } = self;
+        let holds_values = repair.is_running() || snapshots.holds_values();
+        let value_budget = if holds_values { u64::MAX } else { cx.settings.value_memory_bytes };
+        GarbageCollector { cx, retention, machine, watch_hub, value_budget }
     }
 
     pub fn status(&self) -> ReplicaStatus {
@@ -377,7 +367,7 @@ impl Replica {
         leadership::successor(&self.cx, &self.consensus, &self.machine.conf().voters)
     }
 
-    /// Returns whether committed entries are left for the next iteration, which must start at once.
+    /// Returns whether committed entries are left for a later iteration.
     pub fn has_unapplied(&self) -> bool {
         !self.apply_queue.is_empty()
     }
@@ -393,10 +383,25 @@ impl Replica {
         self.execute_effects()?;
         while self.has_unapplied() {
             self.apply_queue.start_iteration();
+            if self.values.entry.is_some() && !self.read_before_open()? {
+                break;
+            }
             self.apply_committed()?;
         }
         self.apply_queue.publish(&mut self.machine);
         Ok(())
+    }
+
+    /// Reads the values that the next entry waits for on this thread, because nothing else runs yet.
+    ///
+    /// Returns false if that fails and other members may help.
+    fn read_before_open(&mut self) -> Result<bool> {
+        self.values.cancel_entry();
+        let entry = self.apply_queue.next(self.cx.settings.max_changes).expect("an entry waits");
+        match self.machine.read_values(entry) {
+            Err(_) if self.machine.members().len() > 1 => Ok(false),
+            result => result.map(|()| true),
+        }
     }
 
     /// Processes all inputs since the last call, and a limited number of committed entries.
@@ -439,6 +444,7 @@ impl Replica {
         if self.has_own_state() {
             self.snapshots.take_if_due(&mut self.cx, &self.machine);
         }
+        self.values.start(&mut self.cx);
         self.update_watch_hub();
         Ok(())
     }
@@ -463,6 +469,7 @@ impl Replica {
             self.reads.retry_request(&mut self.cx);
         }
         self.keep_contact();
+        self.tend_files();
         self.report_disk();
         self.snapshots.tick(&mut self.cx);
         self.client_responses.expire(self.cx.now);
@@ -504,6 +511,16 @@ impl Replica {
             Some(ReplicaMessage::Progress(report)) => self.on_progress(envelope.from, report),
             Some(ReplicaMessage::EntriesLost) => self.on_outdated(),
             Some(ReplicaMessage::Forward(writes)) => self.accept_forwarded(&envelope, writes),
+            // The state of a former member may be the reason why it was replaced.
+            Some(ReplicaMessage::FetchRecords { .. }) if !self.has_own_state() => {}
+            Some(ReplicaMessage::FetchRecords { request, positions }) => {
+                let (mvcc, from) = (self.machine.mvcc(), (envelope.from, request));
+                self.snapshots.on_fetch(&mut self.cx, mvcc, from, positions);
+            }
+            Some(ReplicaMessage::Records { request, records }) => {
+                self.snapshots.on_records(&mut self.cx, envelope.from, request, &records);
+                self.on_repair_records(envelope.from, request, &records);
+            }
             None => {}
         }
         Ok(())

@@ -293,12 +293,14 @@ impl Retention {
     }
 }
 
-/// Frees compacted versions, except those that readers and watchers still need.
+/// Frees compacted versions, except those that readers and watchers still need, and evicts values.
 pub struct GarbageCollector<'a> {
     pub(super) cx: &'a Context,
     pub(super) retention: &'a mut Retention,
     pub(super) machine: &'a mut StateMachine,
     pub(super) watch_hub: &'a WatchHub,
+    /// The size of the values that may stay in memory now.
+    pub(super) value_budget: u64,
 }
 
 impl GarbageCollector<'_> {
@@ -307,10 +309,11 @@ impl GarbageCollector<'_> {
     /// The event loop calls this between two rounds of `handle` and `poll`, when it has time.
     pub fn collect(&mut self, work: usize) -> bool {
         let limits = self.retention.gc_limits(self.cx, self.machine.mvcc(), self.watch_hub, work);
-        self.machine.collect_garbage(limits)
+        // Garbage comes first, because evicting it would be wasted work.
+        self.machine.collect_garbage(limits) || self.machine.evict(self.value_budget, work)
     }
 
-    /// Frees garbage faster than writes create it, if too much of it has accumulated.
+    /// Frees garbage and evicts values faster than writes add them, if too many have accumulated.
     ///
     /// The event loop calls this after each iteration.
     pub fn assist(&mut self) {
@@ -318,6 +321,10 @@ impl GarbageCollector<'_> {
         let work = self.retention.assist_work(self.cx, self.machine.mvcc(), written);
         if work > 0 {
             self.collect(work);
+        }
+        let limit = self.value_budget.saturating_add(self.cx.settings.snapshot_log_bytes / 4);
+        if written > 0 {
+            self.machine.evict(limit, (written * ASSIST_FACTOR).min(MAX_ASSIST));
         }
     }
 

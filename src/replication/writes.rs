@@ -69,7 +69,7 @@ impl Replica {
             WriteOwner::Internal => {}
             WriteOwner::Announcement => self.on_announced(&response),
             WriteOwner::MemberChange => self.changes.is_requesting = false,
-            WriteOwner::Caller(request_id) => self.cx.respond(request_id, response),
+            WriteOwner::Caller(request_id) => self.respond_with_values(request_id, response),
             WriteOwner::Lease(write) => self.leases.complete_write(&mut self.cx, write, response),
         }
     }

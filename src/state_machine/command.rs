@@ -137,6 +137,8 @@ impl_encode!(enum Command {
     18: OpenOrigin { name },
 });
 
+const PUT_TAG: u8 = 1;
+const TXN_TAG: u8 = 3;
 const GRANT_TAG: u8 = 9;
 const RENEW_TAG: u8 = 11;
 const CHANGE_MEMBERS_TAG: u8 = 15;
@@ -318,6 +320,20 @@ impl Command {
     /// The payload must come from [`encode`](Self::encode).
     pub fn encoded_starts_lease_ttl(payload: &[u8]) -> bool {
         matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(GRANT_TAG | RENEW_TAG)))
+    }
+
+    /// Returns false if a payload from [`encode`](Self::encode) surely [needs](Self::needed_values)
+    /// no value. This takes less time than decoding.
+    pub fn encoded_may_need_values(payload: &[u8]) -> bool {
+        match payload.get(COMMAND_HEADER_BYTES..) {
+            Some([TXN_TAG, ..]) => true,
+            // A put that keeps the value has an empty one, directly after its key.
+            Some([PUT_TAG, key_len @ ..0x80, rest @ ..]) => {
+                rest.get(usize::from(*key_len)) == Some(&0)
+            }
+            Some([PUT_TAG, ..]) => true,
+            _ => false,
+        }
     }
 
     /// Returns whether a payload from [`encode`](Self::encode) renews leases.

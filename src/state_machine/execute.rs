@@ -207,7 +207,7 @@ impl StateMachine {
         let UnfinishedCommand { command, detached, .. } = &mut unfinished;
         let mut step =
             ChangeStep::new(&mut self.mvcc, &mut self.state.leases, detached, self.max_changes);
-        let response = command.run(&mut step, &self.state.attributes)?;
+        let response = command.run(&mut step, &self.state.attributes, &mut self.values)?;
         self.examined += step.examined();
         if let Some(response) = response {
             step.finish();

@@ -82,8 +82,10 @@ mod state_snapshot;
 mod tests;
 pub mod txn;
 mod unfinished;
+mod values;
 
 use std::fmt;
+use std::sync::Arc;
 
 pub use attributes::{
     AttributeChanges, AttributeTable, AttributesVersion, check_attribute_changes,
@@ -101,16 +103,19 @@ pub use member::{InviteCommand, Member, MemberChange, MemberRejection, Membershi
 pub use restriction::{ClientStamp, Restriction};
 pub use state_snapshot::{StateSnapshot, decode_sections, encode_sections};
 pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};
+pub use values::StubSearch;
 
 use crate::codec::impl_encode;
 use crate::entry::{ConfState, Entry, EntryKind, Section, SnapshotMetadata};
 use crate::error::{Error, Result};
 use crate::ids::{BootId, ClusterId, Index, NodeId, Term};
-use crate::mvcc::{GcLimits, KeyValue, Mvcc, MvccReader};
+use crate::mvcc::{GcLimits, KeyValue, Mvcc, MvccReader, ValueFiles};
 use client_origins::ClientOrigins;
 use dedup::DedupWindows;
 use execute::ProposalEntry;
 use lease::LeaseTable;
+use state_snapshot::RecordSource;
+use txn::StubValues;
 use unfinished::{CommandProgress, UnfinishedCommand};
 
 /// How far a restore from a backup advances the revision and the log index.
@@ -166,6 +171,10 @@ pub struct StateMachine {
     /// The number of keys that the last entry has examined on this member.
     examined: usize,
     attributes_version: AttributesVersion,
+    /// What the next entry knows and needs of the values on disk.
+    values: StubValues,
+    /// Whether the next entry has got values, which must stay in memory until it is applied.
+    keeps_values: bool,
 }
 
 /// The replicated state except the store.
@@ -230,6 +239,8 @@ impl StateMachine {
             discarded: Vec::new(),
             examined: 0,
             attributes_version: AttributesVersion::default(),
+            values: StubValues::default(),
+            keeps_values: false,
         }
     }
 
@@ -250,7 +261,7 @@ impl StateMachine {
         self.respond_to = Some((node, boot));
     }
 
-    /// Restores a state machine from the sections of the state snapshot taken at `metadata`.
+    /// Restores a state machine from the sections of a backup that was taken at `metadata`.
     ///
     /// # Errors
     ///
@@ -259,7 +270,30 @@ impl StateMachine {
         sections: impl Iterator<Item = Result<Section>>,
         metadata: &SnapshotMetadata,
     ) -> Result<Self> {
-        state_snapshot::restore(sections, metadata)
+        state_snapshot::restore(sections, metadata, RecordSource::Whole)
+    }
+
+    /// Like [`restore`](Self::restore), but keeps no large value. The state only serves to check the
+    /// backup, until it gets [files](Self::set_files) with the same records.
+    pub fn restore_stubs(
+        sections: impl Iterator<Item = Result<Section>>,
+        metadata: &SnapshotMetadata,
+    ) -> Result<Self> {
+        state_snapshot::restore(sections, metadata, RecordSource::Stubs)
+    }
+
+    /// Like [`restore`](Self::restore), from the [head](StateSnapshot::head_sections) and a store.
+    pub fn restore_with(
+        mvcc: Mvcc,
+        sections: impl Iterator<Item = Result<Section>>,
+        metadata: &SnapshotMetadata,
+    ) -> Result<Self> {
+        state_snapshot::restore(sections, metadata, RecordSource::Store(Box::new(mvcc)))
+    }
+
+    /// Sets the history files, after a snapshot of this state has become durable.
+    pub fn set_files(&mut self, files: Arc<dyn ValueFiles>) {
+        self.mvcc.set_files(files);
     }
 
     /// Moves the keys, leases and attributes into a new cluster, without members and windows.
@@ -270,8 +304,8 @@ impl StateMachine {
     /// indexes.
     pub fn into_cluster(mut self, genesis: Genesis) -> Result<Self> {
         let (index, term) = self.applied();
-        while self.unfinished.is_some() {
-            self.continue_command(index)?;
+        if self.unfinished.is_some() {
+            return Err(Error::corrupt("a backup has no unfinished command"));
         }
         self.mvcc.skip_revisions(RESTORE_BUMP)?;
         let mut restored = Self { mvcc: self.mvcc, ..Self::new(genesis) };
@@ -282,6 +316,8 @@ impl StateMachine {
     }
 
     /// Applies a committed entry. Readers see its changes after [`StateMachine::publish`].
+    ///
+    /// No [value](Self::missing_values) may be missing.
     ///
     /// # Errors
     ///
@@ -304,6 +340,9 @@ impl StateMachine {
                 }
             }
         };
+        if std::mem::take(&mut self.keeps_values) {
+            self.values = StubValues::default();
+        }
         self.set_applied(entry.index, entry.term);
         Ok(applied)
     }
@@ -344,6 +383,7 @@ impl StateMachine {
     /// Freeing the old state takes time, so drop it on a thread that no caller waits for.
     pub fn replace(&mut self, other: Self) -> Self {
         self.attributes_version.increase();
+        (self.values, self.keeps_values) = Default::default();
         let state = std::mem::replace(&mut self.state, other.state);
         Self {
             unfinished: std::mem::replace(&mut self.unfinished, other.unfinished),

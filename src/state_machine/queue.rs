@@ -35,7 +35,7 @@ use super::unfinished::{ChangeStep, LOOKUP_COST};
 use crate::codec::impl_encode;
 use crate::error::Result;
 use crate::ids::{LeaseId, Revision};
-use crate::mvcc::{KeyRange, KeyValue, Mvcc, MvccView, Query, ReadError};
+use crate::mvcc::{KeyRange, KeyValue, MAX_PINNED_VALUE_BYTES, Mvcc, MvccView, Query, ReadError};
 
 /// The maximum number of items that one search in the state machine examines.
 ///
@@ -241,6 +241,13 @@ impl TakeCommand {
     }
 }
 
+impl ClaimTag {
+    /// Returns whether a claim has this id. No id is so long that its value can be on disk.
+    fn is_id_in(&self, claim: &KeyValue) -> bool {
+        claim.value_len() <= MAX_PINNED_VALUE_BYTES && claim.value() == self.id
+    }
+}
+
 impl UnclaimCommand {
     /// Searches the keys of the lease for the claim, and deletes it. Returns the response if the
     /// search is complete.
@@ -258,7 +265,7 @@ impl UnclaimCommand {
         let keys = step.leases().get(self.claim.lease).into_iter().flat_map(|it| it.keys_in(&rest));
         let end = keys.map(Bytes::copy_from_slice).find(|key| {
             searched += 1;
-            searched > max || view.get(key).is_some_and(|kv| kv.value() == self.claim.id)
+            searched > max || view.get(key).is_some_and(|kv| self.claim.is_id_in(&kv))
         });
         step.count_examined(searched * LOOKUP_COST);
         let count = match end {

@@ -7,20 +7,18 @@
 //!                 revisions, and an unfinished command
 //! ```
 //!
-//! The stream is cut into sections of [`MAX_SECTION_BYTES`], at any place. `docs/on-disk.md`
+//! A backup has the records, without those that are compacted. The snapshot of a member has none,
+//! because they are in its history files. The stream is cut into sections of [`MAX_SECTION_BYTES`], at any place. `docs/on-disk.md`
 //! describes the content.
 //!
 //! Taking a snapshot encodes the head, which is small, and copies one reference per block of
 //! history. The records are serialized when the sections are read, on the thread that reads them,
-//! while the state machine applies further entries. Equal states always produce equal bytes, so the
-//! checksum of the sections is also the hash of the state. Compacted records that are still in
-//! memory are not part of the state and are left out.
+//! while the state machine applies further entries. Equal states always produce equal backups.
 //!
 //! Storage detects damaged bytes by their checksums. A restore nevertheless treats its input as
 //! untrusted: it checks order, bounds and the consistency of the parts, and never allocates memory
 //! for data that it has not read.
 
-use std::borrow::Borrow;
 use std::fmt;
 use std::ops::Range;
 
@@ -150,14 +148,25 @@ impl StateSnapshot {
         self.keys
     }
 
-    /// Returns every stored version, in the order in which they were written.
-    pub fn records(&self) -> impl Iterator<Item = &Record> {
-        self.history.records()
+    pub fn history(&self) -> &PinnedHistory {
+        &self.history
     }
 
-    /// Returns the sections. Each one is serialized when the iterator reaches it.
-    pub fn sections(&self) -> impl Iterator<Item = Section> {
-        encode_sections(&self.head, self.history.records())
+    /// Returns every stored version, in the order in which they were written.
+    ///
+    /// This blocks for the values that are not in memory, and fails if one cannot be read.
+    pub fn records(&self) -> impl Iterator<Item = Result<Record>> {
+        self.history.whole(self.history.records())
+    }
+
+    /// Returns the sections of a backup. Each one is serialized when the iterator reaches it.
+    pub fn sections(&self) -> impl Iterator<Item = Result<Section>> {
+        encode_sections(&self.head, self.records())
+    }
+
+    /// Returns the sections without any record.
+    pub fn head_sections(&self) -> impl Iterator<Item = Result<Section>> + use<> {
+        encode_sections(&self.head, std::iter::empty())
     }
 
     /// Returns what a backup contains besides the versions.
@@ -167,9 +176,10 @@ impl StateSnapshot {
 
     /// Returns a checksum of the whole state, including its log position.
     ///
-    /// It is equal for members that applied the same entries. Reads the whole state.
+    /// It is equal for members that applied the same entries. Visits all records, but reads no file.
     pub fn hash(&self) -> u32 {
-        self.sections().fold(0, |sum, section| codec::checksum(sum, &section.bytes))
+        let add = |sum, record: &Record| codec::checksum(sum, &record.digest().to_le_bytes());
+        self.history.records().fold(codec::checksum(0, &self.head), add)
     }
 }
 
@@ -186,24 +196,31 @@ pub(super) fn encode_head(
     head.freeze()
 }
 
-/// Returns the sections that contain an encoded head and the records.
-pub fn encode_sections(
+/// Returns the sections that contain an encoded head and the records. They end after an error.
+pub fn encode_sections<I: Iterator<Item = Result<Record>>>(
     head: &[u8],
-    records: impl Iterator<Item: Borrow<Record>>,
-) -> impl Iterator<Item = Section> {
+    records: I,
+) -> impl Iterator<Item = Result<Section>> + use<I> {
     let (mut records, mut buffer) = (Some(records), BytesMut::new());
     codec::put_bytes(&mut buffer, head);
     std::iter::from_fn(move || {
-        buffer.reserve(MAX_SECTION_BYTES.saturating_sub(buffer.len()));
         while buffer.len() < MAX_SECTION_BYTES
             && let Some(rest) = &mut records
         {
-            let record = rest.next();
-            codec::put_bytes(&mut buffer, record.as_ref().map_or(&[], |it| it.borrow().as_bytes()));
-            records.take_if(|_| record.is_none());
+            match rest.next() {
+                Some(Ok(record)) => codec::put_bytes(&mut buffer, record.as_bytes()),
+                Some(Err(error)) => {
+                    (records, buffer) = (None, BytesMut::new());
+                    return Some(Err(error));
+                }
+                None => {
+                    codec::put_bytes(&mut buffer, &[]);
+                    records = None;
+                }
+            }
         }
         let bytes = buffer.split_to(buffer.len().min(MAX_SECTION_BYTES)).freeze();
-        (!bytes.is_empty()).then_some(Section { kind: SECTION_KIND, bytes })
+        (!bytes.is_empty()).then_some(Ok(Section { kind: SECTION_KIND, bytes }))
     })
 }
 
@@ -215,12 +232,23 @@ pub fn decode_sections(
     Ok((head.into_backup_head(), records))
 }
 
+/// Where a restore takes the records from.
+pub(super) enum RecordSource {
+    /// The sections.
+    Whole,
+    /// The sections, but without the values that can be evicted.
+    Stubs,
+    /// A store that is restored already.
+    Store(Box<Mvcc>),
+}
+
 /// Restores a state machine. See [`StateMachine::restore`].
 pub(super) fn restore(
     sections: impl Iterator<Item = Result<Section>>,
     metadata: &SnapshotMetadata,
+    source: RecordSource,
 ) -> Result<StateMachine> {
-    let (SnapshotHead { mut state, revision, compacted, unfinished }, records) =
+    let (SnapshotHead { mut state, revision, compacted, unfinished }, mut records) =
         RecordReader::open(sections)?;
     let found = &state.metadata;
     if found != metadata {
@@ -231,7 +259,20 @@ pub(super) fn restore(
         )));
     }
     check_consistency(&state)?;
-    let mvcc = Mvcc::restore(compacted, revision, records)?;
+    let mvcc = match source {
+        RecordSource::Whole => Mvcc::restore(compacted, revision, records)?,
+        RecordSource::Stubs => {
+            let mut pages = RecordPages::default();
+            Mvcc::restore(compacted, revision, records.map(|it| Ok(pages.copy_as_stub(&it?))))?
+        }
+        RecordSource::Store(mvcc) => {
+            let has_records = records.next().transpose()?.is_some();
+            if has_records || (mvcc.revision(), mvcc.compacted()) != (revision, compacted) {
+                return Err(damaged("its head does not match its history"));
+            }
+            *mvcc
+        }
+    };
     for (key, lease) in mvcc.leased_keys() {
         if !state.leases.attach(&key, lease) {
             return Err(damaged("a key names a lease that does not exist or has another scope"));
@@ -345,7 +386,9 @@ impl<I: Iterator<Item = Result<Section>>> ItemReader<I> {
             }
             let section = self.sections.next().ok_or_else(|| damaged("it is truncated"))??;
             if section.kind != SECTION_KIND {
-                return Err(damaged("a section has an unknown kind"));
+                return Err(damaged(
+                    "a section has an unknown kind: a file from a data directory is no backup",
+                ));
             }
             self.buffer.drain(..self.next);
             self.next = 0;

@@ -79,7 +79,7 @@ fn apply(machine: &mut StateMachine, proposal: &Proposal) -> CommandResponse {
 }
 
 fn restored(snapshot: &StateSnapshot) -> StateMachine {
-    StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata()).unwrap()
+    StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap()
 }
 
 fn key() -> impl Strategy<Value = Bytes> {
@@ -454,7 +454,7 @@ fn full_state() -> StateMachine {
 }
 
 fn to_bytes(machine: &StateMachine) -> Bytes {
-    machine.snapshot().sections().flat_map(|section| section.bytes).collect()
+    machine.snapshot().sections().flat_map(|section| section.unwrap().bytes).collect()
 }
 
 #[test]
@@ -474,7 +474,7 @@ fn a_snapshot_at_an_index_that_no_log_reaches_is_rejected() {
     let mut machine = full_state();
     machine.set_applied(Index::new(u64::MAX), Term::new(8));
     let snapshot = machine.snapshot();
-    let restored = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata());
+    let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata());
     assert!(restored.is_err_and(|error| error.is_corrupt()));
 }
 
@@ -503,7 +503,8 @@ fn sections_are_bounded_for_values_of_any_size() {
         apply(&mut machine, &put(sequence, vec![b'x'; len]));
     }
     let snapshot = machine.snapshot();
-    let sizes: Vec<_> = snapshot.sections().map(|section| section.bytes.len()).collect();
+    let sizes: Vec<_> =
+        snapshot.sections().map(Result::unwrap).map(|section| section.bytes.len()).collect();
     assert!(sizes.iter().all(|size| *size <= MAX_SECTION_BYTES), "{sizes:?}");
     let (_, full) = sizes.split_last().unwrap();
     assert!(full.iter().all(|size| *size == MAX_SECTION_BYTES), "{sizes:?}");
@@ -514,9 +515,9 @@ fn sections_are_bounded_for_values_of_any_size() {
 fn a_wrong_position_and_a_newer_version_are_reported() {
     let snapshot = full_state().snapshot();
     let elsewhere = SnapshotMetadata { index: Index::new(1), ..snapshot.metadata().clone() };
-    let error = StateMachine::restore(snapshot.sections().map(Ok), &elsewhere).err().unwrap();
+    let error = StateMachine::restore(snapshot.sections(), &elsewhere).err().unwrap();
     assert!(error.is_corrupt() && error.to_string().contains("index 1"), "{error}");
-    let newer = snapshot.sections().map(|section| {
+    let newer = snapshot.sections().map(Result::unwrap).map(|section| {
         let mut bytes = section.bytes.to_vec();
         bytes[4] = 2;
         Ok(Section { bytes: bytes.into(), ..section })

@@ -35,7 +35,8 @@ use super::command::{Command, Origin, decode_proposal};
 use super::command_response::{CommandResponse, Rejection};
 use super::lease::LeaseTable;
 use super::queue::UnclaimCommand;
-use super::txn::{DeleteCommand, DeleteProgress, OpCommandResponse, TxnRun};
+use super::txn::{DeleteCommand, DeleteProgress, OpCommandResponse, StubValues, TxnRun};
+use super::values::{provide, read_whole};
 use super::{AttributeTable, StateMachine};
 use crate::codec::impl_encode;
 use crate::error::{Error, Result};
@@ -146,10 +147,11 @@ impl StateMachine {
         };
         let mut detached = Vec::new();
         for repeated in 0..progress.steps {
+            self.read_step_values(&command, max_changes)?;
             let leases = &mut self.state.leases;
             let mut step = ChangeStep::new(&mut self.mvcc, leases, &mut detached, max_changes);
             step.is_repeated = true;
-            if command.run(&mut step, &self.state.attributes)?.is_some() {
+            if command.run(&mut step, &self.state.attributes, &mut self.values)?.is_some() {
                 let cause = format!("unfinished after {} steps (limit {repeated})", progress.steps);
                 return Err(invalid(&cause));
             }
@@ -157,6 +159,26 @@ impl StateMachine {
         }
         self.state.leases.pause_expiry(true);
         self.unfinished = Some(UnfinishedCommand { origin, client, command, detached, progress });
+        Ok(())
+    }
+
+    /// Reads the values that the next step of a command needs. Blocks.
+    fn read_step_values(&mut self, command: &LargeCommand, max_changes: usize) -> Result<()> {
+        let Self { mvcc, state, values, .. } = self;
+        while mvcc.may_have_stubs() {
+            values.start_trial();
+            command.try_step(
+                &mvcc.view(),
+                &state.attributes,
+                max_changes * KEYS_PER_CHANGE,
+                values,
+            );
+            if !values.is_waiting() {
+                break;
+            }
+            let whole = read_whole(mvcc, values.missing())?;
+            provide(values, mvcc, whole);
+        }
         Ok(())
     }
 }
@@ -178,11 +200,25 @@ impl LargeCommand {
         })
     }
 
+    /// Finds the values that the next step needs, if it may examine `max_keys` keys.
+    pub(super) fn try_step(
+        &self,
+        view: &MvccView<'_>,
+        attributes: &AttributeTable,
+        max_keys: usize,
+        values: &mut StubValues,
+    ) {
+        if let Self::Txn(txn) = self {
+            txn.try_step(view, attributes, max_keys, values);
+        }
+    }
+
     /// Continues the command. Returns its response if it is complete.
     pub(super) fn run(
         &mut self,
         step: &mut ChangeStep<'_>,
         attributes: &AttributeTable,
+        values: &mut StubValues,
     ) -> Result<Option<CommandResponse>> {
         match self {
             Self::Delete(delete, progress) => {
@@ -192,7 +228,7 @@ impl LargeCommand {
                     CommandResponse::Deleted { revision: step.revision(), count, prev }
                 }))
             }
-            Self::Txn(txn) => txn.run(step, attributes),
+            Self::Txn(txn) => txn.run(step, attributes, values),
             Self::Unclaim(unclaim, next) => Ok(unclaim.run(step, next)),
             Self::EndLease(lease) => Ok(step.end_lease(*lease).then(|| {
                 let revision = step.revision();

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `data/outdated-<id>` | the data of this member is an old copy |
 //! | `data/healed` | the member has replaced damaged or old data recently |
-//! | `<file>.aside-<cluster>` | a log segment, snapshot or identity that was set aside |
+//! | `<file>.aside-<cluster>` | a file of the log, the state or the identity that was set aside |
 //! | `data/setting-aside-<cluster>` | the renaming is incomplete, and the next open finishes it |
 //!
 //! Files are renamed in their own directories, because the log may be on another disk. One set is
@@ -47,6 +47,7 @@ impl LockedDirs {
 
     /// Renames all data, which is that of `cluster`. The directories then count as empty.
     pub fn set_aside(&self, cluster: ClusterId) -> Result<()> {
+        self.snapshots.history().close_files();
         let suffix = aside_suffix(&cluster.to_string());
         for dir in self.directories() {
             self.remove_where(dir, |name| name.ends_with(&suffix))?;

@@ -7,6 +7,7 @@
 //! ```text
 //!   data/identity                       the cluster and member that own the directory
 //!   data/snap/<index>-<term>.snapshot   the state as of one log entry
+//!   data/snap/<id>.history              versions of keys, which the snapshots share
 //!   data/wal/<sequence>.wal             the log: entries and hard states (term, vote, commit)
 //!   data/lock                           locked while a node has the directory open
 //! ```
@@ -27,6 +28,7 @@
 //! | the machine loses power | everything that was synced, and a prefix of the last batch |
 //! | a sector of the log changes | an error with the file and the offset; never a shorter log |
 //! | a snapshot file changes | the next older snapshot, if the log still reaches back to it |
+//! | a part of a history file changes | all keys; only the values in that part cannot be read |
 //! | a file is removed | an error that names the file |
 //! | a sync fails | everything that was synced, and a durable prefix of the failed batch |
 //!
@@ -49,6 +51,7 @@
 
 mod file_header;
 mod healing;
+mod history;
 mod identity;
 mod lock;
 mod receiver;
@@ -71,6 +74,7 @@ use crate::entry::{Entry, HardState, LogPosition, Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, Incarnation, Index, NodeId};
 use crate::storage::vfs::Vfs;
+pub use history::{CatchUp, HistoryStore, encode_records, list_sections, skip_lists};
 pub use identity::{Identity, IdentityFile};
 pub use lock::DirLock;
 #[cfg(any(test, feature = "internals"))]
@@ -165,7 +169,7 @@ pub fn has_data(vfs: &dyn Vfs, options: &StorageOptions) -> Result<bool> {
     }
 }
 
-/// Returns the path of a log segment or snapshot, if there is any.
+/// Returns the path of a log segment, snapshot or history file, if there is any.
 ///
 /// If such a file exists without an identity file, the identity was lost.
 fn first_data_file(vfs: &dyn Vfs, options: &StorageOptions) -> Result<Option<PathBuf>> {
@@ -178,7 +182,9 @@ fn first_data_file(vfs: &dyn Vfs, options: &StorageOptions) -> Result<Option<Pat
 }
 
 fn is_data_file(name: &str) -> bool {
-    wal::parse_name(name).is_some() || snapshot::parse_name(name).is_some()
+    wal::parse_name(name).is_some()
+        || snapshot::parse_name(name).is_some()
+        || history::parse_name(name).is_some()
 }
 
 /// Returns the names in a directory in ascending order; none if the directory is missing.
@@ -381,22 +387,30 @@ impl LockedDirs {
         }
         let snapshots = self.snapshot_store(&owner);
         // Almost always, the newest snapshot is intact and fits the log.
-        let newest = snapshots.newest()?;
-        let RecoveredState { mut log, mut restored } =
+        let newest = snapshots.file_keys()?.pop();
+        let RecoveredState { mut log, restored } =
             self.recover(&owner, &snapshots, newest, receiver, read_ahead)?;
         vfs.create_dir(&self.snapshot_dir).map_err(io_context("create", &self.snapshot_dir))?;
         let spares = self.remove_leftovers(|_| false)?;
         log.make_durable(vfs)?;
-        let intact = restored.as_ref().ok().and_then(Option::as_ref);
-        let needed = log.genesis().is_none();
-        let snapshot = snapshots.load(|key| match_snapshot(&log, key), needed, intact)?;
-        let metadata = self.log_start(&log, snapshot.as_ref())?;
-        if restored.as_ref().ok() != Some(&snapshot) {
-            let key = snapshot.as_ref().map(SnapshotInfo::key);
+        let (mut first, mut entries) = (Some(restored), None);
+        let mut restore = |key| {
+            if let Some(restored) = first.take().filter(|_| key == newest) {
+                return restored;
+            }
             let again = self.recover(&owner, &snapshots, key, receiver, read_ahead)?;
-            (log.entries, restored) = (again.log.entries, again.restored);
+            entries = Some(again.log.entries);
+            again.restored
+        };
+        let restore_file = |key| Ok(restore(Some(key))?.expect("a snapshot file was restored"));
+        let needed = log.genesis().is_none();
+        let snapshot = snapshots.load(|key| match_snapshot(&log, key), needed, restore_file)?;
+        let metadata = self.log_start(&log, snapshot.as_ref())?;
+        if snapshot.is_none() {
+            restore(None)?;
         }
-        let snapshot = restored?;
+        log.entries = entries.unwrap_or(log.entries);
+
         let boot = owner.boot.checked_add(1);
         owner.boot = boot.ok_or_else(|| corrupt_error(&identity, 0, "boot count out of range"))?;
         let file = IdentityFile { owner, name: Some(name.to_owned()) };
@@ -525,17 +539,10 @@ fn io_context<'a>(action: &'a str, path: &'a Path) -> impl FnOnce(io::Error) -> 
     move |error| io_error(action, path, error)
 }
 
-/// Returns whether a call failed only because the disk is full or no file descriptor is free.
-///
-/// The same call can succeed later.
-fn is_exhausted(error: &Error) -> bool {
-    error.io_error().is_some_and(vfs::disk::is_exhausted)
-}
-
 /// Returns `None` instead of an error if the disk is full or no file descriptor is free.
 pub fn unless_exhausted<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
-        Err(error) if is_exhausted(&error) => {
+        Err(error) if error.is_exhausted() => {
             tracing::debug!(%error, "an operation on the data directory is retried later");
             Ok(None)
         }

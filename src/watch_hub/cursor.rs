@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::batch::{previous_revision, take_batch};
 use super::group::{CachedRead, IdleOutcome, Notifier, SharedWatchGroup, WatchGroup, WatcherSlot};
+use super::values::NoPage;
 use super::{EventCursor, MIN_PROGRESS_INTERVAL, ReadStep, WatchHub};
 use crate::error::Error;
 use crate::ids::Revision;
@@ -73,7 +74,7 @@ pub enum CursorOutput {
     /// The watcher requires a leader, and there has been none for too long.
     NoLeader,
     Cancelled,
-    /// The member has refused the watcher of a client.
+    /// The member has refused the watcher of a client, or cannot read the value of an event.
     Failed(Arc<Error>),
     /// The node has shut down.
     ShutDown,
@@ -102,6 +103,8 @@ pub struct WatchCursor {
     starts_compacted: bool,
     /// Whether the watcher has left its group.
     has_left: bool,
+    /// Whether the next page waits for its values. The watcher is notified when it has them.
+    is_loading: bool,
 }
 
 /// Whether a watcher has delivered all changes up to a given revision.
@@ -109,7 +112,7 @@ pub struct WatchCursor {
 pub enum WatchProgress {
     /// The watcher has delivered all changes up to the revision.
     UpToDate,
-    /// The watcher may have more to deliver, and has notified its queue.
+    /// The watcher may have more to deliver. It has notified its queue, or does when it can read on.
     Behind,
     /// The watcher starts at a later revision.
     NotStarted,
@@ -165,6 +168,7 @@ impl WatchHub {
             buffer: Vec::new(),
             starts_compacted,
             has_left: false,
+            is_loading: false,
         }
     }
 }
@@ -211,6 +215,9 @@ impl EventCursor for WatchCursor {
     }
 
     fn idle_or_notify(&mut self, matched: Revision) -> WatchProgress {
+        if self.is_loading {
+            return WatchProgress::Behind;
+        }
         let is_read = self.buffer.is_empty() && self.may_idle();
         let outcome = (is_read && self.end_reason().is_none())
             .then(|| self.group.try_idle(&self.slot, self.position.0, matched));
@@ -263,7 +270,8 @@ impl WatchCursor {
             if let Some(output) = self.take_batch() {
                 return output;
             }
-            if self.may_idle()
+            if !self.is_loading
+                && self.may_idle()
                 && let Some(output) = self.try_idle(waker)
             {
                 return output;
@@ -272,13 +280,22 @@ impl WatchCursor {
                 return CursorOutput::Yield;
             }
             has_read = true;
-            if let Err(compacted) = self.read_changes() {
-                // GC may have moved the cursor past changes that do not concern this watcher.
-                let from = self.slot.cursor();
-                if from <= self.position.0 {
-                    return CursorOutput::Compacted(compacted);
+            let result = self.read_changes(waker);
+            self.is_loading = matches!(result, Err(NoPage::Loading));
+            match result {
+                Ok(()) | Err(NoPage::Again) => {}
+                Err(NoPage::Loading) => return self.end_reason().unwrap_or(CursorOutput::Pending),
+                Err(NoPage::Failed(error)) => {
+                    return self.end_reason().unwrap_or_else(|| CursorOutput::Failed(error.into()));
                 }
-                self.position = (from, 0);
+                Err(NoPage::Compacted(compacted)) => {
+                    // GC may have moved the cursor past changes that do not concern this watcher.
+                    let from = self.slot.cursor();
+                    if from <= self.position.0 {
+                        return CursorOutput::Compacted(compacted);
+                    }
+                    self.position = (from, 0);
+                }
             }
         }
     }
@@ -288,7 +305,11 @@ impl WatchCursor {
     /// Its consumer may not poll it soon, and until then an active watcher would hold back GC.
     fn idle_if_read(&self) {
         let cursor = self.position.0;
-        if self.buffer.is_empty() && self.may_idle() && !self.group.is_unread(cursor) {
+        if self.buffer.is_empty()
+            && !self.is_loading
+            && self.may_idle()
+            && !self.group.is_unread(cursor)
+        {
             self.group.try_idle(&self.slot, cursor, self.watch_hub.matched());
         }
     }
@@ -366,11 +387,13 @@ impl WatchCursor {
     }
 
     /// Reads the next events, or takes them from the group's cached read.
-    fn read_changes(&mut self) -> Result<(), Revision> {
+    fn read_changes(&mut self, waker: Option<&Waker>) -> Result<(), NoPage> {
         let (from, filter, include_prev) = (self.position, self.filter, self.include_prev);
-        if let Some(read) = self.group.cached_read(from, filter, include_prev) {
+        if !self.is_loading
+            && let Some(read) = self.group.cached_read(from, filter, include_prev)
+        {
             // Fail if this position is compacted, as a read without the cache would.
-            self.watch_hub.reader.check_available(from.0)?;
+            self.watch_hub.reader.check_available(from.0).map_err(NoPage::Compacted)?;
             let known = read.events.partition_point(|event| event.position() < from);
             self.buffer.extend(read.events.iter().skip(known).cloned());
             self.position = read.next;
@@ -381,7 +404,8 @@ impl WatchCursor {
 
             let changes =
                 ChangesQuery { range: &range, from, filter, include_prev, max_records, max_bytes };
-            let ChangesPage { events, next } = self.watch_hub.reader.changes(&changes)?;
+            let ChangesPage { events, next } =
+                self.watch_hub.read_page(&self.slot, &changes, self.is_loading, waker)?;
             if (1..=MAX_CACHED_EVENTS).contains(&events.len()) && self.group.has_several() {
                 let events = events.iter().cloned().collect();
                 self.group.cache_read(CachedRead { filter, include_prev, from, next, events });
@@ -410,6 +434,8 @@ impl WatchCursor {
         if std::mem::replace(&mut self.has_left, true) {
             return;
         }
+        let page = self.is_loading.then(|| self.watch_hub.loading.lock().remove(&self.slot.id));
+        drop(page);
         let mut state = self.watch_hub.state.lock();
         if self.group.leave(&self.slot) == 0 {
             state.matcher.remove(&self.group.range());

@@ -1,7 +1,7 @@
 //! Watchers, which deliver every change in a key range exactly once and in order.
 //!
 //! A watcher is only a cursor: it has delivered exactly the events of its range that are before its
-//! cursor, in whole revisions. The store keeps all changes in memory, ordered by revision and by
+//! cursor, in whole revisions. The store keeps all changes, ordered by revision and by
 //! key (`mvcc`). The watcher reads on from its cursor when its consumer requests the next batch, on
 //! the consumer's thread. So no writer waits for a slow consumer. `docs/life-of-an-event.md`
 //! follows an event through this module.
@@ -43,6 +43,7 @@ mod schedule;
 mod source;
 #[cfg(test)]
 mod tests;
+mod values;
 mod watcher_list;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -53,11 +54,13 @@ use std::time::Duration;
 use self::group::{NotifyRound, SharedWatchGroup, WatcherSlot};
 use self::matcher::Matcher;
 use self::schedule::ProgressSchedule;
+use self::values::LoadingPages;
 
 pub use self::cursor::{CursorOutput, WatchCanceller, WatchProgress, WatchSpec};
 pub use self::group::{Notifier, NotifierQueue};
 pub use self::remote::{RemoteEnd, RemoteWatcher};
 pub use self::source::{EventCursor, WatchSource};
+pub use self::values::ValueLoader;
 use crate::application_code::contain_panic;
 use crate::ids::Revision;
 use crate::mvcc::{ChangesQuery, Event, EventFilter, MvccReader, Position};
@@ -109,6 +112,8 @@ pub struct WatchHub {
     /// The limits of a read step, if not the default ones. Set at most once, before the first
     /// watcher.
     read_step: OnceLock<ReadStep>,
+    loader: OnceLock<ValueLoader>,
+    loading: Mutex<LoadingPages>,
 }
 
 /// The limits of one step in which a watcher reads changes.
@@ -155,6 +160,8 @@ impl WatchHub {
             has_leader: AtomicBool::new(false),
             is_leaderless: AtomicBool::new(false),
             read_step: OnceLock::new(),
+            loader: OnceLock::new(),
+            loading: Mutex::default(),
         }
     }
 
@@ -347,6 +354,12 @@ impl WatchHub {
 impl WatchSource for Arc<WatchHub> {
     fn watch(&self, spec: &WatchSpec, notifier: Notifier) -> crate::Result<Box<dyn EventCursor>> {
         Ok(Box::new(self.open_cursor(spec, notifier)))
+    }
+
+    fn set_loader(&self, create: &dyn Fn() -> ValueLoader) {
+        if self.loader.get().is_none() {
+            drop(self.loader.set(create()));
+        }
     }
 
     fn catch_up(&self) -> Revision {

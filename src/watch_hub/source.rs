@@ -3,12 +3,17 @@
 use std::sync::Arc;
 use std::task::Waker;
 
-use super::{CursorOutput, Notifier, NotifierQueue, WatchCanceller, WatchProgress, WatchSpec};
+use super::{
+    CursorOutput, Notifier, NotifierQueue, ValueLoader, WatchCanceller, WatchProgress, WatchSpec,
+};
 use crate::ids::Revision;
 
 /// What creates the watchers of a backend.
 pub trait WatchSource {
     fn watch(&self, spec: &WatchSpec, notifier: Notifier) -> crate::Result<Box<dyn EventCursor>>;
+
+    /// Tells the watchers of a node how to ask for values on disk, unless they know it already.
+    fn set_loader(&self, _create: &dyn Fn() -> ValueLoader) {}
 
     /// Returns the newest known revision. On a node, a watcher that is polled afterwards misses no
     /// change up to it. The caller must hold no lock that a waker could take.

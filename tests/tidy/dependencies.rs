@@ -21,7 +21,8 @@ const MODULES: &[(&str, &[&str])] = &[
         "replication",
         &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "backend", "agent"],
     ),
-    ("storage", &["base"]),
+    // history files contain records
+    ("storage", &["base", "mvcc"]),
     // the public API uses only the interface to a backend, so it works on nodes and clients
     ("api", &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "backend"]),
     ("coordination", &["base", "api"]),
@@ -108,7 +109,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     ),
     (
         &["twox_hash::"],
-        &["src/mvcc/record.rs", "src/storage/snapshot/file.rs", "src/replication/peers.rs"],
+        &["src/mvcc/record/stub.rs", "src/storage/snapshot/file.rs", "src/replication/peers.rs"],
         "only to identify a record, a snapshot or a large message; use CRCs as checksums",
     ),
     (

@@ -11,6 +11,7 @@ use crate::error::{Error, Result};
 use crate::ids::{NodeId, Revision};
 use crate::managed_lease::{LeaseOpened, LeaseState};
 use crate::membership::MemberList;
+use crate::mvcc::KeyValue;
 use crate::state_machine::CommandResponse;
 use crate::state_machine::lease::LeasePage;
 use crate::state_machine::txn::TxnCommandResponse;
@@ -47,6 +48,7 @@ impl_from_response! {
     ChunkPage: Response::Chunk(page) => page;
     BTreeMap<NodeId, String>: Response::MemberNames(names) => names;
     Bytes: Response::Item(key) => key;
+    Vec<KeyValue>: Response::Values(kvs) => kvs;
 }
 
 impl FromResponse for Response {

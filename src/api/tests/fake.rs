@@ -423,6 +423,7 @@ fn describe(request: &Request) -> String {
         Request::Write(_) => "write".to_owned(),
         Request::Compact(_) => "physical compaction".to_owned(),
         Request::Pin => "pin".to_owned(),
+        Request::Values { .. } => panic!("a fake node has no files"),
         Request::Read => "read".to_owned(),
         Request::Transfer(to) => format!("transfer to {to}"),
         Request::KeepAlive(lease) => format!("keep {lease} alive"),

@@ -13,6 +13,7 @@ use crate::api::operation::Read;
 use crate::api::response::Header;
 use crate::backend::Freshness;
 use crate::error::{Error, ErrorKind, Result};
+use crate::ids::Revision;
 use crate::mvcc::STEP_KEYS;
 use crate::state_machine::txn::{RangeReads, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{Command, CommandResponse};
@@ -119,12 +120,21 @@ impl<T: TxnOps, E: TxnOps> TxnCall<T, E> {
     }
 
     /// Converts the response to [`to_command`](Self::to_command). Runs its reads without yielding.
+    ///
+    /// A deferred read can wait for the disk here. The transactions of locks hardly ever have one.
     pub(in crate::api) fn convert_applied(
         &self,
         response: CommandResponse,
     ) -> Result<TxnResponse<T::Response, E::Response>> {
         let (mut response, mut reads) = (txn_response(response)?, RangeReads::default());
-        while !continue_reads(&mut reads, &mut response)? {}
+        let (revision, reader) = (response.revision, || self.store.response_reader());
+        let mut read_all = || {
+            while !reads.complete(&mut response, &mut { STEP_KEYS })? {}
+            let Some(oldest) = reads.oldest_revision() else { return Ok(()) };
+            let missing = reader()?.fill_cached(oldest, &mut response)?;
+            missing.map_or(Ok(()), |missing| reader()?.fill(&*missing.files, &mut response))
+        };
+        read_all().map_err(|cause| read_failed(revision, cause))?;
         self.convert_response(response)
     }
 
@@ -163,10 +173,10 @@ impl Method for TxnMethod {
 
     fn finish(
         &mut self,
-        _: &Store,
+        store: &Store,
         response: CommandResponse,
     ) -> Result<Steps<TxnCommandResponse>> {
-        complete_reads(txn_response(response)?)
+        complete_reads(store, txn_response(response)?)
     }
 }
 
@@ -179,30 +189,32 @@ fn txn_response(response: CommandResponse) -> Result<TxnCommandResponse> {
 
 /// Runs the first step of the reads that the state machine has deferred, and returns the others.
 pub(crate) fn complete_reads(
+    store: &Store,
     mut response: TxnCommandResponse,
 ) -> Result<Steps<TxnCommandResponse>> {
-    let mut reads = RangeReads::default();
-    if continue_reads(&mut reads, &mut response)? {
-        return Ok(Steps::Done(response));
-    }
-    Ok(Steps::of(async move {
-        loop {
+    let (mut reads, revision) = (RangeReads::default(), response.revision);
+    let failed = move |cause| read_failed(revision, cause);
+    let mut is_complete = reads.complete(&mut response, &mut { STEP_KEYS }).map_err(failed)?;
+    let Some(mut oldest) = reads.oldest_revision() else { return Ok(Steps::Done(response)) };
+    let store = store.clone();
+    let steps = async move {
+        while !is_complete {
             yield_now().await;
-            if continue_reads(&mut reads, &mut response)? {
-                return Ok(response);
-            }
+            store.provide_values(&mut reads, oldest).await?;
+            is_complete = reads.complete(&mut response, &mut { STEP_KEYS })?;
+            oldest = reads.oldest_revision().unwrap_or(oldest);
         }
-    }))
+        let missing = store.response_reader()?.fill_cached(oldest, &mut response)?;
+        store.load_values(response, missing).await
+    };
+    Ok(Steps::of(async move { steps.await.map_err(failed) }))
 }
 
-/// Runs a step of the reads that the state machine has deferred. Returns whether none is left.
-fn continue_reads(reads: &mut RangeReads, response: &mut TxnCommandResponse) -> Result<bool> {
-    reads.complete(response, &mut { STEP_KEYS }).map_err(|cause| {
-        // The usual kinds of these errors would tell the caller that nothing was written.
-        let revision = response.revision;
-        let text = format!("the transaction was applied at revision {revision}, but a read failed");
-        Error::new(ErrorKind::Unavailable, text).because(cause).with_unknown_outcome()
-    })
+/// Returns the error for a deferred read that has failed.
+fn read_failed(revision: Revision, cause: Error) -> Error {
+    // The usual kinds of these errors would tell the caller that nothing was written.
+    let text = format!("the transaction was applied at revision {revision}, but a read failed");
+    Error::new(ErrorKind::Unavailable, text).because(cause).with_unknown_outcome()
 }
 
 impl<T: fmt::Debug, E: fmt::Debug> fmt::Debug for TxnCall<T, E> {

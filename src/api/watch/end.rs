@@ -49,7 +49,8 @@ pub enum WatchEnd {
     Closed,
     /// The node has halted because of this error.
     Halted(std::sync::Arc<Error>),
-    /// The member has refused the watcher of a client, for example because it lacks the access.
+    /// The member has refused the watcher of a client, for example because it lacks the access, or
+    /// the value of an event is damaged on its disk, and no other member has supplied it.
     Failed(std::sync::Arc<Error>),
 }
 

@@ -212,6 +212,7 @@ impl Watch {
         if self.spec.needs_leader && !watches.has_leader() {
             return Err(Error::new(ErrorKind::Unavailable, "no leader is known to this member"));
         }
+        watches.set_loader(&|| self.store.value_loader());
         watches.watch(&self.spec, notifier)
     }
 }

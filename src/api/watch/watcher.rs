@@ -59,7 +59,7 @@ pub struct Watcher {
     id: WatchId,
     cursor: Box<dyn EventCursor>,
     end_state: WatchEndState,
-    /// On a client, the pending request of [`poll_relist`](Self::poll_relist).
+    /// The pending request of [`poll_relist`](Self::poll_relist).
     relisting: Option<StepsLeft<Listing>>,
 }
 
@@ -146,17 +146,20 @@ impl Watcher {
 
     /// Reads the range again and continues from there, after a compaction has removed changes.
     ///
-    /// On a node, the result is ready at once.
+    /// On a node, the result is ready at once, unless values must be read from the disk.
     pub(crate) fn poll_relist(
         &mut self,
         waker: Option<&Waker>,
     ) -> Poll<crate::Result<(Revision, Vec<KeyValue>)>> {
         let watch = Watch::from_cursor(&self.store, &*self.cursor);
-        if let Some(reader) = self.store.local_reader()? {
-            let mut watcher = watch.start()?;
-            let listed = watcher.continue_after(reader.query(&self.list_query())?);
-            *self = watcher;
-            return Poll::Ready(Ok(listed));
+        if let Some(reader) = self.store.local_reader()?.filter(|_| self.relisting.is_none()) {
+            let (mut watcher, mut page) =
+                (watch.clone().start()?, reader.query(&self.list_query())?);
+            if matches!(reader.fill_cached(page.revision, &mut page), Ok(None)) {
+                let listed = watcher.continue_after(page);
+                *self = watcher;
+                return Poll::Ready(Ok(listed));
+            }
         }
         let list = || {
             let store = self.store.clone();

@@ -2,26 +2,26 @@
 
 use std::path::Path;
 
-use super::disk_io::{snapshot_file, snapshot_head};
+use super::disk_io::{snapshot_file, snapshot_head, snapshot_sections};
 use super::recovery::StateRecovery;
-use crate::entry::HardState;
+use crate::entry::{HardState, Section};
 use crate::error::Result;
 use crate::replication::members::{CreatedMember, MemberPlan, OldFiles};
-use crate::state_machine::{MachineLimits, StateMachine, StateSnapshot};
+use crate::state_machine::{MachineLimits, StateMachine, StateSnapshot, decode_sections};
 use crate::storage::vfs::Vfs;
 use crate::storage::{
     self, Bootstrap, InitialSnapshot, LockedDirs, SnapshotFileId, SnapshotHeader, Wal,
 };
 
-/// Returns the first snapshot of a founder. This reads its backup, and changes no file.
-pub(super) fn first_state(vfs: &dyn Vfs, plan: &MemberPlan) -> Result<Option<StateSnapshot>> {
+/// Returns the first state of a founder. This reads its backup, and changes no file.
+pub(super) fn first_state(vfs: &dyn Vfs, plan: &MemberPlan) -> Result<Option<StateMachine>> {
     let genesis = plan.genesis.clone();
     let machine = match &plan.backup {
         _ if genesis.members.is_empty() => return Ok(None),
         Some(path) => read_backup(vfs, path)?.2.into_cluster(genesis)?,
         None => StateMachine::new(genesis),
     };
-    Ok(Some(machine.snapshot()))
+    Ok(Some(machine))
 }
 
 /// Replaces the files in the directories with those of a new member. The old log must be closed.
@@ -29,7 +29,8 @@ pub(super) fn create_member(
     dirs: &LockedDirs,
     name: &str,
     plan: &MemberPlan,
-    state: Option<&StateSnapshot>,
+    state: Option<&StateMachine>,
+    value_budget: u64,
 ) -> Result<(Wal, CreatedMember)> {
     match plan.old_files {
         OldFiles::None => {}
@@ -42,6 +43,8 @@ pub(super) fn create_member(
             }
         }
     }
+    let state = state.map(StateMachine::snapshot);
+    let state = state.as_ref();
     let metadata = state.map(StateSnapshot::metadata).cloned().unwrap_or_default();
     let bootstrap = Bootstrap {
         cluster: plan.genesis.cluster,
@@ -52,22 +55,45 @@ pub(super) fn create_member(
         metadata,
         initial_snapshot: state.map(|state| InitialSnapshot {
             header: snapshot_head(state),
-            sections: Box::new(state.sections().map(Ok)),
+            // The history files can be written only after the old files are removed.
+            sections: Box::new(
+                std::iter::once_with(|| first_sections(dirs, plan, state)).flatten(),
+            ),
         }),
     };
-    let mut recovery = StateRecovery::new(plan.genesis.cluster, MachineLimits::default(), 0);
+    let (cluster, history) = (plan.genesis.cluster, dirs.snapshots.history());
+    let mut recovery =
+        StateRecovery::new(cluster, MachineLimits::default(), 0, history, value_budget);
     let opened = dirs.create(bootstrap, &mut recovery)?;
     let snapshot = opened.snapshot.map(snapshot_file);
     Ok((opened.wal, CreatedMember { machine: recovery.machine, snapshot }))
 }
 
-/// Reads and verifies a backup, which has the format of a snapshot.
+/// Copies the records of a founder's backup to history files, and returns its first snapshot.
+///
+/// The restore of this snapshot notices if the backup has changed since it was verified.
+fn first_sections(
+    dirs: &LockedDirs,
+    plan: &MemberPlan,
+    state: &StateSnapshot,
+) -> Vec<Result<Section>> {
+    let (history, revision) = (dirs.snapshots.history(), state.revision());
+    let files = match &plan.backup {
+        Some(path) => storage::read(dirs.snapshots.vfs(), path)
+            .and_then(|(_, sections)| decode_sections(sections))
+            .and_then(|(_, records)| history.import(records, revision)),
+        None => history.import(std::iter::empty(), revision),
+    };
+    files.map_or_else(|error| vec![Err(error)], |files| snapshot_sections(&files, state).collect())
+}
+
+/// Reads and verifies a backup. The state lacks the values that can be evicted.
 pub fn read_backup(
     vfs: &dyn Vfs,
     path: &Path,
 ) -> Result<(SnapshotHeader, SnapshotFileId, StateMachine)> {
     let (head, mut sections) = storage::read(vfs, path)?;
-    let machine = StateMachine::restore(sections.by_ref(), &head.metadata)?;
+    let machine = StateMachine::restore_stubs(sections.by_ref(), &head.metadata)?;
     let (digest, metadata) = (sections.verify()?, &head.metadata);
     let file = SnapshotFileId {
         index: metadata.index,

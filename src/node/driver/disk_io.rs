@@ -7,16 +7,17 @@
 
 use std::sync::Arc;
 
-use super::directory::{create_member, first_state};
-use crate::entry::{Entry, HardState};
+use super::SnapshotWorker;
+use crate::config::Config;
+use crate::entry::{Entry, HardState, Section};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Index;
-use crate::replication::io::{Input, LogWrite, Output, SnapshotFile};
-use crate::replication::members::{MemberInput, MemberPlan};
-use crate::state_machine::{StateMachine, StateSnapshot};
+use crate::mvcc::ValueFiles;
+use crate::replication::io::{LogWrite, SnapshotFile};
+use crate::state_machine::StateSnapshot;
 use crate::storage::{
-    DirLock, IncomingSnapshot, LockedDirs, LogRoom, SnapshotFileId, SnapshotHeader, SnapshotInfo,
-    SnapshotStore, Wal, WalStats, unless_exhausted,
+    DirLock, IncomingSnapshot, LockedDirs, LogRoom, SnapshotHeader, SnapshotInfo, SnapshotStore,
+    Wal, WalStats, list_sections, unless_exhausted,
 };
 use crate::sync::Mutex;
 
@@ -24,12 +25,12 @@ use crate::sync::Mutex;
 pub const MAX_SNAPSHOT_JOBS: usize = 1024;
 
 /// A snapshot that is being received: the snapshot worker fills it, the log storage installs it.
-type Staging = Arc<Mutex<Option<IncomingSnapshot>>>;
+pub(super) type Staging = Arc<Mutex<Option<IncomingSnapshot>>>;
 
 /// The log. `None` while the node has no usable data.
 ///
 /// The snapshot worker replaces it when it creates a member, and only while no write is pending.
-type SharedWal = Arc<Mutex<Option<Wal>>>;
+pub(super) type SharedWal = Arc<Mutex<Option<Wal>>>;
 
 /// The write-ahead log, and the snapshots that can replace it. Keeps the data directory locked.
 pub struct LogStorage {
@@ -41,11 +42,11 @@ pub struct LogStorage {
     _lock: Arc<DirLock>,
 }
 
-/// Creates the two parts of the disk I/O of the member `name`, which share the snapshots.
+/// Creates the two parts of the disk I/O of a member, which share the snapshots.
 pub(super) fn disk_io(
     wal: Option<Wal>,
     dirs: LockedDirs,
-    name: &str,
+    config: &Config,
 ) -> (LogStorage, SnapshotWorker) {
     let log = LogStorage {
         stats: wal.as_ref().map(Wal::stats).unwrap_or_default(),
@@ -54,13 +55,7 @@ pub(super) fn disk_io(
         staging: Staging::default(),
         _lock: Arc::clone(&dirs.lock),
     };
-    let worker = SnapshotWorker {
-        wal: Arc::clone(&log.wal),
-        snapshots: dirs.snapshots.clone(),
-        staging: Arc::clone(&log.staging),
-        dirs,
-        name: name.to_owned(),
-    };
+    let worker = SnapshotWorker::new(Arc::clone(&log.wal), Arc::clone(&log.staging), dirs, config);
     (log, worker)
 }
 
@@ -143,164 +138,10 @@ fn max_bytes(write: &LogWrite) -> u64 {
     content + content / 31
 }
 
-/// The snapshots of a node, and the one that it is receiving.
-pub struct SnapshotWorker {
-    snapshots: SnapshotStore,
-    staging: Staging,
-    wal: SharedWal,
-    dirs: LockedDirs,
-    name: String,
-}
-
-impl SnapshotWorker {
-    /// Runs one job and returns the report for the replica, if the job has one.
-    ///
-    /// If `should_stop` returns true while a snapshot is written, the job stops after the current
-    /// section. If the disk fails, the report says so, and the replica tries again later, because
-    /// the log is not affected. After an error, the node must halt: `job` is not a snapshot job, or
-    /// the files of a new member are incomplete.
-    pub fn run_job(&self, job: Output, should_stop: impl Fn() -> bool) -> Result<Option<Input>> {
-        match job {
-            Output::TakeSnapshot(snapshot) => {
-                let sections = snapshot.sections().map(|section| {
-                    if should_stop() {
-                        return Err(Error::new(ErrorKind::Closed, "the node is closing"));
-                    }
-                    Ok(section)
-                });
-                Ok(match self.snapshots.write(&snapshot_head(&snapshot), sections) {
-                    Ok(info) => Some(self.snapshot_taken(info)),
-                    Err(error) if error.is_closed() => None,
-                    Err(error) => Some(snapshot_failed(&error, None)),
-                })
-            }
-            Output::ReadChunk { to, transfer, index, offset, len } => {
-                Ok(Some(match self.snapshots.read_at(index, offset, len as usize) {
-                    Ok(bytes) => Input::ChunkRead { to, transfer, offset, bytes },
-                    Err(error) => {
-                        // After this report, the leader sends a newer snapshot.
-                        tracing::debug!(%error, "a snapshot was deleted while it was being sent");
-                        Input::ChunkLost { to, transfer }
-                    }
-                }))
-            }
-            Output::Stage(file) => Ok(Some(self.stage(file))),
-            Output::StageChunk { hash, offset, bytes } => {
-                Ok(self.stage_chunk(hash, offset, &bytes))
-            }
-            Output::StageFinish { hash } => Ok(Some(self.finish_stage(hash))),
-            Output::Unstage { hash } => {
-                let mut slot = self.staging.lock();
-                drop(slot.take_if(|stage| stage.id().hash == hash));
-                Ok(None)
-            }
-            Output::MarkOutdated(id) => {
-                // Without the mark, the other members must recognize the old copy again.
-                if let Err(error) = self.dirs.mark_outdated(id) {
-                    tracing::debug!(%error, "cannot mark the data directory as an old copy");
-                }
-                Ok(Some(MemberInput::MarkedOutdated.into()))
-            }
-            Output::ForgetHealing => {
-                // The next boot tries again.
-                if let Err(error) = self.dirs.set_healed(false) {
-                    tracing::debug!(%error, "cannot remove the mark of the last healing");
-                }
-                Ok(None)
-            }
-            Output::CreateMember(plan) => self.create_member(&plan).map(Some),
-            Output::DropState(machine) => {
-                drop(machine);
-                Ok(None)
-            }
-            other => Err(Error::new(ErrorKind::Halted, format!("not a snapshot job: {other:?}"))),
-        }
-    }
-
-    fn create_member(&self, plan: &MemberPlan) -> Result<Input> {
-        let state = match first_state(self.snapshots.vfs(), plan) {
-            Ok(state) => state,
-            Err(error) => return Ok(MemberInput::Created(Err(error)).into()),
-        };
-        let mut wal = self.wal.lock();
-        drop((wal.take(), self.staging.lock().take()));
-        let (new, created) = create_member(&self.dirs, &self.name, plan, state.as_ref())?;
-        *wal = Some(new);
-        Ok(MemberInput::Created(Ok(Box::new(created))).into())
-    }
-
-    fn snapshot_taken(&self, info: SnapshotInfo) -> Input {
-        let oldest_retained = self.snapshots.oldest_index().unwrap_or_default();
-        Input::SnapshotTaken { file: snapshot_file(info), oldest_retained }
-    }
-
-    fn stage(&self, file: SnapshotFile) -> Input {
-        let SnapshotFile { metadata, file_bytes, hash } = file;
-        let key = SnapshotFileId { index: metadata.index, term: metadata.term, file_bytes, hash };
-        let mut slot = self.staging.lock();
-        // Drop the previous transfer first, so that a new transfer of the same file can resume
-        // where it stopped.
-        drop(slot.take());
-        match self.snapshots.receive(key) {
-            Ok(stage) => {
-                let stored_bytes = stage.received_bytes();
-                *slot = Some(stage);
-                Input::Staged { hash, stored_bytes }
-            }
-            Err(error) => snapshot_failed(&error, Some(hash)),
-        }
-    }
-
-    fn stage_chunk(&self, hash: u64, offset: u64, bytes: &[u8]) -> Option<Input> {
-        let mut slot = self.staging.lock();
-        let stage = slot.as_mut().filter(|stage| stage.id().hash == hash)?;
-        // A chunk that would leave a gap belongs to an earlier transfer. It is ignored, and the
-        // report states how many bytes are stored.
-        if offset <= stage.received_bytes()
-            && let Err(error) = stage.write(offset, bytes)
-        {
-            // Remove the incomplete file, because the log may need its space on the disk.
-            slot.take().into_iter().for_each(IncomingSnapshot::discard);
-            return Some(snapshot_failed(&error, Some(hash)));
-        }
-        Some(Input::Staged { hash, stored_bytes: stage.received_bytes() })
-    }
-
-    fn finish_stage(&self, hash: u64) -> Input {
-        let mut slot = self.staging.lock();
-        let restored = match slot.as_mut().filter(|stage| stage.id().hash == hash) {
-            Some(stage) => stage
-                .finish()
-                .and_then(|(head, sections)| StateMachine::restore(sections, &head.metadata))
-                .map(Box::new),
-            None => Err(Error::corrupt("the staged snapshot is missing")),
-        };
-        match restored {
-            Ok(machine) => Input::StageReady { hash, machine },
-            Err(error) if error.is_io() => {
-                // After a failed sync, the file must not be used again.
-                slot.take().into_iter().for_each(IncomingSnapshot::discard);
-                snapshot_failed(&error, Some(hash))
-            }
-            Err(error) => {
-                *slot = None;
-                Input::StageFailed { hash, reason: error.to_string() }
-            }
-        }
-    }
-}
-
 /// Returns the error for a full job queue, which means that the snapshot thread is stuck.
 pub fn stuck_worker_error() -> Error {
     let text = format!("the snapshot thread is stuck: {MAX_SNAPSHOT_JOBS} jobs are queued");
     Error::new(ErrorKind::Halted, text)
-}
-
-/// Returns the report that a snapshot could not be written.
-///
-/// `received` is the hash of the snapshot if another member sent it.
-fn snapshot_failed(error: &Error, received: Option<u64>) -> Input {
-    Input::SnapshotFailed { received, reason: error.to_string() }
 }
 
 /// Returns the header of the snapshot file for a state snapshot.
@@ -311,6 +152,14 @@ pub fn snapshot_head(snapshot: &StateSnapshot) -> SnapshotHeader {
         revision: snapshot.revision(),
         compacted: snapshot.compacted(),
     }
+}
+
+/// Returns the sections of the snapshot file for a state whose records are all in `files`.
+pub(super) fn snapshot_sections(
+    files: &dyn ValueFiles,
+    snapshot: &StateSnapshot,
+) -> impl Iterator<Item = Result<Section>> + use<> {
+    list_sections(files, snapshot.history()).into_iter().map(Ok).chain(snapshot.head_sections())
 }
 
 /// Returns the description of a stored snapshot in the form that the replica uses.

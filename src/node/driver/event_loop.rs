@@ -12,6 +12,7 @@ use crate::backend::{Lookup, Request};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Index, Revision};
 use crate::managed_lease::{LeaseState, ManagedLease};
+use crate::mvcc::MissingValues;
 use crate::replication::Replica;
 #[cfg(any(test, feature = "internals"))]
 use crate::replication::inspect::BoundedSize;
@@ -242,6 +243,11 @@ impl Driver {
             Request::Read => Input::Read { request_id, deadline },
             Request::Lookup(_) | Request::ListMembers => Input::Inspect { request_id },
             Request::Pin => Input::Pin { request_id },
+            Request::Values { missing, .. } => {
+                let (files, stubs) =
+                    (Arc::clone(&missing.files), std::mem::take(&mut missing.stubs));
+                Input::Values { request_id, missing: MissingValues { files, stubs }, deadline }
+            }
             Request::EndSessions => Input::EndSessions { request_id },
             Request::Transfer(to) => Input::TransferLeadership { request_id, to: *to, deadline },
             Request::Found(backup) => {

@@ -138,8 +138,12 @@ impl Mailbox {
             return Err(Error::closed());
         }
         let pending = usize::try_from(self.pending.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
-        // These may exceed `max_requests`: the node submits them once, when it closes.
-        let is_limited = !matches!(request, Request::EndSessions | Request::Leave);
+        // These may exceed `max_requests`: the node submits them once, when it closes, or once for
+        // each watcher.
+        let is_limited = !matches!(
+            request,
+            Request::EndSessions | Request::Leave | Request::Values { is_limited: false, .. }
+        );
         if pending >= max_requests && is_limited {
             let text = format!(
                 "too many pending requests: {pending} (max_pending_requests is {max_requests})"

@@ -28,13 +28,13 @@ mod event_loop;
 mod mailbox;
 mod open;
 mod recovery;
+mod worker;
 
 pub use self::directory::read_backup;
-pub use self::disk_io::{
-    LogStorage, MAX_SNAPSHOT_JOBS, SnapshotWorker, snapshot_head, stuck_worker_error,
-};
+pub use self::disk_io::{LogStorage, MAX_SNAPSHOT_JOBS, snapshot_head, stuck_worker_error};
 pub use self::event_loop::Driver;
 pub use self::mailbox::Mailbox;
 pub use self::open::open;
 #[cfg(any(test, feature = "internals"))]
 pub use self::open::{OpenedMember, create};
+pub use self::worker::SnapshotWorker;

@@ -12,15 +12,16 @@ use crate::replication::consensus::ConsensusInit;
 use crate::replication::envelope::EnvelopeAddress;
 use crate::replication::members::{DirectoryState, MemberPlan, SearchCause, SecretSeed};
 use crate::replication::{NodeIdentity, Replica, ReplicaSettings, RestoredMember, RetentionPolicy};
-use crate::state_machine::MachineLimits;
+use crate::state_machine::{Genesis, MachineLimits, StateMachine};
 use crate::storage::vfs::Disk;
 use crate::storage::{
     DirLock, LockedDirs, OpenedStorage, ReadAhead, SnapshotStore, StorageOptions,
 };
 use crate::time::Instant;
 
+use super::SnapshotWorker;
 use super::directory::{create_member, first_state};
-use super::disk_io::{LogStorage, SnapshotWorker, disk_io, snapshot_file};
+use super::disk_io::{LogStorage, disk_io, snapshot_file};
 use super::event_loop::Driver;
 use super::mailbox::{Mailbox, MailboxLimits};
 use super::recovery::StateRecovery;
@@ -30,7 +31,7 @@ const MAX_APPLY_BYTES: u64 = 8 << 20;
 
 /// The log in memory after an open is at most the maximum size of the log divided by this: 4 MiB by
 /// default, or some 10,000 small entries.
-const NEWEST_LOG_DIVISOR: u64 = 64;
+const NEWEST_LOG_DIVISOR: u64 = 8;
 
 /// An opened member that has no threads yet.
 pub struct OpenedMember {
@@ -76,7 +77,9 @@ pub fn open(
     let cluster = dirs.identity().ok().flatten().map(|found| found.owner.cluster);
     let (cluster, max_newest_bytes) =
         (cluster.unwrap_or_default(), config.snapshot_log_bytes / NEWEST_LOG_DIVISOR);
-    let mut recovery = StateRecovery::new(cluster, machine_limits, max_newest_bytes);
+    let (history, budget) = (dirs.snapshots.history(), config.value_memory_bytes);
+    let mut recovery =
+        StateRecovery::new(cluster, machine_limits, max_newest_bytes, history, budget);
     let (mut storage, cause) = match dirs.open(&config.name, &mut recovery, read_ahead) {
         Ok(Some(storage)) => {
             let is_outdated = dirs.is_outdated(storage.identity.node)?;
@@ -90,7 +93,7 @@ pub fn open(
     };
     let mut restored = match &mut storage {
         Some(storage) => restore(config, seed, recovery, storage)?,
-        None => without_data(config, seed, cluster, machine_limits),
+        None => without_data(config, seed, cluster),
     };
     restored.directory = DirectoryState { cause, has_healed: dirs.has_healed()? };
     let replica = Replica::new(settings, restored, now)?;
@@ -98,7 +101,7 @@ pub fn open(
     #[cfg(any(test, feature = "internals"))]
     let was_truncated = storage.as_ref().is_some_and(|storage| storage.truncated.is_some());
     let (snapshots, lock) = (dirs.snapshots.clone(), Arc::clone(&dirs.lock));
-    let (log, worker) = disk_io(storage.map(|storage| storage.wal), dirs, &config.name);
+    let (log, worker) = disk_io(storage.map(|storage| storage.wal), dirs, config);
     Ok(OpenedMember {
         address: *replica.address(),
         limits: limits(config),
@@ -126,7 +129,7 @@ pub fn create(config: &Config, plan: &MemberPlan) -> Result<()> {
 
 fn create_in(dirs: &LockedDirs, config: &Config, plan: &MemberPlan) -> Result<()> {
     let state = first_state(dirs.snapshots.vfs(), plan)?;
-    create_member(dirs, &config.name, plan, state.as_ref()).map(drop)
+    create_member(dirs, &config.name, plan, state.as_ref(), config.value_memory_bytes).map(drop)
 }
 
 fn lock(config: &Config) -> Result<LockedDirs> {
@@ -144,18 +147,13 @@ fn lock(config: &Config) -> Result<LockedDirs> {
 }
 
 /// Returns the state of a node that has no log. It keeps its id if it joins or founds a cluster.
-fn without_data(
-    config: &Config,
-    seed: SecretSeed,
-    cluster: ClusterId,
-    machine_limits: MachineLimits,
-) -> RestoredMember {
+fn without_data(config: &Config, seed: SecretSeed, cluster: ClusterId) -> RestoredMember {
     let identity = seed.identity(0);
     RestoredMember {
         identity,
         cluster,
         consensus_init: consensus_init(config, identity),
-        machine: StateRecovery::new(cluster, machine_limits, 0).machine,
+        machine: StateMachine::new(Genesis { cluster, ..Genesis::default() }),
         saved_snapshot: None,
         applied_bytes: 0,
         directory: DirectoryState::default(),
@@ -252,6 +250,8 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> ReplicaSe
         snapshot_count: config.snapshot_count,
         snapshot_log_bytes: config.snapshot_log_bytes,
         snapshot_catchup_entries: config.snapshot_catchup_entries,
+        value_memory_bytes: config.value_memory_bytes,
+        scrub_interval: config.scrub_interval,
         max_message_bytes: config.max_message_bytes,
         max_request_bytes: config.max_request_bytes,
         max_pinned_revisions: config.max_pinned_revisions,

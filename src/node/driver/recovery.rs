@@ -7,7 +7,7 @@ use crate::error::Result;
 use crate::ids::{BootId, ClusterId, NodeId};
 use crate::mvcc::GcLimits;
 use crate::state_machine::{Genesis, MachineLimits, StateMachine};
-use crate::storage::{SnapshotHeader, SnapshotReader, StateReceiver};
+use crate::storage::{HistoryStore, SnapshotHeader, SnapshotReader, StateReceiver};
 
 /// Garbage is collected while the log is applied only if there is more of it than this, in bytes.
 ///
@@ -26,6 +26,9 @@ pub(super) struct StateRecovery {
     limits: MachineLimits,
     /// The maximum size of `newest`.
     max_newest_bytes: u64,
+    history: HistoryStore,
+    /// The memory for values.
+    value_budget: u64,
     pub(super) machine: StateMachine,
     /// Committed entries that are not applied yet.
     pub(super) newest: VecDeque<Entry>,
@@ -35,12 +38,20 @@ pub(super) struct StateRecovery {
 }
 
 impl StateRecovery {
-    pub(super) fn new(cluster: ClusterId, limits: MachineLimits, max_newest_bytes: u64) -> Self {
+    pub(super) fn new(
+        cluster: ClusterId,
+        limits: MachineLimits,
+        max_newest_bytes: u64,
+        history: &HistoryStore,
+        value_budget: u64,
+    ) -> Self {
         Self {
             machine: StateMachine::new(Genesis { cluster, ..Genesis::default() }),
             cluster,
             limits,
             max_newest_bytes,
+            history: history.clone(),
+            value_budget,
             newest: VecDeque::new(),
             newest_bytes: 0,
             applied_bytes: 0,
@@ -50,10 +61,11 @@ impl StateRecovery {
 
 impl StateReceiver for StateRecovery {
     fn restore(&mut self, snapshot: Option<(&SnapshotHeader, &mut SnapshotReader)>) -> Result<()> {
-        let Self { limits, max_newest_bytes, .. } = *self;
-        *self = Self::new(self.cluster, limits, max_newest_bytes);
+        let Self { limits, max_newest_bytes, value_budget, .. } = *self;
+        *self = Self::new(self.cluster, limits, max_newest_bytes, &self.history, value_budget);
         if let Some((header, sections)) = snapshot {
-            self.machine = StateMachine::restore(sections, &header.metadata)?;
+            let mvcc = self.history.load(header, sections, value_budget)?;
+            self.machine = StateMachine::restore_with(mvcc, sections, &header.metadata)?;
         }
         self.machine.limit_changes(limits.max_changes);
         self.machine.limit_origins(limits.max_origins);
@@ -71,6 +83,7 @@ impl StateReceiver for StateRecovery {
             && self.newest.front().is_some_and(|entry| entry.kind == EntryKind::Normal)
             && let Some(entry) = self.newest.pop_front()
         {
+            self.machine.read_values(&entry)?;
             self.machine.apply(&entry)?;
             self.newest_bytes =
                 self.newest_bytes.checked_sub(entry.log_bytes()).expect("the entry was counted");

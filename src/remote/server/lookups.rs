@@ -151,7 +151,9 @@ impl ServedClient {
         }
         query.max_keys = query.max_keys.clamp(1, STEP_KEYS);
         query.max_bytes = query.max_bytes.min(MAX_CHUNK_BYTES);
-        read_chunk(&self.fresh_reader(freshness, timeout).await?.pin(query.at)?, &query)
+        let reader = self.fresh_reader(freshness, timeout).await?;
+        let (page, missing) = read_chunk(reader, &reader.pin(query.at)?, &query)?;
+        self.scan_turn.complete(self.store.finish_read(page, missing, |_, page| page)).await
     }
 
     async fn read_lease(

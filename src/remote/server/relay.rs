@@ -62,7 +62,8 @@ impl ServedClient {
                 })?
             }
             CommandResponse::Txn(response) => {
-                let response = self.scan_turn.complete(complete_reads(response)?).await?;
+                let response =
+                    self.scan_turn.complete(complete_reads(&self.store, response)?).await?;
                 check_pages(&response, max_keys).map_err(response_lost)?;
                 CommandResponse::Txn(response)
             }

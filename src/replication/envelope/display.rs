@@ -26,6 +26,10 @@ impl fmt::Display for EnvelopeBody {
                 let (number, count, bytes) = (piece.number, piece.count(), piece.bytes.len());
                 write!(f, "piece {number} of {count}, {bytes} bytes")
             }
+            Self::FetchRecords { positions, .. } => write!(f, "fetch {} records", positions.len()),
+            Self::Records { records, .. } => {
+                write!(f, "{} records", crate::codec::byte_strings(records).count())
+            }
             Self::DiskFull => f.write_str("disk full"),
             Self::Hello(hello) => {
                 write!(f, "hello of boot {}, view {}", hello.boot, hello.view.version)?;

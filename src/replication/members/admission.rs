@@ -229,6 +229,13 @@ impl Replica {
         }
     }
 
+    /// Handles damage that no other member can repair, and without which this one cannot continue.
+    pub(in crate::replication) fn on_damaged(&mut self, reason: String) {
+        if self.admission.is_member() {
+            self.leave_consensus(SearchCause::Damaged(reason));
+        }
+    }
+
     pub(super) fn on_removed(&mut self, may_return: bool) {
         // The only voter cannot be removed, so this is a copy, and may have accepted writes.
         if may_return && self.is_only_voter() {

@@ -144,6 +144,7 @@ impl Replica {
             snapshot.as_ref().map_or_else(SnapshotMetadata::default, |file| file.metadata.clone());
         self.consensus.restart_as(identity.node, identity.read_round_seed(), metadata)?;
         self.apply_queue.clear();
+        self.values.cancel_entry();
         self.client_responses.clear();
         self.snapshots = Snapshots::new(identity.boot);
         snapshot.into_iter().for_each(|file| self.snapshots.set_saved(&mut self.consensus, file));

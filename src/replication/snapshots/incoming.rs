@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::records::RecordsRequest;
 use super::{Snapshots, WINDOW_CHUNKS, chunk_bytes};
 use crate::entry::SnapshotMetadata;
 use crate::error::{Error, ErrorKind, Result};
@@ -21,7 +22,7 @@ pub const MAX_PENDING_CHUNKS: u64 = 2 * WINDOW_CHUNKS;
 /// The transfer of a snapshot to this member. There is at most one.
 #[derive(Debug)]
 pub struct IncomingTransfer {
-    from: NodeId,
+    pub(super) from: NodeId,
     transfer: u64,
     /// The term in which the sender leads.
     term: Term,
@@ -36,28 +37,39 @@ pub struct IncomingTransfer {
     /// it is not enough: each chunk is a disk job, and a node with too many pending jobs halts.
     pub pending_chunks: u64,
     /// When the last message from the sender arrived.
-    last_heard: Instant,
-    state: IncomingState,
+    pub(super) last_heard: Instant,
+    pub(super) state: IncomingState,
 }
 
 #[derive(Debug)]
-enum IncomingState {
+pub(super) enum IncomingState {
     /// The staging file is being opened.
     Opening,
     Receiving,
-    /// The file is complete and is being verified and decoded.
+    /// The file is complete. The disk verifies it, stores records, or decodes the state.
     Verifying,
+    /// The sender has a request for records.
+    Fetching(RecordsRequest),
     /// Consensus was told to install the decoded state, and has neither accepted nor ignored it.
-    Proposed(Box<StateMachine>),
+    Proposed(Box<StagedState>),
     /// Consensus has accepted the decoded state, and installs it after the next log write.
-    Installing(Box<StateMachine>),
+    Installing(Box<StagedState>),
+}
+
+/// A received state, and the file in which this member has stored it.
+#[derive(Debug)]
+pub(super) struct StagedState {
+    machine: StateMachine,
+    file: SnapshotFile,
 }
 
 impl IncomingTransfer {
-    /// Returns whether the sender has been silent for `timeout` while the file is incomplete.
+    /// Returns whether the sender has been silent for `timeout` while the snapshot is incomplete.
     pub fn is_stalled(&self, now: Instant, timeout: Duration) -> bool {
-        matches!(self.state, IncomingState::Opening | IncomingState::Receiving)
-            && now.since(self.last_heard) >= timeout
+        matches!(
+            self.state,
+            IncomingState::Opening | IncomingState::Receiving | IncomingState::Fetching(_)
+        ) && now.since(self.last_heard) >= timeout
     }
 
     fn acknowledge(&self, cx: &mut Context, stage: TransferStage) {
@@ -155,7 +167,15 @@ impl Snapshots {
     }
 
     /// Handles the report that the first `stored_bytes` bytes are stored.
-    pub fn on_staged(&mut self, cx: &mut Context, hash: u64, stored_bytes: u64) {
+    ///
+    /// `machine` is the state of this member.
+    pub fn on_staged(
+        &mut self,
+        cx: &mut Context,
+        machine: &StateMachine,
+        hash: u64,
+        stored_bytes: u64,
+    ) {
         let incoming = self.incoming.as_mut().filter(|incoming| incoming.file.hash == hash);
         let Some(incoming) = incoming else { return };
         match incoming.state {
@@ -174,7 +194,12 @@ impl Snapshots {
         incoming.acknowledge(cx, TransferStage::Receiving);
         if stored_bytes == incoming.file.file_bytes {
             incoming.state = IncomingState::Verifying;
-            cx.push(Output::StageFinish { hash });
+            // Without a snapshot, the state is empty, or that of a former member. A state that has
+            // passed the snapshot meanwhile may have freed records that are not garbage there.
+            let is_base =
+                self.saved.is_some() && machine.applied().0 <= incoming.file.metadata.index;
+            let base = is_base.then(|| Box::new(machine.mvcc().pin_history()));
+            cx.push(Output::StageFinish { hash, base });
         }
     }
 
@@ -182,13 +207,14 @@ impl Snapshots {
     pub fn on_stage_ready(
         &mut self,
         hash: u64,
-        machine: Box<StateMachine>,
+        file: SnapshotFile,
+        machine: StateMachine,
     ) -> Option<(NodeId, Message)> {
         let incoming = self.incoming.as_mut().filter(|incoming| incoming.file.hash == hash)?;
         if matches!(incoming.state, IncomingState::Proposed(_) | IncomingState::Installing(_)) {
             return None;
         }
-        incoming.state = IncomingState::Proposed(machine);
+        incoming.state = IncomingState::Proposed(Box::new(StagedState { machine, file }));
         Some((incoming.from, Message::snapshot(incoming.term, &incoming.file.metadata)))
     }
 
@@ -214,7 +240,7 @@ impl Snapshots {
     pub fn on_accepted(&mut self) {
         let Some(incoming) = &mut self.incoming else { return };
         incoming.state = match std::mem::replace(&mut incoming.state, IncomingState::Verifying) {
-            IncomingState::Proposed(machine) => IncomingState::Installing(machine),
+            IncomingState::Proposed(staged) => IncomingState::Installing(staged),
             other => other,
         };
     }
@@ -238,17 +264,15 @@ impl Snapshots {
         let incoming = self.incoming.take_if(|incoming| incoming.file.metadata == *metadata);
         let Some(incoming) = incoming else { return Err(not_received()) };
         incoming.acknowledge(cx, TransferStage::Done);
-        let IncomingTransfer { file, state: IncomingState::Installing(machine), .. } = incoming
-        else {
-            return Err(not_received());
-        };
+        let IncomingState::Installing(staged) = incoming.state else { return Err(not_received()) };
+        let StagedState { machine, file } = *staged;
         let (index, bytes) = (file.metadata.index, file.file_bytes);
         cx.report(move |cluster, member| {
             tracing::info!(%cluster, member, %index, bytes, "installed a snapshot from the leader");
         });
         self.set_saved(consensus, file);
-        self.log_bytes = 0;
-        Ok(*machine)
+        (self.log_bytes, self.saved_value_bytes) = (0, machine.mvcc().written_value_bytes());
+        Ok(machine)
     }
 }
 

@@ -2,27 +2,31 @@
 //!
 //! A follower needs a snapshot if it lacks log entries that the leader has discarded. The `raft`
 //! crate requests the snapshot, and then sends the follower nothing else until it learns the
-//! result. Every transfer must therefore report a result, even if it fails. The file is sent in
-//! chunks, in ordinary envelopes:
+//! result. Every transfer must therefore report a result, even if it fails. The snapshot file,
+//! which is small, is sent in chunks. The follower then fetches the records that it lacks:
 //!
 //! ```text
 //! leader (outgoing.rs)                     follower (incoming.rs)
 //!   offer(transfer, file)           ─────►  stage(file): how much of it is stored already?
 //!                                   ◄─────  ack(stored = 0, or more after an interrupted transfer)
 //!   chunk(0) chunk(1) .. window     ─────►  stored, in order
-//!   chunk(n)                        ─────►  complete: verify, decode, pass a message to Raft
+//!   chunk(n)                        ─────►  complete: verify, and find the missing records
+//!                                   ◄─────  fetch(positions)                      (records.rs)
+//!   records                         ─────►  complete: decode, pass a message to Raft
 //!                                   ◄─────  ack(done)
 //!   report_snapshot(sent)
 //! ```
 //!
-//! The receiver tells its consensus about the snapshot only when the file is complete and verified.
+//! The receiver tells its consensus about the snapshot only when all of it is stored and verified.
 //! After a lost envelope, the sender repeats its offer, and continues at the offset that the
 //! receiver reports.
 
+mod handler;
 mod incoming;
 mod outgoing;
+mod records;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use self::incoming::IncomingTransfer;
@@ -35,13 +39,16 @@ use super::consensus::Consensus;
 use super::context::Context;
 use super::io::{Output, SnapshotFile};
 use crate::ids::{BootId, Index, NodeId};
+use crate::mvcc::Mvcc;
 use crate::state_machine::StateMachine;
 use crate::time::Instant;
 
-/// Logs below this size, in bytes, are compared only with the last snapshot.
-///
-/// Larger logs are also compared with the current state (see [`Snapshots::take_if_due`]).
-const SHORT_LOG_BYTES: u64 = 1 << 20;
+/// The size of the freed records in the history files that is never worth a snapshot.
+const MIN_FREED_BYTES: u64 = 1 << 20;
+
+/// Writes are refused if values of this size wait for a snapshot and exceed the memory for values.
+/// The limit is at least eight times `snapshot_log_bytes`.
+const MAX_UNSAVED_BYTES: u64 = 256 << 20;
 
 /// The maximum delay before a failed snapshot is retried, in election timeouts.
 const MAX_RETRY_DELAY: u32 = 64;
@@ -54,8 +61,16 @@ const WINDOW_CHUNKS: u64 = 4;
 pub struct Snapshots {
     /// The newest durable snapshot.
     pub saved: Option<SnapshotFile>,
-    /// Set while a snapshot is being written: the bytes of log entries since the previous snapshot.
-    writing: Option<u64>,
+    /// Set while a snapshot is being written.
+    writing: Option<SnapshotInProgress>,
+    /// [`Mvcc::written_value_bytes`] as of `saved`.
+    saved_value_bytes: u64,
+    /// When the last snapshot was started.
+    started_at: Instant,
+    /// Values of a damaged file are in memory, and no snapshot has been started since.
+    pub is_repair_unsaved: bool,
+    /// The history files are mostly freed, so a snapshot would shrink them.
+    is_cleanup_due: bool,
     /// A follower needs a newer snapshot than `saved`.
     pub is_requested: bool,
     /// Bytes of log entries applied since the last snapshot was started.
@@ -66,11 +81,25 @@ pub struct Snapshots {
     retry_delay: Duration,
     /// The number of the last outgoing transfer.
     last_transfer: u64,
+    /// The number of the last request for the records of an incoming snapshot.
+    last_request: u64,
+    /// The requests of other members whose records are being read.
+    reading: BTreeSet<(NodeId, u64)>,
     pub outgoing: BTreeMap<NodeId, OutgoingTransfer>,
     pub incoming: Option<IncomingTransfer>,
     /// The results of outgoing transfers that consensus does not know yet: whether the snapshot was
     /// sent to the member.
     pub results: Vec<(NodeId, bool)>,
+}
+
+/// What the snapshot that is being written covers.
+#[derive(Clone, Copy, Debug)]
+struct SnapshotInProgress {
+    /// The bytes of log entries since the previous snapshot.
+    log_bytes: u64,
+    /// [`Mvcc::written_value_bytes`] at its start.
+    value_bytes: u64,
+    saves_repair: bool,
 }
 
 impl Snapshots {
@@ -79,11 +108,17 @@ impl Snapshots {
         Self {
             saved: None,
             writing: None,
+            saved_value_bytes: 0,
+            started_at: Instant::default(),
+            is_repair_unsaved: false,
+            is_cleanup_due: false,
             is_requested: false,
             log_bytes: 0,
             retry_at: Instant::default(),
             retry_delay: Duration::ZERO,
             last_transfer: u64::from(boot.count) << 40,
+            last_request: u64::from(boot.count) << 31,
+            reading: BTreeSet::new(),
             outgoing: BTreeMap::new(),
             incoming: None,
             results: Vec::new(),
@@ -103,34 +138,67 @@ impl Snapshots {
     /// Takes a snapshot if the log since the last one is long, or if a follower needs one.
     ///
     /// After `snapshot_count` entries, a snapshot is due only if the log is also at least as large
-    /// as the last snapshot or the current state. A snapshot contains the whole state, so with a
-    /// limit on the count alone, a large state would be written again and again. With this rule,
-    /// snapshots at most double the bytes that are written, and the log at most doubles the bytes
-    /// that are read when the member opens.
+    /// as the last snapshot file. That file has all leases and the position of each record, so with
+    /// a limit on the count alone, a large one would be written again and again.
     pub fn take_if_due(&mut self, cx: &mut Context, machine: &StateMachine) {
         // A member that has no state yet is at index 0.
         let entries = machine.applied().0.get().saturating_sub(self.index().get());
-        let is_long = || {
-            let last_snapshot_bytes = self.saved.as_ref().map_or(0, |saved| saved.file_bytes);
-            // After a compaction, the state may be much smaller than the last snapshot.
-            let state_bytes = || machine.mvcc().stats().bytes as u64;
-            self.log_bytes >= last_snapshot_bytes
-                || (self.log_bytes >= SHORT_LOG_BYTES && self.log_bytes >= state_bytes())
-        };
-        // Without new entries, take a snapshot only if a follower needs it: the last one may be
-        // damaged.
+        let is_long = self.log_bytes >= self.saved.as_ref().map_or(0, |saved| saved.file_bytes);
+        // A put that keeps its value has a short entry.
+        let new_bytes = self.log_bytes.max(self.unsaved_value_bytes(machine.mvcc()));
+        // Such a snapshot can have the name of the last one, which a follower may be receiving.
+        let is_upkeep_due = (self.is_repair_unsaved || self.is_cleanup_due)
+            && (entries > 0 || self.outgoing.is_empty());
+        // Without new entries, a follower can need a snapshot because the last one is damaged.
         let is_due = self.is_requested
-            || (entries > 0 && self.log_bytes >= cx.settings.snapshot_log_bytes)
-            || (entries > 0 && entries >= cx.settings.snapshot_count && is_long());
+            || is_upkeep_due
+            || (entries > 0 && new_bytes >= cx.settings.snapshot_log_bytes)
+            || (entries > 0 && entries >= cx.settings.snapshot_count && is_long);
         if is_due && !self.is_busy(cx) {
-            self.writing = Some(std::mem::take(&mut self.log_bytes));
+            self.writing = Some(SnapshotInProgress {
+                log_bytes: std::mem::take(&mut self.log_bytes),
+                value_bytes: machine.mvcc().written_value_bytes(),
+                saves_repair: std::mem::take(&mut self.is_repair_unsaved),
+            });
+            (self.started_at, self.is_cleanup_due) = (cx.now, false);
             cx.push(Output::TakeSnapshot(machine.snapshot()));
         }
     }
 
+    /// Notes whether a snapshot would free much of the disk, also without writes. Runs once per tick.
+    pub fn check_freed(&mut self, cx: &Context, mvcc: &Mvcc) {
+        let is_mostly_freed = || {
+            let in_files = mvcc.files().map_or(0, |files| files.record_bytes());
+            in_files > 2 * mvcc.stats().bytes as u64 + MIN_FREED_BYTES
+        };
+        self.is_cleanup_due = !self.is_busy(cx)
+            && cx.now.since(self.started_at) >= cx.settings.stall_timeout()
+            && mvcc.is_gc_complete()
+            && is_mostly_freed();
+    }
+
+    /// Returns whether values that a repair needs must stay in memory until a snapshot has them.
+    pub fn holds_values(&self) -> bool {
+        self.is_repair_unsaved || self.writing.is_some_and(|writing| writing.saves_repair)
+    }
+
+    /// Returns whether so many values wait for a snapshot that the member must take no more.
+    pub fn is_overdue(&self, cx: &Context, mvcc: &Mvcc) -> bool {
+        let limit = MAX_UNSAVED_BYTES.max(cx.settings.snapshot_log_bytes.saturating_mul(8));
+        self.unsaved_value_bytes(mvcc) > limit
+            && mvcc.value_bytes() > cx.settings.value_memory_bytes
+    }
+
+    fn unsaved_value_bytes(&self, mvcc: &Mvcc) -> u64 {
+        // The state of a former member stays in memory until a snapshot replaces it.
+        mvcc.written_value_bytes().saturating_sub(self.saved_value_bytes)
+    }
+
     /// Handles a snapshot of this member that is durable now.
     pub fn on_taken(&mut self, cx: &mut Context, consensus: &mut Consensus, file: SnapshotFile) {
-        let log_bytes = self.writing.take().expect("a snapshot was being written");
+        let SnapshotInProgress { log_bytes, value_bytes, .. } =
+            self.writing.take().expect("a snapshot was being written");
+        self.saved_value_bytes = value_bytes;
         self.is_requested = false;
         let (index, bytes) = (file.metadata.index, file.file_bytes);
         // A newer snapshot may have been installed meanwhile.
@@ -165,7 +233,11 @@ impl Snapshots {
         match received {
             // The sender offers the snapshot again.
             Some(hash) => drop(self.incoming.take_if(|incoming| incoming.file.hash == hash)),
-            None => self.log_bytes += self.writing.take().expect("a snapshot was being written"),
+            None => {
+                let failed = self.writing.take().expect("a snapshot was being written");
+                self.log_bytes += failed.log_bytes;
+                self.is_repair_unsaved |= failed.saves_repair;
+            }
         }
         let election = cx.settings.election;
         self.retry_delay = (self.retry_delay * 2).clamp(election, election * MAX_RETRY_DELAY);

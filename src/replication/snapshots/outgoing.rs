@@ -1,8 +1,11 @@
 //! The sending side of snapshot transfers.
 
+use std::sync::Arc;
+
 use super::{Snapshots, WINDOW_CHUNKS, chunk_bytes};
 use crate::entry::SnapshotMetadata;
 use crate::ids::{NodeId, Term};
+use crate::mvcc::{Mvcc, ValueFiles};
 use crate::replication::context::Context;
 use crate::replication::envelope::{EnvelopeBody, TransferStage};
 use crate::replication::io::{Output, SnapshotFile};
@@ -18,6 +21,8 @@ pub struct OutgoingTransfer {
     /// The term in which this member leads.
     term: Term,
     pub file: SnapshotFile,
+    /// The history files of the snapshot, which must stay until the receiver has its records.
+    pub(super) files: Option<Arc<dyn ValueFiles>>,
     /// The receiver has stored all bytes before this offset.
     acked: u64,
     /// All bytes before this offset have been requested from the disk. `None` until the receiver
@@ -48,7 +53,14 @@ impl Snapshots {
     /// Starts to send the saved snapshot to a member, as the leader of `term`.
     ///
     /// Replaces an earlier transfer to the same member.
-    pub fn send(&mut self, cx: &mut Context, to: NodeId, term: Term, metadata: &SnapshotMetadata) {
+    pub fn send(
+        &mut self,
+        cx: &mut Context,
+        mvcc: &Mvcc,
+        to: NodeId,
+        term: Term,
+        metadata: &SnapshotMetadata,
+    ) {
         let Some(file) = self.saved.clone().filter(|saved| saved.metadata == *metadata) else {
             return self.results.push((to, false));
         };
@@ -58,6 +70,7 @@ impl Snapshots {
             transfer: self.last_transfer,
             term,
             file,
+            files: mvcc.files(),
             acked: 0,
             requested: None,
             pending_reads: 0,
@@ -174,6 +187,7 @@ impl Snapshots {
             }
         }
         stalled.into_iter().for_each(|to| self.finish(cx, to, false));
+        self.send_request(cx, false);
         // A sender that has disappeared must not prevent this member from taking snapshots itself.
         // The staged bytes stay on disk: if the same file is offered again, the transfer resumes.
         drop(self.incoming.take_if(|incoming| incoming.is_stalled(now, stall_timeout)));

@@ -5,6 +5,7 @@ use crate::entry::SnapshotMetadata;
 use crate::ids::Term;
 use crate::replication::context::tests::context;
 use crate::replication::envelope::TransferStage;
+use crate::state_machine::Genesis;
 
 const PEER: NodeId = NodeId::new(2);
 
@@ -17,7 +18,7 @@ fn file(file_bytes: u64, hash: u64) -> SnapshotFile {
 fn send(snapshots: &mut Snapshots, cx: &mut Context, file_bytes: u64) {
     let file = file(file_bytes, 1);
     snapshots.saved = Some(file.clone());
-    snapshots.send(cx, PEER, Term::new(4), &file.metadata);
+    snapshots.send(cx, &Mvcc::new(), PEER, Term::new(4), &file.metadata);
 }
 
 fn outputs(cx: &mut Context) -> Vec<Output> {
@@ -91,7 +92,7 @@ fn offer(snapshots: &mut Snapshots, cx: &mut Context, hash: u64) -> bool {
 fn a_sender_of_tiny_chunks_cannot_fill_the_queue_to_the_disk() {
     let (mut snapshots, mut cx) = (Snapshots::new(BootId::new(0)), context());
     assert!(offer(&mut snapshots, &mut cx, 1));
-    snapshots.on_staged(&mut cx, 1, 0);
+    snapshots.on_staged(&mut cx, &StateMachine::new(Genesis::default()), 1, 0);
     let send = |snapshots: &mut Snapshots, cx: &mut Context, offset: u64| {
         snapshots.on_chunk(cx, PEER, 1, offset, Bytes::from_static(b"x"));
         outputs(cx).iter().any(|output| matches!(output, Output::StageChunk { .. }))
@@ -99,7 +100,7 @@ fn a_sender_of_tiny_chunks_cannot_fill_the_queue_to_the_disk() {
     let jobs = (0..3_000).filter(|offset| send(&mut snapshots, &mut cx, *offset)).count();
     assert_eq!(jobs, 8);
     // Each stored chunk makes room for another one.
-    snapshots.on_staged(&mut cx, 1, 1);
+    snapshots.on_staged(&mut cx, &StateMachine::new(Genesis::default()), 1, 1);
     assert!(send(&mut snapshots, &mut cx, 8) && !send(&mut snapshots, &mut cx, 9));
 }
 
@@ -108,6 +109,6 @@ fn a_sender_of_many_offers_cannot_fill_the_queue_to_the_disk() {
     let (mut snapshots, mut cx) = (Snapshots::new(BootId::new(0)), context());
     assert_eq!((0..200).filter(|hash| offer(&mut snapshots, &mut cx, *hash)).count(), 1);
     // Once the disk has opened the staging file, another snapshot may replace it.
-    snapshots.on_staged(&mut cx, 0, 0);
+    snapshots.on_staged(&mut cx, &StateMachine::new(Genesis::default()), 0, 0);
     assert!(offer(&mut snapshots, &mut cx, 7) && !offer(&mut snapshots, &mut cx, 8));
 }

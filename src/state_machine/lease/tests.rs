@@ -42,8 +42,7 @@ impl LeaseTester {
 
     fn restore(&mut self) {
         let snapshot = self.machine.snapshot();
-        let restored =
-            StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata()).unwrap();
+        let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap();
         assert_eq!(restored.leases(), self.machine.leases(), "LSE-24: keys are attached again");
         self.machine = restored;
     }
@@ -440,7 +439,7 @@ fn a_snapshot_with_leases_from_the_future_is_rejected() {
         tester.machine.state.leases =
             LeaseTable::restore(clock, ticked, [(LeaseId::new(7), lease)]);
         let snapshot = tester.machine.snapshot();
-        StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata()).is_ok()
+        StateMachine::restore(snapshot.sections(), snapshot.metadata()).is_ok()
     };
     let later = Term::new(term.get() + 1);
     assert!(restored(MAX_CLOCK_MS, term, index));

@@ -129,7 +129,7 @@ impl TestLog {
 
     fn restored(&self) -> StateMachine {
         let snapshot = self.machine.snapshot();
-        StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata()).unwrap()
+        StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap()
     }
 }
 

@@ -235,13 +235,16 @@ impl MachineScriptRunner {
 
     fn sections(&self) -> MachineScriptResult {
         let snapshot = self.snapshot.as_ref().ok_or("there is no snapshot: run pin first")?;
-        let sizes = snapshot.sections().map(|section| format!("{} bytes\n", section.bytes.len()));
+        let sizes = snapshot
+            .sections()
+            .map(Result::unwrap)
+            .map(|section| format!("{} bytes\n", section.bytes.len()));
         Ok(sizes.collect())
     }
 
     fn install(&mut self) -> MachineScriptResult {
         let snapshot = self.snapshot.as_ref().ok_or("there is no snapshot: run pin first")?;
-        let restored = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata())?;
+        let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata())?;
         assert_eq!(restored.hash(), snapshot.hash(), "invariant 6 of the state machine");
         drop(self.machine.replace(restored));
         assert_eq!(self.reader.revision(), self.machine.mvcc().revision());

@@ -286,7 +286,7 @@ fn a_snapshot_with_a_command_that_no_member_could_have_started_is_rejected() {
         (progress.source, progress.steps, progress.max_changes) =
             (unfinished::CommandSource::Entry(data), steps, max_changes);
         let snapshot = machine.snapshot();
-        let error = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata());
+        let error = StateMachine::restore(snapshot.sections(), snapshot.metadata());
         let text = error.unwrap_err().to_string();
         assert!(text.contains("invalid unfinished command") && text.contains(cause), "{text}");
     }

@@ -1,11 +1,13 @@
 //! Choosing the branches of a transaction, in steps.
 //!
 //! All members must need the same number of steps. The cost of a condition therefore depends only
-//! on the live keys, not on the deleted ones that a member has yet to free.
+//! on the live keys, not on the deleted ones that a member has yet to free, or on which values it
+//! has in memory.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
+use super::values::StubValues;
 use super::{
     CompareCondition, CompareOperator, CompareTarget, MAX_TXN_KEYS, OpCommand, TxnCommand,
 };
@@ -35,7 +37,7 @@ impl From<Rejection> for PlanError {
 }
 
 /// The progress of step 1 of the module documentation. The default has not started.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Decision {
     /// The chosen branches, in the order in which the transaction reaches them. True is `success`.
     pub(super) path: Vec<bool>,
@@ -53,6 +55,8 @@ pub(super) struct DecisionStep<'a> {
     pub(super) attributes: &'a AttributeTable,
     /// The number of keys that the step may still examine.
     pub(super) budget: &'a mut usize,
+    /// If it is waiting after the step, the step was only a trial, and its result is not valid.
+    pub(super) values: &'a mut StubValues,
 }
 
 impl Decision {
@@ -117,7 +121,7 @@ impl Decision {
         if *step.budget == 0 {
             return Ok(None);
         }
-        let after = self.last_key.take();
+        let (id, after) = ((self.path.len(), self.holding), self.last_key.take());
         // The limit must not depend on the size of the steps, so only the first lookup counts.
         let mut cost = if after.is_none() { LOOKUP_COST } else { 0 };
         let mut all = after.is_some().then_some(true);
@@ -128,7 +132,14 @@ impl Decision {
         } else {
             step.view.for_each_live(&compare.range, after.as_deref(), |record| {
                 cost += compare.cost_of(record);
-                all = Some(compare.holds_for(Some(record)));
+                let ordering = match &compare.target {
+                    CompareTarget::Value(value) => step.values.compare(id, record, value),
+                    _ => compare.order_of(Some(record)),
+                };
+                all = Some(ordering.is_none_or(|ordering| compare.accepts(ordering)));
+                if step.values.is_full() {
+                    *step.budget = 0;
+                }
                 if all == Some(false) || compare.range.single().is_some() {
                     return ControlFlow::Break(());
                 }
@@ -142,7 +153,8 @@ impl Decision {
         self.cost += cost;
         *step.budget = step.budget.saturating_sub(cost);
         // A range without live keys is treated as one missing key.
-        let holds = all.unwrap_or_else(|| compare.holds_for(None));
+        let holds =
+            all.unwrap_or_else(|| compare.order_of(None).is_some_and(|it| compare.accepts(it)));
         Ok(self.last_key.is_none().then_some(holds))
     }
 }
@@ -150,15 +162,15 @@ impl Decision {
 impl CompareCondition {
     fn cost_of(&self, record: &Record) -> usize {
         match &self.target {
-            CompareTarget::Value(value) => {
-                1 + value.len().min(record.value().len()) / COMPARED_BYTES_PER_KEY
-            }
+            // A value on disk is read completely, however short the target is.
+            CompareTarget::Value(_) => 1 + record.value_len() / COMPARED_BYTES_PER_KEY,
             _ => 1,
         }
     }
 
-    fn holds_for(&self, record: Option<&Record>) -> bool {
-        let ordering = match &self.target {
+    /// Compares the metadata of a key with the target. `None` if the target is a value.
+    fn order_of(&self, record: Option<&Record>) -> Option<Ordering> {
+        Some(match &self.target {
             CompareTarget::Version(version) => record.map_or(0, Record::version).cmp(version),
             CompareTarget::CreateRevision(revision) => {
                 record.map(Record::create_revision).unwrap_or_default().cmp(revision)
@@ -168,14 +180,8 @@ impl CompareCondition {
             }
             CompareTarget::Lease(lease) => record.map(Record::lease).unwrap_or_default().cmp(lease),
             // A missing key has no value. No comparison with a value holds, not even `NotEqual`.
-            CompareTarget::Value(value) => match record {
-                Some(record) => record.value().cmp(value),
-                None => return false,
-            },
-            // A key is not an attribute.
-            CompareTarget::Attribute(_) => return false,
-        };
-        self.accepts(ordering)
+            CompareTarget::Value(_) | CompareTarget::Attribute(_) => return None,
+        })
     }
 
     /// Returns whether the operator accepts this order of the stored value and the target.

@@ -33,9 +33,11 @@ mod read;
 mod run;
 #[cfg(test)]
 mod tests;
+mod values;
 
 pub use self::read::RangeReads;
 pub(super) use self::run::{DeleteProgress, TxnRun};
+pub(super) use self::values::StubValues;
 
 use bytes::Bytes;
 

@@ -1,10 +1,15 @@
 //! The parts of transactions that run on the caller's thread, in steps.
 
 use super::decide::{Decision, DecisionStep, PlanError};
-use super::{MAX_TXN_KEYS, OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
+use super::{
+    MAX_TXN_KEYS, OpCommand, OpCommandResponse, StubValues, TxnCommand, TxnCommandResponse,
+};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
-use crate::mvcc::{MvccView, Query, RangePage, RangeScan, ReadError, ReadInSteps};
+use crate::mvcc::{
+    DeferredRange, KeyValue, MvccView, NeedsValues, Query, RangePage, RangeScan, ReadError,
+    ReadInSteps,
+};
 use crate::state_machine::AttributeTable;
 use crate::state_machine::unfinished::LOOKUP_COST;
 
@@ -14,6 +19,8 @@ pub struct RangeReads {
     scan: RangeScan,
     /// The number of keys that the complete reads have returned.
     returned: usize,
+    /// The deferred reads that have begun. They pin their revisions until the values are read.
+    pinned: Vec<DeferredRange>,
 }
 
 impl RangeReads {
@@ -31,6 +38,11 @@ impl RangeReads {
         Err(Error::new(ErrorKind::TooLarge, text))
     }
 
+    /// Returns the oldest revision that a deferred read has seen, if there was one.
+    pub fn oldest_revision(&self) -> Option<Revision> {
+        self.pinned.iter().map(DeferredRange::revision).min()
+    }
+
     /// Runs the deferred reads in a response until `budget` is 0. Returns whether none is left.
     pub fn complete(
         &mut self,
@@ -41,6 +53,9 @@ impl RangeReads {
             let is_complete = match response {
                 OpCommandResponse::Txn(nested) => self.complete(nested, budget)?,
                 OpCommandResponse::Deferred { revision, range } => {
+                    if self.pinned.last() != Some(range) {
+                        self.pinned.push(DeferredRange::clone(range));
+                    }
                     let Some(page) = range.step(&mut self.scan, budget)? else { return Ok(false) };
                     *budget = budget.saturating_sub(LOOKUP_COST);
                     self.count(&page)?;
@@ -57,12 +72,37 @@ impl RangeReads {
     }
 }
 
+impl NeedsValues for RangeReads {
+    fn missing(&self) -> Vec<KeyValue> {
+        self.scan.missing()
+    }
+
+    fn provide(&mut self, whole: Vec<KeyValue>) {
+        self.scan.provide(whole);
+    }
+}
+
 /// The progress of a read-only transaction. The default has not started.
 #[derive(Default)]
 pub struct TxnRead {
     decision: Decision,
+    values: StubValues,
     reads: RangeReads,
     responses: Vec<OpCommandResponse>,
+}
+
+impl NeedsValues for TxnRead {
+    fn missing(&self) -> Vec<KeyValue> {
+        if self.values.is_waiting() { self.values.missing() } else { self.reads.missing() }
+    }
+
+    fn provide(&mut self, whole: Vec<KeyValue>) {
+        if self.values.is_waiting() {
+            self.values.provide(whole);
+        } else {
+            self.reads.provide(whole);
+        }
+    }
 }
 
 /// Only for a transaction that is [read-only](TxnCommand::is_read_only).
@@ -79,16 +119,21 @@ impl ReadInSteps for TxnCommand {
 
     fn step(
         &self,
-        TxnRead { decision, reads, responses }: &mut TxnRead,
+        TxnRead { decision, values, reads, responses }: &mut TxnRead,
         view: &MvccView<'_>,
         budget: &mut usize,
     ) -> Result<Option<TxnCommandResponse>, ReadError> {
         let attributes = &AttributeTable::default();
-        decision.step(self, &mut DecisionStep { view, attributes, budget }).map_err(|error| {
-            match error {
-                PlanError::Read(error) => error,
-                PlanError::Rejected(rejection) => ReadError::Unreadable(rejection.into()),
-            }
+        let mut trial = decision.clone();
+        values.start_trial();
+        let result = trial.step(self, &mut DecisionStep { view, attributes, budget, values });
+        if values.is_waiting() {
+            return Ok(None);
+        }
+        (*decision, *values) = (trial, StubValues::default());
+        result.map_err(|error| match error {
+            PlanError::Read(error) => error,
+            PlanError::Rejected(rejection) => ReadError::Unreadable(rejection.into()),
         })?;
         let Some(&succeeded) = decision.path.first() else { return Ok(None) };
         let revision = view.revision();

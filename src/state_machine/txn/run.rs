@@ -2,7 +2,8 @@
 
 use super::decide::{Decision, DecisionStep, PlanError};
 use super::{
-    DeleteCommand, OpCommand, OpCommandResponse, PutCommand, TxnCommand, TxnCommandResponse,
+    DeleteCommand, OpCommand, OpCommandResponse, PutCommand, StubValues, TxnCommand,
+    TxnCommandResponse,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
@@ -139,9 +140,10 @@ impl TxnRun {
         &mut self,
         step: &mut ChangeStep<'_>,
         attributes: &AttributeTable,
+        values: &mut StubValues,
     ) -> Result<Option<CommandResponse>> {
         if let Some((txn, mut decision)) = self.undecided.take() {
-            match plan(&txn, &mut decision, step, attributes) {
+            match plan(&txn, &mut decision, step, attributes, values) {
                 Ok(true) => {}
                 Ok(false) => {
                     self.undecided = Some((txn, decision));
@@ -156,6 +158,22 @@ impl TxnRun {
             self.enter(txn, &step.view())?;
         }
         Ok(self.run_ops(step)?.map(CommandResponse::Txn))
+    }
+
+    /// Runs a trial of the next step, which may examine `budget` keys. See `values.rs`.
+    pub(in super::super) fn try_step(
+        &self,
+        view: &MvccView<'_>,
+        attributes: &AttributeTable,
+        mut budget: usize,
+        values: &mut StubValues,
+    ) {
+        let Some((txn, decision)) = &self.undecided else { return };
+        let (mut trial, budget) = (decision.clone(), &mut budget);
+        let result = trial.step(txn, &mut DecisionStep { view, attributes, budget, values });
+        if matches!(result, Ok(true)) && !values.is_waiting() {
+            txn.want_kept(&mut trial.path.into_iter(), view, values);
+        }
     }
 
     /// Runs more operations: step 3 of the module documentation.
@@ -240,10 +258,16 @@ fn plan(
     decision: &mut Decision,
     step: &mut ChangeStep<'_>,
     attributes: &AttributeTable,
+    values: &mut StubValues,
 ) -> Result<bool, PlanError> {
     let (view, mut budget) = (&step.view(), step.keys_left());
     let is_decided =
-        decision.step(txn, &mut DecisionStep { view, attributes, budget: &mut budget })?;
+        decision.step(txn, &mut DecisionStep { view, attributes, budget: &mut budget, values });
+    assert!(
+        !std::mem::take(values).is_waiting(),
+        "the values are read before the entry is applied"
+    );
+    let is_decided = is_decided?;
     step.count_examined(step.keys_left() - budget);
     if is_decided {
         let check_lease = |key: &[u8], id| step.check_lease(key, id);

@@ -164,7 +164,11 @@ fn txn_18_skipping_reads_changes_nothing_else() {
         let (mut leases, mut detached) = (LeaseTable::default(), Vec::new());
         let mut step = ChangeStep::new(mvcc, &mut leases, &mut detached, 2);
         let mut run = TxnRun::new(txn.clone(), with_responses);
-        match run.run(&mut step, &AttributeTable::default()).unwrap().unwrap() {
+        match run
+            .run(&mut step, &AttributeTable::default(), &mut StubValues::default())
+            .unwrap()
+            .unwrap()
+        {
             CommandResponse::Txn(response) => Ok(response),
             other => Err(other),
         }

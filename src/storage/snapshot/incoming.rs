@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::super::{corrupt_error, io_context};
-use super::{SnapshotDir, SnapshotHeader, SnapshotInfo, SnapshotReader, file};
-use crate::entry::LogPosition;
+use super::{SnapshotDigest, SnapshotDir, SnapshotHeader, SnapshotInfo, SnapshotReader, file};
+use crate::entry::{LogPosition, Section};
 use crate::error::{Error, Result};
 use crate::ids::{Index, Term};
 use crate::storage::vfs::{OpenMode, VfsFile};
@@ -44,6 +44,8 @@ pub struct IncomingSnapshot {
     received_bytes: u64,
     /// The header of the file, after `finish` has checked the content.
     verified_header: Option<SnapshotHeader>,
+    /// The size and hash of the file that has replaced the received one, if any.
+    replacement: Option<SnapshotDigest>,
     /// Whether the file was adopted or removed. A later transfer then cannot continue it.
     is_finished: bool,
 }
@@ -63,7 +65,15 @@ impl IncomingSnapshot {
             }
         };
         let (inner, verified_header) = (Arc::clone(inner), None);
-        Ok(Self { inner, id, path, received_bytes, verified_header, is_finished: false })
+        Ok(Self {
+            inner,
+            id,
+            path,
+            received_bytes,
+            verified_header,
+            replacement: None,
+            is_finished: false,
+        })
     }
 
     /// Returns the id of the file.
@@ -118,12 +128,32 @@ impl IncomingSnapshot {
         }
     }
 
+    /// Replaces the checked file by one with the same header and other sections.
+    ///
+    /// A received snapshot lists the history files of its sender, and this member has other ones.
+    pub fn replace(
+        &mut self,
+        sections: impl Iterator<Item = Result<Section>>,
+    ) -> Result<SnapshotInfo> {
+        let header = self.verified_header.clone().expect("the file was checked");
+        let (vfs, path) = (&*self.inner.vfs, self.inner.temp_path(self.id.position(), "staged"));
+        let new = vfs.open(&path, OpenMode::Create).map_err(io_context("create", &path))?;
+        let written = file::write(&*new, &path, &header, sections);
+        drop(new);
+        // If a removal fails, the next open removes the file.
+        let digest = written.inspect_err(|_| drop(vfs.remove(&path)))?;
+        drop(vfs.remove(&std::mem::replace(&mut self.path, path)));
+        self.replacement = Some(digest);
+        Ok(SnapshotInfo::new(header, digest))
+    }
+
     /// Opens the file for one operation. It must not be open when `adopt` renames it.
     fn open(&self, mode: OpenMode) -> Result<Box<dyn VfsFile>> {
         self.inner.vfs.open(&self.path, mode).map_err(io_context("open", &self.path))
     }
 
-    fn open_sections(&self) -> Result<(SnapshotHeader, SnapshotReader)> {
+    /// Returns the header and a reader for the sections.
+    pub fn open_sections(&self) -> Result<(SnapshotHeader, SnapshotReader)> {
         file::open(self.open(OpenMode::Read)?, &self.path)
     }
 
@@ -161,7 +191,8 @@ impl IncomingSnapshot {
             self.is_finished = true;
         }
         self.inner.vfs.sync_dir(&self.inner.dir).map_err(io_context("sync", &self.inner.dir))?;
-        let (file_bytes, hash) = (self.id.file_bytes, self.id.hash);
+        let received = SnapshotDigest { file_bytes: self.id.file_bytes, hash: self.id.hash };
+        let SnapshotDigest { file_bytes, hash } = self.replacement.unwrap_or(received);
         Ok((key, SnapshotInfo { metadata, file_bytes, hash }))
     }
 
@@ -181,6 +212,9 @@ impl Drop for IncomingSnapshot {
     fn drop(&mut self) {
         if self.is_finished {
             return;
+        }
+        if self.replacement.is_some() {
+            return self.remove();
         }
         let path = std::mem::take(&mut self.path);
         let partial = PartialSnapshot { id: self.id, path, received_bytes: self.received_bytes };

@@ -1,4 +1,4 @@
-//! Snapshots on disk: each file contains the whole state as of one log entry.
+//! Snapshot files: each has the state as of one log entry, and lists its history files.
 //!
 //! # Overview
 //!
@@ -28,8 +28,8 @@
 //!
 //! # Scope
 //!
-//! The state machine defines the content of the sections. The replica decides when to take a
-//! snapshot.
+//! The history files and the state machine define the content of the sections. The replica decides
+//! when to take a snapshot.
 
 mod file;
 mod incoming;
@@ -42,7 +42,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{StateReceiver, corrupt_error, io_context, io_error, list};
+use super::{HistoryStore, StateReceiver, corrupt_error, io_context, io_error, list};
 use crate::entry::{LogPosition, Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, Index, Term};
@@ -64,6 +64,7 @@ pub struct SnapshotInfo {
 #[derive(Clone)]
 pub struct SnapshotStore {
     inner: Arc<SnapshotDir>,
+    history: HistoryStore,
 }
 
 struct SnapshotDir {
@@ -116,7 +117,8 @@ impl SnapshotStore {
     /// Creates the store without reading any file.
     pub(super) fn new(vfs: Arc<dyn Vfs>, dir: PathBuf, max_snapshots: usize) -> Self {
         let (max_snapshots, state) = (max_snapshots.max(1), Mutex::default());
-        Self { inner: Arc::new(SnapshotDir { vfs, dir, max_snapshots, state }) }
+        let history = HistoryStore::new(Arc::clone(&vfs), dir.clone());
+        Self { inner: Arc::new(SnapshotDir { vfs, dir, max_snapshots, state }), history }
     }
 
     /// Forgets all snapshots, and from now on accepts only those of `cluster`.
@@ -124,10 +126,31 @@ impl SnapshotStore {
         *self.inner.state.lock() = SnapshotDirState { cluster, ..SnapshotDirState::default() };
     }
 
-    /// Returns the position of the newest snapshot file, which may be damaged.
-    pub(super) fn newest(&self) -> Result<Option<LogPosition>> {
+    /// Returns the positions of all snapshot files, which may be damaged, oldest first.
+    pub(super) fn file_keys(&self) -> Result<Vec<LogPosition>> {
         let names = list(&*self.inner.vfs, &self.inner.dir)?;
-        Ok(names.iter().rev().find_map(|name| parse_name(name)))
+        Ok(names.iter().filter_map(|name| parse_name(name)).collect())
+    }
+
+    pub(super) fn open_file(&self, key: LogPosition) -> Result<(SnapshotHeader, SnapshotReader)> {
+        self.inner.open(key)
+    }
+
+    /// Checks the whole content of the newest snapshot file.
+    pub(super) fn verify_newest(&self) -> Result<()> {
+        let newest = self.inner.state.lock().infos.keys().next_back().copied();
+        newest.map_or(Ok(()), |key| self.inner.open(key)?.1.verify().map(drop))
+    }
+
+    /// Removes the oldest snapshots if more than `max` count.
+    pub(super) fn prune_to(&self, max: usize) {
+        let sent = self.inner.state.lock().sent.clone();
+        self.inner.prune_to(max, &sent);
+    }
+
+    /// Returns the history files that the snapshots share.
+    pub fn history(&self) -> &HistoryStore {
+        &self.history
     }
 
     /// Reads a snapshot completely, and passes its state to `receiver`.
@@ -146,7 +169,7 @@ impl SnapshotStore {
 
     /// Checks the directory and returns the newest intact snapshot that the log can start after.
     ///
-    /// `intact` is a snapshot whose content was checked already.
+    /// It calls `restore` for each candidate, the newest first, until one is intact.
     ///
     /// Renames damaged snapshots to `*.broken`, and removes received ones that were never
     /// installed.
@@ -157,22 +180,20 @@ impl SnapshotStore {
         &self,
         match_snapshot: impl Fn(LogPosition) -> SnapshotMatch,
         needed: bool,
-        intact: Option<&SnapshotInfo>,
+        mut restore: impl FnMut(LogPosition) -> Result<SnapshotInfo>,
     ) -> Result<Option<SnapshotInfo>> {
         let inner = &*self.inner;
-        let names = list(&*inner.vfs, &inner.dir)?;
         let mut chosen = None;
         let (mut infos, mut not_installed, mut damaged_files) =
             (BTreeMap::new(), Vec::new(), Vec::new());
-        for key in names.iter().rev().filter_map(|name| parse_name(name)) {
+        for key in self.file_keys()?.into_iter().rev() {
             let path = inner.path(key);
             if match_snapshot(key) == SnapshotMatch::NotInLog {
                 not_installed.push(path);
                 continue;
             }
             let wanted = chosen.is_none() && match_snapshot(key) == SnapshotMatch::Usable;
-            let known = intact.filter(|intact| intact.key() == key).cloned();
-            match known.map_or_else(|| inner.check(key, wanted), Ok) {
+            match if wanted { restore(key) } else { inner.check(key) } {
                 Ok(info) => {
                     if wanted {
                         chosen = Some(info.clone());
@@ -340,17 +361,11 @@ impl SnapshotDir {
         Ok(())
     }
 
-    /// Checks the header of a snapshot and, if `full` is set, the whole content.
-    fn check(&self, key: LogPosition, full: bool) -> Result<SnapshotInfo> {
-        let (header, sections) = self.open(key)?;
-        let digest = if full {
-            sections.verify()?
-        } else {
-            let path = self.path(key);
-            let file = self.vfs.open(&path, OpenMode::Read).map_err(io_context("open", &path))?;
-            file::read_trailer(&*file, &path)?
-        };
-        Ok(SnapshotInfo::new(header, digest))
+    /// Checks the header of a snapshot. The rest is checked when the snapshot is read.
+    fn check(&self, key: LogPosition) -> Result<SnapshotInfo> {
+        let ((header, _), path) = (self.open(key)?, self.path(key));
+        let file = self.vfs.open(&path, OpenMode::Read).map_err(io_context("open", &path))?;
+        Ok(SnapshotInfo::new(header, file::read_trailer(&*file, &path)?))
     }
 
     /// Removes the oldest snapshots if there are too many.
@@ -358,6 +373,10 @@ impl SnapshotDir {
     /// A failure only costs space. The next call tries again.
     fn prune(&self) {
         let sent = std::mem::take(&mut self.state.lock().sent);
+        self.prune_to(self.max_snapshots, &sent);
+    }
+
+    fn prune_to(&self, max: usize, sent: &BTreeSet<LogPosition>) {
         loop {
             let (key, info) = {
                 let mut state = self.state.lock();
@@ -365,7 +384,7 @@ impl SnapshotDir {
                     |key: &&LogPosition| Some(**key) != state.adopted && !sent.contains(*key);
                 let count = state.infos.keys().filter(counted).count();
                 let oldest = state.infos.keys().find(counted).copied();
-                let Some(oldest) = oldest.filter(|_| count > self.max_snapshots) else { return };
+                let Some(oldest) = oldest.filter(|_| count > max) else { return };
                 state.infos.remove_entry(&oldest).expect("the key is from this map")
             };
             // A concurrent `read_at` of this snapshot may return fewer bytes. Later calls fail.

@@ -166,7 +166,7 @@ impl Drop for LockedFile {
 }
 
 /// Returns whether a call failed only because the disk is full or no file descriptor is free.
-pub(in crate::storage) fn is_exhausted(error: &io::Error) -> bool {
+pub(crate) fn is_exhausted(error: &io::Error) -> bool {
     let is_full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
     is_full || error.raw_os_error().is_some_and(|code| NO_HANDLE_ERRORS.contains(&code))
 }

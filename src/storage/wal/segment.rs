@@ -16,7 +16,7 @@ use bytes::{BufMut, BytesMut};
 
 use super::super::file_header::{self, Magic};
 use super::super::sector::{self, SECTOR_BYTES, Sector, SectorOwner, SectorWriter};
-use super::super::{Identity, corrupt_error, io_context, io_error, is_exhausted};
+use super::super::{Identity, corrupt_error, io_context, io_error};
 use super::{WalConfig, WalState, record};
 use crate::codec::{ByteReader, Malformed, checksum};
 use crate::entry::{Entry, LogPosition};
@@ -429,7 +429,7 @@ impl Segment {
         if self.allocated_end < reserve_end {
             let until = reserve_end.next_multiple_of(self.step_bytes);
             match self.extend(until).map_err(io_context("extend", &self.path)) {
-                Err(error) if !is_exhausted(&error) => return Err(error),
+                Err(error) if !error.is_exhausted() => return Err(error),
                 _ => {}
             }
         }

@@ -184,8 +184,7 @@ impl MachinePair {
 
     fn restore(&mut self) {
         let snapshot = self.machine.snapshot();
-        let restored =
-            StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata()).unwrap();
+        let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap();
         assert_eq!(restored.snapshot().hash(), snapshot.hash());
         self.machine = restored;
         self.machine.limit_changes(self.max_changes);

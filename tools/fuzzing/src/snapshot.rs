@@ -42,7 +42,7 @@ fn write(opened: &OpenedStorage, snapshot: &StateSnapshot) -> SnapshotInfo {
         revision,
         compacted,
     };
-    opened.snapshots.write(&head, snapshot.sections().map(Ok)).unwrap()
+    opened.snapshots.write(&head, snapshot.sections()).unwrap()
 }
 
 /// Checks the error for an invalid file.
@@ -105,7 +105,7 @@ fn check_received_file(input: &mut CaseReader<'_>) {
 /// Checks that taking a snapshot of `machine` and restoring it yields the same state.
 fn check_round_trip(machine: &StateMachine) {
     let snapshot = machine.snapshot();
-    let restored = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata()).unwrap();
+    let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap();
     assert_eq!(restored.snapshot().hash(), snapshot.hash());
 }
 
@@ -188,8 +188,11 @@ fn check_reopen(disk: &MemoryDisk, intact: &[StateSnapshot], last: Index, releas
 /// Changes the sections of a state snapshot.
 fn check_changed_sections(input: &mut CaseReader<'_>) {
     let snapshot = command::machine(&mut CaseReader::new(input.bytes())).snapshot();
-    let mut sections: Vec<(u8, Vec<u8>)> =
-        snapshot.sections().map(|section| (section.kind, section.bytes.to_vec())).collect();
+    let mut sections: Vec<(u8, Vec<u8>)> = snapshot
+        .sections()
+        .map(Result::unwrap)
+        .map(|section| (section.kind, section.bytes.to_vec()))
+        .collect();
     for _ in 0..1 + input.below(4) {
         let at = input.below(sections.len());
         let Some((_, bytes)) = sections.get_mut(at) else { break };
@@ -212,7 +215,7 @@ fn check_changed_sections(input: &mut CaseReader<'_>) {
     match StateMachine::restore(given.into_iter(), snapshot.metadata()) {
         Err(error) => check_rejection(&error),
         Ok(mut machine) => {
-            let written: Vec<Section> = machine.snapshot().sections().collect();
+            let written: Vec<Section> = machine.snapshot().sections().map(Result::unwrap).collect();
             let bytes = |sections: Vec<Section>| -> Vec<u8> {
                 sections.into_iter().flat_map(|section| section.bytes).collect()
             };

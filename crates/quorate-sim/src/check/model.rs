@@ -63,7 +63,7 @@ impl Model {
         let mut model = Self::default();
         let leases = machine.leases().iter();
         leases.for_each(|(id, lease)| model.grant(id, &lease.scope));
-        machine.snapshot().records().for_each(|record| model.add(Change::from(record)));
+        machine.snapshot().records().flatten().for_each(|record| model.add(Change::from(&record)));
         (model.revision, model.compacted) = (machine.mvcc().revision(), machine.mvcc().compacted());
         model
     }

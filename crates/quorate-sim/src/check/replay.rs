@@ -164,7 +164,7 @@ impl Replay {
     /// The store is empty unless the cluster was restored from a backup.
     fn initialize(&mut self, replica: &Replica) -> CheckOutcome {
         let snapshot = replica.machine().snapshot();
-        let restored = StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata());
+        let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata());
         let mut machine = restored.map_err(|error| error.to_string())?;
         machine.limit_changes(self.limits.max_changes);
         machine.limit_origins(self.limits.max_origins);
@@ -323,7 +323,9 @@ impl Replay {
     /// One member is enough, because `state.rs` checks that all members have the same state.
     fn check_end(&self, replica: &Replica) -> CheckOutcome {
         let snapshot = replica.machine().snapshot();
-        let (stored, kept) = (snapshot.records().map(Change::from), self.model.retained_changes());
+        let records: Result<Vec<_>, _> = snapshot.records().collect();
+        let records = records.map_err(|error| error.to_string())?;
+        let (stored, kept) = (records.iter().map(Change::from), self.model.retained_changes());
         let mut pairs =
             stored.map(Some).chain([None]).zip(kept.into_iter().map(Some).chain([None]));
         match pairs.find(|(stored, kept)| stored != kept) {

@@ -229,7 +229,7 @@ fn format_history(replica: &Replica) -> String {
         }
         format!("{at}: {key}={}", short(record.value()))
     };
-    let records: Vec<String> = snapshot.records().map(record).collect();
+    let records: Vec<String> = snapshot.records().flatten().map(|it| record(&it)).collect();
     let records = if records.is_empty() { "nothing".to_owned() } else { records.join(", ") };
     format!("{from}, at revision {}: {records}", snapshot.revision())
 }

@@ -382,7 +382,7 @@ fn gc_limits(work: usize) -> GcLimits {
 
 fn restored(machine: &StateMachine) -> StateMachine {
     let snapshot = machine.snapshot();
-    StateMachine::restore(snapshot.sections().map(Ok), snapshot.metadata()).unwrap()
+    StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap()
 }
 
 /// Returns the part of a response that is recorded for repeated proposals. It contains no records.

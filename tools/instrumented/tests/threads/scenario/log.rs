@@ -70,10 +70,7 @@ pub fn segments_are_released_while_the_log_is_busy() {
     }
     // The log releases only the entries that a snapshot covers.
     let state = shared.with_replica(|replica| replica.machine().snapshot());
-    shared
-        .snapshots
-        .write(&snapshot_head(&state), state.sections().map(Ok))
-        .expect("the disk works");
+    shared.snapshots.write(&snapshot_head(&state), state.sections()).expect("the disk works");
     let node = manual.run();
     let blocking = spawn(move || store.put("a", "v").wait());
     let releaser = spawn(move || shared.log.release(Index::new(u64::MAX)));

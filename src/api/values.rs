@@ -1,0 +1,91 @@
+//! Completes the results of reads on a node with the values that are not in memory.
+//!
+//! A few values come from the page cache, on the caller's thread. For all others, a call sends a
+//! request to its node, so it never waits for the disk itself.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use super::call::{FromResponse, PendingResponse, Steps};
+use crate::api::Store;
+use crate::backend::{Backend, Request, Submission, SubmitMode};
+use crate::error::{Error, Result};
+use crate::ids::Revision;
+use crate::mvcc::{KeyValue, KeyValues, MissingValues, MvccReader, NeedsValues};
+use crate::watch_hub::ValueLoader;
+
+impl Store {
+    /// Returns the reader of the node on which a read has begun.
+    pub(crate) fn response_reader(&self) -> Result<&MvccReader> {
+        self.backend().local().expect("only a node has stubs").response_reader()
+    }
+
+    /// Asks the node for values. The response has the same keys, in the same order.
+    pub(crate) fn request_values(&self, missing: MissingValues) -> Result<PendingResponse> {
+        let timeout = self.limits().request_timeout;
+        submit(&**self.backend(), Request::Values { missing, is_limited: true }, timeout)
+    }
+
+    /// Returns `result` with the values that are `missing` in it.
+    pub(crate) async fn load_values<T: KeyValues>(
+        &self,
+        mut result: T,
+        missing: Option<MissingValues>,
+    ) -> Result<T> {
+        if let Some(missing) = missing {
+            result.replace_stubs(Vec::from_response(self.request_values(missing)?.await?)?);
+        }
+        Ok(result)
+    }
+
+    /// Returns the steps that load the `missing` values of `result`, and then convert it.
+    pub(crate) fn finish_read<T: KeyValues + Send + 'static, R>(
+        &self,
+        result: T,
+        missing: Option<MissingValues>,
+        convert: impl FnOnce(&Self, T) -> R + Send + 'static,
+    ) -> Steps<R> {
+        if missing.is_none() {
+            return Steps::Done(convert(self, result));
+        }
+        let store = self.clone();
+        Steps::of(async move { Ok(convert(&store, store.load_values(result, missing).await?)) })
+    }
+
+    /// Provides the values that the next step of a read needs. `oldest` is the revision that it pins.
+    ///
+    /// If that revision is lost, this provides nothing, and the next step notices the loss.
+    pub(crate) async fn provide_values(
+        &self,
+        read: &mut (impl NeedsValues + Send),
+        oldest: Revision,
+    ) -> Result<()> {
+        let mut stubs = read.missing();
+        if !stubs.is_empty()
+            && let Ok(missing) = self.response_reader()?.fill_cached(oldest, &mut stubs)
+        {
+            read.provide(self.load_values(stubs, missing).await?);
+        }
+        Ok(())
+    }
+
+    /// Returns what the watchers of this node use to ask for values.
+    pub(crate) fn value_loader(&self) -> ValueLoader {
+        let backend = Arc::downgrade(self.backend());
+        Box::new(move |missing| {
+            let pending = Weak::upgrade(&backend).ok_or_else(Error::closed).and_then(|backend| {
+                // A watcher has one request at a time, and must not end because the node is busy.
+                let request = Request::Values { missing, is_limited: false };
+                submit(&*backend, request, backend.limits().request_timeout)
+            });
+            Box::pin(async move { Vec::<KeyValue>::from_response(pending?.await?) })
+        })
+    }
+}
+
+/// Submits a request, and leaves the event loop to the node, because the caller may hold locks.
+fn submit(backend: &dyn Backend, request: Request, timeout: Duration) -> Result<PendingResponse> {
+    let (submission, receiver) = Submission::new(request, timeout);
+    backend.submit(submission, SubmitMode::Deferred)?;
+    Ok(PendingResponse::new(receiver.into_future()))
+}

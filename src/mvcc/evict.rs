@@ -1,0 +1,118 @@
+//! Eviction: beyond a budget, the oldest values leave the memory.
+//!
+//! ```text
+//!                      next            revision of the files
+//!   records ─────────────┼──────────────────────┼──────────────►  by position
+//!      stubs, and small  │ whole, and saved     │ whole, and only in the log
+//!      whole records     │                      │
+//! ```
+//!
+//! Eviction copies the records to new pages, the large ones as stubs. Like garbage collection, it
+//! runs in steps, and its progress is local to each member.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::{Mvcc, Position, Record, RecordPages, ValueFiles};
+
+/// The maximum number of records that are copied while the history is locked.
+const STEP_RECORDS: usize = 64;
+
+/// The progress of eviction.
+#[derive(Default)]
+pub(super) struct Eviction {
+    /// The records before this position are evicted, except those in `reloaded`.
+    pub(super) next: Position,
+    /// The positions of stubs that have got their values back.
+    reloaded: Vec<Position>,
+    pages: RecordPages,
+}
+
+impl Mvcc {
+    /// Returns the history files of the newest snapshot, if there is one.
+    pub fn files(&self) -> Option<Arc<dyn ValueFiles>> {
+        self.index.files.read().clone()
+    }
+
+    /// Sets the history files, after a snapshot of this store has become durable.
+    pub fn set_files(&mut self, files: Arc<dyn ValueFiles>) {
+        // The lock is released before the old files are closed.
+        let old = self.index.files.write().replace(files);
+        drop(old);
+    }
+
+    /// Returns whether some values may not be in memory.
+    pub fn may_have_stubs(&self) -> bool {
+        self.index.has_stubs()
+    }
+
+    /// Returns the size of the values that are in memory and are large enough to be evicted.
+    pub fn value_bytes(&self) -> u64 {
+        self.index.sizes.values() as u64
+    }
+
+    /// Returns the total size of such values that this store has written. It never decreases.
+    pub fn written_value_bytes(&self) -> u64 {
+        self.written_value_bytes
+    }
+
+    /// Evicts saved values until at most `budget` bytes are left, and examines up to `work` records.
+    ///
+    /// Returns whether more can be evicted now.
+    pub fn evict(&mut self, budget: u64, mut work: usize) -> bool {
+        if self.value_bytes() <= budget {
+            return false;
+        }
+        let Some(end) = self.files().map(|files| (files.revision().next(), 0)) else {
+            return false;
+        };
+        while self.value_bytes() > budget {
+            if work == 0 {
+                return true;
+            }
+            if let Some((main, sub)) = self.eviction.reloaded.pop() {
+                self.evict_range((main, sub)..(main, sub + 1), 1, budget);
+                work -= 1;
+                continue;
+            }
+            let count = work.min(STEP_RECORDS);
+            let Some(next) = self.evict_range(self.eviction.next..end, count, budget) else {
+                break;
+            };
+            self.eviction.next = next;
+            work -= count;
+        }
+        false
+    }
+
+    /// Evicts up to `max` records. Returns the position after them, unless there was none.
+    fn evict_range(&mut self, range: Range<Position>, max: usize, budget: u64) -> Option<Position> {
+        let (index, pages) = (&self.index, &mut self.eviction.pages);
+        index.expect_stubs();
+        index.history.write().replace(range, max, |old| {
+            let new = (index.sizes.values() as u64 > budget).then(|| pages.copy_as_stub(old))?;
+            Some(index.replace(old, new))
+        })
+    }
+
+    /// Returns up to `max` records in a range of positions.
+    pub fn records_in(&self, range: &Range<Position>, max: usize) -> Vec<Record> {
+        let history = self.index.history.read();
+        let records = history.iter_from(range.start).take_while(|it| it.position() < range.end);
+        records.take(max).cloned().collect()
+    }
+
+    /// Replaces a stub by its whole record, which `bytes` encode. Returns whether it has done so.
+    ///
+    /// Anything that is not the whole record of a stub in this store is ignored.
+    pub fn reload(&mut self, bytes: &[u8]) -> bool {
+        let Some((main, sub)) = Record::encoded_position(bytes) else { return false };
+        let (index, range) = (&self.index, (main, sub)..(main, sub.saturating_add(1)));
+        let reload = |old: &Record| Some(index.replace(old, old.with_value(bytes)?));
+        let is_reloaded = index.history.write().replace(range, 1, reload).is_some();
+        if is_reloaded && (main, sub) < self.eviction.next {
+            self.eviction.reloaded.push((main, sub));
+        }
+        is_reloaded
+    }
+}

@@ -1,0 +1,106 @@
+//! The two forms of a record, and what is equal for both.
+
+use append_only_bytes::BytesSlice;
+use twox_hash::XxHash3_64;
+
+use super::{
+    MAX_PINNED_VALUE_BYTES, NUMBERS_AT, Position, Record, RecordTag, STUB_FLAG, STUB_TAIL_BYTES,
+    SUB, TAG_AT, decode_numbers,
+};
+use crate::codec::{checksum, put_len};
+use crate::ids::Revision;
+
+impl Record {
+    pub fn is_stub(&self) -> bool {
+        Self::is_encoded_stub(self.as_bytes())
+    }
+
+    pub fn is_encoded_stub(bytes: &[u8]) -> bool {
+        bytes.first().is_some_and(|first| first & STUB_FLAG != 0)
+    }
+
+    /// Returns the position of an encoded record without checking the rest, if it has a header.
+    pub fn encoded_position(bytes: &[u8]) -> Option<Position> {
+        let header = bytes.get(..usize::from(bytes.first()? & !STUB_FLAG))?;
+        let tag = RecordTag(u64::from_le_bytes(*header.get(TAG_AT..)?.first_chunk()?));
+        let sub = decode_numbers(&header[NUMBERS_AT..]).nth(SUB).unwrap_or(0);
+        Some((Revision::new(tag.main()), u32::try_from(sub).ok()?))
+    }
+
+    /// Returns the length of the value, wherever it is.
+    pub fn value_len(&self) -> usize {
+        match self.as_bytes().last_chunk::<STUB_TAIL_BYTES>() {
+            Some(&[a, b, c, d, ..]) if self.is_stub() => u32::from_le_bytes([a, b, c, d]) as usize,
+            _ => self.value().len(),
+        }
+    }
+
+    /// Returns the length of the encoding of the whole record.
+    pub fn whole_bytes(&self) -> usize {
+        if self.is_stub() { self.head().len() + self.value_len() } else { self.as_bytes().len() }
+    }
+
+    /// Returns the length of the value if it is too large to stay in memory for sure, or else 0.
+    pub fn large_value_bytes(&self) -> usize {
+        Some(self.value_len()).filter(|len| *len > MAX_PINNED_VALUE_BYTES).unwrap_or(0)
+    }
+
+    /// Returns the memory that an eviction of this record frees.
+    pub fn evictable_bytes(&self) -> usize {
+        if self.is_stub() { 0 } else { self.large_value_bytes() }
+    }
+
+    /// Returns a hash of the position, the metadata, the key and the value.
+    pub fn digest(&self) -> u64 {
+        XxHash3_64::oneshot_with_seed(u64::from_le_bytes(self.stub_tail()), &self.head()[TAG_AT..])
+    }
+
+    /// Appends the record with a 32-bit length in front: as a stub, if its value can be evicted.
+    pub fn put_as_stub(&self, out: &mut Vec<u8>) {
+        if self.evictable_bytes() == 0 {
+            put_len(out, self.as_bytes().len());
+            return out.extend_from_slice(self.as_bytes());
+        }
+        let head = self.head();
+        put_len(out, head.len() + STUB_TAIL_BYTES);
+        out.push(head[0] | STUB_FLAG);
+        out.extend_from_slice(&head[1..]);
+        out.extend_from_slice(&self.stub_tail());
+    }
+
+    /// Copies the record to its own allocation: as a stub, if its value can be evicted.
+    pub fn to_stub(&self) -> Self {
+        let mut item = Vec::new();
+        self.put_as_stub(&mut item);
+        Self(BytesSlice::from_bytes(&item[size_of::<u32>()..]))
+    }
+
+    /// Returns the record in `bytes`, if this is a stub and they are its whole form.
+    pub fn with_value(&self, bytes: &[u8]) -> Option<Self> {
+        let own = self.head();
+        let (head, value) = bytes.split_at_checked(own.len())?;
+        let is_whole_form = self.is_stub()
+            && head[0] == own[0] & !STUB_FLAG
+            && head[1..] == own[1..]
+            && value.len() == self.value_len()
+            && tail_of(value) == self.stub_tail();
+        is_whole_form.then(|| Self(BytesSlice::from_bytes(bytes)))
+    }
+
+    /// Returns the length and the CRC of the value.
+    pub(super) fn stub_tail(&self) -> [u8; STUB_TAIL_BYTES] {
+        match self.as_bytes().last_chunk() {
+            Some(tail) if self.is_stub() => *tail,
+            _ => tail_of(self.value()),
+        }
+    }
+
+    /// Returns whether a stub ends with a length that an evicted value can have, and a CRC.
+    pub(super) fn has_valid_stub_tail(&self) -> bool {
+        self.as_bytes().len() == self.head().len() + STUB_TAIL_BYTES && self.large_value_bytes() > 0
+    }
+}
+
+fn tail_of(value: &[u8]) -> [u8; STUB_TAIL_BYTES] {
+    (u64::from(checksum(0, value)) << 32 | value.len() as u64).to_le_bytes()
+}

@@ -1,0 +1,221 @@
+//! Values that are not in memory, and how a result that refers to them is completed.
+//!
+//! A read of the index can return *stubs* (`record.rs`). They never reach the application: the
+//! reader first takes the [`ValueFiles`] of the revision that it has read, and then *fills in* the
+//! stubs, after it has left the index.
+
+use std::any::Any;
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::{KeyValue, MvccReader, Position, RangePage, Record};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::Revision;
+
+/// The maximum size of the values that one response loads from the disk.
+const MAX_LOADED_BYTES: usize = 1 << 30;
+
+/// The size at which a batch of values is full, for work that reads one batch after the other.
+pub const VALUE_BATCH_BYTES: usize = 4 << 20;
+
+/// The maximum number and size of the values that a caller takes from the page cache itself.
+const MAX_CACHED_READS: usize = 64;
+const MAX_CACHED_BYTES: usize = 256 << 10;
+
+/// The history files of one snapshot. No file is removed while this value exists.
+pub trait ValueFiles: Any + fmt::Debug + Send + Sync {
+    /// Returns the revision up to which the files have all records that the history still has.
+    fn revision(&self) -> Revision;
+
+    /// Returns the [size](Record::size) of the records in the undamaged files, freed ones included.
+    fn record_bytes(&self) -> u64;
+
+    /// Returns the number of steps in which the scrub checks all files once.
+    fn scrub_steps(&self) -> u64;
+
+    /// Returns the whole record for a stub, if that is possible without waiting for the disk.
+    fn try_read(&self, stub: &Record) -> Option<Record>;
+
+    /// Replaces the stubs among `records`, which ascend by position, by whole records. Blocks.
+    ///
+    /// If some values cannot be read, this replaces all others, and returns the first error.
+    fn read(&self, records: &mut [Record], pattern: ReadPattern) -> Result<()>;
+
+    /// Returns the damage that any thread has found since the last call. Touches no file.
+    fn take_damage(&self) -> FileDamage;
+}
+
+/// How values are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadPattern {
+    /// For a request: from files that stay open, and may be mapped.
+    Random,
+    /// For a pass over the history: never through a mapping.
+    Sequential,
+}
+
+/// Damage in history files.
+#[derive(Debug, Default)]
+pub struct FileDamage {
+    /// The positions whose values cannot be read.
+    pub ranges: Vec<Range<Position>>,
+    /// The description of a damage that was not known before, if there is one.
+    pub new: Option<String>,
+}
+
+/// A result that contains keys and values.
+pub trait KeyValues {
+    /// Calls `visit` with each of them, always in the same order.
+    fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue));
+
+    /// Replaces those that lack their values by the same keys with them.
+    fn replace_stubs(&mut self, whole: Vec<KeyValue>) {
+        let mut whole = whole.into_iter();
+        self.for_each_kv(&mut |kv| {
+            if kv.lacks_value() {
+                *kv = whole.next().expect("each stub was read");
+            }
+        });
+    }
+}
+
+impl KeyValues for KeyValue {
+    fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
+        visit(self);
+    }
+}
+
+impl<T: KeyValues> KeyValues for Option<T> {
+    fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
+        self.iter_mut().for_each(|item| item.for_each_kv(visit));
+    }
+}
+
+impl<T: KeyValues> KeyValues for Vec<T> {
+    fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
+        self.iter_mut().for_each(|item| item.for_each_kv(visit));
+    }
+}
+
+impl KeyValues for RangePage {
+    fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
+        self.kvs.for_each_kv(visit);
+    }
+}
+
+/// Stubs whose values only a thread that may block can read, and the files that have them.
+#[derive(Debug)]
+pub struct MissingValues {
+    pub files: Arc<dyn ValueFiles>,
+    pub stubs: Vec<KeyValue>,
+}
+
+impl MvccReader {
+    /// Returns whether a read may have returned stubs. Call this after the read.
+    pub fn may_have_stubs(&self) -> bool {
+        self.index.has_stubs()
+    }
+
+    /// Fills in a few stubs from the page cache, and returns the others. Never blocks.
+    ///
+    /// `oldest` is the oldest revision that the read has seen.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `is_compacted` if the files may no longer have the values.
+    pub fn fill_cached(
+        &self,
+        oldest: Revision,
+        result: &mut dyn KeyValues,
+    ) -> Result<Option<MissingValues>> {
+        if !self.may_have_stubs() {
+            return Ok(None);
+        }
+        let mut files = None;
+        let (mut stubs, mut reads, mut bytes) = (Vec::new(), 0, 0);
+        result.for_each_kv(&mut |kv| {
+            if !kv.lacks_value() {
+                return;
+            }
+            let Some(files) = files.get_or_insert_with(|| self.files_at(oldest)) else { return };
+            (reads, bytes) = (reads + 1, bytes + kv.value_len());
+            let may_read =
+                stubs.is_empty() && reads <= MAX_CACHED_READS && bytes <= MAX_CACHED_BYTES;
+            match may_read.then(|| files.try_read(kv.record())).flatten() {
+                Some(whole) => kv.set_record(whole),
+                None => stubs.push(kv.clone()),
+            }
+        });
+        match files {
+            Some(None) => Err(Error::compacted(oldest, self.compacted().unwrap_or_default())),
+            Some(Some(files)) if !stubs.is_empty() => Ok(Some(MissingValues { files, stubs })),
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns the current files, unless they may lack values that a read at `at` has seen.
+    fn files_at(&self, at: Revision) -> Option<Arc<dyn ValueFiles>> {
+        // A snapshot saves every record that is not freed, and GC raises its bound first.
+        let files = self.index.files.read().clone();
+        files.filter(|_| self.index.pins.is_available(at))
+    }
+
+    /// Fills in all stubs, from `files` or else from the values that a repair has restored. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails with an error that names the keys if some stubs remain.
+    pub fn fill(&self, files: &dyn ValueFiles, result: &mut dyn KeyValues) -> Result<()> {
+        let mut records: Vec<Record> = Vec::new();
+        result.for_each_kv(&mut |kv| records.extend(kv.lacks_value().then(|| kv.record().clone())));
+        records.sort_by_cached_key(Record::position);
+        records.dedup_by_key(|record| record.position());
+        let bytes: usize = records.iter().map(Record::value_len).sum();
+        if bytes > MAX_LOADED_BYTES {
+            let text = format!(
+                "the response needs too many values from the disk: {bytes} bytes (limit \
+                 {MAX_LOADED_BYTES}): set a limit, or read the range in chunks"
+            );
+            return Err(Error::new(ErrorKind::TooLarge, text));
+        }
+        let cause = files.read(&mut records, ReadPattern::Random).err();
+        for stub in records.iter_mut().filter(|record| record.is_stub()) {
+            let restored = self.record_at(stub.position());
+            if let Some(whole) = restored.and_then(|it| stub.with_value(it.as_bytes())) {
+                *stub = whole;
+            }
+        }
+        result.for_each_kv(&mut |kv| {
+            if kv.lacks_value() {
+                let at = records.binary_search_by_key(&kv.position(), Record::position);
+                kv.set_record(records[at.expect("each stub was collected")].clone());
+            }
+        });
+        cause.map_or(Ok(()), |cause| check_whole(&records, cause))
+    }
+
+    /// Returns the record at a position, unless it is freed or not written yet.
+    pub fn record_at(&self, position: Position) -> Option<Record> {
+        let history = self.index.history.read();
+        history.iter_from(position).next().filter(|it| it.position() == position).cloned()
+    }
+}
+
+/// Fails with an error that names the keys, if there are stubs among the records.
+pub(super) fn check_whole(records: &[Record], cause: Error) -> Result<()> {
+    const MAX_KEYS: usize = 3;
+    const MAX_KEY_BYTES: usize = 200;
+    let stubs = records.iter().filter(|record| record.is_stub());
+    let name = |stub: &Record| {
+        let key = &stub.key()[..stub.key().len().min(MAX_KEY_BYTES)];
+        format!("\"{}\" at revision {}", key.escape_ascii(), stub.main())
+    };
+    let names: Vec<String> = stubs.clone().take(MAX_KEYS).map(name).collect();
+    let keys = match stubs.count() {
+        0 => return Ok(()),
+        count if count <= MAX_KEYS => names.join(", "),
+        count => format!("{} and {} more", names.join(", "), count - MAX_KEYS),
+    };
+    Err(Error::new(cause.kind(), format!("cannot read the value of {keys}")).because(cause))
+}

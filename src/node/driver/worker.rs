@@ -1,0 +1,285 @@
+//! The jobs of the snapshot thread: all slow work with snapshots and history files.
+
+use std::sync::Arc;
+
+use super::directory::{create_member, first_state};
+use super::disk_io::{SharedWal, Staging, snapshot_file, snapshot_head, snapshot_sections};
+use crate::config::Config;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::PinnedHistory;
+use crate::replication::envelope::MAX_FETCHED_RECORDS;
+use crate::replication::io::{Input, Output, RecordsRead, SnapshotFile};
+use crate::replication::members::{MemberInput, MemberPlan};
+use crate::state_machine::{StateMachine, StateSnapshot};
+use crate::storage::{
+    CatchUp, IncomingSnapshot, LockedDirs, SnapshotFileId, SnapshotStore, encode_records,
+    skip_lists,
+};
+
+/// Older snapshots are never removed early to free less than this.
+const MIN_OLD_BYTES: u64 = 1 << 20;
+
+/// The snapshots of a node, and the one that it is receiving.
+pub struct SnapshotWorker {
+    snapshots: SnapshotStore,
+    staging: Staging,
+    wal: SharedWal,
+    dirs: LockedDirs,
+    name: String,
+    /// The memory for values.
+    value_budget: u64,
+    /// The size of the records that only older snapshots may keep on the disk.
+    max_old_bytes: u64,
+    /// The records of the staged snapshot, or of an interrupted transfer.
+    catch_up: Option<CatchUp>,
+    /// Whether the records of this member did not fit a received snapshot, so that it needs all.
+    distrusts_own_records: bool,
+}
+
+impl SnapshotWorker {
+    pub(super) fn new(wal: SharedWal, staging: Staging, dirs: LockedDirs, config: &Config) -> Self {
+        // Each snapshot appends about `snapshot_log_bytes`, and may rewrite as much.
+        let max_old_bytes =
+            config.snapshot_log_bytes.saturating_mul(2 * config.max_snapshots as u64);
+        let worker = Self {
+            snapshots: dirs.snapshots.clone(),
+            staging,
+            wal,
+            dirs,
+            name: config.name.clone(),
+            value_budget: config.value_memory_bytes,
+            max_old_bytes: max_old_bytes.max(MIN_OLD_BYTES),
+            catch_up: None,
+            distrusts_own_records: false,
+        };
+        // The files of a member that cannot use its data stay as they are.
+        if worker.wal.lock().is_some() {
+            worker.snapshots.remove_unused(u64::MAX);
+        }
+        worker
+    }
+
+    /// Runs one job and returns the report for the replica, if the job has one.
+    ///
+    /// If `should_stop` returns true while a snapshot is written, the job stops after the current
+    /// megabyte. If the disk fails, the report says so, and the replica tries again later, because
+    /// the log is not affected. After an error, the node must halt: `job` is not a snapshot job, or
+    /// the files of a new member are incomplete.
+    pub fn run_job(
+        &mut self,
+        job: Output,
+        should_stop: impl Fn() -> bool,
+    ) -> Result<Option<Input>> {
+        match job {
+            Output::TakeSnapshot(snapshot) => Ok(self.take_snapshot(snapshot, &should_stop)),
+            Output::ReadChunk { to, transfer, index, offset, len } => {
+                Ok(Some(match self.snapshots.read_at(index, offset, len as usize) {
+                    Ok(bytes) => Input::ChunkRead { to, transfer, offset, bytes },
+                    Err(error) => {
+                        // After this report, the leader sends a newer snapshot.
+                        tracing::debug!(%error, "a snapshot was deleted while it was being sent");
+                        Input::ChunkLost { to, transfer }
+                    }
+                }))
+            }
+            Output::Stage(file) => Ok(Some(self.stage(file))),
+            Output::StageChunk { hash, offset, bytes } => {
+                Ok(self.stage_chunk(hash, offset, &bytes))
+            }
+            Output::StageFinish { hash, base } => Ok(Some(self.stage_list(hash, base.as_deref()))),
+            Output::StageRecords { hash, records } => Ok(Some(self.stage_records(hash, &records))),
+            Output::ReadRecords(read) => Ok(Some(read_records(*read))),
+            Output::ReadValues(read) => Ok(Some(read.run())),
+            Output::Scrub { files, step } => {
+                self.snapshots.scrub(&*files, step);
+                drop(files);
+                // A reader may have used a file when it became unused.
+                self.snapshots.remove_unused(u64::MAX);
+                Ok(Some(Input::Scrubbed))
+            }
+            Output::RemoveUnused => {
+                self.snapshots.remove_unused(self.max_old_bytes);
+                Ok(None)
+            }
+            Output::Unstage { hash } => {
+                let mut slot = self.staging.lock();
+                drop(slot.take_if(|stage| stage.id().hash == hash));
+                Ok(None)
+            }
+            Output::MarkOutdated(id) => {
+                // Without the mark, the other members must recognize the old copy again.
+                if let Err(error) = self.dirs.mark_outdated(id) {
+                    tracing::debug!(%error, "cannot mark the data directory as an old copy");
+                }
+                Ok(Some(MemberInput::MarkedOutdated.into()))
+            }
+            Output::ForgetHealing => {
+                // The next boot tries again.
+                if let Err(error) = self.dirs.set_healed(false) {
+                    tracing::debug!(%error, "cannot remove the mark of the last healing");
+                }
+                Ok(None)
+            }
+            Output::CreateMember(plan) => self.create_member(&plan).map(Some),
+            Output::DropState(machine) => {
+                drop(machine);
+                Ok(None)
+            }
+            other => Err(Error::new(ErrorKind::Halted, format!("not a snapshot job: {other:?}"))),
+        }
+    }
+
+    fn create_member(&mut self, plan: &MemberPlan) -> Result<Input> {
+        let state = match first_state(self.snapshots.vfs(), plan) {
+            Ok(state) => state,
+            Err(error) => return Ok(MemberInput::Created(Err(error)).into()),
+        };
+        let mut wal = self.wal.lock();
+        drop((wal.take(), self.staging.lock().take(), self.catch_up.take()));
+        let (new, created) =
+            create_member(&self.dirs, &self.name, plan, state.as_ref(), self.value_budget)?;
+        *wal = Some(new);
+        Ok(MemberInput::Created(Ok(Box::new(created))).into())
+    }
+
+    fn take_snapshot(
+        &mut self,
+        snapshot: StateSnapshot,
+        should_stop: &dyn Fn() -> bool,
+    ) -> Option<Input> {
+        // The member has continued without the transfer that these records were for.
+        self.catch_up = None;
+        let pause = || if should_stop() { Err(Error::closed()) } else { Ok(()) };
+        let saved = self.snapshots.history().save(snapshot.history(), &pause).and_then(|files| {
+            let sections = snapshot_sections(&files, &snapshot);
+            Ok((self.snapshots.write(&snapshot_head(&snapshot), sections)?, files))
+        });
+        drop(snapshot);
+        self.snapshots.remove_unused(self.max_old_bytes);
+        match saved {
+            Ok((info, files)) => Some(Input::SnapshotTaken {
+                file: snapshot_file(info),
+                files: Arc::new(files),
+                oldest_retained: self.snapshots.oldest_index().unwrap_or_default(),
+            }),
+            Err(error) if error.is_closed() => None,
+            Err(error) => Some(snapshot_failed(&error, None)),
+        }
+    }
+
+    fn stage(&self, file: SnapshotFile) -> Input {
+        let SnapshotFile { metadata, file_bytes, hash } = file;
+        let key = SnapshotFileId { index: metadata.index, term: metadata.term, file_bytes, hash };
+        let mut slot = self.staging.lock();
+        // Drop the previous transfer first, so that a new transfer of the same file can resume
+        // where it stopped.
+        drop(slot.take());
+        match self.snapshots.receive(key) {
+            Ok(stage) => {
+                let stored_bytes = stage.received_bytes();
+                *slot = Some(stage);
+                Input::Staged { hash, stored_bytes }
+            }
+            Err(error) => snapshot_failed(&error, Some(hash)),
+        }
+    }
+
+    fn stage_chunk(&self, hash: u64, offset: u64, bytes: &[u8]) -> Option<Input> {
+        let mut slot = self.staging.lock();
+        let stage = slot.as_mut().filter(|stage| stage.id().hash == hash)?;
+        // A chunk that would leave a gap belongs to an earlier transfer. It is ignored, and the
+        // report states how many bytes are stored.
+        if offset <= stage.received_bytes()
+            && let Err(error) = stage.write(offset, bytes)
+        {
+            // Remove the incomplete file, because the log may need its space on the disk.
+            slot.take().into_iter().for_each(IncomingSnapshot::discard);
+            return Some(snapshot_failed(&error, Some(hash)));
+        }
+        Some(Input::Staged { hash, stored_bytes: stage.received_bytes() })
+    }
+
+    /// Verifies the received file, and starts to collect the records that it lists.
+    fn stage_list(&mut self, hash: u64, base: Option<&PinnedHistory>) -> Input {
+        let base = base.filter(|_| !self.distrusts_own_records);
+        self.continue_stage(hash, |worker, stage| {
+            let (header, mut sections) = stage.finish()?;
+            let earlier = worker.catch_up.take();
+            worker.snapshots.history().catch_up(header, &mut sections, earlier, base)
+        })
+    }
+
+    fn stage_records(&mut self, hash: u64, records: &[u8]) -> Input {
+        self.continue_stage(hash, |worker, _| {
+            let mut catch_up = worker.catch_up.take().ok_or_else(stage_missing)?;
+            match catch_up.add(records) {
+                Err(error) if error.is_invalid() => {
+                    // The next snapshot of the leader lists only records that it has.
+                    worker.catch_up = Some(catch_up);
+                    Err(error)
+                }
+                result => result.map(|()| catch_up),
+            }
+        })
+    }
+
+    /// Runs a step of the catch-up. Then asks for more records, or decodes the complete snapshot.
+    fn continue_stage(
+        &mut self,
+        hash: u64,
+        step: impl FnOnce(&mut Self, &mut IncomingSnapshot) -> Result<CatchUp>,
+    ) -> Input {
+        let staging = Arc::clone(&self.staging);
+        let mut slot = staging.lock();
+        let stage = slot.as_mut().filter(|stage| stage.id().hash == hash).ok_or_else(stage_missing);
+        let report = stage.and_then(|stage| {
+            let catch_up = step(self, stage)?;
+            let positions = catch_up.wanted(MAX_FETCHED_RECORDS);
+            if positions.is_empty() {
+                return self.decode(stage, catch_up);
+            }
+            self.catch_up = Some(catch_up);
+            Ok(Input::RecordsWanted { hash, positions })
+        });
+        report.unwrap_or_else(|error| {
+            // After a failed sync, the file must not be used again.
+            slot.take().into_iter().for_each(IncomingSnapshot::discard);
+            self.snapshots.remove_unused(u64::MAX);
+            if error.is_io() {
+                return snapshot_failed(&error, Some(hash));
+            }
+            Input::StageFailed { hash, reason: error.to_string() }
+        })
+    }
+
+    /// Restores the received state, and replaces the staged file by one that lists the own files.
+    fn decode(&mut self, stage: &mut IncomingSnapshot, catch_up: CatchUp) -> Result<Input> {
+        let restored = catch_up.finish(self.value_budget).and_then(|mvcc| {
+            let (header, sections) = stage.open_sections()?;
+            StateMachine::restore_with(mvcc, skip_lists(sections)?, &header.metadata)
+        });
+        self.distrusts_own_records = restored.as_ref().is_err_and(Error::is_corrupt);
+        let machine = Box::new(restored?);
+        let files = machine.mvcc().files().expect("the store was restored from files");
+        let info = stage.replace(snapshot_sections(&*files, &machine.snapshot()))?;
+        Ok(Input::StageReady { hash: stage.id().hash, file: snapshot_file(info), machine })
+    }
+}
+
+fn read_records(read: RecordsRead) -> Input {
+    let RecordsRead { to, request, positions, files, reader, max_bytes } = read;
+    let positions: Vec<_> = positions.iter().collect();
+    let records = encode_records(files.as_deref(), &reader, &positions, max_bytes);
+    Input::RecordsRead { to, request, records }
+}
+
+fn stage_missing() -> Error {
+    Error::corrupt("the staged snapshot is missing")
+}
+
+/// Returns the report that a snapshot could not be written.
+///
+/// `received` is the hash of the snapshot if another member sent it.
+fn snapshot_failed(error: &Error, received: Option<u64>) -> Input {
+    Input::SnapshotFailed { received, reason: error.to_string() }
+}

@@ -1,0 +1,84 @@
+//! The threads that read values from the disk. They start when the first value must be read.
+//!
+//! They belong to the node thread, which ends after them, and so keeps the directory locked.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use super::shared::{NodeShared, panic_error};
+use crate::error::Error;
+use crate::replication::MAX_VALUE_READS;
+use crate::replication::io::ValueRead;
+use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::sync::channel::{self, Receiver, Sender};
+use crate::sync::{Unparker, spawn_scoped, thread};
+
+const THREAD_NAME: &str = "quorate-values";
+
+/// The reads that no thread has taken yet. `None` ends a thread.
+pub(super) struct ValueReadQueue {
+    sender: Sender<Option<Box<ValueRead>>>,
+    receiver: Receiver<Option<Box<ValueRead>>>,
+    is_used: AtomicBool,
+}
+
+impl Default for ValueReadQueue {
+    fn default() -> Self {
+        // The replica limits the reads, so there is always room for them and for the end.
+        let (sender, receiver) = channel::bounded(2 * MAX_VALUE_READS);
+        Self { sender, receiver, is_used: AtomicBool::new(false) }
+    }
+}
+
+impl ValueReadQueue {
+    pub(super) fn push(&self, read: Box<ValueRead>, node_thread: &Unparker) {
+        assert!(self.sender.try_send(Some(read)).is_ok(), "the replica limits its reads");
+        if !self.is_used.swap(true, Ordering::SeqCst) {
+            node_thread.unpark();
+        }
+    }
+}
+
+/// The threads, as the node thread sees them. Dropping this value ends them.
+pub(super) struct ValueReaders<'scope, 'env> {
+    scope: &'scope thread::Scope<'scope, 'env>,
+    shared: &'env NodeShared,
+    started: usize,
+}
+
+impl ValueReaders<'_, '_> {
+    /// Runs the node thread, and then waits for the readers that it has started.
+    #[expect(clippy::disallowed_methods, reason = "the threads end before the node thread")]
+    pub(super) fn beside(shared: &NodeShared, run: impl FnOnce(&mut ValueReaders<'_, '_>)) {
+        thread::scope(|scope| run(&mut ValueReaders { scope, shared, started: 0 }));
+    }
+
+    pub(super) fn start_if_needed(&mut self) {
+        let shared = self.shared;
+        while self.started < MAX_VALUE_READS && shared.value_reads.is_used.load(Ordering::SeqCst) {
+            if let Err(error) = spawn_scoped(self.scope, THREAD_NAME, move || read_values(shared)) {
+                return shared.halt(Error::io("cannot start a thread", error));
+            }
+            self.started += 1;
+        }
+    }
+}
+
+impl Drop for ValueReaders<'_, '_> {
+    fn drop(&mut self) {
+        (0..self.started).for_each(|_| drop(self.shared.value_reads.sender.try_send(None)));
+    }
+}
+
+fn read_values(shared: &NodeShared) {
+    let run = || {
+        while let Ok(Some(read)) = shared.value_reads.receiver.recv() {
+            if !shared.has_ended() {
+                shared.mailbox.push_report(read.run());
+                shared.run_event_loop();
+            }
+        }
+    };
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
+        shared.halt(panic_error(THREAD_NAME, &*panic));
+    }
+}

@@ -1,0 +1,233 @@
+//! Finds damage in the history files, and fetches the lost values from other members.
+//!
+//! ```text
+//!   a read or the scrub ─► damaged positions ─► stubs among them ─► FetchRecords, to each peer
+//!                                                                    in turn
+//!   the next snapshot rewrites the file  ◄─  the values are in memory again  ◄─  Records
+//! ```
+//!
+//! A fetched value counts only if it has the length and the CRC in its stub. Nothing is evicted from
+//! the discovery of a damage until the snapshot after its repair, because memory may have the only
+//! good copy on this member. If no peer has a value, its file stays as it is, and the next read or
+//! scrub tries again.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::Replica;
+use super::context::Context;
+use super::envelope::{EnvelopeBody, MAX_FETCHED_RECORDS};
+use super::io::Output;
+use crate::codec::byte_strings;
+use crate::error::Error;
+use crate::ids::{BootId, NodeId};
+use crate::mvcc::{Mvcc, Position, Record};
+use crate::time::Instant;
+
+/// The progress of the scrub and of repairs. See the module documentation.
+#[derive(Debug)]
+pub struct Repair {
+    /// The end of each range of damaged positions that is not handled yet, by its start.
+    damaged: BTreeMap<Position, Position>,
+    fetch: Option<RepairFetch>,
+    /// The number of the last request. Its highest bit tells it from those of a catch-up.
+    last_request: u64,
+    /// Whether a damaged file can be rewritten when the repair has ended.
+    needs_snapshot: bool,
+    /// Whether a member has not responded in the current or last repair.
+    has_silent_peer: bool,
+    /// The numbers of values in the current repair that were restored, and that no peer had.
+    restored: u64,
+    lost: u64,
+    /// The number of the next step of the scrub, and when it is due. `None` while a step runs.
+    scrub_step: u64,
+    scrubbed_at: Option<Instant>,
+    pub counts: RepairCounts,
+}
+
+/// What a member has found and done since it was opened.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RepairCounts {
+    pub damages: u64,
+    pub restored_values: u64,
+}
+
+/// The request for the stubs in a range, and the members that can still have their values.
+#[derive(Debug)]
+struct RepairFetch {
+    positions: Range<Position>,
+    /// The last one has the request.
+    peers: Vec<NodeId>,
+    asked: Vec<Position>,
+    sent_at: Instant,
+}
+
+impl Repair {
+    pub fn new(boot: BootId, now: Instant) -> Self {
+        Self {
+            damaged: BTreeMap::new(),
+            fetch: None,
+            last_request: 1 << 63 | u64::from(boot.count) << 31,
+            needs_snapshot: false,
+            has_silent_peer: false,
+            restored: 0,
+            lost: 0,
+            // A member that restarts often must not check only its first files.
+            scrub_step: boot.get() % (1 << 31),
+            scrubbed_at: Some(now),
+            counts: RepairCounts::default(),
+        }
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.fetch.is_some() || !self.damaged.is_empty()
+    }
+
+    /// Returns whether waiting cannot help a read that has failed again with this error.
+    pub fn is_hopeless(&self, error: &Error) -> bool {
+        !self.has_silent_peer && !error.is_exhausted()
+    }
+
+    /// Starts the next step of the scrub if it is due. Runs once per tick.
+    pub fn scrub_if_due(&mut self, cx: &mut Context, mvcc: &Mvcc) {
+        let Some(files) = mvcc.files() else { return };
+        let steps = u32::try_from(files.scrub_steps()).unwrap_or(u32::MAX).max(1);
+        let is_due = |at: &mut Instant| cx.now.since(*at) >= cx.settings.scrub_interval / steps;
+        if self.scrubbed_at.take_if(is_due).is_some() {
+            self.scrub_step += 1;
+            cx.push(Output::Scrub { files, step: self.scrub_step });
+        }
+    }
+
+    pub fn on_scrubbed(&mut self, now: Instant) {
+        self.scrubbed_at = Some(now);
+    }
+
+    /// Asks the current peer for the stubs that are left in the current range.
+    ///
+    /// Ends the fetch if there is no such stub or no peer.
+    fn ask(&mut self, cx: &mut Context, mvcc: &Mvcc) {
+        let Some(fetch) = &mut self.fetch else { return };
+        let records = mvcc.records_in(&fetch.positions, MAX_FETCHED_RECORDS);
+        fetch.asked = records.iter().filter(|it| it.is_stub()).map(Record::position).collect();
+        let Some(&to) = fetch.peers.last().filter(|_| !fetch.asked.is_empty()) else {
+            self.lost += fetch.asked.len() as u64;
+            return self.fetch = None;
+        };
+        self.last_request += 1;
+        fetch.sent_at = cx.now;
+        let positions = fetch.asked.iter().copied().collect();
+        cx.send(to, &EnvelopeBody::FetchRecords { request: self.last_request, positions });
+    }
+
+    /// Starts to fetch the first records of the first damaged range.
+    fn start_fetch(&mut self, cx: &mut Context, mvcc: &Mvcc) {
+        let Some((start, end)) = self.damaged.pop_first() else { return };
+        let records = mvcc.records_in(&(start..end), MAX_FETCHED_RECORDS);
+        let Some(cut) = records.last().map(Record::next_position) else { return };
+        if records.len() == MAX_FETCHED_RECORDS {
+            self.add(cut..end);
+        }
+        // The members that have been heard last are asked first.
+        let mut peers = cx.peers.others();
+        peers.sort_by_key(|id| (Some(*id) == cx.role.leader, !cx.peers.is_lost(*id)));
+        self.fetch =
+            Some(RepairFetch { positions: start..cut, peers, asked: Vec::new(), sent_at: cx.now });
+        self.ask(cx, mvcc);
+    }
+
+    fn add(&mut self, range: Range<Position>) {
+        let end = self.damaged.entry(range.start).or_insert(range.end);
+        *end = range.end.max(*end);
+    }
+
+    fn report_end(&mut self, cx: &Context) {
+        let (restored, lost) = (std::mem::take(&mut self.restored), std::mem::take(&mut self.lost));
+        self.counts.restored_values += restored;
+        if restored > 0 {
+            cx.report(move |cluster, member| {
+                tracing::info!(%cluster, member, restored, "restored values from other members");
+            });
+        }
+        if lost > 0 && self.needs_snapshot {
+            cx.report(move |cluster, member| {
+                tracing::error!(%cluster, member, lost, "no member has supplied the damaged values");
+            });
+        }
+    }
+}
+
+impl Replica {
+    /// Takes over the damage that other threads have found.
+    pub(super) fn collect_damage(&mut self) {
+        let Some(damage) = self.machine.mvcc().files().map(|files| files.take_damage()) else {
+            return;
+        };
+        // The files of a former member are set aside.
+        if self.snapshots.saved.is_none() || !self.has_own_state() {
+            return;
+        }
+        let repair = &mut self.repair;
+        if !repair.is_running() && !damage.ranges.is_empty() {
+            repair.has_silent_peer = false;
+        }
+        damage.ranges.into_iter().for_each(|range| repair.add(range));
+        if let Some(reason) = damage.new {
+            repair.needs_snapshot = true;
+            repair.counts.damages += 1;
+            self.cx.report(move |cluster, member| {
+                tracing::warn!(%cluster, member, reason, "a file is damaged: repairing");
+            });
+        }
+        self.advance_repair();
+    }
+
+    /// Continues the repair. Runs once per tick, and after each response.
+    pub(super) fn advance_repair(&mut self) {
+        /// The number of ranges to examine in one call, if they need no fetch.
+        const MAX_RANGES: usize = 16;
+        let Self { cx, repair, machine, .. } = self;
+        if let Some(fetch) = &mut repair.fetch
+            && cx.now.since(fetch.sent_at) >= cx.settings.election
+        {
+            fetch.peers.pop();
+            repair.has_silent_peer = true;
+            repair.ask(cx, machine.mvcc());
+        }
+        for _ in 0..MAX_RANGES {
+            if repair.fetch.is_none() {
+                repair.start_fetch(cx, machine.mvcc());
+            }
+        }
+        if !repair.is_running() {
+            repair.report_end(cx);
+            self.snapshots.is_repair_unsaved |= std::mem::take(&mut repair.needs_snapshot);
+        }
+    }
+
+    /// Handles records that another member has sent for a repair.
+    pub(super) fn on_repair_records(&mut self, from: NodeId, request: u64, records: &Bytes) {
+        let Self { cx, repair, machine, .. } = self;
+        let is_current = |fetch: &&mut RepairFetch| fetch.peers.last() == Some(&from);
+        let fetch = repair.fetch.as_mut().filter(is_current);
+        let Some(fetch) = fetch.filter(|_| request == repair.last_request) else { return };
+        let (mut answered, mut restored) = (0, 0);
+        for record in byte_strings(records).take(fetch.asked.len()) {
+            answered += 1;
+            restored += u64::from(machine.reload(record));
+        }
+        repair.restored += restored;
+        repair.needs_snapshot |= restored > 0;
+        // A response can end early because of its size. Only then is the same peer asked again.
+        if restored == 0 || answered == fetch.asked.len() {
+            fetch.peers.pop();
+        }
+        repair.ask(cx, machine.mvcc());
+        self.advance_repair();
+        if !self.repair.is_running() {
+            self.values.resume();
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! Reads of values that are not in memory. Other threads run them, so the event loop never waits.
+//!
+//! | owner | what waits | if a value cannot be read or repaired |
+//! |---|---|---|
+//! | a caller | its read, or the response to its applied write | the request fails |
+//! | the next entry | that entry and all later ones | the member heals, or halts |
+//! | a write on the only member | its proposal | the write is refused, and never logged |
+//!
+//! The last row keeps a damaged value from stopping a member that has no peer to ask. A read that
+//! fails is repeated once, after the repair that it has caused (`repair.rs`).
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::{Bytes, BytesMut};
+
+use super::Replica;
+use super::context::Context;
+use super::io::{Output, RequestId, Response, ValueRead};
+use crate::agent::WriteOwner;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::{KeyValue, KeyValues, MissingValues};
+use crate::state_machine::{COMMAND_HEADER_BYTES, Command, StubSearch, decode_request};
+use crate::time::Instant;
+
+/// The maximum number of reads that run at the same time. The last one is reserved for entries.
+pub const MAX_VALUE_READS: usize = 8;
+
+/// The reads that have not ended. See the module documentation.
+#[derive(Debug, Default)]
+pub struct ValueReads {
+    /// By the id of their read.
+    owners: BTreeMap<u64, PendingValues>,
+    /// The reads that have not started.
+    queued: VecDeque<Box<ValueRead>>,
+    /// The reads that have failed, and wait for the end of the repair.
+    parked: Vec<Box<ValueRead>>,
+    running: usize,
+    last_id: u64,
+    /// The read for which the next entry waits, and since when it waits.
+    pub(super) entry: Option<(u64, Instant)>,
+}
+
+#[derive(Debug)]
+struct PendingValues {
+    owner: ValueOwner,
+    /// `None` for an entry, which waits as long as it takes.
+    deadline: Option<Instant>,
+    has_failed: bool,
+}
+
+#[derive(Debug)]
+enum ValueOwner {
+    Read(RequestId),
+    AppliedWrite(RequestId),
+    Entry,
+    UnloggedWrite { request_id: RequestId, payload: BytesMut, search: StubSearch },
+}
+
+impl ValueReads {
+    fn add(
+        &mut self,
+        owner: ValueOwner,
+        deadline: Option<Instant>,
+        mut read: Box<ValueRead>,
+    ) -> u64 {
+        self.last_id += 1;
+        read.id = self.last_id;
+        self.owners.insert(read.id, PendingValues { owner, deadline, has_failed: false });
+        self.enqueue(read);
+        self.last_id
+    }
+
+    fn enqueue(&mut self, read: Box<ValueRead>) {
+        match self.owners.get(&read.id).map(|pending| &pending.owner) {
+            Some(ValueOwner::Entry) => self.queued.push_front(read),
+            Some(_) => self.queued.push_back(read),
+            None => {}
+        }
+    }
+
+    /// Starts queued reads, as far as there is room.
+    pub fn start(&mut self, cx: &mut Context) {
+        while let Some(next) = self.queued.front() {
+            let is_for_entry = self.entry.is_some_and(|(id, _)| id == next.id);
+            if self.running + usize::from(!is_for_entry) >= MAX_VALUE_READS {
+                return;
+            }
+            self.running += 1;
+            cx.push(Output::ReadValues(self.queued.pop_front().expect("a read is queued")));
+        }
+    }
+
+    /// Ends the wait of the next entry, because the state or the log is replaced.
+    pub fn cancel_entry(&mut self) {
+        if let Some((id, _)) = self.entry.take() {
+            self.owners.remove(&id);
+            self.queued.retain(|read| read.id != id);
+        }
+    }
+
+    /// Repeats the reads that have waited for a repair.
+    pub fn resume(&mut self) {
+        std::mem::take(&mut self.parked).into_iter().for_each(|read| self.enqueue(read));
+    }
+
+    /// Fails the requests whose deadline has passed. Runs once per tick.
+    pub fn expire(&mut self, cx: &mut Context) {
+        let is_late = |pending: &PendingValues| pending.deadline.is_some_and(|at| at <= cx.now);
+        let late: Vec<u64> =
+            self.owners.iter().filter(|it| is_late(it.1)).map(|it| *it.0).collect();
+        for pending in late.iter().filter_map(|id| self.owners.remove(id)) {
+            let text = "the deadline passed before the values were read from the disk";
+            pending.owner.fail(cx, Error::new(ErrorKind::Timeout, text));
+        }
+        self.queued.retain(|read| self.owners.contains_key(&read.id));
+        self.parked.retain(|read| self.owners.contains_key(&read.id));
+    }
+}
+
+impl ValueOwner {
+    fn fail(self, cx: &mut Context, cause: Error) {
+        let (request_id, error) = match self {
+            Self::Read(request_id) | Self::UnloggedWrite { request_id, .. } => (request_id, cause),
+            // The kind of the cause would tell the caller that nothing was written.
+            Self::AppliedWrite(request_id) => {
+                let error = Error::new(ErrorKind::Unavailable, "the write was applied");
+                (request_id, error.because(cause).with_unknown_outcome())
+            }
+            Self::Entry => unreachable!("an entry has no deadline and no caller"),
+        };
+        cx.respond(request_id, Response::Failed(error));
+    }
+}
+
+impl Replica {
+    /// Starts the read of a caller.
+    pub(super) fn read_values(&mut self, id: RequestId, missing: MissingValues, deadline: Instant) {
+        let read = ValueRead::new(missing.files, self.reader(), Response::Values(missing.stubs));
+        self.values.add(ValueOwner::Read(id), Some(deadline), read);
+    }
+
+    /// Responds to the write of a caller, after the values in the response have been read.
+    pub(super) fn respond_with_values(&mut self, request_id: RequestId, mut response: Response) {
+        let mut has_stubs = false;
+        if self.machine.mvcc().may_have_stubs() {
+            response.for_each_kv(&mut |kv| has_stubs |= kv.lacks_value());
+        }
+        if !has_stubs {
+            return self.cx.respond(request_id, response);
+        }
+        let deadline = self.cx.now.after(self.cx.settings.stall_timeout());
+        self.add_read(ValueOwner::AppliedWrite(request_id), Some(deadline), response);
+    }
+
+    /// Lets the next entry wait for these values.
+    pub(super) fn read_for_entry(&mut self, stubs: Vec<KeyValue>) {
+        let id = self.add_read(ValueOwner::Entry, None, Response::Values(stubs));
+        self.values.entry = Some((id, self.cx.now));
+    }
+
+    fn add_read(
+        &mut self,
+        owner: ValueOwner,
+        deadline: Option<Instant>,
+        response: Response,
+    ) -> u64 {
+        let files = self.machine.mvcc().files().expect("a store with stubs has files");
+        self.values.add(owner, deadline, ValueRead::new(files, self.reader(), response))
+    }
+
+    /// Accepts the write of a caller. The only member first reads the values that it can need.
+    pub(super) fn accept_write(
+        &mut self,
+        request_id: RequestId,
+        payload: BytesMut,
+        deadline: Instant,
+    ) {
+        let is_alone = self.machine.mvcc().may_have_stubs() && self.machine.members().len() == 1;
+        let body = || Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..]);
+        let may_need = is_alone && Command::encoded_may_need_values(&payload);
+        let command = may_need.then(|| decode_request(body()).ok()).flatten();
+        let ranges = command.map(|(command, _)| command.needed_values()).unwrap_or_default();
+        self.check_write(request_id, payload, StubSearch::new(ranges), deadline);
+    }
+
+    /// Reads the next values that a write can need, or proposes it if none is left.
+    fn check_write(
+        &mut self,
+        request_id: RequestId,
+        payload: BytesMut,
+        mut search: StubSearch,
+        deadline: Instant,
+    ) {
+        let stubs = search.step(self.machine.mvcc());
+        // Even a read of nothing lets other work run before the search continues.
+        if (!stubs.is_empty() || !search.is_complete()) && self.machine.mvcc().files().is_some() {
+            let owner = ValueOwner::UnloggedWrite { request_id, payload, search };
+            self.add_read(owner, Some(deadline), Response::Values(stubs));
+        } else if let Err(error) =
+            self.writes.push(&mut self.cx, WriteOwner::Caller(request_id), payload, deadline)
+        {
+            self.cx.respond(request_id, Response::Failed(error));
+        }
+    }
+
+    /// Handles a read that has ended.
+    pub(super) fn on_values_read(&mut self, read: Box<ValueRead>, result: Result<()>) {
+        self.values.running -= 1;
+        // This is the outcome of the last repair, before the failure starts the next one.
+        let is_hopeless = result.as_ref().is_err_and(|error| self.repair.is_hopeless(error));
+        if result.is_err() {
+            self.collect_damage();
+        }
+        let Some(pending) = self.values.owners.get_mut(&read.id) else { return };
+        if result.as_ref().is_err_and(|error| !error.is_too_large()) {
+            let may_wait = matches!(pending.owner, ValueOwner::Entry) && !is_hopeless;
+            if !std::mem::replace(&mut pending.has_failed, true) || may_wait {
+                return self.values.parked.push(read);
+            }
+        }
+        let pending = self.values.owners.remove(&read.id).expect("the owner was just found");
+        let PendingValues { owner, deadline, .. } = pending;
+        match (owner, result, read.response) {
+            (ValueOwner::Entry, Ok(()), Response::Values(whole)) => {
+                self.values.entry = None;
+                self.machine.provide_values(whole);
+            }
+            // The entry waits on, until the node continues as a new member.
+            (ValueOwner::Entry, result, _) => {
+                let error = result.expect_err("an entry reads only values");
+                self.on_damaged(format!("a committed entry cannot be applied: {error}"));
+            }
+            (owner, Err(error), _) => owner.fail(&mut self.cx, error),
+            (ValueOwner::Read(request_id) | ValueOwner::AppliedWrite(request_id), _, response) => {
+                self.cx.respond(request_id, response);
+            }
+            (ValueOwner::UnloggedWrite { request_id, payload, search }, ..) => {
+                self.check_write(request_id, payload, search, deadline.expect("a write has one"));
+            }
+        }
+    }
+}

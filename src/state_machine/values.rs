@@ -1,0 +1,166 @@
+//! Entries that need values from the disk. The state machine itself never reads a file.
+//!
+//! Before it applies an entry, the caller asks for the [missing](StateMachine::missing_values)
+//! values, and provides them until none is left. A failed read therefore never decides a condition.
+
+use std::ops::ControlFlow;
+
+use super::txn::{OpCommandResponse, StubValues, TxnCommandResponse};
+use super::unfinished::{KEYS_PER_CHANGE, LargeCommand};
+use super::{Command, CommandResponse, StateMachine, decode_command};
+use crate::entry::Entry;
+use crate::error::{Error, Result};
+use crate::mvcc::{KeyRange, KeyValue, KeyValues, Mvcc, STEP_KEYS, VALUE_BATCH_BYTES};
+
+impl StateMachine {
+    /// Returns stubs whose values the next entry needs. If there are none, it can be applied.
+    pub fn missing_values(&mut self, entry: &Entry) -> Vec<KeyValue> {
+        let may_need =
+            || self.unfinished.is_some() || Command::encoded_may_need_values(&entry.data);
+        if !(self.mvcc.may_have_stubs() && may_need()) {
+            return Vec::new();
+        }
+        self.values.start_trial();
+        // `apply` reports an entry that cannot be decoded.
+        let Ok((_, command)) = decode_command(entry.data.clone()) else { return Vec::new() };
+        let Self { mvcc, state, values, unfinished, .. } = self;
+        let (view, max_keys) = (&mvcc.view(), self.max_changes * KEYS_PER_CHANGE);
+        match (command, unfinished) {
+            (Command::Put(put), None) => values.want_kept(&put, view),
+            (command @ Command::Txn(_), None) if !command.needed_values().is_empty() => {
+                let command = LargeCommand::new(command, mvcc, false).expect("it can take steps");
+                command.try_step(view, &state.attributes, max_keys, values);
+            }
+            (Command::Continue, Some(unfinished)) => {
+                unfinished.command.try_step(view, &state.attributes, max_keys, values);
+            }
+            _ => {}
+        }
+        values.missing()
+    }
+
+    /// Accepts the result of [`missing_values`](Self::missing_values), with the values.
+    pub fn provide_values(&mut self, whole: Vec<KeyValue>) {
+        provide(&mut self.values, &mut self.mvcc, whole);
+        self.keeps_values = true;
+    }
+
+    /// Reads all values that the next entry needs, on this thread. Only for a member that opens.
+    pub fn read_values(&mut self, entry: &Entry) -> Result<()> {
+        loop {
+            let stubs = self.missing_values(entry);
+            if stubs.is_empty() {
+                return Ok(());
+            }
+            self.provide_values(read_whole(&self.mvcc, stubs)?);
+        }
+    }
+
+    /// Evicts values, like [`Mvcc::evict`], unless a command may still need those in memory.
+    pub fn evict(&mut self, budget: u64, work: usize) -> bool {
+        self.unfinished.is_none() && !self.keeps_values && self.mvcc.evict(budget, work)
+    }
+
+    /// Restores the value of a stub, like [`Mvcc::reload`].
+    pub fn reload(&mut self, record: &[u8]) -> bool {
+        self.mvcc.reload(record)
+    }
+}
+
+pub(super) fn provide(values: &mut StubValues, mvcc: &mut Mvcc, whole: Vec<KeyValue>) {
+    for kept in values.provide(whole) {
+        mvcc.reload(kept.record().as_bytes());
+    }
+}
+
+/// Reads the values of stubs. Blocks.
+pub(super) fn read_whole(mvcc: &Mvcc, mut stubs: Vec<KeyValue>) -> Result<Vec<KeyValue>> {
+    let files = mvcc.files().ok_or_else(|| Error::corrupt("the store has no history files"))?;
+    mvcc.reader().fill(&*files, &mut stubs).map(|()| stubs)
+}
+
+impl Command {
+    /// Returns the keys whose values the command can need, whichever branches it takes.
+    pub fn needed_values(&self) -> Vec<KeyRange> {
+        let mut ranges = Vec::new();
+        match self {
+            Self::Put(put) if put.ignore_value => ranges.push(KeyRange::key(&put.key)),
+            Self::Txn(txn) => txn.collect_needed(&mut ranges),
+            _ => {}
+        }
+        ranges
+    }
+}
+
+/// A search for all stubs among the live keys of some ranges, in steps.
+#[derive(Debug)]
+pub struct StubSearch {
+    /// The ranges that are left. The last one is searched first.
+    ranges: Vec<KeyRange>,
+    last_key: Option<Vec<u8>>,
+}
+
+impl StubSearch {
+    pub fn new(ranges: Vec<KeyRange>) -> Self {
+        Self { ranges, last_key: None }
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
+    /// Examines a few thousand keys, and returns their stubs, up to a full batch.
+    pub fn step(&mut self, mvcc: &Mvcc) -> Vec<KeyValue> {
+        let (mut stubs, mut keys, mut bytes) = (Vec::new(), 0, 0);
+        while keys < STEP_KEYS
+            && let Some(range) = self.ranges.last()
+        {
+            let after = self.last_key.take();
+            let walk = mvcc.view().for_each_live(range, after.as_deref(), |record| {
+                if record.is_stub() {
+                    bytes += record.value_len();
+                    stubs.push(KeyValue::new(record.clone()));
+                }
+                keys += 1;
+                if keys < STEP_KEYS && bytes < VALUE_BATCH_BYTES {
+                    return ControlFlow::Continue(());
+                }
+                self.last_key = Some(record.key().to_vec());
+                ControlFlow::Break(())
+            });
+            walk.expect("only the writer replaces the tree");
+            if self.last_key.is_some() {
+                break;
+            }
+            self.ranges.pop();
+            keys += 1;
+        }
+        stubs
+    }
+}
+
+impl KeyValues for CommandResponse {
+    fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
+        match self {
+            Self::Put { prev: kv, .. } | Self::Taken { item: kv, .. } => kv.for_each_kv(visit),
+            Self::Deleted { prev, .. } => prev.for_each_kv(visit),
+            Self::Txn(txn) => txn.for_each_kv(visit),
+            // A recorded response has no keys, and neither have the other kinds.
+            _ => {}
+        }
+    }
+}
+
+impl KeyValues for TxnCommandResponse {
+    fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
+        for response in &mut self.responses {
+            match response {
+                OpCommandResponse::Range { page, .. } => page.for_each_kv(visit),
+                OpCommandResponse::Put { prev, .. } => prev.for_each_kv(visit),
+                OpCommandResponse::Deleted { prev, .. } => prev.for_each_kv(visit),
+                OpCommandResponse::Txn(nested) => nested.for_each_kv(visit),
+                OpCommandResponse::Deferred { .. } => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! The history files in a directory: which are in use, which are open, and what is damaged.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+
+use parking_lot::{Mutex, RwLock};
+
+use super::super::{corrupt_error, io_context, io_error, list};
+use super::file::span_len;
+use super::format::intact_frame;
+use crate::error::{Error, Result};
+use crate::mvcc::{FileDamage, Position};
+use crate::storage::vfs::{OpenMode, Vfs, VfsFile};
+
+/// The maximum number of files that stay open. With files of full size, these have 8 GiB.
+const MAX_OPEN_FILES: usize = 128;
+
+/// The history files of one node.
+pub(super) struct HistoryDir {
+    pub(super) vfs: Arc<dyn Vfs>,
+    pub(super) dir: PathBuf,
+    state: Mutex<HistoryDirState>,
+}
+
+#[derive(Default)]
+struct HistoryDirState {
+    /// The highest id that this process has used or seen.
+    last_id: u64,
+    claims: BTreeMap<u64, Weak<FileClaim>>,
+    /// The files with an open handle, in the order in which they were opened.
+    open: VecDeque<Weak<FileClaim>>,
+    /// The end of each range of damaged positions that is not reported yet, by its start.
+    damaged: BTreeMap<Position, Position>,
+    new_damage: Option<String>,
+}
+
+/// Prevents the removal of a history file, and keeps its handle for random reads.
+pub(super) struct FileClaim {
+    dir: Arc<HistoryDir>,
+    pub(super) id: u64,
+    pub(super) path: PathBuf,
+    handle: RwLock<Option<Arc<dyn VfsFile>>>,
+}
+
+impl HistoryDir {
+    pub(super) fn new(vfs: Arc<dyn Vfs>, dir: PathBuf) -> Self {
+        Self { vfs, dir, state: Mutex::default() }
+    }
+
+    /// Returns the claim on a file, which need not exist.
+    pub(super) fn claim(self: &Arc<Self>, id: u64) -> Arc<FileClaim> {
+        let mut state = self.state.lock();
+        state.claims.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let (dir, path, handle) = (Arc::clone(self), self.path(id), RwLock::default());
+            let claim = Arc::new(FileClaim { dir, id, path, handle });
+            state.claims.insert(id, Arc::downgrade(&claim));
+            state.last_id = state.last_id.max(id);
+            claim
+        })
+    }
+
+    /// Creates a file with a new id.
+    pub(super) fn create(self: &Arc<Self>) -> Result<(Arc<FileClaim>, Box<dyn VfsFile>)> {
+        let newest = self.ids()?.last().copied().unwrap_or(0).max(self.state.lock().last_id);
+        let id = newest.checked_add(1).ok_or_else(|| {
+            Error::corrupt(format!("{} has the last possible id", self.path(newest).display()))
+        })?;
+        let claim = self.claim(id);
+        let file = self.vfs.open(&claim.path, OpenMode::Create);
+        let file = file.map_err(io_context("create", &claim.path))?;
+        Ok((claim, file))
+    }
+
+    /// Returns the ids of the files that exist and have no claim.
+    pub(super) fn unclaimed(&self) -> Result<BTreeSet<u64>> {
+        let mut ids = self.ids()?;
+        let mut state = self.state.lock();
+        state.claims.retain(|_, claim| claim.strong_count() > 0);
+        ids.retain(|id| !state.claims.contains_key(id));
+        Ok(ids)
+    }
+
+    /// Removes files that no snapshot lists. Tries all of them, and returns the first error.
+    pub(super) fn remove(&self, ids: &BTreeSet<u64>) -> Result<()> {
+        if ids.is_empty() {
+            return Ok(());
+        }
+        // A snapshot that listed them must not come back after a power failure.
+        self.sync()?;
+        let remove = |path: PathBuf| self.vfs.remove(&path).map_err(io_context("remove", &path));
+        ids.iter().map(|id| remove(self.path(*id))).fold(Ok(()), Result::and)
+    }
+
+    /// Makes the names of all files durable.
+    pub(super) fn sync(&self) -> Result<()> {
+        self.vfs.sync_dir(&self.dir).map_err(io_context("sync", &self.dir))
+    }
+
+    fn ids(&self) -> Result<BTreeSet<u64>> {
+        Ok(list(&*self.vfs, &self.dir)?.iter().filter_map(|name| parse_name(name)).collect())
+    }
+
+    pub(super) fn path(&self, id: u64) -> PathBuf {
+        self.dir.join(format!("{id:016x}.history"))
+    }
+
+    /// Closes all handles. A later read opens its file again.
+    pub(super) fn close_files(&self) {
+        let open = std::mem::take(&mut self.state.lock().open);
+        open.iter().filter_map(Weak::upgrade).for_each(|claim| claim.close());
+    }
+
+    /// Records a damage. `new` is its error, unless it was known already.
+    pub(super) fn report(&self, positions: Option<Range<Position>>, new: Option<&Error>) {
+        let mut state = self.state.lock();
+        if let Some(Range { start, end }) = positions {
+            let known = state.damaged.entry(start).or_insert(end);
+            *known = end.max(*known);
+        }
+        if let Some(error) = new {
+            state.new_damage.get_or_insert_with(|| error.to_string());
+        }
+    }
+
+    pub(super) fn take_damage(&self) -> FileDamage {
+        let mut state = self.state.lock();
+        let ranges = std::mem::take(&mut state.damaged).into_iter().map(|(start, end)| start..end);
+        FileDamage { ranges: ranges.collect(), new: state.new_damage.take() }
+    }
+}
+
+impl FileClaim {
+    /// Opens the file for ordinary reads. A missing file is damage.
+    pub(super) fn open(&self) -> Result<Arc<dyn VfsFile>> {
+        self.opened(self.dir.vfs.open(&self.path, OpenMode::Read))
+    }
+
+    /// Returns the handle for random reads, and opens it if necessary.
+    pub(super) fn open_sealed(self: &Arc<Self>) -> Result<Arc<dyn VfsFile>> {
+        if let Some(handle) = self.open_handle() {
+            return Ok(handle);
+        }
+        let handle = self.opened(self.dir.vfs.open_sealed(&self.path))?;
+        let replaced = self.handle.write().replace(Arc::clone(&handle));
+        let mut state = self.dir.state.lock();
+        state.open.retain(|claim| claim.strong_count() > 0);
+        state.open.extend(replaced.is_none().then(|| Arc::downgrade(self)));
+        let oldest = (state.open.len() > MAX_OPEN_FILES).then(|| state.open.pop_front());
+        drop(state);
+        oldest.flatten().iter().filter_map(Weak::upgrade).for_each(|claim| claim.close());
+        Ok(handle)
+    }
+
+    /// Returns the handle for random reads, if it is open.
+    pub(super) fn open_handle(&self) -> Option<Arc<dyn VfsFile>> {
+        self.handle.read().clone()
+    }
+
+    fn close(&self) {
+        let handle = self.handle.write().take();
+        drop(handle);
+    }
+
+    fn opened(&self, result: io::Result<Box<dyn VfsFile>>) -> Result<Arc<dyn VfsFile>> {
+        result.map(Arc::from).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => {
+                Error::corrupt(format!("{} is missing", self.path.display()))
+            }
+            _ => io_error("open", &self.path, error),
+        })
+    }
+
+    /// Reads exactly the bytes of `span`.
+    pub(super) fn read(&self, file: &dyn VfsFile, span: &Range<u64>) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; span_len(span)];
+        let read = file.read_at(span.start, &mut bytes).map_err(io_context("read", &self.path))?;
+        if read < bytes.len() {
+            return Err(corrupt_error(&self.path, span.start + read as u64, "truncated file"));
+        }
+        Ok(bytes)
+    }
+
+    /// Reads the frame with the stubs of a group, and checks it.
+    pub(super) fn read_frame(&self, file: &dyn VfsFile, span: &Range<u64>) -> Result<Vec<u8>> {
+        let bytes = self.read(file, span)?;
+        if intact_frame(&bytes, self.id, span.start).is_none_or(|it| it.len() < bytes.len()) {
+            return Err(corrupt_error(&self.path, span.start, "checksum mismatch in the stubs"));
+        }
+        Ok(bytes)
+    }
+
+    /// Removes a file that no snapshot has listed. After a failure, it is removed later as unused.
+    pub(super) fn remove_unlisted(&self) {
+        drop(self.dir.vfs.remove(&self.path));
+    }
+
+    pub(super) fn report(&self, positions: Option<Range<Position>>, new: Option<&Error>) {
+        self.dir.report(positions, new);
+    }
+}
+
+/// Returns the id in the name of a history file, or `None` for any other name.
+pub(in crate::storage) fn parse_name(name: &str) -> Option<u64> {
+    let digits = name.strip_suffix(".history")?;
+    u64::from_str_radix(digits, 16).ok().filter(|id| format!("{id:016x}") == digits)
+}

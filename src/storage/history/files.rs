@@ -1,0 +1,170 @@
+//! The history files of one snapshot, as readers and other members use them.
+
+use std::any::Any;
+use std::fmt;
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+
+use super::directory::HistoryDir;
+use super::file::{HistoryFile, RecordVisitor};
+use crate::codec::put_bytes;
+use crate::error::{Error, Result};
+use crate::ids::Revision;
+use crate::mvcc::{FileDamage, MvccReader, Position, ReadPattern, Record, ValueFiles};
+
+/// The history files of one snapshot.
+pub struct HistoryFiles {
+    pub(super) dir: Arc<HistoryDir>,
+    /// Ascending by position. Each has the records from the end of the previous one to its own.
+    pub(super) files: Vec<Arc<HistoryFile>>,
+    pub(super) revision: Revision,
+}
+
+impl HistoryFiles {
+    /// Returns the files behind the interface that the store uses.
+    pub fn of(files: &dyn ValueFiles) -> &Self {
+        (files as &dyn Any).downcast_ref().expect("a node has only history files")
+    }
+
+    /// Returns each file with the positions for which it is responsible.
+    pub(super) fn ranges(&self) -> impl Iterator<Item = (&Arc<HistoryFile>, Range<Position>)> {
+        let ends = self.files.iter().map(|file| file.entry.end);
+        let starts = std::iter::once(Position::default()).chain(ends);
+        self.files.iter().zip(starts).map(|(file, start)| (file, start..file.entry.end))
+    }
+
+    fn file_of(&self, position: Position) -> Option<&Arc<HistoryFile>> {
+        self.files.get(self.files.partition_point(|file| file.entry.end <= position))
+    }
+
+    /// Like [`HistoryFile::read`], in all files.
+    fn read_records(
+        &self,
+        positions: &[Position],
+        pattern: ReadPattern,
+        visit: &mut RecordVisitor<'_>,
+    ) -> Result<()> {
+        let (mut first, mut result, mut flow) = (0, Ok(()), ControlFlow::Continue(()));
+        while flow.is_continue()
+            && let Some(file) = positions.get(first).and_then(|position| self.file_of(*position))
+        {
+            let end = positions.partition_point(|position| *position < file.entry.end);
+            let handle = match pattern {
+                ReadPattern::Random => file.claim.open_sealed(),
+                ReadPattern::Sequential => file.claim.open(),
+            };
+            let read = file.read(handle, &positions[first..end], &mut |at, record, is_intact| {
+                flow = visit(first + at, record, is_intact);
+                flow
+            });
+            (first, result) = (end, result.and(read));
+        }
+        result
+    }
+
+    /// Checks one group of one file. Consecutive steps check all groups in turn.
+    ///
+    /// Returns whether it was the first group.
+    pub(super) fn scrub(&self, step: u64) -> bool {
+        let step = step % self.scrub_steps().max(1);
+        let groups =
+            self.files.iter().flat_map(|it| (0..it.entry.groups.len()).map(move |n| (it, n)));
+        groups.zip(0..).filter(|(_, nth)| *nth == step).for_each(|((file, n), _)| file.scrub(n));
+        step == 0
+    }
+}
+
+/// Encodes the records at the first `positions` for another member, with a length in front of each.
+///
+/// The result has at least one item, and no further one that would exceed `max_bytes`. A record
+/// comes from the files, or else from memory, where it can be a stub. An item is empty if this
+/// member lacks the record.
+pub fn encode_records(
+    files: Option<&dyn ValueFiles>,
+    reader: &MvccReader,
+    positions: &[Position],
+    max_bytes: usize,
+) -> Bytes {
+    let (mut out, mut next) = (BytesMut::new(), 0);
+    // Adds the records before the one with the number `end` from memory, and then `found`.
+    let mut add = |end: usize, found: Option<&[u8]>| {
+        let mut push = |bytes: &[u8]| {
+            if !out.is_empty() && out.len() + size_of::<u32>() + bytes.len() > max_bytes {
+                return ControlFlow::Break(());
+            }
+            put_bytes(&mut out, bytes);
+            ControlFlow::Continue(())
+        };
+        let skipped = positions.get(next..end).unwrap_or_default();
+        next = positions.len();
+        skipped.iter().try_for_each(|position| {
+            push(reader.record_at(*position).as_ref().map_or(&[], Record::as_bytes))
+        })?;
+        found.into_iter().try_for_each(push)?;
+        next = end + 1;
+        ControlFlow::Continue(())
+    };
+    if let Some(files) = files.map(HistoryFiles::of) {
+        // The files have recorded any damage.
+        drop(files.read_records(
+            positions,
+            ReadPattern::Sequential,
+            &mut |at, record, is_intact| {
+                if is_intact { add(at, Some(record)) } else { ControlFlow::Continue(()) }
+            },
+        ));
+    }
+    let _ = add(positions.len(), None);
+    out.freeze()
+}
+
+impl ValueFiles for HistoryFiles {
+    fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    fn record_bytes(&self) -> u64 {
+        self.files.iter().filter(|file| !file.is_damaged()).map(|it| it.entry.record_bytes).sum()
+    }
+
+    fn scrub_steps(&self) -> u64 {
+        self.files.iter().map(|file| file.entry.groups.len() as u64).sum()
+    }
+
+    fn try_read(&self, stub: &Record) -> Option<Record> {
+        self.file_of(stub.position())?.try_read(stub)
+    }
+
+    fn read(&self, records: &mut [Record], pattern: ReadPattern) -> Result<()> {
+        let mut stubs: Vec<&mut Record> = records.iter_mut().filter(|it| it.is_stub()).collect();
+        let positions: Vec<Position> = stubs.iter().map(|stub| stub.position()).collect();
+        // A stub has the CRC of its value, so even a damaged block can supply some records.
+        let result = self.read_records(&positions, pattern, &mut |at, record, _| {
+            if let Some(whole) = stubs[at].with_value(record) {
+                *stubs[at] = whole;
+            }
+            ControlFlow::Continue(())
+        });
+        if stubs.iter().all(|record| !record.is_stub()) {
+            return Ok(());
+        }
+        result?;
+        for stub in stubs.iter().filter(|record| record.is_stub()) {
+            self.dir.report(Some(stub.position()..stub.next_position()), None);
+        }
+        Err(Error::corrupt(format!("no file in {} has it", self.dir.dir.display())))
+    }
+
+    fn take_damage(&self) -> FileDamage {
+        self.dir.take_damage()
+    }
+}
+
+impl fmt::Debug for HistoryFiles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ids: Vec<u64> = self.files.iter().map(|file| file.entry.id).collect();
+        f.debug_struct("HistoryFiles").field("ids", &ids).field("revision", &self.revision).finish()
+    }
+}

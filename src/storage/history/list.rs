@@ -1,0 +1,93 @@
+//! What a snapshot file says about the history: its files, and which of their records exist.
+
+use bytes::{Bytes, BytesMut};
+
+use super::HistoryFiles;
+use super::format::HistoryFileEntry;
+use crate::codec::{ByteReader, Encode, decode_all, impl_encode};
+use crate::entry::Section;
+use crate::error::{Error, Result};
+use crate::ids::Revision;
+use crate::mvcc::{PinnedHistory, PositionList, Record, ValueFiles};
+
+/// The kind of the sections with the files, which come first, and of those with the records.
+const FILES_KIND: u8 = 2;
+const RECORDS_KIND: u8 = 3;
+
+/// The length of all sections of a kind, except for the last one, which is shorter.
+const LIST_SECTION_BYTES: usize = 256 << 10;
+
+/// The records that exist in a snapshot. A record in a file counts only if it is listed here.
+#[derive(Clone, Debug)]
+pub(super) struct RecordList {
+    pub(super) positions: PositionList,
+    /// The revision up to which the list has no compacted records.
+    pub(super) collected: Option<Revision>,
+    pub(super) live_hash: u64,
+    /// The size of all values that are large enough to be evicted.
+    pub(super) value_bytes: u64,
+}
+
+impl_encode!(struct RecordList { positions, collected, live_hash, value_bytes });
+
+/// Returns the first sections of the snapshot of `history`, whose records are all in `files`.
+pub fn list_sections(files: &dyn ValueFiles, history: &PinnedHistory) -> Vec<Section> {
+    let mut value_bytes = 0;
+    let count = |record: &&Record| value_bytes += record.large_value_bytes() as u64;
+    let positions = history.all_records().inspect(count).map(Record::position).collect();
+    let (collected, live_hash) = (history.collected(), history.live_hash());
+    let entries: Vec<_> =
+        HistoryFiles::of(files).files.iter().map(|file| file.entry.clone()).collect();
+    let records = RecordList { positions, collected, live_hash, value_bytes };
+    to_sections(FILES_KIND, &entries).chain(to_sections(RECORDS_KIND, &records)).collect()
+}
+
+fn to_sections<T: Encode>(kind: u8, value: &T) -> impl Iterator<Item = Section> + use<T> {
+    let mut rest = BytesMut::new();
+    value.encode_to(&mut rest);
+    (0..=rest.len() / LIST_SECTION_BYTES).map(move |_| {
+        let bytes = rest.split_to(rest.len().min(LIST_SECTION_BYTES)).freeze();
+        Section { kind, bytes }
+    })
+}
+
+/// Reads the files of a snapshot, from its first sections.
+pub(super) fn read_entries(
+    sections: &mut dyn Iterator<Item = Result<Section>>,
+) -> Result<Vec<HistoryFileEntry>> {
+    let entries: Vec<HistoryFileEntry> = from_sections(FILES_KIND, sections)?;
+    if !entries.is_sorted_by(|a, b| a.end < b.end) {
+        return Err(Error::corrupt("the history files of the snapshot are out of order"));
+    }
+    Ok(entries)
+}
+
+/// Reads the list of records, which follows the files.
+pub(super) fn read_records(
+    sections: &mut dyn Iterator<Item = Result<Section>>,
+) -> Result<RecordList> {
+    from_sections(RECORDS_KIND, sections)
+}
+
+/// Returns the sections of a snapshot after its lists.
+pub fn skip_lists<I: Iterator<Item = Result<Section>>>(mut sections: I) -> Result<I> {
+    read_entries(&mut sections)?;
+    read_records(&mut sections).map(|_| sections)
+}
+
+fn from_sections<T: Encode>(
+    kind: u8,
+    sections: &mut dyn Iterator<Item = Result<Section>>,
+) -> Result<T> {
+    let damaged = || Error::corrupt("the snapshot has no valid list of its history");
+    let mut encoded = Vec::new();
+    loop {
+        let section = sections.next().transpose()?.filter(|section| section.kind == kind);
+        let section = section.ok_or_else(damaged)?;
+        encoded.extend_from_slice(&section.bytes);
+        if section.bytes.len() < LIST_SECTION_BYTES {
+            let reader = ByteReader::new(Bytes::from(encoded));
+            return decode_all(reader, "history").map_err(|cause| damaged().because(cause));
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Restores a store from its history files.
+//!
+//! It reads the stubs of all groups, and the blocks of only the newest ones, whose values fit into
+//! the memory. If either part of a group is damaged, the other one takes its place.
+
+use std::sync::Arc;
+
+use super::super::{corrupt_error, io_context};
+use super::directory::{FileClaim, HistoryDir};
+use super::file::{BlockStart, HistoryFile};
+use super::format::{GroupSpan, HistoryFileEntry, block_length, frame_items, intact_frame};
+use super::list::RecordList;
+use super::{HistoryFiles, SnapshotHeader};
+use crate::error::{Error, Result};
+use crate::mvcc::{Mvcc, Position, PositionCursor, Record, RecordPages};
+use crate::storage::vfs::VfsFile;
+
+/// Restores the store of a snapshot, with at most `budget` bytes of values in memory.
+///
+/// The files may lack listed records that are garbage. The hash shows that they lack no live key.
+pub(super) fn load(
+    dir: &Arc<HistoryDir>,
+    header: &SnapshotHeader,
+    entries: Vec<HistoryFileEntry>,
+    list: &RecordList,
+    budget: u64,
+) -> Result<Mvcc> {
+    let mut loader = HistoryLoader {
+        dir,
+        entries: entries.into_iter(),
+        complete: Vec::new(),
+        current: None,
+        records: RecordSink {
+            listed: list.positions.iter(),
+            surplus_bytes: list.value_bytes.saturating_sub(budget),
+            pages: RecordPages::default(),
+            loaded: Vec::new(),
+        },
+    };
+    let groups = std::iter::from_fn(|| loader.next_group().transpose());
+    let records = groups.flat_map(|group| {
+        let (records, error) = group.map_or_else(|it| (Vec::new(), Some(it)), |it| (it, None));
+        records.into_iter().map(Ok).chain(error.map(Err))
+    });
+    let SnapshotHeader { revision, compacted, .. } = *header;
+    let mut mvcc = Mvcc::restore_with_garbage(list.collected, compacted, revision, records)?;
+    if mvcc.live_hash() != list.live_hash {
+        let dir = dir.dir.display();
+        return Err(Error::corrupt(format!(
+            "the history files in {dir} do not match the snapshot"
+        )));
+    }
+    mvcc.set_files(Arc::new(HistoryFiles {
+        dir: Arc::clone(dir),
+        files: loader.complete,
+        revision,
+    }));
+    Ok(mvcc)
+}
+
+struct HistoryLoader<'a> {
+    dir: &'a Arc<HistoryDir>,
+    entries: std::vec::IntoIter<HistoryFileEntry>,
+    complete: Vec<Arc<HistoryFile>>,
+    current: Option<FileLoader>,
+    records: RecordSink,
+}
+
+/// Decodes the records that the snapshot lists.
+struct RecordSink {
+    listed: PositionCursor,
+    /// The size of the values that must still be left on the disk.
+    surplus_bytes: u64,
+    pages: RecordPages,
+    loaded: Vec<Record>,
+}
+
+/// A file whose groups are being read.
+struct FileLoader {
+    claim: Arc<FileClaim>,
+    file: Arc<dyn VfsFile>,
+    file_bytes: u64,
+    entry: HistoryFileEntry,
+    spans: std::vec::IntoIter<GroupSpan>,
+    index: Vec<BlockStart>,
+    /// The offsets of the blocks and stubs that could not be read.
+    damage: Vec<(u64, Error)>,
+}
+
+impl HistoryLoader<'_> {
+    /// Returns the records of the next group, or `None` after the last file.
+    fn next_group(&mut self) -> Result<Option<Vec<Record>>> {
+        loop {
+            if let Some(file) = &mut self.current
+                && let Some(span) = file.spans.next()
+            {
+                file.load_group(&span, &mut self.records)?;
+                return Ok(Some(std::mem::take(&mut self.records.loaded)));
+            }
+            self.complete.extend(self.current.take().map(FileLoader::finish));
+            let Some(entry) = self.entries.next() else { return Ok(None) };
+            self.current = Some(FileLoader::open(self.dir.claim(entry.id), entry)?);
+        }
+    }
+}
+
+impl FileLoader {
+    fn open(claim: Arc<FileClaim>, entry: HistoryFileEntry) -> Result<Self> {
+        let file = claim.open()?;
+        let file_bytes = file.size().map_err(io_context("measure", &claim.path))?;
+        let (spans, index, damage) = (entry.spans().into_iter(), Vec::new(), Vec::new());
+        Ok(Self { claim, file, file_bytes, entry, spans, index, damage })
+    }
+
+    fn load_group(&mut self, span: &GroupSpan, sink: &mut RecordSink) -> Result<()> {
+        // This check also limits what a forged entry can allocate.
+        let stubs = if span.stubs.end <= self.file_bytes {
+            self.claim.read_frame(&*self.file, &span.stubs)
+        } else {
+            Err(corrupt_error(&self.claim.path, self.file_bytes, "truncated file"))
+        };
+        match stubs {
+            Ok(stubs) => self.load_stubs(span, &stubs, sink),
+            Err(error) if span.blocks.end > self.file_bytes => Err(error),
+            Err(error) => {
+                self.load_blocks(span, sink).map_err(|cause| error.duplicate().because(cause))?;
+                self.damage.push((span.stubs.start, error));
+                Ok(())
+            }
+        }
+    }
+
+    /// Loads a group from its stubs, and from its intact blocks if their values fit into memory.
+    fn load_stubs(&mut self, span: &GroupSpan, stubs: &[u8], sink: &mut RecordSink) -> Result<()> {
+        let needs_values =
+            sink.surplus_bytes == 0 && frame_items(stubs).any(Record::is_encoded_stub);
+        // If this read fails, the values stay on the disk, and later reads find the damaged block.
+        let blocks =
+            needs_values.then(|| self.claim.read(&*self.file, &span.blocks).ok()).flatten();
+        let (mut items, mut offset) = (frame_items(stubs).peekable(), span.blocks.start);
+        while let Some(item) = items.next() {
+            let end = block_length(item).map(|len| offset + u64::from(len));
+            let end = end.filter(|end| (offset + 1..=span.blocks.end).contains(end));
+            let end = end.ok_or_else(|| self.malformed(offset, "invalid length of a block"))?;
+            self.add_block(items.peek().copied(), offset)?;
+            let stubs = std::iter::from_fn(|| items.next_if(|item| block_length(item).is_none()));
+            let rest = blocks.as_ref().map(|blocks| &blocks[offset_in(span, offset)..]);
+            let added = match rest.map(|rest| intact_frame(rest, self.claim.id, offset)) {
+                Some(Some(block)) => {
+                    stubs.for_each(drop);
+                    sink.add_all(frame_items(block))
+                }
+                Some(None) => {
+                    self.damage
+                        .push((offset, self.malformed(offset, "checksum mismatch in a block")));
+                    sink.add_all(stubs)
+                }
+                None => sink.add_all(stubs),
+            };
+            added.map_err(|cause| self.malformed(offset, cause))?;
+            offset = end;
+        }
+        Ok(())
+    }
+
+    /// Loads a group from its blocks, which must all be intact. Its values are evicted later.
+    fn load_blocks(&mut self, span: &GroupSpan, sink: &mut RecordSink) -> Result<()> {
+        let blocks = self.claim.read(&*self.file, &span.blocks)?;
+        let mut offset = span.blocks.start;
+        while offset < span.blocks.end {
+            let block = intact_frame(&blocks[offset_in(span, offset)..], self.claim.id, offset);
+            let block =
+                block.ok_or_else(|| self.malformed(offset, "checksum mismatch in a block"))?;
+            self.add_block(frame_items(block).next(), offset)?;
+            sink.add_all(frame_items(block)).map_err(|cause| self.malformed(offset, cause))?;
+            offset += block.len() as u64;
+        }
+        Ok(())
+    }
+
+    fn add_block(&mut self, first: Option<&[u8]>, offset: u64) -> Result<()> {
+        let position: Option<Position> = first.and_then(Record::encoded_position);
+        let block = position.and_then(|position| BlockStart::new(position, offset));
+        self.index.push(block.ok_or_else(|| self.malformed(offset, "a block has no record"))?);
+        Ok(())
+    }
+
+    fn malformed(&self, offset: u64, cause: &str) -> Error {
+        corrupt_error(&self.claim.path, offset, cause)
+    }
+
+    fn finish(self) -> Arc<HistoryFile> {
+        let file = HistoryFile::new(self.claim, self.entry, self.index);
+        self.damage.iter().for_each(|(offset, error)| file.note(*offset, error));
+        Arc::new(file)
+    }
+}
+
+/// Converts an offset in the file to one in the blocks of a group.
+fn offset_in(span: &GroupSpan, offset: u64) -> usize {
+    super::file::span_len(&(span.blocks.start..offset))
+}
+
+impl RecordSink {
+    fn add_all<'a>(&mut self, items: impl Iterator<Item = &'a [u8]>) -> Result<(), &'static str> {
+        for item in items {
+            if !self.listed.seek(Record::encoded_position(item).ok_or("a record has no header")?) {
+                continue;
+            }
+            let record = Record::from_stored(&mut self.pages, item)?;
+            if record.is_stub() {
+                self.surplus_bytes = self.surplus_bytes.saturating_sub(record.value_len() as u64);
+            }
+            self.loaded.push(record);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,176 @@
+//! History files: the records of the store on disk, which all snapshots share.
+//!
+//! A snapshot appends the records since the previous one as a new file, which never changes. The
+//! snapshot file itself only lists the files and the positions that exist (`list.rs`).
+//!
+//! ```text
+//!   snapshot 40   files 1 2        ┌────────┐ ┌────────┐ ┌────────┐ ┌────────┐
+//!   snapshot 57   files 2 3 4      │ 1      │ │ 2      │ │ 3      │ │ 4      │
+//!                                  │ 2..19  │ │ 20..38 │ │ 2..19  │ │ 39..55 │  revisions
+//!                                  └────────┘ └────────┘ └────────┘ └────────┘
+//!                                   half freed            rewritten   appended
+//! ```
+//!
+//! The position of a record is its only address, so a rewrite does not concern the index, and the
+//! files of two members can differ.
+//!
+//! # Invariants
+//!
+//! - The content and the name of a file are durable before a snapshot that lists it gets its name.
+//! - A file is removed only if no snapshot file lists it and nothing in this process claims it
+//!   (`directory.rs`). It is never truncated, because it may be mapped.
+//! - No record leaves a file unchecked: either its block or its stub has a CRC of the value.
+
+mod catch_up;
+mod directory;
+mod file;
+mod files;
+mod format;
+mod list;
+mod load;
+mod save;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+pub use self::catch_up::CatchUp;
+use self::directory::HistoryDir;
+pub(super) use self::directory::parse_name;
+pub use self::files::{HistoryFiles, encode_records};
+pub use self::list::{list_sections, skip_lists};
+pub use self::save::Pause;
+use super::{SnapshotHeader, SnapshotStore};
+use crate::entry::Section;
+use crate::error::Result;
+use crate::ids::Revision;
+use crate::mvcc::{Mvcc, PinnedHistory, Record, ValueFiles};
+use crate::storage::vfs::Vfs;
+
+/// The history files of one node. Clones share the same state.
+#[derive(Clone)]
+pub struct HistoryStore {
+    dir: Arc<HistoryDir>,
+}
+
+impl HistoryStore {
+    pub(super) fn new(vfs: Arc<dyn Vfs>, dir: PathBuf) -> Self {
+        Self { dir: Arc::new(HistoryDir::new(vfs, dir)) }
+    }
+
+    /// Makes all records of `history` durable, and returns the files for its snapshot.
+    pub fn save(&self, history: &PinnedHistory, pause: Pause<'_>) -> Result<HistoryFiles> {
+        let files = save::save(&self.dir, history, pause)?;
+        self.dir.sync().map(|()| files)
+    }
+
+    /// Makes the records of a backup durable, and returns the files for a snapshot at `revision`.
+    pub fn import(
+        &self,
+        records: impl Iterator<Item = Result<Record>>,
+        revision: Revision,
+    ) -> Result<HistoryFiles> {
+        let files = save::write_records(&self.dir, records, &|| Ok(()))?;
+        self.dir.sync()?;
+        Ok(HistoryFiles { dir: Arc::clone(&self.dir), files, revision })
+    }
+
+    /// Restores the store from the first sections of a snapshot of this member, and its files.
+    ///
+    /// The newest values are in memory, up to `budget` bytes.
+    pub fn load(
+        &self,
+        header: &SnapshotHeader,
+        sections: &mut dyn Iterator<Item = Result<Section>>,
+        budget: u64,
+    ) -> Result<Mvcc> {
+        let (entries, list) = (list::read_entries(sections)?, list::read_records(sections)?);
+        let mvcc = load::load(&self.dir, header, entries, &list, budget)?;
+        let (found, listed) = (mvcc.stats().versions as u64, list.positions.len());
+        if found != listed {
+            let dir = self.dir.dir.display();
+            let text = format!("the history files in {dir} have {found} of {listed} records");
+            return Err(crate::error::Error::corrupt(text));
+        }
+        Ok(mvcc)
+    }
+
+    /// Reads the first sections of another member's snapshot, and starts to collect its records.
+    ///
+    /// `earlier` is an interrupted catch-up, and `base` the history of this member.
+    pub fn catch_up(
+        &self,
+        header: SnapshotHeader,
+        sections: &mut dyn Iterator<Item = Result<Section>>,
+        earlier: Option<CatchUp>,
+        base: Option<&PinnedHistory>,
+    ) -> Result<CatchUp> {
+        list::read_entries(sections)?;
+        CatchUp::start(&self.dir, (header, list::read_records(sections)?), earlier, base)
+    }
+
+    /// Closes the files that are open for random reads.
+    pub fn close_files(&self) {
+        self.dir.close_files();
+    }
+}
+
+/// The parts of the snapshots' upkeep that concern their history files.
+impl SnapshotStore {
+    /// Removes the history files that nothing needs. A failure only costs space.
+    ///
+    /// If the files that only older snapshots need have more than `max_old_bytes` of records, and
+    /// more than those of the newest snapshot, this removes the older snapshots too.
+    pub fn remove_unused(&self, max_old_bytes: u64) {
+        if let Err(error) = self.try_remove_unused(max_old_bytes) {
+            tracing::debug!(%error, "unused history files are removed later");
+        }
+    }
+
+    fn try_remove_unused(&self, max_old_bytes: u64) -> Result<()> {
+        let dir = &self.history().dir;
+        // First the claims: a received snapshot has one until after its file has its name.
+        let mut unused = dir.unclaimed()?;
+        let mut listed = self.listed_files()?;
+        if let Some((newest, older)) = listed.split_last() {
+            let old: BTreeMap<_, _> =
+                older.iter().flatten().filter(|(id, _)| !newest.contains_key(id)).collect();
+            if old.into_values().sum::<u64>() > max_old_bytes.max(newest.values().sum()) {
+                self.prune_to(1);
+                listed = self.listed_files()?;
+            }
+        }
+        unused.retain(|id| !listed.iter().any(|files| files.contains_key(id)));
+        dir.remove(&unused)
+    }
+
+    /// Returns the size of the records in each history file by its id, for each snapshot file.
+    fn listed_files(&self) -> Result<Vec<BTreeMap<u64, u64>>> {
+        let mut listed = Vec::new();
+        for key in self.file_keys()? {
+            match self
+                .open_file(key)
+                .and_then(|(_, mut sections)| list::read_entries(&mut sections))
+            {
+                Ok(files) => listed.push(files.iter().map(|it| (it.id, it.record_bytes)).collect()),
+                // No start can use this snapshot.
+                Err(error) if error.is_corrupt() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(listed)
+    }
+
+    /// Checks a part of the history files, and once in each pass the newest snapshot file.
+    pub fn scrub(&self, files: &dyn ValueFiles, step: u64) {
+        if HistoryFiles::of(files).scrub(step)
+            && let Err(error) = self.verify_newest()
+            && !error.is_exhausted()
+        {
+            self.history().dir.report(None, Some(&error));
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Saves the history for a snapshot: appends the new records, and rewrites some older files.
+//!
+//! - A file whose records are all freed is dropped.
+//! - A file that is at least half freed, or damaged, is rewritten with the records that are left.
+//! - If there are many small files, the smallest neighbors are merged.
+//!
+//! A rewrite that fails changes nothing, and does not fail the snapshot.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::HistoryFiles;
+use super::directory::HistoryDir;
+use super::file::HistoryFile;
+use super::format::FILE_BYTES;
+use super::writer::HistoryWriter;
+use crate::error::Result;
+use crate::mvcc::{PinnedHistory, Position, Record};
+
+/// A snapshot rewrites up to this many times the bytes that it appends, and at least a full file.
+/// With files that are half freed, rewrites copy at most one byte for each new one.
+const REWRITE_FACTOR: u64 = 2;
+
+/// Files are merged if there are more than this many, plus one for each `BYTES_PER_EXTRA_FILE`.
+const MAX_SMALL_FILES: usize = 64;
+const BYTES_PER_EXTRA_FILE: u64 = 16 << 20;
+
+/// The number of neighbors that are merged.
+const MERGED_FILES: usize = 8;
+
+/// Called after each written group. An error stops the work.
+pub type Pause<'a> = &'a dyn Fn() -> Result<()>;
+
+/// A file of the previous snapshot that has records left.
+struct OldFile {
+    file: Arc<HistoryFile>,
+    positions: Range<Position>,
+    /// The size of the records that are left.
+    live_bytes: u64,
+    /// Whether all of these records can be read, as far as that is known.
+    is_readable: bool,
+    is_selected: bool,
+}
+
+/// Writes the records that the files of `history` lack, and returns the files of its snapshot.
+pub(super) fn save(
+    dir: &Arc<HistoryDir>,
+    history: &PinnedHistory,
+    pause: Pause<'_>,
+) -> Result<HistoryFiles> {
+    let appended = append(dir, history, pause)?;
+    let mut old = old_files(history);
+    let appended_bytes: u64 = appended.iter().map(|file| file.entry.record_bytes).sum();
+    select_rewrites(&mut old, FILE_BYTES.max(appended_bytes * REWRITE_FACTOR));
+    let mut files = Vec::new();
+    for run in old.chunk_by(|a, b| a.is_selected && b.is_selected) {
+        let positions = run[0].positions.start..run[run.len() - 1].positions.end;
+        match run[0].is_selected.then(|| write(dir, history, positions, pause)) {
+            Some(Ok(rewritten)) => files.extend(rewritten),
+            Some(Err(error)) if error.is_closed() => return Err(error),
+            failed => {
+                if let Some(Err(error)) = failed {
+                    tracing::debug!(%error, "a history file is rewritten later");
+                }
+                files.extend(run.iter().map(|old| Arc::clone(&old.file)));
+            }
+        }
+    }
+    files.extend(appended);
+    Ok(HistoryFiles { dir: Arc::clone(dir), files, revision: history.revision() })
+}
+
+/// Writes the records that are newer than the files of `history`.
+pub(super) fn append(
+    dir: &Arc<HistoryDir>,
+    history: &PinnedHistory,
+    pause: Pause<'_>,
+) -> Result<Vec<Arc<HistoryFile>>> {
+    let start = history.files().map_or(Position::default(), |files| (files.revision().next(), 0));
+    write(dir, history, start..(history.revision().next(), 0), pause)
+}
+
+fn write(
+    dir: &Arc<HistoryDir>,
+    history: &PinnedHistory,
+    positions: Range<Position>,
+    pause: Pause<'_>,
+) -> Result<Vec<Arc<HistoryFile>>> {
+    write_records(dir, history.whole(history.records_in(positions)), pause)
+}
+
+pub(super) fn write_records(
+    dir: &Arc<HistoryDir>,
+    records: impl Iterator<Item = Result<Record>>,
+    pause: Pause<'_>,
+) -> Result<Vec<Arc<HistoryFile>>> {
+    let mut writer = HistoryWriter::new(dir);
+    for record in records {
+        if writer.push(&record?)? {
+            pause()?;
+        }
+    }
+    writer.finish()
+}
+
+fn old_files(history: &PinnedHistory) -> Vec<OldFile> {
+    let Some(files) = history.files() else { return Vec::new() };
+    let old = HistoryFiles::of(&**files).ranges().map(|(file, positions)| {
+        let live_bytes = history.records_in(positions.clone()).map(|it| it.size() as u64).sum();
+        // A damaged block may be the only copy of a value, so its file stays until that is freed.
+        let mut damaged = file.damaged_positions().into_iter();
+        let is_readable = damaged.all(|range| !history.records_in(range).any(Record::is_stub));
+        OldFile { file: Arc::clone(file), positions, live_bytes, is_readable, is_selected: false }
+    });
+    old.filter(|old| old.live_bytes > 0).collect()
+}
+
+/// Selects files to rewrite, until their records have `budget` bytes.
+fn select_rewrites(old: &mut [OldFile], mut budget: u64) {
+    let mut select = |old: &mut OldFile| {
+        if budget > 0 && old.is_readable && !old.is_selected {
+            old.is_selected = true;
+            budget = budget.saturating_sub(old.live_bytes);
+        }
+    };
+    old.iter_mut().filter(|old| old.file.is_damaged()).for_each(&mut select);
+    old.iter_mut().filter(|old| old.live_bytes * 2 <= old.file.entry.record_bytes).for_each(select);
+
+    let live_bytes = |files: &[OldFile]| files.iter().map(|old| old.live_bytes).sum::<u64>();
+    if old.len() as u64 > MAX_SMALL_FILES as u64 + live_bytes(old) / BYTES_PER_EXTRA_FILE {
+        let windows = old.windows(MERGED_FILES).zip(0..);
+        let readable = windows.filter(|(files, _)| files.iter().all(|old| old.is_readable));
+        if let Some((_, first)) = readable.min_by_key(|(files, _)| live_bytes(files)) {
+            old[first..first + MERGED_FILES].iter_mut().for_each(|old| old.is_selected = true);
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Writes records into new history files.
+
+use std::sync::Arc;
+
+use super::super::{file_header, io_context};
+use super::directory::{FileClaim, HistoryDir};
+use super::file::{BlockStart, HistoryFile};
+use super::format::{
+    BLOCK_BYTES, FILE_BYTES, FILE_HEADER_BYTES, GROUP_BYTES, GroupSpan, HistoryFileEntry, MAGIC,
+    begin_frame, seal_frame,
+};
+use crate::codec::put_len;
+use crate::error::Result;
+use crate::mvcc::{Position, Record};
+use crate::storage::vfs::VfsFile;
+
+/// A file is synced after this many groups. A sync of the log on the same disk then waits for at
+/// most these bytes, not for the whole file.
+const SYNC_GROUPS: usize = 2;
+
+/// Writes records in ascending order into as many files as they need.
+///
+/// After an error, the writer must be dropped. That removes its files, which frees their room.
+pub(super) struct HistoryWriter {
+    dir: Arc<HistoryDir>,
+    complete: Vec<Arc<HistoryFile>>,
+    open: Option<UnfinishedFile>,
+    /// The blocks and the stubs of the group that is not written yet.
+    blocks: Vec<u8>,
+    stubs: Vec<u8>,
+    /// Where the last block begins in `blocks`, and its length in `stubs`, unless it is complete.
+    block: Option<(usize, usize)>,
+}
+
+struct UnfinishedFile {
+    claim: Arc<FileClaim>,
+    file: Box<dyn VfsFile>,
+    entry: HistoryFileEntry,
+    index: Vec<BlockStart>,
+    /// The offset of the next group.
+    offset: u64,
+}
+
+impl HistoryWriter {
+    pub(super) fn new(dir: &Arc<HistoryDir>) -> Self {
+        let (complete, blocks, stubs) = Default::default();
+        Self { dir: Arc::clone(dir), complete, open: None, blocks, stubs, block: None }
+    }
+
+    /// Adds a record. A stub stands for a value that is lost. Returns whether it wrote a group.
+    pub(super) fn push(&mut self, record: &Record) -> Result<bool> {
+        let open = match &mut self.open {
+            Some(open) => open,
+            None => self.open.insert(UnfinishedFile::create(&self.dir)?),
+        };
+        let (start, _) = *self.block.get_or_insert_with(|| {
+            let start = self.blocks.len();
+            let block = BlockStart::new(record.position(), open.offset + start as u64);
+            open.index.push(block.expect("a file is far smaller than 4 GiB"));
+            begin_frame(&mut self.blocks);
+            if self.stubs.is_empty() {
+                begin_frame(&mut self.stubs);
+            }
+            put_len(&mut self.stubs, size_of::<u32>());
+            put_len(&mut self.stubs, 0);
+            (start, self.stubs.len() - size_of::<u32>())
+        });
+        put_len(&mut self.blocks, record.as_bytes().len());
+        self.blocks.extend_from_slice(record.as_bytes());
+        record.put_as_stub(&mut self.stubs);
+        open.entry.end = record.next_position();
+        open.entry.record_bytes += record.size() as u64;
+        if self.blocks.len() - start < BLOCK_BYTES {
+            return Ok(false);
+        }
+        self.end_block();
+        if self.blocks.len() < GROUP_BYTES {
+            return Ok(false);
+        }
+        self.write_group(false).map(|()| true)
+    }
+
+    /// Makes the content of all files durable, but not their names, and returns them.
+    pub(super) fn finish(mut self) -> Result<Vec<Arc<HistoryFile>>> {
+        self.end_block();
+        self.write_group(true)?;
+        Ok(std::mem::take(&mut self.complete))
+    }
+
+    fn end_block(&mut self) {
+        let (Some((start, length_at)), Some(open)) = (self.block.take(), &self.open) else {
+            return;
+        };
+        seal_frame(&mut self.blocks[start..], open.claim.id, open.offset + start as u64);
+        put_len(&mut &mut self.stubs[length_at..], self.blocks.len() - start);
+    }
+
+    fn write_group(&mut self, is_last: bool) -> Result<()> {
+        let Some(open) = &mut self.open else { return Ok(()) };
+        let path = &open.claim.path;
+        if !self.blocks.is_empty() {
+            let len = |part: &[u8]| u32::try_from(part.len()).expect("a group has a few MiB");
+            let sizes = (len(&self.blocks), len(&self.stubs));
+            let GroupSpan { blocks, stubs } = GroupSpan::new(open.offset, sizes);
+            seal_frame(&mut self.stubs, open.claim.id, stubs.start);
+            self.blocks.extend((blocks.end..stubs.start).map(|_| 0));
+            self.blocks.append(&mut self.stubs);
+            open.file.write_at(open.offset, &self.blocks).map_err(io_context("write", path))?;
+            self.blocks.clear();
+            open.entry.groups.push(sizes);
+            open.offset = stubs.end;
+        }
+        let is_complete = is_last || open.offset >= FILE_BYTES;
+        if is_complete || open.entry.groups.len().is_multiple_of(SYNC_GROUPS) {
+            open.file.sync().map_err(io_context("sync", path))?;
+        }
+        if let Some(UnfinishedFile { claim, entry, index, .. }) = self.open.take_if(|_| is_complete)
+        {
+            self.complete.push(Arc::new(HistoryFile::new(claim, entry, index)));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for HistoryWriter {
+    fn drop(&mut self) {
+        let open = self.open.take().map(|open| open.claim);
+        open.iter()
+            .chain(self.complete.iter().map(|it| &it.claim))
+            .for_each(|it| it.remove_unlisted());
+    }
+}
+
+impl UnfinishedFile {
+    fn create(dir: &Arc<HistoryDir>) -> Result<Self> {
+        let (claim, file) = dir.create()?;
+        file.write_at(0, &file_header::encode(MAGIC)).map_err(io_context("write", &claim.path))?;
+        let (end, groups) = (Position::default(), Vec::new());
+        let entry = HistoryFileEntry { id: claim.id, end, record_bytes: 0, groups };
+        Ok(Self { claim, file, entry, index: Vec::new(), offset: FILE_HEADER_BYTES })
+    }
+}

@@ -1,6 +1,6 @@
 //! The types of the replicated log, which the core and the storage share.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use crate::ids::{Index, NodeId, Term};
 
@@ -38,6 +38,35 @@ impl Entry {
     /// Returns the approximate size of the entry in the log.
     pub fn log_bytes(&self) -> u64 {
         self.data.len() as u64 + 64
+    }
+}
+
+/// Shared memory for the data of small entries, which saves an allocation for each.
+///
+/// A page is freed when all copies in it are dropped, so they should live about equally long.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct EntryPages {
+    /// The free space of the current page. It has a capacity, but contains no data.
+    free: BytesMut,
+}
+
+impl EntryPages {
+    /// The size of a page.
+    pub const PAGE_BYTES: usize = 64 << 10;
+
+    /// Data of at least this length has its own allocation. There are never many such entries.
+    pub const LARGE_BYTES: usize = 4 << 10;
+
+    /// Copies the data into a page. Returns `None` if it is empty or large.
+    pub fn copy(&mut self, data: &[u8]) -> Option<Bytes> {
+        if data.is_empty() || data.len() >= Self::LARGE_BYTES {
+            return None;
+        }
+        if self.free.capacity() < data.len() {
+            self.free = BytesMut::with_capacity(Self::PAGE_BYTES);
+        }
+        self.free.extend_from_slice(data);
+        Some(self.free.split().freeze())
     }
 }
 

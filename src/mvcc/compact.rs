@@ -23,14 +23,17 @@
 
 use std::collections::BTreeMap;
 
-use super::history::RepackStep;
+use super::history::{REPACK_RECORDS, RepackStep};
 use super::record::{Position, Record};
-use super::{Mvcc, Revision};
+use super::{Mvcc, PREFETCH_KEYS, Revision};
 use crate::error::{Error, Result};
 use crate::ids::COUNTER_LIMIT;
 
 /// Copying a block that a state snapshot still uses costs as much as examining this many records.
 const BLOCK_COPY_WORK: usize = 32;
+
+/// The number of the oldest versions of a key that GC prefetches. Most keys have no more.
+const PREFETCH_VERSIONS: usize = 4;
 
 /// The limits of a GC step.
 #[derive(Clone, Copy, Debug)]
@@ -167,7 +170,11 @@ impl Mvcc {
         drop(history);
         let upto = candidates.last().map_or(goal, Record::main);
         let mut dropped = Vec::new();
-        for record in &candidates {
+        for (at, record) in candidates.iter().enumerate() {
+            if at.is_multiple_of(PREFETCH_KEYS) {
+                let keys = candidates[at..].iter().take(PREFETCH_KEYS).map(Record::key);
+                self.index.prefetch(keys, PREFETCH_VERSIONS);
+            }
             // This removes all discarded versions of the key up to `upto`, not only `record`.
             self.index.compact(record.key(), upto, goal, &mut dropped);
             left = left.saturating_sub(1).saturating_sub(self.remove_from_history(&mut dropped));
@@ -227,6 +234,10 @@ impl Mvcc {
 
     fn repack_block(&mut self, block: Position, from: Position) -> RepackStep {
         let (index, pages) = (&self.index, &mut self.packed_pages);
+        let history = index.history.read();
+        let keys = history.iter_from(from.max(block)).take(REPACK_RECORDS).map(Record::key);
+        index.prefetch(keys, PREFETCH_VERSIONS);
+        drop(history);
         index.history.write().repack(block, from, pages, |old, new| index.relocate(old, new))
     }
 

@@ -19,7 +19,7 @@ const MERGE_CHECK_INTERVAL: usize = BLOCK_RECORDS / 8;
 ///
 /// Copying a record takes one to three microseconds, and writes wait for the whole call. This many
 /// records usually fill several memory pages.
-const REPACK_RECORDS: usize = 64;
+pub(super) const REPACK_RECORDS: usize = 64;
 
 /// The tail becomes a block before it is full if its removed records took this many bytes.
 ///

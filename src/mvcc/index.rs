@@ -7,9 +7,9 @@
 //!
 //! The simpler design, one lock around one map, made readers wait 60 µs for a busy writer.
 //!
-//! No thread holds two tree locks or two leaf locks at once, and a leaf lock is held only under a
-//! tree lock. So these locks cannot deadlock, and a thread that holds the tree lock exclusively has
-//! exclusive access to every leaf.
+//! No thread holds two tree locks at once, and a leaf lock is held only under a tree lock. Only the
+//! writer holds several leaf locks, and only shared ones (`prefetch.rs`). So these locks cannot
+//! deadlock, and a thread that holds the tree lock exclusively has exclusive access to every leaf.
 
 use std::borrow::Cow;
 use std::ops::{ControlFlow, Range};
@@ -33,7 +33,7 @@ use crate::mvcc::KeyRange;
 /// The keys of the store with all their versions, and the revisions that can be read.
 #[derive(Default)]
 pub(super) struct KeyIndex {
-    tree: RwLock<KeyTree>,
+    pub(super) tree: RwLock<KeyTree>,
     /// The newest readable revision. Raised only after all records up to it are in the tree.
     published: AtomicU64,
     /// The compacted revision plus one, or 0 if the store was never compacted. Stored before

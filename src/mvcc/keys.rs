@@ -137,7 +137,12 @@ impl KeyRange {
 
     /// Returns an error if the range starts at the empty key, which no request may use.
     pub(crate) fn check(&self) -> Result<()> {
-        if self.start.is_empty() {
+        Self::check_key(&self.start)
+    }
+
+    /// Returns an error if the key is empty.
+    pub(crate) fn check_key(key: &[u8]) -> Result<()> {
+        if key.is_empty() {
             return Err(Error::invalid("the key is empty: a key has at least one byte"));
         }
         Ok(())

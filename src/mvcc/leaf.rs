@@ -1,8 +1,10 @@
 //! A leaf of the index: up to 64 keys in order, each with its versions.
 
+use std::hint::black_box;
 use std::ops::Range;
 
 use super::older_versions::{KeyHistory, OlderVersions};
+use super::prefetch::CACHE_LINE_BYTES;
 use super::record::{Position, Record, RecordTag};
 use super::scan::ReadPoint;
 use crate::ids::Revision;
@@ -45,6 +47,11 @@ impl<'a> KeyVersions<'a> {
     /// Returns the newest version, which can be a tombstone.
     pub(super) fn newest(self) -> &'a Record {
         &self.slot.newest
+    }
+
+    /// Returns the versions before the newest one.
+    pub(super) fn older(self) -> Option<&'a KeyHistory> {
+        self.older.get(self.at)
     }
 
     /// Returns the newest version, unless it is a tombstone.
@@ -223,6 +230,18 @@ impl Leaf {
         run.binary_search_by(|slot| slot.as_ref().map(|slot| slot.newest.key()).cmp(&Some(key)))
             .map(|at| from + at)
             .map_err(|at| from + at)
+    }
+
+    /// Loads the heads into the processor's cache.
+    pub(super) fn prefetch_heads(&self) {
+        let lines = self.heads.iter().step_by(CACHE_LINE_BYTES / size_of::<u64>());
+        black_box((self.len, lines.fold(0, |all, head| all | head)));
+    }
+
+    /// Returns the slot in which `key` usually is, if the leaf has it. Reads no record.
+    pub(super) fn likely_slot(&self, key: &[u8]) -> Option<KeyVersions<'_>> {
+        let head = key_head(key, self.prefix_len);
+        self.heads[..self.len].binary_search(&head).ok().map(|at| self.slot(at))
     }
 
     pub(super) fn slot(&self, at: usize) -> KeyVersions<'_> {

@@ -127,6 +127,7 @@ mod older_versions;
 mod pinned;
 mod pins;
 mod positions;
+mod prefetch;
 mod query;
 mod range_set;
 mod read;
@@ -158,6 +159,7 @@ pub use self::long_read::{DeferredRange, LongRead, NeedsValues, ReadInSteps, STE
 pub use self::pinned::PinnedHistory;
 pub use self::pins::RevisionPin;
 pub use self::positions::{PositionCursor, PositionList};
+pub use self::prefetch::PREFETCH_KEYS;
 pub use self::query::{Order, Query, RangePage, RevisionBounds, SortBy};
 pub use self::range_set::RangeSet;
 pub use self::read::MvccReader;
@@ -256,6 +258,11 @@ impl Mvcc {
         WriteTxn::new(self)
     }
 
+    /// Speeds up the next writes of these keys. Pass about [`PREFETCH_KEYS`] at a time.
+    pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        self.index.prefetch(keys, 0);
+    }
+
     /// Returns the newest revision written, published or not.
     pub fn revision(&self) -> Revision {
         self.revision
@@ -302,6 +309,11 @@ impl Mvcc {
             self.live_hash = self.live_hash.wrapping_add(record.digest());
         }
         self.index.push_to_history(record);
+    }
+
+    /// Returns the number of records written since [`take_written`](Self::take_written) was called.
+    pub fn written(&self) -> usize {
+        self.written
     }
 
     /// Returns the number of records written since the last call.

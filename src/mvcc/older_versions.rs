@@ -188,9 +188,13 @@ impl KeyHistory {
 
     pub(super) fn push(&mut self, record: Record) {
         match self {
-            Self::One(first) => {
-                let records = SmallVec::from_iter([first.clone(), record]);
-                *self = Self::Several(Box::new(VersionQueue::Inline(records)));
+            Self::One(_) => {
+                // Move the first version, because a clone would fetch its page from memory.
+                let queue = Box::new(VersionQueue::Inline(SmallVec::new()));
+                if let Self::One(first) = std::mem::replace(self, Self::Several(queue)) {
+                    self.push(first);
+                }
+                self.push(record);
             }
             Self::Several(queue) => queue.push(record),
         }

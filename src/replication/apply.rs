@@ -26,7 +26,8 @@ use crate::agent::{LeaseAgent, PendingWrites, WriteOwner};
 use crate::entry::{ConfState, Entry, EntryKind};
 use crate::error::Result;
 use crate::ids::{Revision, Term};
-use crate::state_machine::{AppliedEntry, CommandResponse, KEYS_PER_CHANGE, StateMachine};
+use crate::mvcc::{Mvcc, PREFETCH_KEYS};
+use crate::state_machine::{AppliedEntry, Command, CommandResponse, KEYS_PER_CHANGE, StateMachine};
 
 /// Copying this many bytes of a response costs as much as examining one key.
 const COPIED_BYTES_PER_KEY: usize = 256;
@@ -36,6 +37,8 @@ const COPIED_BYTES_PER_KEY: usize = 256;
 pub struct ApplyQueue {
     /// Each entry, with the configuration that it starts. The log in memory contains them too.
     committed: VecDeque<(Entry, Option<ConfState>)>,
+    /// The number of entries at the front whose keys are prefetched.
+    prefetched: usize,
     /// The number of changes to the store in this event-loop iteration, plus one for each entry.
     pub work_done: usize,
     /// The number of keys that the entries of this iteration have examined.
@@ -53,6 +56,7 @@ impl ApplyQueue {
 
     pub fn clear(&mut self) {
         self.committed.clear();
+        self.prefetched = 0;
     }
 
     /// Frees the memory that a burst has left.
@@ -91,8 +95,15 @@ impl ApplyQueue {
         self.committed.front().filter(|_| has_budget).map(|(entry, _)| entry)
     }
 
-    fn pop(&mut self, max_changes: usize) -> Option<(Entry, Option<ConfState>)> {
+    /// Removes the [next](Self::next) entry. Prefetches the keys of puts, a few entries ahead.
+    fn pop(&mut self, mvcc: &Mvcc, max_changes: usize) -> Option<(Entry, Option<ConfState>)> {
         self.next(max_changes)?;
+        if self.prefetched == 0 {
+            self.prefetched = self.committed.len().min(PREFETCH_KEYS);
+            let next = self.committed.range(..self.prefetched);
+            mvcc.prefetch(next.filter_map(|(entry, _)| Command::encoded_put_key(&entry.data)));
+        }
+        self.prefetched -= 1;
         self.committed.pop_front()
     }
 }
@@ -122,20 +133,20 @@ pub struct ApplyHandler<'a> {
 impl ApplyHandler<'_> {
     /// Applies the next committed entry. Returns `None` if this iteration must apply no more.
     pub fn apply_next(&mut self) -> Result<Option<ApplyOutcome>> {
-        let Some((entry, conf)) = self.apply_queue.pop(self.cx.settings.max_changes) else {
+        let max_changes = self.cx.settings.max_changes;
+        let Some((entry, conf)) = self.apply_queue.pop(self.machine.mvcc(), max_changes) else {
             return Ok(None);
         };
         self.snapshots.log_bytes += entry.log_bytes();
         self.apply_queue.has_unpublished = true;
-        let versions = self.machine.mvcc().stats().versions;
+        let written = self.machine.mvcc().written();
         let outcome = if let Some(conf) = conf {
             self.machine.apply_conf(&entry, conf)?;
             ApplyOutcome { has_changed_members: true, ..ApplyOutcome::default() }
         } else {
             self.apply_command(&entry)?
         };
-        let changes = self.machine.mvcc().stats().versions.checked_sub(versions);
-        self.apply_queue.work_done += changes.expect("only GC removes versions") + 1;
+        self.apply_queue.work_done += self.machine.mvcc().written() - written + 1;
         Ok(Some(outcome))
     }
 

@@ -191,6 +191,10 @@ impl Context {
         self.outputs.pop_front()
     }
 
+    pub fn output_count(&self) -> usize {
+        self.outputs.len()
+    }
+
     /// Frees the memory that a burst of outputs has left.
     pub fn shrink_outputs(&mut self) {
         self.outputs.shrink_to(KEPT_QUEUE_ITEMS);

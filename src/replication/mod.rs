@@ -263,6 +263,11 @@ impl Replica {
         Ok(self.cx.next_output())
     }
 
+    /// Returns the number of outputs that wait for [`poll`](Self::poll).
+    pub fn output_count(&self) -> usize {
+        self.cx.output_count()
+    }
+
     /// Returns the time by which the caller must pass [`Input::Time`].
     pub fn wake_at(&self) -> Instant {
         if self.has_unapplied() && self.values.entry.is_none() {

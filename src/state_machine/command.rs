@@ -336,6 +336,14 @@ impl Command {
         }
     }
 
+    /// Returns the key of an encoded put, if it is shorter than 128 bytes. Checks nothing else.
+    pub fn encoded_put_key(payload: &[u8]) -> Option<&[u8]> {
+        match payload.get(COMMAND_HEADER_BYTES..)? {
+            [PUT_TAG, len @ ..0x80, rest @ ..] => rest.get(..usize::from(*len)),
+            _ => None,
+        }
+    }
+
     /// Returns whether a payload from [`encode`](Self::encode) renews leases.
     pub fn encoded_is_renewal(payload: &[u8]) -> bool {
         payload.get(COMMAND_HEADER_BYTES) == Some(&RENEW_TAG)

@@ -303,6 +303,8 @@ impl Driver {
         let index = usize::try_from(request_id.0).expect("a request id is the index of a slot");
         let pending = self.pending_requests[index].take().expect("a request has one response");
         self.free_slots.push(index);
+        // Most outputs of a large batch are responses. Growing the list would copy them repeatedly.
+        self.responses.responses.reserve(self.replica.output_count() + 1);
         let machine = self.replica.machine();
         match (&pending.request, response) {
             (

@@ -35,12 +35,12 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use raft::eraftpb;
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::conf;
-use crate::entry::{ConfState, Entry, EntryKind, HardState, SnapshotMetadata};
+use crate::entry::{ConfState, Entry, EntryKind, EntryPages, HardState, SnapshotMetadata};
 use crate::error::{Error, ErrorKind};
 use crate::ids::{Index, NodeId, Term};
 
@@ -235,7 +235,8 @@ impl Storage for LogView {
             return Err(StorageError::Unavailable.into());
         }
         let mut remaining_bytes = max_size.into().unwrap_or(u64::MAX);
-        let mut out = Vec::new();
+        let count = high.saturating_sub(low).min(BLOCK_ENTRIES);
+        let mut out = Vec::with_capacity(usize::try_from(count).expect("a block is small"));
         for entry in self.entries.iter_from(low).take_while(|entry| entry.index.get() < high) {
             let bytes = ENTRY_OVERHEAD_BYTES + entry.data.len() as u64;
             // Return at least one entry. Otherwise the `raft` crate would repeat the call forever.
@@ -338,12 +339,6 @@ pub(super) fn from_raft(entry: eraftpb::Entry) -> Entry {
 /// The number of entries in a full block.
 const BLOCK_ENTRIES: u64 = 1_024;
 
-/// The size of a page, which contains the data of many small entries.
-const PAGE_BYTES: usize = 64 << 10;
-
-/// Data of at least this length has its own allocation. There are never many such entries.
-const LARGE_BYTES: usize = 4 << 10;
-
 /// A contiguous sequence of log entries, in ascending order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EntryBlocks {
@@ -351,8 +346,7 @@ pub struct EntryBlocks {
     blocks: VecDeque<EntryBlock>,
     /// The sum of the sizes of the blocks.
     bytes: u64,
-    /// The free space of the current page. It has a capacity, but contains no data.
-    page: BytesMut,
+    pages: EntryPages,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -405,7 +399,9 @@ impl EntryBlocks {
 
     /// Appends an entry, with a copy of its data.
     pub(super) fn push(&mut self, entry: &Entry) {
-        let entry = Entry { data: self.copy_data(&entry.data), ..*entry };
+        let data = self.pages.copy(&entry.data);
+        let data = data.unwrap_or_else(|| Bytes::copy_from_slice(&entry.data));
+        let entry = Entry { data, ..*entry };
         let block_number = |entry: &Entry| entry.index.get() / BLOCK_ENTRIES;
         let fits_last_block =
             self.last().is_some_and(|last| block_number(last) == block_number(&entry));
@@ -418,18 +414,6 @@ impl EntryBlocks {
             }
             None => self.blocks.push_back(EntryBlock { entries: vec![entry], bytes }),
         }
-    }
-
-    /// Copies data, into a shared page if it is small.
-    fn copy_data(&mut self, data: &[u8]) -> Bytes {
-        if data.is_empty() || data.len() >= LARGE_BYTES {
-            return Bytes::copy_from_slice(data);
-        }
-        if self.page.capacity() < data.len() {
-            self.page = BytesMut::with_capacity(PAGE_BYTES);
-        }
-        self.page.extend_from_slice(data);
-        self.page.split().freeze()
     }
 
     /// Removes all entries from `index` on.
@@ -468,7 +452,7 @@ impl EntryBlocks {
         }
         let bytes = blocks.iter().map(|block| block.bytes).sum();
         self.subtract_bytes(bytes);
-        Self { blocks, bytes, page: BytesMut::new() }
+        Self { blocks, bytes, pages: EntryPages::default() }
     }
 
     fn subtract_bytes(&mut self, bytes: u64) {

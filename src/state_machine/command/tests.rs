@@ -274,6 +274,21 @@ fn an_encoded_command_shows_whether_it_starts_a_lease_ttl() {
     assert!(!Command::encoded_starts_lease_ttl(&[]));
 }
 
+#[test]
+fn an_encoded_put_shows_its_key_unless_it_is_long_or_truncated() {
+    for command in samples() {
+        let key = if let Command::Put(put) = &command { Some(&put.key[..]) } else { None };
+        let key = key.filter(|key| key.len() < 128);
+        assert_eq!(Command::encoded_put_key(&payload(&command)), key, "{command:?}");
+    }
+    let longest = payload(&put(&[b'k'; 127], b"", 0, false));
+    assert_eq!(Command::encoded_put_key(&longest), Some(&[b'k'; 127][..]));
+    for len in 0..COMMAND_HEADER_BYTES + 2 + 127 {
+        assert_eq!(Command::encoded_put_key(&longest[..len]), None);
+    }
+    assert_eq!(Command::encoded_put_key(&payload(&put(&[b'k'; 128], b"v", 0, false))), None);
+}
+
 /// An operation can take four bytes in the log and hundreds in memory.
 #[test]
 fn too_many_operations_are_rejected() {

@@ -11,7 +11,7 @@ use crate::mvcc::KeyRange;
 impl PutCommand {
     /// Checks that the key is not empty and that the options do not contradict each other.
     pub fn check(&self) -> Result<()> {
-        KeyRange::key(self.key.clone()).check()?;
+        KeyRange::check_key(&self.key)?;
         if self.ignore_value && !self.value.is_empty() {
             let len = self.value.len();
             let text = format!(

@@ -16,10 +16,10 @@ fn entry_of(index: u64, data: Vec<u8>) -> Entry {
 /// Freeing the entries after a snapshot must not free a million small allocations.
 #[test]
 fn small_data_is_copied_into_shared_pages() {
-    let lengths = [300, 1, 0, LARGE_BYTES - 1, LARGE_BYTES, 70_000, 200];
+    let lengths = [300, 1, 0, EntryPages::LARGE_BYTES - 1, EntryPages::LARGE_BYTES, 70_000, 200];
     let entries = lengths.map(|length| entry_of(length as u64, vec![7; length]));
     let mut tail = EntryBlocks::default();
-    for _ in 0..PAGE_BYTES / LARGE_BYTES {
+    for _ in 0..EntryPages::PAGE_BYTES / EntryPages::LARGE_BYTES {
         entries.iter().for_each(|entry| tail.push(entry));
     }
     let data: Vec<&Bytes> =
@@ -30,7 +30,7 @@ fn small_data_is_copied_into_shared_pages() {
         assert_eq!(**copy, original.data);
         let copy = copy.as_ptr_range();
         assert!(copy.is_empty() || copy.start != original.data.as_ptr(), "data was not copied");
-        if (1..LARGE_BYTES).contains(&original.data.len()) {
+        if (1..EntryPages::LARGE_BYTES).contains(&original.data.len()) {
             pages += usize::from(copy.start != last);
             last = copy.end;
         }

@@ -21,10 +21,12 @@ const STEP_RECORDS: usize = 64;
 /// The progress of eviction.
 #[derive(Default)]
 pub(super) struct Eviction {
-    /// The records before this position are evicted, except those in `reloaded`.
+    /// The records before this position are evicted, except those in the two lists.
     pub(super) next: Position,
     /// The positions of stubs that have got their values back.
     reloaded: Vec<Position>,
+    /// The positions of values whose copy on disk is damaged. They stay until the files change.
+    held: Vec<Position>,
     pages: RecordPages,
 }
 
@@ -39,6 +41,7 @@ impl Mvcc {
         // The lock is released before the old files are closed.
         let old = self.index.files.write().replace(files);
         drop(old);
+        self.eviction.reloaded.append(&mut self.eviction.held);
     }
 
     /// Returns whether some values may not be in memory.
@@ -87,11 +90,18 @@ impl Mvcc {
 
     /// Evicts up to `max` records. Returns the position after them, unless there was none.
     fn evict_range(&mut self, range: Range<Position>, max: usize, budget: u64) -> Option<Position> {
-        let (index, pages) = (&self.index, &mut self.eviction.pages);
+        let (index, files) = (&self.index, self.files()?);
+        let Eviction { pages, held, .. } = &mut self.eviction;
         index.expect_stubs();
         index.history.write().replace(range, max, |old| {
-            let new = (index.sizes.values() as u64 > budget).then(|| pages.copy_as_stub(old))?;
-            Some(index.replace(old, new))
+            if index.sizes.values() as u64 <= budget {
+                return None;
+            }
+            if old.evictable_bytes() > 0 && files.is_damaged_at(old.position()) {
+                held.push(old.position());
+                return Some(old.clone());
+            }
+            Some(index.replace(old, pages.copy_as_stub(old)))
         })
     }
 

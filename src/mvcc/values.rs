@@ -31,6 +31,9 @@ pub trait ValueFiles: Any + fmt::Debug + Send + Sync {
     /// Returns the [size](Record::size) of the records in the undamaged files, freed ones included.
     fn record_bytes(&self) -> u64;
 
+    /// Returns the size of the files.
+    fn file_bytes(&self) -> u64;
+
     /// Returns the number of steps in which the scrub checks all files once.
     fn scrub_steps(&self) -> u64;
 
@@ -44,6 +47,12 @@ pub trait ValueFiles: Any + fmt::Debug + Send + Sync {
 
     /// Returns the damage that any thread has found since the last call. Touches no file.
     fn take_damage(&self) -> FileDamage;
+
+    /// Returns whether the record at a position is in a block that is known to be damaged.
+    fn is_damaged_at(&self, position: Position) -> bool;
+
+    /// Returns whether their snapshot has failed to replace a damaged file, so another one must try.
+    fn is_rewrite_overdue(&self) -> bool;
 }
 
 /// How values are read.
@@ -68,6 +77,13 @@ pub struct FileDamage {
 pub trait KeyValues {
     /// Calls `visit` with each of them, always in the same order.
     fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue));
+
+    /// Returns whether one of them lacks its value.
+    fn has_stubs(&mut self) -> bool {
+        let mut has_stubs = false;
+        self.for_each_kv(&mut |kv| has_stubs |= kv.lacks_value());
+        has_stubs
+    }
 
     /// Replaces those that lack their values by the same keys with them.
     fn replace_stubs(&mut self, whole: Vec<KeyValue>) {

@@ -54,7 +54,7 @@ const GAUGES: &[GaugeDefinition] = &[
     }),
     ("quorate_keys", "live keys", |it| it.status.keys),
     ("quorate_live_bytes", "size of the live keys and values", |it| it.status.live_bytes),
-    ("quorate_history_bytes", "size of all overwritten and deleted versions in memory", |it| {
+    ("quorate_history_bytes", "size of all overwritten and deleted versions", |it| {
         it.status.data_bytes.saturating_sub(it.status.live_bytes)
     }),
     ("quorate_quota_bytes", "limit of the live data", |it| it.status.quota_bytes),
@@ -63,6 +63,12 @@ const GAUGES: &[GaugeDefinition] = &[
     ("quorate_log_bytes", "size of the log on disk", |it| it.status.log_bytes),
     ("quorate_snapshot_bytes", "size of the newest snapshot on disk", |it| {
         it.status.snapshot_bytes
+    }),
+    ("quorate_history_file_bytes", "size of the history files of the newest snapshot", |it| {
+        it.status.history_file_bytes
+    }),
+    ("quorate_value_bytes", "size of the values in memory that can be evicted", |it| {
+        it.status.value_bytes
     }),
     ("quorate_snapshot_index", "last log index in the newest snapshot", |it| {
         it.status.snapshot_index.get()
@@ -78,6 +84,15 @@ const COUNTERS: &[CounterDefinition] = &[
         None,
         "pending writes that failed, usually by a timeout",
         |it| it.status.failed_writes,
+    ),
+    ("quorate_damages_total", None, "damages found in snapshot and history files", |it| {
+        it.status.damages
+    }),
+    (
+        "quorate_restored_values_total",
+        None,
+        "damaged values that other members have supplied",
+        |it| it.status.restored_values,
     ),
     ("quorate_healings_total", None, "times that this node has replaced its member", |it| {
         it.status.healings

@@ -93,10 +93,10 @@ pub struct Status {
     pub longest_gc_step: Duration,
     /// The number of live keys.
     pub keys: u64,
-    /// The number of key versions in memory, deletions included. Compacted versions count until
+    /// The number of key versions, deletions included. Compacted versions count until
     /// they are collected.
     pub versions: u64,
-    /// The size of the keys and values of all versions in memory.
+    /// The size of the keys and values of all versions, in memory or on disk.
     pub data_bytes: u64,
     /// The part of `data_bytes` that belongs to the current versions of live keys.
     /// [`quota_bytes`](crate::Config::quota_bytes) limits it.
@@ -121,8 +121,19 @@ pub struct Status {
     pub snapshots: u64,
     /// The log index of the newest snapshot.
     pub snapshot_index: Index,
-    /// The size of the newest snapshot file, or 0 if there is none.
+    /// The size of the newest snapshot file without its history files, or 0 if there is none.
     pub snapshot_bytes: u64,
+    /// The size of the history files of the newest snapshot, which contain the keys and values.
+    pub history_file_bytes: u64,
+    /// The size of the values in memory that count toward
+    /// [`value_memory_bytes`](crate::Config::value_memory_bytes).
+    pub value_bytes: u64,
+    /// How often this node has found new damage in its snapshot or history files since it was opened.
+    ///
+    /// The node repairs it if it can. Damage usually means that the disk is failing, so alert on this.
+    pub damages: u64,
+    /// The number of damaged values that other members have supplied since this node was opened.
+    pub restored_values: u64,
     /// The number of writes through this node whose outcome is not known yet.
     pub pending_writes: u64,
     /// The number of writes that were pending and then failed, since this node was opened.
@@ -212,6 +223,10 @@ impl Status {
             snapshots: shared.snapshots.list().len() as u64,
             snapshot_index: replica.snapshot_index,
             snapshot_bytes: replica.snapshot_bytes,
+            history_file_bytes: replica.history_file_bytes,
+            value_bytes: replica.value_bytes,
+            damages: replica.repairs.damages,
+            restored_values: replica.repairs.restored_values,
             pending_writes: replica.pending_writes as u64,
             failed_writes: replica.failed_writes,
             dropped_envelopes: shared.rejected_envelopes.load(Ordering::Relaxed)

@@ -26,8 +26,10 @@ use crate::agent::{LeaseAgent, PendingWrites, WriteOwner};
 use crate::entry::{ConfState, Entry, EntryKind};
 use crate::error::Result;
 use crate::ids::{Revision, Term};
-use crate::mvcc::{Mvcc, PREFETCH_KEYS};
-use crate::state_machine::{AppliedEntry, Command, CommandResponse, KEYS_PER_CHANGE, StateMachine};
+use crate::mvcc::{KeyValues, Mvcc, PREFETCH_KEYS};
+use crate::state_machine::{
+    AppliedEntry, ClientWrite, Command, CommandResponse, KEYS_PER_CHANGE, StateMachine,
+};
 
 /// Copying this many bytes of a response costs as much as examining one key.
 const COPIED_BYTES_PER_KEY: usize = 256;
@@ -116,6 +118,8 @@ pub struct ApplyOutcome {
     pub completed: Option<(WriteOwner, Response)>,
     /// Whether the entry has ended a command from a snapshot. Only its recorded response is valid.
     pub has_ended_restored_command: bool,
+    /// The write of a client whose kept response lacks values.
+    pub incomplete: Option<ClientWrite>,
 }
 
 /// Changes the state machine, and updates the components that depend on its state.
@@ -159,7 +163,7 @@ impl ApplyHandler<'_> {
         let has_changed_members = applied.response == CommandResponse::Announced
             || self.machine.members().version() != version;
         self.on_response(entry.term, previous, &applied.response);
-        self.exchange_client_response(entry, &mut applied);
+        let incomplete = self.exchange_client_response(entry, &mut applied);
         let has_ended_restored_command =
             self.apply_queue.is_command_restored && self.machine.unfinished_since().is_none();
         let origin = applied.origin.filter(|_| !has_ended_restored_command);
@@ -167,12 +171,18 @@ impl ApplyHandler<'_> {
             origin.filter(|origin| self.cx.identity.has_made(origin)).and_then(|origin| {
                 self.writes.on_applied(self.cx.now, origin.sequence, applied.response)
             });
-        Ok(ApplyOutcome { has_changed_members, completed, has_ended_restored_command })
+        Ok(ApplyOutcome { has_changed_members, completed, has_ended_restored_command, incomplete })
     }
 
     /// Keeps the response to the write of a client, or replaces a repeat with the kept response.
-    fn exchange_client_response(&mut self, entry: &Entry, applied: &mut AppliedEntry) {
-        let AppliedEntry { origin, client: Some(write), response } = applied else { return };
+    ///
+    /// Returns the write if its response has been kept without some values.
+    fn exchange_client_response(
+        &mut self,
+        entry: &Entry,
+        applied: &mut AppliedEntry,
+    ) -> Option<ClientWrite> {
+        let AppliedEntry { origin, client: Some(write), response } = applied else { return None };
         let copied = self.client_responses.on_applied(self.cx.now, entry.index, write, response);
         self.apply_queue.examined += copied / COPIED_BYTES_PER_KEY;
         if matches!(response, CommandResponse::Repeated(_))
@@ -182,6 +192,7 @@ impl ApplyHandler<'_> {
             self.apply_queue.examined += whole.data_bytes() / COPIED_BYTES_PER_KEY;
             *response = whole;
         }
+        (copied > 0 && response.has_stubs()).then_some(*write)
     }
 
     /// Updates the components that depend on the state after an entry of `term` was applied.

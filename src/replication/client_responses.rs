@@ -83,6 +83,13 @@ impl ClientResponses {
         size
     }
 
+    /// Replaces a response by the same one with the values that it lacked, if it is still kept.
+    pub fn replace(&mut self, write: &ClientWrite, response: CommandResponse) {
+        if let Some(kept) = self.by_write.get_mut(&(write.origin, write.sequence)) {
+            kept.response = response;
+        }
+    }
+
     /// Discards the responses that are too old.
     pub fn expire(&mut self, now: Instant) {
         self.remove_oldest_while(|_, oldest| now.since(oldest.kept_at) >= MAX_AGE);

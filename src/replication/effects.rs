@@ -53,6 +53,7 @@ impl Replica {
             if let Some((owner, response)) = outcome.completed {
                 self.complete_write(owner, response);
             }
+            outcome.incomplete.into_iter().for_each(|write| self.complete_kept_response(write));
             if outcome.has_ended_restored_command {
                 self.complete_recorded_writes();
             }

@@ -84,8 +84,8 @@ pub enum Input {
     StageReady { hash: u64, file: SnapshotFile, machine: Box<StateMachine> },
     /// A staged snapshot is invalid.
     StageFailed { hash: u64, reason: String },
-    /// The records that a `ReadRecords` requested.
-    RecordsRead { to: NodeId, request: u64, records: Bytes },
+    /// The records that a `ReadRecords` requested, or `None` if they cannot be read for now.
+    RecordsRead { to: NodeId, request: u64, records: Option<Bytes> },
     /// A `ReadValues` has ended. After an error, some values are still missing.
     ValuesRead { read: Box<ValueRead>, result: Result<()> },
     /// A `Scrub` has ended.

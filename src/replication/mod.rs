@@ -307,10 +307,8 @@ impl Replica {
     }
 
     pub fn garbage_collector(&mut self) -> GarbageCollector<'_> {
-        let Self { cx, retention, machine, watch_hub, repair, snapshots, .. } = self;
-        let holds_values = repair.is_running() || snapshots.holds_values();
-        let value_budget = if holds_values { u64::MAX } else { cx.settings.value_memory_bytes };
-        GarbageCollector { cx, retention, machine, watch_hub, value_budget }
+        let Self { cx, retention, machine, watch_hub, .. } = self;
+        GarbageCollector { cx, retention, machine, watch_hub }
     }
 
     pub fn status(&self) -> ReplicaStatus {

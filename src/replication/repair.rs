@@ -6,9 +6,8 @@
 //!   the next snapshot rewrites the file  ◄─  the values are in memory again  ◄─  Records
 //! ```
 //!
-//! A fetched value counts only if it has the length and the CRC in its stub. Nothing is evicted from
-//! the discovery of a damage until the snapshot after its repair, because memory may have the only
-//! good copy on this member. If no peer has a value, its file stays as it is, and the next read or
+//! A fetched value counts only if it has the length and the CRC in its stub. The values of a
+//! damaged block are not evicted, because memory has the only good copy on this member. If no peer has a value, its file stays as it is, and the next read or
 //! scrub tries again.
 
 use std::collections::BTreeMap;
@@ -26,6 +25,9 @@ use crate::ids::{BootId, NodeId};
 use crate::mvcc::{Mvcc, Position, Record};
 use crate::time::Instant;
 
+/// After it has restored this many bytes, a repair pauses until a snapshot has saved them.
+const MAX_UNSAVED_REPAIR_BYTES: usize = 64 << 20;
+
 /// The progress of the scrub and of repairs. See the module documentation.
 #[derive(Debug)]
 pub struct Repair {
@@ -36,8 +38,13 @@ pub struct Repair {
     last_request: u64,
     /// Whether a damaged file can be rewritten when the repair has ended.
     needs_snapshot: bool,
-    /// Whether a member has not responded in the current or last repair.
+    /// The size of the values that were restored since a repair has last requested a snapshot.
+    unsaved_bytes: usize,
+    /// Whether the repair waits for that snapshot.
+    is_paused: bool,
+    /// Whether a member has not responded in the current repair, and in the last one that has ended.
     has_silent_peer: bool,
+    had_silent_peer: bool,
     /// The numbers of values in the current repair that were restored, and that no peer had.
     restored: u64,
     lost: u64,
@@ -71,7 +78,10 @@ impl Repair {
             fetch: None,
             last_request: 1 << 63 | u64::from(boot.count) << 31,
             needs_snapshot: false,
+            unsaved_bytes: 0,
+            is_paused: false,
             has_silent_peer: false,
+            had_silent_peer: false,
             restored: 0,
             lost: 0,
             // A member that restarts often must not check only its first files.
@@ -87,7 +97,7 @@ impl Repair {
 
     /// Returns whether waiting cannot help a read that has failed again with this error.
     pub fn is_hopeless(&self, error: &Error) -> bool {
-        !self.has_silent_peer && !error.is_exhausted()
+        !self.had_silent_peer && !self.has_silent_peer && !error.is_exhausted()
     }
 
     /// Starts the next step of the scrub if it is due. Runs once per tick.
@@ -145,6 +155,9 @@ impl Repair {
 
     fn report_end(&mut self, cx: &Context) {
         let (restored, lost) = (std::mem::take(&mut self.restored), std::mem::take(&mut self.lost));
+        if restored + lost > 0 {
+            self.had_silent_peer = std::mem::take(&mut self.has_silent_peer);
+        }
         self.counts.restored_values += restored;
         if restored > 0 {
             cx.report(move |cluster, member| {
@@ -170,9 +183,7 @@ impl Replica {
             return;
         }
         let repair = &mut self.repair;
-        if !repair.is_running() && !damage.ranges.is_empty() {
-            repair.has_silent_peer = false;
-        }
+
         damage.ranges.into_iter().for_each(|range| repair.add(range));
         if let Some(reason) = damage.new {
             repair.needs_snapshot = true;
@@ -188,7 +199,7 @@ impl Replica {
     pub(super) fn advance_repair(&mut self) {
         /// The number of ranges to examine in one call, if they need no fetch.
         const MAX_RANGES: usize = 16;
-        let Self { cx, repair, machine, .. } = self;
+        let Self { cx, repair, machine, snapshots, .. } = self;
         if let Some(fetch) = &mut repair.fetch
             && cx.now.since(fetch.sent_at) >= cx.settings.election
         {
@@ -196,14 +207,21 @@ impl Replica {
             repair.has_silent_peer = true;
             repair.ask(cx, machine.mvcc());
         }
+        if repair.unsaved_bytes >= MAX_UNSAVED_REPAIR_BYTES && !snapshots.is_saving_repair() {
+            (snapshots.is_repair_unsaved, repair.is_paused) = (true, true);
+            repair.unsaved_bytes = 0;
+        }
+        repair.is_paused &= snapshots.is_saving_repair();
+        let may_fetch = !repair.is_paused && repair.unsaved_bytes < MAX_UNSAVED_REPAIR_BYTES;
         for _ in 0..MAX_RANGES {
-            if repair.fetch.is_none() {
+            if may_fetch && repair.fetch.is_none() {
                 repair.start_fetch(cx, machine.mvcc());
             }
         }
         if !repair.is_running() {
             repair.report_end(cx);
-            self.snapshots.is_repair_unsaved |= std::mem::take(&mut repair.needs_snapshot);
+            snapshots.is_repair_unsaved |= std::mem::take(&mut repair.needs_snapshot);
+            repair.unsaved_bytes = 0;
         }
     }
 
@@ -216,7 +234,10 @@ impl Replica {
         let (mut answered, mut restored) = (0, 0);
         for record in byte_strings(records).take(fetch.asked.len()) {
             answered += 1;
-            restored += u64::from(machine.reload(record));
+            if machine.reload(record) {
+                (restored, repair.unsaved_bytes) =
+                    (restored + 1, repair.unsaved_bytes + record.len());
+            }
         }
         repair.restored += restored;
         repair.needs_snapshot |= restored > 0;

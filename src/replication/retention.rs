@@ -299,8 +299,6 @@ pub struct GarbageCollector<'a> {
     pub(super) retention: &'a mut Retention,
     pub(super) machine: &'a mut StateMachine,
     pub(super) watch_hub: &'a WatchHub,
-    /// The size of the values that may stay in memory now.
-    pub(super) value_budget: u64,
 }
 
 impl GarbageCollector<'_> {
@@ -310,7 +308,8 @@ impl GarbageCollector<'_> {
     pub fn collect(&mut self, work: usize) -> bool {
         let limits = self.retention.gc_limits(self.cx, self.machine.mvcc(), self.watch_hub, work);
         // Garbage comes first, because evicting it would be wasted work.
-        self.machine.collect_garbage(limits) || self.machine.evict(self.value_budget, work)
+        self.machine.collect_garbage(limits)
+            || self.machine.evict(self.cx.settings.value_memory_bytes, work)
     }
 
     /// Frees garbage and evicts values faster than writes add them, if too many have accumulated.
@@ -322,7 +321,8 @@ impl GarbageCollector<'_> {
         if work > 0 {
             self.collect(work);
         }
-        let limit = self.value_budget.saturating_add(self.cx.settings.snapshot_log_bytes / 4);
+        let settings = &self.cx.settings;
+        let limit = settings.value_memory_bytes.saturating_add(settings.snapshot_log_bytes / 4);
         if written > 0 {
             self.machine.evict(limit, (written * ASSIST_FACTOR).min(MAX_ASSIST));
         }

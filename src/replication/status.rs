@@ -3,6 +3,7 @@
 use super::Replica;
 use super::consensus::{RaftRole, RaftStatus};
 use super::inbound::DroppedEnvelopes;
+use super::repair::RepairCounts;
 use crate::ids::{Index, NodeId, Revision, Term};
 use crate::membership::MemberState;
 use crate::state_machine::Member;
@@ -25,6 +26,9 @@ pub struct ReplicaStatus {
     pub collected: Option<Revision>,
     pub snapshot_index: Index,
     pub snapshot_bytes: u64,
+    pub history_file_bytes: u64,
+    pub value_bytes: u64,
+    pub repairs: RepairCounts,
     /// The number of writes whose outcome is not known yet.
     pub pending_writes: usize,
     pub failed_writes: u64,
@@ -59,6 +63,13 @@ impl ReplicaStatus {
             collected: replica.machine.mvcc().collected(),
             snapshot_index: replica.snapshots.index(),
             snapshot_bytes: replica.snapshots.saved.as_ref().map_or(0, |saved| saved.file_bytes),
+            history_file_bytes: replica
+                .machine
+                .mvcc()
+                .files()
+                .map_or(0, |files| files.file_bytes()),
+            value_bytes: replica.machine.mvcc().value_bytes(),
+            repairs: replica.repair.counts,
             pending_writes: replica.writes.len(),
             failed_writes: replica.writes.failed,
             dropped: replica.dropped,

@@ -19,7 +19,9 @@ use super::io::{Output, RequestId, Response, ValueRead};
 use crate::agent::WriteOwner;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValue, KeyValues, MissingValues};
-use crate::state_machine::{COMMAND_HEADER_BYTES, Command, StubSearch, decode_request};
+use crate::state_machine::{
+    COMMAND_HEADER_BYTES, ClientWrite, Command, StubSearch, decode_request,
+};
 use crate::time::Instant;
 
 /// The maximum number of reads that run at the same time. The last one is reserved for entries.
@@ -53,7 +55,13 @@ enum ValueOwner {
     Read(RequestId),
     AppliedWrite(RequestId),
     Entry,
-    UnloggedWrite { request_id: RequestId, payload: BytesMut, search: StubSearch },
+    /// The response that this member keeps for a client. The files will not have its values for long.
+    KeptResponse(ClientWrite),
+    UnloggedWrite {
+        request_id: RequestId,
+        payload: BytesMut,
+        search: StubSearch,
+    },
 }
 
 impl ValueReads {
@@ -126,6 +134,7 @@ impl ValueOwner {
                 let error = Error::new(ErrorKind::Unavailable, "the write was applied");
                 (request_id, error.because(cause).with_unknown_outcome())
             }
+            Self::KeptResponse(_) => return,
             Self::Entry => unreachable!("an entry has no deadline and no caller"),
         };
         cx.respond(request_id, Response::Failed(error));
@@ -141,15 +150,26 @@ impl Replica {
 
     /// Responds to the write of a caller, after the values in the response have been read.
     pub(super) fn respond_with_values(&mut self, request_id: RequestId, mut response: Response) {
-        let mut has_stubs = false;
-        if self.machine.mvcc().may_have_stubs() {
-            response.for_each_kv(&mut |kv| has_stubs |= kv.lacks_value());
-        }
-        if !has_stubs {
+        if !(self.machine.mvcc().may_have_stubs() && response.has_stubs()) {
             return self.cx.respond(request_id, response);
         }
         let deadline = self.cx.now.after(self.cx.settings.stall_timeout());
         self.add_read(ValueOwner::AppliedWrite(request_id), Some(deadline), response);
+    }
+
+    /// Reads the values of a response that is kept for a client, unless the disk is far behind.
+    pub(super) fn complete_kept_response(&mut self, write: ClientWrite) {
+        const MAX_QUEUED: usize = 4096;
+        if self.values.queued.len() < MAX_QUEUED
+            && let Some(response) = self.client_responses.get(&write)
+        {
+            let deadline = self.cx.now.after(self.cx.settings.stall_timeout());
+            self.add_read(
+                ValueOwner::KeptResponse(write),
+                Some(deadline),
+                Response::Applied(response),
+            );
+        }
     }
 
     /// Lets the next entry wait for these values.
@@ -207,6 +227,7 @@ impl Replica {
     pub(super) fn on_values_read(&mut self, read: Box<ValueRead>, result: Result<()>) {
         self.values.running -= 1;
         // This is the outcome of the last repair, before the failure starts the next one.
+
         let is_hopeless = result.as_ref().is_err_and(|error| self.repair.is_hopeless(error));
         if result.is_err() {
             self.collect_damage();
@@ -233,6 +254,12 @@ impl Replica {
             (owner, Err(error), _) => owner.fail(&mut self.cx, error),
             (ValueOwner::Read(request_id) | ValueOwner::AppliedWrite(request_id), _, response) => {
                 self.cx.respond(request_id, response);
+            }
+            (ValueOwner::KeptResponse(write), _, Response::Applied(response)) => {
+                self.client_responses.replace(&write, response);
+            }
+            (ValueOwner::KeptResponse(_), ..) => {
+                unreachable!("a read keeps the kind of its response")
             }
             (ValueOwner::UnloggedWrite { request_id, payload, search }, ..) => {
                 self.check_write(request_id, payload, search, deadline.expect("a write has one"));

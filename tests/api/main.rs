@@ -59,6 +59,7 @@ mod transactions;
 #[cfg(feature = "serde")]
 mod typed_values;
 mod unnamed_members;
+mod values_on_disk;
 mod via;
 mod watch;
 mod watch_options;

@@ -80,10 +80,14 @@ impl StateReceiver for StateRecovery {
         // Only consensus can apply a change of the configuration, so it gets all entries from
         // there.
         while self.newest_bytes > self.max_newest_bytes
-            && self.newest.front().is_some_and(|entry| entry.kind == EntryKind::Normal)
-            && let Some(entry) = self.newest.pop_front()
+            && let Some(entry) = self.newest.front().filter(|entry| entry.kind == EntryKind::Normal)
         {
-            self.machine.read_values(&entry)?;
+            match self.machine.read_values(entry) {
+                // The replica asks the other members for the value.
+                Err(_) if self.machine.members().len() > 1 => break,
+                result => result?,
+            }
+            let entry = self.newest.pop_front().expect("the entry was just found");
             self.machine.apply(&entry)?;
             self.newest_bytes =
                 self.newest_bytes.checked_sub(entry.log_bytes()).expect("the entry was counted");

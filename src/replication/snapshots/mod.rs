@@ -27,6 +27,7 @@ mod outgoing;
 mod records;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use self::incoming::IncomingTransfer;
@@ -39,7 +40,7 @@ use super::consensus::Consensus;
 use super::context::Context;
 use super::io::{Output, SnapshotFile};
 use crate::ids::{BootId, Index, NodeId};
-use crate::mvcc::Mvcc;
+use crate::mvcc::{Mvcc, ValueFiles};
 use crate::state_machine::StateMachine;
 use crate::time::Instant;
 
@@ -69,7 +70,7 @@ pub struct Snapshots {
     started_at: Instant,
     /// Values of a damaged file are in memory, and no snapshot has been started since.
     pub is_repair_unsaved: bool,
-    /// The history files are mostly freed, so a snapshot would shrink them.
+    /// A snapshot would shrink the history files much, or replace a damaged one.
     is_cleanup_due: bool,
     /// A follower needs a newer snapshot than `saved`.
     pub is_requested: bool,
@@ -165,20 +166,20 @@ impl Snapshots {
         }
     }
 
-    /// Notes whether a snapshot would free much of the disk, also without writes. Runs once per tick.
+    /// Notes whether files must be rewritten, also without new entries. Runs once per tick.
     pub fn check_freed(&mut self, cx: &Context, mvcc: &Mvcc) {
-        let is_mostly_freed = || {
-            let in_files = mvcc.files().map_or(0, |files| files.record_bytes());
-            in_files > 2 * mvcc.stats().bytes as u64 + MIN_FREED_BYTES
+        let needs_rewrite = |files: Arc<dyn ValueFiles>| {
+            let is_mostly_freed =
+                files.record_bytes() > 2 * mvcc.stats().bytes as u64 + MIN_FREED_BYTES;
+            files.is_rewrite_overdue() || (is_mostly_freed && mvcc.is_gc_complete())
         };
         self.is_cleanup_due = !self.is_busy(cx)
             && cx.now.since(self.started_at) >= cx.settings.stall_timeout()
-            && mvcc.is_gc_complete()
-            && is_mostly_freed();
+            && mvcc.files().is_some_and(needs_rewrite);
     }
 
-    /// Returns whether values that a repair needs must stay in memory until a snapshot has them.
-    pub fn holds_values(&self) -> bool {
+    /// Returns whether a snapshot has yet to replace the files that were repaired.
+    pub fn is_saving_repair(&self) -> bool {
         self.is_repair_unsaved || self.writing.is_some_and(|writing| writing.saves_repair)
     }
 

@@ -85,8 +85,16 @@ impl Snapshots {
     }
 
     /// Sends the records that were read for another member.
-    pub fn on_records_read(&mut self, cx: &mut Context, to: NodeId, request: u64, records: Bytes) {
-        if self.reading.remove(&(to, request)) {
+    pub fn on_records_read(
+        &mut self,
+        cx: &mut Context,
+        to: NodeId,
+        request: u64,
+        records: Option<Bytes>,
+    ) {
+        if self.reading.remove(&(to, request))
+            && let Some(records) = records
+        {
             cx.send(to, &EnvelopeBody::Records { request, records });
         }
     }

@@ -4,6 +4,7 @@
 //! has freed is garbage in every later state too. So it needs only the listed records after its
 //! revision. The list tells which of the older ones are gone, even if it never saw their deletion.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::directory::HistoryDir;
@@ -15,7 +16,7 @@ use super::{HistoryFiles, SnapshotHeader, load, save};
 use crate::codec::byte_strings;
 use crate::error::{Error, Result};
 use crate::mvcc::{
-    Mvcc, PinnedHistory, Position, PositionCursor, PositionList, Record, RecordPages,
+    Mvcc, PinnedHistory, Position, PositionCursor, PositionList, ReadPattern, Record, RecordPages,
 };
 
 /// The records that a follower has for the snapshot that it receives.
@@ -29,6 +30,11 @@ pub struct CatchUp {
     wanted: PositionCursor,
     /// The files and the writer have all records before this position.
     next: Position,
+    /// The records that this member had at the start, and the position after them. Its files can
+    /// have more, such as an old version whose tombstone it has freed without saving it.
+    own: (PositionList, Position),
+    /// The records whose values the sender has lost.
+    lost: Vec<Position>,
     files: Vec<Arc<HistoryFile>>,
     writer: HistoryWriter,
     pages: RecordPages,
@@ -47,19 +53,27 @@ impl CatchUp {
         let earlier = earlier.filter(|earlier| {
             earlier.header.metadata.index <= header.metadata.index && earlier.next >= base_end
         });
-        let (files, writer, next) = match (earlier, base) {
-            (Some(Self { files, writer, next, .. }), _) => (files, writer, next),
-            (None, Some(base)) => {
-                let saved = base.files().map(|files| HistoryFiles::of(&**files).files.clone());
-                let files = [saved.unwrap_or_default(), save::append(dir, base, &|| Ok(()))?];
-                (files.concat(), HistoryWriter::new(dir), base_end)
-            }
-            (None, None) => (Vec::new(), HistoryWriter::new(dir), base_end),
-        };
         let mut wanted = list.positions.iter();
-        wanted.seek(next);
-        let (dir, pages) = (Arc::clone(dir), RecordPages::default());
-        Ok(Self { dir, header, list, wanted, next, files, writer, pages })
+        if let Some(earlier) = earlier {
+            wanted.seek(earlier.next);
+            return Ok(Self { header, list, wanted, ..earlier });
+        }
+        wanted.seek(base_end);
+        let saved = base.and_then(PinnedHistory::files).map(|it| &HistoryFiles::of(&**it).files);
+        let appended = base.map(|base| save::append(dir, base, &|| Ok(()))).transpose()?;
+        let own = base.into_iter().flat_map(PinnedHistory::all_records).map(Record::position);
+        Ok(Self {
+            dir: Arc::clone(dir),
+            header,
+            list,
+            wanted,
+            next: base_end,
+            own: (own.collect(), base_end),
+            lost: Vec::new(),
+            files: saved.into_iter().chain(&appended).flatten().cloned().collect(),
+            writer: HistoryWriter::new(dir),
+            pages: RecordPages::default(),
+        })
     }
 
     /// Returns the first `max` positions that are missing. Empty if the snapshot is complete.
@@ -83,7 +97,7 @@ impl CatchUp {
                 return Err(Error::invalid(format!("the sender lacks the record ({main},{sub})")));
             };
             self.writer.push(&record)?;
-            self.wanted.next();
+            self.lost.extend(self.wanted.next().filter(|_| record.is_stub()));
             self.next = record.next_position();
         }
         Ok(())
@@ -94,6 +108,13 @@ impl CatchUp {
         let files = [self.files, self.writer.finish()?].concat();
         self.dir.sync()?;
         let entries = files.iter().map(|file| file.entry.clone()).collect();
-        load::load(&self.dir, &self.header, entries, &self.list, budget)
+        let (mut own, own_end) = (self.own.0.iter(), self.own.1);
+        let is_kept = &mut |position| position >= own_end || own.seek(position);
+        let mvcc = load::load(&self.dir, &self.header, entries, &self.list, is_kept, budget)?;
+        // This read records the lost values as damage, so that the member asks the others for them.
+        let (files, ignore) =
+            (mvcc.files().expect("it was loaded"), &mut |_, _: &_, _| ControlFlow::Continue(()));
+        drop(HistoryFiles::of(&*files).read_records(&self.lost, ReadPattern::Sequential, ignore));
+        Ok(mvcc)
     }
 }

@@ -1,4 +1,4 @@
-//! The history files in a directory: which are in use, which are open, and what is damaged.
+//! The history files in a directory: which exist, which are in use, and which are open.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -12,7 +12,7 @@ use super::super::{corrupt_error, io_context, io_error, list};
 use super::file::span_len;
 use super::format::intact_frame;
 use crate::error::{Error, Result};
-use crate::mvcc::{FileDamage, Position};
+
 use crate::storage::vfs::{OpenMode, Vfs, VfsFile};
 
 /// The maximum number of files that stay open. With files of full size, these have 8 GiB.
@@ -32,9 +32,6 @@ struct HistoryDirState {
     claims: BTreeMap<u64, Weak<FileClaim>>,
     /// The files with an open handle, in the order in which they were opened.
     open: VecDeque<Weak<FileClaim>>,
-    /// The end of each range of damaged positions that is not reported yet, by its start.
-    damaged: BTreeMap<Position, Position>,
-    new_damage: Option<String>,
 }
 
 /// Prevents the removal of a history file, and keeps its handle for random reads.
@@ -112,24 +109,6 @@ impl HistoryDir {
         let open = std::mem::take(&mut self.state.lock().open);
         open.iter().filter_map(Weak::upgrade).for_each(|claim| claim.close());
     }
-
-    /// Records a damage. `new` is its error, unless it was known already.
-    pub(super) fn report(&self, positions: Option<Range<Position>>, new: Option<&Error>) {
-        let mut state = self.state.lock();
-        if let Some(Range { start, end }) = positions {
-            let known = state.damaged.entry(start).or_insert(end);
-            *known = end.max(*known);
-        }
-        if let Some(error) = new {
-            state.new_damage.get_or_insert_with(|| error.to_string());
-        }
-    }
-
-    pub(super) fn take_damage(&self) -> FileDamage {
-        let mut state = self.state.lock();
-        let ranges = std::mem::take(&mut state.damaged).into_iter().map(|(start, end)| start..end);
-        FileDamage { ranges: ranges.collect(), new: state.new_damage.take() }
-    }
 }
 
 impl FileClaim {
@@ -195,10 +174,6 @@ impl FileClaim {
     /// Removes a file that no snapshot has listed. After a failure, it is removed later as unused.
     pub(super) fn remove_unlisted(&self) {
         drop(self.dir.vfs.remove(&self.path));
-    }
-
-    pub(super) fn report(&self, positions: Option<Range<Position>>, new: Option<&Error>) {
-        self.dir.report(positions, new);
     }
 }
 

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use super::super::corrupt_error;
+use super::super::{corrupt_error, file_header};
 use super::directory::FileClaim;
-use super::format::{BLOCK_BYTES, GroupSpan, HistoryFileEntry, frame_items, intact_frame};
+use super::format::{
+    BLOCK_BYTES, FILE_HEADER_BYTES, GroupSpan, HistoryFileEntry, MAGIC, frame_items, intact_frame,
+};
 use crate::error::{Error, Result};
 use crate::ids::Revision;
-use crate::mvcc::{Position, Record};
+use crate::mvcc::{FileDamage, Position, Record};
 use crate::storage::vfs::VfsFile;
 
 /// Blocks are read with one call if at most this many other bytes are between them.
@@ -46,8 +48,25 @@ pub(super) struct HistoryFile {
     pub(super) entry: HistoryFileEntry,
     groups: Vec<GroupSpan>,
     blocks: Vec<BlockStart>,
+    damage: Mutex<KnownDamage>,
+}
+
+#[derive(Default)]
+struct KnownDamage {
     /// The offsets of the blocks and stubs that could not be read.
-    damaged: Mutex<BTreeSet<u64>>,
+    offsets: BTreeSet<u64>,
+    /// The blocks for which a read has failed since the last report.
+    unreported: BTreeSet<usize>,
+    /// The first error at a new offset since the last report.
+    new: Option<String>,
+}
+
+impl KnownDamage {
+    fn add(&mut self, offset: u64, error: &Error) {
+        if self.offsets.insert(offset) {
+            self.new.get_or_insert_with(|| error.to_string());
+        }
+    }
 }
 
 /// Receives the number of a requested position, its record, and whether its block is intact.
@@ -60,7 +79,7 @@ impl HistoryFile {
         mut blocks: Vec<BlockStart>,
     ) -> Self {
         blocks.shrink_to_fit();
-        Self { claim, groups: entry.spans(), entry, blocks, damaged: Mutex::default() }
+        Self { claim, groups: entry.spans(), entry, blocks, damage: Mutex::default() }
     }
 
     /// Returns the block that has a position, if any has it.
@@ -164,12 +183,32 @@ impl HistoryFile {
             let bytes = window.get(self, &*file, &span, || blocks.end);
             if bytes.and_then(|bytes| self.check_block(bytes, block)).is_ok() {
                 // The last failure was temporary.
-                self.damaged.lock().remove(&span.start);
+                self.damage.lock().offsets.remove(&span.start);
             }
         }
-        if let Err(error) = self.claim.read_frame(&*file, stubs) {
+        // No read needs the header or the padding, but a disk that has changed them is suspect.
+        let header = file_header::encode(MAGIC);
+        let checks = [
+            self.claim.read_frame(&*file, stubs).map(drop),
+            self.check_constant(&*file, &(0..FILE_HEADER_BYTES), |bytes| bytes == header),
+            self.check_constant(&*file, &(blocks.end..stubs.start), |it| {
+                it.iter().all(|b| *b == 0)
+            }),
+        ];
+        if let Some(error) = checks.into_iter().find_map(Result::err) {
             self.note(stubs.start, &error);
         }
+    }
+
+    fn check_constant(
+        &self,
+        file: &dyn VfsFile,
+        span: &Range<u64>,
+        is_intact: impl Fn(&[u8]) -> bool,
+    ) -> Result<()> {
+        let is_intact = is_intact(&self.claim.read(file, span)?);
+        let error = || corrupt_error(&self.claim.path, span.start, "changed header or padding");
+        if is_intact { Ok(()) } else { Err(error()) }
     }
 
     /// Records that the blocks or the stubs at `offset` are damaged.
@@ -177,33 +216,55 @@ impl HistoryFile {
         match self.blocks.binary_search_by_key(&offset, |block| block.offset.into()) {
             Ok(block) => self.note_blocks(block..block + 1, error),
             Err(_) if error.is_exhausted() => {}
-            Err(_) => self.claim.report(None, self.damaged.lock().insert(offset).then_some(error)),
+            Err(_) => self.damage.lock().add(offset, error),
         }
     }
 
     fn note_blocks(&self, blocks: Range<usize>, error: &Error) {
         // A lack of file descriptors says nothing about the file.
-        if error.is_exhausted() || blocks.is_empty() {
+        if error.is_exhausted() {
             return;
         }
-        let positions = self.positions(blocks.start).start..self.positions(blocks.end - 1).end;
-        let mut damaged = self.damaged.lock();
-        let known = damaged.len();
-        damaged.extend(self.blocks[blocks].iter().map(|block| u64::from(block.offset)));
-        let is_new = damaged.len() > known;
-        drop(damaged);
-        self.claim.report(Some(positions), is_new.then_some(error));
+        let mut damage = self.damage.lock();
+        self.blocks[blocks.clone()].iter().for_each(|block| damage.add(block.offset.into(), error));
+        damage.unreported.extend(blocks);
+    }
+
+    /// Adds the damage since the last call to a report.
+    pub(super) fn take_damage(&self, report: &mut FileDamage) {
+        let mut damage = self.damage.lock();
+        report.new = report.new.take().or(damage.new.take());
+        for positions in
+            std::mem::take(&mut damage.unreported).into_iter().map(|it| self.positions(it))
+        {
+            match report.ranges.last_mut().filter(|last| last.end == positions.start) {
+                Some(last) => last.end = positions.end,
+                None => report.ranges.push(positions),
+            }
+        }
+    }
+
+    /// Returns whether the block with a position is known to be damaged.
+    pub(super) fn is_damaged_at(&self, position: Position) -> bool {
+        let (damage, offset) =
+            (self.damage.lock(), |block: usize| self.blocks[block].offset.into());
+        !damage.offsets.is_empty()
+            && self.block_of(position).is_some_and(|block| damage.offsets.contains(&offset(block)))
+    }
+
+    pub(super) fn file_bytes(&self) -> u64 {
+        self.groups.last().map_or(FILE_HEADER_BYTES, |group| group.stubs.end)
     }
 
     pub(super) fn is_damaged(&self) -> bool {
-        !self.damaged.lock().is_empty()
+        !self.damage.lock().offsets.is_empty()
     }
 
     /// Returns the positions in the blocks that are known to be damaged.
     pub(super) fn damaged_positions(&self) -> Vec<Range<Position>> {
-        let damaged = self.damaged.lock();
+        let damage = self.damage.lock();
         let block_at = |at: &u64| self.blocks.binary_search_by_key(at, |it| it.offset.into()).ok();
-        damaged.iter().filter_map(block_at).map(|block| self.positions(block)).collect()
+        damage.offsets.iter().filter_map(block_at).map(|block| self.positions(block)).collect()
     }
 }
 

@@ -6,6 +6,7 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 
 use super::directory::HistoryDir;
 use super::file::{HistoryFile, RecordVisitor};
@@ -20,9 +21,22 @@ pub struct HistoryFiles {
     /// Ascending by position. Each has the records from the end of the previous one to its own.
     pub(super) files: Vec<Arc<HistoryFile>>,
     pub(super) revision: Revision,
+    /// Whether a damaged file could have been rewritten, but the attempt has failed.
+    pub(super) is_rewrite_overdue: bool,
+    /// Why the snapshot file itself is damaged, until that is reported.
+    pub(super) snapshot_damage: Mutex<Option<String>>,
 }
 
 impl HistoryFiles {
+    pub(super) fn new(
+        dir: &Arc<HistoryDir>,
+        files: Vec<Arc<HistoryFile>>,
+        revision: Revision,
+    ) -> Self {
+        let (dir, snapshot_damage) = (Arc::clone(dir), Mutex::default());
+        Self { dir, files, revision, is_rewrite_overdue: false, snapshot_damage }
+    }
+
     /// Returns the files behind the interface that the store uses.
     pub fn of(files: &dyn ValueFiles) -> &Self {
         (files as &dyn Any).downcast_ref().expect("a node has only history files")
@@ -40,7 +54,7 @@ impl HistoryFiles {
     }
 
     /// Like [`HistoryFile::read`], in all files.
-    fn read_records(
+    pub(super) fn read_records(
         &self,
         positions: &[Position],
         pattern: ReadPattern,
@@ -80,13 +94,13 @@ impl HistoryFiles {
 ///
 /// The result has at least one item, and no further one that would exceed `max_bytes`. A record
 /// comes from the files, or else from memory, where it can be a stub. An item is empty if this
-/// member lacks the record.
+/// member lacks the record. Returns `None` if the process has too many open files.
 pub fn encode_records(
     files: Option<&dyn ValueFiles>,
     reader: &MvccReader,
     positions: &[Position],
     max_bytes: usize,
-) -> Bytes {
+) -> Option<Bytes> {
     let (mut out, mut next) = (BytesMut::new(), 0);
     // Adds the records before the one with the number `end` from memory, and then `found`.
     let mut add = |end: usize, found: Option<&[u8]>| {
@@ -107,17 +121,17 @@ pub fn encode_records(
         ControlFlow::Continue(())
     };
     if let Some(files) = files.map(HistoryFiles::of) {
-        // The files have recorded any damage.
-        drop(files.read_records(
-            positions,
-            ReadPattern::Sequential,
-            &mut |at, record, is_intact| {
+        let read =
+            files.read_records(positions, ReadPattern::Sequential, &mut |at, record, is_intact| {
                 if is_intact { add(at, Some(record)) } else { ControlFlow::Continue(()) }
-            },
-        ));
+            });
+        // The files have recorded any other error as damage.
+        if read.is_err_and(|error| error.is_exhausted()) {
+            return None;
+        }
     }
     let _ = add(positions.len(), None);
-    out.freeze()
+    Some(out.freeze())
 }
 
 impl ValueFiles for HistoryFiles {
@@ -127,6 +141,10 @@ impl ValueFiles for HistoryFiles {
 
     fn record_bytes(&self) -> u64 {
         self.files.iter().filter(|file| !file.is_damaged()).map(|it| it.entry.record_bytes).sum()
+    }
+
+    fn file_bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.file_bytes()).sum()
     }
 
     fn scrub_steps(&self) -> u64 {
@@ -151,14 +169,21 @@ impl ValueFiles for HistoryFiles {
             return Ok(());
         }
         result?;
-        for stub in stubs.iter().filter(|record| record.is_stub()) {
-            self.dir.report(Some(stub.position()..stub.next_position()), None);
-        }
         Err(Error::corrupt(format!("no file in {} has it", self.dir.dir.display())))
     }
 
     fn take_damage(&self) -> FileDamage {
-        self.dir.take_damage()
+        let mut damage = FileDamage { ranges: Vec::new(), new: self.snapshot_damage.lock().take() };
+        self.files.iter().for_each(|file| file.take_damage(&mut damage));
+        damage
+    }
+
+    fn is_damaged_at(&self, position: Position) -> bool {
+        self.file_of(position).is_some_and(|file| file.is_damaged_at(position))
+    }
+
+    fn is_rewrite_overdue(&self) -> bool {
+        self.is_rewrite_overdue
     }
 }
 

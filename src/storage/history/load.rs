@@ -17,12 +17,14 @@ use crate::storage::vfs::VfsFile;
 
 /// Restores the store of a snapshot, with at most `budget` bytes of values in memory.
 ///
-/// The files may lack listed records that are garbage. The hash shows that they lack no live key.
+/// The files may lack listed records that are garbage, and `is_kept` may leave out more of them. It
+/// is called with ascending positions. The hash shows that they lack no live key.
 pub(super) fn load(
     dir: &Arc<HistoryDir>,
     header: &SnapshotHeader,
     entries: Vec<HistoryFileEntry>,
     list: &RecordList,
+    is_kept: &mut dyn FnMut(Position) -> bool,
     budget: u64,
 ) -> Result<Mvcc> {
     let mut loader = HistoryLoader {
@@ -32,6 +34,7 @@ pub(super) fn load(
         current: None,
         records: RecordSink {
             listed: list.positions.iter(),
+            is_kept,
             surplus_bytes: list.value_bytes.saturating_sub(budget),
             pages: RecordPages::default(),
             loaded: Vec::new(),
@@ -50,11 +53,7 @@ pub(super) fn load(
             "the history files in {dir} do not match the snapshot"
         )));
     }
-    mvcc.set_files(Arc::new(HistoryFiles {
-        dir: Arc::clone(dir),
-        files: loader.complete,
-        revision,
-    }));
+    mvcc.set_files(Arc::new(HistoryFiles::new(dir, loader.complete, revision)));
     Ok(mvcc)
 }
 
@@ -63,12 +62,13 @@ struct HistoryLoader<'a> {
     entries: std::vec::IntoIter<HistoryFileEntry>,
     complete: Vec<Arc<HistoryFile>>,
     current: Option<FileLoader>,
-    records: RecordSink,
+    records: RecordSink<'a>,
 }
 
 /// Decodes the records that the snapshot lists.
-struct RecordSink {
+struct RecordSink<'a> {
     listed: PositionCursor,
+    is_kept: &'a mut dyn FnMut(Position) -> bool,
     /// The size of the values that must still be left on the disk.
     surplus_bytes: u64,
     pages: RecordPages,
@@ -112,7 +112,7 @@ impl FileLoader {
         Ok(Self { claim, file, file_bytes, entry, spans, index, damage })
     }
 
-    fn load_group(&mut self, span: &GroupSpan, sink: &mut RecordSink) -> Result<()> {
+    fn load_group(&mut self, span: &GroupSpan, sink: &mut RecordSink<'_>) -> Result<()> {
         // This check also limits what a forged entry can allocate.
         let stubs = if span.stubs.end <= self.file_bytes {
             self.claim.read_frame(&*self.file, &span.stubs)
@@ -131,7 +131,12 @@ impl FileLoader {
     }
 
     /// Loads a group from its stubs, and from its intact blocks if their values fit into memory.
-    fn load_stubs(&mut self, span: &GroupSpan, stubs: &[u8], sink: &mut RecordSink) -> Result<()> {
+    fn load_stubs(
+        &mut self,
+        span: &GroupSpan,
+        stubs: &[u8],
+        sink: &mut RecordSink<'_>,
+    ) -> Result<()> {
         let needs_values =
             sink.surplus_bytes == 0 && frame_items(stubs).any(Record::is_encoded_stub);
         // If this read fails, the values stay on the disk, and later reads find the damaged block.
@@ -164,7 +169,7 @@ impl FileLoader {
     }
 
     /// Loads a group from its blocks, which must all be intact. Its values are evicted later.
-    fn load_blocks(&mut self, span: &GroupSpan, sink: &mut RecordSink) -> Result<()> {
+    fn load_blocks(&mut self, span: &GroupSpan, sink: &mut RecordSink<'_>) -> Result<()> {
         let blocks = self.claim.read(&*self.file, &span.blocks)?;
         let mut offset = span.blocks.start;
         while offset < span.blocks.end {
@@ -201,10 +206,11 @@ fn offset_in(span: &GroupSpan, offset: u64) -> usize {
     super::file::span_len(&(span.blocks.start..offset))
 }
 
-impl RecordSink {
+impl RecordSink<'_> {
     fn add_all<'a>(&mut self, items: impl Iterator<Item = &'a [u8]>) -> Result<(), &'static str> {
         for item in items {
-            if !self.listed.seek(Record::encoded_position(item).ok_or("a record has no header")?) {
+            let position = Record::encoded_position(item).ok_or("a record has no header")?;
+            if !(self.listed.seek(position) && (self.is_kept)(position)) {
                 continue;
             }
             let record = Record::from_stored(&mut self.pages, item)?;

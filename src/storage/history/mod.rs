@@ -45,7 +45,7 @@ pub use self::list::{list_sections, skip_lists};
 pub use self::save::Pause;
 use super::{SnapshotHeader, SnapshotStore};
 use crate::entry::Section;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::{Mvcc, PinnedHistory, Record, ValueFiles};
 use crate::storage::vfs::Vfs;
@@ -75,7 +75,7 @@ impl HistoryStore {
     ) -> Result<HistoryFiles> {
         let files = save::write_records(&self.dir, records, &|| Ok(()))?;
         self.dir.sync()?;
-        Ok(HistoryFiles { dir: Arc::clone(&self.dir), files, revision })
+        Ok(HistoryFiles::new(&self.dir, files, revision))
     }
 
     /// Restores the store from the first sections of a snapshot of this member, and its files.
@@ -88,12 +88,12 @@ impl HistoryStore {
         budget: u64,
     ) -> Result<Mvcc> {
         let (entries, list) = (list::read_entries(sections)?, list::read_records(sections)?);
-        let mvcc = load::load(&self.dir, header, entries, &list, budget)?;
+        let mvcc = load::load(&self.dir, header, entries, &list, &mut |_| true, budget)?;
         let (found, listed) = (mvcc.stats().versions as u64, list.positions.len());
         if found != listed {
             let dir = self.dir.dir.display();
             let text = format!("the history files in {dir} have {found} of {listed} records");
-            return Err(crate::error::Error::corrupt(text));
+            return Err(Error::corrupt(text));
         }
         Ok(mvcc)
     }
@@ -166,11 +166,12 @@ impl SnapshotStore {
 
     /// Checks a part of the history files, and once in each pass the newest snapshot file.
     pub fn scrub(&self, files: &dyn ValueFiles, step: u64) {
-        if HistoryFiles::of(files).scrub(step)
+        let files = HistoryFiles::of(files);
+        if files.scrub(step)
             && let Err(error) = self.verify_newest()
             && !error.is_exhausted()
         {
-            self.history().dir.report(None, Some(&error));
+            *files.snapshot_damage.lock() = Some(error.to_string());
         }
     }
 }

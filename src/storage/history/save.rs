@@ -52,7 +52,7 @@ pub(super) fn save(
     let mut old = old_files(history);
     let appended_bytes: u64 = appended.iter().map(|file| file.entry.record_bytes).sum();
     select_rewrites(&mut old, FILE_BYTES.max(appended_bytes * REWRITE_FACTOR));
-    let mut files = Vec::new();
+    let (mut files, mut is_rewrite_overdue) = (Vec::new(), false);
     for run in old.chunk_by(|a, b| a.is_selected && b.is_selected) {
         let positions = run[0].positions.start..run[run.len() - 1].positions.end;
         match run[0].is_selected.then(|| write(dir, history, positions, pause)) {
@@ -61,13 +61,14 @@ pub(super) fn save(
             failed => {
                 if let Some(Err(error)) = failed {
                     tracing::debug!(%error, "a history file is rewritten later");
+                    is_rewrite_overdue |= run.iter().any(|old| old.file.is_damaged());
                 }
                 files.extend(run.iter().map(|old| Arc::clone(&old.file)));
             }
         }
     }
     files.extend(appended);
-    Ok(HistoryFiles { dir: Arc::clone(dir), files, revision: history.revision() })
+    Ok(HistoryFiles { is_rewrite_overdue, ..HistoryFiles::new(dir, files, history.revision()) })
 }
 
 /// Writes the records that are newer than the files of `history`.
@@ -115,16 +116,13 @@ fn old_files(history: &PinnedHistory) -> Vec<OldFile> {
     old.filter(|old| old.live_bytes > 0).collect()
 }
 
-/// Selects files to rewrite, until their records have `budget` bytes.
+/// Selects the damaged files, half freed ones with up to `budget` bytes of records, and small ones.
 fn select_rewrites(old: &mut [OldFile], mut budget: u64) {
-    let mut select = |old: &mut OldFile| {
-        if budget > 0 && old.is_readable && !old.is_selected {
-            old.is_selected = true;
-            budget = budget.saturating_sub(old.live_bytes);
-        }
-    };
-    old.iter_mut().filter(|old| old.file.is_damaged()).for_each(&mut select);
-    old.iter_mut().filter(|old| old.live_bytes * 2 <= old.file.entry.record_bytes).for_each(select);
+    for old in old.iter_mut().filter(|old| old.is_readable) {
+        let is_half_freed = old.live_bytes * 2 <= old.file.entry.record_bytes;
+        old.is_selected = old.file.is_damaged() || (is_half_freed && budget > 0);
+        budget = budget.saturating_sub(if old.is_selected { old.live_bytes } else { 0 });
+    }
 
     let live_bytes = |files: &[OldFile]| files.iter().map(|old| old.live_bytes).sum::<u64>();
     if old.len() as u64 > MAX_SMALL_FILES as u64 + live_bytes(old) / BYTES_PER_EXTRA_FILE {

@@ -1,0 +1,342 @@
+//! Stores whose values are on disk: every way to read them, damage, catch-up and disk space.
+
+use std::fs::{self, OpenOptions};
+use std::io::{Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use futures_executor::block_on;
+use quorate::kv::{Order, SortBy};
+use quorate::{Access, Compare, Config, KeyRange, KeyValue, Node, Op, Store};
+
+use super::cluster::{TIMEOUT, TestCluster, value};
+use super::faults::FaultyDisk;
+
+const VALUE_BYTES: usize = 300;
+
+/// The number of keys that one transaction writes.
+const BATCH: usize = 100;
+
+fn key(number: usize) -> String {
+    format!("key/{number:05}")
+}
+
+/// Returns a value that shows its key. The values descend as the keys ascend.
+fn value_of(number: usize) -> Vec<u8> {
+    format!("value {:05} ", 99_999 - number).bytes().cycle().take(VALUE_BYTES).collect()
+}
+
+fn on_disk(config: Config) -> Config {
+    config.value_memory_bytes(0).snapshot_count(1).snapshot_catchup_entries(0)
+}
+
+fn fill(store: &Store, keys: std::ops::Range<usize>) {
+    for batch in keys.collect::<Vec<_>>().chunks(BATCH) {
+        let puts: Vec<_> = batch.iter().map(|it| Op::put(key(*it), value_of(*it))).collect();
+        store.txn().then(puts).wait().unwrap();
+    }
+}
+
+/// Lets the node run for a tick at a time, until a condition holds.
+#[track_caller]
+fn wait_until(node: &Node, goal: &str, mut is_reached: impl FnMut() -> bool) {
+    let (started, mut idle) = (Instant::now(), node.store().watch("idle").start().unwrap());
+    while !is_reached() {
+        assert!(started.elapsed() < TIMEOUT, "timeout before {goal}: {:#?}", node.status());
+        idle.next_timeout(Duration::from_millis(5)).unwrap();
+    }
+}
+
+/// Writes small values until snapshots have saved all large ones, and these are evicted.
+#[track_caller]
+fn evict(cluster: &TestCluster, members: &[usize]) {
+    for node in members.iter().map(|member| cluster.node(*member)) {
+        wait_until(node, "the eviction", || {
+            node.store().put("filler", [0; 64]).wait().unwrap();
+            node.status().value_bytes == 0
+        });
+    }
+}
+
+fn cold_cluster(members: usize, keys: usize, change: impl Fn(Config) -> Config) -> TestCluster {
+    let cluster = TestCluster::open_with(members, |_, config| change(on_disk(config)));
+    fill(&cluster.store(0), 0..keys);
+    evict(&cluster, &cluster.members());
+    cluster
+}
+
+fn history_files(dir: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir.join("snap")).unwrap().map(|entry| entry.unwrap().path());
+    let mut paths: Vec<_> = paths.filter(|it| it.extension().unwrap() == "history").collect();
+    paths.sort();
+    paths
+}
+
+fn history_bytes(dir: &Path) -> u64 {
+    history_files(dir).iter().filter_map(|path| fs::metadata(path).ok()).map(|it| it.len()).sum()
+}
+
+fn overwrite(path: &Path, offset: usize, bytes: &[u8]) {
+    let mut file = OpenOptions::new().write(true).open(path).unwrap();
+    file.seek(SeekFrom::Start(offset as u64)).unwrap();
+    file.write_all(bytes).unwrap();
+}
+
+/// Changes the value of a key in each history file that has it.
+fn damage_value(dir: &Path, number: usize) {
+    let value = value_of(number);
+    for path in history_files(dir) {
+        let Ok(bytes) = fs::read(&path) else { continue };
+        if let Some(at) = bytes.windows(value.len()).position(|window| window == value) {
+            overwrite(&path, at, b"V");
+        }
+    }
+}
+
+#[track_caller]
+fn assert_values<'a>(
+    kvs: impl IntoIterator<Item = &'a KeyValue>,
+    numbers: impl Iterator<Item = usize>,
+) {
+    let found: Vec<_> =
+        kvs.into_iter().map(|kv| (kv.key().to_vec(), kv.value().to_vec())).collect();
+    let expected: Vec<_> = numbers.map(|it| (key(it).into_bytes(), value_of(it))).collect();
+    assert!(found == expected, "{} keys differ from the {} expected", found.len(), expected.len());
+}
+
+fn check_reads(store: &Store, keys: usize) {
+    let all = || KeyRange::prefix("key/");
+    assert_values(&block_on(store.get(key(7))).unwrap().kv, 7..8);
+    assert_values(&store.range(all()).wait().unwrap().kvs, 0..keys);
+    let by_value = store.range(all()).sort_by(SortBy::Value);
+    assert_values(&by_value.limit(3).wait().unwrap().kvs, (keys - 3..keys).rev());
+    let by_value = store.range(all()).sort_by(SortBy::Value).order(Order::Descending);
+    assert_eq!(by_value.keys_only().wait().unwrap().kvs[0].key(), key(0).as_bytes());
+    let chunks = store.chunks(all()).wait().unwrap().into_iter();
+    assert_values(&chunks.flat_map(Result::unwrap).collect::<Vec<_>>(), 0..keys);
+    let holds = |condition| store.txn().when(condition).wait().unwrap().succeeded();
+    assert!(holds(Compare::value(key(3)).equals(value_of(3))));
+    assert!(holds(Compare::value(all()).greater_than(value_of(keys))));
+    assert!(!holds(Compare::value(all()).greater_than(value_of(keys - 1))));
+
+    let mut watcher = store.watch(all()).from_revision(1.into()).start().unwrap();
+    let mut events = Vec::new();
+    while events.len() < keys {
+        events.extend(watcher.next_timeout(TIMEOUT).unwrap().unwrap());
+    }
+    assert_values(events.iter().map(quorate::watch::Event::kv), 0..keys);
+}
+
+#[test]
+fn every_read_returns_values_from_the_disk() {
+    for is_mapped in [false, true] {
+        let mut cluster = cold_cluster(1, 5000, |config| config.map_history_files(is_mapped));
+        check_reads(&cluster.store(0), 5000);
+        check_reads(&cluster.connect(&[0], "worker", Access::all()), 5000);
+        let hash = cluster.store(0).hash().wait().unwrap().hash;
+        cluster.close(0);
+        cluster.change_config(0, |config| config.value_memory_bytes(1 << 30));
+        cluster.reopen(0);
+        assert_eq!(cluster.node(0).status().value_bytes, 5000 * VALUE_BYTES as u64);
+        assert_eq!(cluster.store(0).hash().wait().unwrap().hash, hash);
+    }
+}
+
+#[test]
+fn every_write_that_needs_values_gets_them_on_all_members() {
+    let cluster = cold_cluster(3, 200, |config| config);
+    cluster.store(0).queue("jobs").enqueue(value_of(0)).wait().unwrap();
+    cluster.store(0).queue("jobs").enqueue(value_of(0)).wait().unwrap();
+    evict(&cluster, &[0, 1, 2]);
+    let client = cluster.connect(&[2], "worker", Access::all());
+    for (store, first) in [(cluster.store(1), 0), (client, 100)] {
+        let mut watcher = store.watch(key(first)).prev_values().start().unwrap();
+        let put = store.put(key(first), "new").prev_value().wait().unwrap();
+        assert_values(&put.prev, first..first + 1);
+        let batch = watcher.next_timeout(TIMEOUT).unwrap().unwrap();
+        assert_values(batch.events()[0].prev(), first..first + 1);
+
+        store.put(key(first + 1), "").ignore_value().wait().unwrap();
+        assert_eq!(value(&store, key(first + 1)).unwrap(), value_of(first + 1));
+        for (expected, succeeds) in [(first + 3, false), (first + 2, true)] {
+            let condition = Compare::value(key(first + 2)).equals(value_of(expected));
+            let keep = Op::put(key(first + 3), "").ignore_value();
+            assert_eq!(
+                store.txn().when(condition).then(keep).wait().unwrap().succeeded(),
+                succeeds
+            );
+        }
+        let deleted = store.delete(key(first + 3)..key(first + 100)).prev_values().wait().unwrap();
+        assert_values(&deleted.prev, first + 3..first + 100);
+        assert_eq!(store.queue("jobs").dequeue().wait().unwrap().value, value_of(0));
+    }
+    cluster.assert_equal_hashes();
+}
+
+#[test]
+fn keys_counts_hashes_and_compactions_read_no_file() {
+    let (disk, faults) = FaultyDisk::new();
+    let cluster = cold_cluster(1, 200, |config| config.vfs(disk.clone()));
+    let (store, all) = (cluster.store(0), || KeyRange::prefix("key/"));
+    faults.exhaust_files(true);
+    assert_eq!(store.range(all()).keys_only().wait().unwrap().kvs.len(), 200);
+    assert_eq!(store.range(all()).count_only().wait().unwrap().count, 200);
+    let revision = store.delete(key(0)..key(100)).wait().unwrap().header.revision;
+    store.compact(revision).physical().wait().unwrap();
+    store.hash().wait().unwrap();
+    // A lack of file descriptors fails a read, but is no damage.
+    assert!(store.get(key(150)).wait().unwrap_err().is_io());
+    faults.exhaust_files(false);
+    assert_eq!(value(&store, key(150)).unwrap(), value_of(150));
+    assert_eq!(cluster.node(0).status().damages, 0);
+}
+
+#[test]
+fn on_a_single_member_only_the_damaged_key_fails() {
+    let mut cluster = cold_cluster(1, 200, |config| config);
+    damage_value(&cluster.dir(0), 50);
+    for _ in 0..2 {
+        let store = cluster.store(0);
+        let logged = cluster.node(0).status().revision;
+        let condition = Compare::value(KeyRange::prefix("key/")).not_equals("other");
+        for error in [
+            store.get(key(50)).wait().unwrap_err(),
+            store.put(key(50), "").ignore_value().wait().unwrap_err(),
+            store.txn().when(condition).then(Op::put("k", "v")).wait().unwrap_err(),
+            cluster.node(0).backup(cluster.dir(0).with_extension("backup")).wait().unwrap_err(),
+        ] {
+            assert!(error.is_corrupt() && error.to_string().contains("\"key/00050\""), "{error}");
+            assert_ne!(error.outcome(), quorate::WriteOutcome::Unknown);
+        }
+        assert_eq!(cluster.node(0).status().revision, logged);
+        assert_values(&store.range(key(51)..key(200)).wait().unwrap().kvs, 51..200);
+        cluster.close(0);
+        cluster.reopen(0);
+    }
+    let error = cluster.store(0).put(key(50), "new").prev_value().wait().unwrap_err();
+    assert!(error.to_string().starts_with("the write was applied: cannot read"), "{error}");
+    assert_eq!(value(&cluster.store(0), key(50)).unwrap(), b"new");
+}
+
+#[test]
+fn a_read_and_an_entry_wait_for_the_repair_of_their_value() {
+    let cluster = cold_cluster(3, 200, |config| config);
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    damage_value(&cluster.dir(follower), 10);
+    assert_eq!(value(&cluster.store(follower), key(10)).unwrap(), value_of(10));
+    [leader, follower].into_iter().for_each(|member| damage_value(&cluster.dir(member), 150));
+    let condition = Compare::value(key(150)).equals(value_of(150));
+    let txn = cluster.store(leader).txn().when(condition).then(Op::put("k", "v"));
+    assert!(txn.wait().unwrap().succeeded());
+    cluster.assert_equal_hashes();
+    let status = cluster.node(follower).status();
+    assert!(status.restored_values >= 2 && status.healings == 0, "{status:#?}");
+}
+
+/// Damages a file in one of several ways. Returns false if the file has been replaced meanwhile.
+fn damage_file(path: &Path, rng: &mut fastrand::Rng) -> bool {
+    let Ok(bytes) = fs::read(path) else { return false };
+    let Ok(mut file) = OpenOptions::new().write(true).open(path) else { return false };
+    let at = rng.usize(..bytes.len().max(1));
+    let changed: Vec<u8> = match rng.u32(..1000) {
+        _ if bytes.is_empty() => return false,
+        0 => return fs::remove_file(path).is_ok(),
+        1 => return file.set_len(at as u64).is_ok(),
+        2..100 => bytes[at..].iter().take(512).map(|byte| u8::from(*byte == 0)).collect(),
+        100..200 => {
+            bytes[at..].iter().take(rng.usize(1..4096)).map(|it| it ^ rng.u8(1..)).collect()
+        }
+        _ => vec![bytes[at] ^ 1 << rng.u32(..8)],
+    };
+    file.seek(SeekFrom::Start(at as u64)).and_then(|_| file.write_all(&changed)).is_ok()
+}
+
+#[test]
+fn ten_thousand_damages_are_repaired_and_no_wrong_value_is_returned() {
+    const KEYS: usize = 2000;
+    let cluster = cold_cluster(3, KEYS, |config| {
+        config.scrub_interval(Duration::from_millis(10)).max_snapshots(1)
+    });
+    let (mut rng, mut damages) = (fastrand::Rng::with_seed(36), 0);
+    while damages < 10_000 {
+        // One member always has each value.
+        let spared = rng.usize(..3);
+        let mut damaged = Vec::new();
+        for member in (0..3).filter(|member| *member != spared) {
+            let files = history_files(&cluster.dir(member));
+            for _ in 0..rng.usize(1..200) {
+                let path = &files[rng.usize(..files.len())];
+                if damage_file(path, &mut rng) {
+                    damaged.push((member, path.clone()));
+                }
+            }
+        }
+        damages += damaged.len();
+        // Sometimes a reader finds the damage, and otherwise the scrub.
+        let read_all = |member| {
+            let read = cluster.store(member).range(KeyRange::prefix("key/")).serializable();
+            assert_values(&read.wait().unwrap().kvs, 0..KEYS);
+        };
+        (0..3).filter(|_| rng.bool()).for_each(read_all);
+        for (member, path) in &damaged {
+            let (node, dir) = (cluster.node(*member), cluster.dir(*member));
+            let is_whole = || node.status().history_file_bytes == history_bytes(&dir);
+            wait_until(node, "the rewrite", || !path.exists() && is_whole());
+        }
+    }
+    cluster.assert_equal_hashes();
+    for member in 0..3 {
+        check_reads(&cluster.store(member), KEYS);
+        assert_eq!(cluster.node(member).status().healings, 0);
+    }
+}
+
+#[test]
+fn a_follower_beyond_the_log_keeps_its_files_and_loses_deleted_keys() {
+    let mut cluster = cold_cluster(3, 2000, |config| config.autopilot(false));
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let (applied, dir) = (cluster.node(follower).status().applied, cluster.dir(follower));
+    cluster.close(follower);
+    let (store, before) = (cluster.store(leader), history_bytes(&dir));
+    store.delete(key(1990)..key(2000)).wait().unwrap();
+    fill(&store, 0..20);
+    store.compact(store.header().unwrap().revision).physical().wait().unwrap();
+    evict(&cluster, &[leader]);
+    assert!(cluster.node(leader).status().first_index > applied.next());
+
+    cluster.reopen(follower);
+    let all = cluster.store(follower).range(KeyRange::prefix("key/")).wait().unwrap();
+    assert_values(&all.kvs, 0..1990);
+    assert!(history_bytes(&dir) < before + before / 10, "{before} {}", history_bytes(&dir));
+    cluster.close(follower);
+    cluster.reopen(follower);
+    cluster.assert_equal_hashes();
+}
+
+#[test]
+fn the_directory_shrinks_after_a_compaction_without_further_writes() {
+    let config = |config: Config| config.snapshot_count(1000).snapshot_log_bytes(256 << 10);
+    let cluster = TestCluster::open_with(1, |_, it| config(it));
+    let (store, dir) = (cluster.store(0), cluster.dir(0));
+    fill(&store, 0..20_000);
+    store.delete(key(1000)..key(19_000)).wait().unwrap();
+    let revision = store.put("k", "v").wait().unwrap().header.revision;
+    store.compact(revision).wait().unwrap();
+    let live_bytes = cluster.node(0).status().live_bytes;
+    wait_until(cluster.node(0), "the cleanup", || {
+        let status = cluster.node(0).status();
+        status.snapshot_index == status.applied && history_bytes(&dir) < 2 * live_bytes
+    });
+}
+
+#[test]
+fn a_backup_has_the_values_on_disk_and_a_new_cluster_leaves_them_there() {
+    let cluster = cold_cluster(1, 1000, |config| config);
+    let path = cluster.dir(0).with_extension("backup");
+    cluster.node(0).backup(&path).wait().unwrap();
+    let mut restored = TestCluster::closed(1, |_, it| on_disk(it).found_if_all_empty(false));
+    restored.reopen(0);
+    restored.node(0).found_from(&path).wait().unwrap();
+    assert_values(&restored.store(0).range(KeyRange::prefix("key/")).wait().unwrap().kvs, 0..1000);
+    assert_eq!(restored.node(0).status().value_bytes, 0);
+}

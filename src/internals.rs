@@ -6,7 +6,7 @@ pub use crate::backend::{
     Backend, BackendInfo, ChunkQuery, Freshness, KeyIdentity, Limits, LocalData, Lookup, Request,
     Response, Scheduler, Submission, SubmitMode,
 };
-pub use crate::codec::{ByteReader, checksum, put_bytes};
+pub use crate::codec::{ByteReader, byte_strings, checksum, put_bytes};
 pub use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, TICKS_PER_HEARTBEAT};
 pub use crate::entry::{
     ConfState, ConfStep, Entry, EntryKind, HardState, LogPosition, Section, SnapshotMetadata,
@@ -34,7 +34,7 @@ pub use crate::replication::envelope::{
     is_about_members,
 };
 pub use crate::replication::inspect::{
-    BoundedSize, ReplicaCounters, ReplicaInspector, ReplicaView, RetainedLog,
+    BoundedSize, RepairCounts, ReplicaCounters, ReplicaInspector, ReplicaView, RetainedLog,
 };
 pub use crate::replication::io::{Input, LogWrite, Output, RequestId, SnapshotFile};
 pub use crate::replication::members::{

@@ -7,8 +7,9 @@ pub use super::context::ReplicaCounters;
 use super::members::MAX_REPORTS;
 use super::peers::{MAX_INCOMPLETE_MESSAGES, MAX_LARGE_MESSAGE_BYTES, MAX_STRANGERS};
 use super::reads::ReadWaiter;
+pub use super::repair::RepairCounts;
 use super::retention::TIME_SAMPLES;
-use super::snapshots::{MAX_PENDING_CHUNKS, MAX_PENDING_READS};
+use super::snapshots::{MAX_PENDING_CHUNKS, MAX_PENDING_READS, MAX_READS_PER_MEMBER};
 use crate::agent::managed_leases::MAX_MANAGED_LEASES;
 use crate::agent::pending_deletions::MAX_PROPOSED;
 use crate::entry::{ConfState, Entry, LogPosition};
@@ -125,6 +126,15 @@ impl<'a> ReplicaInspector<'a> {
         self.replica.cx.counters
     }
 
+    pub fn repair_counts(&self) -> RepairCounts {
+        self.replica.repair.counts
+    }
+
+    /// Returns whether the next committed entry waits for values from the disk.
+    pub fn is_entry_waiting(&self) -> bool {
+        self.replica.values.entry.is_some()
+    }
+
     /// Returns the number of writes whose outcome is not known yet.
     pub fn pending_writes(&self) -> usize {
         self.replica.writes.len()
@@ -216,6 +226,9 @@ impl<'a> ReplicaInspector<'a> {
             out.push(BoundedSize::new("bytes of incomplete messages", bytes, limit));
         }
         self.client_sizes(out);
+        self.replica.values.sizes(out);
+        let limit = MAX_READS_PER_MEMBER * (MAX_STRANGERS + members);
+        out.push(BoundedSize::new("reads for other members", snapshots.reading.len(), limit));
         consensus.sizes(out);
     }
 

@@ -123,6 +123,19 @@ impl ValueReads {
         self.queued.retain(|read| self.owners.contains_key(&read.id));
         self.parked.retain(|read| self.owners.contains_key(&read.id));
     }
+
+    /// Appends the sizes and limits of the queues.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn sizes(&self, out: &mut Vec<super::inspect::BoundedSize>) {
+        let waiting = self.queued.len() + self.parked.len();
+        let sizes = [
+            ("running reads of values", self.running, MAX_VALUE_READS),
+            // A read that an entry has abandoned stays parked until the next tick.
+            ("waiting reads of values", waiting, self.owners.len() + 1),
+            ("owners of reads of values", self.owners.len(), waiting + self.running),
+        ];
+        out.extend(sizes.map(|it| super::inspect::BoundedSize::new(it.0, it.1, it.2)));
+    }
 }
 
 impl ValueOwner {

@@ -14,6 +14,7 @@
 //! | `lose` | everything that is not durable is lost |
 //! | a failed sync | the data is readable but may be lost later, even if a later sync succeeds |
 //! | `corrupt` | one bit of the durable data changes |
+//! | `fail_byte` | every read of one byte of a file fails |
 //!
 //! `kill`, `crash` and `lose` also invalidate all open files and locks, because their process has
 //! ended. The state of the disk depends only on the calls and on the random number generators that
@@ -109,6 +110,8 @@ struct MemoryDiskState {
     log: Option<Vec<String>>,
     /// Increases whenever all open files and locks become invalid.
     generation: u64,
+    /// Whether each of the next calls of `try_read_at` succeeds, from the lowest bit on.
+    cached_reads: u64,
 }
 
 /// A slot for a file. It becomes free when no name refers to the file and no handle is open.
@@ -118,6 +121,8 @@ struct FileSlot {
     /// The number of valid open handles.
     handles: usize,
     is_used: bool,
+    /// The offset of a byte that cannot be read.
+    bad_byte: Option<u64>,
 }
 
 impl MemoryDisk {
@@ -179,7 +184,21 @@ impl MemoryDisk {
 
     /// Removes all planned faults and the capacity limit.
     pub fn clear_faults(&self) {
-        self.state.lock().faults.clear_faults();
+        let mut state = self.state.lock();
+        state.faults.clear_faults();
+        state.files.iter_mut().for_each(|file| file.bad_byte = None);
+    }
+
+    /// Makes all reads of one byte of a file fail, like a bad sector, until the faults are cleared.
+    pub fn fail_byte(&self, path: &Path, offset: u64) -> io::Result<()> {
+        let mut state = self.state.lock();
+        let slot = state.names.find(path)?;
+        state.file(slot).map(|file| file.bad_byte = Some(offset))
+    }
+
+    /// Sets which reads find their bytes in the page cache: one bit for each read, repeated.
+    pub fn set_cached_reads(&self, pattern: u64) {
+        self.state.lock().cached_reads = pattern;
     }
 
     /// Makes one read fail, after `after` successful reads.
@@ -210,10 +229,20 @@ impl MemoryDisk {
     ///
     /// Returns `None` if there is no durable data.
     pub fn corrupt(&self, rng: &mut SimRng) -> Option<(PathBuf, u64)> {
+        self.corrupt_among(rng, |_| true)
+    }
+
+    /// Works like [`corrupt`](Self::corrupt), but only in the files that `filter` selects.
+    pub fn corrupt_among(
+        &self,
+        rng: &mut SimRng,
+        filter: impl Fn(&Path) -> bool,
+    ) -> Option<(PathBuf, u64)> {
         let mut state = self.state.lock();
         let durable: BTreeSet<FileId> = state.names.durable().map(|(_, slot)| slot).collect();
         let current = state.names.current().filter(|(_, slot)| durable.contains(slot));
         let mut files: Vec<_> = current.map(|(path, slot)| (path.to_path_buf(), slot)).collect();
+        files.retain(|(path, _)| filter(path));
         while !files.is_empty() {
             let (path, slot) = files.swap_remove(rng.position(files.len()));
             if let Some(offset) = state.files.get_mut(slot)?.contents.corrupt(rng) {

@@ -151,6 +151,16 @@ coverage! {
         AddressesSwapped = "two members swap their addresses";
         NameDuplicated = "two replicas have the same name";
         RollingUpdate = "a rolling update empties a disk when all members are ready";
+        ValuesRead = "values are read from the disk";
+        ValuesUnread = "a read of values fails";
+        SnapshotFailed = "a snapshot cannot be written";
+        FileRewritten = "a history file is rewritten";
+        CrashWhileSaving = "a process crashes while it saves a snapshot";
+        CrashInCatchUp = "a process crashes while it stores fetched records";
+        OwnRecordsKept = "a follower fetches only the records after its own";
+        DamageFound = "a running member finds a damaged file";
+        ValueRestored = "a lost value is restored from another member";
+        BackupOfStubs = "a backup reads values after a newer snapshot";
     }
     Callers {
         SnapshotResumed = "an interrupted snapshot transfer is resumed";
@@ -161,6 +171,8 @@ coverage! {
         TxnRefused = "a transaction is rejected because of the current state";
         NestedElse = "a nested transaction takes its else branch";
         ReadDuringCompaction = "a read of an old revision overlaps with a compaction";
+        EntryWaits = "an entry waits for values";
+        StepWaits = "a later entry of a large transaction waits for values";
     }
     HolderWorkload {
         LeaseOutlivesLeader = "a lease expires under a later leader than it was granted by";

@@ -51,8 +51,14 @@ pub enum Fault {
     BitRot,
     /// A bit flips in synced data, on any number of disks.
     ///
-    /// Members may then refuse to open, but must keep all other guarantees.
+    /// Members may then refuse to open, but must keep all other guarantees. History files are
+    /// affected only while a quorum of other disks is intact.
     BitRotAnywhere,
+    /// A history file gets a flipped bit, a zeroed or unreadable sector, is truncated or removed.
+    ///
+    /// The member usually keeps running. The simulation limits the number of affected disks, so
+    /// that a quorum keeps every record.
+    HistoryDamage,
     /// A member's clock jumps ahead by the duration of the fault, or almost stops for that long.
     ///
     /// The clock of a client can jump ahead too.
@@ -69,7 +75,7 @@ pub enum Fault {
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::Partition,
         Self::OneWay,
         Self::SlowLink,
@@ -84,6 +90,7 @@ impl Fault {
         Self::FullDisk,
         Self::BitRot,
         Self::BitRotAnywhere,
+        Self::HistoryDamage,
         Self::ClockJump,
         Self::ClientCrash,
         Self::ClientPause,
@@ -111,6 +118,7 @@ impl Fault {
                 | Self::FullDisk
                 | Self::BitRot
                 | Self::BitRotAnywhere
+                | Self::HistoryDamage
         )
     }
 
@@ -131,6 +139,7 @@ impl Fault {
             Self::FullDisk => "full disk",
             Self::BitRot => "bit rot",
             Self::BitRotAnywhere => "bit rot anywhere",
+            Self::HistoryDamage => "history damage",
             Self::ClockJump => "clock jump",
             Self::ClientCrash => "client crash",
             Self::ClientPause => "client pause",

@@ -1,6 +1,7 @@
 //! A simulated member: the real replica and storage without threads, on a simulated machine.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,9 @@ use quorate::{Config, Index, NodeId, Result};
 
 /// The address that resolves to all machines in use, like a headless service in Kubernetes.
 pub(super) const SEED_NAME: &str = "cluster";
+
+/// The extension of history files.
+pub(super) const HISTORY: &str = "history";
 
 /// A member and its machine. All times are simulated times in nanoseconds.
 pub(super) struct SimNode {
@@ -59,6 +63,8 @@ pub(super) struct SimNode {
     pub(super) is_damaged: bool,
     /// Whether disk errors were injected. The member may then halt, or fail to open several times.
     pub(super) has_io_faults: bool,
+    /// Whether a disk of this machine was ever damaged, failed a read, or had its files set aside.
+    pub(super) may_fail_reads: bool,
 }
 
 /// The state of a member's process.
@@ -112,6 +118,9 @@ pub(super) struct OutputQueues {
     pub(super) writes: Vec<LogWrite>,
     pub(super) release: Option<Index>,
     pub(super) jobs: VecDeque<Output>,
+    /// The reads of values, which end in any order, and the number of those without an event.
+    pub(super) value_reads: Vec<Output>,
+    pub(super) new_value_reads: usize,
     /// Each envelope, with the address of its receiver.
     pub(super) sends: Vec<(Arc<str>, Bytes)>,
     /// Each probe and each answer to a probe, with the address of its receiver.
@@ -143,6 +152,7 @@ impl SimNode {
             slow: Duration::ZERO,
             is_damaged: false,
             has_io_faults: false,
+            may_fail_reads: false,
         }
     }
 
@@ -213,6 +223,13 @@ impl SimNode {
         }
     }
 
+    /// Returns the paths of the files in the member's snapshot directory with this extension.
+    pub(super) fn files(&self, extension: &str) -> Vec<PathBuf> {
+        let (dir, mut paths) = (self.settings.data_dir.join("snap"), self.disk.paths());
+        paths.retain(|it| it.parent() == Some(&dir) && it.extension() == Some(extension.as_ref()));
+        paths
+    }
+
     pub(super) fn replica(&self) -> Option<&Replica> {
         self.running().map(|running| &running.driver.replica)
     }
@@ -234,6 +251,10 @@ impl OutputQueues {
             // Drop the entries here instead of queuing a job. Dropping is slow only if there are
             // many entries, and a simulation has few.
             Output::DiscardEntries(_) => {}
+            read @ Output::ReadValues(_) => {
+                self.value_reads.push(read);
+                self.new_value_reads += 1;
+            }
             _ if self.jobs.len() >= MAX_SNAPSHOT_JOBS => return Err(stuck_worker_error()),
             job => self.jobs.push_back(job),
         }

@@ -125,7 +125,7 @@ impl ClusterScript {
     fn run_command(&mut self, name: &str, args: &mut ScriptArgs<'_>) -> ScriptResult {
         match name {
             "cluster" => self.create_cluster(args),
-            "put" | "delete" | "swap" | "compact" | "read" | "get" | "transfer" => {
+            "put" | "delete" | "swap" | "compact" | "read" | "get" | "transfer" | "attribute" => {
                 self.call_command(name, args)
             }
             "grant" | "revoke" | "keep" | "left" | "open" | "close" | "release" | "abandon"
@@ -137,7 +137,7 @@ impl ClusterScript {
                 self.network_command(name, args)
             }
             "tick" | "run" | "campaign" | "elect" | "settle" => self.time_command(name, args),
-            "status" | "log" | "history" | "removed" | "leases" | "sizes" => {
+            "status" | "log" | "history" | "removed" | "leases" | "sizes" | "files" => {
                 self.print_members(name, args)
             }
             "sessions" | "held" | "trace" => self.print_command(name, args),
@@ -153,6 +153,8 @@ impl ClusterScript {
         let time = args.key("retain_secs")?.map(Duration::from_secs);
         let (quota, pinned) = (args.key("quota_bytes")?, args.key("max_pinned")?);
         let pinned = pinned.unwrap_or(1_000_000);
+        let memory = args.key("value_memory_bytes")?;
+        let scrub = args.key("scrub_ms")?.map(Duration::from_millis);
         let cluster = Builder::new(Seed::new(seed))
             .members(members)
             .faults(Faults::none().delay(Duration::ZERO..Duration::ZERO))
@@ -164,6 +166,8 @@ impl ClusterScript {
                 let config = time.into_iter().fold(config, Config::retain_time);
                 let config = bytes.into_iter().fold(config, Config::retain_bytes);
                 let config = quota.into_iter().fold(config, Config::quota_bytes);
+                let config = memory.into_iter().fold(config, Config::value_memory_bytes);
+                let config = scrub.into_iter().fold(config, Config::scrub_interval);
                 let config = config.max_request_bytes((message - 4096).min(960 << 10));
                 config.segment_bytes(1 << 16).max_pinned_revisions(pinned)
             })

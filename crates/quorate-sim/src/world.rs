@@ -2,6 +2,7 @@
 
 mod clients;
 mod fault_injection;
+mod history_files;
 mod jobs;
 pub(crate) mod machines;
 pub(crate) mod process;
@@ -70,6 +71,10 @@ pub(super) enum SimEvent {
         generation: u64,
     },
     JobDone {
+        node: usize,
+        generation: u64,
+    },
+    ValuesRead {
         node: usize,
         generation: u64,
     },
@@ -175,6 +180,8 @@ pub(super) struct World {
     /// The limits on the work that a member does for its watchers in one step.
     pub(super) watch_limits: WatchLimits,
     pub(super) machine_limits: MachineLimits,
+    /// Which reads find their bytes in the page cache: one bit for each read, repeated.
+    pub(super) cached_reads: u64,
     /// Envelopes on links that are held, oldest first.
     pub(super) held: Vec<HeldEnvelope>,
     /// Whether a member has received a forged message, in which case members are allowed to halt.
@@ -215,6 +222,7 @@ impl World {
             is_manual: false,
             watch_limits: WatchLimits::default(),
             machine_limits: MachineLimits::default(),
+            cached_reads: 0,
             held: Vec::new(),
             is_byzantine: false,
             stranger: None,
@@ -357,7 +365,7 @@ impl World {
     /// Notifies the checkers that the disk of a member was damaged on purpose.
     pub(super) fn notify_damaged(&mut self, position: usize) {
         let Some(node) = self.nodes.get_mut(position) else { return };
-        node.is_damaged = true;
+        (node.is_damaged, node.may_fail_reads) = (true, true);
         for checker in &mut self.checkers {
             checker.on_disk_damaged(node.id);
         }
@@ -437,6 +445,7 @@ impl World {
             SimEvent::WriteDone { node, generation } => self.on_write_done(node, generation),
             SimEvent::WriteOverdue { node, generation } => self.on_write_overdue(node, generation),
             SimEvent::JobDone { node, generation } => self.on_job_done(node, generation),
+            SimEvent::ValuesRead { node, generation } => self.on_values_read(node, generation),
             SimEvent::Open { node, generation } => {
                 if self.is_current_generation(node, generation) {
                     self.open(node);

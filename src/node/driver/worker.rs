@@ -129,6 +129,14 @@ impl SnapshotWorker {
         }
     }
 
+    /// Returns the ids of the history files that the snapshots list. `None` during a catch-up,
+    /// which has files of its own until the next snapshot.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn listed_files(&self) -> Option<Vec<u64>> {
+        let listed = self.snapshots.listed_files().ok().filter(|_| self.catch_up.is_none())?;
+        Some(listed.into_iter().flat_map(std::collections::BTreeMap::into_keys).collect())
+    }
+
     fn create_member(&mut self, plan: &MemberPlan) -> Result<Input> {
         let state = match first_state(self.snapshots.vfs(), plan) {
             Ok(state) => state,

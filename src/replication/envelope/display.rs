@@ -28,7 +28,7 @@ impl fmt::Display for EnvelopeBody {
             }
             Self::FetchRecords { positions, .. } => write!(f, "fetch {} records", positions.len()),
             Self::Records { records, .. } => {
-                write!(f, "{} records", crate::codec::byte_strings(records).count())
+                write!(f, "records: {}", crate::codec::byte_strings(records).count())
             }
             Self::DiskFull => f.write_str("disk full"),
             Self::Hello(hello) => {

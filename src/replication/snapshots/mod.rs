@@ -36,6 +36,8 @@ pub use self::incoming::MAX_PENDING_CHUNKS;
 #[cfg(any(test, feature = "internals"))]
 pub use self::outgoing::MAX_PENDING_READS;
 use self::outgoing::OutgoingTransfer;
+#[cfg(any(test, feature = "internals"))]
+pub use self::records::MAX_READS_PER_MEMBER;
 use super::consensus::Consensus;
 use super::context::Context;
 use super::io::{Output, SnapshotFile};
@@ -85,7 +87,7 @@ pub struct Snapshots {
     /// The number of the last request for the records of an incoming snapshot.
     last_request: u64,
     /// The requests of other members whose records are being read.
-    reading: BTreeSet<(NodeId, u64)>,
+    pub reading: BTreeSet<(NodeId, u64)>,
     pub outgoing: BTreeMap<NodeId, OutgoingTransfer>,
     pub incoming: Option<IncomingTransfer>,
     /// The results of outgoing transfers that consensus does not know yet: whether the snapshot was

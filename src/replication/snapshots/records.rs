@@ -15,7 +15,7 @@ use crate::replication::io::{Output, RecordsRead};
 use crate::time::Instant;
 
 /// The maximum number of requests of one member whose records are being read.
-const MAX_READS_PER_MEMBER: usize = 2;
+pub const MAX_READS_PER_MEMBER: usize = 2;
 
 /// The maximum size of the records in a response. A single record can be larger.
 const MAX_RECORDS_BYTES: usize = 2 << 20;

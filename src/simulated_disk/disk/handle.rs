@@ -44,7 +44,9 @@ impl OpenFile {
 impl VfsFile for OpenFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
         self.with_disk(|state| {
-            if count_down(&mut state.faults.reads_until_failure) {
+            let span = offset..offset.saturating_add(buf.len() as u64);
+            let is_bad = state.file(self.slot)?.bad_byte.is_some_and(|at| span.contains(&at));
+            if count_down(&mut state.faults.reads_until_failure) || is_bad {
                 FaultEffect::Fails.result()?;
             }
             let bytes = state.files.get(self.slot).map_or(&[][..], |file| file.contents.bytes());
@@ -55,6 +57,14 @@ impl VfsFile for OpenFile {
             }
             Ok(len)
         })
+    }
+
+    fn try_read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+        let is_cached = self.with_disk(|state| {
+            state.cached_reads = state.cached_reads.rotate_right(1);
+            Ok(state.cached_reads >> (u64::BITS - 1) == 1)
+        })?;
+        if is_cached { self.read_at(offset, buf) } else { Err(ErrorKind::WouldBlock.into()) }
     }
 
     /// Writes `bytes`. If the power fails during the write, the file contains all bytes, but none

@@ -148,7 +148,7 @@ impl SnapshotStore {
     }
 
     /// Returns the size of the records in each history file by its id, for each snapshot file.
-    fn listed_files(&self) -> Result<Vec<BTreeMap<u64, u64>>> {
+    pub(crate) fn listed_files(&self) -> Result<Vec<BTreeMap<u64, u64>>> {
         let mut listed = Vec::new();
         for key in self.file_keys()? {
             match self

@@ -58,6 +58,9 @@ pub(crate) struct Options {
     /// Most calls are made in processes that are no members, with their own faults
     #[arg(long)]
     pub(crate) clients: bool,
+    /// Most values are on disk in all runs, and not only in half of them
+    #[arg(long)]
+    pub(crate) values_on_disk: bool,
     /// The number of calls of all clients together [default: 2000]
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
     pub(crate) calls: Option<u64>,

@@ -98,6 +98,9 @@ pub(crate) fn new_run(job: SeedRun, options: &Options) -> Run {
     if options.clients {
         run = run.clients();
     }
+    if options.values_on_disk {
+        run = run.values_on_disk();
+    }
     if let Some(calls) = options.calls {
         run = run.calls(calls);
     }

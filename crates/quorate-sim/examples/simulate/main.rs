@@ -142,8 +142,13 @@ mod tests {
     /// The command in a failure message repeats the run that failed.
     #[test]
     fn a_failure_names_the_command_that_shows_it_again() {
-        let options =
-            Options { holders: true, clients: true, calls: Some(50), ..Options::default() };
+        let options = Options {
+            holders: true,
+            clients: true,
+            values_on_disk: true,
+            calls: Some(50),
+            ..Options::default()
+        };
         let job = SeedRun { seed: 7, profile: Profile::Disk };
         let command = batch::new_run(job, &options).command();
         let (_, arguments) = command.split_once(" -- ").unwrap();

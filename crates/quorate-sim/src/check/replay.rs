@@ -34,7 +34,7 @@ use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::history::{CallError, CallResponse, Operation, StateVersion};
 use quorate::internals::{
     BootId, Command, CommandResponse, ConfState, Entry, EntryKind, MachineLimits, OpCommand,
-    Origin, Rejection, Replica, StateMachine, decode_proposal,
+    Origin, Record, Rejection, Replica, StateMachine, decode_proposal,
 };
 use quorate::{ClusterId, Incarnation, Index, NodeId, Revision, Term};
 
@@ -323,8 +323,15 @@ impl Replay {
     /// One member is enough, because `state.rs` checks that all members have the same state.
     fn check_end(&self, replica: &Replica) -> CheckOutcome {
         let snapshot = replica.machine().snapshot();
-        let records: Result<Vec<_>, _> = snapshot.records().collect();
-        let records = records.map_err(|error| error.to_string())?;
+        // The private machine has all values, so the check does not read the member's disk.
+        let whole = |record: &Record| {
+            let own = self.machine.as_ref().and_then(|it| it.reader().record_at(record.position()));
+            let own = own.filter(|own| own.digest() == record.digest());
+            own.ok_or_else(|| {
+                format!("CMP-4: members have a record that was not written: {record:?}")
+            })
+        };
+        let records = snapshot.history().records().map(whole).collect::<Result<Vec<_>, _>>()?;
         let (stored, kept) = (records.iter().map(Change::from), self.model.retained_changes());
         let mut pairs =
             stored.map(Some).chain([None]).zip(kept.into_iter().map(Some).chain([None]));

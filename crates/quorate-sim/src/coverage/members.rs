@@ -7,8 +7,8 @@ use crate::checker::MemberEvent;
 use crate::faults::Fault;
 use crate::history::History;
 use quorate::internals::{
-    EnvelopeBody, LogPosition, LogWrite, MemberPlan, OldFiles, RaftRole, Replica, ReplicaCounters,
-    TransferStage, WalStats,
+    EnvelopeBody, LogPosition, LogWrite, MemberPlan, OldFiles, RaftRole, RepairCounts, Replica,
+    ReplicaCounters, TransferStage, WalStats,
 };
 use quorate::{Index, NodeId, Term};
 
@@ -54,6 +54,8 @@ struct ObservedMember {
     /// The number of pending writes.
     pending_writes: usize,
     counters: ReplicaCounters,
+    repairs: RepairCounts,
+    is_entry_waiting: bool,
     log: WalStats,
     /// Whether the current sync takes too long.
     overdue: bool,
@@ -80,6 +82,8 @@ impl ObservedMember {
             durable: LogPosition::default(),
             pending_writes: 0,
             counters: ReplicaCounters::default(),
+            repairs: RepairCounts::default(),
+            is_entry_waiting: false,
             log: WalStats::default(),
             overdue: false,
             transfer: 0,
@@ -196,6 +200,7 @@ impl Coverage {
         member.last = view.last();
         member.pending_writes = replica.inspector().pending_writes();
         member.count_counter_changes(replica.inspector().counters(), &mut self.counts);
+        member.count_value_paths(replica, &mut self.counts);
         let applied = std::mem::replace(&mut member.applied, view.applied.index);
         if member.awaits_recovery && !member.is_disk_full && view.applied.index > applied {
             member.awaits_recovery = false;
@@ -361,6 +366,18 @@ impl Coverage {
 }
 
 impl ObservedMember {
+    fn count_value_paths(&mut self, replica: &Replica, counts: &mut CoverageCounts) {
+        let now = replica.inspector().repair_counts();
+        let before = std::mem::replace(&mut self.repairs, now);
+        counts.add(RarePath::DamageFound, before.damages, now.damages);
+        counts.add(RarePath::ValueRestored, before.restored_values, now.restored_values);
+        let is_waiting = replica.inspector().is_entry_waiting();
+        if !std::mem::replace(&mut self.is_entry_waiting, is_waiting) && is_waiting {
+            let is_step = replica.machine().unfinished_since().is_some();
+            counts.hit(if is_step { RarePath::StepWaits } else { RarePath::EntryWaits });
+        }
+    }
+
     /// Adds to `counts` how much the member's own counters have grown since its last iteration.
     fn count_counter_changes(&mut self, now: ReplicaCounters, counts: &mut CoverageCounts) {
         let before = std::mem::replace(&mut self.counters, now);

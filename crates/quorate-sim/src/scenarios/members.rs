@@ -5,6 +5,7 @@ mod changes;
 mod disks;
 mod founding;
 mod healing;
+mod history;
 mod known_bugs;
 mod snapshots;
 mod strangers;

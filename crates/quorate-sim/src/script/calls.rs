@@ -101,6 +101,10 @@ impl ClusterScript {
                     ))
                 })?;
             }
+            "attribute" => {
+                let call = store.attributes().put("padding", vec![0; args.next()?]);
+                self.spawn("attribute".to_owned(), async move { call.await.map(|()| "done") })?;
+            }
             "swap" => self.swap(&store, args)?,
             "compact" => {
                 let revision: u64 = args.next()?;

@@ -12,7 +12,7 @@ use crate::world::process::{InterruptedIo, PowerFailure};
 use crate::world::{SimEvent, World};
 
 /// The values of the argument `kind=`, each with the prefix of the matching envelopes' text.
-const ENVELOPE_KINDS: [(&str, &str); 16] = [
+const ENVELOPE_KINDS: [(&str, &str); 18] = [
     ("append", "append after"),
     ("refusal", "append rejected"),
     ("durable", "durable up to"),
@@ -29,6 +29,8 @@ const ENVELOPE_KINDS: [(&str, &str); 16] = [
     ("offer", "snapshot at"),
     ("chunk", "chunk"),
     ("have", "stored"),
+    ("fetch", "fetch"),
+    ("records", "records"),
 ];
 
 /// The text prefixes that identify vote requests and their responses.
@@ -260,9 +262,9 @@ impl ClusterScript {
     /// Flips a bit in the newest file of this kind, and returns its path.
     fn flip_bit(&self, member: usize, kind: &str, at: Option<i64>) -> ScriptResult<String> {
         let disk = self.disk(member)?;
-        let suffix = if kind == "wal" { ".wal" } else { ".snapshot" };
+        let suffix = format!(".{kind}");
         let paths = disk.paths();
-        let newest = paths.iter().rfind(|path| path.to_string_lossy().ends_with(suffix));
+        let newest = paths.iter().rfind(|path| path.to_string_lossy().ends_with(&suffix));
         let path = newest.ok_or("no such file")?;
         disk.edit(path, |bytes| {
             // After the last byte that was written, the file contains zeros.
@@ -294,6 +296,9 @@ impl World {
         let generation = node.generation;
         let Some(running) = node.running() else { return };
         let (writing, working) = (running.writing.is_some(), running.is_job_running);
+        for _ in 0..running.queues.value_reads.len() {
+            self.schedule(Duration::ZERO, SimEvent::ValuesRead { node: position, generation });
+        }
         if writing {
             self.schedule(Duration::ZERO, SimEvent::WriteDone { node: position, generation });
         }

@@ -1,16 +1,17 @@
 //! The output of scripts.
 
 use std::fmt::Write as _;
+use std::path::PathBuf;
 
 use super::machines::VOTE_KINDS;
 use super::{ClusterScript, ScriptArgs, ScriptResult};
 use crate::cluster::builder::GENESIS_INDEX;
 use crate::network::HeldEnvelope;
-use crate::node::{ProcessState, SimNode};
+use crate::node::{HISTORY, ProcessState, SimNode};
 use crate::trace::TraceEvent;
 use crate::world::World;
 use quorate::internals::{
-    HardState, LeaseFilter, LogWrite, Output, RaftRole, Record, Replica, Ticket,
+    HardState, LeaseFilter, LogWrite, Output, RaftRole, Record, Replica, Ticket, byte_strings,
 };
 use quorate::members::MemberState;
 use quorate::watch::{WatchBatch, WatchEnd};
@@ -131,6 +132,7 @@ impl ClusterScript {
                     "log" => log_terms(replica),
                     "history" => format_history(replica),
                     "removed" => format_gc_progress(replica),
+                    "files" => format_files(node, replica),
                     "leases" => format_leases(replica),
                     _ => format_sizes(replica, &size_name.clone().unwrap_or_default()),
                 },
@@ -218,6 +220,15 @@ fn format_gc_progress(replica: &Replica) -> String {
     format!(" has collected garbage up to {removed}, compacted to {compacted}, {versions} versions")
 }
 
+/// Formats the ids of the history files, and the number of values that are only in files.
+fn format_files(node: &SimNode, replica: &Replica) -> String {
+    let id = |path: &PathBuf| Some(path.file_stem()?.to_str()?.trim_start_matches('0').to_owned());
+    let ids: Vec<String> = node.files(HISTORY).iter().filter_map(id).collect();
+    let history = replica.machine().mvcc().pin_history();
+    let stubs = history.all_records().filter(|record| record.is_stub()).count();
+    format!(" has the history files [{}] and {stubs} stubs", ids.join(" "))
+}
+
 /// Formats all versions that are kept, including tombstones.
 fn format_history(replica: &Replica) -> String {
     let snapshot = replica.machine().snapshot();
@@ -227,9 +238,12 @@ fn format_history(replica: &Replica) -> String {
         if record.is_tombstone() {
             return format!("{at}: {key} deleted");
         }
+        if record.is_stub() {
+            return format!("{at}: {key} on disk");
+        }
         format!("{at}: {key}={}", short(record.value()))
     };
-    let records: Vec<String> = snapshot.records().flatten().map(|it| record(&it)).collect();
+    let records: Vec<String> = snapshot.history().records().map(record).collect();
     let records = if records.is_empty() { "nothing".to_owned() } else { records.join(", ") };
     format!("{from}, at revision {}: {records}", snapshot.revision())
 }
@@ -346,6 +360,12 @@ pub(super) fn snapshot_job(job: &Output) -> String {
             format!("store {} bytes at {offset}", bytes.len())
         }
         Output::StageFinish { .. } => "verify the received snapshot".to_owned(),
+        Output::StageRecords { records, .. } => {
+            format!("store {} records", byte_strings(records).count())
+        }
+        Output::ReadRecords(read) => format!("read {} records", read.positions.len()),
+        Output::Scrub { .. } => "scrub".to_owned(),
+        Output::RemoveUnused => "remove unused files".to_owned(),
         Output::Unstage { .. } => "discard the received snapshot".to_owned(),
         Output::CreateMember(_) => "create the directory of a new member".to_owned(),
         Output::DropState(_) => "free the old state".to_owned(),

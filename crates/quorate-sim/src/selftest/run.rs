@@ -4,6 +4,7 @@ mod clients;
 mod founding;
 mod holders;
 mod settings;
+mod values;
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,6 +16,7 @@ use parking_lot::Mutex;
 
 use self::founding::Founding;
 use self::settings::RunSettings;
+use self::values::ValuesOnDisk;
 use super::holder_checks::HolderChecks;
 use super::operator::{Operator, OperatorPlan};
 use super::watch_checks::{WatchChecks, WatchPhase};
@@ -79,6 +81,8 @@ pub struct Run {
     holders: bool,
     /// Whether most calls are made in processes that are no members.
     clients: bool,
+    /// Whether most values are on disk, whatever the seed is.
+    values_on_disk: bool,
     ticks: Option<u64>,
     trace: bool,
     history: bool,
@@ -137,6 +141,7 @@ impl Run {
             calls: DEFAULT_CALLS,
             holders: false,
             clients: false,
+            values_on_disk: false,
             ticks: None,
             trace: false,
             history: false,
@@ -185,6 +190,14 @@ impl Run {
         self
     }
 
+    /// Leaves so little memory for values that most are on disk. Half of all runs do so anyway.
+    ///
+    /// Profiles with disk faults then also damage history files.
+    pub fn values_on_disk(mut self) -> Self {
+        self.values_on_disk = true;
+        self
+    }
+
     /// Sets the duration of the first phase in ticks. By default, it is random.
     ///
     /// A tick is half a heartbeat interval.
@@ -229,9 +242,10 @@ impl Run {
         let (calls, ticks) = (option("--calls", calls), option("--ticks", self.ticks));
         let holders = if self.holders { " --holders" } else { "" };
         let clients = if self.clients { " --clients" } else { "" };
+        let values = if self.values_on_disk { " --values-on-disk" } else { "" };
         format!(
             "cargo run --release -p quorate-sim --example simulate -- \
-             --replay {seed} --profile {profile}{holders}{clients}{calls}{ticks} --trace"
+             --replay {seed} --profile {profile}{holders}{clients}{values}{calls}{ticks} --trace"
         )
     }
 
@@ -261,19 +275,16 @@ impl Run {
         let mut rng = SimRng::for_component(self.seed, "run");
         let mut settings = RunSettings::draw(&mut rng);
         settings.members = self.members.unwrap_or(settings.members);
-        let duration = match self.ticks {
-            Some(ticks) => {
-                (settings.heartbeat / 2).saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX))
-            }
-            None => rng.duration(Duration::from_secs(2), Duration::from_secs(20)),
-        };
+        let values = ValuesOnDisk::draw(self.seed, self.values_on_disk, settings.election);
+        let duration = self.draw_duration(&mut rng, &settings);
         let mut watchers = WatchWorkload::draw(self.seed, duration);
         let (member_settings, max_pinned) = (settings.clone(), watchers.max_pinned);
-        let (faults, unreliable_clocks) = self.draw_faults();
+        let (faults, unreliable_clocks) = self.draw_faults(values.is_some());
         let founding = Founding::draw(self.seed, &settings, self.changes_members());
         let cluster = founding
             .builder(self.seed, move |it| {
-                member_settings.apply(it).max_pinned_revisions(max_pinned)
+                let config = member_settings.apply(it).max_pinned_revisions(max_pinned);
+                values.into_iter().fold(config, |config, values| values.apply(config))
             })
             .faults(faults)
             .replay(self.command())
@@ -292,14 +303,15 @@ impl Run {
         if self.clients {
             clients::start(&endpoints, duration);
         }
-        let workload = KvWorkload::draw(&mut rng, self.calls, duration);
+        let workload = KvWorkload::draw(&mut rng, self.calls, duration, values.is_some());
         let holder_checks = self
             .holders
             .then(|| HolderChecks::new(&cluster, &watch_checks.replay, unreliable_clocks));
         let observers = match &holder_checks {
             Some(holder_checks) => {
                 let min_ttl = settings.election * 3 / 2;
-                HolderWorkload::draw(self.seed, min_ttl, duration).start(&endpoints, holder_checks)
+                HolderWorkload::draw(self.seed, min_ttl, duration, values.is_some())
+                    .start(&endpoints, holder_checks)
             }
             None => {
                 workload.start(&endpoints, &mut rng, &recorder);
@@ -307,6 +319,7 @@ impl Run {
             }
         };
         let endless_tasks = observers + watchers.start(&endpoints, workload.keys, &watch_checks);
+        values.inspect(|values| values.start(&cluster, duration));
         founding.start(&cluster, duration)?;
         self.run_faults(&cluster, &settings, duration)?;
         let recovery_ticks = check_recovery(&endpoints, &settings, &recorder, endless_tasks)?;
@@ -315,6 +328,7 @@ impl Run {
         }
         check_watchers_catch_up(&cluster, &settings, &watch_checks)?;
         cluster.settle()?;
+        values.map_or(Ok(()), |values| values.check_end(&cluster))?;
         match &holder_checks {
             Some(holder_checks) => holder_checks.check_end()?,
             None => recorder.check_end()?,
@@ -326,11 +340,23 @@ impl Run {
         Ok(Report { watchers, watch_events, leases, locks, ..report })
     }
 
+    fn draw_duration(&self, rng: &mut SimRng, settings: &RunSettings) -> Duration {
+        match self.ticks {
+            Some(ticks) => {
+                (settings.heartbeat / 2).saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX))
+            }
+            None => rng.duration(Duration::from_secs(2), Duration::from_secs(20)),
+        }
+    }
+
     /// Returns the faults, and whether the clock errors may exceed what leases tolerate.
-    fn draw_faults(&self) -> (Faults, bool) {
+    fn draw_faults(&self, has_values_on_disk: bool) -> (Faults, bool) {
         let mut faults = self.faults.clone().unwrap_or_else(|| self.profile.faults(self.seed));
         if self.clients && self.faults.is_none() && self.profile != Profile::Calm {
             faults = clients::add_faults(faults, self.seed);
+        }
+        if has_values_on_disk && self.faults.is_none() {
+            faults = values::add_faults(faults, self.profile, self.seed);
         }
         if self.holders { holders::limit_clock_faults(faults, self.seed) } else { (faults, true) }
     }

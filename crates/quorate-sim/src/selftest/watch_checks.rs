@@ -166,7 +166,7 @@ impl WatchChecks {
         let batch = match update {
             Ok(batch) => batch,
             Err(end) => {
-                let ended = end_reason(end);
+                let ended = end_reason(cluster, end);
                 self.check_watcher(cluster, id, |watcher, replay| watcher.end(replay, ended));
                 if matches!(ended, EndReason::Compacted(_)) {
                     cluster.record_rare_path(RarePath::WatcherCompacted);
@@ -302,8 +302,12 @@ impl WatchChecks {
     }
 }
 
-fn end_reason(end: &WatchEnd) -> EndReason {
+fn end_reason(cluster: &Cluster, end: &WatchEnd) -> EndReason {
+    let may_fail = || cluster.shared.world.lock().nodes.iter().any(|node| node.may_fail_reads);
     match end {
+        WatchEnd::Failed(error) if (error.is_corrupt() || error.is_io()) && may_fail() => {
+            EndReason::Unreadable
+        }
         WatchEnd::Cancelled => EndReason::Cancelled,
         WatchEnd::Compacted(compacted) => EndReason::Compacted(compacted.revision()),
         WatchEnd::NoLeader => EndReason::NoLeader,

@@ -38,6 +38,8 @@ pub(crate) struct KvWorkload {
     hot: u32,
     /// The maximum size of a value.
     value_bytes: usize,
+    /// Whether most values are large enough to leave the memory, and many calls depend on them.
+    needs_values: bool,
     /// The maximum pause of a client between two bursts.
     pause: Duration,
     /// The number of calls that a client makes between two pauses.
@@ -66,6 +68,9 @@ struct CallMix {
     leader_transfers: u32,
 }
 
+/// The size of the shortest values that can leave the memory.
+const LARGE_VALUE_BYTES: usize = 65;
+
 /// The number of hot keys.
 const HOT_KEYS: u64 = 3;
 
@@ -77,7 +82,12 @@ const MAX_CAS_CALLS: u32 = 3;
 
 impl KvWorkload {
     /// Draws the parameters for a run of `calls` calls, which takes about `duration`.
-    pub(crate) fn draw(rng: &mut SimRng, calls: u64, duration: Duration) -> Self {
+    pub(crate) fn draw(
+        rng: &mut SimRng,
+        calls: u64,
+        duration: Duration,
+        needs_values: bool,
+    ) -> Self {
         let clients = 1 + u32::try_from(rng.below(24)).unwrap_or_default();
         let keys = [2, 10, 50, 500].get(rng.position(4)).copied().unwrap_or(10);
         let value_bytes = [16, 16, 64, 1_024, 16_384].get(rng.position(5)).copied().unwrap_or(16);
@@ -93,7 +103,7 @@ impl KvWorkload {
             deletes: part(40),
             compactions: part(3),
             txns: part(50),
-            options: part(30),
+            options: part(30) + if needs_values { 100_000 } else { 0 },
             leader_transfers: part(2),
         };
         Self {
@@ -102,6 +112,7 @@ impl KvWorkload {
             keys,
             hot: part(100),
             value_bytes,
+            needs_values,
             pause: (duration / pauses).saturating_mul(2),
             burst,
             mix,

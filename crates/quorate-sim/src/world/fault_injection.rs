@@ -1,11 +1,12 @@
 //! Injects faults into a simulation and ends them.
 
+use std::path::Path;
 use std::time::Duration;
 
 use super::{SimEvent, World};
 use crate::disk::Plan;
 use crate::faults::{Fault, Faults};
-use crate::node::SimNode;
+use crate::node::{HISTORY, SimNode};
 use crate::trace::TraceEvent;
 use quorate::internals::{ClientHost, nanos};
 
@@ -131,6 +132,7 @@ impl World {
                 self.fail_disk(fault, position, duration)
             }
             Fault::BitRot | Fault::BitRotAnywhere => self.flip_random_bit(fault, position),
+            Fault::HistoryDamage => self.damage_history(position),
         };
         if let Some(message) = message {
             self.coverage.fault(fault);
@@ -299,7 +301,10 @@ impl World {
         match fault {
             Fault::FailedWrite if sync => node.disk.fail_sync(at / 4),
             Fault::FailedWrite => node.disk.plan(Plan::FailAt(at)),
-            Fault::FailedRead => node.disk.fail_read(at),
+            Fault::FailedRead => {
+                node.may_fail_reads = true;
+                node.disk.fail_read(at);
+            }
             _ => {
                 let left = at * MAX_FREE_BYTES / MAX_OPS_BEFORE_FAILURE;
                 node.disk.set_capacity(Some(node.disk.used() + left));
@@ -309,13 +314,20 @@ impl World {
         Some(self.name(position))
     }
 
+    /// Returns whether the intact disks of the other members form a quorum.
+    pub(super) fn are_others_intact(&self, node: &SimNode) -> bool {
+        self.has_quorum_of(|other| !other.is_damaged && other.id != node.id)
+    }
+
     fn flip_random_bit(&mut self, fault: Fault, position: usize) -> Option<String> {
         let node = self.nodes.get(position).filter(|_| !self.is_founding)?;
-        let is_intact = |other: &SimNode| !other.is_damaged && other.id != node.id;
-        if fault == Fault::BitRot && !node.is_damaged && !self.has_quorum_of(is_intact) {
+        let is_repairable = self.are_others_intact(node);
+        if fault == Fault::BitRot && !node.is_damaged && !is_repairable {
             return None;
         }
-        let (path, offset) = node.disk.corrupt(&mut self.rng)?;
+        // A member that has lost a value opens nevertheless, so the checkers expect it to serve.
+        let may_damage = |path: &Path| is_repairable || path.extension() != Some(HISTORY.as_ref());
+        let (path, offset) = node.disk.corrupt_among(&mut self.rng, may_damage)?;
         self.notify_damaged(position);
         // The member detects the damage only when it reads the file, so restart the member.
         self.crash(position, false);

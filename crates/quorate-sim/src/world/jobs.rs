@@ -6,7 +6,7 @@ use crate::checker::MemberEvent;
 use crate::coverage::RarePath;
 use crate::node::SimNode;
 use crate::trace::TraceEvent;
-use quorate::internals::{Input, MemberInput};
+use quorate::internals::{Input, MemberInput, OldFiles};
 
 impl World {
     pub(super) fn start_snapshot_job(&mut self, position: usize) {
@@ -43,12 +43,16 @@ impl World {
             self.stop(position, InterruptedIo::Job(within), power);
             return self.open_later(position);
         }
+        if self.crash_while_saving(position) {
+            return;
+        }
         self.run_snapshot_job(position);
     }
 
     /// Runs the oldest snapshot job.
     pub(crate) fn run_snapshot_job(&mut self, position: usize) {
         self.announce_job(position);
+        let old_files = self.observe_job(position);
         let Some(running) = self.nodes.get_mut(position).and_then(SimNode::running_mut) else {
             return;
         };
@@ -60,12 +64,16 @@ impl World {
                     Input::SnapshotTaken { file, .. } => Some(file.metadata.index.get()),
                     _ => None,
                 };
+                if matches!(report, Input::SnapshotFailed { .. }) {
+                    self.coverage.hit(RarePath::SnapshotFailed);
+                }
                 running.has_new_directory |= matches!(
                     &report, Input::Member(input) if matches!(**input, MemberInput::Created(Ok(_)))
                 );
                 running.api.mailbox.push_report(report);
                 if let Some(index) = taken {
                     self.add(TraceEvent::Snapshot { node: position, index });
+                    self.count_rewrite(position, &old_files);
                 }
                 self.schedule_iteration(position);
             }
@@ -77,6 +85,12 @@ impl World {
 
     /// Notifies the checkers if the job that is about to run creates a member.
     pub(super) fn announce_job(&mut self, position: usize) {
+        if let Some(node) = self.nodes.get_mut(position) {
+            // The state of the former member stays in memory, but loses its files.
+            let old_files = node.running_plan().map(|plan| &plan.old_files);
+            let is_set_aside = matches!(old_files, Some(OldFiles::SetAside { .. }));
+            node.may_fail_reads |= is_set_aside;
+        }
         self.notify(position, |node, it| {
             Some(MemberEvent::Creating { node, plan: it.running_plan()? })
         });

@@ -16,7 +16,7 @@ use crate::rng::SimRng;
 use crate::trace::TraceEvent;
 use quorate::Error;
 use quorate::internals::{
-    Input, LogRoom, LogWrite, NotifyBudget, SecretSeed, nanos, open_with_limits,
+    Input, LogRoom, LogWrite, NotifyBudget, Replica, SecretSeed, nanos, open_with_limits,
 };
 use quorate::members::MemberState;
 
@@ -79,6 +79,7 @@ impl World {
             return;
         }
         node.next_generation();
+        node.disk.set_cached_reads(self.cached_reads);
         let broken = broken_snapshots(&node.disk, &node.config);
         if let Some((within, power)) = open_crash {
             node.disk.plan(Plan::StopAt(within));
@@ -107,6 +108,10 @@ impl World {
         let status = opened.driver.replica.status();
         let mut now_broken = broken_snapshots(&node.disk, &node.config).into_iter();
         let fell_back = now_broken.any(|it| !broken.contains(&it) && it > status.snapshot_index);
+        if fell_back && !node.is_damaged {
+            let name = node.name.clone();
+            return self.fail(format!("{name} finds a damaged snapshot on an intact disk"));
+        }
         let was_torn = opened.was_truncated;
         node.state = ProcessState::Up(Box::new(RunningProcess {
             api,
@@ -239,7 +244,8 @@ impl World {
             return;
         };
         running.driver.assist_gc();
-        let has_unapplied = running.driver.replica.has_unapplied();
+        let replica = &running.driver.replica;
+        let has_unapplied = replica.has_unapplied() && !replica.inspector().is_entry_waiting();
         let has_more_garbage = running.driver.collect_garbage(GC_STEP_RECORDS);
         let wake_at = clock.simulation_time_at(running.driver.wake_at());
         for (address, envelope) in sends {
@@ -258,6 +264,7 @@ impl World {
         }
         self.start_writing(position);
         self.start_snapshot_job(position);
+        self.start_value_reads(position);
         self.notify_driver(position);
         let wake_at = if has_more_garbage { wake_at.min(self.next_gc_step()) } else { wake_at };
         self.set_alarm(position, wake_at.max(self.now + 1));
@@ -435,7 +442,13 @@ impl World {
             Some(_) => RarePath::DataLossHalts,
             None => RarePath::Halt,
         });
-        let next = retired.map_or(ProcessState::Down, ProcessState::Retired);
+        // A member that may not heal would halt again after each restart.
+        let has_lost_data = |replica: &Replica| replica.status().state == MemberState::DataLost;
+        let next = match retired {
+            Some(state) => ProcessState::Retired(state),
+            None if node.replica().is_some_and(has_lost_data) => ProcessState::Refused,
+            None => ProcessState::Down,
+        };
         let ProcessState::Up(mut running) = std::mem::replace(&mut node.state, next) else {
             return;
         };

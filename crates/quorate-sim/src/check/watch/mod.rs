@@ -110,6 +110,8 @@ pub enum EndReason {
     NoLeader,
     /// The node was closed or has halted.
     NodeStopped,
+    /// A value could not be read from a disk with an injected fault.
+    Unreadable,
 }
 
 /// Identifies a set of watchers.
@@ -426,6 +428,7 @@ impl WatcherCheck {
         let (first, next) = (self.first, self.next);
         self.ended = Some(ended);
         let why = match ended {
+            EndReason::Unreadable => return Ok(()),
             EndReason::Cancelled if self.cancelled => return Ok(()),
             EndReason::Cancelled => "it was not cancelled".to_owned(),
             EndReason::NoLeader if self.options.requires_leader => return Ok(()),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{HOT_KEYS, KvClient, MAX_NESTING};
+use super::{HOT_KEYS, KvClient, LARGE_VALUE_BYTES, MAX_NESTING};
 use crate::history::Operation;
 use quorate::internals::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand, Query,
@@ -93,6 +93,9 @@ impl KvClient {
 
     /// Draws a condition that is true in about half of the cases.
     fn draw_condition(&mut self) -> CompareCondition {
+        if self.workload.needs_values && self.rng.chance(400_000) {
+            return self.draw_value_condition();
+        }
         let range =
             if self.rng.chance(800_000) { KeyRange::key(self.key()) } else { self.draw_range() };
         let newest = self.newest.get();
@@ -116,6 +119,17 @@ impl KvClient {
         let drawn = self.rng.pick(&operators).copied().unwrap_or(usual);
         let operator = if self.rng.chance(500_000) { usual } else { drawn };
         CompareCondition { range, operator, target }
+    }
+
+    /// Draws a comparison of values. Some hold for all keys of a range, and so read all values.
+    fn draw_value_condition(&mut self) -> CompareCondition {
+        let range =
+            if self.rng.chance(500_000) { KeyRange::key(self.key()) } else { self.draw_range() };
+        let client = self.rng.below(self.workload.clients.into());
+        let target = CompareTarget::Value(format!("{client}.{}", self.rng.below(10)).into());
+        let operators =
+            [CompareOperator::NotEqual, CompareOperator::Greater, CompareOperator::Less];
+        CompareCondition { range, operator: operators[self.rng.position(3)], target }
     }
 
     fn draw_put(&mut self, key: Bytes) -> PutCommand {
@@ -199,7 +213,8 @@ impl KvClient {
         self.writes += 1;
         let mut value = format!("{}.{}", self.number, self.writes).into_bytes();
         let longest = if self.rng.chance(100_000) { self.workload.value_bytes } else { 16 };
-        let len = self.rng.position(longest);
+        let is_large = self.workload.needs_values && self.rng.chance(800_000);
+        let len = self.rng.position(longest) + if is_large { LARGE_VALUE_BYTES } else { 0 };
         value.resize(value.len().max(len), b' ');
         Bytes::from(value)
     }

@@ -66,10 +66,17 @@ pub(crate) struct HolderWorkload {
     timeout: Duration,
     /// The time after which clients start no new operations.
     until: Duration,
+    /// The minimum size of a value.
+    min_value_bytes: usize,
 }
 
 impl HolderWorkload {
-    pub(crate) fn draw(seed: Seed, min_ttl: Duration, duration: Duration) -> Self {
+    pub(crate) fn draw(
+        seed: Seed,
+        min_ttl: Duration,
+        duration: Duration,
+        needs_values: bool,
+    ) -> Self {
         let mut rng = SimRng::for_component(seed, "holders");
         let ttl_factor = u32::try_from(2 + rng.below(8)).unwrap_or(2);
         Self {
@@ -79,6 +86,7 @@ impl HolderWorkload {
             max_session_time: rng.duration(duration / 20, duration / 2),
             timeout: rng.duration(Duration::from_millis(300), Duration::from_secs(4)),
             until: duration,
+            min_value_bytes: if needs_values { super::LARGE_VALUE_BYTES } else { 0 },
             rng,
         }
     }
@@ -243,7 +251,9 @@ impl Holder {
 
     fn value(&mut self) -> String {
         self.puts += 1;
-        format!("{}-{}", self.number, self.puts)
+        let (value, width) =
+            (format!("{}-{}", self.number, self.puts), self.workload.min_value_bytes);
+        format!("{value:.>width$}")
     }
 
     fn note(&self, text: impl FnOnce() -> String) {

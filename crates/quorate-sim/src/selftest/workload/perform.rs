@@ -8,12 +8,16 @@ use parking_lot::Mutex;
 use crate::check::replay::SharedReplay;
 use crate::cluster::Cluster;
 use crate::failure::Failure;
-use crate::history::{CallResponse, History, Operation};
+use crate::history::{CallError, CallResponse, History, Kv, Operation};
 use quorate::internals::{
-    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand,
+    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, Query,
 };
+use quorate::kv::ChunkedRead;
 use quorate::txn::{Txn, TxnOp};
-use quorate::{Compare, Store};
+use quorate::{Compare, Error, Store};
+
+/// The number of keys in a chunk.
+const CHUNK_KEYS: usize = 16;
 
 /// Makes the calls of all clients, and checks each response when it arrives. Cheap to clone.
 #[derive(Clone)]
@@ -38,7 +42,16 @@ impl CheckedCaller {
         let start = self.replay.lock().begin_call(member);
         let began = self.cluster.instant();
         let index = self.history.lock().begin(client, member, start, began, op.clone());
-        let response = perform(store, op, timeout).await;
+        let response = match op {
+            Operation::Range { query, serializable }
+                if index % 2 == 0 && *query == Query::new(query.range.clone()) =>
+            {
+                let read =
+                    store.chunks(query.range.clone()).chunk_keys(CHUNK_KEYS).timeout(timeout);
+                read_chunks(if *serializable { read.serializable() } else { read }).await
+            }
+            _ => perform(store, op, timeout).await,
+        };
         let now = self.cluster.instant();
         let mut history = self.history.lock();
         let call = history.end(index, now, response.clone());
@@ -58,6 +71,23 @@ impl CheckedCaller {
         }
         self.cluster.failure().map_or(Ok(()), Err)
     }
+}
+
+/// Reads a range in chunks, and returns the response of the same read in one piece.
+async fn read_chunks(read: ChunkedRead) -> CallResponse {
+    let all = async {
+        let (mut chunks, mut kvs) = (read.await?, Vec::new());
+        while let Some(chunk) = chunks.next().await {
+            kvs.extend(chunk?.iter().map(Kv::from));
+        }
+        let (revision, count) = (chunks.revision(), kvs.len() as u64);
+        Ok(CallResponse::Range { revision, kvs, more: false, count })
+    };
+    all.await.unwrap_or_else(|error: Error| {
+        // Unlike a single read, the chunks can lose their revision to a compaction.
+        let failed = CallResponse::Failed { outcome: error.outcome(), error: CallError::Other };
+        if error.is_compacted() { failed } else { CallResponse::from(&error) }
+    })
 }
 
 /// Applies the options of a query to a read.

@@ -1,0 +1,254 @@
+//! Members whose values are on disk: interrupted rewrites, slow reads and damaged values.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate::internals::{Output, Record, Replica};
+use quorate::members::MemberState;
+use quorate::{Compare, Config, Op, Result};
+
+use super::{ELECTION, HEARTBEAT, MemberScenario, with_snapshots};
+use crate::coverage::RarePath;
+use crate::node::{HISTORY, SimNode};
+use crate::rng::SimRng;
+use crate::world::process::{InterruptedIo, PowerFailure};
+use crate::{Builder, Seed};
+
+/// A value of this size has its own block.
+const VALUE_BYTES: usize = 2_000;
+
+fn on_disk(config: Config) -> Config {
+    with_snapshots(config).value_memory_bytes(0)
+}
+
+fn value(letter: u8) -> Vec<u8> {
+    vec![letter; VALUE_BYTES]
+}
+
+impl MemberScenario {
+    fn put_value(&self, key: &str, letter: u8) {
+        self.block_on(self.store("a").unwrap().put(key, value(letter))).unwrap().unwrap();
+    }
+
+    fn get_value(&self, name: &str, key: &str) -> Result<Vec<u8>> {
+        let got = self.block_on(self.store(name).unwrap().get(key)).unwrap()?;
+        Ok(got.kv.unwrap().value().to_vec())
+    }
+
+    /// Writes small values until all running members have only stubs of the large ones.
+    fn evict_all(&self) {
+        let has_values = |replica: &Replica| replica.machine().mvcc().value_bytes() > 0;
+        self.advance(HEARTBEAT);
+        while self.names().iter().any(|name| self.satisfies(name, has_values)) {
+            self.put("a", 1);
+            self.advance(HEARTBEAT / 10);
+        }
+    }
+
+    fn compact_all(&self) {
+        let revision = self.inspect("a", |replica| replica.machine().mvcc().revision());
+        self.block_on(self.store("a").unwrap().compact(revision).physical()).unwrap().unwrap();
+    }
+
+    /// Returns the offset of a value in each history file of a member that has it.
+    fn find_value(&self, name: &str, letter: u8) -> Vec<(std::path::PathBuf, usize)> {
+        let find = |bytes: &[u8]| bytes.windows(100).position(|it| it == [letter; 100]);
+        let (disk, files) = (self.disk(name), self.with_machine(name, |it| it.files(HISTORY)));
+        let found =
+            |path: std::path::PathBuf| Some((path.clone(), disk.look(&path, find).unwrap()?));
+        files.unwrap().into_iter().filter_map(found).collect()
+    }
+
+    fn damage_value(&self, name: &str, letter: u8) {
+        let (path, at) = self.find_value(name, letter).pop().unwrap();
+        self.disk(name).edit(&path, |bytes| bytes[at + 9] ^= 1).unwrap();
+        let position = self.position(name).unwrap();
+        self.shared.world.lock().notify_damaged(position);
+    }
+
+    fn count(&self, path: RarePath) -> u64 {
+        self.shared.world.lock().coverage.counts.paths.get(&path).copied().unwrap_or(0)
+    }
+}
+
+/// Returns a single member whose next job appends a history file and rewrites another one.
+fn before_a_rewrite() -> MemberScenario {
+    let scenario = MemberScenario::build(Builder::new(Seed::new(7)).members(1), |config| {
+        on_disk(config).snapshot_count(12).max_snapshots(1)
+    });
+    scenario.wait_for_leader().unwrap();
+    ["kept", "deleted", "changed"].into_iter().for_each(|key| scenario.put_value(key, b'x'));
+    scenario.evict_all();
+    let store = scenario.store("a").unwrap();
+    scenario.block_on(store.delete("deleted")).unwrap().unwrap();
+    scenario.put_value("changed", b'y');
+    scenario.compact_all();
+    scenario.spawn(async move { while store.put("key", "1").await.is_ok() {} });
+    let is_saving = |node: &mut SimNode| {
+        matches!(node.running().unwrap().queues.jobs.front(), Some(Output::TakeSnapshot(_)))
+    };
+    scenario.wait_until(|| scenario.with_machine("a", is_saving).unwrap());
+    scenario.shared.tasks.clear();
+    scenario
+}
+
+fn assert_intact_after_rewrite(scenario: &MemberScenario) {
+    scenario.settle().unwrap();
+    assert_eq!(scenario.get_value("a", "kept").unwrap(), value(b'x'));
+    assert_eq!(scenario.get_value("a", "changed").unwrap(), value(b'y'));
+    assert_eq!(scenario.store("a").unwrap().get("deleted").wait().unwrap().kv, None);
+}
+
+/// bitcask#82, nats-server#7627: no power failure in a rewrite loses a key or brings one back.
+#[test]
+fn a_rewrite_survives_a_power_failure_at_each_operation() {
+    for operations in 0.. {
+        let mut was_interrupted = false;
+        for seed in 0..6 {
+            let scenario = before_a_rewrite();
+            let power = PowerFailure::LoseRandom(SimRng::new(Seed::new(seed)));
+            scenario.shared.world.lock().stop(0, InterruptedIo::Job(operations), power);
+            was_interrupted = scenario.disk("a").counters().failed_operations > 0;
+            assert_intact_after_rewrite(&scenario);
+        }
+        if !was_interrupted {
+            return assert!(operations > 10, "the job has only {operations} operations");
+        }
+    }
+}
+
+#[test]
+fn a_rewrite_survives_a_full_disk_at_each_size() {
+    for free_bytes in (0..).step_by(1_000) {
+        let scenario = before_a_rewrite();
+        let disk = scenario.disk("a");
+        disk.set_capacity(Some(disk.used() + free_bytes));
+        scenario.shared.world.lock().run_snapshot_job(0);
+        disk.set_capacity(None);
+        let is_rewritten = scenario.count(RarePath::FileRewritten) > 0;
+        assert_intact_after_rewrite(&scenario);
+        scenario.restart("a");
+        assert_intact_after_rewrite(&scenario);
+        if is_rewritten {
+            return assert!(free_bytes > 8_000, "two files fit into {free_bytes} bytes");
+        }
+    }
+}
+
+/// The follower neither guesses the result of the comparison nor heals.
+#[test]
+fn a_comparison_waits_for_the_repair_of_its_value() {
+    let scenario = MemberScenario::with(3, on_disk);
+    scenario.put_value("k", b'x');
+    scenario.evict_all();
+    scenario.damage_value("c", b'x');
+    let id = scenario.id_of("c");
+    for (letter, holds) in [(b'y', false), (b'x', true)] {
+        let txn =
+            scenario.store("c").unwrap().txn().when(Compare::value("k").equals(value(letter)));
+        let response = scenario.block_on(txn.then(Op::put("seen", "1"))).unwrap().unwrap();
+        assert_eq!(response.succeeded(), holds);
+    }
+    scenario.evict_all();
+    scenario.restart("c");
+    scenario.settle_with_voters("a b c");
+    assert_eq!(scenario.get_value("c", "k").unwrap(), value(b'x'));
+    assert_eq!((scenario.id_of("c"), scenario.count(RarePath::ValueRestored)), (id, 1));
+}
+
+/// etcd#21432: only the caller's member runs the read, so its failure must not change the effect.
+#[test]
+fn a_transaction_has_the_same_effect_if_its_read_fails() {
+    let scenario = MemberScenario::with(3, on_disk);
+    scenario.put_value("lost", b'x');
+    scenario.put_value("intact", b'y');
+    scenario.evict_all();
+    scenario.names().iter().for_each(|name| scenario.damage_value(name, b'x'));
+    let txn = scenario.store("b").unwrap().txn().then((Op::get("lost"), Op::put("new", "1")));
+    let error = scenario.block_on(txn).unwrap().unwrap_err();
+    assert!(error.is_unknown() && error.to_string().contains("the write was applied"), "{error}");
+    scenario.settle_with_voters("a b c");
+    for name in scenario.names() {
+        assert_eq!(scenario.get_value(&name, "new").unwrap(), b"1");
+        assert_eq!(scenario.get_value(&name, "intact").unwrap(), value(b'y'));
+        let error = scenario.get_value(&name, "lost").unwrap_err();
+        assert!(error.is_corrupt() && error.to_string().contains("\"lost\""), "{error}");
+    }
+}
+
+/// The only copy of a value may be readable again later, so a rewrite must not drop it.
+#[test]
+fn a_file_with_an_unreadable_value_is_kept() {
+    let scenario = before_a_rewrite();
+    let (path, at) = scenario.find_value("a", b'x').remove(0);
+    scenario.disk("a").fail_byte(&path, at as u64).unwrap();
+    scenario.shared.world.lock().notify_damaged(0);
+    for _ in 0..2 {
+        scenario.advance(ELECTION);
+        assert!(scenario.get_value("a", "kept").is_err());
+        scenario.put_value("other", b'z');
+        scenario.evict_all();
+    }
+    assert_intact_after_rewrite(&scenario);
+    scenario.restart("a");
+    assert_intact_after_rewrite(&scenario);
+}
+
+/// etcd#22450: each entry waits for the slow disk of `c`, which falls behind and catches up.
+#[test]
+fn a_backlog_of_entries_that_wait_for_the_disk_drains() {
+    const WRITES: u64 = 100;
+    let scenario = MemberScenario::with(3, |it| on_disk(it).snapshot_catchup_entries(1_000));
+    scenario.put_value("k", b'x');
+    scenario.evict_all();
+    scenario.with_machine("c", |node| node.slow = Duration::from_millis(50)).unwrap();
+    let succeeded = Arc::new(Mutex::new(0));
+    for number in 0..WRITES {
+        let txn = scenario.store("a").unwrap().txn().when(Compare::value("k").equals(value(b'x')));
+        let (txn, succeeded) = (txn.then(Op::put(format!("{number}"), "1")), succeeded.clone());
+        scenario.spawn(async move {
+            let response = txn.await.unwrap();
+            *succeeded.lock() += u64::from(response.succeeded());
+        });
+    }
+    scenario.advance(ELECTION);
+    let revision = |name| scenario.inspect(name, |replica| replica.machine().mvcc().revision());
+    assert_eq!(*succeeded.lock(), WRITES, "the majority does not wait for the slow member");
+    assert!(revision("c").get() + WRITES / 2 < revision("a").get());
+    scenario.wait_until(|| revision("c") == revision("a"));
+    assert_eq!(scenario.count(RarePath::EntryWaits), 3, "each member waits without a pause");
+    assert_eq!(scenario.count(RarePath::SnapshotInstalled), 0);
+    scenario.settle_with_voters("a b c");
+}
+
+#[test]
+fn a_member_heals_if_all_peers_have_freed_the_value_of_its_next_entry() {
+    let scenario =
+        MemberScenario::with(3, |config| on_disk(config).snapshot_catchup_entries(1_000));
+    scenario.put_value("k", b'x');
+    scenario.evict_all();
+    scenario.crash("c").unwrap();
+    scenario.damage_value("c", b'x');
+    let txn = scenario.store("a").unwrap().txn().when(Compare::value("k").equals(value(b'x')));
+    assert!(scenario.block_on(txn.then(Op::delete("k"))).unwrap().unwrap().succeeded());
+    scenario.put_value("l", b'y');
+    scenario.compact_all();
+    for _ in 0..2 {
+        scenario.put_value("l", b'y');
+        scenario.evict_all();
+    }
+    let id = scenario.id_of("c");
+    scenario.start_and_wait("c");
+    scenario.await_state("c", MemberState::Healing);
+    scenario.assert_obstacle("c", "a committed entry cannot be applied");
+    let has_key = |it: &Replica| it.machine().snapshot().history().records().any(is_k);
+    assert!(scenario.satisfies("c", has_key), "the entry was applied without its value");
+    scenario.await_voter("c");
+    scenario.settle_with_voters("a b c");
+    assert!(scenario.id_of("c") != id && !scenario.satisfies("c", has_key));
+}
+
+fn is_k(record: &Record) -> bool {
+    record.key() == b"k"
+}

@@ -1,0 +1,191 @@
+//! Runs in which most values are on disk: their settings, faults, backups and final checks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::cluster::Cluster;
+use crate::coverage::RarePath;
+use crate::failure::Failure;
+use crate::faults::{Fault, Faults, Profile};
+use crate::node::{HISTORY, RunningProcess, SimNode};
+use crate::rng::{Seed, SimRng};
+use quorate::Config;
+use quorate::internals::{
+    Instant, MachineLimits, Mvcc, Output, Record, SecretSeed, StateMachine, StateSnapshot,
+    open_with_limits,
+};
+
+/// The time limit for the upkeep of the files after a run, in election timeouts. It covers the
+/// longest delay after a failed snapshot, and some passes of the scrub.
+const UPKEEP_ELECTIONS: u32 = 250;
+
+/// The time between two checks of the files, in election timeouts.
+const CHECK_ELECTIONS: u32 = 10;
+
+/// The size of freed records that the files of a member may always have.
+const MIN_FREED_BYTES: u64 = 1 << 20;
+
+/// The number of backups in a run.
+const BACKUPS: u32 = 4;
+
+/// The random settings of a run with little memory for values.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ValuesOnDisk {
+    budget: u64,
+    /// Only values in a snapshot leave the memory, so snapshots are frequent.
+    snapshot_count: u64,
+    scrub_interval: Duration,
+    cached_reads: u64,
+    election: Duration,
+}
+
+impl ValuesOnDisk {
+    /// Returns the settings for half of the seeds, or for all if `is_forced`.
+    pub(super) fn draw(seed: Seed, is_forced: bool, election: Duration) -> Option<Self> {
+        let mut rng = SimRng::for_component(seed, "values");
+        (rng.chance(500_000) || is_forced).then(|| Self {
+            budget: [0, 0, 300, 5_000][rng.position(4)],
+            snapshot_count: [5, 15, 50][rng.position(3)],
+            scrub_interval: rng.duration(election * 2, election * 40),
+            cached_reads: [0, 0, rng.number(), u64::MAX][rng.position(4)],
+            election,
+        })
+    }
+
+    pub(super) fn apply(self, config: Config) -> Config {
+        let config = config.value_memory_bytes(self.budget).snapshot_count(self.snapshot_count);
+        config.scrub_interval(self.scrub_interval)
+    }
+
+    /// Sets up the page caches, and starts a task that takes backups during `duration`.
+    pub(super) fn start(self, cluster: &Cluster, duration: Duration) {
+        let mut world = cluster.shared.world.lock();
+        world.cached_reads = self.cached_reads;
+        world.nodes.iter().for_each(|node| node.disk.set_cached_reads(self.cached_reads));
+        drop(world);
+        cluster.spawn(take_backups(cluster.clone(), duration / BACKUPS));
+    }
+
+    /// Checks that all members repair their files, remove unused ones, and evict values.
+    pub(super) fn check_end(self, cluster: &Cluster) -> Result<(), Failure> {
+        let find_problem = || {
+            let world = cluster.shared.world.lock();
+            let check = |node: &SimNode| {
+                let problem = self.check_member(node, node.running()?, world.machine_limits).err();
+                Some(format!("history files: {} {}", node.name, problem?))
+            };
+            let is_member = |node: &&SimNode| {
+                world
+                    .newest()
+                    .is_some_and(|newest| newest.machine().members().get(node.member).is_some())
+            };
+            world.has_quorum().then(|| world.nodes.iter().filter(is_member).find_map(check))?
+        };
+        for _ in 0..UPKEEP_ELECTIONS / CHECK_ELECTIONS {
+            if find_problem().is_none() {
+                return Ok(());
+            }
+            cluster.run_for(self.election * CHECK_ELECTIONS)?;
+        }
+        find_problem().into_iter().for_each(|problem| cluster.fail(problem));
+        cluster.failure().map_or(Ok(()), Err)
+    }
+
+    fn check_member(
+        self,
+        node: &SimNode,
+        running: &RunningProcess,
+        limits: MachineLimits,
+    ) -> Result<(), String> {
+        let replica = &running.driver.replica;
+        check_sizes(replica.machine().mvcc(), self.budget)?;
+        if let Some(listed) = running.worker.listed_files() {
+            let names: Vec<_> = listed.iter().map(|id| format!("{id:016x}.{HISTORY}")).collect();
+            let mut files = node.files(HISTORY).into_iter();
+            if let Some(path) = files.find(|path| !names.iter().any(|it| path.ends_with(it))) {
+                return Err(format!("keeps {}, which no snapshot lists", path.display()));
+            }
+        }
+        // Reads of the member's own files would show it the damage that its scrub must find.
+        let config = node.config.clone().vfs(Arc::new(node.disk.fork()));
+        let copy = open_with_limits(&config, Instant::default(), limits, SecretSeed(0));
+        let mut copy = copy.map_err(|error| format!("cannot open again: {error}"))?;
+        let status = copy.driver.replica.status();
+        if status.snapshot_index != replica.status().snapshot_index {
+            return Err(format!("cannot open its newest snapshot again: {:?}", status.obstacle));
+        }
+        let Some(files) = copy.driver.replica.machine().mvcc().files() else { return Ok(()) };
+        for step in 0..files.scrub_steps() {
+            drop(copy.worker.run_job(Output::Scrub { files: Arc::clone(&files), step }, || false));
+        }
+        let damage = files.take_damage().new;
+        damage.map_or(Ok(()), |damage| Err(format!("has not repaired a damage: {damage}")))
+    }
+}
+
+/// Adds damage of history files to the profiles with disk faults.
+pub(super) fn add_faults(faults: Faults, profile: Profile, seed: Seed) -> Faults {
+    let mut rng = SimRng::for_component(seed, "history damage");
+    let is_drawn = profile == Profile::Swarm && rng.chance(500_000);
+    if !(is_drawn || matches!(profile, Profile::Disk | Profile::BitRot)) {
+        return faults;
+    }
+    let every = rng.duration(Duration::from_millis(50), Duration::from_secs(1));
+    faults.with(Fault::HistoryDamage, every, Duration::ZERO..Duration::ZERO)
+}
+
+/// Checks the size of the values in memory, and that of the records in the files.
+fn check_sizes(mvcc: &Mvcc, budget: u64) -> Result<(), String> {
+    let Some(files) = mvcc.files() else { return Ok(()) };
+    let history = mvcc.pin_history();
+    let sum = |is_counted: &dyn Fn(&&Record) -> bool| -> u64 {
+        history.all_records().filter(is_counted).map(|it| it.evictable_bytes() as u64).sum()
+    };
+    let (all, unsaved) = (sum(&|_| true), sum(&|record| record.main() > files.revision()));
+    if all != mvcc.value_bytes() || all > budget.max(unsaved) {
+        return Err(format!(
+            "has {all} bytes of values in memory and counts {}: {unsaved} are in no snapshot \
+             (budget {budget})",
+            mvcc.value_bytes()
+        ));
+    }
+    let (in_files, stored) = (files.record_bytes(), mvcc.stats().bytes as u64);
+    if in_files > 2 * stored + MIN_FREED_BYTES {
+        return Err(format!("has {in_files} bytes of records in files, but needs only {stored}"));
+    }
+    Ok(())
+}
+
+/// Takes slow backups of random members, while these go on to rewrite and remove their files.
+async fn take_backups(cluster: Cluster, interval: Duration) {
+    let mut rng = SimRng::for_component(cluster.seed(), "backups");
+    for _ in 0..BACKUPS {
+        let pin =
+            |node: &mut SimNode| Some((node.generation, node.replica()?.machine().snapshot()));
+        let name = rng.pick(&cluster.names()).cloned().unwrap_or_default();
+        let pinned = cluster.with_machine(&name, pin).ok().flatten();
+        cluster.clock().sleep(interval).await;
+        let Some((generation, snapshot)) = pinned else { continue };
+        let inspect = |node: &mut SimNode| {
+            let newest = node.replica().filter(|_| node.generation == generation)?.status();
+            Some((node.may_fail_reads, newest.snapshot_index > snapshot.metadata().index))
+        };
+        let Ok(Some((may_fail, is_old))) = cluster.with_machine(&name, inspect) else { continue };
+        if !snapshot.history().records().any(Record::is_stub) {
+            continue;
+        }
+        match is_restored(&snapshot) {
+            Ok(true) if is_old => cluster.record_rare_path(RarePath::BackupOfStubs),
+            Ok(true) => {}
+            Ok(false) => cluster.fail(format!("a backup of {name} has another state")),
+            Err(_) if may_fail => {}
+            Err(error) => cluster.fail(format!("a backup of the intact {name} fails: {error}")),
+        }
+    }
+}
+
+/// Returns whether the backup of a state restores the same state.
+fn is_restored(snapshot: &StateSnapshot) -> quorate::Result<bool> {
+    let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata())?;
+    Ok(restored.hash() == snapshot.hash())
+}

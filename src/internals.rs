@@ -172,6 +172,11 @@ pub fn found(node: &Arc<dyn Backend>, backup: Option<PathBuf>) -> Call<()> {
     crate::api::found(&Store::new(Arc::clone(node)), Ok(backup))
 }
 
+/// Puts a key on one member only, as a bug would.
+pub fn corrupt_state(node: &crate::Node, key: &[u8], value: &[u8]) {
+    node.corrupt_state(key, value);
+}
+
 pub fn client_server(node: &Arc<dyn Backend>) -> crate::client::ClientServer {
     crate::client::ClientServer::new(Arc::clone(node))
 }

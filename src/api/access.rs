@@ -175,6 +175,7 @@ impl Access {
             | Command::FinishChange { .. }
             | Command::OpenOrigin { .. }
             | Command::Tick { .. }
+            | Command::CheckState
             | Command::Continue => Err(self.denied("act as a member")),
         }
     }

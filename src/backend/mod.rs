@@ -79,7 +79,7 @@ pub trait LocalData {
     /// Returns a reader of the newest published revision.
     ///
     /// Fails after the node has shut down, unless a disk failure has halted it. The state is still
-    /// intact then.
+    /// intact then. It also fails while the state differs from that of a majority.
     fn reader(&self) -> Result<&MvccReader>;
 
     /// Returns a reader for a request that has its response, also if the node has closed since.

@@ -231,6 +231,17 @@ define_config! {
     /// members. Default: 10 minutes. Minimum: 1 s.
     invitation_ttl(Duration): Duration = ms(600_000), range (ms(1_000), Duration::MAX);
 
+    /// Sets how often the members compare hashes of their states, also while the cluster is idle.
+    ///
+    /// A member that differs from a majority of the voters stops serving, and continues as a new
+    /// member with the state of the leader. Without a majority for one hash, no data is replaced:
+    /// see [`Status::divergence_alarm`](crate::Status::divergence_alarm). A check adds one log
+    /// entry, and reads no keys. The leader also starts one before it sends a snapshot.
+    ///
+    /// With zero, this member starts no checks and ignores their results. Use the same value on all
+    /// members. Default: 1 minute. Minimum: [`election_timeout`](Self::election_timeout), or zero.
+    state_check_interval(Duration): Duration = ms(60_000);
+
     /// Sets the number of applied log entries after which the member takes a snapshot.
     ///
     /// With a smaller number, the member opens faster but writes more. A snapshot contains the

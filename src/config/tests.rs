@@ -136,6 +136,11 @@ fn durations_are_validated() {
             Duration::MAX
         ),
     );
+    assert_valid(|config| config.state_check_interval(Duration::ZERO));
+    assert_invalid(
+        |config| config.state_check_interval(ms(999)),
+        "state_check_interval is 999ms: it must be at least 1s (election_timeout), or zero",
+    );
     assert_valid(|config| config.election_timeout(ms(50_000)));
     assert_invalid(
         |config| config.election_timeout(ms(50_001)),

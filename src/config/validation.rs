@@ -20,6 +20,10 @@ impl Config {
         let min_election = self.heartbeat_interval.saturating_mul(5);
         let reason = " (5 times heartbeat_interval)";
         check_min("election_timeout", self.election_timeout, min_election, reason)?;
+        if !self.state_check_interval.is_zero() {
+            let (interval, reason) = (self.state_check_interval, " (election_timeout), or zero");
+            check_min("state_check_interval", interval, self.election_timeout, reason)?;
+        }
         let request = self.max_request_bytes as u64;
         // Otherwise a single large write might never fit.
         let settings = [

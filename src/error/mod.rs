@@ -138,6 +138,13 @@ impl Error {
         Self::new(ErrorKind::PermissionDenied, message)
     }
 
+    /// Returns the error for a request to a member whose state is wrong.
+    pub(crate) fn diverged() -> Self {
+        let text = "the state of this member differs from that of a majority: use another member \
+                    until this one has healed";
+        Self::new(ErrorKind::Unavailable, text)
+    }
+
     pub(crate) fn closed() -> Self {
         Self::new(ErrorKind::Closed, "the node is closed")
     }

@@ -121,6 +121,7 @@ impl Scheduler for NodeShared {
 
 impl LocalData for NodeShared {
     fn reader(&self) -> Result<&MvccReader> {
+        self.watch_hub.check_not_diverged()?;
         // After a panic, the state may be inconsistent.
         let is_intact = self.halted.get().is_some_and(|cause| cause.is_io());
         if is_intact && !self.is_closing.load(Ordering::Acquire) {
@@ -130,6 +131,7 @@ impl LocalData for NodeShared {
     }
 
     fn response_reader(&self) -> Result<&MvccReader> {
+        self.watch_hub.check_not_diverged()?;
         if self.halted.get().is_none() { Ok(&self.reader) } else { self.reader() }
     }
 

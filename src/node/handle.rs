@@ -456,6 +456,13 @@ impl std::fmt::Debug for Node {
     }
 }
 
+#[cfg(any(test, feature = "internals"))]
+impl Node {
+    pub(crate) fn corrupt_state(&self, key: &[u8], value: &[u8]) {
+        self.shared.driver.lock().replica.corrupt_state(key, value);
+    }
+}
+
 impl NodeShared {
     /// Implements [`Node::backup`].
     fn backup(&self, path: &Path) -> Result<Backup> {
@@ -468,7 +475,11 @@ impl NodeShared {
 
     /// Returns the current state for a backup.
     pub(super) fn intact_snapshot(&self) -> Result<StateSnapshot> {
-        let snapshot = self.with_replica(|replica| StateSnapshot::for_backup(replica.machine()));
+        let snapshot = self.with_replica(|replica| {
+            self.watch_hub
+                .check_not_diverged()
+                .map(|()| StateSnapshot::for_backup(replica.machine()))
+        })?;
         if snapshot.metadata().index.get() == 0 {
             let text = "this node has no data yet: back up a member that is ready";
             return Err(Error::new(ErrorKind::Unavailable, text));

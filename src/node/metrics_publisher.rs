@@ -41,6 +41,12 @@ const GAUGES: &[GaugeDefinition] = &[
     (HAS_LEADER, "1 if this member knows a leader", |it| {
         (it.is_running && it.status.leader.is_some()).into()
     }),
+    ("quorate_divergence_alarm", "1 if the state of this member is wrong or in doubt", |it| {
+        it.status.divergence_alarm.into()
+    }),
+    ("quorate_checked_index", "last log index at which all voters had this state", |it| {
+        it.status.checked_index.get()
+    }),
     ("quorate_term", "current Raft term", |it| it.status.term.get()),
     ("quorate_commit_index", "last log index that is known to be committed", |it| {
         it.status.commit.get()
@@ -96,6 +102,9 @@ const COUNTERS: &[CounterDefinition] = &[
     ),
     ("quorate_healings_total", None, "times that this node has replaced its member", |it| {
         it.status.healings
+    }),
+    ("quorate_incomplete_checks_total", None, "state checks without the hash of a voter", |it| {
+        it.status.incomplete_checks
     }),
     (DROPPED, Some("invalid"), "damaged, invalid, or for another member", |it| {
         it.status.dropped_envelopes

@@ -53,9 +53,23 @@ pub struct Status {
     pub obstacle: Option<String>,
     /// How often this node has taken the place of its former member since it was opened.
     ///
-    /// Its directory was empty, damaged or an old copy, or the member had been removed. A disk that
-    /// is not mounted looks like an empty one, so alert on this.
+    /// Its directory was empty, damaged or an old copy, its state had diverged, or the member had
+    /// been removed. A disk that is not mounted looks like an empty one, so alert on this.
     pub healings: u64,
+    /// Whether the state of this member differs from that of a voter, and no majority confirms it.
+    ///
+    /// If a majority agrees on another state, this member rejects reads with
+    /// [`is_unavailable`](crate::Error::is_unavailable) until it has healed. Otherwise it continues
+    /// to serve but sends no snapshots, and an operator must decide which state is right. The alarm
+    /// ends when a [check](crate::Config::state_check_interval) finds a majority for this member.
+    pub divergence_alarm: bool,
+    /// The log index of the last [state check](crate::Config::state_check_interval) in which all
+    /// voters had the state of this member, or 0 if there was none since this node was opened.
+    pub checked_index: Index,
+    /// The number of state checks that lacked the hash of a voter, since this node was opened.
+    ///
+    /// That voter was down or far behind. A check waits for up to ten election timeouts.
+    pub incomplete_checks: u64,
     /// Whether the node is running, knows a leader and counts for the quorum.
     ///
     /// A member that is meant to stay a learner need not count. This is what the member knows by
@@ -190,6 +204,9 @@ impl Status {
             state: replica.state,
             obstacle: replica.obstacle,
             healings: replica.healings,
+            divergence_alarm: replica.divergence_alarm,
+            checked_index: replica.checked_index,
+            incomplete_checks: replica.incomplete_checks,
             is_ready: replica.is_ready && !shared.has_ended() && !shared.mailbox.is_draining(),
             role: match replica.role {
                 consensus::RaftRole::Leader => Role::Leader,

@@ -120,6 +120,7 @@ pub struct ApplyOutcome {
     pub has_ended_restored_command: bool,
     /// The write of a client whose kept response lacks values.
     pub incomplete: Option<ClientWrite>,
+    pub starts_state_check: bool,
 }
 
 /// Changes the state machine, and updates the components that depend on its state.
@@ -171,7 +172,14 @@ impl ApplyHandler<'_> {
             origin.filter(|origin| self.cx.identity.has_made(origin)).and_then(|origin| {
                 self.writes.on_applied(self.cx.now, origin.sequence, applied.response)
             });
-        Ok(ApplyOutcome { has_changed_members, completed, has_ended_restored_command, incomplete })
+        let starts_state_check = Command::encoded_checks_state(&entry.data);
+        Ok(ApplyOutcome {
+            has_changed_members,
+            completed,
+            has_ended_restored_command,
+            incomplete,
+            starts_state_check,
+        })
     }
 
     /// Keeps the response to the write of a client, or replaces a repeat with the kept response.

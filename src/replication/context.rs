@@ -58,6 +58,8 @@ pub struct ReplicaSettings {
     pub remove_after: Duration,
     pub promotion_delay: Duration,
     pub invitation_ttl: Duration,
+    /// Zero if this member takes no part in state checks, except to respond.
+    pub state_check_interval: Duration,
 }
 
 impl ReplicaSettings {
@@ -364,6 +366,7 @@ pub mod tests {
             remove_after: second,
             promotion_delay: second,
             invitation_ttl: second,
+            state_check_interval: Duration::ZERO,
         }
     }
 

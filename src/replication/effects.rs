@@ -27,7 +27,11 @@ impl Replica {
                     reads.on_round_confirmed(cx, round, index);
                 }
                 ConsensusEffect::SendSnapshot { to, term, metadata } => {
-                    snapshots.send(cx, machine.mvcc(), to, term, &metadata);
+                    if self.may_send_snapshot(to, metadata.index) {
+                        self.snapshots.send(&mut self.cx, self.machine.mvcc(), to, term, &metadata);
+                    } else {
+                        self.snapshots.results.push((to, false));
+                    }
                 }
                 ConsensusEffect::CreateSnapshot => snapshots.is_requested = true,
                 ConsensusEffect::DiscardEntries { entries } => {
@@ -54,6 +58,9 @@ impl Replica {
                 self.complete_write(owner, response);
             }
             outcome.incomplete.into_iter().for_each(|write| self.complete_kept_response(write));
+            if outcome.starts_state_check {
+                self.checks.on_applied(&self.cx, &self.machine);
+            }
             if outcome.has_ended_restored_command {
                 self.complete_recorded_writes();
             }
@@ -80,6 +87,7 @@ impl Replica {
         let machine = self.snapshots.install(&mut self.cx, &mut self.consensus, metadata)?;
         self.values.cancel_entry();
         self.apply_handler().replace_state(machine);
+        self.on_checked_state_replaced();
         self.on_members_changed();
         self.complete_recorded_writes();
         self.on_leases_replaced();

@@ -18,6 +18,7 @@ use super::consensus::Message;
 use super::io::SnapshotFile;
 use super::members::{Hello, ProgressReport};
 use super::peers::MAX_LARGE_MESSAGE_BYTES;
+use super::state_checks::HashReport;
 use crate::codec::{
     ByteReader, ByteWriter, Encode, FixedWidthWriter, Malformed, checksum, impl_encode,
 };
@@ -103,6 +104,8 @@ pub enum EnvelopeBody {
     Hello(Box<Hello>),
     /// From the leader: what it knows about each member.
     Progress(ProgressReport),
+    /// The sender's hash in a state check, and whether it lacks that of the receiver.
+    Hash { report: HashReport, wants_reply: bool },
 }
 
 /// The stage of a snapshot transfer, as its receiver reports it.
@@ -231,8 +234,9 @@ bodies! {
     9 DiskFull {}
     KIND_HELLO Hello { 0: hello }
     KIND_PROGRESS Progress { 0: report }
-    20 FetchRecords { request: request, positions: positions }
-    21 Records { request: request, records: records }
+    12 Hash { report: report, wants_reply: wants_reply }
+    13 FetchRecords { request: request, positions: positions }
+    14 Records { request: request, records: records }
 }
 
 impl EnvelopeBody {
@@ -392,6 +396,7 @@ impl EnvelopeBody {
             Self::ReadIndex { .. }
             | Self::ReadIndexResponse { .. }
             | Self::DiskFull
+            | Self::Hash { .. }
             | Self::Hello(_)
             | Self::Progress(_) => Lane::Urgent,
             Self::Forward(_)

@@ -10,7 +10,7 @@
 //! | sizes and numbers of pieces | when they are decoded, in `envelope.rs` |
 //! | positions of records | when they are decoded; records against their stubs or their list |
 //! | numbers in commands | when they are applied, by the state machine |
-//! | read indexes, versions of views, acknowledged entries | none: they are only compared |
+//! | read indexes, versions of views, acknowledged entries, hashes | none: they are only compared |
 
 use bytes::Bytes;
 
@@ -21,6 +21,7 @@ use super::envelope::{Envelope, EnvelopeBody};
 use super::members::{Hello, ProgressReport};
 use super::reads::{PendingReads, ReadWaiter};
 use super::snapshots::Snapshots;
+use super::state_checks::HashReport;
 use crate::application_code::log_event;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Index, NodeId};
@@ -50,6 +51,10 @@ pub enum ReplicaMessage {
     Records {
         request: u64,
         records: Bytes,
+    },
+    Hash {
+        report: HashReport,
+        wants_reply: bool,
     },
     /// A Raft message that proves that this member has lost acknowledged entries.
     EntriesLost,
@@ -105,6 +110,9 @@ impl EnvelopeHandler<'_> {
                 if !cx.is_leader() {
                     reads.on_round_confirmed(cx, request, index);
                 }
+            }
+            EnvelopeBody::Hash { report, wants_reply } => {
+                return Ok(Some(ReplicaMessage::Hash { report, wants_reply }));
             }
             EnvelopeBody::DiskFull => disk.on_report(cx, from),
             EnvelopeBody::SnapshotOffer { transfer, term, file } => {

@@ -122,6 +122,10 @@ impl<'a> ReplicaInspector<'a> {
         self.replica.admission.is_member()
     }
 
+    pub fn has_divergence_alarm(&self) -> bool {
+        self.replica.checks.has_alarm()
+    }
+
     pub fn counters(&self) -> ReplicaCounters {
         self.replica.cx.counters
     }

@@ -138,8 +138,10 @@ pub enum Output {
     /// Release the log segments that have only entries up to this index. Every retained snapshot
     /// covers these entries.
     ReleaseLog(Index),
-    /// Record that the data of this member is an old copy, then pass `MemberInput::MarkedOutdated`.
+    /// Record that the data of this member is an old copy, then pass `MemberInput::Marked`.
     MarkOutdated(NodeId),
+    /// Record that the state of this member has diverged, then pass `MemberInput::Marked`.
+    MarkDiverged(NodeId),
     /// Record that the last healing is no longer recent.
     ForgetHealing,
     /// Replace the files with those of a new member, then pass [`MemberInput::Created`].

@@ -16,7 +16,8 @@
 //!  │ snapshots   taking snapshots, transfers between members  │
 //!  │ values      reads of values that are not in memory       │
 //!  │ repair      scrub, and repair of damaged history files   │
-//!  │ log_cache    how long applied entries stay in memory      │
+//!  │ checks      comparisons of the state with other members  │
+//!  │ log_cache   how long applied entries stay in memory      │
 //!  │ retention   automatic compaction                         │
 //!  │ leadership  transfers of the leadership                  │
 //!  │ disk        slow and full disks                          │
@@ -65,6 +66,7 @@ mod reads;
 mod repair;
 mod retention;
 mod snapshots;
+mod state_checks;
 mod status;
 mod values;
 mod writes;
@@ -93,6 +95,7 @@ use self::repair::Repair;
 pub use self::retention::RetentionPolicy;
 use self::retention::{GarbageCollector, Retention};
 use self::snapshots::Snapshots;
+use self::state_checks::StateChecks;
 use self::status::ReplicaStatus;
 pub use self::values::MAX_VALUE_READS;
 use self::values::ValueReads;
@@ -130,6 +133,7 @@ pub struct Replica {
     snapshots: Snapshots,
     values: ValueReads,
     repair: Repair,
+    checks: StateChecks,
     log_cache: LogCache,
     disk: DiskState,
     retention: Retention,
@@ -178,6 +182,7 @@ impl Replica {
             snapshots: Snapshots::new(boot),
             values: ValueReads::default(),
             repair: Repair::new(boot, now),
+            checks: StateChecks::new(now.after(settings.state_check_interval)),
             log_cache: LogCache::default(),
             disk: DiskState::default(),
             retention: Retention::new(settings.retention),
@@ -375,6 +380,11 @@ impl Replica {
         !self.apply_queue.is_empty()
     }
 
+    /// Returns whether the state in memory differs from that of a majority, so none may read it.
+    pub fn is_diverged(&self) -> bool {
+        self.checks.is_diverged
+    }
+
     /// Returns whether there has been no leader for three election timeouts.
     pub fn is_leaderless(&self) -> bool {
         self.leader_history.is_missing
@@ -473,6 +483,7 @@ impl Replica {
         }
         self.keep_contact();
         self.tend_files();
+        self.advance_state_check();
         self.report_disk();
         self.snapshots.tick(&mut self.cx);
         self.client_responses.expire(self.cx.now);
@@ -512,6 +523,9 @@ impl Replica {
         match self.envelope_handler().handle(&mut envelope)? {
             Some(ReplicaMessage::Hello(hello)) => self.on_hello(&envelope, *hello),
             Some(ReplicaMessage::Progress(report)) => self.on_progress(envelope.from, report),
+            Some(ReplicaMessage::Hash { report, wants_reply }) => {
+                self.on_hash(envelope.from, &report, wants_reply);
+            }
             Some(ReplicaMessage::EntriesLost) => self.on_outdated(),
             Some(ReplicaMessage::Forward(writes)) => self.accept_forwarded(&envelope, writes),
             // The state of a former member may be the reason why it was replaced.

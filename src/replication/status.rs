@@ -38,6 +38,9 @@ pub struct ReplicaStatus {
     pub state: MemberState,
     pub obstacle: Option<String>,
     pub healings: u64,
+    pub divergence_alarm: bool,
+    pub checked_index: Index,
+    pub incomplete_checks: u64,
     /// See [`Status::is_ready`](crate::Status::is_ready).
     pub is_ready: bool,
 }
@@ -77,6 +80,9 @@ impl ReplicaStatus {
             state: replica.member_state(),
             obstacle: replica.obstacle(),
             healings: replica.admission.healings,
+            divergence_alarm: replica.checks.has_alarm(),
+            checked_index: replica.checks.passed,
+            incomplete_checks: replica.checks.incomplete,
             is_ready: replica.admission.is_admitted()
                 && replica.cx.is_open
                 && leader.is_some()

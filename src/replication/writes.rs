@@ -10,6 +10,7 @@ use super::envelope::{Envelope, EnvelopeBody, HEADER_BYTES};
 use super::io::Response;
 use crate::agent::{PendingWrite, WriteOwner};
 use crate::config::MAX_REQUEST_BYTES;
+use crate::error::Error;
 use crate::ids::{Index, Term};
 use crate::state_machine::{Command, Origin, decode_command, set_origin};
 
@@ -63,6 +64,13 @@ impl Replica {
 
     /// Passes the response to a write of this node to its owner.
     pub(super) fn complete_write(&mut self, owner: WriteOwner, response: Response) {
+        let response = match response {
+            // The other members may have another result.
+            Response::Applied(_) if self.checks.is_diverged => {
+                Response::Failed(Error::diverged().with_unknown_outcome())
+            }
+            response => response,
+        };
         self.writes.failed +=
             u64::from(owner.is_caller() && matches!(response, Response::Failed(_)));
         match owner {

@@ -112,6 +112,9 @@ pub enum Command {
         /// The name of the client, of 1 to 255 bytes.
         name: Bytes,
     },
+    /// Changes nothing: the members compare their states at this entry. Only the leader proposes
+    /// it, directly to its own log.
+    CheckState,
 }
 
 /// The maximum number of leases that one command renews.
@@ -135,6 +138,7 @@ impl_encode!(enum Command {
     16: FinishChange { requested_at, refusal, secret },
     17: SetAttributes(changes),
     18: OpenOrigin { name },
+    19: CheckState,
 });
 
 const PUT_TAG: u8 = 1;
@@ -142,6 +146,7 @@ const TXN_TAG: u8 = 3;
 const GRANT_TAG: u8 = 9;
 const RENEW_TAG: u8 = 11;
 const CHANGE_MEMBERS_TAG: u8 = 15;
+const CHECK_STATE_TAG: u8 = 19;
 
 /// The node that made a proposal, and the number of the proposal on that node.
 ///
@@ -225,6 +230,7 @@ impl Command {
             Self::Compact { .. }
             | Self::Revoke { .. }
             | Self::Tick { .. }
+            | Self::CheckState
             | Self::Continue
             | Self::OpenOrigin { .. }
             | Self::FinishChange { .. } => true,
@@ -253,13 +259,17 @@ impl Command {
             | Self::Renew { .. }
             | Self::Tick { .. }
             | Self::OpenOrigin { .. }
+            | Self::CheckState
             | Self::Continue => false,
         }
     }
 
     /// Returns whether only the leader may propose the command, directly to its own log.
     pub fn is_from_leader(&self) -> bool {
-        matches!(self, Self::Tick { .. } | Self::Continue | Self::FinishChange { .. })
+        matches!(
+            self,
+            Self::Tick { .. } | Self::Continue | Self::CheckState | Self::FinishChange { .. }
+        )
     }
 
     /// Returns whether only members may send the command, and no client.
@@ -302,6 +312,7 @@ impl Command {
             | Self::FinishChange { .. }
             | Self::Grant { .. }
             | Self::Tick { .. }
+            | Self::CheckState
             | Self::Continue
             | Self::SetAttributes(_)
             | Self::OpenOrigin { .. } => {}
@@ -352,6 +363,11 @@ impl Command {
     /// Returns whether a payload from [`encode`](Self::encode) requests a change of the members.
     pub fn encoded_changes_members(payload: &[u8]) -> bool {
         payload.get(COMMAND_HEADER_BYTES) == Some(&CHANGE_MEMBERS_TAG)
+    }
+
+    /// Returns whether a payload from [`encode`](Self::encode) starts a state check.
+    pub fn encoded_checks_state(payload: &[u8]) -> bool {
+        payload.get(COMMAND_HEADER_BYTES) == Some(&CHECK_STATE_TAG)
     }
 }
 

@@ -119,7 +119,10 @@ impl StateMachine {
             Command::OpenOrigin { name } => {
                 Ok(clients.open(&name, entry.index, self.max_origins, examined))
             }
-            Command::Tick { .. } | Command::Continue | Command::FinishChange { .. } => {
+            Command::Tick { .. }
+            | Command::Continue
+            | Command::CheckState
+            | Command::FinishChange { .. } => {
                 unreachable!("the callers handle these commands")
             }
             Command::SetAttributes(changes) => {

@@ -71,6 +71,7 @@ mod command;
 mod command_response;
 mod dedup;
 mod execute;
+mod fingerprint;
 pub mod lease;
 mod lease_keys;
 mod member;
@@ -98,6 +99,7 @@ pub use command::{
 };
 pub use command_response::{CommandResponse, Rejection};
 pub use dedup::MAX_WINDOW;
+pub use fingerprint::FINGERPRINT_VERSION;
 pub use lease_keys::LeaseKeys;
 pub use member::{InviteCommand, Member, MemberChange, MemberRejection, Membership, PendingChange};
 pub use restriction::{ClientStamp, Restriction};
@@ -332,6 +334,7 @@ impl StateMachine {
         } else {
             match decode_committed(entry)? {
                 (_, Command::Continue, _) => self.continue_command(entry.index)?,
+                (_, Command::CheckState, _) => AppliedEntry::new(None, CommandResponse::Empty),
                 (_, Command::FinishChange { requested_at, refusal, secret }, _) => {
                     self.finish_change(requested_at, refusal.map(|it| *it), secret, entry.index)
                 }

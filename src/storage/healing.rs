@@ -3,6 +3,7 @@
 //! | file | meaning |
 //! |---|---|
 //! | `data/outdated-<id>` | the data of this member is an old copy |
+//! | `data/diverged-<id>` | the state of this member differs from that of a majority |
 //! | `data/healed` | the member has replaced damaged or old data recently |
 //! | `<file>.aside-<cluster>` | a file of the log, the state or the identity that was set aside |
 //! | `data/setting-aside-<cluster>` | the renaming is incomplete, and the next open finishes it |
@@ -20,6 +21,7 @@ use crate::error::Result;
 use crate::ids::{ClusterId, NodeId};
 
 const OUTDATED_PREFIX: &str = "outdated-";
+const DIVERGED_PREFIX: &str = "diverged-";
 const SETTING_ASIDE_PREFIX: &str = "setting-aside-";
 const HEALED_FILE: &str = "healed";
 
@@ -31,6 +33,15 @@ impl LockedDirs {
 
     pub fn is_outdated(&self, id: NodeId) -> Result<bool> {
         self.has_mark(&format!("{OUTDATED_PREFIX}{id}"))
+    }
+
+    /// Records durably that the state of the member `id` differs from that of a majority.
+    pub fn mark_diverged(&self, id: NodeId) -> Result<()> {
+        self.create_mark(&format!("{DIVERGED_PREFIX}{id}"))
+    }
+
+    pub fn is_diverged(&self, id: NodeId) -> Result<bool> {
+        self.has_mark(&format!("{DIVERGED_PREFIX}{id}"))
     }
 
     /// Records durably whether the member has healed recently.
@@ -81,7 +92,7 @@ impl LockedDirs {
                 }
             }
             // The new log must not reuse a file with sectors of the old one.
-            self.remove_where(dir, |name| is_spare(name) || name.starts_with(OUTDATED_PREFIX))?;
+            self.remove_where(dir, |name| is_spare(name) || is_member_mark(name))?;
         }
         self.remove_where(data_dir, |name| name.starts_with(SETTING_ASIDE_PREFIX))
     }
@@ -118,6 +129,10 @@ impl LockedDirs {
 
 fn aside_suffix(cluster: &str) -> String {
     format!(".aside-{cluster}")
+}
+
+fn is_member_mark(name: &str) -> bool {
+    name.starts_with(OUTDATED_PREFIX) || name.starts_with(DIVERGED_PREFIX)
 }
 
 pub(super) fn is_spare(name: &str) -> bool {

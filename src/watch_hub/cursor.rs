@@ -105,6 +105,8 @@ pub struct WatchCursor {
     has_left: bool,
     /// Whether the next page waits for its values. The watcher is notified when it has them.
     is_loading: bool,
+    /// The epoch of the hub when the watcher was created.
+    epoch: u16,
 }
 
 /// Whether a watcher has delivered all changes up to a given revision.
@@ -150,6 +152,7 @@ impl WatchHub {
             let now = Instant::from_nanos(self.now.load(Ordering::Relaxed));
             state.progress_schedule.add(now, &slot, millis(interval));
         }
+        let epoch = self.epoch();
         drop(state);
         // From here on GC keeps what the watcher needs. Some of it may be compacted already.
         let starts_compacted = self.reader.compacted().is_some_and(|compacted| from < compacted);
@@ -169,6 +172,7 @@ impl WatchHub {
             starts_compacted,
             has_left: false,
             is_loading: false,
+            epoch,
         }
     }
 }
@@ -361,6 +365,9 @@ impl WatchCursor {
         if self.slot.is_cancelled() {
             return Some(CursorOutput::Cancelled);
         }
+        if self.epoch != self.watch_hub.epoch() || !self.epoch.is_multiple_of(2) {
+            return Some(CursorOutput::Failed(Error::diverged().into()));
+        }
         if self.has_left || self.watch_hub.is_shut_down.load(Ordering::SeqCst) {
             return Some(CursorOutput::ShutDown);
         }
@@ -437,7 +444,8 @@ impl WatchCursor {
         let page = self.is_loading.then(|| self.watch_hub.loading.lock().remove(&self.slot.id));
         drop(page);
         let mut state = self.watch_hub.state.lock();
-        if self.group.leave(&self.slot) == 0 {
+        // In a later epoch, the range belongs to another group.
+        if self.group.leave(&self.slot) == 0 && self.epoch == self.watch_hub.epoch() {
             state.matcher.remove(&self.group.range());
         }
         if self.slot.progress_millis > 0 {

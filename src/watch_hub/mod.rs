@@ -62,6 +62,7 @@ pub use self::remote::{RemoteEnd, RemoteWatcher};
 pub use self::source::{EventCursor, WatchSource};
 pub use self::values::ValueLoader;
 use crate::application_code::contain_panic;
+use crate::error::Error;
 use crate::ids::Revision;
 use crate::mvcc::{ChangesQuery, Event, EventFilter, MvccReader, Position};
 use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
@@ -109,6 +110,9 @@ pub struct WatchHub {
     has_leader: AtomicBool,
     /// Whether there has been no leader for too long.
     is_leaderless: AtomicBool,
+    /// How often the state has diverged or healed, so it is odd while the state is wrong. It
+    /// changes under the lock. Each change ends all watchers.
+    epoch: AtomicU64,
     /// The limits of a read step, if not the default ones. Set at most once, before the first
     /// watcher.
     read_step: OnceLock<ReadStep>,
@@ -144,6 +148,8 @@ struct WatchHubState {
     consumer_queues: BTreeMap<u64, Arc<NotifierQueue>>,
     /// Whether the watchers that require a leader were notified that there is none.
     leaderless_notified: bool,
+    /// The wakers of the watchers that a new epoch has ended.
+    ended: Vec<Waker>,
     /// The ID of the newest watcher or queue.
     last_id: u64,
 }
@@ -159,6 +165,7 @@ impl WatchHub {
             is_shut_down: AtomicBool::new(false),
             has_leader: AtomicBool::new(false),
             is_leaderless: AtomicBool::new(false),
+            epoch: AtomicU64::new(0),
             read_step: OnceLock::new(),
             loader: OnceLock::new(),
             loading: Mutex::default(),
@@ -189,6 +196,7 @@ impl WatchHub {
             // If another thread holds the lock, a later call does the remaining work.
             let state = if may_block { Some(self.state.lock()) } else { self.state.try_lock() };
             let Some(mut state) = state else { return true };
+            wakers.append(&mut state.ended);
             if may_block {
                 watchers =
                     watchers.saturating_sub(state.notify_progress(now, watchers, &mut wakers));
@@ -265,11 +273,40 @@ impl WatchHub {
         self.has_leader.store(has_leader, Ordering::SeqCst);
     }
 
+    /// Sets whether the state differs from that of a majority. A change ends all watchers.
+    ///
+    /// The next [`advance`](Self::advance) wakes them. The groups are discarded, because they refer
+    /// to events and revisions that the right state may not have.
+    pub fn set_diverged(&self, is_diverged: bool) {
+        let mut state = self.state.lock();
+        if self.check_not_diverged().is_err() == is_diverged {
+            return;
+        }
+        self.epoch.fetch_add(1, Ordering::SeqCst);
+        let mut wakers = std::mem::take(&mut state.ended);
+        state.notify_where(|_| true, &mut wakers);
+        (state.ended, state.matcher) = (wakers, Matcher::default());
+        state.notify_queue.clear();
+        let published = self.reader.revision();
+        state.next_position = (published.next(), 0);
+        self.matched.store(published.get(), Ordering::Release);
+    }
+
+    /// Fails while the state differs from that of a majority. Readers call this too.
+    pub fn check_not_diverged(&self) -> crate::Result<()> {
+        if self.epoch().is_multiple_of(2) { Ok(()) } else { Err(Error::diverged()) }
+    }
+
+    /// Returns the low bits of the epoch, which fit into the padding of a cursor.
+    fn epoch(&self) -> u16 {
+        (self.epoch.load(Ordering::SeqCst) & 0xffff) as u16
+    }
+
     /// Wakes all watchers and their consumers, because the node has shut down.
     pub fn shut_down(&self) {
         self.is_shut_down.store(true, Ordering::SeqCst);
-        let mut wakers = Vec::new();
-        let state = self.state.lock();
+        let mut state = self.state.lock();
+        let mut wakers = std::mem::take(&mut state.ended);
         state.notify_where(|_| true, &mut wakers);
         wakers.extend(state.consumer_queues.values().filter_map(|queue| queue.notify()));
         drop(state);
@@ -353,6 +390,7 @@ impl WatchHub {
 
 impl WatchSource for Arc<WatchHub> {
     fn watch(&self, spec: &WatchSpec, notifier: Notifier) -> crate::Result<Box<dyn EventCursor>> {
+        self.check_not_diverged()?;
         Ok(Box::new(self.open_cursor(spec, notifier)))
     }
 

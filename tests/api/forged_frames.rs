@@ -122,6 +122,7 @@ fn a_client_cannot_act_as_a_member() {
         Command::FinishChange { requested_at: before, refusal: None, secret: 1 },
         Command::Tick { advance: 1 << 30 },
         Command::Continue,
+        Command::CheckState,
         Command::OpenOrigin { name: "admin".into() },
         Command::SetAttributes([("own/k".into(), None)].into()),
     ] {

@@ -41,7 +41,10 @@ pub(crate) fn router(
 
 async fn health(State(state): State<HttpState>, uri: Uri) -> impl IntoResponse {
     let has_alarm = async || grpc::alarms(&state.node).await.is_ok_and(|it| !it.is_empty());
-    let problem = if !has_parameter(&uri, "exclude", Some("NOSPACE")) && has_alarm().await {
+    let is_corrupt = state.node.status().divergence_alarm;
+    let problem = if is_corrupt && !has_parameter(&uri, "exclude", Some("CORRUPT")) {
+        Some("ALARM CORRUPT".to_owned())
+    } else if !has_parameter(&uri, "exclude", Some("NOSPACE")) && has_alarm().await {
         Some("ALARM NOSPACE".to_owned())
     } else if has_parameter(&uri, "serializable", Some("true")) {
         state.node.status().halted
@@ -140,6 +143,9 @@ impl HttpState {
     /// Returns why a check fails, or `None` if it passes.
     async fn run_check(&self, check: HealthCheck) -> Option<String> {
         match check {
+            HealthCheck::DataCorruption if self.node.status().divergence_alarm => {
+                Some("alarm activated: CORRUPT".to_owned())
+            }
             HealthCheck::DataCorruption => (self.node.status().state == MemberState::Healing)
                 .then(|| "the member is recovering its data from its peers".to_owned()),
             HealthCheck::SerializableRead => self.node.status().halted,

@@ -229,6 +229,7 @@ impl Scheduler for SimBackend {
 
 impl LocalData for SimBackend {
     fn reader(&self) -> Result<&MvccReader> {
+        self.watches.check_not_diverged()?;
         self.check_open().map(|()| &self.reader)
     }
 

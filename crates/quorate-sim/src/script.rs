@@ -162,6 +162,8 @@ impl ClusterScript {
             .config(move |config| {
                 let config = config.snapshot_count(count).snapshot_catchup_entries(0);
                 let config = config.max_snapshots(3).max_message_bytes(message);
+                // The messages of state checks would hide those that a script is about.
+                let config = config.state_check_interval(Duration::ZERO);
                 let config = revisions.into_iter().fold(config, Config::retain_revisions);
                 let config = time.into_iter().fold(config, Config::retain_time);
                 let config = bytes.into_iter().fold(config, Config::retain_bytes);

@@ -386,6 +386,11 @@ impl World {
         self.fail_on_violation(position, violation);
     }
 
+    #[cfg(test)]
+    pub(super) fn remove_checkers(&mut self, names: &[&str]) {
+        self.checkers.retain(|checker| !names.contains(&checker.name()));
+    }
+
     /// Removes all checkers, and allows members to halt.
     pub(super) fn allow_byzantine(&mut self) {
         self.is_byzantine = true;

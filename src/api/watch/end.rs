@@ -51,6 +51,8 @@ pub enum WatchEnd {
     Halted(std::sync::Arc<Error>),
     /// The member has refused the watcher of a client, for example because it lacks the access, or
     /// the value of an event is damaged on its disk, and no other member has supplied it.
+    /// On a node, the state of the member has [diverged](crate::Status::divergence_alarm), and the
+    /// last events may have been wrong.
     Failed(std::sync::Arc<Error>),
 }
 

@@ -380,6 +380,7 @@ fn look_up(replica: &Replica, request: &Request) -> Result<Response> {
     let Request::Lookup(lookup) = request else {
         return Ok(Response::Members(Box::new(replica.member_list())));
     };
+    replica.watch_hub().check_not_diverged()?;
     let machine = replica.machine();
     let revision = machine.mvcc().revision();
     Ok(match &**lookup {

@@ -81,6 +81,9 @@ pub fn open(
     let mut recovery =
         StateRecovery::new(cluster, machine_limits, max_newest_bytes, history, budget);
     let (mut storage, cause) = match dirs.open(&config.name, &mut recovery, read_ahead) {
+        Ok(Some(storage)) if dirs.is_diverged(storage.identity.node)? => {
+            (Some(storage), Some(SearchCause::Diverged))
+        }
         Ok(Some(storage)) => {
             let is_outdated = dirs.is_outdated(storage.identity.node)?;
             (Some(storage), is_outdated.then_some(SearchCause::Outdated))
@@ -274,5 +277,6 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> ReplicaSe
         remove_after: config.remove_after,
         promotion_delay: config.promotion_delay,
         invitation_ttl: config.invitation_ttl,
+        state_check_interval: config.state_check_interval,
     }
 }

@@ -111,7 +111,14 @@ impl SnapshotWorker {
                 if let Err(error) = self.dirs.mark_outdated(id) {
                     tracing::debug!(%error, "cannot mark the data directory as an old copy");
                 }
-                Ok(Some(MemberInput::MarkedOutdated.into()))
+                Ok(Some(MemberInput::Marked.into()))
+            }
+            Output::MarkDiverged(id) => {
+                // Without the mark, a state check must find the difference again after a restart.
+                if let Err(error) = self.dirs.mark_diverged(id) {
+                    tracing::debug!(%error, "cannot mark the data directory as diverged");
+                }
+                Ok(Some(MemberInput::Marked.into()))
             }
             Output::ForgetHealing => {
                 // The next boot tries again.

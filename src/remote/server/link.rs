@@ -313,7 +313,8 @@ impl MemberLink {
                 if info.revision >= last.revision
                     && (info.cluster, info.member) == (last.cluster, last.member)
                     && !reports_shutdown(message)
-                    && self.client.store.check_open().is_ok() =>
+                    && self.client.store.check_open().is_ok()
+                    && self.client.store.local_reader().is_ok() =>
             {
                 LinkStage::Welcomed(info)
             }
@@ -351,6 +352,7 @@ impl ServedClient {
             return Err(Error::new(ErrorKind::NewerFormat, text));
         }
         self.store.check_open()?;
+        self.store.local_reader()?;
         let (before, limits) = (self.store.info(), self.store.limits());
         // The read also keeps a new client from choosing a cluster that may never open.
         if before.cluster != cluster || before.revision < seen {

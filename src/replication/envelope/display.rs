@@ -31,6 +31,7 @@ impl fmt::Display for EnvelopeBody {
                 write!(f, "records: {}", crate::codec::byte_strings(records).count())
             }
             Self::DiskFull => f.write_str("disk full"),
+            Self::Hash { report, .. } => write!(f, "hash at {}/{}", report.index, report.term),
             Self::Hello(hello) => {
                 write!(f, "hello of boot {}, view {}", hello.boot, hello.view.version)?;
                 hello.reply.iter().try_for_each(|reply| write!(f, ": {:?}", reply.verdict))

@@ -32,6 +32,10 @@ fn bodies() -> Vec<EnvelopeBody> {
         EnvelopeBody::ReadIndexResponse { request: 5, index: Index::new(6) },
         EnvelopeBody::Chunk { transfer: 1, offset: 2, bytes },
         EnvelopeBody::DiskFull,
+        EnvelopeBody::Hash {
+            report: HashReport { version: 1, index: Index::new(9), term: Term::new(2), hash: 5 },
+            wants_reply: true,
+        },
     ];
     others.into_iter().chain(acks).collect()
 }

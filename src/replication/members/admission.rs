@@ -48,6 +48,7 @@ pub enum SearchCause {
     /// Contains the error of the storage.
     Damaged(String),
     Outdated,
+    Diverged,
     Removed,
 }
 
@@ -57,6 +58,7 @@ impl fmt::Display for SearchCause {
             Self::Empty => f.write_str("its data directory is empty"),
             Self::Damaged(error) => write!(f, "its data directory is damaged ({error})"),
             Self::Outdated => f.write_str("its data directory is an old copy"),
+            Self::Diverged => f.write_str("its state differs from that of a majority"),
             Self::Removed => f.write_str("its member was removed while it was away"),
         }
     }
@@ -72,7 +74,7 @@ pub struct Admission {
     pub(super) round: u64,
     pub(super) last_hello_at: Instant,
     announcement: Announcement,
-    /// Whether the disk has yet to record that the directory is an old copy.
+    /// Whether the disk has yet to record that the directory is an old copy, or has diverged.
     pub is_marking: bool,
     /// Whether the node is closing, and so must not become a new member.
     pub is_closing: bool,
@@ -236,6 +238,15 @@ impl Replica {
         }
     }
 
+    /// Handles the evidence that the state differs from that of a majority.
+    ///
+    /// The disk records it, because the node must not serve that state after a restart either.
+    pub(in crate::replication) fn on_diverged(&mut self) {
+        self.admission.is_marking = true;
+        self.cx.push(Output::MarkDiverged(self.cx.identity.node));
+        self.leave_consensus(SearchCause::Diverged);
+    }
+
     pub(super) fn on_removed(&mut self, may_return: bool) {
         // The only voter cannot be removed, so this is a copy, and may have accepted writes.
         if may_return && self.is_only_voter() {
@@ -252,8 +263,11 @@ impl Replica {
     /// Searches for a new id, or halts if a person must decide.
     fn leave_consensus(&mut self, cause: SearchCause) {
         self.consensus.step_down();
+        if cause == SearchCause::Diverged {
+            self.stop_serving();
+        }
         let (is_fault, kind) = match cause {
-            SearchCause::Damaged(_) => (true, ErrorKind::Corrupt),
+            SearchCause::Damaged(_) | SearchCause::Diverged => (true, ErrorKind::Corrupt),
             _ => (cause == SearchCause::Outdated, ErrorKind::DataLost),
         };
         let is_only_voter = self.is_only_voter();

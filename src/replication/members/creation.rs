@@ -38,7 +38,7 @@ pub enum OldFiles {
     None,
     /// They are of a member that has never had a state, and are deleted.
     Discard,
-    /// They are renamed. `is_fault` tells whether they are damaged or an old copy.
+    /// They are renamed. `is_fault` tells whether they are damaged, diverged or an old copy.
     SetAside { cluster: ClusterId, is_fault: bool },
 }
 
@@ -87,9 +87,9 @@ impl Replica {
         let cluster = self.cx.peers.address.cluster;
         let old_files = match &previous {
             AdmissionStage::Searching(SearchCause::Empty) => OldFiles::None,
-            AdmissionStage::Searching(SearchCause::Damaged(_) | SearchCause::Outdated) => {
-                OldFiles::SetAside { cluster, is_fault: true }
-            }
+            AdmissionStage::Searching(
+                SearchCause::Damaged(_) | SearchCause::Outdated | SearchCause::Diverged,
+            ) => OldFiles::SetAside { cluster, is_fault: true },
             _ if self.has_state() => OldFiles::SetAside { cluster, is_fault: false },
             _ => OldFiles::Discard,
         };
@@ -146,6 +146,7 @@ impl Replica {
         self.apply_queue.clear();
         self.values.cancel_entry();
         self.client_responses.clear();
+        self.checks.restart();
         self.snapshots = Snapshots::new(identity.boot);
         snapshot.into_iter().for_each(|file| self.snapshots.set_saved(&mut self.consensus, file));
         // Until the snapshot arrives, readers keep the old state of the same cluster.

@@ -25,7 +25,8 @@
 //!   has data ──► checking ───┴────── others confirm it ───────────► admitted ──► halted
 //! ```
 //!
-//! Other members can report an old copy or a removal to an admitted node too.
+//! Other members can report an old copy or a removal to an admitted node too. It also searches
+//! if its state has diverged (`state_checks/`).
 
 mod admission;
 mod changes;
@@ -96,7 +97,7 @@ impl Replica {
             MemberInput::Search(input) => self.on_search_input(input),
             MemberInput::Found(request) => self.start_founding(request),
             MemberInput::Created(result) => return self.on_created(result),
-            MemberInput::MarkedOutdated => self.admission.is_marking = false,
+            MemberInput::Marked => self.admission.is_marking = false,
         }
         Ok(())
     }
@@ -110,8 +111,8 @@ pub enum MemberInput {
     Found(FoundRequest),
     /// The result of a `CreateMember`. After an error, no file has changed.
     Created(Result<Box<CreatedMember>>),
-    /// The mark of a `MarkOutdated` is durable, or the disk could not store it.
-    MarkedOutdated,
+    /// The mark of a `MarkOutdated` or a `MarkDiverged` is durable, or the disk could not store it.
+    Marked,
 }
 
 impl From<MemberInput> for Input {

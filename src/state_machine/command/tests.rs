@@ -130,6 +130,7 @@ fn samples() -> Vec<Command> {
         Command::Tick { advance: 0 },
         Command::Tick { advance: u64::MAX },
         Command::Continue,
+        Command::CheckState,
         Command::OpenOrigin { name: scope() },
         Command::SetAttributes([].into()),
         Command::SetAttributes([(scope(), Some(scope())), ("other".into(), None)].into()),

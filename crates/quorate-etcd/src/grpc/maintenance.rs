@@ -45,21 +45,31 @@ impl Maintenance for Services {
                 change.await?.then_some(member).into_iter().collect()
             }
             (AlarmAction::Activate, AlarmType::Corrupt) => {
-                return Err(Status::unimplemented("the alarm CORRUPT is not supported"));
+                return Err(Status::unimplemented("only a state check raises the alarm CORRUPT"));
             }
             _ => Vec::new(),
         };
-        let alarm =
-            |id: &NodeId| pb::AlarmMember { member_id: id.get(), alarm: AlarmType::Nospace.into() };
-        let alarms = members.iter().map(alarm).collect();
+        let node = self.node.status();
+        let is_corrupt = is_read && alarm != AlarmType::Nospace && node.divergence_alarm;
+        let alarms = members.into_iter().map(|id| (id, AlarmType::Nospace));
+        let alarms = alarms
+            .chain(is_corrupt.then_some((node.id, AlarmType::Corrupt)))
+            .map(|(id, alarm)| pb::AlarmMember { member_id: id.get(), alarm: alarm.into() })
+            .collect();
         Ok(Response::new(pb::AlarmResponse { header: self.current_header()?, alarms }))
     }
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> RpcResult<pb::StatusResponse> {
         self.caller(&request).require(UserRights::check_root).await?;
         let members = self.node.members().list_local().await.map_err(status)?;
-        let alarms = alarms(&self.node).await.map_err(status)?;
         let node = self.node.status();
+        let alarms = match alarms(&self.node).await {
+            // A member that has diverged reads no attributes.
+            Err(_) if node.divergence_alarm => Vec::new(),
+            alarms => alarms.map_err(status)?,
+        };
+        let corrupt =
+            node.divergence_alarm.then(|| format!("memberID:{} alarm:CORRUPT ", node.id.get()));
         let leader = visible_leader(&node);
         let no_leader = leader.is_none().then(|| EtcdError::NoLeader.text().to_owned());
         let alarms = alarms.iter().map(|id| format!("memberID:{} alarm:NOSPACE ", id.get()));
@@ -76,7 +86,7 @@ impl Maintenance for Services {
             raft_index: node.commit.get(),
             raft_term: node.term.get(),
             raft_applied_index: node.applied.get(),
-            errors: no_leader.into_iter().chain(alarms).collect(),
+            errors: no_leader.into_iter().chain(alarms).chain(corrupt).collect(),
             is_learner: members.get(node.id).is_none_or(|own| own.role != MemberRole::Voter),
         }))
     }

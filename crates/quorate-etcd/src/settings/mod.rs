@@ -265,6 +265,11 @@ fn with_limits(config: Config, values: &SettingValues, api: &ServiceSettings) ->
             0 => MAX_SNAPSHOTS,
             snapshots => snapshots,
         });
+    // For etcd, 0 is the default and means no checks. Many configurations contain it.
+    let config = match values.duration("corrupt-check-time")? {
+        Duration::ZERO => config,
+        interval => config.state_check_interval(interval.max(api.election_timeout)),
+    };
     Ok(match values.number("snapshot-count")? {
         0 => config,
         entries => config.snapshot_count(entries),

@@ -46,7 +46,8 @@ pub(super) const PROTECTIONS: [&str; 14] = [
 ];
 
 /// The supported settings for which a number in the YAML file means nanoseconds, as in Go.
-pub(super) const DURATIONS: [&str; 4] = [
+pub(super) const DURATIONS: [&str; 5] = [
+    "corrupt-check-time",
     "grpc-keepalive-interval",
     "grpc-keepalive-timeout",
     "scrub-interval",
@@ -105,6 +106,7 @@ pub(crate) const SERVER: &[Setting] = &[
     text("quota-backend-bytes", "0", "limit of data and history; 0 is 2 GiB, negative is none"),
     text("auto-compaction-mode", "periodic", "periodic or revision"),
     text("auto-compaction-retention", "0", "hours, a duration or revisions to keep; 0 keeps all"),
+    text("corrupt-check-time", "0s", "time between comparisons of the states; 0 is one minute"),
     text("max-request-bytes", "1572864", "size of the largest request"),
     text("max-txn-ops", "128", "operations in a transaction"),
     text("max-concurrent-streams", "4294967295", "calls at a time on one connection"),
@@ -168,7 +170,6 @@ pub(crate) const SERVER: &[Setting] = &[
     ignored_switch("txn-mode-write-with-shared-buffer"),
     ignored_switch("unsafe-no-fsync"),
     ignored_switch("initial-corrupt-check"),
-    ignored("corrupt-check-time"),
     ignored_switch("compact-hash-check-enabled"),
     ignored("compact-hash-check-time"),
     ignored_switch("enable-lease-checkpoint"),

@@ -1,8 +1,10 @@
 //! The services Maintenance, Auth and Health.
 
 use std::io::{Cursor, ErrorKind};
+use std::time::Duration;
 
 use futures_util::TryStreamExt;
+use quorate::{Config, LocalNetwork};
 use quorate_etcd::database::DatabaseReader;
 use quorate_etcd::grpc::{self, snapshot};
 use quorate_etcd::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -22,6 +24,35 @@ async fn alarm(member: &TestMember, action: AlarmAction, member_id: u64) -> Vec<
     let (action, alarm) = (action.into(), AlarmType::Nospace.into());
     let response = member.maintenance().alarm(pb::AlarmRequest { action, member_id, alarm }).await;
     response.unwrap().into_inner().alarms.iter().map(|alarm| alarm.member_id).collect()
+}
+
+/// HSH-9
+#[tokio::test]
+async fn two_members_with_different_states_report_the_alarm_corrupt() {
+    let network = LocalNetwork::new();
+    let often = |config: Config| config.state_check_interval(Duration::from_secs(1));
+    let a = TestMember::start("a", &network, |it| often(it).found_if_all_empty(true)).await;
+    a.node.wait_ready(PATIENCE).await.unwrap();
+    a.node.members().invite("b", "http://b:1").await.unwrap();
+    let joining = |config| often(config).seeds(["http://a:1"]);
+    let b = TestMember::start("b", &network, joining).await;
+    b.node.store().get("key").await.unwrap();
+    let list = async || b.maintenance().alarm(pb::AlarmRequest::default()).await.unwrap();
+    assert_eq!(list().await.into_inner().alarms, []);
+    quorate::internals::corrupt_state(&b.node, b"key", b"wrong");
+    let mut polls = tokio::time::interval(Duration::from_millis(20));
+    let raised = async {
+        while !b.node.status().divergence_alarm {
+            polls.tick().await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, raised).await.unwrap();
+    let (member_id, corrupt) = (b.node.id().get(), AlarmType::Corrupt.into());
+    assert_eq!(list().await.into_inner().alarms, [pb::AlarmMember { member_id, alarm: corrupt }]);
+    assert!(alarm(&b, AlarmAction::Get, 0).await.is_empty(), "it is not NOSPACE");
+    let status = b.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner();
+    assert!(status.errors.contains(&format!("memberID:{member_id} alarm:CORRUPT ")), "{status:?}");
+    b.put("other", "1").await;
 }
 
 /// ALM-3, ALM-7.

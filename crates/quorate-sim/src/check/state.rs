@@ -8,6 +8,8 @@
 //! restarts applies some entries again, and must have the same state as before.
 //!
 //! At the end, when all members have applied the same entries, all members are hashed.
+//!
+//! The states are equal, so the checker also reports a member that raises its divergence alarm.
 
 use std::collections::BTreeMap;
 
@@ -126,6 +128,9 @@ impl Checker for StateChecker {
             MemberEvent::Iterated { node, replica } => (*node, replica),
             _ => return Ok(()),
         };
+        if replica.inspector().has_divergence_alarm() {
+            return Err(format!("HSH-7: member {node} has raised a false alarm of divergence"));
+        }
         let machine = replica.machine();
         // Skip nodes that have no state yet. They can differ, because only some of them know their
         // cluster id.

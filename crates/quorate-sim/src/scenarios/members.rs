@@ -3,6 +3,7 @@
 mod autopilot;
 mod changes;
 mod disks;
+mod divergence;
 mod founding;
 mod healing;
 mod history;

@@ -55,6 +55,7 @@ impl RunSettings {
             .max_inflight_appends(self.inflight)
             .promotion_delay(self.election / 2)
             .invitation_ttl(INVITATION_TTL)
+            .state_check_interval(self.election)
             .autopilot(self.autopilot)
             .remove_after(self.election * REMOVAL_ELECTIONS)
             .segment_bytes(64 << 10);

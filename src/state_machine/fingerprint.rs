@@ -1,0 +1,76 @@
+//! The hash of the state that members compare with each other.
+
+use bytes::BytesMut;
+
+use super::StateMachine;
+use crate::codec::{Encode, checksum};
+
+/// The version of [`StateMachine::fingerprint`]. Members compare only hashes of one version.
+///
+/// It must increase whenever the same entries lead to another hash, for example with a new encoding
+/// of the state. Otherwise the first member that is upgraded would count as diverged.
+pub const FINGERPRINT_VERSION: u64 = 1;
+
+impl StateMachine {
+    /// Returns a hash of the state without its history, equal on members at the same log entry.
+    ///
+    /// It covers the live keys, the revision, the compacted revision, the members, the leases, the
+    /// attributes and the dedup windows. It reads no key, and takes as long as the head of a state
+    /// snapshot does.
+    pub fn fingerprint(&self) -> u64 {
+        let mut head = BytesMut::new();
+        self.state.encode_to(&mut head);
+        (self.mvcc.revision(), self.mvcc.compacted()).encode_to(&mut head);
+        self.unfinished_since().encode_to(&mut head);
+        self.mvcc.live_hash().wrapping_add(checksum(0, &head).into())
+    }
+
+    /// Puts a key without a log entry, so that this state differs from that of the other members.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn corrupt(&mut self, key: &[u8], value: &[u8]) {
+        self.mvcc.begin().put(key, value, crate::ids::LeaseId::new(0));
+        self.mvcc.publish();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::ids::{Index, LeaseId, Revision, Term};
+    use crate::state_machine::Genesis;
+
+    fn fingerprint_after(value: &[u8], change: fn(&mut StateMachine)) -> u64 {
+        let mut machine = StateMachine::new(Genesis::default());
+        machine.corrupt(b"key", value);
+        change(&mut machine);
+        machine.fingerprint()
+    }
+
+    /// HSH-7
+    #[test]
+    fn each_part_of_the_state_changes_the_fingerprint() {
+        let changes: [fn(&mut StateMachine); 4] = [
+            |it| it.mvcc.skip_revisions(1).unwrap(),
+            |it| drop(it.mvcc.compact(Revision::new(2))),
+            |it| drop(it.state.attributes.apply(&[(Bytes::from("a"), Some(Bytes::new()))].into())),
+            |it| {
+                let (id, index, term) = (LeaseId::new(1), Index::new(1), Term::new(1));
+                it.state.leases.grant(id, index, 1, b"", b"", term).unwrap();
+            },
+        ];
+        let unchanged = fingerprint_after(b"1", |_| {});
+        assert_ne!(fingerprint_after(b"2", |_| {}), unchanged);
+        for (number, change) in changes.into_iter().enumerate() {
+            assert_ne!(fingerprint_after(b"1", change), unchanged, "change {number}");
+        }
+    }
+
+    /// If this fails after a release, increase [`FINGERPRINT_VERSION`].
+    #[test]
+    fn the_fingerprint_changes_only_with_its_version() {
+        let fingerprint = fingerprint_after(b"1", |_| {});
+        assert_eq!((FINGERPRINT_VERSION, fingerprint), (1, 9_941_350_589_272_865_754));
+    }
+}

@@ -10,7 +10,7 @@ use crate::error::Result;
 impl Replica {
     pub(super) fn execute_effects(&mut self) -> Result<()> {
         while let Some(effect) = self.effects.pop_front() {
-            let Self { cx, reads, snapshots, machine, .. } = self;
+            let Self { cx, reads, snapshots, .. } = self;
             match effect {
                 ConsensusEffect::Send { to, message } => cx.send(to, &EnvelopeBody::Raft(message)),
                 ConsensusEffect::Persist(log_write) => {

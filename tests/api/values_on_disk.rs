@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures_executor::block_on;
-use quorate::kv::{Order, SortBy};
-use quorate::{Access, Compare, Config, KeyRange, KeyValue, Node, Op, Store};
+use quorate::{
+    Access, Compare, Config, KeyRange, KeyValue, Node, Op, Order, Revision, SortBy, Store,
+};
 
 use super::cluster::{TIMEOUT, TestCluster, value};
 use super::faults::FaultyDisk;
@@ -52,7 +53,7 @@ fn wait_until(node: &Node, goal: &str, mut is_reached: impl FnMut() -> bool) {
 fn evict(cluster: &TestCluster, members: &[usize]) {
     for node in members.iter().map(|member| cluster.node(*member)) {
         wait_until(node, "the eviction", || {
-            node.store().put("filler", [0; 64]).wait().unwrap();
+            node.store().put("filler", vec![0; 64]).wait().unwrap();
             node.status().value_bytes == 0
         });
     }
@@ -119,12 +120,12 @@ fn check_reads(store: &Store, keys: usize) {
     assert!(holds(Compare::value(all()).greater_than(value_of(keys))));
     assert!(!holds(Compare::value(all()).greater_than(value_of(keys - 1))));
 
-    let mut watcher = store.watch(all()).from_revision(1.into()).start().unwrap();
+    let mut watcher = store.watch(all()).from_revision(Revision::new(1)).start().unwrap();
     let mut events = Vec::new();
     while events.len() < keys {
         events.extend(watcher.next_timeout(TIMEOUT).unwrap().unwrap());
     }
-    assert_values(events.iter().map(quorate::watch::Event::kv), 0..keys);
+    assert_values(events.iter().map(quorate::Event::kv), 0..keys);
 }
 
 #[test]
@@ -152,7 +153,7 @@ fn every_write_that_needs_values_gets_them_on_all_members() {
     for (store, first) in [(cluster.store(1), 0), (client, 100)] {
         let mut watcher = store.watch(key(first)).prev_values().start().unwrap();
         let put = store.put(key(first), "new").prev_value().wait().unwrap();
-        assert_values(&put.prev, first..first + 1);
+        assert_values(&put.prev_kv, first..first + 1);
         let batch = watcher.next_timeout(TIMEOUT).unwrap().unwrap();
         assert_values(batch.events()[0].prev(), first..first + 1);
 
@@ -167,7 +168,7 @@ fn every_write_that_needs_values_gets_them_on_all_members() {
             );
         }
         let deleted = store.delete(key(first + 3)..key(first + 100)).prev_values().wait().unwrap();
-        assert_values(&deleted.prev, first + 3..first + 100);
+        assert_values(&deleted.prev_kvs, first + 3..first + 100);
         assert_eq!(store.queue("jobs").dequeue().wait().unwrap().value, value_of(0));
     }
     cluster.assert_equal_hashes();

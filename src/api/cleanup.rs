@@ -90,6 +90,8 @@ type Cleanup<T, E> = Box<dyn FnOnce(Result<&ResponseOf<T, E>, &Error>) + Send>;
 ///
 /// In the second case, `cleanup` receives the result when it arrives. If the backend ends before
 /// that, it does not run: the backend no longer renews the lease, so the key expires.
+///
+/// The keys in its response have no values.
 pub(crate) struct TrackedTxn<T: TxnOps + 'static, E: TxnOps + 'static> {
     call: MethodCall<PlainMethod<CommandResponse, true>>,
     /// The builder converts the response. `None` after the response.

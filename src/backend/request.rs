@@ -161,7 +161,7 @@ pub enum Response {
     /// The history of the published state, pinned so that it stays readable.
     Pinned(PinnedHistory),
     Members(Box<MemberList>),
-    /// The keys of a request for values, with these.
+    /// The requested keys with their values.
     Values(Vec<KeyValue>),
     /// The agent and the replica report errors in this way. A caller receives them as `Err`.
     Failed(Error),

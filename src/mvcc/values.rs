@@ -177,7 +177,7 @@ impl MvccReader {
         files.filter(|_| self.index.pins.is_available(at))
     }
 
-    /// Fills in all stubs, from `files` or else from the values that a repair has restored. Blocks.
+    /// Fills in all stubs, from `files` or else from what a repair has restored. Blocks.
     ///
     /// # Errors
     ///
@@ -201,6 +201,13 @@ impl MvccReader {
             if let Some(whole) = restored.and_then(|it| stub.with_value(it.as_bytes())) {
                 *stub = whole;
             }
+        }
+        // A restored value leaves the memory only after newer files have it.
+        let newest = self.index.files.read().clone();
+        if let Some(newest) =
+            newest.filter(|it| cause.is_some() && !std::ptr::addr_eq(&**it, files))
+        {
+            drop(newest.read(&mut records, ReadPattern::Random));
         }
         result.for_each_kv(&mut |kv| {
             if kv.lacks_value() {

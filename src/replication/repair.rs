@@ -7,8 +7,8 @@
 //! ```
 //!
 //! A fetched value counts only if it has the length and the CRC in its stub. The values of a
-//! damaged block are not evicted, because memory has the only good copy on this member. If no peer has a value, its file stays as it is, and the next read or
-//! scrub tries again.
+//! damaged block are not evicted, because memory has the only good copy on this member. If no peer
+//! has a value, its file stays as it is, and the next read or scrub tries again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -42,7 +42,8 @@ pub struct Repair {
     unsaved_bytes: usize,
     /// Whether the repair waits for that snapshot.
     is_paused: bool,
-    /// Whether a member has not responded in the current repair, and in the last one that has ended.
+    /// Whether a member that may have the only copy has not responded: in the current repair, and
+    /// in the last one that has ended.
     has_silent_peer: bool,
     had_silent_peer: bool,
     /// The numbers of values in the current repair that were restored, and that no peer had.
@@ -69,6 +70,8 @@ struct RepairFetch {
     peers: Vec<NodeId>,
     asked: Vec<Position>,
     sent_at: Instant,
+    /// Whether the leader has freed all records that are left, so that its state needs none.
+    is_freed: bool,
 }
 
 impl Repair {
@@ -143,8 +146,8 @@ impl Repair {
         // The members that have been heard last are asked first.
         let mut peers = cx.peers.others();
         peers.sort_by_key(|id| (Some(*id) == cx.role.leader, !cx.peers.is_lost(*id)));
-        self.fetch =
-            Some(RepairFetch { positions: start..cut, peers, asked: Vec::new(), sent_at: cx.now });
+        let (positions, asked, sent_at) = (start..cut, Vec::new(), cx.now);
+        self.fetch = Some(RepairFetch { positions, peers, asked, sent_at, is_freed: false });
         self.ask(cx, mvcc);
     }
 
@@ -183,7 +186,6 @@ impl Replica {
             return;
         }
         let repair = &mut self.repair;
-
         damage.ranges.into_iter().for_each(|range| repair.add(range));
         if let Some(reason) = damage.new {
             repair.needs_snapshot = true;
@@ -204,7 +206,7 @@ impl Replica {
             && cx.now.since(fetch.sent_at) >= cx.settings.election
         {
             fetch.peers.pop();
-            repair.has_silent_peer = true;
+            repair.has_silent_peer |= !fetch.is_freed;
             repair.ask(cx, machine.mvcc());
         }
         if repair.unsaved_bytes >= MAX_UNSAVED_REPAIR_BYTES && !snapshots.is_saving_repair() {
@@ -231,14 +233,17 @@ impl Replica {
         let is_current = |fetch: &&mut RepairFetch| fetch.peers.last() == Some(&from);
         let fetch = repair.fetch.as_mut().filter(is_current);
         let Some(fetch) = fetch.filter(|_| request == repair.last_request) else { return };
-        let (mut answered, mut restored) = (0, 0);
+        let (mut answered, mut restored, mut freed) = (0, 0, 0);
         for record in byte_strings(records).take(fetch.asked.len()) {
             answered += 1;
+            freed += u64::from(record.is_empty());
             if machine.reload(record) {
                 (restored, repair.unsaved_bytes) =
                     (restored + 1, repair.unsaved_bytes + record.len());
             }
         }
+        fetch.is_freed |=
+            Some(from) == cx.role.leader && restored + freed == fetch.asked.len() as u64;
         repair.restored += restored;
         repair.needs_snapshot |= restored > 0;
         // A response can end early because of its size. Only then is the same peer asked again.

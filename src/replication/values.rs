@@ -4,9 +4,9 @@
 //! |---|---|---|
 //! | a caller | its read, or the response to its applied write | the request fails |
 //! | the next entry | that entry and all later ones | the member heals, or halts |
-//! | a write on the only member | its proposal | the write is refused, and never logged |
+//! | a new write | its proposal | the write is refused, and never logged |
 //!
-//! The last row keeps a damaged value from stopping a member that has no peer to ask. A read that
+//! The last row keeps a value that all members have lost from stopping all of them. A read that
 //! fails is repeated once, after the repair that it has caused (`repair.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
@@ -55,7 +55,7 @@ enum ValueOwner {
     Read(RequestId),
     AppliedWrite(RequestId),
     Entry,
-    /// The response that this member keeps for a client. The files will not have its values for long.
+    /// The response that this member keeps for a client. A rewrite can discard its values.
     KeptResponse(ClientWrite),
     UnloggedWrite {
         request_id: RequestId,
@@ -201,16 +201,16 @@ impl Replica {
         self.values.add(owner, deadline, ValueRead::new(files, self.reader(), response))
     }
 
-    /// Accepts the write of a caller. The only member first reads the values that it can need.
+    /// Accepts the write of a caller, after it has read the values that the write can need.
     pub(super) fn accept_write(
         &mut self,
         request_id: RequestId,
         payload: BytesMut,
         deadline: Instant,
     ) {
-        let is_alone = self.machine.mvcc().may_have_stubs() && self.machine.members().len() == 1;
         let body = || Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..]);
-        let may_need = is_alone && Command::encoded_may_need_values(&payload);
+        let may_need =
+            self.machine.mvcc().may_have_stubs() && Command::encoded_may_need_values(&payload);
         let command = may_need.then(|| decode_request(body()).ok()).flatten();
         let ranges = command.map(|(command, _)| command.needed_values()).unwrap_or_default();
         self.check_write(request_id, payload, StubSearch::new(ranges), deadline);
@@ -240,7 +240,6 @@ impl Replica {
     pub(super) fn on_values_read(&mut self, read: Box<ValueRead>, result: Result<()>) {
         self.values.running -= 1;
         // This is the outcome of the last repair, before the failure starts the next one.
-
         let is_hopeless = result.as_ref().is_err_and(|error| self.repair.is_hopeless(error));
         if result.is_err() {
             self.collect_damage();

@@ -227,7 +227,7 @@ fn a_read_and_an_entry_wait_for_the_repair_of_their_value() {
     assert_eq!(value(&cluster.store(follower), key(10)).unwrap(), value_of(10));
     [leader, follower].into_iter().for_each(|member| damage_value(&cluster.dir(member), 150));
     let condition = Compare::value(key(150)).equals(value_of(150));
-    let txn = cluster.store(leader).txn().when(condition).then(Op::put("k", "v"));
+    let txn = cluster.store(3 - leader - follower).txn().when(condition).then(Op::put("k", "v"));
     assert!(txn.wait().unwrap().succeeded());
     cluster.assert_equal_hashes();
     let status = cluster.node(follower).status();

@@ -14,7 +14,7 @@ use crate::api::response::Header;
 use crate::backend::Freshness;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
-use crate::mvcc::STEP_KEYS;
+use crate::mvcc::{KeyValues, STEP_KEYS};
 use crate::state_machine::txn::{RangeReads, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{Command, CommandResponse};
 
@@ -121,20 +121,16 @@ impl<T: TxnOps, E: TxnOps> TxnCall<T, E> {
 
     /// Converts the response to [`to_command`](Self::to_command). Runs its reads without yielding.
     ///
-    /// A deferred read can wait for the disk here. The transactions of locks hardly ever have one.
+    /// The keys in the result have no values, so that this never waits for the disk.
     pub(in crate::api) fn convert_applied(
         &self,
         response: CommandResponse,
     ) -> Result<TxnResponse<T::Response, E::Response>> {
         let (mut response, mut reads) = (txn_response(response)?, RangeReads::default());
-        let (revision, reader) = (response.revision, || self.store.response_reader());
-        let mut read_all = || {
-            while !reads.complete(&mut response, &mut { STEP_KEYS })? {}
-            let Some(oldest) = reads.oldest_revision() else { return Ok(()) };
-            let missing = reader()?.fill_cached(oldest, &mut response)?;
-            missing.map_or(Ok(()), |missing| reader()?.fill(&*missing.files, &mut response))
-        };
-        read_all().map_err(|cause| read_failed(revision, cause))?;
+        let revision = response.revision;
+        let failed = |cause| read_failed(revision, cause);
+        while !reads.complete(&mut response, &mut { STEP_KEYS }).map_err(failed)? {}
+        response.for_each_kv(&mut |kv| *kv = kv.clone().without_value());
         self.convert_response(response)
     }
 

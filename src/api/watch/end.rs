@@ -49,10 +49,12 @@ pub enum WatchEnd {
     Closed,
     /// The node has halted because of this error.
     Halted(std::sync::Arc<Error>),
-    /// The member has refused the watcher of a client, for example because it lacks the access, or
-    /// the value of an event is damaged on its disk, and no other member has supplied it.
-    /// On a node, the state of the member has [diverged](crate::Status::divergence_alarm), and the
-    /// last events may have been wrong.
+    /// The watcher has failed with this error:
+    ///
+    /// - The member has refused the watcher of a client, for example because it lacks the access.
+    /// - The value of an event is damaged on the disk, and no other member has supplied it.
+    /// - The state of the node has [diverged](crate::Status::divergence_alarm), so the last events
+    ///   may have been wrong.
     Failed(std::sync::Arc<Error>),
 }
 

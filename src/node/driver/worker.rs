@@ -32,7 +32,7 @@ pub struct SnapshotWorker {
     max_old_bytes: u64,
     /// The records of the staged snapshot, or of an interrupted transfer.
     catch_up: Option<CatchUp>,
-    /// Whether the records of this member did not fit a received snapshot, so that it needs all.
+    /// Whether the records of this member were unreadable, or did not fit a received snapshot.
     distrusts_own_records: bool,
 }
 
@@ -273,7 +273,7 @@ impl SnapshotWorker {
             let (header, sections) = stage.open_sections()?;
             StateMachine::restore_with(mvcc, skip_lists(sections)?, &header.metadata)
         });
-        self.distrusts_own_records = restored.as_ref().is_err_and(Error::is_corrupt);
+        self.distrusts_own_records = restored.as_ref().is_err_and(|error| !error.is_exhausted());
         let machine = Box::new(restored?);
         let files = machine.mvcc().files().expect("the store was restored from files");
         let info = stage.replace(snapshot_sections(&*files, &machine.snapshot()))?;

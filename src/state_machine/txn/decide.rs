@@ -121,7 +121,7 @@ impl Decision {
         if *step.budget == 0 {
             return Ok(None);
         }
-        let (id, after) = ((self.path.len(), self.holding), self.last_key.take());
+        let after = self.last_key.take();
         // The limit must not depend on the size of the steps, so only the first lookup counts.
         let mut cost = if after.is_none() { LOOKUP_COST } else { 0 };
         let mut all = after.is_some().then_some(true);
@@ -133,7 +133,7 @@ impl Decision {
             step.view.for_each_live(&compare.range, after.as_deref(), |record| {
                 cost += compare.cost_of(record);
                 let ordering = match &compare.target {
-                    CompareTarget::Value(value) => step.values.compare(id, record, value),
+                    CompareTarget::Value(value) => step.values.compare(record, value),
                     _ => compare.order_of(Some(record)),
                 };
                 all = Some(ordering.is_none_or(|ordering| compare.accepts(ordering)));

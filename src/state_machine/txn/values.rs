@@ -13,33 +13,26 @@ use bytes::Bytes;
 use super::{CompareTarget, OpCommand, PutCommand, TxnCommand};
 use crate::mvcc::{KeyRange, KeyValue, MvccView, Position, Record, VALUE_BATCH_BYTES};
 
-/// Identifies a condition: the number of the branches chosen before it, and its place in its list.
-pub(super) type ConditionId = (usize, usize);
-
 /// What the current step of a transaction knows about values on disk, and what it still needs.
 #[derive(Debug, Default)]
 pub(in super::super) struct StubValues {
-    /// The order of the value of a stub and the target of a condition.
-    orders: BTreeMap<(ConditionId, Position), Ordering>,
-    /// The stubs to read next, each with its condition and target, or `None` if a put keeps it.
-    wanted: Vec<(KeyValue, Option<(ConditionId, Bytes)>)>,
+    /// The order of the value of a stub and the target of a condition. A trial can take other
+    /// branches than the real step, so the place of a condition does not identify its target.
+    orders: BTreeMap<(Position, Bytes), Ordering>,
+    /// The stubs to read next, each with its target, or `None` if a put keeps it.
+    wanted: Vec<(KeyValue, Option<Bytes>)>,
     wanted_bytes: usize,
 }
 
 impl StubValues {
     /// Compares the value of a record with a target. Returns `None` if it must be read first.
-    pub(super) fn compare(
-        &mut self,
-        condition: ConditionId,
-        record: &Record,
-        target: &Bytes,
-    ) -> Option<Ordering> {
+    pub(super) fn compare(&mut self, record: &Record, target: &Bytes) -> Option<Ordering> {
         if !record.is_stub() {
             return Some(record.value().cmp(target));
         }
-        let known = self.orders.get(&(condition, record.position())).copied();
+        let known = self.orders.get(&(record.position(), target.clone())).copied();
         if known.is_none() {
-            self.want(KeyValue::new(record.clone()), Some((condition, target.clone())));
+            self.want(KeyValue::new(record.clone()), Some(target.clone()));
         }
         known
     }
@@ -54,9 +47,9 @@ impl StubValues {
         }
     }
 
-    fn want(&mut self, stub: KeyValue, condition: Option<(ConditionId, Bytes)>) {
+    fn want(&mut self, stub: KeyValue, target: Option<Bytes>) {
         self.wanted_bytes += stub.value_len();
-        self.wanted.push((stub, condition));
+        self.wanted.push((stub, target));
     }
 
     /// Returns whether the trial must end, because it needs a full batch of values.
@@ -82,10 +75,11 @@ impl StubValues {
     /// Only the results of comparisons stay here. Returns the values that puts keep.
     pub(in super::super) fn provide(&mut self, whole: Vec<KeyValue>) -> Vec<KeyValue> {
         let mut kept = Vec::new();
-        for ((_, condition), kv) in self.wanted.drain(..).zip(whole) {
-            match condition {
-                Some((id, target)) => {
-                    self.orders.insert((id, kv.position()), kv.value().cmp(&target));
+        for ((_, target), kv) in self.wanted.drain(..).zip(whole) {
+            match target {
+                Some(target) => {
+                    let order = kv.value().cmp(&target);
+                    self.orders.insert((kv.position(), target), order);
                 }
                 None => kept.push(kv),
             }

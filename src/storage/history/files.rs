@@ -169,7 +169,7 @@ impl ValueFiles for HistoryFiles {
             return Ok(());
         }
         result?;
-        Err(Error::corrupt(format!("no file in {} has it", self.dir.dir.display())))
+        Err(Error::corrupt(format!("no history file in {} has the record", self.dir.dir.display())))
     }
 
     fn take_damage(&self) -> FileDamage {

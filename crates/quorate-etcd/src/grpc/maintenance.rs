@@ -30,7 +30,11 @@ impl Maintenance for Services {
         caller.require(|rights| if is_read { Ok(()) } else { rights.check_root() }).await?;
         let members = match (action, alarm) {
             (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => {
-                caller.read(|_| async { Ok(self.list_alarms().await?) }).await?
+                match caller.read(|_| async { Ok(self.list_alarms().await?) }).await {
+                    // A member that has diverged reads no attributes.
+                    Err(_) if self.node.status().divergence_alarm => Vec::new(),
+                    members => members?,
+                }
             }
             (_, AlarmType::Nospace) => {
                 let change = caller.write(|rights| async move {

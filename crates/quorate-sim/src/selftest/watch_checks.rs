@@ -129,12 +129,17 @@ impl WatchChecks {
         id
     }
 
-    /// Checks that a new watcher of a client begins after all that the client has seen.
+    /// Checks that a new watcher begins at the state of its member, or after all that its client has
+    /// seen. The watcher of a listing may begin earlier, because its values are read afterwards.
     pub(crate) fn check_start(&self, cluster: &Cluster, node: NodeId, created: Revision) {
-        let seen = self.replay.lock().clients.get(node).map(|client| client.seen);
-        if let Some(seen) = seen.filter(|seen| created < *seen) {
-            cluster
-                .fail(format!("client invariant 2: a watcher starts at {created}, after {seen}"));
+        let replay = self.replay.lock();
+        let (rule, seen) = match replay.clients.get(node) {
+            Some(client) => ("client invariant 2", client.seen),
+            None => ("WAT-1", replay.member(node).revision),
+        };
+        drop(replay);
+        if created < seen {
+            cluster.fail(format!("{rule}: a watcher starts at {created}, after {seen}"));
         }
     }
 

@@ -49,6 +49,16 @@ impl Bug {
         self.assert_detected(seeds, &texts, |run| run.profile(profile).calls(400).clients());
     }
 
+    /// Like [`Self::fails_runs`], with most values on disk.
+    pub fn fails_runs_on_disk<const N: usize>(
+        &self,
+        seeds: u64,
+        profile: Profile,
+        texts: [&str; N],
+    ) {
+        self.assert_detected(seeds, &texts, |run| run.profile(profile).calls(300).values_on_disk());
+    }
+
     /// Like [`Self::fails_runs`], but some envelopes arrive twice or up to one second late.
     ///
     /// The simulation injects `fault` often. Each time, the fault lasts for a number of

@@ -157,7 +157,7 @@ impl WatcherCheck {
     ) -> Result<Self, String> {
         let member = replay.member(node);
         let is_client = replay.clients.get(node).is_some();
-        if member.revision < created || (member.revision > created && !is_client) {
+        if member.revision < created {
             let revision = member.revision;
             return Err(format!(
                 "WAT-1: the watcher starts at revision {created}, but its member is at {revision}"

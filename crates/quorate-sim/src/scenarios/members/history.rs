@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate::internals::{Output, Record, Replica};
 use quorate::members::MemberState;
-use quorate::{Compare, Config, Op, Result};
+use quorate::{Branch, Compare, Config, Op, Result};
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, with_snapshots};
 use crate::coverage::RarePath;
@@ -146,7 +146,7 @@ fn a_comparison_waits_for_the_repair_of_its_value() {
     let id = scenario.id_of("c");
     for (letter, holds) in [(b'y', false), (b'x', true)] {
         let txn =
-            scenario.store("c").unwrap().txn().when(Compare::value("k").equals(value(letter)));
+            scenario.store("a").unwrap().txn().when(Compare::value("k").equals(value(letter)));
         let response = scenario.block_on(txn.then(Op::put("seen", "1"))).unwrap().unwrap();
         assert_eq!(response.succeeded(), holds);
     }
@@ -155,6 +155,37 @@ fn a_comparison_waits_for_the_repair_of_its_value() {
     scenario.settle_with_voters("a b c");
     assert_eq!(scenario.get_value("c", "k").unwrap(), value(b'x'));
     assert_eq!((scenario.id_of("c"), scenario.count(RarePath::ValueRestored)), (id, 1));
+}
+
+/// A trial assumes that a comparison holds, and so visits conditions of the wrong branch.
+#[test]
+fn nested_comparisons_of_one_value_have_their_own_results() {
+    let scenario = MemberScenario::with(3, on_disk);
+    scenario.put_value("k", b'z');
+    scenario.evict_all();
+    let is = |letter| Op::txn().when(Compare::value("k").equals(value(letter)));
+    let outer = || scenario.store("a").unwrap().txn().when(Compare::value("k").equals(value(b'x')));
+    let read = scenario.block_on(outer().then(is(b'y')).or_else(is(b'z'))).unwrap().unwrap();
+    assert!(matches!(read.branch, Branch::Else(nested) if nested.succeeded()));
+    let write = outer().then(is(b'y')).or_else(is(b'z').then(Op::put("seen", "1")));
+    scenario.block_on(write).unwrap().unwrap();
+    assert_eq!(scenario.get_value("b", "seen").unwrap(), b"1");
+}
+
+/// In the log, such a write would stop all members.
+#[test]
+fn a_write_that_needs_a_value_that_all_members_have_lost_is_refused() {
+    let scenario = MemberScenario::with(3, on_disk);
+    scenario.put_value("lost", b'x');
+    scenario.evict_all();
+    scenario.names().iter().for_each(|name| scenario.damage_value(name, b'x'));
+    for name in scenario.names() {
+        let put = scenario.store(&name).unwrap().put("lost", "").ignore_value();
+        let error = scenario.block_on(put).unwrap().unwrap_err();
+        assert!(error.is_corrupt() && !error.is_unknown(), "{error}");
+    }
+    scenario.put_value("lost", b'y');
+    scenario.settle_with_voters("a b c");
 }
 
 /// etcd#21432: only the caller's member runs the read, so its failure must not change the effect.
@@ -222,13 +253,14 @@ fn a_backlog_of_entries_that_wait_for_the_disk_drains() {
     scenario.settle_with_voters("a b c");
 }
 
+/// The member does not wait for `e`, which may have the value, but is down.
 #[test]
-fn a_member_heals_if_all_peers_have_freed_the_value_of_its_next_entry() {
+fn a_member_heals_if_the_leader_has_freed_the_value_of_its_next_entry() {
     let scenario =
-        MemberScenario::with(3, |config| on_disk(config).snapshot_catchup_entries(1_000));
+        MemberScenario::with(5, |config| on_disk(config).snapshot_catchup_entries(1_000));
     scenario.put_value("k", b'x');
     scenario.evict_all();
-    scenario.crash("c").unwrap();
+    ["c", "e"].into_iter().for_each(|name| scenario.crash(name).unwrap());
     scenario.damage_value("c", b'x');
     let txn = scenario.store("a").unwrap().txn().when(Compare::value("k").equals(value(b'x')));
     assert!(scenario.block_on(txn.then(Op::delete("k"))).unwrap().unwrap().succeeded());
@@ -245,7 +277,8 @@ fn a_member_heals_if_all_peers_have_freed_the_value_of_its_next_entry() {
     let has_key = |it: &Replica| it.machine().snapshot().history().records().any(is_k);
     assert!(scenario.satisfies("c", has_key), "the entry was applied without its value");
     scenario.await_voter("c");
-    scenario.settle_with_voters("a b c");
+    scenario.start_and_wait("e");
+    scenario.settle_with_voters("a b c d e");
     assert!(scenario.id_of("c") != id && !scenario.satisfies("c", has_key));
 }
 

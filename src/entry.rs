@@ -135,10 +135,10 @@ impl SnapshotMetadata {
     }
 }
 
-/// A part of a snapshot. The state machine writes it, and storage does not interpret it.
+/// A part of a snapshot. The state machine or the history files define its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Section {
-    /// The type of the content. The state machine defines the numbers.
+    /// The type of the content.
     pub kind: u8,
     pub bytes: Bytes,
 }

@@ -1,8 +1,9 @@
 //! An embedded, replicated and durable key-value store with etcd's data model.
 //!
 //! Your own processes are the members of the cluster, so there is no server to run. Each member
-//! holds all data in memory and has a directory on disk. A write completes when a majority of the
-//! members has synced it, so three members continue to work when one of them fails.
+//! has all data in a directory on disk, and the keys and the newest values in memory. A write
+//! completes when a majority of the members has synced it, so three members continue to work when
+//! one of them fails.
 //!
 //! A [`Node`] is a running member, and a [`Store`] is a handle to the data. The members exchange
 //! messages through a [`Transport`]: this crate opens no sockets. For members in several processes,
@@ -211,7 +212,7 @@
 //!      │
 //!     node               a running member: event loop, threads and clock
 //!      │  │
-//!      │ storage         the log and the snapshots on disk
+//!      │ storage         the log, the snapshots and the history files on disk
 //!      │
 //!   replication          one member of the cluster; consensus/ wraps the raft crate
 //!      ├─ agent            repeats writes and renews leases, also for a client

@@ -77,10 +77,10 @@ pub struct ChunksQuery {
 /// equal to the result of [`Store::range`] at that revision. No chunk is empty. The stream ends
 /// after the last key, or after the first error.
 ///
-/// On a node, the values in a chunk share the memory of the store. This memory is not freed before
-/// the chunk is dropped, even if the keys are overwritten meanwhile. Each value can also keep up to
-/// 64 KiB of other data in memory, because values share pages. So process a chunk and drop it. Copy
-/// the values that you keep.
+/// On a node, a chunk shares the values that the store has in memory. This memory is not freed
+/// before the chunk is dropped, even if the keys are overwritten meanwhile. Each value can also
+/// keep up to 64 KiB of other data in memory, because values share pages. So process a chunk and
+/// drop it. Copy the values that you keep.
 ///
 /// # Errors
 ///

@@ -1,11 +1,11 @@
-//! Rejects writes that need memory when the live data has reached the quota.
+//! Rejects writes that add data when the live data has reached the quota.
 //!
-//! The quota is *soft*: each member compares its own memory use with the quota before it proposes a
+//! The quota is *soft*: each member compares its own live data with the quota before it proposes a
 //! write, and not again when the write is applied. Members collect compacted versions at different
 //! times. So if they checked while applying, one member could reject a write that the others apply,
 //! and its data would then differ.
 //!
-//! Operations that add no data are never rejected. To free memory, a client may first need a lock
+//! Operations that add no data are never rejected. To free space, a client may first need a lock
 //! or a claim on a queue item. Leases and keys that are attached to a lease may therefore exceed
 //! the quota by an eighth.
 
@@ -18,11 +18,11 @@ use crate::mvcc::MvccReader;
 use crate::state_machine::queue::EnqueueCommand;
 use crate::state_machine::{Command, txn};
 
-/// The memory that a version needs in addition to its key and value, as etcd estimates it.
+/// The space that a version needs in addition to its key and value, as etcd estimates it.
 const VERSION_BYTES: usize = 256;
 const LEASE_BYTES: usize = 64;
 
-/// The memory that a command needs.
+/// The space that a command needs.
 #[derive(Clone, Copy, Default)]
 struct WriteCost {
     bytes: usize,

@@ -33,7 +33,9 @@ use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCom
 ///   read.
 /// - [`is_overloaded`](crate::Error::is_overloaded) if too many requests are pending, or
 ///   [`is_timeout`](crate::Error::is_timeout) if the leader does not respond in time. Reads that
-///   need no response from the leader do not fail with these errors.
+///   need neither the leader nor a value from the disk do not fail with these errors.
+/// - [`is_corrupt`](crate::Error::is_corrupt) or [`is_io`](crate::Error::is_io) if a value cannot
+///   be read from the disk, and no other member supplies it. The error names the key.
 /// - [`is_closed`](crate::Error::is_closed) or [`is_halted`](crate::Error::is_halted) if the node
 ///   has shut down.
 ///
@@ -133,7 +135,8 @@ impl OpMethod for Read<GetQuery> {
 ///
 /// # Errors
 ///
-/// The errors of [`Get`].
+/// The errors of [`Get`], and [`is_too_large`](crate::Error::is_too_large) if the response needs
+/// more than 1 GiB of values from the disk.
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {

@@ -155,7 +155,7 @@ pub struct BackendInfo {
 pub struct Limits {
     pub max_request_bytes: usize,
     pub max_txn_ops: usize,
-    /// Writes that need memory are rejected once the live data has this size, in bytes.
+    /// Writes that add data are rejected once the live data has this size, in bytes.
     pub quota_bytes: u64,
     /// Whether the history counts as live data ([`Config::retain_all`](crate::Config::retain_all)).
     pub quota_includes_history: bool,

@@ -244,17 +244,19 @@ define_config! {
 
     /// Sets the number of applied log entries after which the member takes a snapshot.
     ///
-    /// With a smaller number, the member opens faster but writes more. A snapshot contains the
-    /// whole state, so the member also waits until the log is as large as the last snapshot, or as
-    /// the current state if that is smaller. Default: 100,000. Minimum: 1.
+    /// With a smaller number, the member opens faster but writes more. A snapshot appends the new
+    /// versions to the history files, and writes a snapshot file with the rest of the state, such
+    /// as the leases. The member also waits until the log is as large as the last snapshot file.
+    /// Default: 100,000. Minimum: 1.
     snapshot_count(u64): u64 = 100_000, range (1, u64::MAX);
 
     /// Sets the size of the log after which the member takes a snapshot.
     ///
     /// The member then takes a snapshot even if the log has fewer entries than
-    /// [`snapshot_count`](Self::snapshot_count). This limits the disk space for large values, and
+    /// [`snapshot_count`](Self::snapshot_count). It does so too when the new values have this size.
+    /// This limits the disk space of the log, the memory for values that no snapshot has saved, and
     /// the memory for entries that another member lacks.
-    /// Default: 256 MiB. Minimum: [`max_request_bytes`](Self::max_request_bytes).
+    /// Default: 32 MiB. Minimum: [`max_request_bytes`](Self::max_request_bytes).
     snapshot_log_bytes(u64): u64 = 32 << 20;
 
     /// Sets how many log entries before a snapshot stay in memory, for members that lag slightly.
@@ -267,8 +269,13 @@ define_config! {
 
     /// Sets the number of snapshots to keep on disk.
     ///
-    /// The log entries after the oldest of these snapshots are kept too. If the newest snapshot is
-    /// damaged, the member opens with an older one. Each snapshot contains the whole state.
+    /// The log entries after the oldest of these snapshots are kept too. If the newest snapshot
+    /// file is damaged, the member opens with an older one. The snapshots share their history
+    /// files, so an older one is no second copy of the keys and values.
+    ///
+    /// The member removes the older snapshots early if the files that only they need are larger
+    /// than those of the newest one, and than twice `value` times
+    /// [`snapshot_log_bytes`](Self::snapshot_log_bytes).
     /// Default: 2. Minimum: 1. Maximum: 100.
     max_snapshots(usize): usize = 2, range (1, 100);
 
@@ -277,7 +284,8 @@ define_config! {
     /// Beyond this size, the oldest values that a snapshot has saved leave the memory. They are
     /// then read from the history files, through the page cache of the operating system. There is
     /// no other cache. Keys, smaller values, and values that no snapshot has saved yet always stay
-    /// in memory. Members can have different values.
+    /// in memory, and have no limit of their own. While the member installs a snapshot from the
+    /// leader, it needs up to twice this size. Members can have different values.
     ///
     /// Default: 256 MiB. With 0, each such value leaves the memory once a snapshot has saved it.
     value_memory_bytes(u64): u64 = 256 << 20;
@@ -313,7 +321,7 @@ define_config! {
     ///
     /// Larger writes fail with [`is_too_large`](crate::Error::is_too_large). The limits of the
     /// other members do not apply to writes through this one. Default: 960 KiB. Minimum: 1 KiB.
-    /// Maximum: 64 MiB.
+    /// Maximum: 64 MiB, and [`snapshot_log_bytes`](Self::snapshot_log_bytes).
     max_request_bytes(usize): usize = 960 << 10, range (1 << 10, MAX_REQUEST_BYTES);
 
     /// Sets the maximum number of conditions in a transaction, and of operations in each branch.
@@ -398,8 +406,10 @@ define_config! {
     /// The live data are the current versions of all live keys:
     /// [`Status::live_bytes`](crate::Status::live_bytes). The history does not count, because it is
     /// compacted when the live data needs its space. With [`retain_all`](Self::retain_all), the
-    /// history counts too. The index, which takes about 100 bytes for each key, and leases are not
-    /// included.
+    /// history counts too. Values count whether they are in memory or only on disk, so the quota
+    /// can exceed the memory: see [`value_memory_bytes`](Self::value_memory_bytes). All keys stay
+    /// in memory. The index, which takes about 100 bytes for each key, and leases are not included.
+    ///
     /// Each member checks its own size before it proposes a write. Writes that are already proposed
     /// are still applied, so the size can exceed the quota slightly.
     ///

@@ -18,7 +18,7 @@
 //! *repacks* records: it copies the remaining ones of a page to a new page.
 //!
 //! The progress of GC is local to each member. Reads do not depend on it, because reads before the
-//! compacted revision fail. State snapshots and hashes leave out the records that are still to be
+//! compacted revision fail. Backups and hashes leave out the records that are still to be
 //! freed (`pinned.rs`).
 
 use std::collections::BTreeMap;

@@ -207,7 +207,7 @@ pub struct Mvcc {
     packed_pages: RecordPages,
 }
 
-/// The size of the store in memory.
+/// The size of the store, including the values that are only on disk.
 ///
 /// Compacted records count until they are garbage collected, so members can differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -282,7 +282,7 @@ impl Mvcc {
         self.index.publish(self.revision);
     }
 
-    /// Returns the size of the store in memory.
+    /// Returns the size of the store.
     pub fn stats(&self) -> MvccStats {
         let versions = self.index.history.read().len();
         let keys = self.suspended.map_or(self.live_keys, |txn| txn.live_keys_before);

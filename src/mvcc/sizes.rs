@@ -1,4 +1,4 @@
-//! How much memory the records take, and how much of it only reads of past revisions need.
+//! How much space the records take, and how much of it only reads of past revisions need.
 //!
 //! ```text
 //!   all records   = live keys + readable history + garbage
@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::record::Record;
 use crate::ids::Revision;
 
-/// The total sizes of the records in memory, in bytes. Any thread can read them.
+/// The total sizes of the records in bytes, with evicted values. Any thread can read them.
 ///
 /// Only the writer changes them, so it needs no atomic additions.
 #[derive(Debug, Default)]

@@ -75,9 +75,10 @@ impl Node {
     /// Opens a member and starts it.
     ///
     /// This recovers the data in the directory. If the directory is empty or damaged, the node
-    /// looks for its cluster at its [seeds](Config::seeds), and joins it. The call does not wait
-    /// for other members: [`Status::state`] tells whether the node takes part in the cluster yet,
-    /// and requests wait until it does. The node owns the transport from now on.
+    /// looks for its cluster at its [seeds](Config::seeds), and joins it. If only values are
+    /// damaged, it fetches them from other members later. The call does not wait for other members:
+    /// [`Status::state`] tells whether the node takes part in the cluster yet, and requests wait
+    /// until it does. The node owns the transport from now on.
     ///
     /// When the call completes, reads see all data that is known from the member's disk to be
     /// committed. If the member was [closed](Self::close), this is at least the data that was
@@ -275,8 +276,9 @@ impl Node {
 
     /// Returns a hash of the whole state, with the revision and log index of that state.
     ///
-    /// Members with equal log indexes have equal hashes. The hash is computed from all data, at
-    /// about 1 GB/s, while the node continues to run. It needs no quorum.
+    /// Members with equal log indexes have equal hashes. The hash is computed from all data in
+    /// memory, at about 1 GB/s, while the node continues to run. It covers the checksums of the
+    /// values, so it reads no file. It needs no quorum.
     pub fn hash(&self) -> BlockingCall<StateHash> {
         let shared = Arc::clone(&self.shared);
         BlockingCall::new(move || Ok(StateHash::new(&shared)))
@@ -323,9 +325,11 @@ impl Node {
     ///
     /// - [`is_io`](Error::is_io) if the operating system returns an error. The file at `path` is
     ///   then either the complete new backup or the previous file.
+    /// - [`is_corrupt`](Error::is_corrupt) if a value is damaged on the disk of the member. The
+    ///   error names the key. Try again after the repair, or back up another member.
     /// - [`is_unavailable`](Error::is_unavailable) if the node has no data yet.
     /// - [`is_halted`](Error::is_halted) if the node has halted, unless a disk failure is the
-    ///   cause. In that case, a backup to another disk still works.
+    ///   cause. In that case, a backup to another disk works if all values can still be read.
     pub fn backup(&self, path: impl AsRef<Path>) -> BlockingCall<Backup> {
         let (shared, path) = (Arc::clone(&self.shared), absolute(path.as_ref()));
         BlockingCall::new(move || shared.backup(&path?))
@@ -334,9 +338,9 @@ impl Node {
     /// Writes a backup to `writer`, for example to a connection or a compressor.
     ///
     /// The writer receives the bytes that [`backup`](Self::backup) writes to a file, and is flushed
-    /// and dropped at the end. It may block: the node continues, but keeps the versions of the
-    /// backup in memory until the call ends. Dropping the call does not stop a blocked writer, so
-    /// give the writer its own timeout. Several backups can run at the same time.
+    /// and dropped at the end. It may block: the node continues, but keeps the memory and the files
+    /// of the backup's versions until the call ends. Dropping the call does not stop a blocked
+    /// writer, so give the writer its own timeout. Several backups can run at the same time.
     ///
     /// ```no_run
     /// # async fn example(node: quorate::Node) -> quorate::Result<()> {
@@ -350,6 +354,7 @@ impl Node {
     ///
     /// - [`is_io`](Error::is_io) if the writer returns an error or panics. The backup is then
     ///   incomplete.
+    /// - [`is_corrupt`](Error::is_corrupt) if a value is damaged on the disk of the member.
     /// - [`is_unavailable`](Error::is_unavailable) if the node has no data yet.
     /// - [`is_halted`](Error::is_halted) if the node has halted, unless a disk failure is the
     ///   cause.
@@ -367,7 +372,7 @@ impl Node {
 
     /// Returns a reader of the data that a [`backup`](Self::backup) would contain now.
     ///
-    /// The node continues, but keeps these versions in memory until the reader is dropped.
+    /// The node continues, but keeps these versions and their files until the reader is dropped.
     ///
     /// # Errors
     ///

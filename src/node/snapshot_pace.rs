@@ -1,7 +1,7 @@
 //! Limits how much a snapshot or a backup delays the writes of callers.
 //!
 //! Writing a snapshot takes a processor and the disk for seconds. While callers write, the thread
-//! therefore pauses after each section of the snapshot.
+//! therefore pauses after each section of a backup, and after each group of a history file.
 
 use std::cell::Cell;
 use std::time::Duration;

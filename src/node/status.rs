@@ -171,6 +171,8 @@ pub struct Status {
     /// The member continues by itself when there is room again. Until then, writes through it fail
     /// with [`is_no_space`](crate::Error::is_no_space), and only its serializable reads are certain
     /// to work. A leader transfers its leadership to a member with room.
+    ///
+    /// This is also true while too many new values wait for a snapshot that fails or is slow.
     pub disk_full: bool,
     /// The reason why the node has halted, if it has.
     pub halted: Option<String>,

@@ -1,6 +1,7 @@
 //! The threads of a node: the node thread, and the snapshot thread. `log_queue.rs` has the third.
 //!
-//! They have names, catch panics, and are joined at shutdown.
+//! They have names, catch panics, and are joined at shutdown. The node thread also owns the threads
+//! that read values (`value_readers.rs`).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Persistent storage of one member: its identity, its write-ahead log and its snapshots.
+//! Persistent storage of one member: its identity, write-ahead log, snapshots and history files.
 //!
 //! # Overview
 //!

@@ -128,6 +128,7 @@ fn check_reads(store: &Store, keys: usize) {
     assert_values(events.iter().map(quorate::Event::kv), 0..keys);
 }
 
+/// `DUR-25`.
 #[test]
 fn every_read_returns_values_from_the_disk() {
     for is_mapped in [false, true] {
@@ -143,6 +144,7 @@ fn every_read_returns_values_from_the_disk() {
     }
 }
 
+/// `DUR-25`.
 #[test]
 fn every_write_that_needs_values_gets_them_on_all_members() {
     let cluster = cold_cluster(3, 200, |config| config);
@@ -174,6 +176,7 @@ fn every_write_that_needs_values_gets_them_on_all_members() {
     cluster.assert_equal_hashes();
 }
 
+/// `DUR-26`.
 #[test]
 fn keys_counts_hashes_and_compactions_read_no_file() {
     let (disk, faults) = FaultyDisk::new();
@@ -192,6 +195,7 @@ fn keys_counts_hashes_and_compactions_read_no_file() {
     assert_eq!(cluster.node(0).status().damages, 0);
 }
 
+/// `DUR-29`.
 #[test]
 fn on_a_single_member_only_the_damaged_key_fails() {
     let mut cluster = cold_cluster(1, 200, |config| config);
@@ -219,6 +223,7 @@ fn on_a_single_member_only_the_damaged_key_fails() {
     assert_eq!(value(&cluster.store(0), key(50)).unwrap(), b"new");
 }
 
+/// `DUR-28`.
 #[test]
 fn a_read_and_an_entry_wait_for_the_repair_of_their_value() {
     let cluster = cold_cluster(3, 200, |config| config);
@@ -252,6 +257,7 @@ fn damage_file(path: &Path, rng: &mut fastrand::Rng) -> bool {
     file.seek(SeekFrom::Start(at as u64)).and_then(|_| file.write_all(&changed)).is_ok()
 }
 
+/// `DUR-28`.
 #[test]
 fn ten_thousand_damages_are_repaired_and_no_wrong_value_is_returned() {
     const KEYS: usize = 2000;
@@ -292,6 +298,7 @@ fn ten_thousand_damages_are_repaired_and_no_wrong_value_is_returned() {
     }
 }
 
+/// `DUR-27`.
 #[test]
 fn a_follower_beyond_the_log_keeps_its_files_and_loses_deleted_keys() {
     let mut cluster = cold_cluster(3, 2000, |config| config.autopilot(false));
@@ -314,6 +321,7 @@ fn a_follower_beyond_the_log_keeps_its_files_and_loses_deleted_keys() {
     cluster.assert_equal_hashes();
 }
 
+/// `DUR-24`.
 #[test]
 fn the_directory_shrinks_after_a_compaction_without_further_writes() {
     let config = |config: Config| config.snapshot_count(1000).snapshot_log_bytes(256 << 10);

@@ -112,7 +112,8 @@ impl ReadQuery for CacheQuery {
 ///
 /// On a [client](crate::client), a call sees the changes that have arrived. They may lack even the
 /// client's own last write, and the next ones are fetched only after a call. Use
-/// [`wait_for`](Self::wait_for) or [`run`](Self::run) there.
+/// [`wait_for`](Self::wait_for) or [`run`](Self::run) there. On a node, a call can lack changes too
+/// if their values have [left the memory](crate::Config::value_memory_bytes) since the last call.
 ///
 /// The cache has no background thread. Every call first updates it and runs the callbacks. If there
 /// may be long pauses between calls, start a task or a thread that [runs](Self::run) the cache. If
@@ -127,7 +128,7 @@ impl ReadQuery for CacheQuery {
 /// call. It has its own copies of the keys and values that changed since it was created. It shares
 /// the memory of the others with the store. However, the store moves records when it collects
 /// compacted versions. The cache then keeps the old copy, and with it up to 64 KiB of other
-/// records.
+/// records. A cache keeps all its values in memory, also those that the store has only on disk.
 ///
 /// # Errors
 ///

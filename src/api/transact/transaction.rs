@@ -24,7 +24,7 @@ use crate::state_machine::txn::{
 /// Reads and buffers writes for a function of [`Store::transact`](crate::Store::transact).
 ///
 /// All reads see one state of the store, with the function's own writes applied to it. On a node
-/// they use the memory of the member. On a client, each read is a request. After a read has failed,
+/// they use the data of the member. On a client, each read is a request. After a read has failed,
 /// the attempt never commits: the function runs again if the state was compacted, and otherwise the
 /// request fails with the error of the read.
 ///

@@ -20,7 +20,8 @@ use crate::mvcc::{KeyValue, MvccReader, RangePage};
 ///
 /// By default the listing is linearizable. [`serializable`](Operation::serializable),
 /// [`at_least`](Operation::at_least) and [`max_staleness`](Operation::max_staleness) allow older
-/// data. The whole listing is held in memory at once. Its values share the memory of the store.
+/// data. The whole listing is held in memory at once. It shares the values that the store has in
+/// memory.
 ///
 /// # Errors
 ///

@@ -88,7 +88,8 @@ impl Watcher {
 
     /// Returns the next batch if one is available now.
     ///
-    /// A change is available as soon as it is readable on this member.
+    /// A change is available as soon as it is readable on this member. If its value is only on
+    /// disk, it may be available only after the node has read that value.
     ///
     /// # Errors
     ///

@@ -204,6 +204,7 @@ proptest! {
     }
 }
 
+/// DUR-27.
 #[test]
 fn a_follower_fetches_only_what_it_has_missed() {
     let (mut leader, mut follower) = (SavedStore::new(), SavedStore::new());
@@ -321,6 +322,7 @@ fn a_file_stays_while_a_reader_or_a_snapshot_needs_it() {
     assert!(!history_paths(&store.disk).contains(&first));
 }
 
+/// CFG-7.
 #[test]
 fn older_snapshots_do_not_keep_most_of_the_disk() {
     let mut store = store_before_a_rewrite();

@@ -13,7 +13,8 @@
 //!     write all sections                        write the pieces as they arrive; after an
 //!     sync                                      interruption, continue with the same file
 //!     rename  → …64-….snapshot                  finish: check the whole file
-//!     sync_dir                                  adopt: sync, rename → …64-….snapshot, sync_dir
+//!     sync_dir                                  replace: list the own history files instead
+//!                                               adopt: sync, rename → …64-….snapshot, sync_dir
 //!     remove the oldest snapshots               only then: `Wal::install`
 //! ```
 //!

@@ -47,7 +47,7 @@ pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
         .map_err(|error| Error::io(format!("cannot make {path:?} an absolute path"), error))
 }
 
-/// A file system in which a node keeps its log and snapshots.
+/// A file system in which a node keeps its log, its snapshots and its history files.
 ///
 /// [`Disk`](crate::Disk) is the file system of the operating system. Implement this trait to keep
 /// the data elsewhere (encrypted files, a raw device, memory) or to inject faults.
@@ -69,7 +69,8 @@ pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
 /// # Failed calls
 ///
 /// Storage tolerates a full disk ([`StorageFull`](io::ErrorKind::StorageFull)), a lack of file
-/// descriptors, and most failed calls on snapshots: it tries again later. After any other failed
+/// descriptors, and most failed calls on snapshots and history files: it tries again later. A
+/// failed read of a history file counts as damage, which the node repairs. After any other failed
 /// call, the node halts. A panic counts as a failed call.
 ///
 /// An implementation may itself retry calls if this is harmless, for example interrupted ones. It

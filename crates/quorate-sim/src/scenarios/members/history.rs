@@ -6,7 +6,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate::internals::{Output, Record, Replica};
 use quorate::members::MemberState;
-use quorate::{Branch, Compare, Config, Op, Result};
+use quorate::txn::Branch;
+use quorate::{Compare, Config, Op, Result};
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, with_snapshots};
 use crate::coverage::RarePath;
@@ -253,7 +254,7 @@ fn a_backlog_of_entries_that_wait_for_the_disk_drains() {
     scenario.settle_with_voters("a b c");
 }
 
-/// The member does not wait for `e`, which may have the value, but is down.
+/// DUR-30: The member does not wait for `e`, which may have the value, but is down.
 #[test]
 fn a_member_heals_if_the_leader_has_freed_the_value_of_its_next_entry() {
     let scenario =

@@ -25,6 +25,7 @@ use crate::backend::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Response
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::{KeyRange, KeyValue, KeyValues, MissingValues, MvccReader, RevisionPin};
+use crate::time::Instant;
 
 /// The number of keys in the first chunk.
 const FIRST_CHUNK_KEYS: usize = 10;
@@ -183,7 +184,12 @@ impl ReadQuery for ChunksQuery {
         store.scope().check_read(&self.first.range)
     }
 
-    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<RangeChunks>> {
+    fn run(
+        &mut self,
+        store: &Store,
+        reader: &MvccReader,
+        _: Option<Instant>,
+    ) -> Result<Steps<RangeChunks>> {
         let pin = reader.pin(self.first.at)?;
         let chunks = self.stream(store, pin.revision(), ChunksState::Idle);
         Ok(Steps::Done(RangeChunks { pin: Some(pin), ..chunks }))
@@ -254,7 +260,7 @@ impl RangeChunks {
             return Ok(match read_chunk(reader, pin, &self.query)? {
                 (page, None) => ChunksState::Received(page),
                 (page, Some(missing)) => {
-                    ChunksState::Loading(page, self.store.request_values(missing)?)
+                    ChunksState::Loading(page, self.store.request_values(missing, None)?)
                 }
             });
         }

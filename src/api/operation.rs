@@ -20,6 +20,7 @@ use crate::backend::{Freshness, LocalData, Lookup, Request, Response};
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::{LongRead, MissingValues, MvccReader, ReadInSteps, STEP_KEYS};
+use crate::time::Instant;
 
 /// A request to a [`Store`], or an operation of a [transaction](crate::txn::Txn).
 ///
@@ -122,6 +123,8 @@ where
 pub struct Read<Q> {
     pub(crate) query: Q,
     pub(super) freshness: Freshness,
+    /// Set when the read starts, if it has a timeout of its own.
+    pub(super) deadline: Option<Instant>,
 }
 
 /// A query that runs on the state of a member.
@@ -132,7 +135,14 @@ pub(crate) trait ReadQuery: Unpin {
     fn prepare(&mut self, store: &Store) -> Result<()>;
 
     /// Runs the query. The state is as recent as the caller requires. Called once.
-    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<Self::Response>>;
+    ///
+    /// `deadline` is that of the call. It limits the wait for values from the disk.
+    fn run(
+        &mut self,
+        store: &Store,
+        reader: &MvccReader,
+        deadline: Option<Instant>,
+    ) -> Result<Steps<Self::Response>>;
 
     /// Returns the request that a client sends instead of running the query.
     fn to_lookup(&self, freshness: Freshness) -> Lookup;
@@ -146,6 +156,7 @@ pub(crate) fn read_in_steps<Q, R>(
     store: &Store,
     reader: &MvccReader,
     query: &Q,
+    deadline: Option<Instant>,
     convert: impl FnOnce(&Store, Q::Output) -> R + Send + 'static,
 ) -> Result<Steps<R>>
 where
@@ -153,16 +164,16 @@ where
 {
     let mut read = LongRead::default();
     if let Some((output, missing)) = step(&mut read, query, reader)? {
-        return Ok(store.finish_read(output, missing, convert));
+        return Ok(store.finish_read(output, missing, deadline, convert));
     }
     let (store, query) = (store.clone(), query.clone());
     Ok(Steps::of(async move {
         loop {
             yield_now().await;
             let oldest = read.oldest_revision();
-            store.provide_values(&mut read, oldest).await?;
+            store.provide_values(&mut read, oldest, deadline).await?;
             if let Some((output, missing)) = step(&mut read, &query, store.response_reader()?)? {
-                return Ok(convert(&store, store.load_values(output, missing).await?));
+                return Ok(convert(&store, store.load_values(output, missing, deadline).await?));
             }
         }
     }))
@@ -182,7 +193,7 @@ fn step<Q: ReadInSteps>(
 
 impl<Q> Read<Q> {
     pub(crate) fn new(query: Q) -> Self {
-        Self { query, freshness: Freshness::default() }
+        Self { query, freshness: Freshness::default(), deadline: None }
     }
 }
 
@@ -194,6 +205,7 @@ impl<Q: ReadQuery> Method for Read<Q> {
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let store = context.store;
         self.query.prepare(store)?;
+        self.deadline = context.deadline();
         let Some(local) = store.backend().local() else {
             return context.submit(Request::lookup(self.query.to_lookup(self.freshness)));
         };
@@ -218,7 +230,7 @@ impl<Q: ReadQuery> Read<Q> {
         if current < self.freshness.at_least {
             return Err(Error::future_revision(self.freshness.at_least, current));
         }
-        self.query.run(store, reader)
+        self.query.run(store, reader, self.deadline)
     }
 }
 

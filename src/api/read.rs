@@ -18,6 +18,7 @@ use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::{KeyRange, MvccReader, Order, Query, RangePage, SortBy};
 use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
+use crate::time::Instant;
 
 /// Reads one key. Created by [`Store::get`] and [`Op::get`](crate::Op::get).
 ///
@@ -91,7 +92,12 @@ impl ReadQuery for GetQuery {
         Ok(Steps::Done(GetResponse { header, kv: kvs.pop() }))
     }
 
-    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<GetResponse>> {
+    fn run(
+        &mut self,
+        store: &Store,
+        reader: &MvccReader,
+        deadline: Option<Instant>,
+    ) -> Result<Steps<GetResponse>> {
         let (read_revision, kv, missing) = loop {
             let (revision, mut kv) = reader.get(&self.key, self.at)?;
             // If the revision has been freed just now, the next attempt fails or reads a newer one.
@@ -101,7 +107,7 @@ impl ReadQuery for GetQuery {
         };
         // The header has the current revision, also for a read of an older one.
         let header = Header::new(store, self.at.map_or(read_revision, |_| reader.revision()));
-        Ok(store.finish_read(kv, missing, move |store, kv| GetResponse {
+        Ok(store.finish_read(kv, missing, deadline, move |store, kv| GetResponse {
             header,
             kv: kv.map(|kv| store.scope().strip_kv(kv)),
         }))
@@ -279,9 +285,14 @@ impl ReadQuery for Query {
         convert_range(store, response).map(Steps::Done)
     }
 
-    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<RangeResponse>> {
+    fn run(
+        &mut self,
+        store: &Store,
+        reader: &MvccReader,
+        deadline: Option<Instant>,
+    ) -> Result<Steps<RangeResponse>> {
         let current = self.at.map(|_| reader.revision());
-        read_in_steps(store, reader, self, move |store, page| {
+        read_in_steps(store, reader, self, deadline, move |store, page| {
             range_response(store, page.revision.max(current.unwrap_or_default()), page)
         })
     }
@@ -312,8 +323,13 @@ impl ReadQuery for TxnCommand {
         store.scope().check_txn(self)
     }
 
-    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<TxnCommandResponse>> {
-        read_in_steps(store, reader, self, |_, response| response)
+    fn run(
+        &mut self,
+        store: &Store,
+        reader: &MvccReader,
+        deadline: Option<Instant>,
+    ) -> Result<Steps<TxnCommandResponse>> {
+        read_in_steps(store, reader, self, deadline, |_, response| response)
     }
 
     fn to_lookup(&self, freshness: Freshness) -> Lookup {

@@ -12,6 +12,7 @@ use crate::backend::{Backend, Request, Submission, SubmitMode};
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::{KeyValue, KeyValues, MissingValues, MvccReader, NeedsValues};
+use crate::time::Instant;
 use crate::watch_hub::ValueLoader;
 
 impl Store {
@@ -21,8 +22,14 @@ impl Store {
     }
 
     /// Asks the node for values. The response has the same keys, in the same order.
-    pub(crate) fn request_values(&self, missing: MissingValues) -> Result<PendingResponse> {
-        let timeout = self.limits().request_timeout;
+    ///
+    /// Without a `deadline`, the request has the `request_timeout` of the node.
+    pub(crate) fn request_values(
+        &self,
+        missing: MissingValues,
+        deadline: Option<Instant>,
+    ) -> Result<PendingResponse> {
+        let timeout = deadline.map_or(self.limits().request_timeout, |at| at.since(self.now()));
         submit(&**self.backend(), Request::Values { missing, is_limited: true }, timeout)
     }
 
@@ -31,9 +38,11 @@ impl Store {
         &self,
         mut result: T,
         missing: Option<MissingValues>,
+        deadline: Option<Instant>,
     ) -> Result<T> {
         if let Some(missing) = missing {
-            result.replace_stubs(Vec::from_response(self.request_values(missing)?.await?)?);
+            result
+                .replace_stubs(Vec::from_response(self.request_values(missing, deadline)?.await?)?);
         }
         Ok(result)
     }
@@ -43,28 +52,32 @@ impl Store {
         &self,
         result: T,
         missing: Option<MissingValues>,
+        deadline: Option<Instant>,
         convert: impl FnOnce(&Self, T) -> R + Send + 'static,
     ) -> Steps<R> {
         if missing.is_none() {
             return Steps::Done(convert(self, result));
         }
         let store = self.clone();
-        Steps::of(async move { Ok(convert(&store, store.load_values(result, missing).await?)) })
+        Steps::of(async move {
+            Ok(convert(&store, store.load_values(result, missing, deadline).await?))
+        })
     }
 
-    /// Provides the values that the next step of a read needs. `oldest` is the revision that it pins.
+    /// Provides the values that the next step of a read needs. The read pins `oldest`.
     ///
     /// If that revision is lost, this provides nothing, and the next step notices the loss.
     pub(crate) async fn provide_values(
         &self,
         read: &mut (impl NeedsValues + Send),
         oldest: Revision,
+        deadline: Option<Instant>,
     ) -> Result<()> {
         let mut stubs = read.missing();
         if !stubs.is_empty()
             && let Ok(missing) = self.response_reader()?.fill_cached(oldest, &mut stubs)
         {
-            read.provide(self.load_values(stubs, missing).await?);
+            read.provide(self.load_values(stubs, missing, deadline).await?);
         }
         Ok(())
     }

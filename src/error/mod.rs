@@ -390,7 +390,7 @@ impl Error {
         self.root_kind() == ErrorKind::DataLost
     }
 
-    /// Returns whether a full disk or a lack of file descriptors has caused the error, at any depth.
+    /// Returns whether a full disk or a lack of file descriptors is among the causes.
     pub(crate) fn is_exhausted(&self) -> bool {
         let cause = self.0.cause.as_deref().and_then(|cause| cause.downcast_ref::<Self>());
         self.io_error().is_some_and(crate::storage::vfs::disk::is_exhausted)

@@ -59,7 +59,7 @@ impl Mvcc {
         self.written_value_bytes
     }
 
-    /// Evicts saved values until at most `budget` bytes are left, and examines up to `work` records.
+    /// Evicts saved values until at most `budget` bytes are left. Examines up to `work` records.
     ///
     /// Returns whether more can be evicted now.
     pub fn evict(&mut self, budget: u64, mut work: usize) -> bool {

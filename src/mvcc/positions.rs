@@ -205,7 +205,8 @@ mod tests {
             let list: PositionList = set.iter().copied().map(position).collect();
             let mut encoded = BytesMut::new();
             list.encode_to(&mut encoded);
-            prop_assert_eq!(&decode_all(ByteReader::new(encoded.freeze()), "list"), &Ok(list.clone()));
+            let decoded = decode_all(ByteReader::new(encoded.freeze()), "list");
+            prop_assert_eq!(&decoded, &Ok(list.clone()));
             prop_assert!(list.iter().eq(set.iter().copied().map(position)));
             let mut cursor = list.iter();
             for target in targets {
@@ -221,7 +222,8 @@ mod tests {
             let (mut runs, mut encoded) = (BytesMut::new(), BytesMut::new());
             numbers.iter().for_each(|number| number.encode_to(&mut runs));
             runs.freeze().encode_to(&mut encoded);
-            if let Ok(list) = decode_all::<PositionList>(ByteReader::new(encoded.freeze()), "list") {
+            let reader = ByteReader::new(encoded.freeze());
+            if let Ok(list) = decode_all::<PositionList>(reader, "list") {
                 prop_assert!(list.iter().take(100).is_sorted_by(|a, b| a < b));
                 prop_assert!(!list.iter().seek(position((u64::MAX, 0))));
             }

@@ -34,7 +34,7 @@ impl Mvcc {
         Self::restore_with_garbage(compacted, compacted, revision, records)
     }
 
-    /// Like [`restore`](Self::restore), for records of which only those up to `collected` are freed.
+    /// Like [`restore`](Self::restore), but the garbage is freed only up to `collected`.
     ///
     /// After that revision, any number of the oldest compacted versions of a key can be missing.
     pub fn restore_with_garbage(

@@ -142,9 +142,10 @@ pub struct Status {
     /// The size of the values in memory that count toward
     /// [`value_memory_bytes`](crate::Config::value_memory_bytes).
     pub value_bytes: u64,
-    /// How often this node has found new damage in its snapshot or history files since it was opened.
+    /// How often this node has found new damage in its snapshot or history files since it opened.
     ///
-    /// The node repairs it if it can. Damage usually means that the disk is failing, so alert on this.
+    /// The node repairs it if it can. Damage usually means that the disk is failing, so alert on
+    /// this.
     pub damages: u64,
     /// The number of damaged values that other members have supplied since this node was opened.
     pub restored_values: u64,

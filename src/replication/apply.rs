@@ -30,6 +30,7 @@ use crate::mvcc::{KeyValues, Mvcc, PREFETCH_KEYS};
 use crate::state_machine::{
     AppliedEntry, ClientWrite, Command, CommandResponse, KEYS_PER_CHANGE, StateMachine,
 };
+use crate::time::Instant;
 
 /// Copying this many bytes of a response costs as much as examining one key.
 const COPIED_BYTES_PER_KEY: usize = 256;
@@ -114,8 +115,8 @@ impl ApplyQueue {
 #[derive(Default)]
 pub struct ApplyOutcome {
     pub has_changed_members: bool,
-    /// The write of this node that the entry has completed.
-    pub completed: Option<(WriteOwner, Response)>,
+    /// The write of this node that the entry has completed, and its deadline.
+    pub completed: Option<((WriteOwner, Response), Instant)>,
     /// Whether the entry has ended a command from a snapshot. Only its recorded response is valid.
     pub has_ended_restored_command: bool,
     /// The write of a client whose kept response lacks values.
@@ -170,7 +171,11 @@ impl ApplyHandler<'_> {
         let origin = applied.origin.filter(|_| !has_ended_restored_command);
         let completed =
             origin.filter(|origin| self.cx.identity.has_made(origin)).and_then(|origin| {
-                self.writes.on_applied(self.cx.now, origin.sequence, applied.response)
+                let deadline = self.writes.deadline(origin.sequence)?;
+                Some((
+                    self.writes.on_applied(self.cx.now, origin.sequence, applied.response)?,
+                    deadline,
+                ))
             });
         let starts_state_check = Command::encoded_checks_state(&entry.data);
         Ok(ApplyOutcome {

@@ -54,8 +54,8 @@ impl Replica {
             if outcome.has_changed_members {
                 self.on_members_changed();
             }
-            if let Some((owner, response)) = outcome.completed {
-                self.complete_write(owner, response);
+            if let Some(((owner, response), deadline)) = outcome.completed {
+                self.complete_write_by(owner, response, deadline);
             }
             outcome.incomplete.into_iter().for_each(|write| self.complete_kept_response(write));
             if outcome.starts_state_check {

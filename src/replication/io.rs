@@ -80,7 +80,7 @@ pub enum Input {
     Staged { hash: u64, stored_bytes: u64 },
     /// The staged snapshot lacks records. These are the positions of the next ones.
     RecordsWanted { hash: u64, positions: PositionList },
-    /// A staged snapshot is complete, verified and decoded. `file` is what this member stores of it.
+    /// A staged snapshot is complete, verified and decoded. `file` is this member's form of it.
     StageReady { hash: u64, file: SnapshotFile, machine: Box<StateMachine> },
     /// A staged snapshot is invalid.
     StageFailed { hash: u64, reason: String },

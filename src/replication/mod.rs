@@ -405,7 +405,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Reads the values that the next entry waits for on this thread, because nothing else runs yet.
+    /// Reads the values that the next entry waits for on this thread. Nothing else runs yet.
     ///
     /// Returns false if that fails and other members may help.
     fn read_before_open(&mut self) -> Result<bool> {
@@ -516,6 +516,7 @@ impl Replica {
         }
         self.leases.expire(&mut self.cx);
         self.reads.expire(&mut self.cx);
+        self.values.expire(&mut self.cx);
         self.leadership_handler().expire();
     }
 

@@ -169,7 +169,9 @@ impl Repair {
         }
         if lost > 0 && self.needs_snapshot {
             cx.report(move |cluster, member| {
-                tracing::error!(%cluster, member, lost, "no member has supplied the damaged values");
+                tracing::error!(
+                    %cluster, member, lost, "no member has supplied the damaged values"
+                );
             });
         }
     }

@@ -16,6 +16,7 @@ use bytes::{Bytes, BytesMut};
 use super::Replica;
 use super::context::Context;
 use super::io::{Output, RequestId, Response, ValueRead};
+use crate::agent::AgentContext;
 use crate::agent::WriteOwner;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValue, KeyValues, MissingValues};
@@ -44,14 +45,14 @@ pub struct ValueReads {
 
 #[derive(Debug)]
 struct PendingValues {
-    owner: ValueOwner,
+    owner: ValueWaiter,
     /// `None` for an entry, which waits as long as it takes.
     deadline: Option<Instant>,
     has_failed: bool,
 }
 
 #[derive(Debug)]
-enum ValueOwner {
+enum ValueWaiter {
     Read(RequestId),
     AppliedWrite(RequestId),
     Entry,
@@ -67,7 +68,7 @@ enum ValueOwner {
 impl ValueReads {
     fn add(
         &mut self,
-        owner: ValueOwner,
+        owner: ValueWaiter,
         deadline: Option<Instant>,
         mut read: Box<ValueRead>,
     ) -> u64 {
@@ -80,7 +81,7 @@ impl ValueReads {
 
     fn enqueue(&mut self, read: Box<ValueRead>) {
         match self.owners.get(&read.id).map(|pending| &pending.owner) {
-            Some(ValueOwner::Entry) => self.queued.push_front(read),
+            Some(ValueWaiter::Entry) => self.queued.push_front(read),
             Some(_) => self.queued.push_back(read),
             None => {}
         }
@@ -103,6 +104,7 @@ impl ValueReads {
         if let Some((id, _)) = self.entry.take() {
             self.owners.remove(&id);
             self.queued.retain(|read| read.id != id);
+            self.parked.retain(|read| read.id != id);
         }
     }
 
@@ -111,9 +113,10 @@ impl ValueReads {
         std::mem::take(&mut self.parked).into_iter().for_each(|read| self.enqueue(read));
     }
 
-    /// Fails the requests whose deadline has passed. Runs once per tick.
+    /// Fails the requests whose deadline has passed.
     pub fn expire(&mut self, cx: &mut Context) {
-        let is_late = |pending: &PendingValues| pending.deadline.is_some_and(|at| at <= cx.now);
+        let mut is_late =
+            |pending: &PendingValues| pending.deadline.is_some_and(|at| cx.has_passed(at));
         let late: Vec<u64> =
             self.owners.iter().filter(|it| is_late(it.1)).map(|it| *it.0).collect();
         for pending in late.iter().filter_map(|id| self.owners.remove(id)) {
@@ -130,15 +133,14 @@ impl ValueReads {
         let waiting = self.queued.len() + self.parked.len();
         let sizes = [
             ("running reads of values", self.running, MAX_VALUE_READS),
-            // A read that an entry has abandoned stays parked until the next tick.
-            ("waiting reads of values", waiting, self.owners.len() + 1),
+            ("waiting reads of values", waiting, self.owners.len()),
             ("owners of reads of values", self.owners.len(), waiting + self.running),
         ];
         out.extend(sizes.map(|it| super::inspect::BoundedSize::new(it.0, it.1, it.2)));
     }
 }
 
-impl ValueOwner {
+impl ValueWaiter {
     fn fail(self, cx: &mut Context, cause: Error) {
         let (request_id, error) = match self {
             Self::Read(request_id) | Self::UnloggedWrite { request_id, .. } => (request_id, cause),
@@ -158,16 +160,21 @@ impl Replica {
     /// Starts the read of a caller.
     pub(super) fn read_values(&mut self, id: RequestId, missing: MissingValues, deadline: Instant) {
         let read = ValueRead::new(missing.files, self.reader(), Response::Values(missing.stubs));
-        self.values.add(ValueOwner::Read(id), Some(deadline), read);
+        self.cx.deadlines.add(deadline);
+        self.values.add(ValueWaiter::Read(id), Some(deadline), read);
     }
 
     /// Responds to the write of a caller, after the values in the response have been read.
-    pub(super) fn respond_with_values(&mut self, request_id: RequestId, mut response: Response) {
+    pub(super) fn respond_with_values(
+        &mut self,
+        request_id: RequestId,
+        mut response: Response,
+        deadline: Instant,
+    ) {
         if !(self.machine.mvcc().may_have_stubs() && response.has_stubs()) {
             return self.cx.respond(request_id, response);
         }
-        let deadline = self.cx.now.after(self.cx.settings.stall_timeout());
-        self.add_read(ValueOwner::AppliedWrite(request_id), Some(deadline), response);
+        self.add_read(ValueWaiter::AppliedWrite(request_id), Some(deadline), response);
     }
 
     /// Reads the values of a response that is kept for a client, unless the disk is far behind.
@@ -178,7 +185,7 @@ impl Replica {
         {
             let deadline = self.cx.now.after(self.cx.settings.stall_timeout());
             self.add_read(
-                ValueOwner::KeptResponse(write),
+                ValueWaiter::KeptResponse(write),
                 Some(deadline),
                 Response::Applied(response),
             );
@@ -187,17 +194,18 @@ impl Replica {
 
     /// Lets the next entry wait for these values.
     pub(super) fn read_for_entry(&mut self, stubs: Vec<KeyValue>) {
-        let id = self.add_read(ValueOwner::Entry, None, Response::Values(stubs));
+        let id = self.add_read(ValueWaiter::Entry, None, Response::Values(stubs));
         self.values.entry = Some((id, self.cx.now));
     }
 
     fn add_read(
         &mut self,
-        owner: ValueOwner,
+        owner: ValueWaiter,
         deadline: Option<Instant>,
         response: Response,
     ) -> u64 {
         let files = self.machine.mvcc().files().expect("a store with stubs has files");
+        deadline.into_iter().for_each(|at| self.cx.deadlines.add(at));
         self.values.add(owner, deadline, ValueRead::new(files, self.reader(), response))
     }
 
@@ -227,7 +235,7 @@ impl Replica {
         let stubs = search.step(self.machine.mvcc());
         // Even a read of nothing lets other work run before the search continues.
         if (!stubs.is_empty() || !search.is_complete()) && self.machine.mvcc().files().is_some() {
-            let owner = ValueOwner::UnloggedWrite { request_id, payload, search };
+            let owner = ValueWaiter::UnloggedWrite { request_id, payload, search };
             self.add_read(owner, Some(deadline), Response::Values(stubs));
         } else if let Err(error) =
             self.writes.push(&mut self.cx, WriteOwner::Caller(request_id), payload, deadline)
@@ -246,7 +254,7 @@ impl Replica {
         }
         let Some(pending) = self.values.owners.get_mut(&read.id) else { return };
         if result.as_ref().is_err_and(|error| !error.is_too_large()) {
-            let may_wait = matches!(pending.owner, ValueOwner::Entry) && !is_hopeless;
+            let may_wait = matches!(pending.owner, ValueWaiter::Entry) && !is_hopeless;
             if !std::mem::replace(&mut pending.has_failed, true) || may_wait {
                 return self.values.parked.push(read);
             }
@@ -254,26 +262,30 @@ impl Replica {
         let pending = self.values.owners.remove(&read.id).expect("the owner was just found");
         let PendingValues { owner, deadline, .. } = pending;
         match (owner, result, read.response) {
-            (ValueOwner::Entry, Ok(()), Response::Values(whole)) => {
+            (ValueWaiter::Entry, Ok(()), Response::Values(whole)) => {
                 self.values.entry = None;
                 self.machine.provide_values(whole);
             }
             // The entry waits on, until the node continues as a new member.
-            (ValueOwner::Entry, result, _) => {
+            (ValueWaiter::Entry, result, _) => {
                 let error = result.expect_err("an entry reads only values");
                 self.on_damaged(format!("a committed entry cannot be applied: {error}"));
             }
             (owner, Err(error), _) => owner.fail(&mut self.cx, error),
-            (ValueOwner::Read(request_id) | ValueOwner::AppliedWrite(request_id), _, response) => {
+            (
+                ValueWaiter::Read(request_id) | ValueWaiter::AppliedWrite(request_id),
+                _,
+                response,
+            ) => {
                 self.cx.respond(request_id, response);
             }
-            (ValueOwner::KeptResponse(write), _, Response::Applied(response)) => {
+            (ValueWaiter::KeptResponse(write), _, Response::Applied(response)) => {
                 self.client_responses.replace(&write, response);
             }
-            (ValueOwner::KeptResponse(_), ..) => {
+            (ValueWaiter::KeptResponse(_), ..) => {
                 unreachable!("a read keeps the kind of its response")
             }
-            (ValueOwner::UnloggedWrite { request_id, payload, search }, ..) => {
+            (ValueWaiter::UnloggedWrite { request_id, payload, search }, ..) => {
                 self.check_write(request_id, payload, search, deadline.expect("a write has one"));
             }
         }

@@ -13,6 +13,7 @@ use crate::config::MAX_REQUEST_BYTES;
 use crate::error::Error;
 use crate::ids::{Index, Term};
 use crate::state_machine::{Command, Origin, decode_command, set_origin};
+use crate::time::Instant;
 
 /// The size of the largest entry that any member may propose, in bytes.
 ///
@@ -64,6 +65,16 @@ impl Replica {
 
     /// Passes the response to a write of this node to its owner.
     pub(super) fn complete_write(&mut self, owner: WriteOwner, response: Response) {
+        self.complete_write_by(owner, response, self.cx.now);
+    }
+
+    /// Like [`complete_write`](Self::complete_write), but can wait for values until `deadline`.
+    pub(super) fn complete_write_by(
+        &mut self,
+        owner: WriteOwner,
+        response: Response,
+        deadline: Instant,
+    ) {
         let response = match response {
             // The other members may have another result.
             Response::Applied(_) if self.checks.is_diverged => {
@@ -77,7 +88,9 @@ impl Replica {
             WriteOwner::Internal => {}
             WriteOwner::Announcement => self.on_announced(&response),
             WriteOwner::MemberChange => self.changes.is_requesting = false,
-            WriteOwner::Caller(request_id) => self.respond_with_values(request_id, response),
+            WriteOwner::Caller(request_id) => {
+                self.respond_with_values(request_id, response, deadline)
+            }
             WriteOwner::Lease(write) => self.leases.complete_write(&mut self.cx, write, response),
         }
     }

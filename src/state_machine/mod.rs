@@ -275,8 +275,8 @@ impl StateMachine {
         state_snapshot::restore(sections, metadata, RecordSource::Whole)
     }
 
-    /// Like [`restore`](Self::restore), but keeps no large value. The state only serves to check the
-    /// backup, until it gets [files](Self::set_files) with the same records.
+    /// Like [`restore`](Self::restore), but keeps no large value. The state only serves to check
+    /// the backup, until it gets [files](Self::set_files) with the same records.
     pub fn restore_stubs(
         sections: impl Iterator<Item = Result<Section>>,
         metadata: &SnapshotMetadata,

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! A backup has the records, without those that are compacted. The snapshot of a member has none,
-//! because they are in its history files. The stream is cut into sections of [`MAX_SECTION_BYTES`], at any place. `docs/on-disk.md`
-//! describes the content.
+//! because they are in its history files. The stream is cut into sections of [`MAX_SECTION_BYTES`],
+//! at any place. `docs/on-disk.md` describes the content.
 //!
 //! Taking a snapshot encodes the head, which is small, and copies one reference per block of
 //! history. The records are serialized when the sections are read, on the thread that reads them,
@@ -176,7 +176,8 @@ impl StateSnapshot {
 
     /// Returns a checksum of the whole state, including its log position.
     ///
-    /// It is equal for members that applied the same entries. Visits all records, but reads no file.
+    /// It is equal for members that applied the same entries. Visits all records, but reads no
+    /// file.
     pub fn hash(&self) -> u32 {
         let add = |sum, record: &Record| codec::checksum(sum, &record.digest().to_le_bytes());
         self.history.records().fold(codec::checksum(0, &self.head), add)

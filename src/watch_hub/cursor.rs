@@ -114,7 +114,7 @@ pub struct WatchCursor {
 pub enum WatchProgress {
     /// The watcher has delivered all changes up to the revision.
     UpToDate,
-    /// The watcher may have more to deliver. It has notified its queue, or does when it can read on.
+    /// The watcher may have more to deliver. It has notified its queue, or will after a read.
     Behind,
     /// The watcher starts at a later revision.
     NotStarted,

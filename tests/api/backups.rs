@@ -93,10 +93,10 @@ fn snp_5_only_an_empty_directory_uses_the_backup() {
     assert!(new.node(0).found_from(&path).wait().unwrap_err().is_cluster_exists());
     new.close(0);
     assert_eq!(fs::read(&path).unwrap(), content);
-    // `SNP-6`: `Backup::read` also reads the snapshots in a data directory.
-    let snapshots = fs::read_dir(new.dir(0).join("snap")).unwrap();
-    let read = snapshots.map(|entry| Backup::read(entry.unwrap().path()).wait().unwrap());
-    assert_eq!(read.map(|it| (it.cluster, it.keys)).collect::<Vec<_>>(), [(cluster, 1)]);
+    // `SNP-6`: a snapshot in a data directory has no records.
+    let files = fs::read_dir(new.dir(0).join("snap")).unwrap();
+    let read = files.map(|entry| Backup::read(entry.unwrap().path()).wait().unwrap_err());
+    assert_eq!(read.map(|error| error.is_corrupt()).collect::<Vec<_>>(), [true, true]);
     fs::remove_file(&path).unwrap();
     new.reopen(0);
     assert_eq!(value(&new.store(0), "a").unwrap(), b"new");

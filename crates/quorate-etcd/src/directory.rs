@@ -93,7 +93,7 @@ impl MemberPaths {
     pub(crate) fn remove_node(&self) -> Result<()> {
         let is_own = |name: &str| {
             ["identity", "lock", MARK_FILE].contains(&name)
-                || [".snap", ".snapshot", ".wal", ".spare", ".tmp"]
+                || [".snap", ".snapshot", ".history", ".wal", ".spare", ".tmp"]
                     .iter()
                     .any(|end| name.ends_with(end))
         };

@@ -41,6 +41,7 @@ use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::{KeyRange, KeyValue, MvccReader};
 use crate::sync::Mutex;
+use crate::time::Instant;
 use crate::waker_set::WakerSet;
 
 pub use self::callbacks::CacheChange;
@@ -87,8 +88,13 @@ impl ReadQuery for CacheQuery {
         self.list.prepare(store)
     }
 
-    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<Cache>> {
-        let listing = self.list.run(store, reader)?;
+    fn run(
+        &mut self,
+        store: &Store,
+        reader: &MvccReader,
+        deadline: Option<Instant>,
+    ) -> Result<Steps<Cache>> {
+        let listing = self.list.run(store, reader, deadline)?;
         Ok(self.fill(store, listing))
     }
 

@@ -37,6 +37,7 @@ use crate::backend::{Request, Response, Submission, SubmitMode};
 use crate::error::{Error, ErrorKind, Result};
 use crate::state_machine::{Command, CommandResponse};
 use crate::sync::oneshot::{AsyncReceiver, Receiver, RecvError};
+use crate::time::Instant;
 
 /// One kind of request: how it is submitted, and how the node's response is converted.
 pub(crate) trait Method: Unpin {
@@ -62,7 +63,8 @@ pub(crate) trait Method: Unpin {
 /// The store to which a request is submitted, and the timeout and mode of the submission.
 pub(crate) struct SubmitContext<'a> {
     pub(crate) store: &'a Store,
-    timeout: Duration,
+    /// `None` for the `request_timeout` of the node.
+    timeout: Option<Duration>,
     mode: SubmitMode,
 }
 
@@ -239,8 +241,7 @@ impl<M: Method> MethodCall<M> {
 
     fn start(&mut self, mode: SubmitMode) -> Result<Submitted<M>> {
         self.state = MethodCallState::Ended;
-        let timeout = self.timeout.unwrap_or_else(|| self.store.limits().request_timeout);
-        self.method.start(&SubmitContext { store: &self.store, timeout, mode })
+        self.method.start(&SubmitContext { store: &self.store, timeout: self.timeout, mode })
     }
 
     fn finish(
@@ -288,6 +289,11 @@ impl<M: Method + fmt::Debug> fmt::Debug for MethodCall<M> {
 }
 
 impl SubmitContext<'_> {
+    /// Returns the deadline of the call, if it has a timeout of its own.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.timeout.map(|timeout| self.store.now().after(timeout))
+    }
+
     /// Submits a command.
     pub(crate) fn write<M: Method<NodeResponse = CommandResponse>>(
         &self,
@@ -298,7 +304,8 @@ impl SubmitContext<'_> {
     }
 
     pub(crate) fn submit<M: Method>(&self, request: Request) -> Result<Submitted<M>> {
-        let (submission, receiver) = Submission::new(request, self.timeout);
+        let timeout = self.timeout.unwrap_or_else(|| self.store.limits().request_timeout);
+        let (submission, receiver) = Submission::new(request, timeout);
         self.store.backend().submit(submission, self.mode)?;
         Ok(Submitted::Pending(receiver))
     }

@@ -17,6 +17,7 @@ use crate::ids::Revision;
 use crate::mvcc::{KeyValues, STEP_KEYS};
 use crate::state_machine::txn::{RangeReads, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{Command, CommandResponse};
+use crate::time::Instant;
 
 /// A transaction with its options, and its request once it is submitted.
 pub(crate) struct TxnCall<T, E> {
@@ -40,6 +41,8 @@ pub(crate) enum TxnRequest {
 /// The method of a transaction that writes.
 #[derive(Debug)]
 pub(crate) struct TxnMethod {
+    /// Set when the write starts, if it has a timeout of its own.
+    deadline: Option<Instant>,
     /// If this is an error, `start` returns it.
     txn: Result<TxnCommand>,
 }
@@ -63,14 +66,18 @@ impl TxnRequest {
         let txn = txn.and_then(|txn| txn.check(max_ops, store.scope().prefix_len()).map(|()| txn));
         match txn {
             Ok(txn) if txn.is_read_only() => {
-                Self::Read(call(store, Read { query: txn, freshness }, timeout))
+                Self::Read(call(store, Read { freshness, ..Read::new(txn) }, timeout))
             }
             Ok(_) if freshness != Freshness::default() => {
                 let text =
                     "serializable, at_least and max_staleness require a read-only transaction";
-                Self::Write(call(store, TxnMethod { txn: Err(Error::invalid(text)) }, timeout))
+                Self::Write(call(
+                    store,
+                    TxnMethod { txn: Err(Error::invalid(text)), deadline: None },
+                    timeout,
+                ))
             }
-            txn => Self::Write(call(store, TxnMethod { txn }, timeout)),
+            txn => Self::Write(call(store, TxnMethod { txn, deadline: None }, timeout)),
         }
     }
 
@@ -164,6 +171,7 @@ impl Method for TxnMethod {
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let txn = mem::replace(&mut self.txn, Ok(TxnCommand::default()))?;
+        self.deadline = context.deadline();
         context.write(&Command::Txn(txn))
     }
 
@@ -172,7 +180,7 @@ impl Method for TxnMethod {
         store: &Store,
         response: CommandResponse,
     ) -> Result<Steps<TxnCommandResponse>> {
-        complete_reads(store, txn_response(response)?)
+        complete_reads(store, txn_response(response)?, self.deadline)
     }
 }
 
@@ -187,6 +195,7 @@ fn txn_response(response: CommandResponse) -> Result<TxnCommandResponse> {
 pub(crate) fn complete_reads(
     store: &Store,
     mut response: TxnCommandResponse,
+    deadline: Option<Instant>,
 ) -> Result<Steps<TxnCommandResponse>> {
     let (mut reads, revision) = (RangeReads::default(), response.revision);
     let failed = move |cause| read_failed(revision, cause);
@@ -196,12 +205,12 @@ pub(crate) fn complete_reads(
     let steps = async move {
         while !is_complete {
             yield_now().await;
-            store.provide_values(&mut reads, oldest).await?;
+            store.provide_values(&mut reads, oldest, deadline).await?;
             is_complete = reads.complete(&mut response, &mut { STEP_KEYS })?;
             oldest = reads.oldest_revision().unwrap_or(oldest);
         }
         let missing = store.response_reader()?.fill_cached(oldest, &mut response)?;
-        store.load_values(response, missing).await
+        store.load_values(response, missing, deadline).await
     };
     Ok(Steps::of(async move { steps.await.map_err(failed) }))
 }

@@ -10,6 +10,7 @@ use crate::api::response::Header;
 use crate::backend::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Response};
 use crate::error::Result;
 use crate::mvcc::{KeyValue, MvccReader, RangePage};
+use crate::time::Instant;
 
 /// A request that reads a range and then watches it for later changes, without a gap.
 ///
@@ -82,9 +83,14 @@ impl ReadQuery for ListQuery {
         Ok(())
     }
 
-    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<Listing>> {
+    fn run(
+        &mut self,
+        store: &Store,
+        reader: &MvccReader,
+        deadline: Option<Instant>,
+    ) -> Result<Steps<Listing>> {
         let mut watcher = self.watcher.take().expect("`prepare` has started the watcher");
-        read_in_steps(store, reader, &watcher.list_query(), move |store, page| {
+        read_in_steps(store, reader, &watcher.list_query(), deadline, move |store, page| {
             let (revision, kvs) = watcher.continue_after(page);
             Listing { header: Header::new(store, revision), kvs, watcher }
         })

@@ -131,7 +131,7 @@ impl ServedClient {
         txn.check(limits.max_txn_ops.max(MIN_RELAYED_TXN_OPS), 0)?;
         txn.prepare(store)?;
         let max_keys = limit_pages(&mut txn);
-        let steps = txn.run(store, self.fresh_reader(freshness, timeout).await?)?;
+        let steps = txn.run(store, self.fresh_reader(freshness, timeout).await?, None)?;
         let response = self.scan_turn.complete(steps).await?;
         check_pages(&response, max_keys)?;
         check_response_size(response.data_bytes(), &limits)?;
@@ -153,7 +153,7 @@ impl ServedClient {
         query.max_bytes = query.max_bytes.min(MAX_CHUNK_BYTES);
         let reader = self.fresh_reader(freshness, timeout).await?;
         let (page, missing) = read_chunk(reader, &reader.pin(query.at)?, &query)?;
-        self.scan_turn.complete(self.store.finish_read(page, missing, |_, page| page)).await
+        self.scan_turn.complete(self.store.finish_read(page, missing, None, |_, page| page)).await
     }
 
     async fn read_lease(

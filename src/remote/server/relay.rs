@@ -63,7 +63,7 @@ impl ServedClient {
             }
             CommandResponse::Txn(response) => {
                 let response =
-                    self.scan_turn.complete(complete_reads(&self.store, response)?).await?;
+                    self.scan_turn.complete(complete_reads(&self.store, response, None)?).await?;
                 check_pages(&response, max_keys).map_err(response_lost)?;
                 CommandResponse::Txn(response)
             }

@@ -55,7 +55,7 @@ pub struct MemberHealth {
     /// The last report from a leader, and when it arrived.
     received: Option<(Instant, ProgressReport)>,
     next_report_at: Instant,
-    learners: BTreeMap<NodeId, CatchUp>,
+    learners: BTreeMap<NodeId, LearnerRound>,
     /// When this member first saw each unused invitation, by member and index.
     invitations: BTreeMap<(NodeId, Index), Instant>,
     /// The minimum number of voters that was last compared with the setting.
@@ -68,7 +68,7 @@ pub struct MemberHealth {
 /// learner keeps up if a round takes less than an election timeout. A fixed limit of its lag would
 /// never be met under a high load.
 #[derive(Debug)]
-struct CatchUp {
+struct LearnerRound {
     target: Index,
     began: Instant,
     /// Since when all rounds have been short.
@@ -139,7 +139,7 @@ impl Replica {
             let (commit, (acknowledged, _)) =
                 (self.machine.applied().0, self.consensus.acknowledged(id));
             let is_responding = self.is_responding(id);
-            let first = CatchUp { target: commit, began: now, keeps_up_since: None };
+            let first = LearnerRound { target: commit, began: now, keeps_up_since: None };
             let round = self.health.learners.entry(id).or_insert(first);
             let is_short = is_responding && now.since(round.began) < self.cx.settings.election;
             round.keeps_up_since = round.keeps_up_since.filter(|_| is_short);

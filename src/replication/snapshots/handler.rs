@@ -53,7 +53,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Scrubs, repairs and shrinks the history files, and limits what waits for them. Once per tick.
+    /// Scrubs, repairs and shrinks the history files, and limits the backlog. Runs once per tick.
     pub(in crate::replication) fn tend_files(&mut self) {
         self.collect_damage();
         self.advance_repair();
@@ -63,7 +63,7 @@ impl Replica {
         if !repair.is_running() {
             values.resume();
         }
-        values.expire(cx);
+
         if is_own {
             repair.scrub_if_due(cx, mvcc);
             snapshots.check_freed(cx, mvcc);

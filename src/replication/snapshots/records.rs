@@ -1,7 +1,7 @@
 //! The records of a snapshot, which the receiver fetches after the file that lists them.
 //!
-//! A repair uses the same two messages (`../repair.rs`). Each member has at most one request of each
-//! kind under way, and repeats it if no response arrives.
+//! A repair uses the same two messages (`../repair.rs`). Each member has at most one request of
+//! each kind under way, and repeats it if no response arrives.
 
 use bytes::Bytes;
 

@@ -143,7 +143,8 @@ fn store_change() -> impl Strategy<Value = StoreChange> {
     prop_oneof![
         3 => (0..20_usize, 1..8_usize, len)
             .prop_map(|(first, keys, len)| StoreChange::Put { first, keys, len }),
-        1 => (0..20_usize, 1..6_usize).prop_map(|(first, keys)| StoreChange::Delete { first, keys }),
+        1 => (0..20_usize, 1..6_usize)
+            .prop_map(|(first, keys)| StoreChange::Delete { first, keys }),
         1 => Just(StoreChange::Compact),
     ]
 }

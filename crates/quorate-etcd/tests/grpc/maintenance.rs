@@ -105,7 +105,7 @@ async fn status_and_hashes_describe_the_member() {
     assert_eq!(future.unwrap_err().code(), Code::OutOfRange);
 }
 
-/// SNP-2, SNP-6.
+/// SNP-2.
 #[tokio::test]
 async fn a_snapshot_is_a_database_of_etcd_with_a_digest() {
     let member = TestMember::single().await;

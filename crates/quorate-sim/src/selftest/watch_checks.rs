@@ -129,8 +129,9 @@ impl WatchChecks {
         id
     }
 
-    /// Checks that a new watcher begins at the state of its member, or after all that its client has
-    /// seen. The watcher of a listing may begin earlier, because its values are read afterwards.
+    /// Checks that a new watcher begins at the state of its member, or after all that its client
+    /// has seen. The watcher of a listing may begin earlier, because its values are read
+    /// afterwards.
     pub(crate) fn check_start(&self, cluster: &Cluster, node: NodeId, created: Revision) {
         let replay = self.replay.lock();
         let (rule, seen) = match replay.clients.get(node) {

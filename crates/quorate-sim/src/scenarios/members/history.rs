@@ -227,6 +227,25 @@ fn a_file_with_an_unreadable_value_is_kept() {
     assert_intact_after_rewrite(&scenario);
 }
 
+#[test]
+fn a_call_does_not_wait_for_values_beyond_its_timeout() {
+    let scenario = MemberScenario::with(3, on_disk);
+    scenario.put_value("k", b'x');
+    scenario.evict_all();
+    let (store, timeout) = (scenario.store("c").unwrap(), HEARTBEAT);
+    scenario.with_machine("c", |node| node.slow = ELECTION / 2).unwrap();
+    let started = scenario.clock().now();
+    let error = scenario.block_on(store.get("k").timeout(timeout)).unwrap().unwrap_err();
+    assert!(
+        error.is_timeout() && scenario.clock().now() - started < timeout + timeout / 10,
+        "{error}"
+    );
+    // The log of the member takes half an election timeout too.
+    let put = store.put("k", "new").prev_value().timeout(ELECTION * 3 / 4);
+    let error = scenario.block_on(put).unwrap().unwrap_err();
+    assert!(error.to_string().starts_with("the write was applied: the deadline"), "{error}");
+}
+
 /// etcd#22450: each entry waits for the slow disk of `c`, which falls behind and catches up.
 #[test]
 fn a_backlog_of_entries_that_wait_for_the_disk_drains() {

@@ -20,7 +20,7 @@ pub fn every_request_is_processed() {
         spawn(move || {
             let response = submit_read(&shared, mode).expect("the node is open");
             match mode {
-                SubmitMode::Async => {}
+                SubmitMode::Async | SubmitMode::Deferred => {}
                 SubmitMode::Batched => Scheduler::process_submitted(&*shared),
                 SubmitMode::Blocking => shared.run_log_io(&mut || response.has_message()),
             }

@@ -80,7 +80,7 @@ pub(super) fn one_of_two(name: &str, disk: &BlockingDisk) -> Config {
     };
     let dirs = LockedDirs::lock(Arc::new(disk.clone()), options).expect("the directory is free");
     let state = first_state(disk, &plan).expect("there is no backup to read");
-    create_member(&dirs, name, &plan, state.as_ref()).expect("the disk works");
+    create_member(&dirs, name, &plan, state.as_ref(), u64::MAX).expect("the disk works");
     config
 }
 

@@ -256,8 +256,8 @@ define_config! {
     /// [`snapshot_count`](Self::snapshot_count). It does so too when the new values have this size.
     /// This limits the disk space of the log, the memory for values that no snapshot has saved, and
     /// the memory for entries that another member lacks.
-    /// Default: 32 MiB. Minimum: [`max_request_bytes`](Self::max_request_bytes).
-    snapshot_log_bytes(u64): u64 = 32 << 20;
+    /// Default: 32 MiB. Minimum: 1 KiB.
+    snapshot_log_bytes(u64): u64 = 32 << 20, range (1 << 10, u64::MAX);
 
     /// Sets how many log entries before a snapshot stay in memory, for members that lag slightly.
     ///
@@ -321,7 +321,7 @@ define_config! {
     ///
     /// Larger writes fail with [`is_too_large`](crate::Error::is_too_large). The limits of the
     /// other members do not apply to writes through this one. Default: 960 KiB. Minimum: 1 KiB.
-    /// Maximum: 64 MiB, and [`snapshot_log_bytes`](Self::snapshot_log_bytes).
+    /// Maximum: 64 MiB.
     max_request_bytes(usize): usize = 960 << 10, range (1 << 10, MAX_REQUEST_BYTES);
 
     /// Sets the maximum number of conditions in a transaction, and of operations in each branch.

@@ -157,11 +157,10 @@ fn durations_are_validated() {
 fn snapshot_and_segment_settings_are_validated() {
     assert_valid(|config| config.snapshot_count(1).snapshot_catchup_entries(0).max_snapshots(1));
     assert_invalid(|config| config.snapshot_count(0), "snapshot_count is 0: it must be at least 1");
-    assert_valid(|config| config.snapshot_log_bytes(960 << 10));
+    assert_valid(|config| config.snapshot_log_bytes(1024));
     assert_invalid(
-        |config| config.snapshot_log_bytes((960 << 10) - 1),
-        "snapshot_log_bytes is 983039 bytes: it must be at least 983040 bytes \
-         (max_request_bytes)",
+        |config| config.snapshot_log_bytes(1023),
+        "snapshot_log_bytes is 1023 bytes: it must be at least 1024 bytes",
     );
     assert_invalid(
         |config| config.snapshot_catchup_entries(1_000_001),

@@ -27,7 +27,6 @@ impl Config {
         let request = self.max_request_bytes as u64;
         // Otherwise a single large write might never fit.
         let settings = [
-            ("snapshot_log_bytes", self.snapshot_log_bytes),
             ("max_pending_bytes", self.max_pending_bytes as u64),
             ("quota_bytes", self.quota_bytes),
         ];

@@ -67,9 +67,11 @@ const GAUGES: &[GaugeDefinition] = &[
     ("quorate_leases", "leases in the cluster", |it| it.status.leases),
     ("quorate_watchers", "watchers of this node", |it| it.status.watchers),
     ("quorate_log_bytes", "size of the log on disk", |it| it.status.log_bytes),
-    ("quorate_snapshot_bytes", "size of the newest snapshot on disk", |it| {
-        it.status.snapshot_bytes
-    }),
+    (
+        "quorate_snapshot_bytes",
+        "size of the newest snapshot file, without its history files",
+        |it| it.status.snapshot_bytes,
+    ),
     ("quorate_history_file_bytes", "size of the history files of the newest snapshot", |it| {
         it.status.history_file_bytes
     }),

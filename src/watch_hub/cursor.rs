@@ -105,8 +105,6 @@ pub struct WatchCursor {
     has_left: bool,
     /// Whether the next page waits for its values. The watcher is notified when it has them.
     is_loading: bool,
-    /// The epoch of the hub when the watcher was created.
-    epoch: u16,
 }
 
 /// Whether a watcher has delivered all changes up to a given revision.
@@ -137,7 +135,8 @@ impl WatchHub {
             .progress_interval
             .map_or(0, |interval| interval.max(MIN_PROGRESS_INTERVAL).as_millis());
         let interval = u32::try_from(interval).unwrap_or(u32::MAX);
-        let slot = WatcherSlot::new(state.next_id(), notifier, from, spec, interval);
+        let mut slot = WatcherSlot::new(state.next_id(), notifier, from, spec, interval);
+        slot.epoch = self.epoch();
         let slot = Arc::new(slot);
         let group = state
             .matcher
@@ -152,7 +151,7 @@ impl WatchHub {
             let now = Instant::from_nanos(self.now.load(Ordering::Relaxed));
             state.progress_schedule.add(now, &slot, millis(interval));
         }
-        let epoch = self.epoch();
+
         drop(state);
         // From here on GC keeps what the watcher needs. Some of it may be compacted already.
         let starts_compacted = self.reader.compacted().is_some_and(|compacted| from < compacted);
@@ -172,7 +171,6 @@ impl WatchHub {
             starts_compacted,
             has_left: false,
             is_loading: false,
-            epoch,
         }
     }
 }
@@ -365,7 +363,7 @@ impl WatchCursor {
         if self.slot.is_cancelled() {
             return Some(CursorOutput::Cancelled);
         }
-        if self.epoch != self.watch_hub.epoch() || !self.epoch.is_multiple_of(2) {
+        if self.slot.epoch != self.watch_hub.epoch() || !self.slot.epoch.is_multiple_of(2) {
             return Some(CursorOutput::Failed(Error::diverged().into()));
         }
         if self.has_left || self.watch_hub.is_shut_down.load(Ordering::SeqCst) {
@@ -445,7 +443,7 @@ impl WatchCursor {
         drop(page);
         let mut state = self.watch_hub.state.lock();
         // In a later epoch, the range belongs to another group.
-        if self.group.leave(&self.slot) == 0 && self.epoch == self.watch_hub.epoch() {
+        if self.group.leave(&self.slot) == 0 && self.slot.epoch == self.watch_hub.epoch() {
             state.matcher.remove(&self.group.range());
         }
         if self.slot.progress_millis > 0 {

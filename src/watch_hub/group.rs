@@ -92,6 +92,8 @@ pub struct WatcherSlot {
 
     /// The interval between progress notifications, in milliseconds. 0: there are none.
     pub(super) progress_millis: u32,
+    /// The epoch of the hub when the watcher was created.
+    pub(super) epoch: u16,
 }
 
 /// How a watcher is notified that there may be something to read.
@@ -148,6 +150,7 @@ impl WatcherSlot {
             has_delivered: AtomicBool::new(false),
             is_cancelled: AtomicBool::new(false),
             is_queued: AtomicBool::new(false),
+            epoch: 0,
             needs_leader: spec.needs_leader,
             fragment_bytes: spec.fragment_bytes,
             progress_millis,

@@ -297,7 +297,7 @@ impl WatchHub {
         if self.epoch().is_multiple_of(2) { Ok(()) } else { Err(Error::diverged()) }
     }
 
-    /// Returns the low bits of the epoch, which fit into the padding of a cursor.
+    /// Returns the low bits of the epoch, which fit into the padding of a slot.
     fn epoch(&self) -> u16 {
         (self.epoch.load(Ordering::SeqCst) & 0xffff) as u16
     }

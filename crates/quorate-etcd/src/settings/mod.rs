@@ -28,9 +28,6 @@ use crate::server::access::BrowserAccess;
 
 /// The services enforce the limits of etcd. The node allows more, for what they add to a request.
 const EXTRA_REQUEST_BYTES: usize = 4 << 10;
-
-/// The default of the library, which must be raised for a larger request.
-const SNAPSHOT_LOG_BYTES: u64 = 32 << 20;
 const EXTRA_TXN_OPS: usize = 2;
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
@@ -260,7 +257,6 @@ fn with_limits(config: Config, values: &SettingValues, api: &ServiceSettings) ->
         .invitation_ttl(INVITATION_TTL)
         .quota_bytes(quota_bytes)
         .max_request_bytes(request_bytes)
-        .snapshot_log_bytes(SNAPSHOT_LOG_BYTES.max(request_bytes as u64))
         .max_txn_ops(api.max_txn_ops.saturating_add(EXTRA_TXN_OPS))
         .value_memory_bytes(values.number("value-memory-bytes")?)
         .scrub_interval(values.duration("scrub-interval")?)

@@ -318,7 +318,9 @@ impl ModelledStores {
             // (HSH-3).
             let counts =
                 |record: &&Record| !record.is_tombstone() || Some(record.main()) != compacted;
-            let value = upto.filter(counts).fold(0, |sum, record| checksum(sum, record.as_bytes()));
+            let value = upto
+                .filter(counts)
+                .fold(0, |sum, record| checksum(sum, &record.digest().to_le_bytes()));
             for machine in self.machines.iter().chain([restored]) {
                 let hash = machine.mvcc().pin_history().hash(Some(revision)).unwrap();
                 assert_eq!((hash.revision, hash.compacted), (revision, compacted), "HSH-4");

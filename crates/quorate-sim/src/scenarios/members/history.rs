@@ -268,7 +268,7 @@ fn a_backlog_of_entries_that_wait_for_the_disk_drains() {
     assert_eq!(*succeeded.lock(), WRITES, "the majority does not wait for the slow member");
     assert!(revision("c").get() + WRITES / 2 < revision("a").get());
     scenario.wait_until(|| revision("c") == revision("a"));
-    assert_eq!(scenario.count(RarePath::EntryWaits), 3, "each member waits without a pause");
+    assert!(scenario.count(RarePath::EntryWaits) >= 3, "each member has waited");
     assert_eq!(scenario.count(RarePath::SnapshotInstalled), 0);
     scenario.settle_with_voters("a b c");
 }

@@ -140,7 +140,8 @@ struct SyncedDisk {
 impl LogChecker {
     fn on_opened(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
         let (id, view) = (replica.address().node, &replica.inspect());
-        if view.last().index.get() == 0 && !replica.inspector().is_member() {
+        let has_no_data = view.last().index.get() == 0 && !replica.inspector().is_member();
+        if has_no_data {
             // `lifecycle.rs` checks that the node has a reason to open without data.
             self.on_disk_replaced(node);
         }
@@ -165,7 +166,8 @@ impl LogChecker {
             (TermLog::of(view), TermAndVote::written(&view.log.written_hard_state));
         let mut member = MemberLog::new(id, view, log, stored_vote);
         (member.commit, member.disk.installed) = (view.log.commit, installed);
-        member.disk.damaged = damaged;
+        // After a read error that has passed, the next boot finds the old member again.
+        (member.disk.damaged, member.disk.removed) = (damaged, has_no_data);
         self.add_member(node, member);
         self.record_commits(node, view, base.index)
     }

@@ -42,7 +42,7 @@ pub use crate::replication::members::{
     NodeReport, OldFiles, Probe, SearchInput, SearchMessage, SecretSeed, Verdict,
 };
 pub use crate::replication::{
-    NodeIdentity, Replica, ReplicaSettings, RestoredMember, RetentionPolicy,
+    NodeIdentity, Replica, ReplicaSettings, ReplicaStatus, RestoredMember, RetentionPolicy,
 };
 pub use crate::simulated_disk::{disk, rng};
 pub use crate::state_machine::lease::{Lease, LeaseFilter, LeaseTerms, MAX_TTL_MS};

@@ -239,7 +239,7 @@ impl MvccHistory {
         let first = self.iter_from(range.start).next()?.position();
         let (records, usage) = match self.block_of(first).and_then(|id| self.blocks.get_mut(&id)) {
             Some(block) => {
-                let HistoryBlock { records, usage, .. } = Arc::make_mut(block);
+                let HistoryBlock { records, usage } = Arc::make_mut(block);
                 (records, usage)
             }
             None => (&mut self.tail, &mut self.tail_usage),

@@ -127,7 +127,7 @@ impl PositionRun {
         let (len, is_within_revision) = ((head >> 2) + 1, head & 2 == 2);
         let main = last_main.checked_add(distance).filter(|main| *main < COUNTER_LIMIT)?;
         let is_valid = if is_within_revision || len == 1 {
-            u64::from(sub) + len <= u64::from(u32::MAX)
+            u32::try_from(u64::from(sub) + len).is_ok()
         } else {
             sub == 0 && main + len <= COUNTER_LIMIT
         };
@@ -164,7 +164,7 @@ impl PositionCursor {
     fn advance(&mut self, count: u64) {
         match &mut self.run {
             Some(run) if count < run.len => {
-                (run.first, run.len) = (run.nth(count), run.len - count)
+                (run.first, run.len) = (run.nth(count), run.len - count);
             }
             _ => self.next_run(),
         }

@@ -48,6 +48,9 @@ pub trait ValueFiles: Any + fmt::Debug + Send + Sync {
     /// Returns the damage that any thread has found since the last call. Touches no file.
     fn take_damage(&self) -> FileDamage;
 
+    /// Returns whether some file is known to be damaged.
+    fn is_damaged(&self) -> bool;
+
     /// Returns whether the record at a position is in a block that is known to be damaged.
     fn is_damaged_at(&self, position: Position) -> bool;
 

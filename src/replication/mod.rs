@@ -96,7 +96,7 @@ pub use self::retention::RetentionPolicy;
 use self::retention::{GarbageCollector, Retention};
 use self::snapshots::Snapshots;
 use self::state_checks::StateChecks;
-use self::status::ReplicaStatus;
+pub use self::status::ReplicaStatus;
 pub use self::values::MAX_VALUE_READS;
 use self::values::ValueReads;
 use self::writes::{ContinuedStep, ForwardedWrites};
@@ -215,10 +215,10 @@ impl Replica {
             Input::Time => {}
             Input::Deliver(envelope) => self.deliver(envelope)?,
             Input::Write { request_id, payload, deadline } => {
-                self.accept_write(request_id, payload, deadline)
+                self.accept_write(request_id, payload, deadline);
             }
             Input::Values { request_id, missing, deadline } => {
-                self.read_values(request_id, missing, deadline)
+                self.read_values(request_id, missing, deadline);
             }
             Input::Read { request_id, deadline } => {
                 self.reads.push(cx, ReadWaiter::Local { request_id, deadline });

@@ -36,7 +36,7 @@ pub struct ValueReads {
     /// The reads that have not started.
     queued: VecDeque<Box<ValueRead>>,
     /// The reads that have failed, and wait for the end of the repair.
-    parked: Vec<Box<ValueRead>>,
+    parked: VecDeque<Box<ValueRead>>,
     running: usize,
     last_id: u64,
     /// The read for which the next entry waits, and since when it waits.
@@ -256,7 +256,7 @@ impl Replica {
         if result.as_ref().is_err_and(|error| !error.is_too_large()) {
             let may_wait = matches!(pending.owner, ValueWaiter::Entry) && !is_hopeless;
             if !std::mem::replace(&mut pending.has_failed, true) || may_wait {
-                return self.values.parked.push(read);
+                return self.values.parked.push_back(read);
             }
         }
         let pending = self.values.owners.remove(&read.id).expect("the owner was just found");

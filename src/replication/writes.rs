@@ -89,7 +89,7 @@ impl Replica {
             WriteOwner::Announcement => self.on_announced(&response),
             WriteOwner::MemberChange => self.changes.is_requesting = false,
             WriteOwner::Caller(request_id) => {
-                self.respond_with_values(request_id, response, deadline)
+                self.respond_with_values(request_id, response, deadline);
             }
             WriteOwner::Lease(write) => self.leases.complete_write(&mut self.cx, write, response),
         }

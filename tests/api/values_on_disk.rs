@@ -349,3 +349,25 @@ fn a_backup_has_the_values_on_disk_and_a_new_cluster_leaves_them_there() {
     assert_values(&restored.store(0).range(KeyRange::prefix("key/")).wait().unwrap().kvs, 0..1000);
     assert_eq!(restored.node(0).status().value_bytes, 0);
 }
+
+/// DUR-29: This is the remedy in `docs/operations.md`.
+#[test]
+fn a_member_opens_again_after_the_values_of_a_lost_file_are_compacted() {
+    let mut cluster = cold_cluster(1, 200, |config| config);
+    cluster.close(0);
+    cluster.change_config(0, |config| config.snapshot_count(1_000));
+    cluster.reopen(0);
+    let (store, path) = (cluster.store(0), history_files(&cluster.dir(0)).remove(0));
+    fs::write(&path, "").unwrap();
+    assert!(store.get(key(0)).wait().unwrap_err().is_corrupt());
+    let saved = cluster.node(0).status().applied;
+    wait_until(cluster.node(0), "a snapshot", || cluster.node(0).status().snapshot_index >= saved);
+    let revision = store.delete(KeyRange::prefix("key/")).wait().unwrap().header.revision;
+    store.compact(revision).wait().unwrap();
+    let compacted = cluster.node(0).status().applied;
+    let is_saved = || cluster.node(0).status().snapshot_index >= compacted;
+    wait_until(cluster.node(0), "the cleanup", is_saved);
+    cluster.close(0);
+    cluster.reopen(0);
+    assert_eq!(value(&cluster.store(0), key(0)), None);
+}

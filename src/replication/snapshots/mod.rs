@@ -41,7 +41,7 @@ pub use self::records::MAX_READS_PER_MEMBER;
 use super::consensus::Consensus;
 use super::context::Context;
 use super::io::{Output, SnapshotFile};
-use crate::ids::{BootId, Index, NodeId};
+use crate::ids::{BootId, Index, NodeId, Revision};
 use crate::mvcc::{Mvcc, ValueFiles};
 use crate::state_machine::StateMachine;
 use crate::time::Instant;
@@ -70,6 +70,8 @@ pub struct Snapshots {
     saved_value_bytes: u64,
     /// When the last snapshot was started.
     started_at: Instant,
+    /// [`Mvcc::collected`] at that time.
+    collected: Option<Revision>,
     /// Values of a damaged file are in memory, and no snapshot has been started since.
     pub is_repair_unsaved: bool,
     /// A snapshot would shrink the history files much, or replace a damaged one.
@@ -113,6 +115,7 @@ impl Snapshots {
             writing: None,
             saved_value_bytes: 0,
             started_at: Instant::default(),
+            collected: None,
             is_repair_unsaved: false,
             is_cleanup_due: false,
             is_requested: false,
@@ -164,6 +167,7 @@ impl Snapshots {
                 saves_repair: std::mem::take(&mut self.is_repair_unsaved),
             });
             (self.started_at, self.is_cleanup_due) = (cx.now, false);
+            self.collected = machine.mvcc().collected();
             cx.push(Output::TakeSnapshot(machine.snapshot()));
         }
     }
@@ -173,7 +177,10 @@ impl Snapshots {
         let needs_rewrite = |files: Arc<dyn ValueFiles>| {
             let is_mostly_freed =
                 files.record_bytes() > 2 * mvcc.stats().bytes as u64 + MIN_FREED_BYTES;
-            files.is_rewrite_overdue() || (is_mostly_freed && mvcc.is_gc_complete())
+            // If the lost values of a file are freed, the next start must not need that file.
+            let may_be_needless = mvcc.collected() != self.collected && files.is_damaged();
+            files.is_rewrite_overdue()
+                || ((is_mostly_freed || may_be_needless) && mvcc.is_gc_complete())
         };
         self.is_cleanup_due = !self.is_busy(cx)
             && cx.now.since(self.started_at) >= cx.settings.stall_timeout()

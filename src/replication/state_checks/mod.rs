@@ -304,5 +304,6 @@ fn is_enabled(cx: &Context) -> bool {
 }
 
 fn names(cx: &Context, ids: &[NodeId]) -> String {
-    ids.iter().map(|id| cx.peers.name(*id)).collect::<Vec<_>>().join(", ")
+    let name = |id: &NodeId| Some(cx.peers.name(*id)).filter(|it| !it.is_empty());
+    ids.iter().map(|id| name(id).unwrap_or_else(|| id.to_string())).collect::<Vec<_>>().join(", ")
 }

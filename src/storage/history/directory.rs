@@ -163,9 +163,14 @@ impl FileClaim {
     }
 
     /// Reads the frame with the stubs of a group, and checks it.
-    pub(super) fn read_frame(&self, file: &dyn VfsFile, span: &Range<u64>) -> Result<Vec<u8>> {
+    pub(super) fn read_frame(
+        &self,
+        file: &dyn VfsFile,
+        salt: u64,
+        span: &Range<u64>,
+    ) -> Result<Vec<u8>> {
         let bytes = self.read(file, span)?;
-        if intact_frame(&bytes, self.id, span.start).is_none_or(|it| it.len() < bytes.len()) {
+        if intact_frame(&bytes, salt, span.start).is_none_or(|it| it.len() < bytes.len()) {
             return Err(corrupt_error(&self.path, span.start, "checksum mismatch in the stubs"));
         }
         Ok(bytes)

@@ -157,7 +157,7 @@ impl HistoryFile {
     /// Fails, and records the damage, unless the block is intact and has all of its values.
     fn check_block(&self, bytes: &[u8], block: usize) -> Result<()> {
         let offset = u64::from(self.blocks[block].offset);
-        let cause = match intact_frame(bytes, self.entry.id, offset) {
+        let cause = match intact_frame(bytes, self.entry.salt, offset) {
             None => "checksum mismatch in a block",
             Some(frame) if frame_items(frame).any(Record::is_encoded_stub) => {
                 "the member that sent this block had lost a value"
@@ -189,7 +189,7 @@ impl HistoryFile {
         // No read needs the header or the padding, but a disk that has changed them is suspect.
         let header = file_header::encode(MAGIC);
         let checks = [
-            self.claim.read_frame(&*file, stubs).map(drop),
+            self.claim.read_frame(&*file, self.entry.salt, stubs).map(drop),
             self.check_constant(&*file, &(0..FILE_HEADER_BYTES), |bytes| bytes == header),
             self.check_constant(&*file, &(blocks.end..stubs.start), |it| {
                 it.iter().all(|b| *b == 0)

@@ -178,6 +178,10 @@ impl ValueFiles for HistoryFiles {
         damage
     }
 
+    fn is_damaged(&self) -> bool {
+        self.files.iter().any(|file| file.is_damaged())
+    }
+
     fn is_damaged_at(&self, position: Position) -> bool {
         self.file_of(position).is_some_and(|file| file.is_damaged_at(position))
     }

@@ -10,8 +10,8 @@
 //!
 //! The stubs of a group describe the same records as its blocks, so a start need not read the
 //! values. Either part can be rebuilt from the other, except for the values, and no page of the
-//! disk has both. The CRC of a frame is seeded with the id of its file and its offset, so a frame
-//! in the wrong place is invalid. The snapshot has the sizes of the groups.
+//! disk has both. The CRC of a frame is seeded with the salt of its file and its offset, so a frame
+//! in the wrong place is invalid. The snapshot has the salt, and the sizes of the groups.
 
 use std::ops::Range;
 
@@ -42,6 +42,8 @@ const FRAME_HEADER_BYTES: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct HistoryFileEntry {
     pub(super) id: u64,
+    /// The id plus the digest of the first record, because other members use the same ids.
+    pub(super) salt: u64,
     /// The position after its last record.
     pub(super) end: Position,
     /// The total [size](crate::mvcc::Record::size) of its records.
@@ -50,7 +52,7 @@ pub(super) struct HistoryFileEntry {
     pub(super) groups: Vec<(u32, u32)>,
 }
 
-impl_encode!(struct HistoryFileEntry { id, end, record_bytes, groups });
+impl_encode!(struct HistoryFileEntry { id, salt, end, record_bytes, groups });
 
 /// The offsets of a group in its file.
 #[derive(Clone, Debug)]
@@ -84,23 +86,23 @@ pub(super) fn begin_frame(out: &mut Vec<u8>) {
     out.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
 }
 
-/// Fills in the header of a frame that will be at `offset` in the file `id`.
-pub(super) fn seal_frame(frame: &mut [u8], id: u64, offset: u64) {
+/// Fills in the header of a frame that will be at `offset` in the file with this salt.
+pub(super) fn seal_frame(frame: &mut [u8], salt: u64, offset: u64) {
     let len = u32::try_from(frame.len()).expect("a record is far smaller than 4 GiB");
     frame[4..FRAME_HEADER_BYTES].copy_from_slice(&len.to_le_bytes());
-    let crc = checksum(seed(id, offset), &frame[4..]);
+    let crc = checksum(seed(salt, offset), &frame[4..]);
     frame[..4].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Returns the frame at the start of `bytes`, if it is intact and belongs to this place.
-pub(super) fn intact_frame(bytes: &[u8], id: u64, offset: u64) -> Option<&[u8]> {
+pub(super) fn intact_frame(bytes: &[u8], salt: u64, offset: u64) -> Option<&[u8]> {
     let len = u32::from_le_bytes(*bytes.get(4..)?.first_chunk()?) as usize;
     let frame = bytes.get(..len).filter(|_| len >= FRAME_HEADER_BYTES)?;
-    (frame[..4] == checksum(seed(id, offset), &frame[4..]).to_le_bytes()).then_some(frame)
+    (frame[..4] == checksum(seed(salt, offset), &frame[4..]).to_le_bytes()).then_some(frame)
 }
 
-fn seed(id: u64, offset: u64) -> u32 {
-    checksum(0, &(u128::from(id) << 64 | u128::from(offset)).to_le_bytes())
+fn seed(salt: u64, offset: u64) -> u32 {
+    checksum(0, &(u128::from(salt) << 64 | u128::from(offset)).to_le_bytes())
 }
 
 /// Returns the items of a frame, up to the first one that does not fit into it.

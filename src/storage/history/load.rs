@@ -115,7 +115,7 @@ impl FileLoader {
     fn load_group(&mut self, span: &GroupSpan, sink: &mut RecordSink<'_>) -> Result<()> {
         // This check also limits what a forged entry can allocate.
         let stubs = if span.stubs.end <= self.file_bytes {
-            self.claim.read_frame(&*self.file, &span.stubs)
+            self.claim.read_frame(&*self.file, self.entry.salt, &span.stubs)
         } else {
             Err(corrupt_error(&self.claim.path, self.file_bytes, "truncated file"))
         };
@@ -150,7 +150,7 @@ impl FileLoader {
             self.add_block(items.peek().copied(), offset)?;
             let stubs = std::iter::from_fn(|| items.next_if(|item| block_length(item).is_none()));
             let rest = blocks.as_ref().map(|blocks| &blocks[offset_in(span, offset)..]);
-            let added = match rest.map(|rest| intact_frame(rest, self.claim.id, offset)) {
+            let added = match rest.map(|rest| intact_frame(rest, self.entry.salt, offset)) {
                 Some(Some(block)) => {
                     stubs.for_each(drop);
                     sink.add_all(frame_items(block))
@@ -173,7 +173,7 @@ impl FileLoader {
         let blocks = self.claim.read(&*self.file, &span.blocks)?;
         let mut offset = span.blocks.start;
         while offset < span.blocks.end {
-            let block = intact_frame(&blocks[offset_in(span, offset)..], self.claim.id, offset);
+            let block = intact_frame(&blocks[offset_in(span, offset)..], self.entry.salt, offset);
             let block =
                 block.ok_or_else(|| self.malformed(offset, "checksum mismatch in a block"))?;
             self.add_block(frame_items(block).next(), offset)?;

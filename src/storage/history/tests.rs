@@ -446,3 +446,18 @@ fn a_damaged_block_is_kept_until_its_values_are_restored_or_freed() {
         assert!(contents(&store.mvcc).is_ok_and(|found| !is_restored || found == expected));
     }
 }
+
+#[test]
+fn a_file_of_another_member_with_the_same_name_is_damage() {
+    let [store, other] = [0..12, 12..24].map(|keys| {
+        let mut store = SavedStore::new();
+        store.put(keys, 300);
+        store.snapshot().unwrap();
+        store
+    });
+    let path = history_paths(&store.disk).remove(0);
+    let foreign = other.disk.look(&path, <[u8]>::to_vec).unwrap();
+    store.disk.edit(&path, |bytes| *bytes = foreign).unwrap();
+    store.snapshots.scrub(&*store.files(), 0);
+    assert_eq!(store.files().take_damage().ranges.len(), 1);
+}

@@ -51,7 +51,7 @@ impl HistoryWriter {
     pub(super) fn push(&mut self, record: &Record) -> Result<bool> {
         let open = match &mut self.open {
             Some(open) => open,
-            None => self.open.insert(UnfinishedFile::create(&self.dir)?),
+            None => self.open.insert(UnfinishedFile::create(&self.dir, record)?),
         };
         let (start, _) = *self.block.get_or_insert_with(|| {
             let start = self.blocks.len();
@@ -91,7 +91,7 @@ impl HistoryWriter {
         let (Some((start, length_at)), Some(open)) = (self.block.take(), &self.open) else {
             return;
         };
-        seal_frame(&mut self.blocks[start..], open.claim.id, open.offset + start as u64);
+        seal_frame(&mut self.blocks[start..], open.entry.salt, open.offset + start as u64);
         put_len(&mut &mut self.stubs[length_at..], self.blocks.len() - start);
     }
 
@@ -102,7 +102,7 @@ impl HistoryWriter {
             let len = |part: &[u8]| u32::try_from(part.len()).expect("a group has a few MiB");
             let sizes = (len(&self.blocks), len(&self.stubs));
             let GroupSpan { blocks, stubs } = GroupSpan::new(open.offset, sizes);
-            seal_frame(&mut self.stubs, open.claim.id, stubs.start);
+            seal_frame(&mut self.stubs, open.entry.salt, stubs.start);
             self.blocks.extend((blocks.end..stubs.start).map(|_| 0));
             self.blocks.append(&mut self.stubs);
             open.file.write_at(open.offset, &self.blocks).map_err(io_context("write", path))?;
@@ -132,11 +132,12 @@ impl Drop for HistoryWriter {
 }
 
 impl UnfinishedFile {
-    fn create(dir: &Arc<HistoryDir>) -> Result<Self> {
+    fn create(dir: &Arc<HistoryDir>, first: &Record) -> Result<Self> {
         let (claim, file) = dir.create()?;
         file.write_at(0, &file_header::encode(MAGIC)).map_err(io_context("write", &claim.path))?;
         let (end, groups) = (Position::default(), Vec::new());
-        let entry = HistoryFileEntry { id: claim.id, end, record_bytes: 0, groups };
+        let salt = claim.id.wrapping_add(first.digest());
+        let entry = HistoryFileEntry { id: claim.id, salt, end, record_bytes: 0, groups };
         Ok(Self { claim, file, entry, index: Vec::new(), offset: FILE_HEADER_BYTES })
     }
 }

@@ -140,6 +140,10 @@ impl From<quorate::Error> for EtcdError {
             ErrorKind::NoQuorum => Self::Unhealthy,
             ErrorKind::Timeout => Self::Timeout,
             ErrorKind::Closed | ErrorKind::Halted | ErrorKind::Removed => Self::Stopped,
+            // The write was applied, and the text names the keys whose values cannot be read.
+            ErrorKind::Unavailable if error.to_string().contains("cannot read the value of") => {
+                Self::Other(Code::DataLoss, error.to_string())
+            }
             // The errors below tell a client that its write has had no effect.
             _ if error.is_unknown() => Self::LeaderFailed,
             ErrorKind::PermissionDenied => Self::PermissionDenied,

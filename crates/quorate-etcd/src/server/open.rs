@@ -123,7 +123,7 @@ fn add_healing_advice(error: anyhow::Error, settings: &ServerSettings) -> anyhow
     }
     anyhow!(
         "{error}: if the cluster has other members, list them in initial-cluster to heal, with \
-         their current peer URLs"
+         their current peer URLs, or else restore a snapshot"
     )
 }
 

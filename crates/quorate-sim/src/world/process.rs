@@ -16,7 +16,8 @@ use crate::rng::SimRng;
 use crate::trace::TraceEvent;
 use quorate::Error;
 use quorate::internals::{
-    Input, LogRoom, LogWrite, NotifyBudget, Replica, SecretSeed, nanos, open_with_limits,
+    Input, LogRoom, LogWrite, NotifyBudget, Replica, ReplicaStatus, SecretSeed, nanos,
+    open_with_limits,
 };
 use quorate::members::MemberState;
 
@@ -134,6 +135,11 @@ impl World {
         let paths = [(was_torn, RarePath::TornTail), (fell_back, RarePath::OlderSnapshot)];
         paths.into_iter().filter(|(reached, _)| *reached).for_each(|(_, it)| self.coverage.hit(it));
         self.update_ids(position);
+        self.report_opened(position, status);
+        self.schedule_iteration(position);
+    }
+
+    fn report_opened(&mut self, position: usize, status: ReplicaStatus) {
         let (applied, last) = (status.applied.get(), status.last_index.get());
         self.add(TraceEvent::Opened { node: position, applied, last });
         if let Some(obstacle) = status.obstacle.filter(|_| status.state == MemberState::Healing) {
@@ -142,7 +148,6 @@ impl World {
         self.notify(position, |node, it| {
             Some(MemberEvent::Opened { node, replica: it.replica()? })
         });
-        self.schedule_iteration(position);
     }
 
     /// Decides at random whether the process crashes while it opens or creates a member.

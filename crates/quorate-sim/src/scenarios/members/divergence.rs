@@ -138,7 +138,7 @@ fn hsh_10_a_diverged_leader_sends_no_snapshot() {
 #[test]
 fn hsh_11_a_check_that_times_out_is_reported_and_does_not_pass() {
     let it = MemberScenario::with(3, with_checks);
-    let status = || it.inspect("a", |replica| replica.status());
+    let status = || it.inspect("a", quorate::internals::Replica::status);
     it.await_passed_check("a");
     let passed = status().checked_index;
     assert_eq!(status().incomplete_checks, 0);

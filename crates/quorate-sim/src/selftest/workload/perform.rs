@@ -44,7 +44,7 @@ impl CheckedCaller {
         let index = self.history.lock().begin(client, member, start, began, op.clone());
         let response = match op {
             Operation::Range { query, serializable }
-                if index % 2 == 0 && *query == Query::new(query.range.clone()) =>
+                if index.is_multiple_of(2) && *query == Query::new(query.range.clone()) =>
             {
                 let read =
                     store.chunks(query.range.clone()).chunk_keys(CHUNK_KEYS).timeout(timeout);

@@ -93,8 +93,10 @@ async fn a_member_that_is_restored_beside_a_quorum_joins_it_and_warns() {
     assert_eq!([NO_EFFECT, COMPLETE].map(|text| restored.count_lines(text)), [1, 0]);
     assert_members(&members).await;
     let files = fs::read_dir(dir.path().join("a.etcd/member/snap")).unwrap().flatten();
-    let mut aside = files.filter(|file| file.file_name().to_string_lossy().contains(".aside-"));
-    assert_eq!(quorate::Backup::read(aside.next().unwrap().path()).await.unwrap().keys, 1);
+    let names: Vec<_> = files.map(|file| file.file_name().into_string().unwrap()).collect();
+    for kind in [".snap.aside-", ".history.aside-"] {
+        assert_eq!(names.iter().filter(|name| name.contains(kind)).count(), 1, "{names:?}");
+    }
     for program in programs {
         program.signal(Signal::TERM);
         let (_, log) = program.wait();

@@ -380,11 +380,6 @@ impl Replica {
         !self.apply_queue.is_empty()
     }
 
-    /// Returns whether the state in memory differs from that of a majority, so none may read it.
-    pub fn is_diverged(&self) -> bool {
-        self.checks.is_diverged
-    }
-
     /// Returns whether there has been no leader for three election timeouts.
     pub fn is_leaderless(&self) -> bool {
         self.leader_history.is_missing

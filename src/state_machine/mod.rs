@@ -268,6 +268,7 @@ impl StateMachine {
     /// # Errors
     ///
     /// Fails if the sections violate a rule of `docs/on-disk.md`, or were not taken at `metadata`.
+    #[cfg(any(test, feature = "internals"))]
     pub fn restore(
         sections: impl Iterator<Item = Result<Section>>,
         metadata: &SnapshotMetadata,

@@ -236,6 +236,7 @@ pub fn decode_sections(
 /// Where a restore takes the records from.
 pub(super) enum RecordSource {
     /// The sections.
+    #[cfg(any(test, feature = "internals"))]
     Whole,
     /// The sections, but without the values that can be evicted.
     Stubs,
@@ -261,6 +262,7 @@ pub(super) fn restore(
     }
     check_consistency(&state)?;
     let mvcc = match source {
+        #[cfg(any(test, feature = "internals"))]
         RecordSource::Whole => Mvcc::restore(compacted, revision, records)?,
         RecordSource::Stubs => {
             let mut pages = RecordPages::default();

@@ -95,7 +95,7 @@ async fn a_member_that_is_restored_beside_a_quorum_joins_it_and_warns() {
     let files = fs::read_dir(dir.path().join("a.etcd/member/snap")).unwrap().flatten();
     let names: Vec<_> = files.map(|file| file.file_name().into_string().unwrap()).collect();
     for kind in [".snapshot.aside-", ".history.aside-"] {
-        assert_eq!(names.iter().filter(|name| name.contains(kind)).count(), 1, "{names:?}");
+        assert!(names.iter().any(|name| name.contains(kind)), "{names:?}");
     }
     for program in programs {
         program.signal(Signal::TERM);

@@ -54,7 +54,7 @@ pub trait ValueFiles: Any + fmt::Debug + Send + Sync {
     /// Returns whether the record at a position is in a block that is known to be damaged.
     fn is_damaged_at(&self, position: Position) -> bool;
 
-    /// Returns whether their snapshot has failed to replace a damaged file.
+    /// Returns whether the last snapshot has failed to rewrite a damaged file.
     fn is_rewrite_overdue(&self) -> bool;
 }
 

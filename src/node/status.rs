@@ -68,7 +68,7 @@ pub struct Status {
     pub checked_index: Index,
     /// The number of state checks that lacked the hash of a voter, since this node was opened.
     ///
-    /// That voter was down or far behind. A check waits for up to ten election timeouts.
+    /// That voter was down or lagging. A check waits for up to ten election timeouts.
     pub incomplete_checks: u64,
     /// Whether the node is running, knows a leader and counts for the quorum.
     ///

@@ -6,7 +6,7 @@
 //! | the next entry | that entry and all later ones | the member heals, or halts |
 //! | a new write | its proposal | the write is refused, and never logged |
 //!
-//! The last row keeps a value that all members have lost from stopping all of them. A read that
+//! In the log, a write that needs a value that no member has would stop all members. A read that
 //! fails is repeated once, after the repair that it has caused (`repair.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
@@ -177,7 +177,7 @@ impl Replica {
         self.add_read(ValueWaiter::AppliedWrite(request_id), Some(deadline), response);
     }
 
-    /// Reads the values of a response that is kept for a client, unless the disk is far behind.
+    /// Reads the values of a response that is kept for a client, unless too many reads wait.
     pub(super) fn complete_kept_response(&mut self, write: ClientWrite) {
         const MAX_QUEUED: usize = 4096;
         if self.values.queued.len() < MAX_QUEUED

@@ -74,7 +74,7 @@ pub struct Snapshots {
     collected: Option<Revision>,
     /// Values of a damaged file are in memory, and no snapshot has been started since.
     pub is_repair_unsaved: bool,
-    /// A snapshot would shrink the history files much, or replace a damaged one.
+    /// A snapshot would free much disk space, or replace a damaged one.
     is_cleanup_due: bool,
     /// A follower needs a newer snapshot than `saved`.
     pub is_requested: bool,
@@ -177,7 +177,7 @@ impl Snapshots {
         let needs_rewrite = |files: Arc<dyn ValueFiles>| {
             let is_mostly_freed =
                 files.record_bytes() > 2 * mvcc.stats().bytes as u64 + MIN_FREED_BYTES;
-            // If the lost values of a file are freed, the next start must not need that file.
+            // GC may have freed the lost values. A snapshot then drops their file.
             let may_be_needless = mvcc.collected() != self.collected && files.is_damaged();
             files.is_rewrite_overdue()
                 || ((is_mostly_freed || may_be_needless) && mvcc.is_gc_complete())

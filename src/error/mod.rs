@@ -392,9 +392,13 @@ impl Error {
 
     /// Returns whether a full disk or a lack of file descriptors is among the causes.
     pub(crate) fn is_exhausted(&self) -> bool {
-        let cause = self.0.cause.as_deref().and_then(|cause| cause.downcast_ref::<Self>());
         self.io_error().is_some_and(crate::storage::vfs::disk::is_exhausted)
-            || cause.is_some_and(Self::is_exhausted)
+            || self.inner_error().is_some_and(Self::is_exhausted)
+    }
+
+    /// Returns the cause, if it is an error of this library.
+    fn inner_error(&self) -> Option<&Self> {
+        self.0.cause.as_deref()?.downcast_ref()
     }
 
     /// Returns the kind of the error that has halted the node, or else the kind of this error.
@@ -433,8 +437,12 @@ impl Error {
     }
 
     /// Returns whether stored data is damaged.
+    ///
+    /// This includes an applied write whose response needs a damaged value. Such an error also
+    /// [has an unknown outcome](Self::is_unknown).
     pub fn is_corrupt(&self) -> bool {
         self.0.kind == ErrorKind::Corrupt
+            || (self.is_unavailable() && self.inner_error().is_some_and(Self::is_corrupt))
     }
 
     /// Returns whether a stored value cannot be decoded as the requested type.

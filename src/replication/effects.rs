@@ -10,6 +10,7 @@ use crate::error::Result;
 impl Replica {
     pub(super) fn execute_effects(&mut self) -> Result<()> {
         while let Some(effect) = self.effects.pop_front() {
+            self.has_news |= !effect.serves_requests();
             let Self { cx, reads, snapshots, .. } = self;
             match effect {
                 ConsensusEffect::Send { to, message } => cx.send(to, &EnvelopeBody::Raft(message)),
@@ -51,6 +52,7 @@ impl Replica {
         while self.has_values()
             && let Some(outcome) = self.apply_handler().apply_next()?
         {
+            self.has_news = true;
             if outcome.has_changed_members {
                 self.on_members_changed();
             }
@@ -116,5 +118,16 @@ impl Replica {
             self.snapshots.outgoing.clear();
         }
         self.leadership_handler().on_role_changed(previous.term);
+    }
+}
+
+impl ConsensusEffect {
+    /// Returns whether the effect only moves a write or a read along.
+    fn serves_requests(&self) -> bool {
+        match self {
+            Self::Send { .. } | Self::ReadReady { .. } => true,
+            Self::Persist(write) => write.install_snapshot.is_none(),
+            _ => false,
+        }
     }
 }

@@ -94,6 +94,13 @@ pub enum Input {
     Member(Box<MemberInput>),
 }
 
+impl Input {
+    /// Returns whether the input only moves a write or a read along, or passes the time.
+    pub(super) fn serves_requests(&self) -> bool {
+        matches!(self, Self::Write { .. } | Self::Read { .. } | Self::Persisted(_) | Self::Time)
+    }
+}
+
 /// An action that the event loop executes for the replica.
 #[derive(Debug)]
 pub enum Output {

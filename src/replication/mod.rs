@@ -56,6 +56,7 @@ mod inbound;
 #[cfg(any(test, feature = "internals"))]
 pub mod inspect;
 pub mod io;
+mod iteration;
 mod leadership;
 mod lease_clock;
 mod leases;
@@ -87,7 +88,7 @@ use self::inbound::{DroppedEnvelopes, EnvelopeHandler, ReplicaMessage};
 use self::io::{Input, Output, Response};
 use self::leadership::{LeaderHistory, LeadershipHandler, LeadershipTransfer};
 use self::lease_clock::LeaseTicker;
-use self::log_cache::{KEPT_QUEUE_ITEMS, LogCache, LogCacheHandler};
+use self::log_cache::{LogCache, LogCacheHandler};
 use self::members::{Admission, ChangeCoordinator, MemberHealth, Search};
 use self::peers::Peers;
 use self::reads::{PendingReads, ReadWaiter};
@@ -144,6 +145,10 @@ pub struct Replica {
     dropped: DroppedEnvelopes,
     /// An input was handled since the last `settle`.
     dirty: bool,
+    /// Whether more has happened since the last `settle` than that requests have moved along.
+    ///
+    /// Only then can the components have work that follow the state, the members or the ticks.
+    has_news: bool,
 }
 
 impl Replica {
@@ -192,6 +197,7 @@ impl Replica {
             leadership_transfer: None,
             dropped: DroppedEnvelopes::default(),
             dirty: true,
+            has_news: true,
             cx: Context::new(settings, identity, peers, now, role),
             consensus,
             machine,
@@ -209,6 +215,7 @@ impl Replica {
     /// a request to renew a lease, the lease could expire before its holder's deadline.
     pub fn handle(&mut self, now: Instant, input: Input) -> Result<()> {
         self.dirty = true;
+        self.has_news |= !input.serves_requests() || !self.admission.is_admitted();
         let Self { cx, writes, leases, .. } = self;
         cx.now = cx.now.max(now);
         match input {
@@ -410,109 +417,6 @@ impl Replica {
             Err(_) if self.machine.members().len() > 1 => Ok(false),
             result => result.map(|()| true),
         }
-    }
-
-    /// Processes all inputs since the last call, and a limited number of committed entries.
-    fn settle(&mut self) -> Result<()> {
-        self.dirty = false;
-        self.admission.check_running()?;
-        self.apply_queue.start_iteration();
-        self.apply_committed()?;
-        let ticks = self.timekeeper.take_due(self.cx.now);
-        if self.admission.is_admitted() {
-            (0..ticks).for_each(|_| self.consensus.tick());
-        }
-        if ticks > 0 {
-            self.on_tick();
-        }
-        self.expire();
-        self.log_cache_handler().discard_replicated();
-        loop {
-            for (to, sent) in self.snapshots.results.drain(..) {
-                self.consensus.report_snapshot(to, sent);
-            }
-            self.advance_admission();
-            self.advance_change();
-            self.start_lease_clock();
-            self.leases.maintain(&mut self.cx, &mut self.writes);
-            self.continue_command();
-            self.send_writes();
-            self.reads.start_round(&mut self.cx, &mut self.consensus);
-            self.consensus.drain(&mut self.effects)?;
-            if self.effects.is_empty() && !self.snapshots.is_proposed() {
-                break;
-            }
-            self.execute_effects()?;
-            self.snapshots.finish_ignored(&mut self.cx);
-        }
-        self.apply_queue.publish(&mut self.machine);
-        let is_leaderless = self.is_leaderless();
-        self.leases.respond_if_sessions_ended(&mut self.cx, is_leaderless);
-        self.reads.on_applied(&mut self.cx, self.machine.applied().0);
-        if self.has_own_state() {
-            self.snapshots.take_if_due(&mut self.cx, &self.machine);
-        }
-        self.values.start(&mut self.cx);
-        self.update_watch_hub();
-        Ok(())
-    }
-
-    /// Updates the watch hub: some watchers end after three election timeouts without a leader.
-    fn update_watch_hub(&mut self) {
-        let is_leaderless = self.leader_history.update(&self.cx);
-        self.watch_hub.set_leader(self.cx.role.leader.is_some() && self.cx.is_open, is_leaderless);
-    }
-
-    /// Retries lost messages and checks for stalled work. Runs once per tick.
-    fn on_tick(&mut self) {
-        if self.cx.is_leader() {
-            self.watch_members();
-            // A leader with a hanging disk applies nothing, but its heartbeats prevent an election.
-            if self.disk.is_stalled(&self.cx) {
-                self.leadership_handler().hand_over();
-            }
-        } else {
-            self.cx.peers.clear_reports();
-            self.writes.expire_attempts(&self.cx);
-            self.reads.retry_request(&mut self.cx);
-        }
-        self.keep_contact();
-        self.tend_files();
-        self.advance_state_check();
-        self.report_disk();
-        self.snapshots.tick(&mut self.cx);
-        self.client_responses.expire(self.cx.now);
-        if self.log_cache_handler().discard_old() {
-            self.effects.shrink_to(KEPT_QUEUE_ITEMS);
-            self.apply_queue.shrink();
-            self.writes.shrink(KEPT_QUEUE_ITEMS);
-            self.cx.shrink_outputs();
-        }
-        self.cx.peers.expire_pieces(self.cx.now, self.cx.settings.stall_timeout());
-        self.retention.compact_if_due(&mut self.cx, self.machine.mvcc(), &mut self.writes);
-        self.retention.report_quota(&self.cx, self.machine.mvcc());
-    }
-
-    /// Reports full disks, and transfers the leadership if only this leader has no room.
-    fn report_disk(&mut self) {
-        if self.disk.report(&mut self.cx, &self.machine.conf().voters) {
-            self.leadership_handler().hand_over();
-        }
-    }
-
-    /// Fails the requests and writes whose deadline has passed.
-    fn expire(&mut self) {
-        if !self.cx.deadlines.start_expiry(self.cx.now) {
-            return;
-        }
-        self.cx.obstacle = self.obstacle();
-        for (owner, response) in self.writes.expire(&mut self.cx) {
-            self.complete_write(owner, response);
-        }
-        self.leases.expire(&mut self.cx);
-        self.reads.expire(&mut self.cx);
-        self.values.expire(&mut self.cx);
-        self.leadership_handler().expire();
     }
 
     fn deliver(&mut self, mut envelope: Envelope) -> Result<()> {

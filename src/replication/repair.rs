@@ -9,6 +9,9 @@
 //! A fetched value counts only if it has the length and the CRC in its stub. The values of a
 //! damaged block are not evicted, because memory has the only good copy on this member. If no peer
 //! has a value, its file stays as it is, and the next read or scrub tries again.
+//!
+//! Damage that is reported during a repair waits for the next one. Each repair therefore ends, even
+//! if readers and the scrub report the same blocks again and again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -31,8 +34,14 @@ const MAX_UNSAVED_REPAIR_BYTES: usize = 64 << 20;
 /// The progress of the scrub and of repairs. See the module documentation.
 #[derive(Debug)]
 pub struct Repair {
-    /// The end of each range of damaged positions that is not handled yet, by its start.
-    damaged: BTreeMap<Position, Position>,
+    /// What the current repair has not handled yet, and what the next one will handle.
+    damaged: DamagedRanges,
+    reported: DamagedRanges,
+    /// Whether some of the reported damage was unknown before.
+    has_new_damage: bool,
+    is_running: bool,
+    /// The number of repairs that have ended.
+    ended: u64,
     fetch: Option<RepairFetch>,
     /// The number of the last request. Its highest bit tells it from those of a catch-up.
     last_request: u64,
@@ -53,6 +62,21 @@ pub struct Repair {
     scrub_step: u64,
     scrubbed_at: Option<Instant>,
     pub counts: RepairCounts,
+}
+
+/// The end of each range of damaged positions, by its start.
+#[derive(Debug, Default)]
+struct DamagedRanges(BTreeMap<Position, Position>);
+
+impl DamagedRanges {
+    fn add(&mut self, range: Range<Position>) {
+        let end = self.0.entry(range.start).or_insert(range.end);
+        *end = range.end.max(*end);
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
 }
 
 /// What a member has found and done since it was opened.
@@ -77,7 +101,11 @@ struct RepairFetch {
 impl Repair {
     pub fn new(boot: BootId, now: Instant) -> Self {
         Self {
-            damaged: BTreeMap::new(),
+            damaged: DamagedRanges::default(),
+            reported: DamagedRanges::default(),
+            has_new_damage: false,
+            is_running: false,
+            ended: 0,
             fetch: None,
             last_request: 1 << 63 | u64::from(boot.count) << 31,
             needs_snapshot: false,
@@ -94,8 +122,13 @@ impl Repair {
         }
     }
 
-    pub fn is_running(&self) -> bool {
-        self.fetch.is_some() || !self.damaged.is_empty()
+    /// Returns how many repairs will have ended when all damage reported so far is handled.
+    pub fn awaited(&self) -> u64 {
+        self.ended + u64::from(self.is_running) + u64::from(!self.reported.is_empty())
+    }
+
+    pub fn ended(&self) -> u64 {
+        self.ended
     }
 
     /// Returns whether waiting cannot help a read that has failed again with this error.
@@ -137,11 +170,11 @@ impl Repair {
 
     /// Starts to fetch the first records of the first damaged range.
     fn start_fetch(&mut self, cx: &mut Context, mvcc: &Mvcc) {
-        let Some((start, end)) = self.damaged.pop_first() else { return };
+        let Some((start, end)) = self.damaged.0.pop_first() else { return };
         let records = mvcc.records_in(&(start..end), MAX_FETCHED_RECORDS);
         let Some(cut) = records.last().map(Record::next_position) else { return };
         if records.len() == MAX_FETCHED_RECORDS {
-            self.add(cut..end);
+            self.damaged.add(cut..end);
         }
         // The members that have been heard last are asked first.
         let mut peers = cx.peers.others();
@@ -149,11 +182,6 @@ impl Repair {
         let (positions, asked, sent_at) = (start..cut, Vec::new(), cx.now);
         self.fetch = Some(RepairFetch { positions, peers, asked, sent_at, is_freed: false });
         self.ask(cx, mvcc);
-    }
-
-    fn add(&mut self, range: Range<Position>) {
-        let end = self.damaged.entry(range.start).or_insert(range.end);
-        *end = range.end.max(*end);
     }
 
     fn report_end(&mut self, cx: &Context) {
@@ -188,9 +216,9 @@ impl Replica {
             return;
         }
         let repair = &mut self.repair;
-        damage.ranges.into_iter().for_each(|range| repair.add(range));
+        damage.ranges.into_iter().for_each(|range| repair.reported.add(range));
         if let Some(reason) = damage.new {
-            repair.needs_snapshot = true;
+            repair.has_new_damage = true;
             repair.counts.damages += 1;
             self.cx.report(move |cluster, member| {
                 tracing::warn!(%cluster, member, reason, "a file is damaged: repairing");
@@ -204,6 +232,10 @@ impl Replica {
         /// The number of ranges to examine in one call, if they need no fetch.
         const MAX_RANGES: usize = 16;
         let Self { cx, repair, machine, snapshots, .. } = self;
+        if !std::mem::replace(&mut repair.is_running, true) {
+            repair.damaged.0.append(&mut repair.reported.0);
+            repair.needs_snapshot |= std::mem::take(&mut repair.has_new_damage);
+        }
         if let Some(fetch) = &mut repair.fetch
             && cx.now.since(fetch.sent_at) >= cx.settings.election
         {
@@ -222,7 +254,8 @@ impl Replica {
                 repair.start_fetch(cx, machine.mvcc());
             }
         }
-        if !repair.is_running() {
+        if repair.fetch.is_none() && repair.damaged.is_empty() {
+            (repair.is_running, repair.ended) = (false, repair.ended + 1);
             repair.report_end(cx);
             snapshots.is_repair_unsaved |= std::mem::take(&mut repair.needs_snapshot);
             repair.unsaved_bytes = 0;
@@ -254,8 +287,6 @@ impl Replica {
         }
         repair.ask(cx, machine.mvcc());
         self.advance_repair();
-        if !self.repair.is_running() {
-            self.values.resume();
-        }
+        self.values.resume(self.repair.ended);
     }
 }

@@ -1,6 +1,6 @@
 //! Reads of values that are not in memory. Other threads run them, so the event loop never waits.
 //!
-//! | owner | what waits | if a value cannot be read or repaired |
+//! | waiter | what waits | if a value cannot be read or repaired |
 //! |---|---|---|
 //! | a caller | its read, or the response to its applied write | the request fails |
 //! | the next entry | that entry and all later ones | the member heals, or halts |
@@ -32,11 +32,12 @@ pub const MAX_VALUE_READS: usize = 8;
 #[derive(Debug, Default)]
 pub struct ValueReads {
     /// By the id of their read.
-    owners: BTreeMap<u64, PendingValues>,
+    waiters: BTreeMap<u64, PendingValues>,
     /// The reads that have not started.
     queued: VecDeque<Box<ValueRead>>,
-    /// The reads that have failed, and wait for the end of the repair.
-    parked: VecDeque<Box<ValueRead>>,
+    /// The reads that have failed, each with the number of repairs that must end first. These
+    /// numbers never decrease.
+    parked: VecDeque<(u64, Box<ValueRead>)>,
     running: usize,
     last_id: u64,
     /// The read for which the next entry waits, and since when it waits.
@@ -45,7 +46,7 @@ pub struct ValueReads {
 
 #[derive(Debug)]
 struct PendingValues {
-    owner: ValueWaiter,
+    waiter: ValueWaiter,
     /// `None` for an entry, which waits as long as it takes.
     deadline: Option<Instant>,
     has_failed: bool,
@@ -68,19 +69,21 @@ enum ValueWaiter {
 impl ValueReads {
     fn add(
         &mut self,
-        owner: ValueWaiter,
+        cx: &mut Context,
+        waiter: ValueWaiter,
         deadline: Option<Instant>,
         mut read: Box<ValueRead>,
     ) -> u64 {
+        deadline.into_iter().for_each(|at| cx.deadlines.add(at));
         self.last_id += 1;
         read.id = self.last_id;
-        self.owners.insert(read.id, PendingValues { owner, deadline, has_failed: false });
+        self.waiters.insert(read.id, PendingValues { waiter, deadline, has_failed: false });
         self.enqueue(read);
         self.last_id
     }
 
     fn enqueue(&mut self, read: Box<ValueRead>) {
-        match self.owners.get(&read.id).map(|pending| &pending.owner) {
+        match self.waiters.get(&read.id).map(|pending| &pending.waiter) {
             Some(ValueWaiter::Entry) => self.queued.push_front(read),
             Some(_) => self.queued.push_back(read),
             None => {}
@@ -102,15 +105,19 @@ impl ValueReads {
     /// Ends the wait of the next entry, because the state or the log is replaced.
     pub fn cancel_entry(&mut self) {
         if let Some((id, _)) = self.entry.take() {
-            self.owners.remove(&id);
+            self.waiters.remove(&id);
             self.queued.retain(|read| read.id != id);
-            self.parked.retain(|read| read.id != id);
+            self.parked.retain(|(_, read)| read.id != id);
         }
     }
 
-    /// Repeats the reads that have waited for a repair.
-    pub fn resume(&mut self) {
-        std::mem::take(&mut self.parked).into_iter().for_each(|read| self.enqueue(read));
+    /// Repeats the reads whose damage the first `ended` repairs have handled.
+    pub fn resume(&mut self, ended: u64) {
+        let count = self.parked.partition_point(|(awaited, _)| *awaited <= ended);
+        let waiting = self.parked.split_off(count);
+        for (_, read) in std::mem::replace(&mut self.parked, waiting) {
+            self.enqueue(read);
+        }
     }
 
     /// Fails the requests whose deadline has passed.
@@ -118,13 +125,13 @@ impl ValueReads {
         let mut is_late =
             |pending: &PendingValues| pending.deadline.is_some_and(|at| cx.has_passed(at));
         let late: Vec<u64> =
-            self.owners.iter().filter(|it| is_late(it.1)).map(|it| *it.0).collect();
-        for pending in late.iter().filter_map(|id| self.owners.remove(id)) {
+            self.waiters.iter().filter(|it| is_late(it.1)).map(|it| *it.0).collect();
+        for pending in late.iter().filter_map(|id| self.waiters.remove(id)) {
             let text = "the deadline passed before the values were read from the disk";
-            pending.owner.fail(cx, Error::new(ErrorKind::Timeout, text));
+            pending.waiter.fail(cx, Error::new(ErrorKind::Timeout, text));
         }
-        self.queued.retain(|read| self.owners.contains_key(&read.id));
-        self.parked.retain(|read| self.owners.contains_key(&read.id));
+        self.queued.retain(|read| self.waiters.contains_key(&read.id));
+        self.parked.retain(|(_, read)| self.waiters.contains_key(&read.id));
     }
 
     /// Appends the sizes and limits of the queues.
@@ -133,8 +140,8 @@ impl ValueReads {
         let waiting = self.queued.len() + self.parked.len();
         let sizes = [
             ("running reads of values", self.running, MAX_VALUE_READS),
-            ("waiting reads of values", waiting, self.owners.len()),
-            ("owners of reads of values", self.owners.len(), waiting + self.running),
+            ("waiting reads of values", waiting, self.waiters.len()),
+            ("waiters of reads of values", self.waiters.len(), waiting + self.running),
         ];
         out.extend(sizes.map(|it| super::inspect::BoundedSize::new(it.0, it.1, it.2)));
     }
@@ -160,8 +167,7 @@ impl Replica {
     /// Starts the read of a caller.
     pub(super) fn read_values(&mut self, id: RequestId, missing: MissingValues, deadline: Instant) {
         let read = ValueRead::new(missing.files, self.reader(), Response::Values(missing.stubs));
-        self.cx.deadlines.add(deadline);
-        self.values.add(ValueWaiter::Read(id), Some(deadline), read);
+        self.values.add(&mut self.cx, ValueWaiter::Read(id), Some(deadline), read);
     }
 
     /// Responds to the write of a caller, after the values in the response have been read.
@@ -200,13 +206,13 @@ impl Replica {
 
     fn add_read(
         &mut self,
-        owner: ValueWaiter,
+        waiter: ValueWaiter,
         deadline: Option<Instant>,
         response: Response,
     ) -> u64 {
         let files = self.machine.mvcc().files().expect("a store with stubs has files");
-        deadline.into_iter().for_each(|at| self.cx.deadlines.add(at));
-        self.values.add(owner, deadline, ValueRead::new(files, self.reader(), response))
+        let read = ValueRead::new(files, self.reader(), response);
+        self.values.add(&mut self.cx, waiter, deadline, read)
     }
 
     /// Accepts the write of a caller, after it has read the values that the write can need.
@@ -235,8 +241,8 @@ impl Replica {
         let stubs = search.step(self.machine.mvcc());
         // Even a read of nothing lets other work run before the search continues.
         if (!stubs.is_empty() || !search.is_complete()) && self.machine.mvcc().files().is_some() {
-            let owner = ValueWaiter::UnloggedWrite { request_id, payload, search };
-            self.add_read(owner, Some(deadline), Response::Values(stubs));
+            let waiter = ValueWaiter::UnloggedWrite { request_id, payload, search };
+            self.add_read(waiter, Some(deadline), Response::Values(stubs));
         } else if let Err(error) =
             self.writes.push(&mut self.cx, WriteOwner::Caller(request_id), payload, deadline)
         {
@@ -252,16 +258,16 @@ impl Replica {
         if result.is_err() {
             self.collect_damage();
         }
-        let Some(pending) = self.values.owners.get_mut(&read.id) else { return };
+        let Some(pending) = self.values.waiters.get_mut(&read.id) else { return };
         if result.as_ref().is_err_and(|error| !error.is_too_large()) {
-            let may_wait = matches!(pending.owner, ValueWaiter::Entry) && !is_hopeless;
+            let may_wait = matches!(pending.waiter, ValueWaiter::Entry) && !is_hopeless;
             if !std::mem::replace(&mut pending.has_failed, true) || may_wait {
-                return self.values.parked.push_back(read);
+                return self.values.parked.push_back((self.repair.awaited(), read));
             }
         }
-        let pending = self.values.owners.remove(&read.id).expect("the owner was just found");
-        let PendingValues { owner, deadline, .. } = pending;
-        match (owner, result, read.response) {
+        let pending = self.values.waiters.remove(&read.id).expect("the waiter was just found");
+        let PendingValues { waiter, deadline, .. } = pending;
+        match (waiter, result, read.response) {
             (ValueWaiter::Entry, Ok(()), Response::Values(whole)) => {
                 self.values.entry = None;
                 self.machine.provide_values(whole);
@@ -271,7 +277,7 @@ impl Replica {
                 let error = result.expect_err("an entry reads only values");
                 self.on_damaged(format!("a committed entry cannot be applied: {error}"));
             }
-            (owner, Err(error), _) => owner.fail(&mut self.cx, error),
+            (waiter, Err(error), _) => waiter.fail(&mut self.cx, error),
             (
                 ValueWaiter::Read(request_id) | ValueWaiter::AppliedWrite(request_id),
                 _,

@@ -220,6 +220,7 @@ fn on_a_single_member_only_the_damaged_key_fails() {
     }
     let error = cluster.store(0).put(key(50), "new").prev_value().wait().unwrap_err();
     assert!(error.to_string().starts_with("the write was applied: cannot read"), "{error}");
+    assert!(error.is_corrupt() && error.is_unknown(), "{error}");
     assert_eq!(value(&cluster.store(0), key(50)).unwrap(), b"new");
 }
 

@@ -60,10 +60,7 @@ impl Replica {
         let is_own = self.snapshots.saved.is_some() && self.has_own_state();
         let Self { cx, snapshots, values, repair, disk, .. } = self;
         let mvcc = self.machine.mvcc();
-        if !repair.is_running() {
-            values.resume();
-        }
-
+        values.resume(repair.ended());
         if is_own {
             repair.scrub_if_due(cx, mvcc);
             snapshots.check_freed(cx, mvcc);

@@ -140,10 +140,8 @@ impl From<quorate::Error> for EtcdError {
             ErrorKind::NoQuorum => Self::Unhealthy,
             ErrorKind::Timeout => Self::Timeout,
             ErrorKind::Closed | ErrorKind::Halted | ErrorKind::Removed => Self::Stopped,
-            // The write was applied, and the text names the keys whose values cannot be read.
-            ErrorKind::Unavailable if error.to_string().contains("cannot read the value of") => {
-                Self::Other(Code::DataLoss, error.to_string())
-            }
+            // The text names the keys whose values cannot be read.
+            _ if error.is_corrupt() => Self::Other(Code::DataLoss, error.to_string()),
             // The errors below tell a client that its write has had no effect.
             _ if error.is_unknown() => Self::LeaderFailed,
             ErrorKind::PermissionDenied => Self::PermissionDenied,
@@ -177,4 +175,17 @@ pub(crate) fn lacks_user(status: &Status) -> bool {
 /// Converts an error of the library to the status that etcd returns in the same case.
 pub(super) fn status(error: quorate::Error) -> Status {
     EtcdError::from(error).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_value_is_reported_with_its_key() {
+        let error = || quorate::Error::new(ErrorKind::Corrupt, "cannot read \"k\"");
+        for status in [error(), error().with_unknown_outcome()].map(status) {
+            assert_eq!((status.code(), status.message()), (Code::DataLoss, "cannot read \"k\""));
+        }
+    }
 }

@@ -30,11 +30,8 @@ impl Maintenance for Services {
         caller.require(|rights| if is_read { Ok(()) } else { rights.check_root() }).await?;
         let members = match (action, alarm) {
             (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => {
-                match caller.read(|_| async { Ok(self.list_alarms().await?) }).await {
-                    // A member that has diverged reads no attributes.
-                    Err(_) if self.node.status().divergence_alarm => Vec::new(),
-                    members => members?,
-                }
+                let members = caller.read(|_| async { Ok(self.list_alarms().await?) }).await;
+                none_if_diverged(&self.node.status(), members)?
             }
             (_, AlarmType::Nospace) => {
                 let change = caller.write(|rights| async move {
@@ -67,11 +64,7 @@ impl Maintenance for Services {
         self.caller(&request).require(UserRights::check_root).await?;
         let members = self.node.members().list_local().await.map_err(status)?;
         let node = self.node.status();
-        let alarms = match alarms(&self.node).await {
-            // A member that has diverged reads no attributes.
-            Err(_) if node.divergence_alarm => Vec::new(),
-            alarms => alarms.map_err(status)?,
-        };
+        let alarms = none_if_diverged(&node, alarms(&self.node).await).map_err(status)?;
         let corrupt =
             node.divergence_alarm.then(|| format!("memberID:{} alarm:CORRUPT ", node.id.get()));
         let leader = visible_leader(&node);
@@ -173,4 +166,12 @@ impl Services {
         caller.require(UserRights::check_root).await?;
         Ok(hash?)
     }
+}
+
+/// Returns no alarms in place of the error of a diverged member, which reads no attributes.
+fn none_if_diverged<E>(
+    node: &quorate::Status,
+    alarms: Result<Vec<NodeId>, E>,
+) -> Result<Vec<NodeId>, E> {
+    alarms.or_else(|error| if node.divergence_alarm { Ok(Vec::new()) } else { Err(error) })
 }

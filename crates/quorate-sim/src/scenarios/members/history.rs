@@ -158,6 +158,30 @@ fn a_comparison_waits_for_the_repair_of_its_value() {
     assert_eq!((scenario.id_of("c"), scenario.count(RarePath::ValueRestored)), (id, 1));
 }
 
+/// The scrub reports all damaged blocks at each tick, also those whose values are restored.
+#[test]
+fn a_repair_ends_although_its_damage_is_reported_again_and_again() {
+    const KEYS: u8 = 100;
+    let scenario = MemberScenario::with(3, |config| {
+        on_disk(config)
+            .snapshot_count(10_000)
+            .snapshot_log_bytes(1 << 20)
+            .scrub_interval(Duration::from_millis(1))
+    });
+    let letters = || (0..KEYS).map(|number| 128 + number);
+    let puts = letters().map(|letter| Op::put(&[letter], value(letter)));
+    let store = scenario.store("a").unwrap();
+    scenario.block_on(store.txn().then(Vec::from_iter(puts))).unwrap().unwrap();
+    scenario.block_on(store.put("large", vec![0; 900 << 10])).unwrap().unwrap();
+    scenario.evict_all();
+    letters().step_by(2).for_each(|letter| scenario.damage_value("c", letter));
+    let damaged = scenario.find_value("c", 129).pop().unwrap().0;
+    let read = scenario.store("c").unwrap().range(vec![128]..vec![255]).serializable();
+    let kvs = scenario.block_on(read).unwrap().unwrap().kvs;
+    assert!(kvs.iter().map(|kv| kv.value().to_vec()).eq(letters().map(value)));
+    scenario.wait_until(|| scenario.find_value("c", 129).iter().any(|it| it.0 != damaged));
+}
+
 /// A trial assumes that a comparison holds, and so visits conditions of the wrong branch.
 #[test]
 fn nested_comparisons_of_one_value_have_their_own_results() {

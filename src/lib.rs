@@ -248,6 +248,7 @@ mod coordination;
 mod entry;
 mod error;
 mod ids;
+pub mod inspect;
 #[cfg(any(test, feature = "internals"))]
 #[doc(hidden)]
 pub mod internals;

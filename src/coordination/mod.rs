@@ -33,4 +33,7 @@ pub use queue::{Ack, AckResponse, ClaimedItem, PriorityQueue, Queue};
 pub use queue::{TypedClaim, TypedItem, TypedPriorityQueue, TypedQueue};
 pub use rwlock::RwLock;
 pub use semaphore::Semaphore;
+pub(crate) use wait_queue::is_entry_of_any_wait_queue;
+pub use wait_queue::listing::ContenderKind;
+pub(crate) use wait_queue::listing::list_contenders;
 pub use wait_queue::{Contender, Contenders, LeasedKey};

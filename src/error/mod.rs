@@ -396,6 +396,11 @@ impl Error {
             || self.inner_error().is_some_and(Self::is_exhausted)
     }
 
+    /// Returns the first of the causes that has this type.
+    pub(crate) fn find_cause<T: std::error::Error + 'static>(&self) -> Option<&T> {
+        self.0.cause.as_deref()?.downcast_ref().or_else(|| self.inner_error()?.find_cause())
+    }
+
     /// Returns the cause, if it is an error of this library.
     fn inner_error(&self) -> Option<&Self> {
         self.0.cause.as_deref()?.downcast_ref()

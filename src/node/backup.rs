@@ -186,16 +186,26 @@ impl Backup {
 
     /// Writes a state snapshot to `writer`, and flushes it. `pause` is called before each section.
     pub(crate) fn stream(
-        mut writer: impl Write,
+        writer: impl Write,
         snapshot: &StateSnapshot,
         pause: impl Fn(),
     ) -> Result<Self> {
+        let sections = snapshot.sections().inspect(|_| pause());
+        Self::stream_sections(writer, &snapshot_head(snapshot), snapshot.keys(), sections)
+    }
+
+    /// Writes the sections of a state with `keys` live keys to `writer`, and flushes it.
+    pub(crate) fn stream_sections(
+        mut writer: impl Write,
+        head: &storage::SnapshotHeader,
+        keys: usize,
+        sections: impl Iterator<Item = Result<crate::entry::Section>>,
+    ) -> Result<Self> {
         let failed = |error| Error::io("cannot write the backup", error);
-        let (head, sections) = (snapshot_head(snapshot), snapshot.sections().inspect(|_| pause()));
         let sink = |bytes: &[u8]| writer.write_all(bytes).map_err(failed);
-        let digest = storage::encode_snapshot(&head, sections, sink)?;
+        let digest = storage::encode_snapshot(head, sections, sink)?;
         writer.flush().map_err(failed)?;
-        Ok(Self::new(&head, snapshot.keys(), digest.file_bytes, digest.hash))
+        Ok(Self::new(head, keys, digest.file_bytes, digest.hash))
     }
 
     fn new(head: &storage::SnapshotHeader, keys: usize, file_bytes: u64, hash: u64) -> Self {

@@ -164,6 +164,15 @@ impl StateSnapshot {
         encode_sections(&self.head, self.records())
     }
 
+    /// Returns the sections of a backup that is compacted at its revision, and has these records.
+    pub fn compacted_sections<I: Iterator<Item = Result<Record>>>(
+        &self,
+        records: I,
+    ) -> Result<impl Iterator<Item = Result<Section>> + use<I>> {
+        let SnapshotHead { state, revision, .. } = decode_head(self.head.clone())?;
+        Ok(encode_sections(&encode_head(&state, revision, Some(revision)), records))
+    }
+
     /// Returns the sections without any record.
     pub fn head_sections(&self) -> impl Iterator<Item = Result<Section>> + use<> {
         encode_sections(&self.head, std::iter::empty())

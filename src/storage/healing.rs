@@ -127,7 +127,34 @@ impl LockedDirs {
     }
 }
 
-fn aside_suffix(cluster: &str) -> String {
+/// The marks in a data directory.
+#[derive(Debug)]
+pub struct HealingMarks {
+    pub is_outdated: bool,
+    pub is_diverged: bool,
+    pub has_healed: bool,
+    /// The cluster whose files are only partly renamed.
+    pub setting_aside: Option<ClusterId>,
+}
+
+impl HealingMarks {
+    pub(super) fn among(names: &[String]) -> Self {
+        let find = |prefix| names.iter().find_map(|name| name.strip_prefix(prefix));
+        Self {
+            is_outdated: find(OUTDATED_PREFIX).is_some(),
+            is_diverged: find(DIVERGED_PREFIX).is_some(),
+            has_healed: names.iter().any(|name| name == HEALED_FILE),
+            setting_aside: find(SETTING_ASIDE_PREFIX).and_then(|cluster| cluster.parse().ok()),
+        }
+    }
+}
+
+/// Returns the cluster of a file that was set aside, or `None` for any other name.
+pub(super) fn aside_cluster(name: &str) -> Option<ClusterId> {
+    name.rsplit_once(&aside_suffix(""))?.1.parse().ok()
+}
+
+pub(super) fn aside_suffix(cluster: &str) -> String {
     format!(".aside-{cluster}")
 }
 

@@ -58,6 +58,7 @@ mod receiver;
 mod sector;
 mod snapshot;
 mod snapshot_metadata;
+pub(crate) mod stopped;
 #[cfg(test)]
 #[expect(clippy::cast_possible_truncation, reason = "the test values are small")]
 #[expect(clippy::disallowed_methods, reason = "prepares and inspects files on the real disk")]
@@ -552,5 +553,6 @@ pub fn unless_exhausted<T>(result: Result<T>) -> Result<Option<T>> {
 
 /// Returns the error for a damaged file.
 fn corrupt_error(path: &Path, offset: u64, cause: impl Display) -> Error {
-    Error::corrupt(format!("{} is damaged at byte {offset}: {cause}", path.display()))
+    let place = stopped::DamagedBytes { path: path.to_owned(), offset, cause: cause.to_string() };
+    Error::corrupt(format!("{} is damaged at byte {offset}", path.display())).because(place)
 }

@@ -64,6 +64,20 @@ const MODULES: &[(&str, &[&str])] = &[
             "node/driver",
         ],
     ),
+    // reads the files of a stopped member with the code that a node uses
+    (
+        "inspect",
+        &[
+            "base",
+            "mvcc",
+            "state_machine",
+            "replication",
+            "storage",
+            "coordination",
+            "node/driver",
+            "node",
+        ],
+    ),
 ];
 
 /// The modules that form `base`.
@@ -82,8 +96,8 @@ const BASE: &[&str] = &[
     "waker_set",
 ];
 
-/// The program that embeds the library. It is a host, so it may use files, sockets and a runtime.
-const HOST_PROGRAM: &str = "crates/quorate-etcd/";
+/// The programs that embed the library. As hosts, they may use files, sockets and a runtime.
+const HOST_PROGRAMS: [&str; 2] = ["crates/quorate-cli/", "crates/quorate-etcd/"];
 
 /// Items that only some files may use: the items, the files or folders, and the reason.
 const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
@@ -250,7 +264,8 @@ fn check_dependencies(tree: &SourceTree) -> Vec<String> {
 
 fn check_restricted_items(tree: &SourceTree) -> Vec<String> {
     let mut errors = Vec::new();
-    for file in tree.rust().filter(|file| !file.path.starts_with(HOST_PROGRAM)) {
+    for file in tree.rust().filter(|file| !HOST_PROGRAMS.iter().any(|it| file.path.starts_with(it)))
+    {
         for (words, homes, why) in RESTRICTED_ITEMS {
             if homes.iter().any(|home| file.path.starts_with(home)) {
                 continue;

@@ -71,6 +71,18 @@ pub(in crate::coordination) enum Sharing {
     ReadWrite,
 }
 
+impl Sharing {
+    /// Returns the maximum number of holders among sorted entries. `readers` is their directory.
+    pub(super) fn holders(self, entries: &[KeyValue], readers: &[u8]) -> usize {
+        match self {
+            Self::Permits(permits) => permits,
+            Self::ReadWrite => {
+                entries.iter().take_while(|kv| kv.key().starts_with(readers)).count().max(1)
+            }
+        }
+    }
+}
+
 /// Reads the holders and the waiters of the lock with a name.
 #[derive(Clone)]
 pub(in crate::coordination) struct ContenderQuery {
@@ -110,12 +122,7 @@ impl ContenderQuery {
         // Otherwise a writer could be listed without a reader that has entered before it.
         entries.retain(|kv| kv.create_revision() <= view.revision);
         entries.sort_by_key(KeyValue::create_revision);
-        let holders = match self.sharing {
-            Sharing::Permits(permits) => permits,
-            Sharing::ReadWrite => {
-                entries.iter().take_while(|kv| kv.key().starts_with(&directories[0])).count().max(1)
-            }
-        };
+        let holders = self.sharing.holders(&entries, &directories[0]);
         let mut holders_first: Vec<Contender> = entries.iter().map(Contender::new).collect();
         let members = holders_first.iter().filter_map(|contender| contender.member).collect();
         let names = member_names(context, members).await?;
@@ -164,7 +171,7 @@ impl ContenderQuery {
 }
 
 impl Contender {
-    fn new(kv: &KeyValue) -> Self {
+    pub(super) fn new(kv: &KeyValue) -> Self {
         // The name of an entry is its lease, optionally followed by "-" and its member. The id of a
         // client is there instead if it begins with 0.
         let name = kv.key().rsplit(|byte| *byte == b'/').next().expect("a split has a part");

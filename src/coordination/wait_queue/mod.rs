@@ -44,6 +44,7 @@ mod contenders;
 mod enter;
 mod entry;
 mod leased;
+pub(super) mod listing;
 mod rule;
 mod view;
 
@@ -142,7 +143,7 @@ pub(super) fn entry_suffix(kv: &KeyValue) -> Option<&str> {
 }
 
 /// Returns whether a key is an entry of any wait queue. Always false for a deleted key.
-pub(super) fn is_entry_of_any_wait_queue(kv: &KeyValue) -> bool {
+pub(crate) fn is_entry_of_any_wait_queue(kv: &KeyValue) -> bool {
     let name = kv.key().iter().rev().take_while(|byte| **byte != b'/').count();
     is_wait_queue_entry(&kv.key()[..kv.key().len() - name], kv)
 }

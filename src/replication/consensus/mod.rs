@@ -69,6 +69,7 @@ mod read_rounds;
 mod ready;
 mod start;
 mod status;
+pub mod stopped;
 mod wire;
 
 #[cfg(test)]

@@ -231,7 +231,7 @@ impl Consensus {
     /// Applies a configuration change and returns the resulting configuration.
     ///
     /// A malformed or invalid change has no effect. The result is the same on every member.
-    fn apply_conf_change(&mut self, data: bytes::Bytes) -> ConfState {
+    pub(super) fn apply_conf_change(&mut self, data: bytes::Bytes) -> ConfState {
         let id = NodeId::new(self.id);
         let valid_change = conf::decode_change(data).ok().and_then(|change| {
             let next = conf::dry_run(self.raw_node.raft.prs(), &change).ok()?;

@@ -31,6 +31,7 @@ mod load;
 mod save;
 #[cfg(test)]
 mod tests;
+mod verify;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -43,6 +44,7 @@ pub(super) use self::directory::parse_name;
 pub use self::files::{HistoryFiles, encode_records};
 pub use self::list::{list_sections, skip_lists};
 pub use self::save::Pause;
+pub(super) use self::verify::ListedFiles;
 use super::{SnapshotHeader, SnapshotStore};
 use crate::entry::Section;
 use crate::error::{Error, Result};

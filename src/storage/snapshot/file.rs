@@ -174,6 +174,8 @@ pub struct SnapshotReader {
     digest: Option<SnapshotDigest>,
     /// Whether an error was returned. The iterator then ends.
     failed: bool,
+    /// The number of sections with a wrong checksum. Only `find_damage` reads on after one.
+    damaged_sections: u64,
 }
 
 /// Opens a snapshot and reads its header.
@@ -193,6 +195,7 @@ pub(super) fn open(
         hash: XxHash3_64::new(),
         digest: None,
         failed: false,
+        damaged_sections: 0,
     };
     let prologue = sections.read(PROLOGUE_BYTES)?;
     let (covered, stored) = prologue.split_at(PROLOGUE_BYTES - 4);
@@ -250,6 +253,28 @@ impl SnapshotReader {
         self.digest.ok_or_else(|| corrupt_error(&self.path, self.next, "the trailer is missing"))
     }
 
+    /// Checks all remaining sections, and reports the first error of each damaged place.
+    ///
+    /// It continues after a wrong checksum, unless the next section cannot be found.
+    pub fn find_damage(mut self, report: &mut dyn FnMut(Error) -> Result<()>) -> Result<()> {
+        let mut follows_damage = false;
+        loop {
+            let damaged_sections = self.damaged_sections;
+            match self.read_section() {
+                Ok(None) => return Ok(()),
+                Ok(Some(_)) => follows_damage = false,
+                Err(error) => {
+                    if !std::mem::replace(&mut follows_damage, true) {
+                        report(error)?;
+                    }
+                    if self.damaged_sections == damaged_sections {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+    }
+
     fn read_section(&mut self) -> Result<Option<Section>> {
         let offset = self.offset();
         // A copy, because the buffer can be used again only if nothing refers to it.
@@ -261,6 +286,8 @@ impl SnapshotReader {
         let bytes = self.read(length)?;
         let crc = checksum(checksum(self.crc, covered), &bytes);
         if stored != crc.to_le_bytes() {
+            self.crc = u32::from_le_bytes(*header.last_chunk().expect("a header has a checksum"));
+            self.damaged_sections += 1;
             return Err(corrupt_error(&self.path, offset, "checksum mismatch in a section"));
         }
         self.crc = crc;
@@ -280,7 +307,7 @@ impl SnapshotReader {
         let count = reader.u64("section count").map_err(malformed)?;
         let hash = reader.u64("hash").map_err(malformed)?;
         reader.expect_end("trailer").map_err(malformed)?;
-        if count != self.count || hash != self.hash.finish() {
+        if self.damaged_sections == 0 && (count != self.count || hash != self.hash.finish()) {
             return Err(corrupt_error(&self.path, offset, "hash or section count mismatch"));
         }
         if self.offset() != self.size {

@@ -137,6 +137,10 @@ impl SnapshotStore {
         self.inner.open(key)
     }
 
+    pub(super) fn path(&self, key: LogPosition) -> PathBuf {
+        self.inner.path(key)
+    }
+
     /// Checks the whole content of the newest snapshot file.
     pub(super) fn verify_newest(&self) -> Result<()> {
         let newest = self.inner.state.lock().infos.keys().next_back().copied();

@@ -69,6 +69,10 @@ impl Vfs for ContainedVfs {
     fn lock(&self, path: &Path) -> io::Result<VfsLock> {
         contain(|| self.0.lock(path))
     }
+
+    fn lock_shared(&self, path: &Path) -> io::Result<VfsLock> {
+        contain(|| self.0.lock_shared(path))
+    }
 }
 
 impl VfsFile for ContainedFile {

@@ -151,6 +151,12 @@ impl Vfs for Disk {
         file.try_lock()?;
         Ok(Box::new(LockedFile(file)))
     }
+
+    fn lock_shared(&self, path: &Path) -> io::Result<VfsLock> {
+        let file = File::open(path)?;
+        file.try_lock_shared()?;
+        Ok(Box::new(LockedFile(file)))
+    }
 }
 
 /// A locked file, which is unlocked when it is dropped.

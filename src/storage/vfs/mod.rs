@@ -203,6 +203,19 @@ pub trait Vfs: Send + Sync + 'static {
     /// Fails with [`WouldBlock`](io::ErrorKind::WouldBlock) if another process, or another node in
     /// this process, holds the lock.
     fn lock(&self, path: &Path) -> io::Result<VfsLock>;
+
+    /// Locks the file at `path` for an [inspection](crate::inspect), without blocking.
+    ///
+    /// The lock excludes [`lock`](Self::lock). An implementation should allow other shared locks,
+    /// and should neither create the file nor need write access. By default, this calls `lock`.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`WouldBlock`](io::ErrorKind::WouldBlock) if a node holds the lock, and can fail
+    /// with [`NotFound`](io::ErrorKind::NotFound) if the file does not exist.
+    fn lock_shared(&self, path: &Path) -> io::Result<VfsLock> {
+        self.lock(path)
+    }
 }
 
 /// An open file. Offsets are in bytes from the start of the file.

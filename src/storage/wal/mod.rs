@@ -74,6 +74,7 @@ mod recover;
 mod scan;
 mod segment;
 mod terms;
+mod verify;
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -86,10 +87,11 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Index;
 use crate::storage::vfs::Vfs;
 pub(super) use record::LogStart;
-pub(super) use recover::{RecoveredLog, list, recover};
+pub(super) use recover::{RecoveredLog, list, recover, recover_prefix};
 pub use segment::LogRoom;
 pub(super) use segment::parse_name;
 use segment::{ClosedSegment, Segment, SpareFile};
+pub(super) use verify::{find_owner, verify_sectors};
 
 /// The maximum number of released segment files that are kept for reuse.
 pub(super) const MAX_SPARES: usize = 2;

@@ -18,6 +18,7 @@
 //!   preamble. Its index must be higher than that of the current log start. It discards all entries
 //!   that were read before it.
 
+use std::collections::VecDeque;
 use std::path::Path;
 
 use super::super::{Identity, TruncatedTail, corrupt_error, io_context};
@@ -88,13 +89,49 @@ pub(in crate::storage) fn recover(
 ) -> Result<RecoveredLog> {
     pass_on(Vec::new());
     let mut log = LogBuilder { covered, passed: covered, ..LogBuilder::default() };
+    let segments = read_segments(vfs, dir, owner, &mut list(vfs, dir)?.into(), &mut log, pass_on)?;
+    pass_on(log.take_committed());
+    log.finish(dir, segments)
+}
+
+/// Like [`recover`], but reads only `unread`, and keeps the records before the first error.
+///
+/// Returns the log, unless it has no start, and the error. The segments after the error stay in
+/// `unread`. After an error, nothing may be appended to the log.
+pub(in crate::storage) fn recover_prefix(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    owner: &Identity,
+    unread: &mut VecDeque<u64>,
+    covered: Index,
+    pass_on: &mut dyn FnMut(Vec<Entry>),
+) -> (Option<RecoveredLog>, Option<Error>) {
+    let mut prefix = LogBuilder { covered, passed: covered, ..LogBuilder::default() };
+    let (segments, error) = match read_segments(vfs, dir, owner, unread, &mut prefix, pass_on) {
+        Ok(segments) => (segments, None),
+        Err(error) => (Vec::new(), Some(error)),
+    };
+    pass_on(prefix.take_committed());
+    (prefix.finish(dir, segments).ok(), error)
+}
+
+/// Adds the records of the segments to `log`. Removes each one that it opens from `unread`.
+fn read_segments(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    owner: &Identity,
+    unread: &mut VecDeque<u64>,
+    log: &mut LogBuilder,
+    pass_on: &mut dyn FnMut(Vec<Entry>),
+) -> Result<Vec<ScannedSegment>> {
     let mut segments: Vec<ScannedSegment> = Vec::new();
-    for sequence in list(vfs, dir)? {
+    while let Some(&sequence) = unread.front() {
         let path = dir.join(segment::file_name(sequence));
         let previous = segments.last();
         if let Some(previous) = previous {
             check_sequence(dir, previous, sequence)?;
         }
+        unread.pop_front();
         let file = vfs.open(&path, OpenMode::Read).map_err(io_context("open", &path))?;
         let header = SegmentHeader::read_checked(&*file, &path, sequence, owner)?;
         let follows = previous.map_or(Ok(()), |previous| log.check_link(previous, &header));
@@ -122,8 +159,13 @@ pub(in crate::storage) fn recover(
         let text = format!("{} is missing, but the segment before it", missing.display());
         return Err(Error::corrupt(format!("{text} is sealed")));
     }
-    pass_on(log.take_committed());
-    log.finish(dir, segments)
+    let is_last_empty = segments.last().is_some_and(|last| last.records == PREAMBLE_RECORDS);
+    let sealed = segments.len().saturating_sub(1 + usize::from(is_last_empty));
+    if let Some(unsealed) = segments[..sealed].iter().find(|read| !read.is_sealed) {
+        let cause = "the segment has no seal, but a later segment exists";
+        return Err(corrupt_error(&unsealed.segment.path, unsealed.segment.end, cause));
+    }
+    Ok(segments)
 }
 
 fn check_sequence(dir: &Path, previous: &ScannedSegment, sequence: u64) -> Result<()> {
@@ -319,10 +361,6 @@ impl LogBuilder {
         // An empty segment has no records after its preamble. The next segment replaces it.
         let empty = segments.pop_if(|last| last.records == PREAMBLE_RECORDS);
         let last = segments.pop();
-        if let Some(unsealed) = segments.iter().find(|read| !read.is_sealed) {
-            let cause = "the segment has no seal, but a later segment exists";
-            return Err(corrupt_error(&unsealed.segment.path, unsealed.segment.end, cause));
-        }
         let next_sequence = match (&empty, &last) {
             (Some(empty), _) => empty.segment.header.sequence,
             (None, Some(last)) => last.segment.header.sequence + 1,

@@ -101,7 +101,7 @@ impl SegmentHeader {
         })
     }
 
-    fn read(file: &dyn VfsFile, path: &Path) -> Result<Self> {
+    pub(super) fn read(file: &dyn VfsFile, path: &Path) -> Result<Self> {
         let reader = file_header::read(file, path, MAGIC)?;
         Self::decode(reader).map_err(|error| corrupt_error(path, 0, error))
     }

@@ -1,0 +1,187 @@
+//! Prints rows as a table or as JSON, and shows the progress.
+
+use std::fmt::Display;
+use std::io::{self, ErrorKind, Write};
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use comfy_table::{Table, presets};
+use indicatif::{HumanBytes, ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
+use quorate::inspect::InspectProgress;
+use serde_json::{Value, json};
+
+use crate::text::{escape, printable};
+
+/// Rows are printed in pages of about this size, so the memory does not depend on their number.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// The progress bar appears after a call has read this many bytes.
+const LONG_WORK_BYTES: u64 = 32 << 20;
+
+/// The number of bytes of a key or a value that a table shows.
+const MAX_CELL_BYTES: usize = 4096;
+
+/// Named fields. The names are those of the columns, and of the JSON object.
+pub(crate) type Row = Vec<(&'static str, Field)>;
+
+pub(crate) enum Field {
+    Missing,
+    Flag(bool),
+    Number(u64),
+    Size(u64),
+    Text(String),
+    Bytes(Vec<u8>),
+    List(Vec<Field>),
+    Object(Row),
+}
+
+impl Field {
+    fn to_json(&self) -> Value {
+        match self {
+            Self::Missing => Value::Null,
+            Self::Flag(flag) => json!(flag),
+            Self::Number(number) | Self::Size(number) => json!(number),
+            Self::Text(text) => json!(text),
+            Self::Bytes(bytes) => std::str::from_utf8(bytes)
+                .map_or_else(|_| json!({ "base64": BASE64_STANDARD.encode(bytes) }), Value::from),
+            Self::List(items) => items.iter().map(Self::to_json).collect(),
+            Self::Object(row) => row.iter().map(|(name, it)| (*name, it.to_json())).collect(),
+        }
+    }
+
+    fn to_text(&self) -> String {
+        match self {
+            Self::Missing => "-".to_owned(),
+            Self::Flag(flag) => if *flag { "yes" } else { "no" }.to_owned(),
+            Self::Number(number) => number.to_string(),
+            Self::Size(bytes) => HumanBytes(*bytes).to_string(),
+            Self::Text(text) => printable(text),
+            Self::Bytes(bytes) if bytes.len() > MAX_CELL_BYTES => {
+                format!("{}... ({} bytes)", escape(&bytes[..MAX_CELL_BYTES]), bytes.len())
+            }
+            Self::Bytes(bytes) => escape(bytes),
+            Self::List(items) if items.is_empty() => "-".to_owned(),
+            Self::List(items) => items.iter().map(Self::to_text).collect::<Vec<_>>().join("\n"),
+            Self::Object(row) => {
+                let fields = row.iter().map(|(name, it)| format!("{name}={}", it.to_text()));
+                fields.collect::<Vec<_>>().join(" ")
+            }
+        }
+    }
+}
+
+pub(crate) struct Output {
+    is_json: bool,
+    /// The lines or the rows that are not printed yet, and their size.
+    lines: String,
+    table: Table,
+    page_bytes: usize,
+    /// It draws only if the standard error is a terminal.
+    bar: ProgressBar,
+    /// The first failed write. Nothing is written after it.
+    error: Option<io::Error>,
+}
+
+impl Output {
+    pub(crate) fn new(is_json: bool) -> Self {
+        let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
+        let bar = bar.with_finish(ProgressFinish::AndClear);
+        Self { is_json, lines: String::new(), table: Table::new(), page_bytes: 0, bar, error: None }
+    }
+
+    /// Returns a function that shows the progress of the library.
+    pub(crate) fn progress(&self) -> impl Fn(InspectProgress) + Send + Sync + 'static {
+        let style = |text| ProgressStyle::with_template(text).expect("the template is valid");
+        let known = style("{wide_bar} {bytes} of {total_bytes}, {eta} left");
+        let (unknown, bar) = (style("{spinner} {bytes} read"), self.bar.clone());
+        move |progress| {
+            if progress.read_bytes < LONG_WORK_BYTES || bar.is_hidden() {
+                return;
+            }
+            // 0 stands for an unknown total.
+            let total = progress.total_bytes.unwrap_or(0);
+            if bar.length() != Some(total) {
+                bar.set_style(if total > 0 { known.clone() } else { unknown.clone() });
+                bar.set_length(total);
+            }
+            bar.set_position(progress.read_bytes);
+        }
+    }
+
+    /// Adds a row. Returns `false` if the output is closed.
+    pub(crate) fn row(&mut self, row: Row) -> bool {
+        if self.is_json {
+            // JSON itself allows some control characters, which can occur only in its strings.
+            for c in Field::Object(row).to_json().to_string().chars() {
+                if c.is_control() {
+                    self.lines += &format!("\\u{:04x}", u32::from(c));
+                } else {
+                    self.lines.push(c);
+                }
+            }
+            self.lines.push('\n');
+        } else {
+            if self.table.is_empty() {
+                self.table.set_header(row.iter().map(|(name, _)| name.to_uppercase()));
+            }
+            let cells: Vec<String> = row.iter().map(|(_, field)| field.to_text()).collect();
+            self.page_bytes += cells.iter().map(|cell| cell.len() + 1).sum::<usize>();
+            self.table.add_row(cells);
+        }
+        if self.page_bytes + self.lines.len() >= PAGE_BYTES {
+            self.flush();
+        }
+        self.error.is_none()
+    }
+
+    /// Adds rows until the output is closed. Returns whether there was any.
+    pub(crate) fn rows(&mut self, rows: impl IntoIterator<Item = Row>) -> bool {
+        let mut rows = rows.into_iter().peekable();
+        let has_rows = rows.peek().is_some();
+        rows.all(|row| self.row(row));
+        has_rows
+    }
+
+    /// Adds the only row of a command. A table has a line for each of its fields.
+    pub(crate) fn record(&mut self, row: Row) {
+        if self.is_json {
+            self.row(row);
+        } else {
+            self.table.add_rows(row.iter().map(|(name, it)| [(*name).to_owned(), it.to_text()]));
+        }
+    }
+
+    /// Prints a message for people on the standard error, after the rows so far.
+    pub(crate) fn note(&mut self, text: impl Display) {
+        self.flush();
+        let text = printable(&text.to_string());
+        self.bar.suspend(|| drop(writeln!(io::stderr(), "{text}")));
+    }
+
+    pub(crate) fn write(&mut self, bytes: &[u8]) {
+        if self.error.is_none() {
+            let write = || io::stdout().write_all(bytes).and_then(|()| io::stdout().flush());
+            self.error = self.bar.suspend(write).err();
+        }
+    }
+
+    /// Prints the remaining rows. A closed pipe is no error.
+    pub(crate) fn finish(&mut self) -> io::Result<()> {
+        self.bar.finish_and_clear();
+        self.flush();
+        self.error.take().filter(|error| error.kind() != ErrorKind::BrokenPipe).map_or(Ok(()), Err)
+    }
+
+    fn flush(&mut self) {
+        let mut text = std::mem::take(&mut self.lines);
+        let mut table = std::mem::replace(&mut self.table, Table::new());
+        if !table.is_empty() {
+            table.load_style(presets::NOTHING);
+            for column in table.column_iter_mut() {
+                column.set_padding((0, 2));
+            }
+            text = table.trim_fmt() + "\n";
+        }
+        self.page_bytes = 0;
+        self.write(text.as_bytes());
+    }
+}

@@ -1,0 +1,93 @@
+//! Runs the program on real directories and backups.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test may use files")]
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use quorate::{Config, LocalNetwork, Node};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn files(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let dirs = ["a", "a/snap", "a/wal"].map(|dir| fs::read_dir(root.join(dir)).unwrap());
+    let paths = dirs.into_iter().flatten().map(|it| it.unwrap().path()).chain([root.join("b")]);
+    paths.map(|path| (path.clone(), fs::read(path).unwrap_or_default())).collect()
+}
+
+/// Checks the exit code and the output of a command, and that it changes no input.
+#[track_caller]
+fn check(root: &Path, line: &str, code: i32, expected: &str) {
+    let (before, mut command) = (files(root), Command::new(env!("CARGO_BIN_EXE_quorate")));
+    let out = command.current_dir(root).args(line.split(' ')).output().unwrap();
+    let text = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
+    assert!(out.status.code() == Some(code) && text.contains(expected), "{line}: {text}");
+    assert!(files(root) == before, "{line} has changed its input");
+}
+
+#[test]
+fn commands_read_find_damage_and_rescue() {
+    let temporary = tempfile::tempdir().unwrap();
+    let root = temporary.path();
+    let config = |name| Config::new(name, root.join(name));
+    let open = |config| Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap();
+    let first = open(config("first").found_if_all_empty(true));
+    first.store().put("k/large", "VALUE".repeat(300)).wait().unwrap();
+    first.backup(root.join("b")).wait().unwrap();
+    let node = open(config("a").voters(1));
+    node.found_from(root.join("b")).wait().unwrap();
+    let store = node.store();
+    store.put("k/\x1b", "new").wait().unwrap();
+    let lease = store.grant(MINUTE * 9).wait().unwrap().id;
+    store.lock("job").acquire_with_lease(lease).wait().unwrap();
+    check(root, "status a", 2, "a node has");
+    node.close(MINUTE).wait().unwrap();
+    for input in ["a", "b"] {
+        check(root, &format!("status {input}"), 0, "revision");
+        check(root, &format!("verify {input}"), 0, "damaged places: 0");
+        check(root, &format!("get {input} k/large"), 0, "VALUEVALUE");
+        check(root, &format!("history {input} k/large"), 0, "VALUEVALUE");
+    }
+    check(root, "keys a", 0, r"k/\x1b");
+    check(root, "get a none", 1, "does not exist");
+    check(root, "locks a --json", 0, r#""holds":true,"kind":"lock""#);
+    check(root, "usage a --json", 0, r#""keys":2"#);
+    check(root, "log a", 0, r#"put "k/\x1b" (3 bytes)"#);
+    check(root, "diff b a", 1, "added");
+    check(root, "backup a b", 2, "exists");
+    check(root, "backup a a/snap/c", 2, "inside");
+    check(root, "backup a c", 0, "keys");
+    check(root, "diff a c", 0, "");
+
+    for (path, intact) in files(root).into_iter().filter(|(_, bytes)| !bytes.is_empty()) {
+        let name = path.file_name().unwrap().to_str().unwrap();
+        let (at, offset) = match name.rsplit('.').next().unwrap() {
+            "wal" => (4100, 4096),
+            "history" => (500, 12),
+            "identity" => (30, 0),
+            _ => (30, 24),
+        };
+        let mut bytes = intact.clone();
+        bytes[at] ^= 1;
+        fs::write(&path, bytes).unwrap();
+        let line = if name == "b" { "verify b --json" } else { "verify a --json" };
+        check(root, line, 1, &format!("{name}\",\"keys\""));
+        check(root, line, 1, &format!("\"offset\":{offset}}}"));
+        if offset == 12 {
+            check(root, "backup a d", 1, "k/large");
+            check(root, "backup a d --salvage --json", 0, r#""lost_keys":["k/large"]"#);
+        } else if offset == 4096 {
+            check(root, "keys a", 1, "salvage");
+            check(root, "status a", 1, "revision");
+        }
+        fs::write(&path, intact).unwrap();
+    }
+    for path in files(root).into_keys().filter(|it| it.is_file() && !it.ends_with("b")) {
+        fs::rename(&path, format!("{}.aside-7", path.display())).unwrap();
+    }
+    check(root, "status a", 2, "set aside for cluster 7");
+    check(root, "backup a e --aside 7", 0, "keys");
+    check(root, "diff c e", 0, "");
+}

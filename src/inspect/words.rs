@@ -1,0 +1,155 @@
+//! Describes log entries in words. The texts have a limited length, and no control characters.
+
+use bytes::Bytes;
+
+use crate::entry::ConfStep;
+use crate::mvcc::KeyRange;
+use crate::replication::consensus::stopped::conf_steps;
+use crate::state_machine::queue::EnqueueCommand;
+use crate::state_machine::txn::{
+    CompareCondition, CompareOperator, CompareTarget, OpCommand, PutCommand, TxnCommand,
+};
+use crate::state_machine::{Command, MemberChange};
+
+/// The number of items of a list that a text names, and the number of bytes of a key.
+const MAX_ITEMS: usize = 8;
+const MAX_KEY_BYTES: usize = 200;
+
+pub(super) fn conf_change(data: Bytes) -> String {
+    let step = |step: &ConfStep| match step {
+        ConfStep::Voter(id) => format!("{id} is a voter"),
+        ConfStep::Learner(id) => format!("{id} is a learner"),
+        ConfStep::Remove(id) => format!("{id} leaves"),
+    };
+    match conf_steps(data) {
+        None => "malformed change of the configuration".to_owned(),
+        Some(steps) if steps.is_empty() => "end the joint configuration".to_owned(),
+        Some(steps) => format!("configure: {}", list(steps.iter().map(step))),
+    }
+}
+
+pub(super) fn command(command: &Command) -> String {
+    match command {
+        Command::Put(it) => put(it),
+        Command::Delete(it) => format!("delete {}", range(&it.range)),
+        Command::Txn(it) => txn(it),
+        Command::Enqueue(it) => enqueue(it),
+        Command::Take(it) => match &it.claim {
+            Some(claim) => {
+                format!("claim an item of {} with lease {}", quote(&it.queue), claim.lease)
+            }
+            None => format!("dequeue from {}", quote(&it.queue)),
+        },
+        Command::Unclaim(it) => format!("release a claim in {}", quote(&it.queue)),
+        Command::Compact { revision } => format!("compact at revision {revision}"),
+        Command::Announce { version, .. } => {
+            format!("announce a start of version {}", quote(version))
+        }
+        Command::ChangeMembers(change) => member_change(change),
+        Command::FinishChange { requested_at, refusal, .. } => {
+            let verb = if refusal.is_some() { "refuse" } else { "finish" };
+            format!("{verb} the change of the members in entry {requested_at}")
+        }
+        Command::Grant { lease, ttl, .. } if lease.get() == 0 => {
+            format!("grant a lease of {ttl} ms")
+        }
+        Command::Grant { lease, ttl, .. } => format!("grant lease {lease} of {ttl} ms"),
+        Command::Revoke { lease, .. } => format!("revoke lease {lease}"),
+        Command::Renew { leases, .. } => {
+            format!("renew leases {}", list(leases.iter().map(|(id, _)| id.to_string())))
+        }
+        Command::Tick { advance } => format!("advance the lease clock by {advance} ms"),
+        Command::Continue => "continue the unfinished command".to_owned(),
+        Command::SetAttributes(changes) => {
+            format!("change attributes {}", list(changes.keys().map(quote)))
+        }
+        Command::OpenOrigin { name } => format!("open an origin for client {}", quote(name)),
+        Command::CheckState => "compare the states of the members".to_owned(),
+    }
+}
+
+fn member_change(change: &MemberChange) -> String {
+    match change {
+        MemberChange::Invite(it) => format!("invite {} at {}", quote(&it.name), quote(&it.address)),
+        MemberChange::Bind { id, .. } => format!("bind member {id} to its directory"),
+        MemberChange::Promote { id, .. } => format!("promote member {id}"),
+        MemberChange::Demote { id } => format!("demote member {id}"),
+        MemberChange::Remove { id } => format!("remove member {id}"),
+        MemberChange::Evict { id } => format!("remove the silent member {id}"),
+        MemberChange::Leave { id } => format!("let member {id} leave"),
+        MemberChange::SetVoters { count } => format!("set the minimum of voters to {count}"),
+        MemberChange::Expire { id, .. } => format!("end the invitation of member {id}"),
+        MemberChange::Move { id, address } | MemberChange::SwapAddress { id, new: address, .. } => {
+            format!("move member {id} to {}", quote(address))
+        }
+        MemberChange::CheckStop { id } => format!("check whether member {id} may stop"),
+    }
+}
+
+fn put(put: &PutCommand) -> String {
+    let value = if put.ignore_value { "same value".to_owned() } else { size(&put.value) };
+    match put.lease.get() {
+        0 => format!("put {} ({value})", quote(&put.key)),
+        _ => format!("put {} ({value}) with lease {}", quote(&put.key), put.lease),
+    }
+}
+
+fn enqueue(it: &EnqueueCommand) -> String {
+    format!("enqueue {} in {}", size(&it.value), quote(&it.queue))
+}
+
+fn txn(txn: &TxnCommand) -> String {
+    let operation = |op: &OpCommand| match op {
+        OpCommand::Range(query) => format!("read {}", range(&query.range)),
+        OpCommand::Put(it) => put(it),
+        OpCommand::Delete(it) => format!("delete {}", range(&it.range)),
+        OpCommand::Txn(_) => "a nested transaction".to_owned(),
+        OpCommand::Enqueue(it) => enqueue(it),
+    };
+    let parts = [
+        ("if", list(txn.compares.iter().map(condition))),
+        ("then", list(txn.success.iter().map(operation))),
+        ("else", list(txn.failure.iter().map(operation))),
+    ];
+    let used = parts.iter().filter(|(_, items)| !items.is_empty());
+    used.fold("transaction".to_owned(), |text, (word, items)| format!("{text} {word} {items}"))
+}
+
+fn condition(condition: &CompareCondition) -> String {
+    let (field, operand) = match &condition.target {
+        CompareTarget::Version(it) => ("version", it.to_string()),
+        CompareTarget::CreateRevision(it) => ("create_revision", it.to_string()),
+        CompareTarget::ModRevision(it) => ("mod_revision", it.to_string()),
+        CompareTarget::Value(it) => ("value", size(it)),
+        CompareTarget::Lease(it) => ("lease", it.to_string()),
+        CompareTarget::Attribute(it) => ("attribute", it.as_deref().map_or("none".into(), size)),
+    };
+    let operator = match condition.operator {
+        CompareOperator::Equal => "=",
+        CompareOperator::NotEqual => "!=",
+        CompareOperator::Greater => ">",
+        CompareOperator::Less => "<",
+    };
+    format!("{field}({}) {operator} {operand}", range(&condition.range))
+}
+
+fn range(range: &KeyRange) -> String {
+    let end = range.end().map(quote).unwrap_or_default();
+    range.single().map_or_else(|| format!("{}..{end}", quote(range.start())), quote)
+}
+
+fn size(value: &[u8]) -> String {
+    format!("{} bytes", value.len())
+}
+
+fn quote(bytes: impl AsRef<[u8]>) -> String {
+    let bytes = bytes.as_ref();
+    let rest = if bytes.len() > MAX_KEY_BYTES { "..." } else { "" };
+    format!("\"{}\"{rest}", bytes[..bytes.len().min(MAX_KEY_BYTES)].escape_ascii())
+}
+
+fn list(items: impl ExactSizeIterator<Item = String>) -> String {
+    let more = items.len().saturating_sub(MAX_ITEMS);
+    let named = items.take(MAX_ITEMS).collect::<Vec<_>>().join(", ");
+    if more == 0 { named } else { format!("{named} and {more} more") }
+}

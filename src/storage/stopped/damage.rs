@@ -1,0 +1,106 @@
+//! Turns the errors of the storage into a list of damaged places.
+
+use std::fmt;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::super::{corrupt_error, io_error, is_data_file};
+use super::ReadOnlyVfs;
+use crate::error::{Error, Result};
+use crate::ids::Revision;
+use crate::storage::identity::IDENTITY_FILE;
+use crate::storage::vfs::VfsFile;
+
+/// A damaged place in a data directory or a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Damage {
+    /// The damaged file, or the directory if the damage concerns several files.
+    pub path: PathBuf,
+    /// The offset at which the damaged sector, section or block begins, if there is one.
+    pub offset: Option<u64>,
+    /// What is wrong.
+    pub cause: String,
+    /// The key and the revision of each version in a damaged block, compacted ones included.
+    ///
+    /// It is empty if the keys are unknown.
+    pub keys: Vec<(Bytes, Revision)>,
+}
+
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} is damaged", self.path.display())?;
+        if let Some(offset) = self.offset {
+            write!(f, " at byte {offset}")?;
+        }
+        write!(f, ": {}", self.cause)
+    }
+}
+
+/// The cause of an error about a known place in a file.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}")]
+pub(in crate::storage) struct DamagedBytes {
+    pub(in crate::storage) path: PathBuf,
+    pub(in crate::storage) offset: u64,
+    pub(in crate::storage) cause: String,
+}
+
+/// Receives the damage that an inspection finds.
+pub struct DamageSink<'a> {
+    pub vfs: &'a ReadOnlyVfs,
+    pub found: &'a mut dyn FnMut(Damage),
+}
+
+impl DamageSink<'_> {
+    /// Reports an error that occurred in `path`. Returns the error if it is no damage.
+    pub fn report(&mut self, path: &Path, error: Error) -> Result<()> {
+        self.report_keys(path, error, Vec::new())
+    }
+
+    pub(in crate::storage) fn report_keys(
+        &mut self,
+        path: &Path,
+        error: Error,
+        keys: Vec<(Bytes, Revision)>,
+    ) -> Result<()> {
+        if !is_damage(&error) {
+            return Err(error);
+        }
+        let (path, offset, cause) = match error.find_cause::<DamagedBytes>() {
+            Some(place) => (&*place.path, Some(place.offset), place.cause.clone()),
+            None => (path, None, error.to_string()),
+        };
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let is_file = is_data_file(name) || name == IDENTITY_FILE;
+        let path = if is_file { self.vfs.real_path(path) } else { path.to_owned() };
+        (self.found)(Damage { path, offset, cause, keys });
+        Ok(())
+    }
+
+    /// Reads a part of a file. Returns `None` after it has reported that the part is unreadable.
+    pub(in crate::storage) fn read(
+        &mut self,
+        file: &dyn VfsFile,
+        path: &Path,
+        offset: u64,
+        buf: &mut [u8],
+    ) -> Result<Option<usize>> {
+        match file.read_at(offset, buf).map_err(|error| io_error("read", path, error)) {
+            Ok(read) => Ok(Some(read)),
+            Err(error) if is_damage(&error) => {
+                self.report(path, corrupt_error(path, offset, error)).map(|()| None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Returns whether an error concerns the files, and not the process that reads them.
+pub fn is_damage(error: &Error) -> bool {
+    let is_denied = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
+    let is_own_fault = error.is_exhausted() || error.find_cause().is_some_and(is_denied);
+    (error.is_corrupt() || error.is_io()) && !is_own_fault
+}

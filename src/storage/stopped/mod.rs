@@ -1,0 +1,292 @@
+//! Reads the files of a stopped member with the code of recovery, but changes none of them.
+//!
+//! All access goes through a [`ReadOnlyVfs`]. Recovery rejects a damaged log. This module instead
+//! divides it into *runs*: each run is a log that ends at a damaged place, and the next one begins
+//! with the next segment. An intact log has one run.
+
+mod damage;
+mod view;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub(super) use self::damage::DamagedBytes;
+pub use self::damage::{Damage, DamageSink, is_damage};
+pub use self::view::ReadOnlyVfs;
+use super::healing::{self, HealingMarks};
+use super::history::{self, ListedFiles};
+use super::identity::{self, IDENTITY_FILE};
+use super::sector::{self, SECTOR_BYTES};
+use super::wal::{self, RecoveredLog};
+use super::{
+    Identity, SNAPSHOT_DIR, SnapshotHeader, SnapshotMatch, SnapshotReader, SnapshotStore,
+    corrupt_error, io_context, io_error, is_data_file, list, lock, match_snapshot, snapshot,
+};
+use crate::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{ClusterId, Index};
+use crate::storage::vfs::{OpenMode, Vfs, VfsLock};
+
+/// The directories of a stopped member. No node can open them while this value exists.
+pub struct StoppedDirs {
+    pub vfs: Arc<ReadOnlyVfs>,
+    pub data_dir: PathBuf,
+    pub wal_dir: PathBuf,
+    /// From the identity, or else from the first intact header of a segment.
+    pub owner: Option<Identity>,
+    pub name: Option<String>,
+    pub cluster: ClusterId,
+    pub marks: HealingMarks,
+    /// The clusters that have files that were set aside.
+    pub aside_clusters: Vec<ClusterId>,
+    pub snapshots: SnapshotStore,
+    identity_error: Option<Error>,
+    _locks: [Option<VfsLock>; 2],
+}
+
+/// A part of the log without damage.
+pub struct LogRun {
+    /// Its segments, and all later ones.
+    segments: VecDeque<u64>,
+    /// Contains no entries.
+    log: RecoveredLog,
+    is_cut_by_damage: bool,
+}
+
+/// The sizes of the files of a member, in bytes.
+pub struct StoredFileSizes {
+    pub log: u64,
+    pub snapshots: u64,
+    pub history: u64,
+}
+
+impl StoppedDirs {
+    /// Locks the directories, and finds their owner. `aside` selects files that were set aside.
+    pub fn open(
+        mut vfs: ReadOnlyVfs,
+        data_dir: PathBuf,
+        wal_dir: PathBuf,
+        aside: Option<ClusterId>,
+    ) -> Result<Self> {
+        let locks = [lock_shared(&*vfs.inner, &data_dir)?, lock_shared(&*vfs.inner, &wal_dir)?];
+        let snapshot_dir = data_dir.join(SNAPSHOT_DIR);
+        let mut names = list(&vfs, &data_dir)?;
+        let marks = HealingMarks::among(&names);
+        names.extend(list(&vfs, &snapshot_dir)?.into_iter().chain(list(&vfs, &wal_dir)?));
+        let clusters: BTreeSet<_> =
+            names.iter().filter_map(|it| healing::aside_cluster(it)).collect();
+        let aside = aside.or(marks.setting_aside);
+        vfs.aside_suffix = aside.map(|cluster| healing::aside_suffix(&cluster.to_string()));
+        vfs.is_partly_renamed = aside.is_some() && aside == marks.setting_aside;
+
+        let (found, identity_error) = match identity::read(&vfs, &data_dir) {
+            Ok(Some(found)) if found.owner.boot == 0 => return Err(no_data(&data_dir, &clusters)),
+            Ok(Some(found)) => {
+                let (path, offset) = (data_dir.join(IDENTITY_FILE), SECTOR_BYTES as u64);
+                let error = || corrupt_error(&path, offset, "checksum mismatch in the name");
+                let error = found.name.is_none().then(error);
+                (Some(found), error)
+            }
+            Ok(None) => {
+                let files = list(&vfs, &snapshot_dir)?.into_iter().chain(list(&vfs, &wal_dir)?);
+                if !files.into_iter().any(|name| is_data_file(&name)) {
+                    return Err(no_data(&data_dir, &clusters));
+                }
+                (None, Some(Error::corrupt("the file is missing")))
+            }
+            Err(error) if is_damage(&error) => (None, Some(error)),
+            Err(error) => return Err(error),
+        };
+        let segments = wal::list(&vfs, &wal_dir)?;
+        let in_log = || segments.iter().find_map(|it| wal::find_owner(&vfs, &wal_dir, *it));
+        let owner = found.as_ref().map(|found| found.owner).or_else(in_log);
+        let vfs = Arc::new(vfs);
+        let snapshots = SnapshotStore::new(vfs.clone(), snapshot_dir, usize::MAX);
+        let keys = snapshots.file_keys()?;
+        let header =
+            || keys.iter().find_map(|key| snapshot::read(&*vfs, &snapshots.path(*key)).ok());
+        let cluster = owner.map(|owner| owner.cluster).or_else(|| Some(header()?.0.cluster));
+        let cluster = cluster.unwrap_or_default();
+        snapshots.reset(cluster);
+        Ok(Self {
+            vfs,
+            data_dir,
+            wal_dir,
+            owner,
+            name: found.and_then(|found| found.name),
+            cluster,
+            marks,
+            aside_clusters: clusters.into_iter().collect(),
+            snapshots,
+            identity_error,
+            _locks: locks,
+        })
+    }
+
+    pub fn check_identity(&self, sink: &mut DamageSink<'_>) -> Result<()> {
+        let Some(error) = &self.identity_error else { return Ok(()) };
+        sink.report(&self.data_dir.join(IDENTITY_FILE), error.duplicate())
+    }
+
+    /// Reads the whole log without keeping entries, and reports the damage between its runs.
+    pub fn log_runs(&self, sink: &mut DamageSink<'_>) -> Result<Vec<LogRun>> {
+        let (vfs, dir) = (&*self.vfs, &self.wal_dir);
+        let (mut unread, mut runs) = (VecDeque::from(wal::list(vfs, dir)?), Vec::new());
+        let Some(owner) = self.owner.filter(|_| !unread.is_empty()) else {
+            let text =
+                "it has no readable log segment: if the log is elsewhere, name its directory";
+            return sink.report(dir, Error::corrupt(text)).map(|()| runs);
+        };
+        while !unread.is_empty() {
+            let (segments, all) = (unread.clone(), Index::new(u64::MAX));
+            let (log, error) = wal::recover_prefix(vfs, dir, &owner, &mut unread, all, &mut drop);
+            runs.extend(log.map(|log| LogRun { segments, log, is_cut_by_damage: error.is_some() }));
+            error.map_or(Ok(()), |error| sink.report(dir, error))?;
+        }
+        Ok(runs)
+    }
+
+    /// Passes on the committed entries of a run after `covered`, and returns its other entries.
+    pub fn read_run(
+        &self,
+        run: &LogRun,
+        covered: Index,
+        pass_on: &mut dyn FnMut(Vec<Entry>),
+    ) -> Result<Vec<Entry>> {
+        let (owner, unread) = (self.owner.expect("a run has an owner"), &mut run.segments.clone());
+        match wal::recover_prefix(&*self.vfs, &self.wal_dir, &owner, unread, covered, pass_on) {
+            (_, Some(error)) if !run.is_cut_by_damage || !is_damage(&error) => Err(error),
+            (log, _) => Ok(log.map(|log| log.entries).unwrap_or_default()),
+        }
+    }
+
+    /// Returns the position and the path of each snapshot file, the newest first.
+    pub fn snapshot_files(&self) -> Result<Vec<(LogPosition, PathBuf)>> {
+        let keys = self.snapshots.file_keys()?.into_iter().rev();
+        Ok(keys.map(|key| (key, self.snapshots.path(key))).collect())
+    }
+
+    pub fn open_snapshot(&self, key: LogPosition) -> Result<(SnapshotHeader, SnapshotReader)> {
+        self.snapshots.open_file(key)
+    }
+
+    pub fn sizes(&self) -> Result<StoredFileSizes> {
+        let total = |dir: &Path, is_selected: fn(&str) -> bool| -> Result<u64> {
+            let names = list(&*self.vfs, dir)?.into_iter().filter(|name| is_selected(name));
+            names.map(|name| file_bytes(&*self.vfs, &dir.join(name))).sum()
+        };
+        let dir = self.data_dir.join(SNAPSHOT_DIR);
+        Ok(StoredFileSizes {
+            log: total(&self.wal_dir, |name| wal::parse_name(name).is_some())?,
+            snapshots: total(&dir, |name| snapshot::parse_name(name).is_some())?,
+            history: total(&dir, |name| history::parse_name(name).is_some())?,
+        })
+    }
+
+    /// Checks all files. Returns the history files that no readable snapshot lists.
+    pub fn verify(&self, sink: &mut DamageSink<'_>) -> Result<Vec<PathBuf>> {
+        self.check_identity(sink)?;
+        let (mut listed, files) = (ListedFiles::default(), self.snapshot_files()?);
+        if let Some(run) = self.verify_log(sink)?
+            && run.genesis().is_none()
+            && !files.iter().any(|(key, _)| run.continues(*key))
+        {
+            sink.report(&self.data_dir, missing_snapshot_error())?;
+        }
+        for (key, path) in files {
+            let mut is_intact = true;
+            let checked = self.open_snapshot(key).and_then(|(_, sections)| {
+                sections.find_damage(&mut |error| {
+                    is_intact = false;
+                    sink.report(&path, error)
+                })
+            });
+            checked
+                .and_then(|()| {
+                    let added = listed.add(&mut self.open_snapshot(key)?.1);
+                    if is_intact { added } else { Ok(()) }
+                })
+                .or_else(|error| sink.report(&path, error))?;
+        }
+        listed.verify(self.snapshots.history(), sink)?;
+        let dir = self.data_dir.join(SNAPSHOT_DIR);
+        let is_unlisted =
+            |name: &String| history::parse_name(name).is_some_and(|id| !listed.contains(id));
+        let unlisted = list(&*self.vfs, &dir)?.into_iter().filter(is_unlisted);
+        Ok(unlisted.map(|name| self.vfs.real_path(&dir.join(name))).collect())
+    }
+
+    /// Checks the sectors, and then the records. Returns the log if it is intact.
+    fn verify_log(&self, sink: &mut DamageSink<'_>) -> Result<Option<LogRun>> {
+        // Both checks can find the same sector.
+        let mut sectors = BTreeSet::new();
+        let mut found = |damage: Damage| {
+            let sector = damage.offset.map(|at| (damage.path.clone(), sector::start_of(at)));
+            if sector.is_none_or(|sector| sectors.insert(sector)) {
+                (sink.found)(damage);
+            }
+        };
+        let once = &mut DamageSink { vfs: &self.vfs, found: &mut found };
+        for sequence in wal::list(&*self.vfs, &self.wal_dir)? {
+            wal::verify_sectors(&*self.vfs, &self.wal_dir, sequence, once)?;
+        }
+        let mut runs = self.log_runs(once)?;
+        Ok(runs.pop().filter(|run| runs.is_empty() && !run.is_cut_by_damage))
+    }
+}
+
+impl LogRun {
+    /// Returns whether the run has all entries after this position.
+    pub fn continues(&self, position: LogPosition) -> bool {
+        match_snapshot(&self.log, position) == SnapshotMatch::Usable
+    }
+
+    pub fn genesis(&self) -> Option<&SnapshotMetadata> {
+        self.log.genesis()
+    }
+
+    /// Returns the index before the first entry.
+    pub fn floor(&self) -> Index {
+        self.log.terms.floor().index
+    }
+
+    pub fn last(&self) -> Index {
+        self.log.terms.last().index
+    }
+
+    pub fn hard_state(&self) -> HardState {
+        self.log.hard_state
+    }
+}
+
+pub fn missing_snapshot_error() -> Error {
+    Error::corrupt("it has no intact snapshot that the log continues")
+}
+
+pub fn file_bytes(vfs: &dyn Vfs, path: &Path) -> Result<u64> {
+    vfs.open(path, OpenMode::Read).and_then(|file| file.size()).map_err(io_context("open", path))
+}
+
+/// Takes a shared lock. A copy of a directory may lack the file, and then no node has it open.
+fn lock_shared(vfs: &dyn Vfs, dir: &Path) -> Result<Option<VfsLock>> {
+    let path = dir.join(lock::LOCK_FILE);
+    match vfs.lock_shared(&path) {
+        Ok(lock) => Ok(Some(lock)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            let text = format!("a node has {} open: stop it, or inspect a backup", dir.display());
+            Err(Error::new(ErrorKind::Locked, text))
+        }
+        Err(error) => Err(io_error("lock", &path, error)),
+    }
+}
+
+fn no_data(dir: &Path, aside: &BTreeSet<ClusterId>) -> Error {
+    let mut text = format!("{} contains no such data of a member", dir.display());
+    for cluster in aside {
+        text += &format!("; it has files that were set aside for cluster {cluster}");
+    }
+    Error::invalid(text)
+}

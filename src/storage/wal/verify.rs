@@ -1,0 +1,49 @@
+//! Checks all sectors of a log, also those that recovery does not reach.
+
+use std::path::Path;
+
+use super::super::sector::{self, SECTOR_BYTES, SectorStatus};
+use super::super::stopped::DamageSink;
+use super::super::{Identity, corrupt_error, io_context};
+use super::segment::{self, SegmentHeader};
+use crate::error::Result;
+use crate::storage::vfs::{OpenMode, Vfs};
+
+/// The number of bytes per read.
+const WINDOW_BYTES: usize = 1 << 20;
+
+/// Returns the owner in the header of a segment, if that is intact.
+pub(in crate::storage) fn find_owner(vfs: &dyn Vfs, dir: &Path, sequence: u64) -> Option<Identity> {
+    let path = dir.join(segment::file_name(sequence));
+    let file = vfs.open(&path, OpenMode::Read).ok()?;
+    SegmentHeader::read(&*file, &path).ok().map(|header| header.owner)
+}
+
+/// Reports the first of each run of corrupt sectors in a segment. A torn write leaves none.
+pub(in crate::storage) fn verify_sectors(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    sequence: u64,
+    sink: &mut DamageSink<'_>,
+) -> Result<()> {
+    let path = dir.join(segment::file_name(sequence));
+    let file = vfs.open(&path, OpenMode::Read).map_err(io_context("open", &path))?;
+    let owner = match SegmentHeader::read(&*file, &path) {
+        Ok(header) => header.sector_owner(),
+        Err(error) => return sink.report(&path, error),
+    };
+    let size = file.size().map_err(io_context("measure", &path))?;
+    let (mut window, mut follows_damage) = (vec![0; WINDOW_BYTES], false);
+    for start in (SECTOR_BYTES as u64..size).step_by(WINDOW_BYTES) {
+        let read = sink.read(&*file, &path, start, &mut window)?.unwrap_or(0);
+        let sectors = window[..read].as_chunks::<SECTOR_BYTES>().0;
+        for (sector, offset) in sectors.iter().zip((start..).step_by(SECTOR_BYTES)) {
+            let is_corrupt = sector::status(sector, owner, offset) == SectorStatus::Corrupt;
+            if is_corrupt && !follows_damage {
+                sink.report(&path, corrupt_error(&path, offset, "checksum mismatch in a sector"))?;
+            }
+            follows_damage = is_corrupt;
+        }
+    }
+    Ok(())
+}

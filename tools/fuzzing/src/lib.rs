@@ -47,6 +47,7 @@ mod envelope;
 mod etcd_database;
 mod frames;
 mod input;
+mod inspect;
 mod link;
 mod members;
 mod search;

@@ -146,6 +146,7 @@ fn check_damage_on_disk(input: &mut CaseReader<'_>) {
             });
         }
     }
+    super::inspect::inspect_all(&disk);
     check_reopen(&disk, &snapshots, machine.applied().0, released);
 }
 

@@ -69,6 +69,7 @@ fn check_crafted_log(input: &mut CaseReader<'_>) {
     let has_valid_synced_ends = crafted::files(input, |sequence, file| {
         disk.put(&wal_dir().join(format!("{sequence:016x}.wal")), &file);
     });
+    super::inspect::inspect_all(&disk);
     match open(&disk) {
         Ok(node) => {
             check_log_invariants(&node);
@@ -149,6 +150,7 @@ fn check_damaged_log(input: &mut CaseReader<'_>) {
     }
     let (floor, has_changed, has_later_sectors) =
         (damage.oldest_allowed_state(), damage.has_changed_files(), damage.has_sectors_after_end());
+    super::inspect::inspect_all(&history.disk);
     match open(&history.disk) {
         Err(error) => {
             check_rejection(&error);

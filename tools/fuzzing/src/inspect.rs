@@ -1,0 +1,33 @@
+//! Runs all calls of an inspection on damaged files. None may panic or change a file.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+
+use quorate::inspect::InspectOptions;
+use quorate_sim::MemoryDisk;
+
+use super::disk;
+
+/// Inspects the directory `data` of a disk, and each snapshot file as a backup.
+pub(super) fn inspect_all(original: &MemoryDisk) {
+    // An inspection makes its paths absolute.
+    let (copy, root) = (MemoryDisk::new(), std::path::absolute(Path::new(".")).unwrap());
+    for path in original.paths() {
+        copy.put(&root.join(&path), &disk::read(original, &path));
+    }
+    copy.record();
+    for path in disk::list(original, "data/snap").into_iter().chain(["data".into()]) {
+        let options = InspectOptions::new().vfs(Arc::new(copy.clone())).salvage(true);
+        let Ok(inspector) = options.uncommitted(true).open(path) else { continue };
+        drop((inspector.verify(drop), inspector.status()));
+        drop(inspector.log(.., |_| ControlFlow::Continue(())));
+        let Ok(state) = inspector.state() else { continue };
+        for key in state.keys(.., None).unwrap().take(4) {
+            drop((state.get(&key.key, None), state.history(&key.key).count()));
+        }
+        drop((state.locks(), state.usage(.., 1), state.write_backup(std::io::sink())));
+        assert_eq!(state.diff(&state, .., None).unwrap().count(), 0);
+    }
+    assert_eq!(copy.take_log(), Vec::<String>::new(), "an inspection has changed a file");
+}

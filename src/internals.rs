@@ -12,6 +12,7 @@ pub use crate::entry::{
     ConfState, ConfStep, Entry, EntryKind, HardState, LogPosition, Section, SnapshotMetadata,
 };
 pub use crate::error::ErrorKind;
+pub use crate::format::trial::{NEXT_RELEASE, RELEASE_AFTER_NEXT, TRIAL_FORMAT, with_formats};
 pub use crate::ids::BootId;
 pub use crate::managed_lease::{
     LeaseReleases, ManagedLease, ManagedLeaseId, PendingDeletion, deadline,
@@ -58,7 +59,7 @@ pub use crate::state_machine::{
 pub use crate::state_machine::{
     Command, CommandResponse, Genesis, InviteCommand, MAX_CHANGES, Member, MemberChange,
     MemberRejection, Membership, Origin, PendingChange, StateMachine, StateSnapshot,
-    decode_command, set_origin,
+    decode_command, encoded_format, set_header, set_origin,
 };
 pub use crate::storage::{
     Bootstrap, DirLock, InitialSnapshot, LogRoom, OpenedStorage, SnapshotFileId, SnapshotHeader,

@@ -179,7 +179,7 @@
 //! - Retry later: [`Error::is_overloaded`], [`Error::is_unavailable`], [`Error::is_timeout`]
 //! - Delete data to free space: [`Error::is_no_space`]
 //! - Close the node and open it again: [`Error::is_halted`]
-//! - Alert an operator: [`Error::is_corrupt`], [`Error::is_foreign`], [`Error::is_newer_format`]
+//! - Alert an operator: [`Error::is_corrupt`], [`Error::is_foreign`], [`Error::is_unsupported_format`]
 //!
 //! # Terms
 //!
@@ -247,6 +247,7 @@ mod config;
 mod coordination;
 mod entry;
 mod error;
+mod format;
 mod ids;
 pub mod inspect;
 #[cfg(any(test, feature = "internals"))]
@@ -272,6 +273,7 @@ pub use api::{Access, Call, Compare, Header, Notice, Op, Session, Store};
 pub use bytes::Bytes;
 pub use config::Config;
 pub use error::{Error, ErrorKind, Result, WriteOutcome};
+pub use format::{Format, FormatRange};
 pub use ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term, WatchId};
 pub use mvcc::{Event, EventKind, IntoBytes, KeyRange, KeyValue, Order, SortBy};
 #[cfg(feature = "test-util")]

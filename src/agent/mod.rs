@@ -22,6 +22,7 @@ pub use self::leases::{LeaseAgent, LeaseWrite};
 pub use self::timers::{Deadlines, Timers};
 pub use self::writes::{PendingWrite, PendingWrites, WriteOwner};
 use crate::backend::Response;
+use crate::format::Format;
 use crate::managed_lease::ManagedLease;
 use crate::state_machine::Origin;
 use crate::time::Instant;
@@ -37,7 +38,10 @@ pub trait AgentContext {
 
     fn agent_settings(&self) -> AgentSettings;
 
-    /// Returns the header of a write.
+    /// Returns the format in which writes are sent.
+    fn format(&self) -> Format;
+
+    /// Returns the origin of a write.
     fn origin(&self, sequence: u64, watermark: u64) -> Origin;
 
     /// Returns the number of the way that writes take now, or `None` if there is none.

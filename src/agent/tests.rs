@@ -29,6 +29,10 @@ impl AgentTestContext {
 }
 
 impl AgentContext for AgentTestContext {
+    fn format(&self) -> Format {
+        Format::FIRST
+    }
+
     fn now(&self) -> Instant {
         self.now
     }

@@ -31,7 +31,7 @@ use super::{AgentContext, AgentEvent, LeaseWrite, RequestId};
 use crate::backend::Response;
 use crate::entry::EntryPages;
 use crate::error::{Error, ErrorKind};
-use crate::state_machine::{Command, CommandResponse, MAX_WINDOW, decode_command, set_origin};
+use crate::state_machine::{Command, CommandResponse, MAX_WINDOW, decode_command, set_header};
 use crate::time::Instant;
 
 /// The maximum time for which a write stays pending, even if its caller's deadline is later.
@@ -161,7 +161,7 @@ impl PendingWrites {
         let deadline = deadline.min(cx.now().after(MAX_WAIT));
         cx.add_deadline(deadline);
         let (sequence, watermark) = (self.next_sequence(), self.base);
-        set_origin(&mut payload, &cx.origin(sequence, watermark));
+        set_header(&mut payload, cx.format(), &cx.origin(sequence, watermark));
         // A single write is not worth a page.
         let copy = if self.window.is_empty() { None } else { self.pages.copy(&payload) };
         self.window.push_back(Some(PendingWrite {
@@ -409,7 +409,7 @@ impl PendingWrites {
         for (sequence, slot) in (self.base..).zip(&mut self.window) {
             let Some(pending) = slot else { continue };
             let mut payload = BytesMut::from(std::mem::take(&mut pending.payload));
-            set_origin(&mut payload, &cx.origin(sequence, self.base));
+            set_header(&mut payload, cx.format(), &cx.origin(sequence, self.base));
             pending.payload = payload.freeze();
         }
         self.rewind();

@@ -171,6 +171,7 @@ impl Access {
             Command::Compact { .. } => self.check_maintenance("compact the store"),
             Command::SetAttributes(_) => self.check_maintenance("write attributes"),
             Command::Announce { .. }
+            | Command::RaiseFormat { .. }
             | Command::ChangeMembers(_)
             | Command::FinishChange { .. }
             | Command::OpenOrigin { .. }

@@ -13,6 +13,7 @@ pub use self::request::{
 };
 use crate::codec::impl_encode;
 use crate::error::{Error, Result};
+use crate::format::{Format, FormatRange};
 use crate::ids::{ClusterId, NodeId, Revision, Term};
 use crate::managed_lease::LeaseReleases;
 use crate::mvcc::MvccReader;
@@ -141,6 +142,8 @@ pub enum SubmitMode {
 /// The member that serves a handle, and how far the handle has seen the store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackendInfo {
+    /// On a node the format of the cluster, and on a client that of its link.
+    pub format: Format,
     pub cluster: ClusterId,
     pub member: NodeId,
     pub term: Term,
@@ -167,11 +170,14 @@ pub struct Limits {
     pub min_ttl: Duration,
     /// The shortest TTL of a lease that is granted for a session.
     pub min_session_ttl: Duration,
+    /// The formats that the program of the member supports.
+    pub formats: FormatRange,
 }
 
 impl_encode!(struct Limits {
     max_request_bytes, max_txn_ops, request_timeout, election_timeout, min_ttl, min_session_ttl;
-    skip quota_bytes, quota_includes_history, max_pending_requests, max_pending_bytes
+    skip quota_bytes, quota_includes_history, max_pending_requests, max_pending_bytes, formats
+
 });
 
 /// Returns why a backend has shut down, for a call that has ended without a response.

@@ -29,7 +29,7 @@ macro_rules! impl_plain_values {
     )+};
 }
 
-impl_plain_values!(u64, usize, bool);
+impl_plain_values!(u8, u64, usize, bool);
 
 impl<'de> Deserialize<'de> for FileValue<Duration, false> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {

@@ -14,6 +14,7 @@ use super::file::FileValue;
 use super::validation::is_size;
 use super::validation::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, check_range};
 use crate::error::Result;
+use crate::format::FormatRange;
 use crate::membership::MAX_MEMBERS;
 
 const fn ms(millis: u64) -> Duration {
@@ -62,6 +63,8 @@ macro_rules! define_config {
             pub(crate) cluster_token: String,
             pub(crate) address: Option<String>,
             pub(crate) vfs: VfsSetting,
+            /// Only tests change this.
+            pub(crate) formats: FormatRange,
             $(pub(crate) $name: $field,)*
         }
 
@@ -83,6 +86,7 @@ macro_rules! define_config {
                     cluster_token: "quorate".into(),
                     address: None,
                     vfs: VfsSetting::default(),
+                    formats: FormatRange::SUPPORTED,
                     $($name: $default,)*
                 }
             }
@@ -241,6 +245,16 @@ define_config! {
     /// With zero, this member starts no checks and ignores their results. Use the same value on all
     /// members. Default: 1 minute. Minimum: [`election_timeout`](Self::election_timeout), or zero.
     state_check_interval(Duration): Duration = ms(60_000);
+
+    /// Keeps the [format](crate::Format) of the cluster from rising above this number.
+    ///
+    /// The format rises as soon as all members run a release that supports the next one. The
+    /// previous release can then no longer start. To keep a rollback possible, set this to the
+    /// current [`Status::format`](crate::Status::format) on at least one member, until you trust
+    /// the new release. The setting never lowers the format.
+    ///
+    /// Default: no limit. Minimum: 1.
+    max_format(u8): Option<u8> = None, range (1, u8::MAX);
 
     /// Sets the number of applied log entries after which the member takes a snapshot.
     ///

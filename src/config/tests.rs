@@ -136,7 +136,7 @@ fn durations_are_validated() {
             Duration::MAX
         ),
     );
-    assert_valid(|config| config.state_check_interval(Duration::ZERO));
+    assert_valid(|config| config.state_check_interval(Duration::ZERO).max_format(1));
     assert_invalid(
         |config| config.state_check_interval(ms(999)),
         "state_check_interval is 999ms: it must be at least 1s (election_timeout), or zero",

@@ -85,8 +85,8 @@ pub enum ErrorKind {
     Locked,
     /// The directory belongs to another cluster or member.
     Foreign,
-    /// The directory was written by a newer version of the library.
-    NewerFormat,
+    /// This release does not support the format of a file, a cluster or a client.
+    UnsupportedFormat,
     /// Stored bytes are damaged.
     Corrupt,
     /// A stored value cannot be decoded as the requested type.
@@ -436,9 +436,13 @@ impl Error {
         self.0.kind == ErrorKind::Foreign
     }
 
-    /// Returns whether the directory was written by a newer version of this library.
-    pub fn is_newer_format(&self) -> bool {
-        self.0.kind == ErrorKind::NewerFormat
+    /// Returns whether this release does not support the [format](crate::Format) of a file, of the
+    /// cluster or of a client.
+    ///
+    /// The text names the format and the supported ones. If a running node has learned of the
+    /// format, [`is_halted`](Self::is_halted) is true as well.
+    pub fn is_unsupported_format(&self) -> bool {
+        self.root_kind() == ErrorKind::UnsupportedFormat
     }
 
     /// Returns whether stored data is damaged.
@@ -515,6 +519,6 @@ impl_encode!(enum ErrorKind {
     6: LeaseNotFound, 7: LeaseExists, 8: KeyNotFound, 9: DuplicateKey, 10: Conflict, 11: Lost,
     12: PermissionDenied, 13: NoSpace, 14: Overloaded, 15: Timeout, 16: Unavailable,
     17: MemberNotFound, 18: MemberExists, 19: ClusterExists, 20: NoQuorum, 21: Removed,
-    22: DataLost, 23: Closed, 24: Halted, 25: Locked, 26: Foreign, 27: NewerFormat, 28: Corrupt,
+    22: DataLost, 23: Closed, 24: Halted, 25: Locked, 26: Foreign, 27: UnsupportedFormat, 28: Corrupt,
     29: Undecodable, 30: Io,
 });

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::replay::replay;
 use super::{Damage, InspectedFiles, Inspector, StoredState};
 use crate::error::{Error, Result};
+use crate::format::Format;
 use crate::ids::{ClusterId, Index, NodeId, Revision, Term};
 use crate::node::driver::read_backup;
 use crate::state_machine::{Member, StateMachine};
@@ -62,6 +63,8 @@ pub struct DirectoryStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StateStatus {
+    /// The format of the cluster.
+    pub format: Format,
     /// The last log entry that the state contains.
     pub applied: Index,
     /// The revision of the store.
@@ -216,6 +219,7 @@ impl StateStatus {
         };
         let mvcc = machine.mvcc();
         Self {
+            format: machine.format(),
             applied: machine.applied().0,
             revision: mvcc.revision(),
             compacted: mvcc.compacted(),

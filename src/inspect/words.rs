@@ -64,6 +64,7 @@ pub(super) fn command(command: &Command) -> String {
             format!("change attributes {}", list(changes.keys().map(quote)))
         }
         Command::OpenOrigin { name } => format!("open an origin for client {}", quote(name)),
+        Command::RaiseFormat { format } => format!("raise the format to {format}"),
         Command::CheckState => "compare the states of the members".to_owned(),
     }
 }

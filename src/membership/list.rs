@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::codec::impl_encode;
+use crate::format::FormatRange;
 use crate::ids::{Index, NodeId};
 
 /// The members of a cluster at one moment: see [`Members::list`](crate::members::Members::list).
@@ -68,6 +69,9 @@ pub struct MemberInfo {
     pub has_final_role: bool,
     /// The version of this library that the member has last started with; `None` until then.
     pub version: Option<String>,
+    /// The formats that this version supports, up to the member's
+    /// [`max_format`](crate::Config::max_format). The cluster rises to a format that all have.
+    pub formats: Option<FormatRange>,
     /// The member that leaves the cluster when this one becomes a voter.
     pub replaces: Option<NodeId>,
     /// The number of committed entries that the member lacks; `None` if the leader does not know.

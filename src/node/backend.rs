@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::shared::NodeShared;
 use crate::backend::{Backend, BackendInfo, Limits, LocalData, Scheduler, Submission, SubmitMode};
 use crate::error::Result;
+use crate::format::Format;
 use crate::ids::{NodeId, Term};
 use crate::managed_lease::LeaseReleases;
 use crate::mvcc::MvccReader;
@@ -47,7 +48,9 @@ impl Backend for NodeShared {
     }
 
     fn info(&self) -> BackendInfo {
+        let format = u8::try_from(self.format.load(Ordering::Acquire)).ok().and_then(Format::new);
         BackendInfo {
+            format: format.expect("the number is that of a format"),
             cluster: self.ids.cluster(),
             member: self.ids.node(),
             term: Term::new(self.term.load(Ordering::Acquire)),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::blocking_call::BlockingCall;
 use crate::error::{Error, ErrorKind, Result};
+use crate::format::FormatRange;
 use crate::ids::{ClusterId, Incarnation, Index, Revision};
 use crate::mvcc::RecordPages;
 use crate::node::driver::{read_backup, snapshot_head};
@@ -68,7 +69,7 @@ impl Backup {
     ///
     /// - [`is_corrupt`](crate::Error::is_corrupt) if the file is not a complete and undamaged
     ///   backup.
-    /// - [`is_newer_format`](crate::Error::is_newer_format) if a newer version of this library
+    /// - [`is_unsupported_format`](crate::Error::is_unsupported_format) if a newer version of this library
     ///   wrote the file.
     /// - [`is_io`](crate::Error::is_io) if the operating system returns an error.
     pub fn read(path: impl AsRef<Path>) -> BlockingCall<Self> {
@@ -133,9 +134,12 @@ impl Backup {
         versions: impl IntoIterator<Item = Result<BackupVersion>>,
     ) -> Result<Self> {
         let (vfs, path) = (Disk::new(), absolute(path.as_ref())?);
-        let (metadata, encoded) = head.encode()?;
+        // The previous release can read this format too.
+        let format = FormatRange::SUPPORTED.oldest();
+        let (metadata, encoded) = head.encode(format)?;
         let (revision, compacted) = (head.revision, head.compacted);
         let header = storage::SnapshotHeader {
+            format,
             cluster: ClusterId::default(),
             metadata,
             revision,

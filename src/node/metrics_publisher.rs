@@ -47,6 +47,7 @@ const GAUGES: &[GaugeDefinition] = &[
     ("quorate_checked_index", "last log index at which all voters had this state", |it| {
         it.status.checked_index.get()
     }),
+    ("quorate_format", "format of the cluster", |it| it.status.format.get().into()),
     ("quorate_term", "current Raft term", |it| it.status.term.get()),
     ("quorate_commit_index", "last log index that is known to be committed", |it| {
         it.status.commit.get()

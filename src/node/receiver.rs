@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::shared::NodeShared;
 use crate::error::Result;
+use crate::format::Format;
 use crate::ids::{Incarnation, NodeId};
 use crate::replication::envelope::{Envelope, EnvelopeAddress};
 use crate::replication::io::Input;
@@ -31,6 +32,8 @@ impl EnvelopeReceiver for NodeShared {
             return Err(self.shutdown_error());
         }
         let own = EnvelopeAddress {
+            // The event loop checks the format.
+            format: Format::FIRST,
             cluster: self.ids.cluster(),
             node: self.ids.node(),
             // The event loop checks the incarnation.

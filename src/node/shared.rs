@@ -90,6 +90,8 @@ pub(super) struct NodeShared {
     /// no such time is known.
     pub(super) current_as_of: AtomicU64,
     pub(super) term: AtomicU64,
+    /// The number of the format of the cluster.
+    pub(super) format: AtomicU64,
     /// The number of envelopes that were rejected because of an invalid header.
     pub(super) rejected_envelopes: AtomicU64,
     pub(super) deferred_tasks: DeferredTasks,
@@ -178,6 +180,7 @@ impl NodeShared {
             watch_hub: Arc::clone(replica.watch_hub()),
             lease_releases: replica.lease_releases(),
             term: AtomicU64::new(replica.term().get()),
+            format: AtomicU64::new(replica.format().get().into()),
             driver: Mutex::new(opened.driver),
             // The member may have been closed before it released the log segments that all
             // snapshots cover. The log thread releases them now.
@@ -336,6 +339,7 @@ impl NodeShared {
         self.leads_alone.store(replica.leads_alone(), Ordering::Release);
         self.current_as_of.store(replica.current_as_of().nanos(), Ordering::Release);
         self.term.store(replica.term().get(), Ordering::Release);
+        self.format.store(replica.format().get().into(), Ordering::Release);
         self.ids.set(replica.address().cluster, replica.address().node);
     }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::api::is_at_quota;
+use crate::format::Format;
 use crate::ids::{ClusterId, Index, NodeId, Revision, Term};
 use crate::membership::MemberState;
 use crate::replication::{Replica, consensus};
@@ -63,6 +64,8 @@ pub struct Status {
     /// to serve but sends no snapshots, and an operator must decide which state is right. The alarm
     /// ends when a [check](crate::Config::state_check_interval) finds a majority for this member.
     pub divergence_alarm: bool,
+    /// The format of the cluster, as far as this member has applied the log.
+    pub format: Format,
     /// The log index of the last [state check](crate::Config::state_check_interval) in which all
     /// voters had the state of this member, or 0 if there was none since this node was opened.
     pub checked_index: Index,
@@ -207,6 +210,7 @@ impl Status {
             state: replica.state,
             obstacle: replica.obstacle,
             healings: replica.healings,
+            format: replica.format,
             divergence_alarm: replica.divergence_alarm,
             checked_index: replica.checked_index,
             incomplete_checks: replica.incomplete_checks,

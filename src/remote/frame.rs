@@ -11,14 +11,12 @@ use crate::backend::{Limits, Response};
 use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, decode_all, impl_encode};
 use crate::config::MAX_REQUEST_BYTES;
 use crate::error::Error;
+use crate::format::{Format, FormatRange};
 use crate::ids::{ClusterId, Index, NodeId, Revision, Term};
 use crate::managed_lease::LeaseState;
 use crate::mvcc::{Event, EventFilter, KeyRange, Position};
 use crate::state_machine::LeaseKeys;
 use crate::state_machine::txn::MAX_DEPTH;
-
-/// The version of the frames.
-pub(super) const VERSION: u64 = 1;
 
 /// The size of the length before each frame.
 const LENGTH_BYTES: usize = 4;
@@ -46,7 +44,7 @@ pub(super) const WAIT_OVERHEAD_BYTES: usize = 1 << 10;
 pub enum ClientFrame {
     /// The first frame. `cluster` is 0 until a member has welcomed the client.
     Hello {
-        version: u64,
+        formats: FormatRange,
         cluster: ClusterId,
         seen: Revision,
     },
@@ -82,7 +80,7 @@ pub enum ClientFrame {
 }
 
 impl_encode!(enum ClientFrame {
-    1: Hello { version, cluster, seen },
+    1: Hello { formats, cluster, seen },
     2: Ping { number },
     3: OpenOrigin,
     4: Write(write),
@@ -123,6 +121,8 @@ impl_encode!(struct MemberFrame { term, revision, message });
 pub enum MemberMessage {
     /// The member has reached the revision that the client has seen.
     Welcome {
+        /// The format of all further frames.
+        format: Format,
         cluster: ClusterId,
         member: NodeId,
         limits: Limits,
@@ -158,7 +158,7 @@ pub enum MemberMessage {
 }
 
 impl_encode!(enum MemberMessage {
-    1: Welcome { cluster, member, limits },
+    1: Welcome { format, cluster, member, limits },
     2: Refused(error),
     3: Pong { number, is_current, has_leader, watched },
     4: Origin(response),

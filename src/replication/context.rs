@@ -14,6 +14,7 @@ use super::retention::RetentionPolicy;
 use crate::agent::{AgentContext, AgentEvent, AgentSettings, Deadlines};
 use crate::application_code::log_event;
 use crate::error::{Error, ErrorKind};
+use crate::format::{Format, FormatRange};
 use crate::ids::{BootId, ClusterId, Incarnation, NodeId};
 use crate::managed_lease::ManagedLease;
 use crate::state_machine::{Origin, StateMachine};
@@ -60,6 +61,9 @@ pub struct ReplicaSettings {
     pub invitation_ttl: Duration,
     /// Zero if this member takes no part in state checks, except to respond.
     pub state_check_interval: Duration,
+    /// The formats that the program supports, and those of them to which this member agrees.
+    pub formats: FormatRange,
+    pub agreed_formats: FormatRange,
 }
 
 impl ReplicaSettings {
@@ -150,6 +154,8 @@ pub struct Context {
     pub role: RoleInfo,
     /// Whether the state of this member is that of a cluster that accepts requests.
     pub is_open: bool,
+    /// The format of the state of this member. Without a state, the oldest one that it supports.
+    pub format: Format,
     pub counters: ReplicaCounters,
     /// Why this member takes no part in the cluster yet, for the errors of expired requests.
     pub obstacle: Option<String>,
@@ -166,6 +172,7 @@ impl Context {
         role: RoleInfo,
     ) -> Self {
         Self {
+            format: settings.formats.oldest(),
             settings,
             identity,
             peers,
@@ -251,6 +258,10 @@ impl AgentContext for Context {
             stall_timeout: self.settings.stall_timeout(),
             max_request_bytes: self.settings.max_request_bytes,
         }
+    }
+
+    fn format(&self) -> Format {
+        self.format
     }
 
     fn origin(&self, sequence: u64, watermark: u64) -> Origin {
@@ -367,6 +378,8 @@ pub mod tests {
             promotion_delay: second,
             invitation_ttl: second,
             state_check_interval: Duration::ZERO,
+            formats: FormatRange::SUPPORTED,
+            agreed_formats: FormatRange::SUPPORTED,
         }
     }
 
@@ -375,8 +388,13 @@ pub mod tests {
         let settings = test_settings();
         let (node, incarnation) = (NodeId::new(1), Incarnation::new(9));
         let max_message_bytes = settings.max_message_bytes;
-        let address =
-            EnvelopeAddress { cluster: ClusterId::new(7), node, incarnation, max_message_bytes };
+        let address = EnvelopeAddress {
+            format: Format::FIRST,
+            cluster: ClusterId::new(7),
+            node,
+            incarnation,
+            max_message_bytes,
+        };
         let leader = Some(NodeId::new(2));
         let role = RoleInfo { role: RaftRole::Follower, term: Term::new(4), leader };
         let identity = NodeIdentity { node, incarnation, boot: BootId::new(3) };

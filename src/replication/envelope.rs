@@ -2,13 +2,14 @@
 //!
 //! ```text
 //! 0        1       2          4          8          16       24     32
-//! version  kind    size       checksum   cluster    from     to     incarnation of the sender
+//! format   kind    size       checksum   cluster    from     to     incarnation of the sender
 //!                                        40                              48
 //!                                        incarnation of the receiver     body ...
 //! ```
 //!
 //! The size is that of the largest envelope that the sender accepts, in KiB. The checksum covers
 //! everything except itself. An envelope for another node is rejected before its body is decoded.
+//! A hello always has the first format.
 
 use std::fmt::Display;
 
@@ -24,14 +25,13 @@ use crate::codec::{
 };
 use crate::config::MIN_MESSAGE_BYTES;
 use crate::error::{Error, ErrorKind};
+use crate::format::Format;
 use crate::ids::{ClusterId, Incarnation, Index, NodeId, Term};
 use crate::membership::MAX_LISTED_MEMBERS;
 use crate::mvcc::PositionList;
 use crate::state_machine::encoded_sequence;
 use crate::transport::Lane;
 
-/// The version of the header and of all bodies.
-const VERSION: u8 = 1;
 /// The length of the header, in bytes.
 pub const HEADER_BYTES: usize = 48;
 /// The offset of the checksum, which also covers the bytes before it.
@@ -54,6 +54,8 @@ const MAX_LIST_ITEMS: usize = 4 * MAX_LISTED_MEMBERS;
 /// The fields of an envelope header that describe one member.
 #[derive(Clone, Copy, Debug)]
 pub struct EnvelopeAddress {
+    /// The format in which the member sends.
+    pub format: Format,
     pub cluster: ClusterId,
     pub node: NodeId,
     pub incarnation: Incarnation,
@@ -64,6 +66,7 @@ pub struct EnvelopeAddress {
 /// An envelope with a valid header. Its body is not decoded yet.
 #[derive(Clone, Debug)]
 pub struct Envelope {
+    pub format: Format,
     pub from: NodeId,
     pub to: NodeId,
     pub from_incarnation: Incarnation,
@@ -122,22 +125,21 @@ pub enum TransferStage {
 impl Envelope {
     /// Checks a header. `from` is the member from which the transport received the bytes.
     pub fn open(to: &EnvelopeAddress, from: NodeId, mut bytes: Bytes) -> Result<Self, Error> {
-        let Some((header, covered)) = bytes.split_at_checked(CHECKSUM_END) else {
+        let Some(mut header) = bytes.get(..CHECKSUM_END) else {
             return Err(invalid_envelope(format!(
                 "{} bytes (minimum {HEADER_BYTES})",
                 bytes.len()
             )));
         };
-        let mut header = header;
-        let version = header.get_u8();
-        if version > VERSION {
-            let text = format!("unknown envelope version: {version} (supported up to {VERSION})");
-            return Err(Error::new(ErrorKind::NewerFormat, text));
-        }
+
+        let format = Format::readable(
+            header.get_u8().into(),
+            format_args!("an envelope from member {from}"),
+        )?;
         let kind = header.get_u8();
         let max_message_kib = header.get_u16_le();
         let sum = header.get_u32_le();
-        if version != VERSION || sum != checksum(checksum_seed(&bytes), covered) {
+        if sum != envelope_checksum(&bytes) {
             return Err(Error::corrupt(format!(
                 "envelope from member {from} is damaged: invalid header or checksum"
             )));
@@ -166,6 +168,7 @@ impl Envelope {
         let max_message_bytes = (usize::from(max_message_kib) << 10).max(MIN_MESSAGE_BYTES);
         let body = reader.into_rest();
         Ok(Self {
+            format,
             from,
             to: receiver,
             from_incarnation,
@@ -273,7 +276,7 @@ impl EnvelopeBody {
 }
 
 impl_encode!(enum TransferStage { 0: Receiving, 1: Done, 2: Rejected });
-impl_encode!(struct SnapshotFile { metadata, file_bytes, hash });
+impl_encode!(struct SnapshotFile { format, metadata, file_bytes, hash });
 
 /// A part of a message that is too large for one envelope (see `peers.rs`).
 #[derive(Clone, Debug)]
@@ -412,7 +415,7 @@ impl EnvelopeBody {
     /// Encodes the body and the header of an envelope for `to`.
     pub fn seal(&self, from: &EnvelopeAddress, to: NodeId, to_incarnation: Incarnation) -> Bytes {
         let mut out = BytesMut::with_capacity(HEADER_BYTES + self.size_hint());
-        out.put_u8(VERSION);
+        out.put_u8(if self.kind() == KIND_HELLO { Format::FIRST } else { from.format }.get());
         out.put_u8(self.kind());
         // The highest setting, 64 MiB, is announced as 1 KiB less.
         out.put_u16_le(u16::try_from(from.max_message_bytes >> 10).unwrap_or(u16::MAX));
@@ -423,7 +426,7 @@ impl EnvelopeBody {
         out.put_u64_le(from.incarnation.get());
         out.put_u64_le(to_incarnation.get());
         self.encode(&mut out);
-        let sum = checksum(checksum_seed(&out), &out[CHECKSUM_END..]);
+        let sum = envelope_checksum(&out);
         out[CHECKSUM_OFFSET..CHECKSUM_END].copy_from_slice(&sum.to_le_bytes());
         out.freeze()
     }
@@ -440,9 +443,13 @@ impl EnvelopeBody {
     }
 }
 
-/// Returns the bytes of an envelope before its checksum, as the start value of the checksum.
-fn checksum_seed(envelope: &[u8]) -> u32 {
-    u32::from_le_bytes(*envelope.first_chunk().expect("the envelope contains its checksum"))
+/// Returns the checksum of an envelope. The bytes before the checksum are its start value.
+fn envelope_checksum(envelope: &[u8]) -> u32 {
+    let seed = envelope.first_chunk().expect("the envelope contains its checksum");
+    let sum = checksum(u32::from_le_bytes(*seed), &envelope[CHECKSUM_END..]);
+    #[cfg(any(test, feature = "internals"))]
+    let sum = crate::format::trial::envelope_checksum(sum, envelope[0]);
+    sum
 }
 
 #[cfg(any(test, feature = "internals"))]

@@ -76,6 +76,10 @@ pub struct EnvelopeHandler<'a> {
 impl EnvelopeHandler<'_> {
     /// Takes the body out of an envelope, and drops it, handles it or returns it.
     pub fn handle(&mut self, envelope: &mut Envelope) -> Result<Option<ReplicaMessage>> {
+        if !envelope.is_hello() && !self.cx.settings.formats.contains(envelope.format) {
+            self.dropped.malformed += 1;
+            return Ok(None);
+        }
         if !self.check_identities(envelope) {
             self.dropped.identity += 1;
             return Ok(None);
@@ -116,7 +120,9 @@ impl EnvelopeHandler<'_> {
             }
             EnvelopeBody::DiskFull => disk.on_report(cx, from),
             EnvelopeBody::SnapshotOffer { transfer, term, file } => {
-                if consensus::is_valid_offer(term, &file.metadata) {
+                if consensus::is_valid_offer(term, &file.metadata)
+                    && cx.settings.formats.contains(file.format)
+                {
                     snapshots.on_offer(cx, self.applied, from, transfer, term, file);
                 } else {
                     self.dropped.malformed += 1;

@@ -17,6 +17,7 @@ pub use crate::agent::RequestId;
 pub use crate::backend::Response;
 use crate::entry::{Entry, HardState, SnapshotMetadata};
 use crate::error::Result;
+use crate::format::Format;
 use crate::ids::{Index, LeaseId, NodeId};
 use crate::managed_lease::{LeaseOpening, ManagedLease};
 use crate::mvcc::{MissingValues, MvccReader, PinnedHistory, PositionList, ValueFiles};
@@ -27,6 +28,7 @@ use crate::transport::{Lane, Peer};
 /// A snapshot file, as a sender offers it and a receiver verifies it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotFile {
+    pub format: Format,
     pub metadata: SnapshotMetadata,
     pub file_bytes: u64,
     /// The hash of the whole file. Two files with the same hash are treated as the same file.

@@ -104,6 +104,7 @@ use self::writes::{ContinuedStep, ForwardedWrites};
 use crate::agent::{LeaseAgent, PendingWrites};
 use crate::entry::HardState;
 use crate::error::Result;
+use crate::format::Format;
 use crate::ids::{NodeId, Term};
 use crate::managed_lease::{LeaseReleases, ManagedLease};
 use crate::membership::ClusterView;
@@ -162,12 +163,13 @@ impl Replica {
         machine.respond_only_to(identity.node, identity.boot);
         machine.limit_changes(settings.max_changes);
         machine.limit_origins(settings.max_origins);
+        machine.limit_formats(settings.formats);
         let election_ticks = consensus_init.election_ticks;
         let mut consensus = Consensus::new(consensus_init)?;
         saved_snapshot.iter().for_each(|it| consensus.snapshot_saved(it.metadata.clone()));
         let NodeIdentity { node, incarnation, boot } = identity;
-        let max_message_bytes = settings.max_message_bytes;
-        let address = EnvelopeAddress { cluster, node, incarnation, max_message_bytes };
+        let (format, max_message_bytes) = (settings.formats.oldest(), settings.max_message_bytes);
+        let address = EnvelopeAddress { format, cluster, node, incarnation, max_message_bytes };
         let peers = Peers::new(address, ClusterView::default());
         let role = consensus.role();
         let mut replica = Self {
@@ -353,6 +355,10 @@ impl Replica {
     #[cfg(feature = "metrics")]
     pub fn take_write_durations(&mut self) -> crate::agent::duration_histogram::DurationHistogram {
         std::mem::take(&mut self.writes.durations)
+    }
+
+    pub fn format(&self) -> Format {
+        self.cx.format
     }
 
     /// Returns the term for response headers.

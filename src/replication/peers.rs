@@ -56,6 +56,8 @@ pub struct PeerInfo {
     unverified_ticks: u8,
     /// Until when its messages go to the address from its last hello instead of the recorded one.
     pub detour: Option<(Instant, String)>,
+    /// The count of the boot in its last hello.
+    pub greeting_boot: u32,
     /// When its last envelope arrived, not counting hellos.
     pub last_heard: Option<Instant>,
     /// The last committed entry that it is known to have acknowledged.

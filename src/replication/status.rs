@@ -4,6 +4,7 @@ use super::Replica;
 use super::consensus::{RaftRole, RaftStatus};
 use super::inbound::DroppedEnvelopes;
 use super::repair::RepairCounts;
+use crate::format::Format;
 use crate::ids::{Index, NodeId, Revision, Term};
 use crate::membership::MemberState;
 use crate::state_machine::Member;
@@ -11,6 +12,7 @@ use crate::state_machine::Member;
 /// The status of a replica at one moment.
 #[derive(Clone, Debug)]
 pub struct ReplicaStatus {
+    pub format: Format,
     pub role: RaftRole,
     pub term: Term,
     pub leader: Option<NodeId>,
@@ -53,6 +55,7 @@ impl ReplicaStatus {
         let reader = replica.machine.reader();
         let own = replica.machine.members().get(replica.cx.identity.node);
         Self {
+            format: replica.cx.format,
             role,
             term,
             leader,

@@ -5,14 +5,14 @@ use bytes::Bytes;
 
 use super::Replica;
 use super::consensus::RoleInfo;
-use super::context::NodeIdentity;
+use super::context::{Context, NodeIdentity};
 use super::envelope::{Envelope, EnvelopeBody, HEADER_BYTES};
 use super::io::Response;
 use crate::agent::{PendingWrite, WriteOwner};
 use crate::config::MAX_REQUEST_BYTES;
 use crate::error::Error;
 use crate::ids::{Index, Term};
-use crate::state_machine::{Command, Origin, decode_command, set_origin};
+use crate::state_machine::{Command, Origin, decode_command, encoded_format, set_header};
 use crate::time::Instant;
 
 /// The size of the largest entry that any member may propose, in bytes.
@@ -51,6 +51,8 @@ impl Replica {
                     && !command.is_from_leader()
             });
             match valid {
+                // The sender has applied a raise before this leader, and sends the write again.
+                Some(_) if encoded_format(&payload) > Some(self.cx.format) => {}
                 // Ignore the write. This leader also reports the full disks to all members, and the
                 // member that forwarded the write then fails it.
                 Some((_, command)) if is_full && !matches!(command, Command::Renew { .. }) => {}
@@ -101,7 +103,7 @@ impl Replica {
         if step.is_none() || step == self.continued || !self.cx.is_leader() {
             return;
         }
-        let payload = self.cx.identity.encode_once(&Command::Continue);
+        let payload = self.cx.encode_once(&Command::Continue);
         // If the log rejects the entry, the next tick tries again.
         if self.consensus.propose(vec![payload]).is_ok() {
             self.continued = step;
@@ -157,7 +159,7 @@ impl Replica {
         let leases = self.machine.leases();
         let advance = self.lease_clock.advance_for_batch(self.cx.now, leases, starts_lease_ttl);
         if let Some(advance) = advance {
-            batch.insert(0, self.cx.identity.encode_once(&Command::Tick { advance }));
+            batch.insert(0, self.cx.encode_once(&Command::Tick { advance }));
         }
         if batch.is_empty() {
             return false;
@@ -186,11 +188,13 @@ impl NodeIdentity {
         let Self { node, incarnation, boot } = *self;
         Origin { node, incarnation, boot, sequence, watermark }
     }
+}
 
+impl Context {
     /// Encodes a command that this leader proposes only once, and never retries.
     pub(super) fn encode_once(&self, command: &Command) -> Bytes {
         let mut payload = command.encode();
-        set_origin(&mut payload, &self.origin(0, 0));
+        set_header(&mut payload, self.format, &self.identity.origin(0, 0));
         payload.freeze()
     }
 }

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::entry::SnapshotMetadata;
 use crate::error::{Error, ErrorKind, Result};
+use crate::format::Format;
 use crate::ids::{COUNTER_LIMIT, Index, LeaseId, Revision, Term};
 use crate::mvcc::{KeyRange, KeyValue, Record, RecordFields, RecordPages};
 
@@ -71,12 +72,12 @@ impl BackupHead {
     }
 
     /// Returns the log position and the head of a state snapshot without members.
-    pub(crate) fn encode(&self) -> Result<(SnapshotMetadata, Bytes)> {
+    pub(crate) fn encode(&self, format: Format) -> Result<(SnapshotMetadata, Bytes)> {
         check_counter("index", self.applied.get())?;
         check_counter("revision", self.revision.get())?;
         let (index, term) = (self.applied, Term::new(1));
         let metadata = SnapshotMetadata { index, term, ..SnapshotMetadata::default() };
-        let mut state = StateMachine::new(Genesis { metadata, ..Genesis::default() }).state;
+        let mut state = StateMachine::new(Genesis { format, metadata, ..Genesis::default() }).state;
         let leases = self.leases.iter().map(|(id, lease)| Ok((*id, lease.to_lease(*id, index)?)));
         state.leases = LeaseTable::restore(0, term, leases.collect::<Result<Vec<_>>>()?);
         state.attributes = self.attribute_table()?;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0         1      9             17     25         33          41
-//!   | version | node | incarnation | boot | sequence | watermark | command | restriction |
+//!   | format  | node | incarnation | boot | sequence | watermark | command | restriction |
 //!   '------------------ header, little-endian --------------------'
 //! ```
 //!
@@ -10,9 +10,9 @@
 //! in the header later, when it proposes the command. The restriction is optional
 //! (`restriction.rs`).
 //!
-//! The version covers all three parts. A member that skipped an unknown field would silently
-//! diverge from the members that apply it, so every new field or variant needs a new version, and
-//! decoding accepts only bytes that encoding writes.
+//! The format covers all three parts. A member that skipped an unknown field would silently diverge
+//! from the members that apply it, so every new field or variant needs a new format, and decoding
+//! accepts only bytes that encoding writes.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -28,12 +28,10 @@ use super::txn::{
 };
 use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, decode_all, impl_encode};
 use crate::error::{Error, Result};
+use crate::format::{Format, FormatRange};
 use crate::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
 use crate::membership::fits;
 use crate::mvcc::{KeyRange, Order, Query, RevisionBounds, SortBy};
-
-/// The version of the encoding.
-const VERSION: u8 = 1;
 
 /// The length of the header in front of the encoded command.
 pub const COMMAND_HEADER_BYTES: usize = 41;
@@ -60,6 +58,12 @@ pub enum Command {
         address: Option<String>,
         /// The version of the library.
         version: String,
+        /// The formats to which the member agrees.
+        formats: FormatRange,
+    },
+    /// Raises the format of the cluster by one, if all members still agree to that.
+    RaiseFormat {
+        format: Format,
     },
     /// Requests a change of the members (`member/change.rs`).
     ChangeMembers(Box<MemberChange>),
@@ -128,12 +132,13 @@ impl_encode!(enum Command {
     5: Take(take),
     6: Unclaim(unclaim),
     7: Compact { revision },
-    8: Announce { address, version },
+    8: Announce { address, version, formats },
     9: Grant { lease, ttl, scope },
     10: Revoke { lease, granted_at, scope },
     11: Renew { leases, scope },
     12: Tick { advance },
     13: Continue,
+    14: RaiseFormat { format },
     15: ChangeMembers(change),
     16: FinishChange { requested_at, refusal, secret },
     17: SetAttributes(changes),
@@ -145,6 +150,7 @@ const PUT_TAG: u8 = 1;
 const TXN_TAG: u8 = 3;
 const GRANT_TAG: u8 = 9;
 const RENEW_TAG: u8 = 11;
+const RAISE_FORMAT_TAG: u8 = 14;
 const CHANGE_MEMBERS_TAG: u8 = 15;
 const CHECK_STATE_TAG: u8 = 19;
 
@@ -199,7 +205,7 @@ impl Command {
         }
     }
 
-    /// Encodes the command, and reserves space for the header, which [`set_origin`] fills in.
+    /// Encodes the command, and reserves space for the header, which [`set_header`] fills in.
     pub fn encode(&self) -> BytesMut {
         let value_bytes = match self {
             Self::Put(put) => put.key.len() + put.value.len(),
@@ -222,7 +228,9 @@ impl Command {
             Self::Enqueue(EnqueueCommand { queue, .. })
             | Self::Take(TakeCommand { queue, .. })
             | Self::Unclaim(UnclaimCommand { queue, .. }) => !queue.is_empty(),
-            Self::Announce { address, version } => fits(version, address.as_deref().unwrap_or("")),
+            Self::Announce { address, version, .. } => {
+                fits(version, address.as_deref().unwrap_or(""))
+            }
             Self::ChangeMembers(change) => change.is_valid(),
             Self::SetAttributes(changes) => return check_attribute_changes(changes),
             Self::Grant { ttl, .. } => (1..=MAX_TTL_MS).contains(ttl),
@@ -233,6 +241,7 @@ impl Command {
             | Self::CheckState
             | Self::Continue
             | Self::OpenOrigin { .. }
+            | Self::RaiseFormat { .. }
             | Self::FinishChange { .. } => true,
         };
         if is_valid { Ok(()) } else { Err(Error::invalid("a field is out of range")) }
@@ -253,6 +262,7 @@ impl Command {
             | Self::Revoke { .. }
             | Self::SetAttributes(_) => true,
             Self::Announce { .. }
+            | Self::RaiseFormat { .. }
             | Self::ChangeMembers(_)
             | Self::FinishChange { .. }
             | Self::Grant { .. }
@@ -277,7 +287,10 @@ impl Command {
         self.is_from_leader()
             || matches!(
                 self,
-                Self::Announce { .. } | Self::ChangeMembers(_) | Self::OpenOrigin { .. }
+                Self::Announce { .. }
+                    | Self::RaiseFormat { .. }
+                    | Self::ChangeMembers(_)
+                    | Self::OpenOrigin { .. }
             )
     }
 
@@ -308,6 +321,7 @@ impl Command {
             | Self::Delete(_)
             | Self::Compact { .. }
             | Self::Announce { .. }
+            | Self::RaiseFormat { .. }
             | Self::ChangeMembers(_)
             | Self::FinishChange { .. }
             | Self::Grant { .. }
@@ -371,16 +385,37 @@ impl Command {
     }
 }
 
-/// Returns the sequence number that [`set_origin`] has written, without decoding the payload.
+/// Returns the sequence number that [`set_header`] has written, without decoding the payload.
 pub fn encoded_sequence(payload: &[u8]) -> u64 {
     let bytes = payload.get(25..).and_then(|rest| rest.first_chunk());
     bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// Writes the header into the space that [`Command::encode`] reserved.
+/// Returns the format of the command in a log entry. Checks nothing else.
+pub fn encoded_format(payload: &[u8]) -> Option<Format> {
+    Format::new(*payload.first()?)
+}
+
+/// Returns the format to which an encoded command raises the cluster, if it is such a command.
+pub fn encoded_raise(payload: &[u8]) -> Option<Format> {
+    match payload.get(COMMAND_HEADER_BYTES..)? {
+        [RAISE_FORMAT_TAG, number, ..] => Format::new(*number),
+        _ => None,
+    }
+}
+
+/// Like [`set_header`] in the first format.
+#[cfg(any(test, feature = "internals"))]
 pub fn set_origin(payload: &mut BytesMut, origin: &Origin) {
+    set_header(payload, Format::FIRST, origin);
+}
+
+/// Writes the header into the space that [`Command::encode`] reserved, or replaces it.
+pub fn set_header(payload: &mut BytesMut, format: Format, origin: &Origin) {
+    #[cfg(any(test, feature = "internals"))]
+    crate::format::trial::convert_command(payload, COMMAND_HEADER_BYTES, format);
     let mut header = &mut payload[..COMMAND_HEADER_BYTES];
-    header.put_u8(VERSION);
+    header.put_u8(format.get());
     header.put_u64_le(origin.node.get());
     header.put_u64_le(origin.incarnation.get());
     header.put_u64_le(origin.boot.get());
@@ -396,8 +431,9 @@ pub fn decode_command(payload: Bytes) -> Result<(Origin, Command), Malformed> {
 /// Decodes the data of a log entry. Keys and values are slices of `payload`, not copies.
 pub fn decode_proposal(payload: Bytes) -> Result<(Origin, Command, Restriction), Malformed> {
     let mut reader = ByteReader::new(payload);
-    if reader.u8("command version")? != VERSION {
-        return Err(Malformed { what: "command version" });
+    let format = Format::decode_from(&mut reader, "command format")?;
+    if !FormatRange::READABLE.contains(format) {
+        return Err(Malformed { what: "command format" });
     }
     let origin = Origin {
         node: NodeId::new(reader.u64("origin: node")?),
@@ -409,8 +445,11 @@ pub fn decode_proposal(payload: Bytes) -> Result<(Origin, Command, Restriction),
     if origin.node.get() == 0 || origin.watermark > origin.sequence {
         return Err(Malformed { what: "command origin" });
     }
+    let body = reader.into_rest();
+    #[cfg(any(test, feature = "internals"))]
+    let body = crate::format::trial::command_body(body, format)?;
     // A member can append a restriction of any size, and all members must decode it.
-    let (command, restriction) = decode_body(reader.into_rest(), usize::MAX)?;
+    let (command, restriction) = decode_body(body, usize::MAX)?;
     Ok((origin, command, restriction))
 }
 

@@ -130,9 +130,10 @@ impl StateMachine {
                 Ok(attributes.apply(&changes))
             }
             Command::Compact { revision } => self.compact(revision),
-            Command::Announce { address, version } => {
+            Command::RaiseFormat { format } => self.raise_format(format),
+            Command::Announce { address, version, formats } => {
                 let Origin { node, boot, .. } = *origin;
-                self.state.members.announce(node, boot, address, version, entry.index);
+                self.state.members.announce(node, boot, address, version, formats, entry.index);
                 Ok(CommandResponse::Announced)
             }
             Command::ChangeMembers(change) => Ok(self.request_change(origin, *change, entry.index)),

@@ -5,20 +5,18 @@ use bytes::BytesMut;
 use super::StateMachine;
 use crate::codec::{Encode, checksum};
 
-/// The version of [`StateMachine::fingerprint`]. Members compare only hashes of one version.
-///
-/// It must increase whenever the same entries lead to another hash, for example with a new encoding
-/// of the state. Otherwise the first member that is upgraded would count as diverged.
-pub const FINGERPRINT_VERSION: u64 = 1;
-
 impl StateMachine {
     /// Returns a hash of the state without its history, equal on members at the same log entry.
     ///
     /// It covers the live keys, the revision, the compacted revision, the members, the leases, the
     /// attributes and the dedup windows. It reads no key, and takes as long as the head of a state
     /// snapshot does.
+    ///
+    /// Each release must compute the same hash for a state of the same format. Otherwise the first
+    /// member that is upgraded would count as diverged.
     pub fn fingerprint(&self) -> u64 {
         let mut head = BytesMut::new();
+        self.state.format.encode_to(&mut head);
         self.state.encode_to(&mut head);
         (self.mvcc.revision(), self.mvcc.compacted()).encode_to(&mut head);
         self.unfinished_since().encode_to(&mut head);
@@ -51,7 +49,8 @@ mod tests {
     /// HSH-7
     #[test]
     fn each_part_of_the_state_changes_the_fingerprint() {
-        let changes: [fn(&mut StateMachine); 4] = [
+        let changes: [fn(&mut StateMachine); 5] = [
+            |it| it.state.format = it.state.format.next(),
             |it| it.mvcc.skip_revisions(1).unwrap(),
             |it| drop(it.mvcc.compact(Revision::new(2))),
             |it| drop(it.state.attributes.apply(&[(Bytes::from("a"), Some(Bytes::new()))].into())),
@@ -67,10 +66,10 @@ mod tests {
         }
     }
 
-    /// If this fails after a release, increase [`FINGERPRINT_VERSION`].
+    /// After a release, only a new format may change the hash.
     #[test]
-    fn the_fingerprint_changes_only_with_its_version() {
+    fn the_fingerprint_changes_only_with_the_format() {
         let fingerprint = fingerprint_after(b"1", |_| {});
-        assert_eq!((FINGERPRINT_VERSION, fingerprint), (1, 12_022_872_680_220_327_330));
+        assert_eq!(fingerprint, 12_022_872_680_220_327_330);
     }
 }

@@ -28,6 +28,7 @@ use super::Genesis;
 use super::command_response::Rejection;
 use crate::codec::impl_encode;
 use crate::entry::ConfState;
+use crate::format::{Format, FormatRange};
 use crate::ids::{BootId, Incarnation, Index, NodeId};
 use crate::membership::{ClusterView, ViewMember};
 
@@ -49,6 +50,8 @@ pub struct Member {
     pub boot: BootId,
     /// The version of the library in that boot. Empty before the first announcement.
     pub version: String,
+    /// The formats to which it has agreed in that boot.
+    pub formats: Option<FormatRange>,
     /// The index of its newest invitation. 0 for a founder, and for the seeds that it has invited.
     pub invited_at: Index,
     /// Whether the leader must not promote this learner by itself.
@@ -60,8 +63,8 @@ pub struct Member {
 }
 
 impl_encode!(struct Member {
-    id, name, address, incarnation, learner, boot, version, invited_at, stays_learner, replaces,
-    has_joined_itself
+    id, name, address, incarnation, learner, boot, version, formats, invited_at, stays_learner,
+    replaces, has_joined_itself
 });
 
 impl Member {
@@ -147,14 +150,17 @@ impl Membership {
         boot: BootId,
         address: Option<String>,
         version: String,
+        formats: FormatRange,
         index: Index,
     ) {
         let Some(member) = self.by_id.get_mut(&id) else { return };
         let address = address.unwrap_or_else(|| member.address.clone());
-        if (&member.address, &member.version) != (&address, &version) {
+        if (&member.address, &member.version, member.formats) != (&address, &version, Some(formats))
+        {
             self.version = index;
         }
         (member.boot, member.address, member.version) = (boot, address, version);
+        member.formats = Some(formats);
     }
 
     /// Follows a new configuration. Members that are not in it stay until their change is finished.
@@ -201,6 +207,12 @@ impl Membership {
 
     pub fn voter_count(&self) -> usize {
         self.iter().filter(|member| !member.learner).count()
+    }
+
+    /// Returns whether all members that have a directory have agreed to a format, and none joins.
+    pub fn agree_to(&self, format: Format) -> bool {
+        let mut bound = self.iter().filter(|member| member.incarnation.is_some());
+        self.pending.is_none() && bound.all(|it| it.formats.is_some_and(|it| it.contains(format)))
     }
 
     pub fn min_voters(&self) -> usize {

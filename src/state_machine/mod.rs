@@ -93,13 +93,15 @@ pub use attributes::{
 };
 pub use backup::{BackupHead, BackupLease, BackupVersion};
 pub use client_origins::{CLIENT_WINDOW, ClientWrite, MAX_ORIGINS};
+#[cfg(any(test, feature = "internals"))]
+pub use command::set_origin;
 pub use command::{
     COMMAND_HEADER_BYTES, Command, MAX_RENEWALS, Origin, decode_command, decode_proposal,
-    decode_request, encoded_sequence, set_origin,
+    decode_request, encoded_format, encoded_raise, encoded_sequence, set_header,
 };
 pub use command_response::{CommandResponse, Rejection};
 pub use dedup::MAX_WINDOW;
-pub use fingerprint::FINGERPRINT_VERSION;
+
 pub use lease_keys::LeaseKeys;
 pub use member::{InviteCommand, Member, MemberChange, MemberRejection, Membership, PendingChange};
 pub use restriction::{ClientStamp, Restriction};
@@ -110,6 +112,7 @@ pub use values::StubSearch;
 use crate::codec::impl_encode;
 use crate::entry::{ConfState, Entry, EntryKind, Section, SnapshotMetadata};
 use crate::error::{Error, Result};
+use crate::format::{Format, FormatRange};
 use crate::ids::{BootId, ClusterId, Index, NodeId, Term};
 use crate::mvcc::{GcLimits, KeyValue, Mvcc, MvccReader, ValueFiles};
 use client_origins::ClientOrigins;
@@ -129,6 +132,7 @@ pub const RESTORE_BUMP: u64 = 1_000_000_000_000;
 /// The initial state of a new cluster. By default, that of a member that has no state yet.
 #[derive(Clone, Debug, Default)]
 pub struct Genesis {
+    pub format: Format,
     pub cluster: ClusterId,
     pub members: Vec<Member>,
     /// Index 1, term 1, and a configuration that contains exactly `members`.
@@ -145,11 +149,13 @@ pub struct MachineLimits {
     pub max_changes: usize,
     /// The maximum number of origins of clients, at least 2.
     pub max_origins: usize,
+    /// The formats that the program supports. Unlike the other limits, members can differ in it.
+    pub formats: FormatRange,
 }
 
 impl Default for MachineLimits {
     fn default() -> Self {
-        Self { max_changes: MAX_CHANGES, max_origins: MAX_ORIGINS }
+        Self { max_changes: MAX_CHANGES, max_origins: MAX_ORIGINS, formats: FormatRange::READABLE }
     }
 }
 
@@ -167,6 +173,8 @@ pub struct StateMachine {
     max_changes: usize,
     /// The maximum number of origins of clients: [`MAX_ORIGINS`], or less in tests.
     max_origins: usize,
+    /// The formats to which the cluster can rise without a halt of this member.
+    formats: FormatRange,
     /// Old versions that a large command kept until its end. GC steps free them, because freeing
     /// all of them at once would delay other entries.
     discarded: Vec<KeyValue>,
@@ -181,6 +189,8 @@ pub struct StateMachine {
 
 /// The replicated state except the store.
 struct MachineState {
+    /// Selects the encoding of the other fields, so it is stored before them.
+    format: Format,
     cluster: ClusterId,
     /// The position of the last applied entry, and the configuration as of that entry.
     metadata: SnapshotMetadata,
@@ -193,7 +203,7 @@ struct MachineState {
 }
 
 impl_encode!(struct MachineState {
-    cluster, metadata, members, windows, leases, attributes, clients
+    cluster, metadata, members, windows, leases, attributes, clients; skip format
 });
 
 /// The result of applying one entry.
@@ -223,10 +233,18 @@ impl StateMachine {
     /// Creates the initial state: an empty store at revision 1.
     pub fn new(genesis: Genesis) -> Self {
         let (members, windows) = (Membership::from_genesis(&genesis), DedupWindows::default());
-        let Genesis { cluster, metadata, .. } = genesis;
+        let Genesis { format, cluster, metadata, .. } = genesis;
         let (leases, attributes, clients) = Default::default();
-        let state =
-            MachineState { cluster, metadata, members, windows, leases, attributes, clients };
+        let state = MachineState {
+            format,
+            cluster,
+            metadata,
+            members,
+            windows,
+            leases,
+            attributes,
+            clients,
+        };
         Self::from_parts(state, Mvcc::new())
     }
 
@@ -238,6 +256,7 @@ impl StateMachine {
             unfinished: None,
             max_changes: MAX_CHANGES,
             max_origins: MAX_ORIGINS,
+            formats: FormatRange::READABLE,
             discarded: Vec::new(),
             examined: 0,
             attributes_version: AttributesVersion::default(),
@@ -254,6 +273,11 @@ impl StateMachine {
     /// Sets the maximum number of origins of clients. It must be equal on all members.
     pub fn limit_origins(&mut self, max_origins: usize) {
         self.max_origins = max_origins;
+    }
+
+    /// Sets the formats that the program supports. A raise to another one fails.
+    pub fn limit_formats(&mut self, formats: FormatRange) {
+        self.formats = formats;
     }
 
     /// Makes `apply` skip the reads and responses of transactions from all other nodes and boots.
@@ -312,6 +336,7 @@ impl StateMachine {
         }
         self.mvcc.skip_revisions(RESTORE_BUMP)?;
         let mut restored = Self { mvcc: self.mvcc, ..Self::new(genesis) };
+        restored.state.format = restored.state.format.max(self.state.format);
         restored.state.leases = self.state.leases;
         restored.state.attributes = self.state.attributes;
         restored.set_applied(Index::new(index.get() + RESTORE_BUMP), term);
@@ -333,7 +358,7 @@ impl StateMachine {
         let applied = if entry.data.is_empty() {
             AppliedEntry::new(None, CommandResponse::Empty)
         } else {
-            match decode_committed(entry)? {
+            match decode_committed(entry, self.state.format)? {
                 (_, Command::Continue, _) => self.continue_command(entry.index)?,
                 (_, Command::CheckState, _) => AppliedEntry::new(None, CommandResponse::Empty),
                 (_, Command::FinishChange { requested_at, refusal, secret }, _) => {
@@ -403,6 +428,10 @@ impl StateMachine {
 
     fn set_applied(&mut self, index: Index, term: Term) {
         (self.state.metadata.index, self.state.metadata.term) = (index, term);
+    }
+
+    pub fn format(&self) -> Format {
+        self.state.format
     }
 
     pub fn conf(&self) -> &ConfState {
@@ -511,7 +540,12 @@ impl StateMachine {
     }
 }
 
-fn decode_committed(entry: &Entry) -> Result<(Origin, Command, Restriction)> {
+/// Decodes the command of an entry. It can be older than `format`, if it was proposed before a raise.
+fn decode_committed(entry: &Entry, format: Format) -> Result<(Origin, Command, Restriction)> {
+    if let Some(found) = encoded_format(&entry.data).filter(|found| *found > format) {
+        let text = format!("the command in log entry {} has format {found}", entry.index);
+        return Err(Error::corrupt(format!("{text}, but the cluster has format {format}")));
+    }
     decode_proposal(entry.data.clone()).map_err(|cause| {
         let text = format!("cannot decode the command in log entry {}", entry.index);
         Error::corrupt(text).because(cause)

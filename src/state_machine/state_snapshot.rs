@@ -3,7 +3,7 @@
 //! ```text
 //!   | length | head | length | record | length | record | ..   | 0 |
 //!              │               every stored version, in order    end
-//!              └─ version, members, dedup windows, leases, attributes, client origins,
+//!              └─ format, members, dedup windows, leases, attributes, client origins,
 //!                 revisions, and an unfinished command
 //! ```
 //!
@@ -22,21 +22,19 @@
 use std::fmt;
 use std::ops::Range;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
 use super::client_origins::ClientOrigins;
 use super::{BackupHead, CommandProgress, DedupWindows, MachineState, Membership, StateMachine};
 use crate::codec::{self, ByteReader, Encode, Malformed, decode_all};
 use crate::entry::{Section, SnapshotMetadata};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
+use crate::format::Format;
 use crate::ids::{COUNTER_LIMIT, ClusterId, Revision};
 use crate::mvcc::{Mvcc, PinnedHistory, Record, RecordPages};
 
 /// The maximum length of a section.
 pub const MAX_SECTION_BYTES: usize = 256 * 1024;
-
-/// The version of the format, which is the first byte of the head.
-const VERSION: u8 = 1;
 
 /// The size of the length before each item.
 const LENGTH_BYTES: usize = 4;
@@ -60,6 +58,7 @@ impl SnapshotHead {
 
 /// The replicated state at one log position. Later changes do not affect it.
 pub struct StateSnapshot {
+    format: Format,
     cluster: ClusterId,
     metadata: SnapshotMetadata,
     /// The encoded head.
@@ -104,7 +103,7 @@ impl StateSnapshot {
     ) -> Self {
         let (state, history) = (&machine.state, machine.mvcc.pin_history());
         let mut head = BytesMut::new();
-        head.put_u8(VERSION);
+
         // The fields of `MachineState`, in order.
         state.cluster.encode_to(&mut head);
         state.metadata.encode_to(&mut head);
@@ -118,9 +117,10 @@ impl StateSnapshot {
             progress.encode_to(&mut head);
         }
         Self {
+            format: state.format,
             cluster: state.cluster,
             metadata: state.metadata.clone(),
-            head: head.freeze(),
+            head: seal_head(state.format, head.freeze()),
             history,
             keys: machine.mvcc.stats().keys,
         }
@@ -129,6 +129,10 @@ impl StateSnapshot {
     /// Returns the log position and the configuration of the snapshot.
     pub fn metadata(&self) -> &SnapshotMetadata {
         &self.metadata
+    }
+
+    pub fn format(&self) -> Format {
+        self.format
     }
 
     pub fn cluster(&self) -> ClusterId {
@@ -200,10 +204,17 @@ pub(super) fn encode_head(
     compacted: Option<Revision>,
 ) -> Bytes {
     let mut head = BytesMut::new();
-    head.put_u8(VERSION);
+
     state.encode_to(&mut head);
     (revision, compacted).encode_to(&mut head);
-    head.freeze()
+    seal_head(state.format, head.freeze())
+}
+
+/// Returns the head that has these fields after its format.
+fn seal_head(format: Format, fields: Bytes) -> Bytes {
+    #[cfg(any(test, feature = "internals"))]
+    let fields = crate::format::trial::convert_head(fields, format);
+    [&[format.get()], &*fields].concat().into()
 }
 
 /// Returns the sections that contain an encoded head and the records. They end after an error.
@@ -300,13 +311,15 @@ pub(super) fn restore(
 fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {
     let malformed = |cause: Malformed| damaged("cannot decode the head").because(cause);
     let mut reader = ByteReader::new(bytes);
-    let version = reader.u8("version").map_err(malformed)?;
-    if version != VERSION {
-        let text = format!("unknown state snapshot version {version} (newest: {VERSION})");
-        return Err(Error::new(ErrorKind::NewerFormat, text));
-    }
+    let number = reader.u8("format").map_err(malformed)?;
+    let (format, fields) =
+        (Format::readable(number.into(), "the state snapshot")?, reader.into_rest());
+    #[cfg(any(test, feature = "internals"))]
+    let fields = crate::format::trial::convert_head(fields, format);
+    let mut reader = ByteReader::new(fields);
     let (state, (revision, compacted)) =
         Encode::decode_from(&mut reader, "head").map_err(malformed)?;
+    let state = MachineState { format, ..state };
     let unfinished = (reader.remaining() > 0).then(|| decode_all(reader, "unfinished command"));
     let unfinished = unfinished.transpose().map_err(malformed)?;
     Ok(SnapshotHead { state, revision, compacted, unfinished })

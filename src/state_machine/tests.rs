@@ -31,6 +31,7 @@ pub(super) fn genesis() -> Genesis {
     };
     let conf = ConfState { voters: ids.to_vec(), ..ConfState::default() };
     Genesis {
+        format: crate::Format::FIRST,
         cluster: ClusterId::new(77),
         members: ids.map(member).to_vec(),
         metadata: SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf },
@@ -403,8 +404,11 @@ fn full_state() -> StateMachine {
     };
     let (lease, granted_at, scope) = (LeaseId::new(6), Index::default(), Bytes::new());
     let compact = |revision| Command::Compact { revision: Revision::new(revision) };
-    let announce =
-        |address: &str| Command::Announce { address: Some(address.into()), version: "1".into() };
+    let announce = |address: &str| Command::Announce {
+        formats: crate::FormatRange::SUPPORTED,
+        address: Some(address.into()),
+        version: "1".into(),
+    };
     let remove =
         |id| Command::ChangeMembers(Box::new(MemberChange::Remove { id: NodeId::new(id) }));
     let kept = PutCommand { ignore_value: true, ..PutCommand::new("none".into(), Bytes::new()) };
@@ -523,7 +527,7 @@ fn a_wrong_position_and_a_newer_version_are_reported() {
         Ok(Section { bytes: bytes.into(), ..section })
     });
     let error = StateMachine::restore(newer, snapshot.metadata()).err().unwrap();
-    assert!(error.is_newer_format(), "BST-12: {error}");
+    assert!(error.is_unsupported_format(), "BST-12: {error}");
     let unread = || Err(Error::corrupt("bad sector"));
     let error = StateMachine::restore([unread()].into_iter(), snapshot.metadata()).err().unwrap();
     assert_eq!(error.to_string(), "bad sector", "read errors are passed on");

@@ -20,6 +20,7 @@ use super::sector::{self, SECTOR_BYTES, SectorOwner};
 use super::{corrupt_error, io_context, io_error};
 use crate::codec::{ByteReader, Malformed, checksum, put_len};
 use crate::error::Result;
+use crate::format::Format;
 use crate::ids::{ClusterId, Incarnation, NodeId};
 use crate::membership::MAX_NAME_BYTES;
 use crate::storage::vfs::{OpenMode, Vfs};
@@ -42,6 +43,8 @@ pub struct Identity {
 /// The contents of the identity file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdentityFile {
+    /// The format that the member knew of at its last open.
+    pub format: Format,
     pub owner: Identity,
     /// The name of the member. `None` if the text is missing or damaged.
     pub name: Option<String>,
@@ -55,11 +58,11 @@ pub(super) fn read(vfs: &dyn Vfs, data_dir: &Path) -> Result<Option<IdentityFile
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(io_error("open", &path, error)),
     };
-    let header = file_header::read(&*file, &path, MAGIC)?;
+    let (format, header) = file_header::read(&*file, &path, MAGIC)?;
     let mut text = vec![0; MAX_NAME_BYTES];
     let read = file.read_at(SECTOR_BYTES as u64, &mut text).map_err(io_context("read", &path))?;
     text.truncate(read);
-    decode(header, &text).map(Some).map_err(|error| corrupt_error(&path, 0, error))
+    decode(format, header, &text).map(Some).map_err(|error| corrupt_error(&path, 0, error))
 }
 
 /// Replaces the identity file durably and atomically.
@@ -74,9 +77,9 @@ pub(super) fn write(vfs: &dyn Vfs, data_dir: &Path, identity: &IdentityFile) -> 
 }
 
 fn encode(identity: &IdentityFile) -> Vec<u8> {
-    let IdentityFile { owner, name } = identity;
+    let IdentityFile { format, owner, name } = identity;
     let text = name.as_deref().unwrap_or_default().as_bytes();
-    let mut out = file_header::encode(MAGIC);
+    let mut out = file_header::encode(MAGIC, *format);
     out.put_u32_le(0);
     out.put_u64_le(owner.cluster.get());
     out.put_u64_le(owner.node.get());
@@ -87,8 +90,8 @@ fn encode(identity: &IdentityFile) -> Vec<u8> {
     [&sector::encode(&out, 0, SectorOwner::default(), 0), text].concat()
 }
 
-/// Decodes the first sector, from the end of the format version, and the text after the sector.
-fn decode(mut header: ByteReader, text: &[u8]) -> Result<IdentityFile, Malformed> {
+/// Decodes the first sector, from the end of the format, and the text after the sector.
+fn decode(format: Format, mut header: ByteReader, text: &[u8]) -> Result<IdentityFile, Malformed> {
     header.u32("reserved")?;
     let owner = Identity {
         cluster: ClusterId::new(header.u64("cluster")?),
@@ -102,7 +105,7 @@ fn decode(mut header: ByteReader, text: &[u8]) -> Result<IdentityFile, Malformed
         .get(..text_bytes)
         .filter(|text| !text.is_empty() && checksum(0, text) == text_checksum)
         .and_then(|text| String::from_utf8(text.to_vec()).ok());
-    Ok(IdentityFile { owner, name })
+    Ok(IdentityFile { format, owner, name })
 }
 
 #[cfg(test)]

@@ -75,6 +75,7 @@ use crate::entry::{Entry, HardState, LogPosition, Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, Incarnation, Index, NodeId};
 use crate::storage::vfs::Vfs;
+pub use file_header::DirFormat;
 pub use history::{CatchUp, HistoryStore, encode_records, list_sections, skip_lists};
 pub use identity::{Identity, IdentityFile};
 pub use lock::DirLock;
@@ -308,7 +309,7 @@ impl LockedDirs {
     /// # Errors
     ///
     /// - `is_foreign`: the data belongs to another member.
-    /// - `is_newer_format`: a newer release wrote the data.
+    /// - `is_unsupported_format`: the program does not support the format of the data.
     /// - `is_corrupt`: a file is damaged or missing. The error names it.
     /// - `is_io`: a call to the file system failed.
     pub fn open(
@@ -327,6 +328,7 @@ impl LockedDirs {
             );
             return Err(Error::new(ErrorKind::Foreign, text));
         }
+        self.format().reset(found.format);
         self.reopen(found.owner, name, receiver, read_ahead).map(Some)
     }
 
@@ -346,8 +348,7 @@ impl LockedDirs {
         let Bootstrap { cluster, node, name, incarnation, metadata, hard_state, initial_snapshot } =
             bootstrap;
         let mut identity = Identity { cluster, node, incarnation, boot: 0 };
-        let write =
-            |owner| identity::write(vfs, dir, &IdentityFile { owner, name: Some(name.clone()) });
+        let write = |owner| self.write_identity(owner, &name);
         write(identity)?;
         identity.boot = 1;
         let snapshots = self.snapshot_store(&identity);
@@ -391,6 +392,10 @@ impl LockedDirs {
         let newest = snapshots.file_keys()?.pop();
         let RecoveredState { mut log, restored } =
             self.recover(&owner, &snapshots, newest, receiver, read_ahead)?;
+        let restored = match restored {
+            Err(error) if error.is_unsupported_format() => return Err(error),
+            other => other,
+        };
         vfs.create_dir(&self.snapshot_dir).map_err(io_context("create", &self.snapshot_dir))?;
         let spares = self.remove_leftovers(|_| false)?;
         log.make_durable(vfs)?;
@@ -414,8 +419,7 @@ impl LockedDirs {
 
         let boot = owner.boot.checked_add(1);
         owner.boot = boot.ok_or_else(|| corrupt_error(&identity, 0, "boot count out of range"))?;
-        let file = IdentityFile { owner, name: Some(name.to_owned()) };
-        identity::write(vfs, &self.options.data_dir, &file)?;
+        self.write_identity(owner, name)?;
         let wal = Wal::resume(self.wal_config(owner), &mut log, spares)?;
         Ok(OpenedStorage {
             identity: owner,
@@ -499,9 +503,25 @@ impl LockedDirs {
         Ok(spares)
     }
 
+    /// Returns the format of the next files.
+    pub fn format(&self) -> &DirFormat {
+        self.snapshots.history().format()
+    }
+
+    fn write_identity(&self, owner: Identity, name: &str) -> Result<()> {
+        let file = IdentityFile { format: self.format().get(), owner, name: Some(name.to_owned()) };
+        identity::write(&*self.vfs, &self.options.data_dir, &file)
+    }
+
     fn wal_config(&self, owner: Identity) -> WalConfig {
         let (vfs, dir) = (Arc::clone(&self.vfs), self.options.wal_dir.clone());
-        WalConfig { vfs, dir, segment_bytes: self.options.segment_bytes, owner }
+        WalConfig {
+            format: self.format().clone(),
+            vfs,
+            dir,
+            segment_bytes: self.options.segment_bytes,
+            owner,
+        }
     }
 
     fn snapshot_store(&self, owner: &Identity) -> SnapshotStore {

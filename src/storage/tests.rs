@@ -59,6 +59,7 @@ pub(super) fn test_metadata(index: u64, term: u64) -> SnapshotMetadata {
 
 pub(super) fn test_header(index: u64, term: u64) -> SnapshotHeader {
     SnapshotHeader {
+        format: crate::Format::FIRST,
         cluster: ClusterId::new(0xc1),
         metadata: test_metadata(index, term),
         revision: Revision::new(index),
@@ -191,7 +192,7 @@ fn a_newer_format_is_refused_as_such() {
     for path in memory.paths() {
         let memory = memory.fork();
         let edited = memory.edit(&path, |bytes| {
-            bytes[8..12].copy_from_slice(&(file_header::FORMAT_VERSION + 1).to_le_bytes());
+            bytes[8..12].copy_from_slice(&99_u32.to_le_bytes());
             if path.extension().is_some_and(|kind| kind == "snapshot") {
                 let crc = crate::codec::checksum(0, &bytes[..20]);
                 bytes[20..24].copy_from_slice(&crc.to_le_bytes());
@@ -204,7 +205,7 @@ fn a_newer_format_is_refused_as_such() {
         });
         edited.unwrap();
         let error = open_in(&memory).err().unwrap();
-        assert!(error.is_newer_format(), "{}: {error}", path.display());
+        assert!(error.is_unsupported_format(), "{}: {error}", path.display());
         let name = path.display().to_string();
         assert!(error.to_string().contains(&name), "{error}");
     }

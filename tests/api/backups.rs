@@ -171,7 +171,7 @@ fn snp_4_a_file_is_checked_as_a_whole() {
         changed[at] ^= 1;
         fs::write(&damaged, changed).unwrap();
         let error = Backup::read(&damaged).wait().unwrap_err();
-        assert!(error.is_corrupt() || error.is_newer_format(), "byte {at}: {error}");
+        assert!(error.is_corrupt() || error.is_unsupported_format(), "byte {at}: {error}");
         fs::write(&damaged, &content[..at]).unwrap();
         assert!(Backup::read(&damaged).wait().unwrap_err().is_corrupt(), "{at} bytes");
     }

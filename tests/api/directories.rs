@@ -134,7 +134,7 @@ fn directory_with_a_newer_format() {
     bytes[508..512].copy_from_slice(&checksum.to_le_bytes());
     fs::write(&path, bytes).unwrap();
     let error = assert_rejected(&cluster, &cluster.config(0), &["identity", "99"]);
-    assert!(error.is_newer_format(), "{error:?}");
+    assert!(error.is_unsupported_format(), "{error:?}");
 }
 
 /// `BST-5`

@@ -30,7 +30,11 @@ impl Forger {
         let link = cluster.server(0).accept(name, access);
         let mut forger = Self { link, input: BytesMut::new(), sequence: 0 };
         let (cluster, seen) = Default::default();
-        let welcome = forger.request(&ClientFrame::Hello { version: 1, cluster, seen });
+        let welcome = forger.request(&ClientFrame::Hello {
+            formats: quorate::FormatRange::SUPPORTED,
+            cluster,
+            seen,
+        });
         assert!(matches!(welcome, MemberMessage::Welcome { .. }), "{welcome:?}");
         forger
     }
@@ -116,7 +120,11 @@ fn a_client_cannot_act_as_a_member() {
     let origin = forger.open_origin();
     let before = cluster.node(0).status().last_index;
     for command in [
-        Command::Announce { address: Some("elsewhere".to_owned()), version: "1".to_owned() },
+        Command::Announce {
+            formats: quorate::FormatRange::SUPPORTED,
+            address: Some("elsewhere".to_owned()),
+            version: "1".to_owned(),
+        },
         Command::ChangeMembers(Box::new(MemberChange::Remove { id: cluster.id(0) })),
         Command::ChangeMembers(Box::new(MemberChange::SetVoters { count: 3 })),
         Command::FinishChange { requested_at: before, refusal: None, secret: 1 },

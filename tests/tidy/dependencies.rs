@@ -84,6 +84,7 @@ const MODULES: &[(&str, &[&str])] = &[
 const BASE: &[&str] = &[
     "application_code",
     "error",
+    "format",
     "ids",
     "time",
     "config",

@@ -31,6 +31,7 @@ pub(crate) fn status(status: &StoredStatus) -> Row {
     }
     if let Some(it) = &status.state {
         row.extend([
+            ("format", Number(it.format.get().into())),
             ("applied", Number(it.applied.get())),
             ("revision", revision(it.revision)),
             ("compacted", optional(it.compacted, revision)),

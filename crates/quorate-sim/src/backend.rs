@@ -1,7 +1,7 @@
 //! The [`Backend`] of a simulated member, which its handles use.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -58,6 +58,7 @@ pub(super) struct SimBackend {
     /// `Replica::current_as_of` in nanoseconds of the member's own clock; 0 if unknown.
     current_as_of: AtomicU64,
     term: AtomicU64,
+    format: AtomicU8,
     /// The ids of the cluster and the member, which change if the node becomes a new member.
     cluster: AtomicU64,
     member: AtomicU64,
@@ -105,6 +106,7 @@ impl SimBackend {
             leads_alone: AtomicBool::new(false),
             current_as_of: AtomicU64::new(0),
             term: AtomicU64::new(0),
+            format: AtomicU8::new(1),
             cluster: AtomicU64::new(0),
             member: AtomicU64::new(0),
             iterated_at: AtomicU64::new(0),
@@ -131,6 +133,7 @@ impl SimBackend {
         self.cluster.store(replica.address().cluster.get(), Ordering::Relaxed);
         self.member.store(replica.address().node.get(), Ordering::Relaxed);
         self.term.store(replica.term().get(), Ordering::Relaxed);
+        self.format.store(replica.format().get(), Ordering::Relaxed);
         let (members, mut names) = (replica.machine().members(), self.names.lock());
         if names.0 != members.version() || names.1.is_empty() {
             *names =
@@ -185,6 +188,8 @@ impl Backend for SimBackend {
 
     fn info(&self) -> BackendInfo {
         BackendInfo {
+            format: quorate::Format::new(self.format.load(Ordering::Relaxed))
+                .expect("no format is 0"),
             cluster: ClusterId::new(self.cluster.load(Ordering::Relaxed)),
             member: NodeId::new(self.member.load(Ordering::Relaxed)),
             term: Term::new(self.term.load(Ordering::Relaxed)),

@@ -4,7 +4,8 @@
 //!
 //! ```text
 //!   frame   length, u32 │ payload                        integers are little-endian
-//!   hello   magic, 7 bytes │ version, u8 │ cluster, u64 │ sender, u64 │ receiver, u64 │ lane, u8
+//!   hello   magic, 7 bytes │ formats │ cluster, u64 │ sender, u64 │ receiver, u64 │ lane, u8
+//!   formats the oldest and the newest format that the sender supports, u8 each
 //!
 //!   receiver   only with TLS, an empty frame: the sender's certificate is valid
 //!   sender     a hello
@@ -23,7 +24,7 @@
 //! A connection can carry one message of the search instead, and then ends:
 //!
 //! ```text
-//!   search hello   magic, 7 bytes │ "?" │ version, u8 │ length of the name, u8 │ name │ address
+//!   search hello   magic, 7 bytes │ "?" │ formats │ length of the name, u8 │ name │ address
 //!
 //!   receiver   only with TLS, an empty frame: the sender's certificate is valid
 //!   sender     a search hello, and a frame with the message
@@ -33,12 +34,15 @@
 use std::io;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use quorate::{ClusterId, Lane, NodeId};
+use quorate::{ClusterId, Format, FormatRange, Lane, NodeId};
 
 const MAGIC: &[u8; 7] = b"quorate";
-const VERSION: u8 = 1;
 
-/// The start of a [`SearchHello`]. No version of a [`Hello`] begins like this.
+/// The range of this release in a hello. The layout of a hello is the same in all formats.
+const FORMATS: [u8; 2] =
+    [FormatRange::SUPPORTED.oldest().get(), FormatRange::SUPPORTED.newest().get()];
+
+/// The start of a [`SearchHello`]. No [`Hello`] begins like this.
 pub(crate) const SEARCH_MAGIC: &[u8] = b"quorate?";
 
 /// The start of the reason for a rejection that needs no action of a person.
@@ -50,7 +54,7 @@ pub(crate) const OTHER_RECEIVER: &[u8] = b"\0";
 /// The size of the length of a frame.
 const LENGTH_BYTES: usize = 4;
 
-/// The maximum size of a hello, also of later versions, and of the reason for a rejection.
+/// The maximum size of a hello, and of the reason for a rejection.
 pub(crate) const MAX_HANDSHAKE_BYTES: usize = 2_048;
 
 /// The maximum size of a message of the search.
@@ -113,7 +117,7 @@ impl Hello {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_slice(MAGIC);
-        out.put_u8(VERSION);
+        out.put_slice(&FORMATS);
         out.put_u64_le(self.cluster.get());
         out.put_u64_le(self.from.get());
         out.put_u64_le(self.to.get());
@@ -128,7 +132,7 @@ impl Hello {
     ///
     /// # Errors
     ///
-    /// If the other side is not a transport of this kind, or has another version.
+    /// If the other side is not a transport of this kind, or has no format in common with it.
     pub(crate) fn decode(payload: &[u8]) -> io::Result<Self> {
         let mut payload = strip_header(payload, MAGIC)?;
         let mut number = || payload.try_get_u64_le().map_err(|_| truncated());
@@ -157,15 +161,17 @@ pub(crate) struct SearchHello {
 impl SearchHello {
     pub(crate) fn encode(&self) -> Bytes {
         let name_bytes = u8::try_from(self.name.len()).expect("a name has at most 255 bytes");
-        let header = [VERSION, name_bytes];
-        [SEARCH_MAGIC, &header, self.name.as_bytes(), self.address.as_bytes()].concat().into()
+
+        [SEARCH_MAGIC, &FORMATS, &[name_bytes], self.name.as_bytes(), self.address.as_bytes()]
+            .concat()
+            .into()
     }
 
     /// Decodes a search hello. The node checks the lengths of the name and the address.
     ///
     /// # Errors
     ///
-    /// If the other side is not a transport of this kind, or has another version.
+    /// If the other side is not a transport of this kind, or has no format in common with it.
     pub(crate) fn decode(payload: &[u8]) -> io::Result<Self> {
         let payload = strip_header(payload, SEARCH_MAGIC)?;
         let (name_bytes, texts) = payload.split_first().ok_or_else(truncated)?;
@@ -178,15 +184,21 @@ impl SearchHello {
     }
 }
 
-/// Checks the magic and the version of a hello, and returns the rest.
+/// Checks the magic and the formats of a hello, and returns the rest.
 fn strip_header<'a>(payload: &'a [u8], magic: &[u8]) -> io::Result<&'a [u8]> {
     let Some(rest) = payload.strip_prefix(magic) else {
         return Err(invalid_data("the other side does not speak the protocol of quorate-tcp"));
     };
-    let (version, rest) = rest.split_first().ok_or_else(truncated)?;
-    if *version != VERSION {
-        let text = format!("unknown protocol version: {version} (supported: {VERSION})");
-        return Err(invalid_data(text));
+    let ([oldest, newest], rest) = rest.split_first_chunk().ok_or_else(truncated)?;
+    let other = Format::new(*oldest).zip(Format::new(*newest));
+    let other = other.and_then(|(oldest, newest)| FormatRange::new(oldest, newest));
+    let other = other.ok_or_else(|| invalid_data("the hello has an invalid range of formats"))?;
+    if other.intersection(FormatRange::SUPPORTED).is_none() {
+        return Err(invalid_data(format!(
+            "the sender supports {other}, but the receiver {}: upgrade one release of quorate at a \
+             time",
+            FormatRange::SUPPORTED
+        )));
     }
     Ok(rest)
 }
@@ -277,8 +289,11 @@ mod tests {
             Hello::decode(&bytes).unwrap_err().to_string()
         };
         assert!(error(|bytes| bytes[0] = b'Q').contains("does not speak the protocol"));
-        assert!(error(|bytes| bytes[7] = 2).contains("version: 2 (supported: 1)"));
-        assert!(error(|bytes| bytes[32] = 2).contains("invalid end"));
+        assert!(error(|bytes| bytes[7] = 2).contains("invalid range"));
+        let too_new = error(|bytes| bytes[7..9].copy_from_slice(&[2, 3]));
+        assert!(too_new.contains("supports formats 2 to 3, but the receiver format 1"));
+        assert_eq!(Hello::decode(&[&bytes[..8], &[2], &bytes[9..]].concat()).unwrap(), HELLO);
+        assert!(error(|bytes| bytes[33] = 2).contains("invalid end"));
         assert!(error(|bytes| bytes.push(0)).contains("invalid end"));
     }
 }

@@ -134,6 +134,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         lease_releases: Arc::clone(&state.releases),
         clock_start: std::time::Instant::now(),
         limits: Mutex::new(Limits {
+            formats: crate::FormatRange::SUPPORTED,
             max_request_bytes: MAX_REQUEST_BYTES,
             max_txn_ops: MAX_TXN_OPS,
             quota_bytes: u64::MAX,
@@ -480,7 +481,14 @@ impl Backend for FakeNode {
 
     fn info(&self) -> BackendInfo {
         let (cluster, term, revision) = (ClusterId::new(9), Term::new(3), self.revision());
-        BackendInfo { cluster, member: MEMBER, term, revision, client: None }
+        BackendInfo {
+            format: crate::Format::FIRST,
+            cluster,
+            member: MEMBER,
+            term,
+            revision,
+            client: None,
+        }
     }
 
     fn limits(&self) -> Limits {

@@ -24,7 +24,7 @@ fn every_field_is_read() {
         "max_snapshots": 3, "segment_bytes": 65536, "max_request_bytes": "64KiB",
         "max_txn_ops": 9, "max_message_bytes": "2 MiB", "max_pending_requests": 9,
         "max_pending_bytes": "32MiB", "max_inflight_appends": 10,
-        "state_check_interval": "9s",
+        "state_check_interval": "9s", "max_format": 3,
         "retain_revisions": 11, "retain_time": "1h", "retain_bytes": "256MiB",
         "retain_all": true, "max_pinned_revisions": 12, "quota_bytes": "8GiB",
         "max_watch_history_bytes": "3MiB", "value_memory_bytes": "5MiB", "scrub_interval": "2h",
@@ -42,6 +42,7 @@ fn every_field_is_read() {
         .promotion_delay(Duration::from_secs(3))
         .invitation_ttl(Duration::from_secs(4))
         .state_check_interval(Duration::from_secs(9))
+        .max_format(3)
         .heartbeat_interval(Duration::from_millis(50))
         .election_timeout(Duration::from_secs(2))
         .request_timeout(Duration::from_secs(60))

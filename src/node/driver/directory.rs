@@ -45,6 +45,7 @@ pub(super) fn create_member(
     }
     let state = state.map(StateMachine::snapshot);
     let state = state.as_ref();
+    dirs.format().reset(state.map_or(plan.genesis.format, StateSnapshot::format));
     let metadata = state.map(StateSnapshot::metadata).cloned().unwrap_or_default();
     let bootstrap = Bootstrap {
         cluster: plan.genesis.cluster,

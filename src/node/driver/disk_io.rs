@@ -147,6 +147,7 @@ pub fn stuck_worker_error() -> Error {
 /// Returns the header of the snapshot file for a state snapshot.
 pub fn snapshot_head(snapshot: &StateSnapshot) -> SnapshotHeader {
     SnapshotHeader {
+        format: snapshot.format(),
         cluster: snapshot.cluster(),
         metadata: snapshot.metadata().clone(),
         revision: snapshot.revision(),
@@ -164,5 +165,6 @@ pub(super) fn snapshot_sections(
 
 /// Returns the description of a stored snapshot in the form that the replica uses.
 pub(super) fn snapshot_file(info: SnapshotInfo) -> SnapshotFile {
-    SnapshotFile { metadata: info.metadata, file_bytes: info.file_bytes, hash: info.hash }
+    let SnapshotInfo { format, metadata, file_bytes, hash } = info;
+    SnapshotFile { format, metadata, file_bytes, hash }
 }

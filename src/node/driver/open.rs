@@ -63,6 +63,7 @@ pub fn open(
     read_ahead: ReadAhead,
     seed: SecretSeed,
 ) -> Result<OpenedMember> {
+    let machine_limits = MachineLimits { formats: config.formats, ..machine_limits };
     let (dirs, settings) = (lock(config)?, replica_settings(config, machine_limits));
     let address = config.address.as_ref().unwrap_or(&config.name);
     let has_seeds = config.seeds.iter().any(|seed| seed != address);
@@ -74,9 +75,8 @@ pub fn open(
         let (cluster, member, id) = (plan.genesis.cluster, &*config.name, plan.identity.node);
         tracing::info!(%cluster, member, %id, "founded a cluster");
     }
-    let cluster = dirs.identity().ok().flatten().map(|found| found.owner.cluster);
-    let (cluster, max_newest_bytes) =
-        (cluster.unwrap_or_default(), config.snapshot_log_bytes / NEWEST_LOG_DIVISOR);
+    let cluster = check_identity(config, &dirs)?;
+    let max_newest_bytes = config.snapshot_log_bytes / NEWEST_LOG_DIVISOR;
     let (history, budget) = (dirs.snapshots.history(), config.value_memory_bytes);
     let mut recovery =
         StateRecovery::new(cluster, machine_limits, max_newest_bytes, history, budget);
@@ -122,6 +122,16 @@ pub fn open(
         was_truncated,
         lock,
     })
+}
+
+/// Returns the cluster of the directory, or 0. Fails if it was last opened in too new a format.
+fn check_identity(config: &Config, dirs: &LockedDirs) -> Result<ClusterId> {
+    // The open reports why the file cannot be read.
+    let Ok(Some(found)) = dirs.identity() else { return Ok(ClusterId::default()) };
+    // The format can have risen since then, so an old one proves nothing.
+    let format = found.format.max(config.formats.oldest());
+    config.formats.check(format, config.data_dir.display())?;
+    Ok(found.owner.cluster)
 }
 
 /// Creates the directories of a member without opening it, so that a test can choose the cluster.
@@ -242,6 +252,7 @@ fn limits(config: &Config) -> Limits {
         election_timeout: config.election_timeout,
         min_ttl: config.min_ttl(),
         min_session_ttl: config.min_session_ttl(),
+        formats: config.formats,
     }
 }
 
@@ -278,5 +289,7 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> ReplicaSe
         promotion_delay: config.promotion_delay,
         invitation_ttl: config.invitation_ttl,
         state_check_interval: config.state_check_interval,
+        formats: config.formats,
+        agreed_formats: config.formats.up_to(config.max_format.unwrap_or(u8::MAX)),
     }
 }

@@ -6,7 +6,7 @@ use crate::entry::{Entry, EntryKind};
 use crate::error::Result;
 use crate::ids::{BootId, ClusterId, NodeId};
 use crate::mvcc::GcLimits;
-use crate::state_machine::{Genesis, MachineLimits, StateMachine};
+use crate::state_machine::{Genesis, MachineLimits, StateMachine, encoded_raise};
 use crate::storage::{HistoryStore, SnapshotHeader, SnapshotReader, StateReceiver};
 
 /// Garbage is collected while the log is applied only if there is more of it than this, in bytes.
@@ -64,11 +64,13 @@ impl StateReceiver for StateRecovery {
         let Self { limits, max_newest_bytes, value_budget, .. } = *self;
         *self = Self::new(self.cluster, limits, max_newest_bytes, &self.history, value_budget);
         if let Some((header, sections)) = snapshot {
+            limits.formats.check(header.format, "the data of this member")?;
             let mvcc = self.history.load(header, sections, value_budget)?;
             self.machine = StateMachine::restore_with(mvcc, sections, &header.metadata)?;
         }
         self.machine.limit_changes(limits.max_changes);
         self.machine.limit_origins(limits.max_origins);
+        self.machine.limit_formats(limits.formats);
         // No caller waits for the responses.
         self.machine.respond_only_to(NodeId::default(), BootId::default());
         Ok(())
@@ -76,6 +78,11 @@ impl StateReceiver for StateRecovery {
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<()> {
         self.newest_bytes += entries.iter().map(Entry::log_bytes).sum::<u64>();
+        // The open must fail before it changes a file, if such a raise has an effect.
+        let mut raises = entries.iter().filter_map(|entry| encoded_raise(&entry.data));
+        if raises.any(|format| format > self.limits.formats.newest()) {
+            self.max_newest_bytes = 0;
+        }
         self.newest.extend(entries);
         // Only consensus can apply a change of the configuration, so it gets all entries from
         // there.

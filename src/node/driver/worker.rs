@@ -164,6 +164,7 @@ impl SnapshotWorker {
     ) -> Option<Input> {
         // The member has continued without the transfer that these records were for.
         self.catch_up = None;
+        self.dirs.format().raise(snapshot.format());
         let pause = || if should_stop() { Err(Error::closed()) } else { Ok(()) };
         let saved = self.snapshots.history().save(snapshot.history(), &pause).and_then(|files| {
             let sections = snapshot_sections(&files, &snapshot);
@@ -183,7 +184,7 @@ impl SnapshotWorker {
     }
 
     fn stage(&self, file: SnapshotFile) -> Input {
-        let SnapshotFile { metadata, file_bytes, hash } = file;
+        let SnapshotFile { metadata, file_bytes, hash, .. } = file;
         let key = SnapshotFileId { index: metadata.index, term: metadata.term, file_bytes, hash };
         let mut slot = self.staging.lock();
         // Drop the previous transfer first, so that a new transfer of the same file can resume

@@ -10,7 +10,8 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::state::ClientContext;
-use crate::remote::frame::{ClientFrame, VERSION};
+use crate::format::FormatRange;
+use crate::remote::frame::ClientFrame;
 use crate::time::Instant;
 
 /// The number of links in a row that are opened without a pause: one for each of three members.
@@ -170,7 +171,7 @@ impl ClientConnection {
     /// Returns the hello if the link has not sent it yet.
     pub(super) fn take_hello(&mut self, cx: &ClientContext) -> Option<ClientFrame> {
         let hello = ClientFrame::Hello {
-            version: VERSION,
+            formats: FormatRange::SUPPORTED,
             cluster: cx.info.cluster,
             seen: cx.info.revision,
         };

@@ -14,6 +14,7 @@ use crate::agent::{AgentContext, AgentSettings, Deadlines, RequestId, Timers};
 use crate::application_code::{contain_panics, log_event};
 use crate::backend::{BackendInfo, Limits, Request, Response, ResponseSender, Submission};
 use crate::error::{Error, ErrorKind, Result};
+use crate::format::{Format, FormatRange};
 use crate::ids::{BootId, ClusterId, Incarnation, NodeId};
 use crate::managed_lease::ManagedLease;
 use crate::remote::frame::{
@@ -289,15 +290,19 @@ impl ClientState {
             MemberMessage::Refused(error) => {
                 // A client that was never served is configured wrongly, and says so at once.
                 if cx.info.cluster.get() == 0
-                    && (error.is_permission_denied() || error.is_newer_format())
+                    && (error.is_permission_denied() || error.is_unsupported_format())
                 {
                     return cx.end = Some(error);
                 }
                 return self.connection.fail(cx, link, error.to_string());
             }
-            MemberMessage::Welcome { cluster, member, limits }
-                if !is_welcomed && is_own(cluster) && !limits.election_timeout.is_zero() =>
+            MemberMessage::Welcome { format, cluster, member, limits }
+                if !is_welcomed
+                    && FormatRange::SUPPORTED.contains(format)
+                    && is_own(cluster)
+                    && !limits.election_timeout.is_zero() =>
             {
+                cx.info.format = format;
                 self.on_welcome(cluster, member, limits);
             }
             _ if !is_welcomed || revision < cx.info.revision => {
@@ -443,6 +448,10 @@ impl AgentContext for ClientContext {
     }
 
     /// Only the sequence is used: a frame has the origin and the watermark of its own time.
+    fn format(&self) -> Format {
+        self.info.format
+    }
+
     fn origin(&self, sequence: u64, watermark: u64) -> Origin {
         let (node, incarnation, boot) =
             (NodeId::default(), Incarnation::default(), BootId::default());

@@ -13,10 +13,11 @@ use super::watchers::LinkWatchers;
 use crate::backend::{BackendInfo, Limits, Lookup, Request, Response};
 use crate::codec::{ByteReader, Malformed, decode_all};
 use crate::error::{Error, ErrorKind, Result};
+use crate::format::{Format, FormatRange};
 use crate::ids::{ClusterId, Revision};
 use crate::remote::frame::{
     ClientFrame, FRAME_OVERHEAD_BYTES, FrameReader, MAX_FLIGHT_BYTES, MAX_READS, MAX_WAIT_BYTES,
-    MemberFrame, MemberMessage, VERSION, WAIT_OVERHEAD_BYTES,
+    MemberFrame, MemberMessage, WAIT_OVERHEAD_BYTES,
 };
 use crate::remote::link::LinkEnd;
 use crate::state_machine::txn::{MAX_DEPTH, MAX_ITEMS};
@@ -140,8 +141,8 @@ impl MemberLink {
             let frame = self.input.next(self.max_frame_bytes())?.expect("the frame is complete");
             let bytes = frame.len();
             match (self.stage, ClientFrame::decode(frame)?) {
-                (LinkStage::New, ClientFrame::Hello { version, cluster, seen }) => {
-                    self.greet(version, cluster, seen);
+                (LinkStage::New, ClientFrame::Hello { formats, cluster, seen }) => {
+                    self.greet(formats, cluster, seen);
                 }
                 (LinkStage::Welcomed(_), frame) => self.process(frame, bytes)?,
                 _ => return Err(Malformed { what: "first frame" }),
@@ -150,11 +151,11 @@ impl MemberLink {
         Ok(())
     }
 
-    fn greet(&mut self, version: u64, cluster: ClusterId, seen: Revision) {
+    fn greet(&mut self, formats: FormatRange, cluster: ClusterId, seen: Revision) {
         self.stage = LinkStage::Greeted(seen);
         let client = Arc::clone(&self.client);
         self.spawn(0, async move {
-            client.welcome(version, cluster, seen).await.unwrap_or_else(MemberMessage::Refused)
+            client.welcome(formats, cluster, seen).await.unwrap_or_else(MemberMessage::Refused)
         });
     }
 
@@ -340,17 +341,10 @@ impl ServedClient {
     /// Waits until this member can serve a client that has seen a revision of a cluster.
     async fn welcome(
         &self,
-        version: u64,
+        formats: FormatRange,
         cluster: ClusterId,
         seen: Revision,
     ) -> Result<MemberMessage> {
-        if version != VERSION {
-            let text = format!(
-                "the client has version {version} of the protocol, and the member {VERSION}: use \
-                 the same version of quorate"
-            );
-            return Err(Error::new(ErrorKind::NewerFormat, text));
-        }
         self.store.check_open()?;
         self.store.local_reader()?;
         let (before, limits) = (self.store.info(), self.store.limits());
@@ -367,8 +361,23 @@ impl ServedClient {
             );
             return Err(Error::new(ErrorKind::Foreign, text));
         }
-        Ok(MemberMessage::Welcome { cluster: info.cluster, member: info.member, limits })
+        let format = link_format(info.format, limits.formats, formats)?;
+        Ok(MemberMessage::Welcome { format, cluster: info.cluster, member: info.member, limits })
     }
+}
+
+/// Returns the format of a link: that of the cluster, or the one before for an older client.
+fn link_format(cluster: Format, member: FormatRange, client: FormatRange) -> Result<Format> {
+    let format = cluster.min(client.newest());
+    if member.contains(format) && client.contains(format) {
+        return Ok(format);
+    }
+    let older = if format < cluster { "the client" } else { "the members" };
+    let text = format!(
+        "the client supports {client}, but the cluster has format {cluster}, and the member \
+         supports {member}: upgrade {older}"
+    );
+    Err(Error::new(ErrorKind::UnsupportedFormat, text))
 }
 
 impl LinkEnd for MemberLink {

@@ -6,7 +6,13 @@ const FROM: NodeId = NodeId::new(7);
 fn address(cluster: u64, node: u64) -> EnvelopeAddress {
     let incarnation = Incarnation::new(node + 100);
     let (cluster, node) = (ClusterId::new(cluster), NodeId::new(node));
-    EnvelopeAddress { cluster, node, incarnation, max_message_bytes: 1 << 20 }
+    EnvelopeAddress {
+        format: crate::Format::FIRST,
+        cluster,
+        node,
+        incarnation,
+        max_message_bytes: 1 << 20,
+    }
 }
 
 fn to() -> EnvelopeAddress {
@@ -24,7 +30,7 @@ fn bodies() -> Vec<EnvelopeBody> {
         .map(|stage| EnvelopeBody::ChunkAck { transfer: 3, stored_bytes: 4, stage });
     let conf = ConfState { voters: vec![NodeId::new(7), NodeId::new(8)], ..ConfState::default() };
     let metadata = SnapshotMetadata { index: Index::new(9), term: Term::new(2), conf };
-    let file = SnapshotFile { metadata, file_bytes: 100, hash: 4 };
+    let file = SnapshotFile { format: crate::Format::FIRST, metadata, file_bytes: 100, hash: 4 };
     let others = [
         EnvelopeBody::SnapshotOffer { transfer: 1, term: Term::new(3), file },
         EnvelopeBody::Forward(writes),
@@ -33,7 +39,7 @@ fn bodies() -> Vec<EnvelopeBody> {
         EnvelopeBody::Chunk { transfer: 1, offset: 2, bytes },
         EnvelopeBody::DiskFull,
         EnvelopeBody::Hash {
-            report: HashReport { version: 1, index: Index::new(9), term: Term::new(2), hash: 5 },
+            report: HashReport { index: Index::new(9), term: Term::new(2), hash: 5 },
             wants_reply: true,
         },
     ];
@@ -82,7 +88,7 @@ fn a_truncated_or_damaged_envelope_is_rejected() {
             let mut changed = BytesMut::from(&*bytes);
             changed[bit / 8] ^= 1 << (bit % 8);
             let error = Envelope::open(&to(), FROM, changed.freeze()).unwrap_err();
-            let newer = error.is_newer_format() && bit < 8;
+            let newer = error.is_unsupported_format() && bit < 8;
             assert!(error.is_corrupt() || newer, "bit {bit} of {body:?}: {error}");
         }
     }

@@ -300,7 +300,7 @@ impl Replica {
         self.machine.conf().voters == [self.cx.identity.node]
     }
 
-    fn halt(&mut self, state: MemberState, cause: Error) {
+    pub(super) fn halt(&mut self, state: MemberState, cause: Error) {
         (self.admission.stage, self.admission.halt) = (AdmissionStage::Halted(state), Some(cause));
     }
 
@@ -319,7 +319,9 @@ impl Replica {
             return;
         }
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        let payload = Command::Announce { address: self.cx.settings.address.clone(), version };
+        let (address, formats) =
+            (self.cx.settings.address.clone(), self.cx.settings.agreed_formats);
+        let payload = Command::Announce { address, version, formats };
         if self.writes.push_internal(&mut self.cx, WriteOwner::Announcement, payload.encode()) {
             self.admission.announcement = Announcement::Pending;
         }

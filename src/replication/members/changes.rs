@@ -69,10 +69,14 @@ enum ChangeAction {
 impl Replica {
     /// Requests a change for this leader, unless its last request is still pending.
     pub(super) fn request_change(&mut self, change: MemberChange) {
+        self.request_once(&Command::ChangeMembers(Box::new(change)));
+    }
+
+    /// Changes and raises exclude each other, so that no node joins in a format that is ending.
+    pub(super) fn request_once(&mut self, command: &Command) {
         if !self.changes.is_requesting {
-            let payload = Command::ChangeMembers(Box::new(change)).encode();
             self.changes.is_requesting =
-                self.writes.push_internal(&mut self.cx, WriteOwner::MemberChange, payload);
+                self.writes.push_internal(&mut self.cx, WriteOwner::MemberChange, command.encode());
         }
     }
 
@@ -115,8 +119,7 @@ impl Replica {
         };
         let secret = self.search.seed.number(Purpose::Secret, requested_at.get());
         let finish = Command::FinishChange { requested_at, refusal: refusal.map(Box::new), secret };
-        let is_proposed =
-            self.consensus.propose(vec![self.cx.identity.encode_once(&finish)]).is_ok();
+        let is_proposed = self.consensus.propose(vec![self.cx.encode_once(&finish)]).is_ok();
         self.on_step_proposed(is_proposed);
     }
 

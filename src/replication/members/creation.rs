@@ -69,7 +69,11 @@ impl Replica {
         let Some(node) = own.map(|member| member.id) else { return };
         let plan = MemberPlan {
             identity: NodeIdentity { node, ..next },
-            genesis: Genesis { cluster, ..Genesis::default() },
+            genesis: Genesis {
+                format: self.cx.settings.formats.oldest(),
+                cluster,
+                ..Genesis::default()
+            },
             backup: None,
             old_files: OldFiles::None,
         };
@@ -152,6 +156,8 @@ impl Replica {
         // Until the snapshot arrives, readers keep the old state of the same cluster.
         if cluster != self.cx.peers.address.cluster {
             self.change_cluster(machine)?;
+            self.cx.peers.address.format = plan.genesis.format;
+            self.adopt_format();
         }
         self.machine.respond_only_to(identity.node, identity.boot);
         let NodeIdentity { node, incarnation, .. } = identity;

@@ -108,6 +108,8 @@ impl MemberPlan {
         learners.sort_unstable();
         let conf = ConfState { voters: vec![founder.id], learners, ..ConfState::default() };
         let genesis = Genesis {
+            // The other replicas may still have the previous release.
+            format: settings.formats.oldest(),
             cluster: ClusterId::new(seed.number(Purpose::Cluster, nth)),
             members: invited.into_iter().chain([founder]).collect(),
             metadata: SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf },

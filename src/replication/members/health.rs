@@ -96,6 +96,7 @@ impl Replica {
         if let Some(change) = self.due_change() {
             self.request_change(change);
         }
+        self.raise_format_if_due();
         if self.cx.now >= self.health.next_report_at && self.machine.members().len() > 1 {
             let interval = self.cx.settings.election / REPORTS_PER_TIMEOUT;
             self.health.next_report_at = self.cx.now.after(interval);
@@ -366,6 +367,7 @@ impl Replica {
                 role,
                 has_final_role: member.has_final_role(),
                 version: Some(member.version.clone()).filter(|version| !version.is_empty()),
+                formats: member.formats,
                 replaces: member.replaces,
                 lag: progress.and_then(|it| it.lag),
                 last_heard: silence.map(|silence| silence.saturating_add(age)),

@@ -17,6 +17,7 @@
 use super::super::Replica;
 use super::super::envelope::{Envelope, EnvelopeBody};
 use crate::codec::impl_encode;
+use crate::format::{Format, FormatRange};
 use crate::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::membership::{ClusterView, fits};
 
@@ -37,13 +38,17 @@ pub struct Hello {
     pub round: u64,
     /// Whether it has a state of the cluster.
     pub has_state: bool,
+    /// The format of that state, and those that its program supports.
+    pub format: Format,
+    pub formats: FormatRange,
     pub wants_reply: bool,
     pub view: ClusterView,
     pub reply: Option<HelloReply>,
 }
 
 impl_encode!(struct Hello {
-    name, address, claims_address, boot, round, has_state, wants_reply, view, reply
+    name, address, claims_address, boot, round, has_state, format, formats, wants_reply, view, reply
+
 });
 
 impl Hello {
@@ -134,6 +139,8 @@ impl Replica {
             boot: self.cx.identity.boot,
             round: if is_beside_trial { 0 } else { admission.round },
             has_state: self.has_state(),
+            format: self.cx.format,
+            formats: settings.formats,
             wants_reply,
             view: self.cx.peers.view_for(to),
             reply,
@@ -168,7 +175,13 @@ impl Replica {
             self.on_outdated();
         } else if is_genuine {
             self.learn_from(from, &hello);
-            reply.into_iter().for_each(|reply| self.on_reply(from, &reply));
+            // A stranger must not halt this node.
+            if is_verified {
+                self.learn_format(from, &hello);
+            }
+            if let Some(reply) = reply.filter(|_| self.admission.is_member()) {
+                self.on_reply(from, &reply);
+            }
         }
         if hello.wants_reply && self.admission.is_member() {
             // Ask back at once, so that two nodes that start together need no second interval.

@@ -81,6 +81,9 @@ impl Replica {
         if !self.cx.is_leader() || self.cluster_to_join().is_some() {
             return Ok(());
         }
+        let subject =
+            format_args!("the cluster, whose leader supports {},", self.cx.settings.formats);
+        join.formats.check(self.cx.format, subject).map_err(|error| error.to_string())?;
         let change = self.change_for(from, join)?;
         self.machine.members().check(&change).map_err(|rejection| rejection.to_string())?;
         // The transport may have verified only the name, which an invitation need not contain.

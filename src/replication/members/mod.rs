@@ -13,6 +13,7 @@
 //! | `obstacle.rs` | why this node takes no part, in words |
 //! | `health.rs` | the leader measures all members, and promotes and removes them |
 //! | `changes.rs` | the leader carries out or refuses a requested change |
+//! | `upgrade.rs` | the leader raises the format, and this node follows it or halts |
 //!
 //! The list itself is replicated state: see `state_machine/member.rs`.
 //!
@@ -39,6 +40,7 @@ mod obstacle;
 mod probe;
 mod search;
 mod strangers;
+mod upgrade;
 
 pub use self::admission::{Admission, DirectoryState, SearchCause};
 pub use self::changes::ChangeCoordinator;
@@ -61,6 +63,7 @@ use crate::error::Result;
 impl Replica {
     /// Adopts the current members, and passes the other ones to the transport.
     pub(super) fn on_members_changed(&mut self) {
+        self.adopt_format();
         self.cx.peers.update(self.machine.members());
         self.snapshots.outgoing.retain(|id, _| self.cx.peers.is_member(*id));
         if let Some(own) = self.cx.peers.by_id.get(&self.cx.identity.node) {

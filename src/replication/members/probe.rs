@@ -16,12 +16,13 @@ use sha1_smol::Sha1;
 
 use crate::codec::{ByteReader, Encode, checksum, decode_all, impl_encode};
 use crate::config::MIN_MESSAGE_BYTES;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
+use crate::format::FormatRange;
 use crate::ids::{BootId, ClusterId, Incarnation, NodeId};
 use crate::membership::{ClusterView, MAX_LISTED_MEMBERS, MAX_SECRETS, fits};
 
-/// The version of the format, which is the first byte. A checksum of the rest follows.
-const VERSION: u8 = 1;
+/// The first byte in all formats. A checksum of the rest follows.
+const MAGIC: u8 = 1;
 const HEADER_BYTES: usize = 5;
 
 /// The maximum number of items in all lists of a message.
@@ -97,6 +98,8 @@ pub struct JoinRequest {
     /// The sender keeps this id, unless it is in use or an invitation has another one.
     pub id: NodeId,
     pub incarnation: Incarnation,
+    /// The formats that its program supports.
+    pub formats: FormatRange,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -116,7 +119,7 @@ pub struct Answer {
 impl_encode!(enum SearchMessage { 1: Probe(probe), 2: Answer(answer) });
 impl_encode!(struct NodeReport { token, is_empty, is_healing, cluster, is_open, leader, member });
 impl_encode!(struct Probe { nonce, target, expected_name, sender, join });
-impl_encode!(struct JoinRequest { cluster, id, incarnation });
+impl_encode!(struct JoinRequest { cluster, id, incarnation, formats });
 impl_encode!(struct Answer { nonce, target, sender, view, refusal, removal_proofs });
 
 impl SearchMessage {
@@ -124,8 +127,8 @@ impl SearchMessage {
         let mut body = BytesMut::new();
         self.encode_to(&mut body);
         let mut out = BytesMut::with_capacity(HEADER_BYTES + body.len());
-        out.put_u8(VERSION);
-        out.put_u32_le(checksum(VERSION.into(), &body));
+        out.put_u8(MAGIC);
+        out.put_u32_le(checksum(MAGIC.into(), &body));
         out.put_slice(&body);
         out.freeze()
     }
@@ -137,18 +140,14 @@ impl SearchMessage {
             return Err(invalid("the name or the address of its sender is empty or too long"));
         }
         let header = bytes.first_chunk::<HEADER_BYTES>();
-        let Some([version, sum @ ..]) = header.filter(|_| bytes.len() <= MIN_MESSAGE_BYTES) else {
+        let Some([magic, sum @ ..]) = header.filter(|_| bytes.len() <= MIN_MESSAGE_BYTES) else {
             let size = bytes.len();
             return Err(invalid(&format!(
                 "{size} bytes (limit {HEADER_BYTES} to {MIN_MESSAGE_BYTES})"
             )));
         };
-        if *version > VERSION {
-            let text = format!("unknown search version: {version} (supported up to {VERSION})");
-            return Err(Error::new(ErrorKind::NewerFormat, text));
-        }
         let body = bytes.slice(HEADER_BYTES..);
-        if *version != VERSION || *sum != checksum(VERSION.into(), &body).to_le_bytes() {
+        if *magic != MAGIC || *sum != checksum(MAGIC.into(), &body).to_le_bytes() {
             return Err(Error::corrupt("the search message is damaged: invalid checksum"));
         }
         let decoded = decode_all(ByteReader::with_limits(body, MAX_LIST_ITEMS, 0), "search");

@@ -221,7 +221,7 @@ impl Replica {
         }
         let join = chosen.map(|(cluster, _)| {
             let NodeIdentity { node: id, incarnation, .. } = self.search.next_identity();
-            JoinRequest { cluster, id, incarnation }
+            JoinRequest { cluster, id, incarnation, formats: self.cx.settings.formats }
         });
         for (target, expected_name) in targets {
             self.probe(Probe { target, expected_name, join, ..Probe::default() });

@@ -152,11 +152,14 @@ impl Snapshots {
         let is_long = self.log_bytes >= self.saved.as_ref().map_or(0, |saved| saved.file_bytes);
         // A put that keeps its value has a short entry.
         let new_bytes = self.log_bytes.max(self.unsaved_value_bytes(machine.mvcc()));
+        // The previous release must refuse the directory, and the next one must accept it.
+        let has_risen = self.saved.as_ref().is_some_and(|it| it.format < machine.format());
         // Such a snapshot can have the name of the last one, which a follower may be receiving.
         let is_upkeep_due = (self.is_repair_unsaved || self.is_cleanup_due)
             && (entries > 0 || self.outgoing.is_empty());
         // Without new entries, a follower can need a snapshot because the last one is damaged.
         let is_due = self.is_requested
+            || has_risen
             || is_upkeep_due
             || (entries > 0 && new_bytes >= cx.settings.snapshot_log_bytes)
             || (entries > 0 && entries >= cx.settings.snapshot_count && is_long);

@@ -11,7 +11,7 @@ const PEER: NodeId = NodeId::new(2);
 
 fn file(file_bytes: u64, hash: u64) -> SnapshotFile {
     let metadata = SnapshotMetadata { index: Index::new(9), ..SnapshotMetadata::default() };
-    SnapshotFile { metadata, file_bytes, hash }
+    SnapshotFile { format: crate::Format::FIRST, metadata, file_bytes, hash }
 }
 
 /// Starts to send a snapshot of this size to the peer.

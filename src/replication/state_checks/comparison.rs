@@ -5,27 +5,24 @@ use std::collections::BTreeMap;
 use crate::codec::impl_encode;
 use crate::entry::{ConfState, LogPosition};
 use crate::ids::{Index, NodeId, Term};
-use crate::state_machine::FINGERPRINT_VERSION;
 
 /// The hash of the sender's state after the entry of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashReport {
-    /// Hashes of different versions cannot be compared.
-    pub version: u64,
     pub index: Index,
     pub term: Term,
     pub hash: u64,
 }
 
-impl_encode!(struct HashReport { version, index, term, hash });
+impl_encode!(struct HashReport { index, term, hash });
 
 impl HashReport {
     pub fn new(LogPosition { index, term }: LogPosition, hash: u64) -> Self {
-        Self { version: FINGERPRINT_VERSION, index, term, hash }
+        Self { index, term, hash }
     }
 
     pub fn is_comparable(&self, other: &Self) -> bool {
-        (self.version, self.index, self.term) == (other.version, other.index, other.term)
+        (self.index, self.term) == (other.index, other.term)
     }
 }
 
@@ -136,12 +133,11 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_of_another_entry_or_version_does_not_count() {
+    fn a_hash_of_another_entry_does_not_count() {
         let mut comparison = compare(&[1, 2, 3], &[], &[]);
         for stale in [
             HashReport { index: Index::new(8), ..report(8) },
             HashReport { term: Term::new(3), ..report(8) },
-            HashReport { version: FINGERPRINT_VERSION + 1, ..report(8) },
         ] {
             comparison.add(NodeId::new(2), &stale);
         }

@@ -221,7 +221,7 @@ impl Replica {
             && is_enabled(cx)
             && (self.machine.members().len() > 1 || checks.has_alarm)
             && self.disk.refusal(cx).is_none()
-            && self.consensus.propose(vec![cx.identity.encode_once(&Command::CheckState)]).is_ok()
+            && self.consensus.propose(vec![cx.encode_once(&Command::CheckState)]).is_ok()
         {
             checks.next_at = cx.now.after(cx.settings.state_check_interval);
             checks.proposed = self.consensus.last_index();

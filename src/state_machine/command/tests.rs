@@ -165,8 +165,16 @@ fn member_samples() -> Vec<Command> {
     ];
     let refusal = Some(Box::new(MemberRejection::NoQuorum(vec![text()])));
     let others = [
-        Command::Announce { address: None, version: text() },
-        Command::Announce { address: Some(text()), version: String::new() },
+        Command::Announce {
+            formats: crate::FormatRange::SUPPORTED,
+            address: None,
+            version: text(),
+        },
+        Command::Announce {
+            formats: crate::FormatRange::SUPPORTED,
+            address: Some(text()),
+            version: String::new(),
+        },
         Command::FinishChange { requested_at: index, refusal: None, secret: 5 },
         Command::FinishChange { requested_at: index, refusal, secret: 0 },
     ];
@@ -349,7 +357,11 @@ fn sel_4_an_empty_key_is_rejected() {
 fn members_beyond_the_limits_are_rejected() {
     let (id, address) = (NodeId::new(1), "a".repeat(1_025));
     for command in [
-        Command::Announce { address: Some(address.clone()), version: String::new() },
+        Command::Announce {
+            formats: crate::FormatRange::SUPPORTED,
+            address: Some(address.clone()),
+            version: String::new(),
+        },
         Command::ChangeMembers(Box::new(MemberChange::Move { id, address: address.clone() })),
         Command::ChangeMembers(Box::new(MemberChange::SwapAddress {
             id,

@@ -3,6 +3,7 @@
 use super::{MemberChange, MemberRejection};
 use crate::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
 use crate::error::Result;
+use crate::format::Format;
 use crate::ids::Index;
 use crate::state_machine::{AppliedEntry, CommandResponse, MachineState, Origin, StateMachine};
 
@@ -17,6 +18,20 @@ impl StateMachine {
         self.state.members.apply_conf(&conf, entry.index);
         self.state.metadata = SnapshotMetadata { index: entry.index, term: entry.term, conf };
         Ok(())
+    }
+
+    /// Raises the format, unless it has risen already or a member has withdrawn its agreement.
+    ///
+    /// Fails if this program does not support the new format. The node must then halt.
+    pub(in crate::state_machine) fn raise_format(
+        &mut self,
+        format: Format,
+    ) -> Result<CommandResponse> {
+        if format == self.state.format.next() && self.state.members.agree_to(format) {
+            self.formats.check(format, "the cluster")?;
+            self.state.format = format;
+        }
+        Ok(CommandResponse::Announced)
     }
 
     pub(in crate::state_machine) fn request_change(

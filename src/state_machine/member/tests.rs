@@ -298,7 +298,11 @@ fn a_replacement_announces_its_address_while_the_replaced_learner_is_leaving() {
     let node = log.members().pending().unwrap().member;
     let (incarnation, boot) = (Incarnation::new(8), BootId::new(1));
     let origin = Origin { node, incarnation, boot, sequence: 1, watermark: 1 };
-    let announce = Command::Announce { address: Some("d:1".into()), version: "1".into() };
+    let announce = Command::Announce {
+        formats: crate::FormatRange::SUPPORTED,
+        address: Some("d:1".into()),
+        version: "1".into(),
+    };
     assert_eq!(log.apply(&origin, &announce).response, CommandResponse::Announced);
 }
 
@@ -314,8 +318,11 @@ fn the_leader_does_not_promote_a_learner_that_was_demoted_meanwhile() {
 #[test]
 fn a_plain_restart_is_no_change() {
     let mut log = TestLog::new();
-    let announce =
-        |address: &str| Command::Announce { address: Some(address.into()), version: "1".into() };
+    let announce = |address: &str| Command::Announce {
+        formats: crate::FormatRange::SUPPORTED,
+        address: Some(address.into()),
+        version: "1".into(),
+    };
     log.propose(&announce("host:1"));
     let version = log.members().version();
     assert_eq!(log.propose(&announce("host:1")).response, CommandResponse::Announced);

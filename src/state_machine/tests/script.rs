@@ -355,7 +355,11 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> MachineScriptRe
         }
         "announce" => {
             let address = args.next_pos().map(ToOwned::to_owned);
-            Ok(Command::Announce { address, version: "1".to_owned() })
+            Ok(Command::Announce {
+                formats: crate::FormatRange::SUPPORTED,
+                address,
+                version: "1".to_owned(),
+            })
         }
         "remove" => {
             let id = NodeId::new(args.next_pos().ok_or("remove needs a member")?.parse()?);

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::super::{corrupt_error, io_context, io_error, list};
+use super::super::{DirFormat, corrupt_error, io_context, io_error, list};
 use super::file::span_len;
 use super::format::intact_frame;
 use crate::error::{Error, Result};
@@ -22,6 +22,7 @@ const MAX_OPEN_FILES: usize = 128;
 pub(super) struct HistoryDir {
     pub(super) vfs: Arc<dyn Vfs>,
     pub(super) dir: PathBuf,
+    pub(super) format: DirFormat,
     state: Mutex<HistoryDirState>,
 }
 
@@ -44,7 +45,7 @@ pub(super) struct FileClaim {
 
 impl HistoryDir {
     pub(super) fn new(vfs: Arc<dyn Vfs>, dir: PathBuf) -> Self {
-        Self { vfs, dir, state: Mutex::default() }
+        Self { vfs, dir, format: DirFormat::default(), state: Mutex::default() }
     }
 
     /// Returns the claim on a file, which need not exist.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
@@ -12,6 +13,7 @@ use super::directory::FileClaim;
 use super::format::{
     BLOCK_BYTES, FILE_HEADER_BYTES, GroupSpan, HistoryFileEntry, MAGIC, frame_items, intact_frame,
 };
+use crate::codec::ByteReader;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::{FileDamage, Position, Record};
@@ -187,10 +189,13 @@ impl HistoryFile {
             }
         }
         // No read needs the header or the padding, but a disk that has changed them is suspect.
-        let header = file_header::encode(MAGIC);
+        let is_header = |bytes: &[u8]| {
+            let mut reader = ByteReader::new(Bytes::copy_from_slice(bytes));
+            file_header::check(&mut reader, MAGIC, &self.claim.path).is_ok()
+        };
         let checks = [
             self.claim.read_frame(&*file, self.entry.salt, stubs).map(drop),
-            self.check_constant(&*file, &(0..FILE_HEADER_BYTES), |bytes| bytes == header),
+            self.check_constant(&*file, &(0..FILE_HEADER_BYTES), is_header),
             self.check_constant(&*file, &(blocks.end..stubs.start), |it| {
                 it.iter().all(|b| *b == 0)
             }),

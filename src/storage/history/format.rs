@@ -1,7 +1,7 @@
 //! The format of a history file.
 //!
 //! ```text
-//!   file    magic 8 │ version 4 │ group │ group │ …
+//!   file    magic 8 │ format 4 │ group │ group │ …
 //!   group   block │ block │ … │ zeros up to a multiple of 4 KiB │ stubs
 //!   block   frame of: record │ record │ …                         about 1 KiB, of whole records
 //!   stubs   frame of: block length │ stub │ stub │ block length │ …
@@ -21,7 +21,7 @@ use crate::mvcc::Position;
 
 pub(super) const MAGIC: Magic = *b"QUORHIS\n";
 
-/// The size of the magic and the version.
+/// The size of the magic and the format.
 pub(super) const FILE_HEADER_BYTES: u64 = 12;
 
 /// A block ends after the record with which it reaches this size. A read copies one block.

@@ -45,7 +45,7 @@ pub use self::files::{HistoryFiles, encode_records};
 pub use self::list::{list_sections, skip_lists};
 pub use self::save::Pause;
 pub(super) use self::verify::ListedFiles;
-use super::{SnapshotHeader, SnapshotStore};
+use super::{DirFormat, SnapshotHeader, SnapshotStore};
 use crate::entry::Section;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
@@ -61,6 +61,11 @@ pub struct HistoryStore {
 impl HistoryStore {
     pub(super) fn new(vfs: Arc<dyn Vfs>, dir: PathBuf) -> Self {
         Self { dir: Arc::new(HistoryDir::new(vfs, dir)) }
+    }
+
+    /// Returns the format of the next files.
+    pub fn format(&self) -> &DirFormat {
+        &self.dir.format
     }
 
     /// Makes all records of `history` durable, and returns the files for its snapshot.
@@ -89,6 +94,7 @@ impl HistoryStore {
         sections: &mut dyn Iterator<Item = Result<Section>>,
         budget: u64,
     ) -> Result<Mvcc> {
+        self.format().raise(header.format);
         let (entries, list) = (list::read_entries(sections)?, list::read_records(sections)?);
         let mvcc = load::load(&self.dir, header, entries, &list, &mut |_| true, budget)?;
         let (found, listed) = (mvcc.stats().versions as u64, list.positions.len());
@@ -110,6 +116,7 @@ impl HistoryStore {
         earlier: Option<CatchUp>,
         base: Option<&PinnedHistory>,
     ) -> Result<CatchUp> {
+        self.format().raise(header.format);
         list::read_entries(sections)?;
         CatchUp::start(&self.dir, (header, list::read_records(sections)?), earlier, base)
     }

@@ -134,7 +134,8 @@ impl Drop for HistoryWriter {
 impl UnfinishedFile {
     fn create(dir: &Arc<HistoryDir>, first: &Record) -> Result<Self> {
         let (claim, file) = dir.create()?;
-        file.write_at(0, &file_header::encode(MAGIC)).map_err(io_context("write", &claim.path))?;
+        let header = file_header::encode(MAGIC, dir.format.get());
+        file.write_at(0, &header).map_err(io_context("write", &claim.path))?;
         let (end, groups) = (Position::default(), Vec::new());
         let salt = claim.id.wrapping_add(first.digest());
         let entry = HistoryFileEntry { id: claim.id, salt, end, record_bytes: 0, groups };

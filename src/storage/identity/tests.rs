@@ -19,13 +19,13 @@ proptest! {
             boot,
         };
         let (disk, dir) = (MemoryDisk::new(), Path::new(""));
-        let identity = IdentityFile { owner, name };
+        let identity = IdentityFile { format: Format::FIRST, owner, name };
         write(&disk, dir, &identity).unwrap();
         prop_assert_eq!(read(&disk, dir).unwrap(), Some(identity));
     }
 
     #[test]
     fn survives_any_bytes(header: Vec<u8>, text: Vec<u8>) {
-        let _ = decode(ByteReader::new(Bytes::from(header)), &text);
+        let _ = decode(Format::FIRST, ByteReader::new(Bytes::from(header)), &text);
     }
 }

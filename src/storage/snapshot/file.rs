@@ -1,7 +1,7 @@
 //! The snapshot file: its format, a writer, and a reader that checks everything.
 //!
 //! ```text
-//!   prologue  magic 8 │ version 4 │ header length 4 │ header crc 4 │ prologue crc 4
+//!   prologue  magic 8 │ format 4 │ header length 4 │ header crc 4 │ prologue crc 4
 //!   header    cluster 8 │ metadata (index, term, configuration) │ revision 8 │ compacted 8
 //!   section   kind 1 │ zeros 3 │ length 4 │ crc 4 │ bytes …          any number of times
 //!   trailer   255 │ zeros 3 │ 16 │ crc 4 │ sections 8 │ hash 8
@@ -23,6 +23,7 @@ use super::super::{corrupt_error, io_context};
 use crate::codec::{ByteReader, Malformed, checksum, put_len};
 use crate::entry::{Section, SnapshotMetadata};
 use crate::error::{Error, Result};
+use crate::format::Format;
 use crate::ids::{ClusterId, Revision};
 use crate::storage::vfs::VfsFile;
 
@@ -44,6 +45,7 @@ pub const MAX_SECTION_BYTES: usize = 64 << 20;
 /// The header of a snapshot: the cluster and the position that the state belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotHeader {
+    pub format: Format,
     pub cluster: ClusterId,
     pub metadata: SnapshotMetadata,
     pub revision: Revision,
@@ -135,7 +137,7 @@ fn put_header(out: &mut BytesMut, header: &SnapshotHeader) -> u32 {
     body.put_u64_le(header.revision.get());
     body.put_u64_le(header.compacted.map_or(0, Revision::get));
     let crc = checksum(0, &body);
-    let mut prologue = file_header::encode(MAGIC);
+    let mut prologue = file_header::encode(MAGIC, header.format);
     put_len(&mut prologue, body.len());
     prologue.put_u32_le(crc);
     out.put_slice(&prologue);
@@ -203,7 +205,7 @@ pub(super) fn open(
         return Err(corrupt_error(path, 0, "checksum mismatch in the header"));
     }
     let mut reader = ByteReader::new(prologue.clone());
-    file_header::check(&mut reader, MAGIC, path)?;
+    let format = file_header::check(&mut reader, MAGIC, path)?;
     let length = reader.u32("header length").map_err(|error| corrupt_error(path, 0, error))?;
     let length = length as usize;
     if length > MAX_SECTION_BYTES {
@@ -216,12 +218,12 @@ pub(super) fn open(
     }
     sections.hash.write(&prologue);
     sections.hash.write(&body);
-    let header =
-        decode_header(body).map_err(|error| corrupt_error(path, PROLOGUE_BYTES as u64, error))?;
+    let header = decode_header(format, body)
+        .map_err(|error| corrupt_error(path, PROLOGUE_BYTES as u64, error))?;
     Ok((header, sections))
 }
 
-fn decode_header(body: Bytes) -> Result<SnapshotHeader, Malformed> {
+fn decode_header(format: Format, body: Bytes) -> Result<SnapshotHeader, Malformed> {
     let mut reader = ByteReader::new(body);
     let cluster = ClusterId::new(reader.u64("cluster")?);
     let metadata = read_metadata(&mut reader)?;
@@ -231,7 +233,7 @@ fn decode_header(body: Bytes) -> Result<SnapshotHeader, Malformed> {
         revision => Some(Revision::new(revision)),
     };
     reader.expect_end("snapshot header")?;
-    Ok(SnapshotHeader { cluster, metadata, revision, compacted })
+    Ok(SnapshotHeader { format, cluster, metadata, revision, compacted })
 }
 
 /// Returns the kind and length of a section.

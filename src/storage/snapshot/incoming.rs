@@ -183,7 +183,7 @@ impl IncomingSnapshot {
         let Some(header) = &self.verified_header else {
             return Err(Error::invalid("a snapshot must be checked with `finish` before `adopt`"));
         };
-        let metadata = header.metadata.clone();
+        let (format, metadata) = (header.format, header.metadata.clone());
         let key = metadata.position();
         if !self.is_finished {
             let path = self.inner.path(key);
@@ -193,7 +193,7 @@ impl IncomingSnapshot {
         self.inner.vfs.sync_dir(&self.inner.dir).map_err(io_context("sync", &self.inner.dir))?;
         let received = SnapshotDigest { file_bytes: self.id.file_bytes, hash: self.id.hash };
         let SnapshotDigest { file_bytes, hash } = self.replacement.unwrap_or(received);
-        Ok((key, SnapshotInfo { metadata, file_bytes, hash }))
+        Ok((key, SnapshotInfo { format, metadata, file_bytes, hash }))
     }
 
     /// Removes the file, so that the next transfer starts from the beginning.

@@ -46,6 +46,7 @@ use parking_lot::Mutex;
 use super::{HistoryStore, StateReceiver, corrupt_error, io_context, io_error, list};
 use crate::entry::{LogPosition, Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
+use crate::format::Format;
 use crate::ids::{ClusterId, Index, Term};
 use crate::storage::vfs::{OpenMode, Vfs, parent_dir};
 use file::SnapshotDigest;
@@ -55,6 +56,7 @@ pub use incoming::{IncomingSnapshot, SnapshotFileId};
 /// The position, size and hash of a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotInfo {
+    pub format: Format,
     pub metadata: SnapshotMetadata,
     pub file_bytes: u64,
     /// The hash of the whole content. Equal content has an equal hash.
@@ -79,7 +81,7 @@ struct SnapshotDir {
 impl SnapshotInfo {
     fn new(header: SnapshotHeader, digest: SnapshotDigest) -> Self {
         let SnapshotDigest { file_bytes, hash } = digest;
-        Self { metadata: header.metadata, file_bytes, hash }
+        Self { format: header.format, metadata: header.metadata, file_bytes, hash }
     }
 
     pub(super) fn key(&self) -> LogPosition {
@@ -426,7 +428,7 @@ fn write(
     })?;
     let dir = parent_dir(path);
     vfs.sync_dir(dir).map_err(io_context("sync", dir))?;
-    Ok(SnapshotInfo { metadata: header.metadata.clone(), file_bytes, hash })
+    Ok(SnapshotInfo { format: header.format, metadata: header.metadata.clone(), file_bytes, hash })
 }
 
 /// Writes a snapshot to `path`, and replaces an existing file there.

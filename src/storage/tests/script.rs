@@ -340,7 +340,7 @@ impl StorageScriptRunner {
 }
 
 fn describe(info: &SnapshotInfo) -> String {
-    let SnapshotInfo { metadata, file_bytes, hash } = info;
+    let SnapshotInfo { metadata, file_bytes, hash, .. } = info;
     format!(
         "snapshot {} in term {}: {file_bytes} bytes, {hash:016x}\n",
         metadata.index, metadata.term

@@ -107,6 +107,7 @@ struct WalState {
 
 /// The location, owner and segment size of a log.
 pub(super) struct WalConfig {
+    pub(super) format: super::DirFormat,
     pub(super) vfs: Arc<dyn Vfs>,
     pub(super) dir: PathBuf,
     /// The size at which a segment is full.

@@ -21,6 +21,7 @@ use super::{WalConfig, WalState, record};
 use crate::codec::{ByteReader, Malformed, checksum};
 use crate::entry::{Entry, LogPosition};
 use crate::error::{Error, ErrorKind, Result};
+use crate::format::Format;
 use crate::ids::{COUNTER_LIMIT, ClusterId, Incarnation, Index, NodeId, Term};
 use crate::storage::vfs::{OpenMode, Vfs, VfsFile};
 
@@ -31,6 +32,7 @@ const MAGIC: Magic = *b"QUORWAL\n";
 /// The header of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
+    format: Format,
     /// The owner of the log, with the boot count at which the segment was created.
     pub(super) owner: Identity,
     /// The number of the segment. Consecutive segments have consecutive numbers.
@@ -58,7 +60,7 @@ impl SegmentHeader {
 
     /// Encodes the fields that identify the segment.
     fn encode_identity(&self) -> BytesMut {
-        let mut out = file_header::encode(MAGIC);
+        let mut out = file_header::encode(MAGIC, self.format);
         out.put_u32_le(self.previous_chain);
         out.put_u64_le(self.owner.cluster.get());
         out.put_u64_le(self.owner.node.get());
@@ -78,8 +80,8 @@ impl SegmentHeader {
         sector::encode(&out, 0, SectorOwner::default(), 0)
     }
 
-    /// Decodes a header from the end of the format version.
-    fn decode(mut reader: ByteReader) -> Result<Self, Malformed> {
+    /// Decodes a header from the end of the format.
+    fn decode(format: Format, mut reader: ByteReader) -> Result<Self, Malformed> {
         let previous_chain = reader.u32("previous chain")?;
         let owner = Identity {
             cluster: ClusterId::new(reader.u64("cluster")?),
@@ -88,6 +90,7 @@ impl SegmentHeader {
             boot: reader.u64("boot")?,
         };
         Ok(Self {
+            format,
             owner,
             sequence: reader.u64("sequence")?,
             last_before: LogPosition {
@@ -102,8 +105,8 @@ impl SegmentHeader {
     }
 
     pub(super) fn read(file: &dyn VfsFile, path: &Path) -> Result<Self> {
-        let reader = file_header::read(file, path, MAGIC)?;
-        Self::decode(reader).map_err(|error| corrupt_error(path, 0, error))
+        let (format, reader) = file_header::read(file, path, MAGIC)?;
+        Self::decode(format, reader).map_err(|error| corrupt_error(path, 0, error))
     }
 
     /// Reads the header of a segment, and checks its owner, its sequence and the file length.
@@ -227,6 +230,7 @@ impl ClosedSegment {
             None => (path.with_extension("tmp"), OpenMode::Create),
         };
         let header = SegmentHeader {
+            format: config.format.get(),
             owner: config.owner,
             sequence,
             last_before: state.last,

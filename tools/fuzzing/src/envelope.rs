@@ -47,7 +47,7 @@ pub fn envelope(data: &[u8]) {
 
 fn check_rejection(error: &Error) {
     let kinds =
-        [ErrorKind::Invalid, ErrorKind::Corrupt, ErrorKind::Foreign, ErrorKind::NewerFormat];
+        [ErrorKind::Invalid, ErrorKind::Corrupt, ErrorKind::Foreign, ErrorKind::UnsupportedFormat];
     assert!(kinds.contains(&error.kind()), "{error:?}");
     assert!(error.to_string().contains("envelope"), "{error}");
 }

@@ -47,7 +47,7 @@ fn write(opened: &OpenedStorage, snapshot: &StateSnapshot) -> SnapshotInfo {
 
 /// Checks the error for an invalid file.
 fn check_rejection(error: &Error) {
-    let kinds = [ErrorKind::Corrupt, ErrorKind::Foreign, ErrorKind::NewerFormat];
+    let kinds = [ErrorKind::Corrupt, ErrorKind::Foreign, ErrorKind::UnsupportedFormat];
     assert!(kinds.contains(&error.kind()), "{error:?}");
     assert!(!error.to_string().is_empty());
 }

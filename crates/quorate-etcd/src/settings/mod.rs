@@ -260,6 +260,7 @@ fn with_limits(config: Config, values: &SettingValues, api: &ServiceSettings) ->
         .max_txn_ops(api.max_txn_ops.saturating_add(EXTRA_TXN_OPS))
         .value_memory_bytes(values.number("value-memory-bytes")?)
         .scrub_interval(values.duration("scrub-interval")?)
+        .max_format(values.number("max-format")?)
         .map_history_files(values.is_true("map-history-files"))
         .max_snapshots(match values.number_up_to("max-snapshots", MAX_SNAPSHOTS)? {
             0 => MAX_SNAPSHOTS,

@@ -51,6 +51,7 @@ pub(super) const DURATIONS: [&str; 5] = [
     "grpc-keepalive-interval",
     "grpc-keepalive-timeout",
     "scrub-interval",
+    "max-format",
     "watch-progress-notify-interval",
 ];
 
@@ -102,6 +103,7 @@ pub(crate) const SERVER: &[Setting] = &[
     text("heartbeat-interval", "100", "milliseconds between heartbeats"),
     text("election-timeout", "1000", "milliseconds without a leader before an election"),
     text("snapshot-count", "100000", "log entries between snapshots"),
+    text("max-format", "255", "keeps the format of the cluster from rising above this number"),
     text("max-snapshots", "2", "snapshots to keep; 0 means the limit of 100"),
     text("quota-backend-bytes", "0", "limit of data and history; 0 is 2 GiB, negative is none"),
     text("auto-compaction-mode", "periodic", "periodic or revision"),

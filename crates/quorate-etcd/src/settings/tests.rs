@@ -314,6 +314,8 @@ fn the_settings_of_history_files_reach_the_node() {
     let values = read_yaml("scrub-interval: 2000000000", "").unwrap();
     assert_eq!(values.duration("scrub-interval").unwrap(), Duration::from_secs(2));
     assert_fails(settings("--value-memory-bytes -1"), "must be a number");
+    assert_config("--max-format 1", &["max_format: Some(1)"]);
+    assert_fails(settings("--max-format 0"), "must be at least 1");
     assert_fails(settings("--scrub-interval 0"), "must be at least 1ms");
 }
 

@@ -195,6 +195,7 @@ fn prepare_directories(world: &World) -> Result<()> {
     voters.sort_unstable();
     let conf = ConfState { voters, ..ConfState::default() };
     let genesis = Genesis {
+        format: quorate::Format::FIRST,
         cluster: ClusterId::new(rng.number() | 1),
         members: members.collect(),
         metadata: SnapshotMetadata { index: Index::new(GENESIS_INDEX), term: Term::new(1), conf },

@@ -42,7 +42,13 @@ impl World {
         let node = SimNode::new(id, config, address);
         let (cluster, incarnation) = Default::default();
         let max_message_bytes = node.settings.max_message_bytes;
-        let address = EnvelopeAddress { cluster, node: node.id, incarnation, max_message_bytes };
+        let address = EnvelopeAddress {
+            format: quorate::Format::FIRST,
+            cluster,
+            node: node.id,
+            incarnation,
+            max_message_bytes,
+        };
         self.trace.add_name(node.name.clone(), address);
         self.coverage.add_member(node.id);
         self.nodes.push(node);

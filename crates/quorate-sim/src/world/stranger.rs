@@ -64,6 +64,8 @@ impl Stranger {
         let stranger_entry = view_entry(node, incarnation);
         let claimed = if rng.chance(300_000) { imitated } else { &stranger_entry };
         let hello = Hello {
+            format: quorate::Format::FIRST,
+            formats: quorate::FormatRange::SUPPORTED,
             name: claimed.name.clone(),
             address: claimed.address.clone(),
             claims_address: rng.chance(500_000),
@@ -110,7 +112,12 @@ impl Stranger {
             Some((id, (incarnation, _))) => (id, incarnation),
             None => (NodeId::new(1), Incarnation::new(1)),
         };
-        let join = JoinRequest { cluster: sender.cluster, id, incarnation };
+        let join = JoinRequest {
+            formats: quorate::FormatRange::SUPPORTED,
+            cluster: sender.cluster,
+            id,
+            incarnation,
+        };
         let join = self.rng.chance(700_000).then_some(join);
         self.searches[0] += 1;
         // An empty name matches every receiver.

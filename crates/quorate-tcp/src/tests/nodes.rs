@@ -51,13 +51,13 @@ fn a_node_rejects_oversized_and_garbage_search_frames_and_continues() {
         (&valid, &vec![1; 65_537], "frame is too long: 65537 bytes (limit 65536)"),
         (&valid, &vec![1; 65_536], "invalid checksum"),
         (&valid, b"", "0 bytes"),
-        (&valid, b"\xffgarbage", "unknown search version: 255"),
+        (&valid, b"\xffgarbage", "the search message is damaged"),
         (&[&valid[..], &[b'x'; 2_048]].concat(), b"", "(limit 2048)"),
         (&long, b"\x01garbage", "empty or too long"),
         (b"quorate?", b"", "the hello is truncated"),
         (b"quorate?\x01\x05name", b"", "the hello is truncated"),
         (b"quorate?\x01\x01\xffa:1", b"", "is not UTF-8"),
-        (b"quorate?\x02", b"", "unknown protocol version: 2"),
+        (b"quorate?\x02\x03", b"", "the sender supports formats 2 to 3"),
     ];
     for (hello, message, expected) in cases {
         let reason = send(&address, hello, message).read_text();

@@ -55,7 +55,13 @@ impl Transport for RecordingTransport {
 
 fn address(cluster: ClusterId, node: NodeId) -> EnvelopeAddress {
     let incarnation = Incarnation::new(1);
-    EnvelopeAddress { cluster, node, incarnation, max_message_bytes: MAX_MESSAGE_BYTES }
+    EnvelopeAddress {
+        format: quorate::Format::FIRST,
+        cluster,
+        node,
+        incarnation,
+        max_message_bytes: MAX_MESSAGE_BYTES,
+    }
 }
 
 fn open_hello(to: &EnvelopeAddress, from: NodeId, envelope: Bytes) -> Option<Hello> {

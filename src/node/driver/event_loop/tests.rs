@@ -55,8 +55,14 @@ impl SingleMember {
         let members =
             metadata.conf.members().map(|id| Member { id, ..Member::default() }).collect();
         let cluster = ClusterId::new(3);
-        let genesis =
-            Genesis { cluster, members, metadata: metadata.clone(), min_voters: 1, secret: 1 };
+        let genesis = Genesis {
+            format: crate::Format::FIRST,
+            cluster,
+            members,
+            metadata: metadata.clone(),
+            min_voters: 1,
+            secret: 1,
+        };
         let mut settings = ReplicaSettings {
             snapshot_count: 1_000_000,
             snapshot_log_bytes: 1 << 30,

@@ -44,7 +44,12 @@ fn leader(autopilot: bool, seeds: Vec<String>) -> Replica {
 /// Asks the leader for a place, and returns the refusal as the node receives it.
 fn refusal(mut leader: Replica, from: &Contact) -> String {
     let NodeReport { token, cluster, .. } = leader.own_report();
-    let join = Some(JoinRequest { cluster, id: NodeId::new(5), incarnation: Incarnation::new(6) });
+    let join = Some(JoinRequest {
+        formats: crate::FormatRange::SUPPORTED,
+        cluster,
+        id: NodeId::new(5),
+        incarnation: Incarnation::new(6),
+    });
     let sender = NodeReport { token, is_empty: true, ..NodeReport::default() };
     let answer = leader.answer(from, &Probe { sender, join, ..Probe::default() });
     assert_eq!(answer.view, None);
@@ -83,7 +88,12 @@ fn a_node_takes_an_invitation_only_after_it_has_answered_at_the_address() {
     let mut leader = leader(false, vec!["invited".to_owned()]);
     let from = Contact { name: "b".to_owned(), address: "invited".to_owned() };
     let NodeReport { token, cluster, .. } = leader.own_report();
-    let join = Some(JoinRequest { cluster, id: NodeId::new(5), incarnation: Incarnation::new(6) });
+    let join = Some(JoinRequest {
+        formats: crate::FormatRange::SUPPORTED,
+        cluster,
+        id: NodeId::new(5),
+        incarnation: Incarnation::new(6),
+    });
     let sender = NodeReport { token, is_empty: true, ..NodeReport::default() };
     let request = Probe { sender: sender.clone(), join, ..Probe::default() };
     let answer_with = |leader: &mut Replica, nonce| {

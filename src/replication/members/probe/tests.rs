@@ -25,7 +25,8 @@ fn largest_probe() -> Probe {
         leader: Some("l".repeat(MAX_ADDRESS_BYTES)),
         member: Some((id, (incarnation, BootId::new(u64::MAX)))),
     };
-    let join = Some(JoinRequest { cluster, id, incarnation });
+    let join =
+        Some(JoinRequest { formats: crate::FormatRange::SUPPORTED, cluster, id, incarnation });
     let (target, expected_name) = ("s".repeat(MAX_ADDRESS_BYTES), Some("n".repeat(MAX_NAME_BYTES)));
     Probe { nonce: u64::MAX, target, expected_name, sender, join }
 }
@@ -150,9 +151,9 @@ fn a_truncated_or_damaged_message_is_rejected() {
         for bit in 0..bytes.len() * 8 {
             let mut changed = bytes.to_vec();
             changed[bit / 8] ^= 1 << (bit % 8);
-            let is_newer = changed[0] > VERSION;
+
             let error = open(changed).unwrap_err();
-            assert!(if is_newer { error.is_newer_format() } else { error.is_corrupt() }, "{bit}");
+            assert!(error.is_corrupt(), "{bit}");
         }
     }
 }
@@ -160,9 +161,8 @@ fn a_truncated_or_damaged_message_is_rejected() {
 /// A valid header may precede an invalid body, from a faulty node or an attacker.
 #[test]
 fn an_invalid_body_is_rejected() {
-    let with_header = |body: &[u8]| {
-        [&[VERSION], &checksum(VERSION.into(), body).to_le_bytes()[..], body].concat()
-    };
+    let with_header =
+        |body: &[u8]| [&[MAGIC], &checksum(MAGIC.into(), body).to_le_bytes()[..], body].concat();
     for message in small_messages() {
         let body = message.seal().slice(HEADER_BYTES..);
         open(with_header(&body)).unwrap();

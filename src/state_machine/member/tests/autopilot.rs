@@ -145,7 +145,11 @@ fn a_joining_node_keeps_its_id_unless_a_member_has_ever_had_it() {
 #[test]
 fn a_running_node_can_take_a_recorded_address_but_a_request_cannot() {
     let mut log = TestLog::new();
-    let announce = Command::Announce { address: Some("host:2".into()), version: "1".into() };
+    let announce = Command::Announce {
+        formats: crate::FormatRange::SUPPORTED,
+        address: Some("host:2".into()),
+        version: "1".into(),
+    };
     assert_eq!(log.propose(&announce).response, CommandResponse::Announced);
     log.change(joining("d", "host:2", None, (NodeId::new(4), Incarnation::new(4)))).unwrap();
     let addresses: Vec<_> = log.members().iter().map(|it| it.address.as_str()).collect();

@@ -22,7 +22,13 @@ const BEFORE: LogPosition = LogPosition { index: Index::new(1), term: Term::new(
 
 fn config(disk: &MemoryDisk) -> WalConfig {
     let (vfs, dir) = (Arc::new(disk.clone()), PathBuf::new());
-    WalConfig { vfs, dir, segment_bytes: SEGMENT_BYTES, owner: OWNER }
+    WalConfig {
+        format: crate::storage::DirFormat::default(),
+        vfs,
+        dir,
+        segment_bytes: SEGMENT_BYTES,
+        owner: OWNER,
+    }
 }
 
 fn create(disk: &MemoryDisk, spare: Option<&SpareFile>) -> Segment {
@@ -204,7 +210,7 @@ proptest! {
         };
         let last_before = LogPosition { index: Index::new(index), term: Term::new(term) };
         let (seed, file_id) = (0, 0);
-        let header = SegmentHeader {
+        let header = SegmentHeader { format: crate::Format::FIRST,
             owner, sequence, last_before, previous_chain, seed, file_id, synced_length,
         };
         let (header, disk) = (header.with_seed(reused), MemoryDisk::new());
@@ -215,6 +221,6 @@ proptest! {
 
     #[test]
     fn survives_any_bytes(bytes: Vec<u8>) {
-        let _ = SegmentHeader::decode(ByteReader::new(bytes.into()));
+        let _ = SegmentHeader::decode(Format::FIRST, ByteReader::new(bytes.into()));
     }
 }

@@ -187,8 +187,13 @@ impl ForgedClient {
     fn forge(&mut self, kind: u8, input: &mut CaseReader<'_>) -> ClientFrame {
         match kind {
             5 => {
-                let (version, cluster) = (1 ^ input.number(), ClusterId::new(input.number()));
-                ClientFrame::Hello { version, cluster, seen: Revision::new(input.number()) }
+                let formats = if input.number() == 0 {
+                    quorate::FormatRange::SUPPORTED
+                } else {
+                    quorate::internals::RELEASE_AFTER_NEXT
+                };
+                let cluster = ClusterId::new(input.number());
+                ClientFrame::Hello { formats, cluster, seen: Revision::new(input.number()) }
             }
             6 => ClientFrame::Ping { number: input.number() },
             7 => ClientFrame::OpenOrigin,

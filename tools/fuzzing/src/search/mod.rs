@@ -89,7 +89,7 @@ pub(super) fn check_bytes(data: &[u8]) {
     let from = Contact { name: "d".to_owned(), address: "d".to_owned() };
     let decode = |bytes: Bytes| {
         let opened = SearchMessage::open(&from, &bytes).inspect_err(|error| {
-            let kinds = [ErrorKind::Invalid, ErrorKind::Corrupt, ErrorKind::NewerFormat];
+            let kinds = [ErrorKind::Invalid, ErrorKind::Corrupt, ErrorKind::UnsupportedFormat];
             assert!(kinds.contains(&error.kind()) && error.to_string().contains("search"));
         });
         opened.ok().inspect(|message| assert_eq!(message.seal(), bytes, "{message:?}"))

@@ -82,7 +82,7 @@ fn check_crafted_log(input: &mut CaseReader<'_>) {
 }
 
 fn check_rejection(error: &Error) {
-    let kinds = [ErrorKind::Corrupt, ErrorKind::Foreign, ErrorKind::NewerFormat];
+    let kinds = [ErrorKind::Corrupt, ErrorKind::Foreign, ErrorKind::UnsupportedFormat];
     assert!(kinds.contains(&error.kind()), "{error:?}");
     assert!(error.to_string().contains("data"), "{error}");
 }

@@ -157,7 +157,7 @@ impl RawLink {
         let server = cluster.shared.world.lock().client_server(position)?;
         let mut raw = Self { link: server.accept(name, access), received: VecDeque::new() };
         let (cluster, seen) = (ClusterId::default(), Revision::default());
-        raw.send(&ClientFrame::Hello { version: 1, cluster, seen });
+        raw.send(&ClientFrame::Hello { formats: quorate::FormatRange::SUPPORTED, cluster, seen });
         matches!(raw.receive().await?, MemberMessage::Welcome { .. }).then_some(raw)
     }
 

@@ -338,7 +338,13 @@ fn member_command(input: &mut CaseReader<'_>) -> Command {
         12 => MemberChange::Evict { id },
         13 => MemberChange::Leave { id },
         14 => MemberChange::SetVoters { count: 1 + input.below(32) },
-        _ => return Command::Announce { address: flag.then_some(address), version: name },
+        _ => {
+            return Command::Announce {
+                formats: quorate::FormatRange::SUPPORTED,
+                address: flag.then_some(address),
+                version: name,
+            };
+        }
     };
     Command::ChangeMembers(Box::new(change))
 }

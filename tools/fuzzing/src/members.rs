@@ -20,7 +20,13 @@ pub(super) fn incarnation(node: NodeId) -> Incarnation {
 
 pub(super) fn address(node: NodeId) -> EnvelopeAddress {
     let (cluster, incarnation) = (CLUSTER, incarnation(node));
-    EnvelopeAddress { cluster, node, incarnation, max_message_bytes: MIN_MESSAGE_BYTES }
+    EnvelopeAddress {
+        format: quorate::Format::FIRST,
+        cluster,
+        node,
+        incarnation,
+        max_message_bytes: MIN_MESSAGE_BYTES,
+    }
 }
 
 /// Returns the initial state of every member.
@@ -36,7 +42,14 @@ pub(super) fn genesis() -> Genesis {
     let conf = ConfState { voters, learners, ..ConfState::default() };
     let metadata = SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf };
     let members = VOTERS.into_iter().chain([LEARNER]).map(member).collect();
-    Genesis { cluster: CLUSTER, members, metadata, min_voters: VOTERS.len(), secret: 1 }
+    Genesis {
+        format: quorate::Format::FIRST,
+        cluster: CLUSTER,
+        members,
+        metadata,
+        min_voters: VOTERS.len(),
+        secret: 1,
+    }
 }
 
 /// Creates an envelope with any kind, sender, receiver and body.

@@ -37,6 +37,7 @@ fn opened(disk: &MemoryDisk) -> Result<OpenedStorage> {
 fn write(opened: &OpenedStorage, snapshot: &StateSnapshot) -> SnapshotInfo {
     let (revision, compacted) = (snapshot.revision(), snapshot.compacted());
     let head = SnapshotHeader {
+        format: quorate::Format::FIRST,
         cluster: CLUSTER,
         metadata: snapshot.metadata().clone(),
         revision,

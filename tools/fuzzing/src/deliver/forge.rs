@@ -124,6 +124,8 @@ impl Forger {
         let is_own = letter == 4 && from.node == STRANGER;
         let name = if is_own { own_name } else { char::from(b'a' + letter).to_string() };
         let hello = Hello {
+            format: quorate::Format::FIRST,
+            formats: quorate::FormatRange::SUPPORTED,
             address: name.clone(),
             name,
             claims_address: input.flag(),
@@ -299,7 +301,11 @@ fn command(input: &mut CaseReader<'_>, from: &EnvelopeAddress) -> Bytes {
         }
         5 => Command::Delete(DeleteCommand { range: KeyRange::starting_at(key), prev }),
         6 => Command::Compact { revision: Revision::new(input.number()) },
-        _ => Command::Announce { address: None, version: input.number().to_string() },
+        _ => Command::Announce {
+            formats: quorate::FormatRange::SUPPORTED,
+            address: None,
+            version: input.number().to_string(),
+        },
     };
     let mut payload = command.encode();
     let watermark = input.number();

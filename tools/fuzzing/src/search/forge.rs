@@ -44,6 +44,7 @@ impl ForgedSearch {
                 number => Incarnation::new(number),
             };
             let join = (shape & 2 == 0).then_some(JoinRequest {
+                formats: quorate::FormatRange::SUPPORTED,
                 cluster: sender.cluster,
                 id,
                 incarnation,

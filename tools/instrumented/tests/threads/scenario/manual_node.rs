@@ -64,7 +64,7 @@ pub(super) fn one_of_two(name: &str, disk: &BlockingDisk) -> Config {
     let conf =
         ConfState { voters: members.iter().map(|it| it.id).collect(), ..ConfState::default() };
     let genesis = Genesis {
-        format: quorate::Format::FIRST,
+        format: crate::format::Format::FIRST,
         cluster: ClusterId::new(7),
         members: members.into(),
         metadata: SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf },

@@ -179,7 +179,7 @@ impl Output {
             for column in table.column_iter_mut() {
                 column.set_padding((0, 2));
             }
-            text = table.trim_fmt() + "\n";
+            text = format!("{}\n", table.trim_fmt());
         }
         self.page_bytes = 0;
         self.write(text.as_bytes());

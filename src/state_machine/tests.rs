@@ -523,7 +523,7 @@ fn a_wrong_position_and_a_newer_version_are_reported() {
     assert!(error.is_corrupt() && error.to_string().contains("index 1"), "{error}");
     let newer = snapshot.sections().map(Result::unwrap).map(|section| {
         let mut bytes = section.bytes.to_vec();
-        bytes[4] = 2;
+        bytes[4] = 99;
         Ok(Section { bytes: bytes.into(), ..section })
     });
     let error = StateMachine::restore(newer, snapshot.metadata()).err().unwrap();

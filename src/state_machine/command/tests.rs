@@ -383,8 +383,8 @@ fn an_invalid_header_is_rejected() {
         bytes[at] = byte;
         decode_command(bytes.into())
     };
-    assert_eq!(changed(0, 0), Err(Malformed { what: "command version" }), "no header");
-    assert_eq!(changed(0, 2), Err(Malformed { what: "command version" }), "newer");
+    assert_eq!(changed(0, 0), Err(Malformed { what: "command format" }), "no header");
+    assert_eq!(changed(0, 99), Err(Malformed { what: "command format" }), "newer");
     assert_eq!(changed(33, 10), Err(Malformed { what: "command origin" }), "watermark 10");
     let mut no_node = good.to_vec();
     no_node[1..9].fill(0);

@@ -59,7 +59,7 @@ pub use crate::state_machine::{
 pub use crate::state_machine::{
     Command, CommandResponse, Genesis, InviteCommand, MAX_CHANGES, Member, MemberChange,
     MemberRejection, Membership, Origin, PendingChange, StateMachine, StateSnapshot,
-    decode_command, encoded_format, set_header, set_origin,
+    decode_command, encoded_format, encoded_raise, set_header, set_origin,
 };
 pub use crate::storage::{
     Bootstrap, DirLock, InitialSnapshot, LogRoom, OpenedStorage, SnapshotFileId, SnapshotHeader,
@@ -212,6 +212,8 @@ pub struct Settings {
     pub voters: usize,
     pub autopilot: bool,
     pub found_if_all_empty: bool,
+    pub formats: crate::FormatRange,
+    pub max_format: Option<u8>,
     pub tick: Duration,
     pub election_ticks: usize,
     pub election_timeout: Duration,
@@ -233,6 +235,8 @@ impl Settings {
             voters: config.effective_voters(),
             autopilot: config.autopilot,
             found_if_all_empty: config.found_if_all_empty,
+            formats: config.formats,
+            max_format: config.max_format,
             tick: config.tick(),
             election_ticks: config.election_ticks(),
             election_timeout: config.election_timeout,

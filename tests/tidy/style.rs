@@ -40,6 +40,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("crates/quorate-sim/src/selftest/operator.rs", "the operator sleeps in simulated time"),
     ("crates/quorate-sim/src/selftest/operator/autopilot.rs", "it sleeps in simulated time"),
     ("crates/quorate-sim/src/selftest/run/founding.rs", "it sleeps in simulated time"),
+    ("crates/quorate-sim/src/selftest/run/upgrades.rs", "it sleeps in simulated time"),
     ("crates/quorate-sim/src/selftest/workload.rs", "clients sleep in simulated time"),
     ("crates/quorate-sim/src/selftest/workload/hostile.rs", "clients sleep in simulated time"),
     ("crates/quorate-sim/src/selftest/workload/waker.rs", "clients sleep in simulated time"),

@@ -6,7 +6,7 @@ use quorate::internals::{
     ConfState, Driver, Instant, LogWrite, Mailbox, Member, MemberPlan, Replica,
 };
 use quorate::members::MemberState;
-use quorate::{Error, NodeId};
+use quorate::{Error, FormatRange, NodeId};
 
 /// The result of a check. An error describes the violated guarantee.
 pub(crate) type CheckOutcome = Result<(), String>;
@@ -87,6 +87,16 @@ pub(crate) trait Checker: Send {
 
     /// Checks that a member that halts as removed or with lost data has given the true reason.
     fn on_retired(&mut self, _node: NodeId, _error: &Error) -> CheckOutcome {
+        Ok(())
+    }
+
+    /// Checks an envelope that a member sends.
+    fn on_sent(&mut self, _envelope: &[u8]) -> CheckOutcome {
+        Ok(())
+    }
+
+    /// Checks that a release has a reason to refuse its directory, or to halt, because of a format.
+    fn on_unsupported_format(&mut self, _release: FormatRange) -> CheckOutcome {
         Ok(())
     }
 

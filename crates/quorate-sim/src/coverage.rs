@@ -49,7 +49,7 @@ macro_rules! coverage {
             /// read and write.
             pub const fn is_reachable(self, holders: bool) -> bool {
                 match self.kind() {
-                    ClientKind::All | ClientKind::Remote => true,
+                    ClientKind::All | ClientKind::Remote | ClientKind::Upgrades => true,
                     ClientKind::Callers => !holders,
                     ClientKind::HolderWorkload => holders,
                 }
@@ -59,6 +59,12 @@ macro_rules! coverage {
             /// reach this path.
             pub const fn needs_clients(self) -> bool {
                 matches!(self.kind(), ClientKind::Remote)
+            }
+
+            /// Returns whether only runs with [`upgrades`](crate::selftest::run::Run::upgrades) can
+            /// reach this path.
+            pub const fn needs_upgrades(self) -> bool {
+                matches!(self.kind(), ClientKind::Upgrades)
             }
 
             const fn kind(self) -> ClientKind {
@@ -85,6 +91,8 @@ enum ClientKind {
     HolderWorkload,
     /// Clients in processes that are no members.
     Remote,
+    /// Any clients, while the members are upgraded.
+    Upgrades,
 }
 
 coverage! {
@@ -198,6 +206,12 @@ coverage! {
         OriginEvicted = "a client writes with an evicted origin";
         IntruderRefused = "a forged request of a client is refused";
         ReaderStalled = "a member stops reading from a client that does not read";
+    }
+    Upgrades {
+        RolledBack = "a member restarts with the previous release";
+        FormatRisen = "the format rises";
+        FormatRefused = "a release refuses the format of its directory";
+        FormatHalts = "a member halts because the format has risen";
     }
 }
 

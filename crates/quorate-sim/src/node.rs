@@ -1,7 +1,7 @@
 //! A simulated member: the real replica and storage without threads, on a simulated machine.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use quorate::internals::{
     Settings, SnapshotWorker, stuck_worker_error,
 };
 use quorate::members::MemberState;
-use quorate::{Config, Index, NodeId, Result};
+use quorate::{Config, Format, Index, NodeId, Result};
 
 /// The address that resolves to all machines in use, like a headless service in Kubernetes.
 pub(super) const SEED_NAME: &str = "cluster";
@@ -65,6 +65,8 @@ pub(super) struct SimNode {
     pub(super) has_io_faults: bool,
     /// Whether a disk of this machine was ever damaged, failed a read, or had its files set aside.
     pub(super) may_fail_reads: bool,
+    /// Why the installed release has last refused its directory or halted because of a format.
+    pub(super) format_error: Option<String>,
 }
 
 /// The state of a member's process.
@@ -153,6 +155,7 @@ impl SimNode {
             is_damaged: false,
             has_io_faults: false,
             may_fail_reads: false,
+            format_error: None,
         }
     }
 
@@ -228,6 +231,15 @@ impl SimNode {
         let (dir, mut paths) = (self.settings.data_dir.join("snap"), self.disk.paths());
         paths.retain(|it| it.parent() == Some(&dir) && it.extension() == Some(extension.as_ref()));
         paths
+    }
+
+    /// Returns the format in the header of a file, or `None` if the file has no such header.
+    pub(super) fn file_format(&self, path: &Path) -> Option<Format> {
+        let read = |bytes: &[u8]| match *bytes.strip_prefix(b"QUOR")?.get(4..8)? {
+            [number, 0, 0, 0] => Format::new(number),
+            _ => None,
+        };
+        self.disk.look(path, read).ok().flatten()
     }
 
     pub(super) fn replica(&self) -> Option<&Replica> {

@@ -6,6 +6,7 @@ mod history_files;
 mod jobs;
 pub(crate) mod machines;
 pub(crate) mod process;
+mod releases;
 mod routing;
 pub(crate) mod stranger;
 

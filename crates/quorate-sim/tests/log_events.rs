@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use quorate::election::Leadership;
+use quorate::internals::{NEXT_RELEASE, with_formats};
 use quorate_sim::{Builder, Cluster, Seed};
 
 /// The output of a subscriber.
@@ -99,6 +100,19 @@ fn a_lost_member_is_reported_once_and_receives_a_snapshot() {
         ("INFO a member responds to the leader again", 1),
         ("INFO sent a snapshot to another member", 1),
         ("INFO installed a snapshot from the leader", 1),
+    ];
+    assert_counts(&events, &expected);
+}
+
+#[test]
+fn each_member_reports_the_rise_of_the_format_once() {
+    let builder = Builder::new(Seed::new(1)).config(|config| with_formats(config, NEXT_RELEASE));
+    let events = events_of(builder, |cluster| cluster.run_for(Duration::from_secs(20)).unwrap());
+    let expected = [
+        ("INFO opened the member", 3),
+        ("INFO the cluster has a leader", 3),
+        ("INFO the cluster format has risen", 3),
+        ("INFO saved a snapshot", 3),
     ];
     assert_counts(&events, &expected);
 }

@@ -12,7 +12,7 @@ use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::process::Command;
 
-use quorate_sim::selftest::Run;
+use quorate_sim::selftest::{RarePath, Run};
 use quorate_sim::{Profile, Seed};
 
 /// The number of seeds for each profile. `crates/quorate-sim/examples/simulate` can run many more.
@@ -26,6 +26,9 @@ const HOLDER_SEEDS: u64 = 40;
 
 /// The number of seeds for each profile and workload with clients that are no members.
 const CLIENT_SEEDS: u64 = 5;
+
+/// The number of seeds for each profile in which the members are upgraded.
+const UPGRADE_SEEDS: u64 = 5;
 
 /// INV-1 to INV-11, WAT-1 to WAT-36, LIN-1 to LIN-15, DUR-8 to DUR-11, SEL-10 to SEL-12: no fault
 /// violates these rules.
@@ -83,6 +86,22 @@ fn clients_with_every_profile() {
             run.clone().calls(CALLS).run().unwrap();
             run.holders().run().unwrap();
         }
+    }
+}
+
+/// BST-12, BST-26, BST-27: all these rules also hold during upgrades and rollbacks.
+#[test]
+fn upgrades_with_every_profile() {
+    let mut paths = BTreeMap::new();
+    for (profile, first) in Profile::ALL.into_iter().zip((0..).map(|nth| nth * UPGRADE_SEEDS)) {
+        for seed in first..first + UPGRADE_SEEDS {
+            let run = Run::new(Seed::new(seed)).profile(profile).calls(CALLS).clients().upgrades();
+            let run = if seed == first { run.holders() } else { run };
+            paths.extend(run.run().unwrap().paths);
+        }
+    }
+    for path in [RarePath::RolledBack, RarePath::FormatRisen, RarePath::FormatRefused] {
+        assert!(paths.contains_key(&path), "in no run {path}");
     }
 }
 

@@ -61,6 +61,9 @@ pub(crate) struct Options {
     /// Most values are on disk in all runs, and not only in half of them
     #[arg(long)]
     pub(crate) values_on_disk: bool,
+    /// Members are upgraded to a release with another format, and some are rolled back
+    #[arg(long)]
+    pub(crate) upgrades: bool,
     /// The number of calls of all clients together [default: 2000]
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
     pub(crate) calls: Option<u64>,

@@ -101,6 +101,9 @@ pub(crate) fn new_run(job: SeedRun, options: &Options) -> Run {
     if options.values_on_disk {
         run = run.values_on_disk();
     }
+    if options.upgrades {
+        run = run.upgrades();
+    }
     if let Some(calls) = options.calls {
         run = run.calls(calls);
     }

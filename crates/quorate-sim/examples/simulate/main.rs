@@ -146,6 +146,7 @@ mod tests {
             holders: true,
             clients: true,
             values_on_disk: true,
+            upgrades: true,
             calls: Some(50),
             ..Options::default()
         };

@@ -84,9 +84,10 @@ impl Summary {
 
     /// Returns the rare paths that runs with these options can reach.
     fn reachable_paths(&self) -> impl Iterator<Item = &'static RarePath> {
-        let (holders, clients) = (self.options.holders, self.options.clients);
+        let Options { holders, clients, upgrades, .. } = self.options;
         let reachable = RarePath::ALL.iter().filter(move |path| path.is_reachable(holders));
-        reachable.filter(move |path| clients || !path.needs_clients())
+        let reachable = reachable.filter(move |path| clients || !path.needs_clients());
+        reachable.filter(move |path| upgrades || !path.needs_upgrades())
     }
 
     /// Returns the number of rare paths that were not reached.

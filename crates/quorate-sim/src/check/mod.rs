@@ -8,6 +8,7 @@
 //!   members.rs    the rules for changing the members of a cluster
 //!   lifecycle.rs  when a node may found a cluster, search, heal, and replace its files
 //!   state.rs      members that have applied the same entries have the same state (INV-11)
+//!   formats.rs    when the format rises, and that nothing uses a format before that
 //!   bounds.rs     nothing grows without limit
 //!   clusters.rs   gives each cluster its own checkers, because a run can have several
 //! ```
@@ -45,14 +46,15 @@
 //!
 //! # Not in this module
 //!
-//! Messages are not checked. A member may wrongly send a message before the data that the message
-//! promises is synced. The checkers detect the effect: a commit or a vote that is not on the disks
-//! of a quorum. The run itself checks that the cluster makes progress.
+//! Only the format of messages is checked. A member may wrongly send a message before the data that
+//! the message promises is synced. The checkers detect the effect: a commit or a vote that is not
+//! on the disks of a quorum. The run itself checks that the cluster makes progress.
 
 pub mod barrier;
 mod bounds;
 mod clusters;
 pub mod election;
+mod formats;
 pub mod lease;
 mod lifecycle;
 pub mod lock;
@@ -68,6 +70,7 @@ pub mod watch;
 
 use self::bounds::BoundsChecker;
 use self::clusters::PerCluster;
+use self::formats::FormatChecker;
 use self::lifecycle::LifecycleChecker;
 use self::log::LogChecker;
 use self::members::MembersChecker;
@@ -82,5 +85,6 @@ pub(super) fn protocol_checkers() -> Vec<Box<dyn Checker>> {
         Box::new(PerCluster::<MembersChecker>::default()),
         Box::new(PerCluster::<StateChecker>::default()),
         Box::new(BoundsChecker::default()),
+        Box::new(FormatChecker::default()),
     ]
 }

@@ -29,6 +29,7 @@ use parking_lot::Mutex;
 
 use self::calls::AppliedWrite;
 use self::clients::{ReplayedClients, remove_page_limits};
+use super::formats::AnnouncedFormats;
 use super::model::{Change, Model};
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::history::{CallError, CallResponse, Operation, StateVersion};
@@ -57,6 +58,7 @@ pub struct Replay {
     /// They are copied here because a leader can remove an entry from its log before applying it.
     committed: BTreeMap<Index, Entry>,
     limits: MachineLimits,
+    announced: AnnouncedFormats,
     /// A command that makes too many changes for one entry, so a later entry completes it.
     unfinished: Option<SentCommand>,
     /// The proposals that have taken effect.
@@ -188,12 +190,14 @@ impl Replay {
             let changed = machine.apply_conf(entry, conf.clone());
             return changed.map_err(|error| error.to_string());
         }
+        let format = machine.format();
         let applied = machine.apply(entry).map_err(|error| error.to_string())?;
         machine.publish();
         let revision = machine.mvcc().revision();
         let Ok((origin, mut command, restriction)) = decode_proposal(entry.data.clone()) else {
             return Ok(());
         };
+        self.announced.on_applied(machine, format, origin.node, &command, &applied.response)?;
         let (may_apply, stamp) = (self.may_apply(&origin), restriction.client.as_ref());
         if may_apply {
             let checked = self.clients.check_proposal(&command, stamp, &applied.response);

@@ -10,6 +10,7 @@ mod history;
 mod known_bugs;
 mod snapshots;
 mod strangers;
+mod upgrades;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;

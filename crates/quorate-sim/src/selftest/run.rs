@@ -4,6 +4,7 @@ mod clients;
 mod founding;
 mod holders;
 mod settings;
+mod upgrades;
 mod values;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use parking_lot::Mutex;
 
 use self::founding::Founding;
 use self::settings::RunSettings;
+use self::upgrades::Rollout;
 use self::values::ValuesOnDisk;
 use super::holder_checks::HolderChecks;
 use super::operator::{Operator, OperatorPlan};
@@ -83,6 +85,7 @@ pub struct Run {
     clients: bool,
     /// Whether most values are on disk, whatever the seed is.
     values_on_disk: bool,
+    upgrades: bool,
     ticks: Option<u64>,
     trace: bool,
     history: bool,
@@ -142,6 +145,7 @@ impl Run {
             holders: false,
             clients: false,
             values_on_disk: false,
+            upgrades: false,
             ticks: None,
             trace: false,
             history: false,
@@ -198,6 +202,12 @@ impl Run {
         self
     }
 
+    /// Upgrades the members to a release with another format, and rolls some of them back.
+    pub fn upgrades(mut self) -> Self {
+        self.upgrades = true;
+        self
+    }
+
     /// Sets the duration of the first phase in ticks. By default, it is random.
     ///
     /// A tick is half a heartbeat interval.
@@ -243,9 +253,10 @@ impl Run {
         let holders = if self.holders { " --holders" } else { "" };
         let clients = if self.clients { " --clients" } else { "" };
         let values = if self.values_on_disk { " --values-on-disk" } else { "" };
+        let upgrades = if self.upgrades { " --upgrades" } else { "" };
         format!(
-            "cargo run --release -p quorate-sim --example simulate -- \
-             --replay {seed} --profile {profile}{holders}{clients}{values}{calls}{ticks} --trace"
+            "cargo run --release -p quorate-sim --example simulate -- --replay {seed} \
+             --profile {profile}{holders}{clients}{values}{upgrades}{calls}{ticks} --trace"
         )
     }
 
@@ -323,6 +334,7 @@ impl Run {
         founding.start(&cluster, duration)?;
         self.run_faults(&cluster, &settings, duration)?;
         let recovery_ticks = check_recovery(&endpoints, &settings, &recorder, endless_tasks)?;
+        self.upgrades.then(|| upgrades::check_rise(&cluster, &settings)).transpose()?;
         if let Some(holder_checks) = &holder_checks {
             holders::check_after_faults(&endpoints, &settings, holder_checks)?;
         }
@@ -380,8 +392,12 @@ impl Run {
         };
         let activity =
             if self.changes_members() { Operator::start(cluster, plan) } else { Arc::default() };
+        let is_upgraded = self.upgrades.then(|| Rollout::start(cluster, settings, duration));
         cluster.run_for(duration)?;
         cluster.end_faults();
+        if let Some(is_upgraded) = is_upgraded {
+            upgrades::wait_for_rollout(cluster, settings, &is_upgraded)?;
+        }
         founding::wait_for_members(cluster, settings)?;
         let bound = settings.election * MEMBER_CHANGE_ELECTIONS + INVITATION_TTL * 10;
         cluster.run_until(bound, |_| activity.lock().is_none())?;

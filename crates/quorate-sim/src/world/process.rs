@@ -5,6 +5,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::releases::{KeptContents, contents_to_keep};
 use super::{SimEvent, World};
 use crate::backend::SimBackend;
 use crate::checker::MemberEvent;
@@ -88,9 +89,10 @@ impl World {
             drop(open_with_limits(&node.config, now, limits, seed));
             return self.on_open_crash(position, power);
         }
+        let before = contents_to_keep(node);
         let opened = match open_with_limits(&node.config, now, limits, seed) {
             Ok(opened) => opened,
-            Err(error) => return self.on_open_error(position, &error),
+            Err(error) => return self.on_open_error(position, &error, before),
         };
         let runtime = self.runtime.clone().expect("the builder sets the runtime first");
         let replica = &opened.driver.replica;
@@ -180,13 +182,15 @@ impl World {
     }
 
     /// Handles a member that fails to open. This is a violation unless a fault explains it.
-    fn on_open_error(&mut self, position: usize, error: &Error) {
+    fn on_open_error(&mut self, position: usize, error: &Error, before: Option<KeptContents>) {
         let why = error.to_string();
         self.add(TraceEvent::Refused { node: position, why: why.clone() });
         let Some(node) = self.nodes.get_mut(position) else { return };
         if error.is_corrupt() && node.is_damaged {
             node.state = ProcessState::Refused;
             self.coverage.hit(RarePath::DamageRefused);
+        } else if error.is_unsupported_format() {
+            self.on_format_refused(position, error, before);
         } else if error.is_data_lost() {
             node.state = ProcessState::Retired(MemberState::DataLost);
             self.notify_retired(position, error);
@@ -420,8 +424,8 @@ impl World {
 
     /// Halts a member after an error, and schedules its restart.
     ///
-    /// This is a violation unless a disk fault explains it. A member that was removed or has lost
-    /// its data is not restarted, and the checkers verify the reason.
+    /// This is a violation unless a disk fault or the format explains it. A member that was removed
+    /// or has lost its data is not restarted, and the checkers verify the reason.
     pub(super) fn halt(&mut self, position: usize, error: Error) {
         let text = match std::error::Error::source(&error) {
             Some(cause) => format!("{error}: {cause}"),
@@ -432,9 +436,14 @@ impl World {
         if retired.is_some() {
             self.notify_retired(position, &error);
         }
+        let is_unsupported = error.is_unsupported_format();
+        if is_unsupported {
+            self.on_unsupported_format(position, format!("halts: {text}"));
+        }
         let Some(node) = self.nodes.get_mut(position) else { return };
-        let may_halt =
-            retired.is_some() || self.is_byzantine && (error.is_halted() || error.is_corrupt());
+        let may_halt = retired.is_some()
+            || is_unsupported
+            || self.is_byzantine && (error.is_halted() || error.is_corrupt());
         // A full disk must not halt a member. It may only halt a node that is still creating its
         // new directory.
         let is_member = node.replica().is_some_and(|replica| replica.inspector().is_member());
@@ -445,6 +454,7 @@ impl World {
         self.coverage.hit(match retired {
             Some(MemberState::Removed) => RarePath::RemovedHalts,
             Some(_) => RarePath::DataLossHalts,
+            None if is_unsupported => RarePath::FormatHalts,
             None => RarePath::Halt,
         });
         // A member that may not heal would halt again after each restart.

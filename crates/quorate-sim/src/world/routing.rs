@@ -21,6 +21,7 @@ use quorate::internals::{
 
 impl World {
     pub(crate) fn send(&mut self, from: usize, address: &str, envelope: Bytes) {
+        self.notify_sent(from, &envelope);
         if address == STRANGER_NAME {
             return self.check_disclosure(from, envelope);
         }

@@ -20,8 +20,8 @@ use crate::node::SimNode;
 use crate::rng::SimRng;
 use quorate::internals::{
     Answer, BootId, ClusterView, Contact, Envelope, EnvelopeAddress, EnvelopeBody, Hello,
-    HelloReply, JoinRequest, NodeReport, Probe, Replica, SearchMessage, Verdict, ViewMember,
-    checksum,
+    HelloReply, JoinRequest, NEXT_RELEASE, NodeReport, Probe, Replica, SearchMessage, TRIAL_FORMAT,
+    Verdict, ViewMember, checksum,
 };
 use quorate::{Incarnation, Index, NodeId, Term};
 
@@ -64,8 +64,8 @@ impl Stranger {
         let stranger_entry = view_entry(node, incarnation);
         let claimed = if rng.chance(300_000) { imitated } else { &stranger_entry };
         let hello = Hello {
-            format: quorate::Format::FIRST,
-            formats: quorate::FormatRange::SUPPORTED,
+            format: newest.format(),
+            formats: NEXT_RELEASE,
             name: claimed.name.clone(),
             address: claimed.address.clone(),
             claims_address: rng.chance(500_000),
@@ -112,12 +112,7 @@ impl Stranger {
             Some((id, (incarnation, _))) => (id, incarnation),
             None => (NodeId::new(1), Incarnation::new(1)),
         };
-        let join = JoinRequest {
-            formats: quorate::FormatRange::SUPPORTED,
-            cluster: sender.cluster,
-            id,
-            incarnation,
-        };
+        let join = JoinRequest { formats: NEXT_RELEASE, cluster: sender.cluster, id, incarnation };
         let join = self.rng.chance(700_000).then_some(join);
         self.searches[0] += 1;
         // An empty name matches every receiver.
@@ -189,6 +184,7 @@ fn with_sender(envelope: &Bytes, sender: NodeId) -> Option<Bytes> {
     let mut copy = BytesMut::from(&envelope[..]);
     copy.get_mut(16..24)?.copy_from_slice(&sender.get().to_le_bytes());
     let sum = checksum(u32::from_le_bytes(*copy.first_chunk()?), copy.get(8..)?);
+    let sum = if copy[0] == TRIAL_FORMAT.get() { !sum } else { sum };
     copy.get_mut(4..8)?.copy_from_slice(&sum.to_le_bytes());
     Some(copy.freeze())
 }

@@ -59,6 +59,16 @@ impl Bug {
         self.assert_detected(seeds, &texts, |run| run.profile(profile).calls(300).values_on_disk());
     }
 
+    /// Like [`Self::fails_runs`], while the members are upgraded.
+    pub fn fails_upgrade_runs<const N: usize>(
+        &self,
+        seeds: u64,
+        profile: Profile,
+        texts: [&str; N],
+    ) {
+        self.assert_detected(seeds, &texts, |run| run.profile(profile).calls(100).upgrades());
+    }
+
     /// Like [`Self::fails_runs`], but some envelopes arrive twice or up to one second late.
     ///
     /// The simulation injects `fault` often. Each time, the fault lasts for a number of

@@ -1,0 +1,156 @@
+//! Checks when the format of a cluster rises, and that nothing uses a format before that.
+//!
+//! - The format rises by one, and only if the last announcement of every member in the log has the
+//!   new format (`BST-26`).
+//! - Until then, no command, envelope or file has that format (`BST-26`).
+//! - A release refuses a directory or halts only if the format is outside its range (`BST-27`).
+//!
+//! `world/releases.rs` checks that a release that refuses a directory has not changed it.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
+use crate::node::SimNode;
+use quorate::internals::{
+    Command, CommandResponse, EntryKind, Member, Replica, StateMachine, TRIAL_FORMAT,
+    encoded_format, encoded_raise,
+};
+use quorate::{Format, FormatRange, Index, NodeId};
+
+/// Checks the use of formats. Only one cluster of a simulation can rise, so all share this checker.
+#[derive(Debug, Default)]
+pub struct FormatChecker {
+    /// Whether a machine has run another release. Until then, there is only one format.
+    has_releases: bool,
+    /// The newest format of any state.
+    newest: Format,
+    /// The last index in the log of each machine.
+    scanned: BTreeMap<NodeId, Index>,
+    /// The highest index at which any log has had a raise.
+    last_raise: Option<Index>,
+    /// The index at which the format must have risen, according to a member that has stopped.
+    ///
+    /// That member may be the first to apply the raise, so only later states can confirm this.
+    risen_at: Option<Index>,
+}
+
+impl FormatChecker {
+    fn observe(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
+        let (view, format) = (replica.inspect(), replica.machine().format());
+        self.newest = self.newest.max(format);
+        let applied = view.applied.index;
+        if self.risen_at.is_some_and(|at| at <= applied)
+            && format < TRIAL_FORMAT
+            && is_open(replica)
+        {
+            return Err(format!(
+                "BST-27: a release has stopped because of a raise, but the state at {applied} has \
+                 format {format}"
+            ));
+        }
+        let scanned = self.scanned.insert(node, view.last().index).unwrap_or_default();
+        let new = view.log.entries.iter_from(scanned.next().get());
+        for entry in new.filter(|entry| entry.kind == EntryKind::Normal) {
+            if encoded_raise(&entry.data).is_some() {
+                self.last_raise = self.last_raise.max(Some(entry.index));
+            }
+            if encoded_format(&entry.data) > Some(self.newest) {
+                return Err(self.too_early(&format!("entry {}", entry.index)));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_files(&self, node: &SimNode) -> CheckOutcome {
+        if self.newest == TRIAL_FORMAT {
+            return Ok(());
+        }
+        let is_new = |path: &PathBuf| {
+            path.starts_with(&node.settings.data_dir)
+                && node.file_format(path) == Some(TRIAL_FORMAT)
+        };
+        let found = node.disk.paths().into_iter().find(is_new);
+        found.map_or(Ok(()), |path| Err(self.too_early(&path.display().to_string())))
+    }
+
+    fn too_early(&self, subject: &str) -> String {
+        format!("BST-26: {subject} has a newer format than the cluster, which has {}", self.newest)
+    }
+}
+
+impl Checker for FormatChecker {
+    fn name(&self) -> &'static str {
+        "formats"
+    }
+
+    fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
+        if matches!(event, MemberEvent::Opened { .. }) {
+            let is_other = |node: &SimNode| node.settings.formats != FormatRange::SUPPORTED;
+            self.has_releases |= clocks.nodes.iter().any(is_other);
+        }
+        match *event {
+            _ if !self.has_releases => Ok(()),
+            MemberEvent::Ended { node } => {
+                let machine = clocks.nodes.iter().find(|it| it.id == node);
+                self.check_files(machine.expect("the machine exists"))
+            }
+            _ => event.replica().map_or(Ok(()), |(node, replica)| self.observe(node, replica)),
+        }
+    }
+
+    fn on_sent(&mut self, envelope: &[u8]) -> CheckOutcome {
+        let is_newer = envelope.first().is_some_and(|format| *format > self.newest.get());
+        if is_newer { Err(self.too_early("an envelope")) } else { Ok(()) }
+    }
+
+    fn on_unsupported_format(&mut self, release: FormatRange) -> CheckOutcome {
+        let is_explained = match (release.contains(Format::FIRST), release.contains(TRIAL_FORMAT)) {
+            (false, _) => true,
+            (true, true) => false,
+            (true, false) => {
+                self.risen_at = self.risen_at.or(self.last_raise);
+                self.risen_at.is_some() || self.newest == TRIAL_FORMAT
+            }
+        };
+        if is_explained {
+            return Ok(());
+        }
+        Err(format!("BST-27: a release with {release} stops, but the format is {}", self.newest))
+    }
+}
+
+/// The announcements in the log, which the replay passes in entry by entry.
+#[derive(Debug, Default)]
+pub struct AnnouncedFormats(BTreeMap<NodeId, FormatRange>);
+
+impl AnnouncedFormats {
+    /// Checks the command of the member `from`, which `machine` has applied in the format `before`.
+    pub fn on_applied(
+        &mut self,
+        machine: &StateMachine,
+        before: Format,
+        from: NodeId,
+        command: &Command,
+        response: &CommandResponse,
+    ) -> CheckOutcome {
+        if let (Command::Announce { formats, .. }, CommandResponse::Announced) = (command, response)
+        {
+            self.0.insert(from, *formats);
+        }
+        let format = machine.format();
+        if format == before {
+            return Ok(());
+        }
+        if *command != (Command::RaiseFormat { format }) || format.get() != before.get() + 1 {
+            return Err(format!("BST-26: {command:?} changes format {before} to {format}"));
+        }
+        // The replay lacks the entries from before the cluster has opened.
+        let last = |member: &Member| self.0.get(&member.id).copied().or(member.formats);
+        let mut bound = machine.members().iter().filter(|member| member.incarnation.is_some());
+        match bound.find(|member| !last(member).is_some_and(|it| it.contains(format))) {
+            Some(member) => Err(format!("BST-26: the format rises to {format} without {member:?}")),
+            None => Ok(()),
+        }
+    }
+}

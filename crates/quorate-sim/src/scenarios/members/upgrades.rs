@@ -1,0 +1,295 @@
+//! Upgrades and rollbacks around the rise of the format.
+//!
+//! The simulation itself checks that a release that refuses a directory has not changed it.
+
+use super::{ELECTION, HEARTBEAT, MemberScenario, without_autopilot};
+use crate::world::process::{InterruptedIo, PowerFailure};
+use crate::{Builder, Seed};
+use quorate::internals::{
+    EntryKind, NEXT_RELEASE, RELEASE_AFTER_NEXT, Replica, TRIAL_FORMAT, encoded_raise, with_formats,
+};
+use quorate::members::MemberState;
+use quorate::{Access, Config, Format, FormatRange};
+
+const THIS_RELEASE: FormatRange = FormatRange::SUPPORTED;
+const ALL: [&str; 3] = ["a", "b", "c"];
+
+impl MemberScenario {
+    /// Starts a member with a release, and does not wait for it.
+    fn install(&self, name: &str, release: FormatRange, max_format: u8) {
+        let position = self.position(name).unwrap();
+        self.shared.world.lock().install(position, release, max_format);
+        self.start(name).unwrap();
+    }
+
+    /// Starts a member with a release, and waits until it has announced that.
+    #[track_caller]
+    fn deploy(&self, name: &str, release: FormatRange, max_format: u8) {
+        self.install(name, release, max_format);
+        self.await_state(name, MemberState::Active);
+        self.put(name, 1);
+        self.advance(HEARTBEAT);
+    }
+
+    #[track_caller]
+    fn upgrade(&self, name: &str) {
+        self.deploy(name, NEXT_RELEASE, u8::MAX);
+    }
+
+    #[track_caller]
+    fn upgrade_all(&self) {
+        ALL.into_iter().for_each(|name| self.upgrade(name));
+        self.await_rise();
+    }
+
+    /// Upgrades all members, and stops when only the log of `a` has the raise.
+    fn propose_raise(&self) {
+        self.upgrade("a");
+        self.upgrade("b");
+        self.lead("a");
+        self.install("c", NEXT_RELEASE, u8::MAX);
+        self.wait_until(|| self.satisfies("a", has_raise));
+    }
+
+    /// Raises the format while `c` is down.
+    fn rise_without_c(&self) {
+        self.propose_raise();
+        self.kill("c");
+        self.await_new_snapshot("a");
+        self.await_new_snapshot("b");
+    }
+
+    /// Kills a member before its next disk operation.
+    fn kill(&self, name: &str) {
+        let position = self.position(name).unwrap();
+        self.shared.world.lock().stop(position, InterruptedIo::Nothing, PowerFailure::None);
+    }
+
+    #[track_caller]
+    fn await_rise(&self) {
+        self.names().iter().for_each(|name| self.await_new_snapshot(name));
+    }
+
+    #[track_caller]
+    fn await_new_snapshot(&self, name: &str) {
+        self.wait_until(|| self.satisfies(name, has_risen) && self.has_new_snapshot(name));
+    }
+
+    fn has_new_snapshot(&self, name: &str) -> bool {
+        let found = self.with_machine(name, |node| {
+            node.files("snapshot").iter().any(|path| node.file_format(path) == Some(TRIAL_FORMAT))
+        });
+        found.unwrap()
+    }
+
+    /// Asserts that the format does not rise for a while.
+    #[track_caller]
+    fn assert_held(&self) {
+        self.advance(ELECTION * 3);
+        assert!(!self.names().iter().any(|name| self.satisfies(name, has_risen)));
+    }
+
+    /// Starts a member with a release, and asserts that it `refuses` or `halts` with this text.
+    #[track_caller]
+    fn assert_stops(&self, name: &str, release: FormatRange, how: &str, text: &str) {
+        self.install(name, release, u8::MAX);
+        let error = || self.with_machine(name, |node| node.format_error.clone()).unwrap();
+        self.wait_until(|| error().is_some());
+        self.advance(HEARTBEAT);
+        let error = error().unwrap();
+        assert!(error.starts_with(how) && error.contains(text), "{error}");
+    }
+}
+
+fn has_raise(replica: &Replica) -> bool {
+    let log = replica.inspect().log;
+    log.entries.iter().any(|it| it.kind == EntryKind::Normal && encoded_raise(&it.data).is_some())
+}
+
+fn has_risen(replica: &Replica) -> bool {
+    replica.status().format == TRIAL_FORMAT
+}
+
+#[test]
+fn bst_26_the_format_rises_after_the_last_upgrade_and_each_member_saves_it() {
+    let it = MemberScenario::new(3);
+    it.upgrade("c");
+    it.upgrade("a");
+    it.assert_held();
+    it.upgrade("b");
+    it.await_rise();
+    ALL.into_iter().for_each(|name| it.restart(name));
+    it.settle_with_voters("a b c");
+}
+
+#[test]
+fn bst_26_a_limit_on_one_member_keeps_the_rollback_possible() {
+    let it = MemberScenario::new(3);
+    it.deploy("b", NEXT_RELEASE, Format::FIRST.get());
+    it.upgrade("a");
+    it.upgrade("c");
+    it.assert_held();
+    ALL.into_iter().for_each(|name| it.deploy(name, THIS_RELEASE, u8::MAX));
+    it.assert_held();
+    it.settle_with_voters("a b c");
+}
+
+#[test]
+fn bst_26_the_leader_waits_for_a_silent_member() {
+    let it = MemberScenario::new(3);
+    it.upgrade("b");
+    it.upgrade("c");
+    it.crash("c").unwrap();
+    it.advance(ELECTION * 2);
+    it.upgrade("a");
+    it.assert_held();
+    it.start_and_wait("c");
+    it.await_rise();
+}
+
+#[test]
+fn bst_26_a_learner_with_the_old_release_holds_the_format() {
+    let it = MemberScenario::with(3, without_autopilot);
+    it.add_learner("a", "d");
+    ALL.into_iter().for_each(|name| it.upgrade(name));
+    it.assert_held();
+    it.upgrade("d");
+    it.await_rise();
+}
+
+/// The former leader sends its raise to the next one, after `c` has been rolled back.
+#[test]
+fn bst_26_an_earlier_announcement_of_the_old_release_cancels_the_raise() {
+    let it = MemberScenario::new(3);
+    it.propose_raise();
+    it.isolate("a").unwrap();
+    it.cut_and_drop("a", "b");
+    it.cut_and_drop("a", "c");
+    it.install("c", THIS_RELEASE, u8::MAX);
+    let agrees = |replica: &Replica| replica.machine().members().agree_to(TRIAL_FORMAT);
+    it.wait_until(|| it.satisfies("b", agrees));
+    it.wait_until(|| !it.satisfies("b", agrees));
+    assert!(!it.satisfies("b", has_raise));
+    it.heal();
+    it.wait_until(|| it.satisfies("b", has_raise));
+    it.assert_held();
+    it.settle_with_voters("a b c");
+}
+
+#[test]
+fn bst_27_the_old_release_refuses_a_directory_after_the_rise() {
+    let it = MemberScenario::new(3);
+    it.upgrade_all();
+    // The first time only the snapshot has the new format, and then the identity file too.
+    for _ in 0..2 {
+        it.assert_stops(
+            "a",
+            THIS_RELEASE,
+            "refuses",
+            "format 2, but this program supports format 1",
+        );
+        it.upgrade("a");
+    }
+    it.settle_with_voters("a b c");
+}
+
+#[test]
+fn bst_27_the_old_release_refuses_a_raise_that_only_the_log_has() {
+    let it = MemberScenario::new(3);
+    it.upgrade("c");
+    // The snapshot worker of `c` never starts another job.
+    it.with_machine("c", |node| node.running_mut().unwrap().is_job_running = true).unwrap();
+    it.upgrade("a");
+    it.upgrade("b");
+    it.wait_until(|| it.satisfies("c", has_risen));
+    // Later writes store the commit index.
+    it.put("c", 3);
+    it.kill("c");
+    assert!(!it.has_new_snapshot("c"));
+    it.assert_stops("c", THIS_RELEASE, "refuses", "the cluster has format 2");
+    it.upgrade("c");
+    it.await_rise();
+    it.settle_with_voters("a b c");
+}
+
+#[test]
+fn bst_27_the_old_release_halts_if_it_has_missed_the_raise() {
+    let it = MemberScenario::new(3);
+    let id = it.id_of("c");
+    it.rise_without_c();
+    it.assert_stops("c", THIS_RELEASE, "halts", "format 2, but this program supports format 1");
+    it.upgrade("c");
+    it.await_rise();
+    it.settle_with_voters("a b c");
+    assert_eq!(it.id_of("c"), id);
+}
+
+#[test]
+fn bst_27_an_upgrade_cannot_skip_a_format() {
+    let it = MemberScenario::new(3);
+    it.assert_stops("c", RELEASE_AFTER_NEXT, "refuses", "upgrade one release of quorate at a time");
+    it.deploy("c", THIS_RELEASE, u8::MAX);
+    it.settle_with_voters("a b c");
+}
+
+#[test]
+fn bst_27_a_member_catches_up_with_the_raise_beside_the_release_after_next() {
+    let it = MemberScenario::new(3);
+    it.rise_without_c();
+    it.deploy("a", RELEASE_AFTER_NEXT, u8::MAX);
+    it.deploy("b", RELEASE_AFTER_NEXT, u8::MAX);
+    it.start_and_wait("c");
+    it.await_rise();
+    it.settle_with_voters("a b c");
+}
+
+#[test]
+fn bst_28_a_replica_with_the_old_release_cannot_join() {
+    let it = MemberScenario::new(3);
+    it.upgrade_all();
+    it.join("d", "d").unwrap();
+    it.advance(ELECTION * 3);
+    it.assert_obstacle("d", "supports formats 1 to 2, has format 2");
+    it.assert_obstacle("d", "this program supports format 1");
+    assert!(it.files("d").values().all(Vec::is_empty));
+    assert_eq!(it.list("a").members.len(), 3);
+    it.upgrade("d");
+    it.await_rise();
+    it.settle_with_voters("a b c d");
+}
+
+#[test]
+fn bst_28_a_client_works_with_the_next_release_but_not_with_the_one_after() {
+    let it = MemberScenario::new(3);
+    let connect = || it.finish(it.connect("worker", Access::all()));
+    let earlier = connect().unwrap();
+    it.upgrade_all();
+    for store in [earlier, connect().unwrap()] {
+        it.block_on(store.put("client", "1")).unwrap().unwrap();
+        assert!(it.block_on(store.get("client")).unwrap().unwrap().kv.is_some());
+    }
+    ALL.into_iter().for_each(|name| it.deploy(name, RELEASE_AFTER_NEXT, u8::MAX));
+    let error = connect().map(drop).unwrap_err();
+    assert!(error.is_unsupported_format(), "{error}");
+    for range in ["the client supports format 1", "the member supports format 2"] {
+        assert!(error.to_string().contains(range), "{error}");
+    }
+}
+
+#[test]
+fn bst_28_a_backup_of_each_format_founds_a_cluster_of_that_format() {
+    let old = MemberScenario::new(3);
+    old.put("a", 1);
+    let first = old.backup("a").unwrap();
+    old.upgrade_all();
+    let held = |config: Config| with_formats(config, NEXT_RELEASE).max_format(Format::FIRST.get());
+    for (backup, format) in [(first, Format::FIRST), (old.backup("a").unwrap(), TRIAL_FORMAT)] {
+        let it = MemberScenario::build(Builder::new(Seed::new(8)).backup(backup).unfounded(), held);
+        it.finish(it.found("a").unwrap()).unwrap();
+        assert!(it.block_on(it.store("c").unwrap().get("key")).unwrap().unwrap().kv.is_some());
+        it.settle_with_voters("a b c");
+        for name in ALL {
+            assert_eq!(it.inspect(name, Replica::format), format, "{name}");
+        }
+    }
+}

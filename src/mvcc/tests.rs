@@ -1,5 +1,6 @@
 //! Compares the store with its reference model, and reads it from concurrent threads.
 
+pub mod fixtures;
 pub mod model;
 pub mod script;
 

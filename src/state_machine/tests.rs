@@ -19,6 +19,7 @@ use super::txn::{
 use super::*;
 use crate::ids::{Incarnation, Index, LeaseId, Revision};
 use crate::mvcc::KeyRange;
+use crate::mvcc::tests::fixtures::assert_fixture;
 
 /// Returns the initial state of a cluster with members 1, 2 and 3.
 pub(super) fn genesis() -> Genesis {
@@ -38,16 +39,6 @@ pub(super) fn genesis() -> Genesis {
         min_voters: 3,
         secret: 1,
     }
-}
-
-/// Compares an encoding with a file. `UPDATE_GOLDENFILES=1` writes the file.
-#[expect(clippy::disallowed_methods, reason = "reads and writes the repository's own files")]
-pub(super) fn assert_fixture(name: &str, bytes: &[u8]) {
-    let path = format!("{}/tests/fixtures/{name}", env!("CARGO_MANIFEST_DIR"));
-    if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
-        std::fs::write(&path, bytes).unwrap();
-    }
-    assert!(std::fs::read(&path).unwrap() == bytes, "the format of {name} has changed");
 }
 
 pub(super) fn member_ids(ids: &[NodeId]) -> Vec<u64> {
@@ -405,7 +396,7 @@ fn full_state() -> StateMachine {
     let (lease, granted_at, scope) = (LeaseId::new(6), Index::default(), Bytes::new());
     let compact = |revision| Command::Compact { revision: Revision::new(revision) };
     let announce = |address: &str| Command::Announce {
-        formats: crate::FormatRange::SUPPORTED,
+        formats: crate::FormatRange::default(),
         address: Some(address.into()),
         version: "1".into(),
     };
@@ -462,7 +453,7 @@ fn to_bytes(machine: &StateMachine) -> Bytes {
 }
 
 #[test]
-fn a_full_state_is_restored_and_its_format_changes_only_with_its_version() {
+fn a_full_state_is_restored_and_matches_its_fixture() {
     let machine = full_state();
     let read = restored(&machine.snapshot());
     assert_eq!(read.hash(), machine.hash());
@@ -470,7 +461,20 @@ fn a_full_state_is_restored_and_its_format_changes_only_with_its_version() {
     assert_eq!(read.state.windows, machine.state.windows);
     assert_eq!(read.state.clients, machine.state.clients);
     assert_eq!(read.leases(), machine.leases());
-    assert_fixture("state-snapshot", &to_bytes(&machine));
+    assert_fixture("state-snapshot", [to_bytes(&machine)]);
+}
+
+#[test]
+fn a_state_with_an_unfinished_command_matches_its_fixture() {
+    let mut machine = StateMachine::new(genesis());
+    machine.limit_changes(2);
+    for sequence in 1..=5 {
+        apply(&mut machine, &put(sequence, vec![7]));
+    }
+    let command = Command::Delete(DeleteCommand { range: KeyRange::all(), prev: false });
+    machine.apply(&entry(&machine, &Proposal { origin: origin(1, 1, 6, 1), command })).unwrap();
+    assert!(machine.unfinished_since().is_some());
+    assert_fixture("unfinished-command", [to_bytes(&machine)]);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use super::open_with_entries as open;
 use super::*;
 use crate::entry::{ConfState, EntryKind, Section};
 use crate::ids::{Revision, Term};
+use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::simulated_disk::disk::MemoryDisk;
 use crate::storage::vfs::Disk;
 
@@ -222,4 +223,29 @@ fn another_incarnation_of_a_member_is_foreign() {
     memory.edit(path, |bytes| *bytes = identity).unwrap();
     let error = open_in(&memory).err().unwrap();
     assert!(error.is_foreign(), "{error}");
+}
+
+/// Returns the name and the content of each file in a directory and below it.
+pub(super) fn names_and_contents(disk: &MemoryDisk, dir: &str) -> Vec<Vec<u8>> {
+    let mut paths = disk.paths();
+    paths.sort();
+    let name_and_content = |path: &PathBuf| {
+        let name = path.file_name().unwrap().as_encoded_bytes().to_vec();
+        [name, disk.look(path, <[u8]>::to_vec).unwrap()]
+    };
+    paths.iter().filter(|path| path.starts_with(dir)).flat_map(name_and_content).collect()
+}
+
+#[test]
+fn the_identity_and_the_log_match_their_fixture() {
+    let memory = MemoryDisk::new();
+    let mut opened = open_in(&memory).unwrap();
+    let entries: Vec<Entry> = (2..7).map(|index| entry(index, 3, 101)).collect();
+    let state = HardState { term: Term::new(3), vote: NodeId::new(7), commit: Index::new(4) };
+    opened.wal.append(&entries, Some(&state)).unwrap();
+    opened.wal.sync().unwrap();
+    drop(opened);
+    // The second open seals the first segment.
+    drop(open_in(&memory).unwrap());
+    assert_fixture("identity-and-log", names_and_contents(&memory, "data"));
 }

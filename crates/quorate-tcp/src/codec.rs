@@ -262,6 +262,20 @@ mod tests {
         assert!(decode_frame(&mut http, MAX_HANDSHAKE_BYTES).is_err());
     }
 
+    /// All releases must understand the hellos of each other, so no format changes them.
+    #[test]
+    fn the_bytes_of_the_hellos_never_change() {
+        let ids = [[7, 0, 0, 0, 0, 0, 0, 0], [0xff; 8], [2, 0, 0, 0, 0, 0, 0, 0]].concat();
+        for (lane, number) in [(Lane::Urgent, 0), (Lane::Bulk, 1)] {
+            let parts: [&[u8]; 4] = [b"\x22\0\0\0quorate", &FORMATS, &ids, &[number]];
+            assert_eq!(frame(&Hello { lane, ..HELLO }.encode()), parts.concat());
+        }
+        let hello = SearchHello { name: "name".into(), address: "host:1".into() };
+        let parts: [&[u8]; 3] = [b"quorate?", &FORMATS, b"\x04namehost:1"];
+        assert_eq!(hello.encode().to_vec(), parts.concat());
+        assert_eq!([ABSENT_RECEIVER, OTHER_RECEIVER].concat(), [1, 0]);
+    }
+
     #[test]
     fn a_hello_is_decoded() {
         for lane in [Lane::Urgent, Lane::Bulk] {

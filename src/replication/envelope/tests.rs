@@ -1,5 +1,10 @@
 use super::*;
 use crate::entry::{ConfState, SnapshotMetadata};
+use crate::format::FormatRange;
+use crate::ids::{BootId, Revision};
+use crate::membership::{ClusterView, ViewMember};
+use crate::mvcc::tests::fixtures::{assert_fixture, decoded};
+use crate::replication::members::{HelloReply, Verdict};
 
 const FROM: NodeId = NodeId::new(7);
 
@@ -43,7 +48,76 @@ fn bodies() -> Vec<EnvelopeBody> {
             wants_reply: true,
         },
     ];
-    others.into_iter().chain(acks).collect()
+    others.into_iter().chain(acks).chain(bodies_with_parts()).chain(hellos()).collect()
+}
+
+fn bodies_with_parts() -> [EnvelopeBody; 4] {
+    let positions = [(2, 0), (3, 0), (5, 0), (5, 1), (9, 2)];
+    let positions = positions.into_iter().map(|(main, sub)| (Revision::new(main), sub)).collect();
+    let bytes = Bytes::from_static(b"end");
+    let piece =
+        MessagePiece { kind: 2, total_bytes: 1027, piece_bytes: 1024, hash: 5, number: 1, bytes };
+    [
+        EnvelopeBody::FetchRecords { request: 5, positions },
+        EnvelopeBody::Records { request: 5, records: Bytes::from_static(b"records") },
+        EnvelopeBody::Piece(piece),
+        EnvelopeBody::Progress(progress_report()),
+    ]
+}
+
+/// Returns a report of five members, each with another reason why it is not promoted.
+fn progress_report() -> ProgressReport {
+    let members = (1..=5_u8).flat_map(|number| [number, 20, 21, 1, 22, 1, 23, 1, number, 24]);
+    decoded(std::iter::once(5).chain(members).collect())
+}
+
+/// Returns a hello with each verdict. Each flag is set in another one.
+fn hellos() -> Vec<EnvelopeBody> {
+    let member = ViewMember {
+        id: NodeId::new(7),
+        name: "a".into(),
+        address: "a:1".into(),
+        incarnation: Some(Incarnation::new(107)),
+        is_voter: true,
+    };
+    let view = ClusterView { version: Index::new(2), secrets: vec![3], members: vec![member] };
+    let verdicts = [
+        Verdict::Unknown,
+        Verdict::Welcome { acknowledged: (Index::new(9), Term::new(2)), is_from_leader: true },
+        Verdict::Outdated,
+        Verdict::Removed { may_return: true },
+    ];
+    let hello = |(number, verdict): (usize, Verdict)| Hello {
+        name: "a".into(),
+        address: "a:2".into(),
+        claims_address: number == 0,
+        boot: BootId::new(0x4_0000_0005),
+        round: 6,
+        has_state: number == 1,
+        format: Format::FIRST.next(),
+        formats: FormatRange::new(Format::FIRST, Format::new(3).unwrap()).unwrap(),
+        wants_reply: number == 2,
+        view: view.clone(),
+        reply: Some(HelloReply { boot: BootId::new(10), round: 11, verdict }),
+    };
+    verdicts.into_iter().enumerate().map(hello).map(Box::new).map(EnvelopeBody::Hello).collect()
+}
+
+/// The tests of consensus have the fixture of its messages.
+#[test]
+fn envelopes_of_all_kinds_match_their_fixture() {
+    let bodies = bodies();
+    for kind in (0..=u8::MAX).filter(|kind| *kind != KIND_RAFT) {
+        let error = EnvelopeBody::decode(kind, Bytes::new()).err();
+        let is_unknown = error == Some(Malformed { what: "envelope kind" });
+        assert!(is_unknown || bodies.iter().any(|it| it.kind() == kind), "no sample of {kind}");
+    }
+    assert_fixture("envelopes", bodies.iter().map(sealed));
+    // The report is decoded from bytes, so only its text shows which field has which value.
+    let report = format!("{:?}", progress_report());
+    let reasons = ["NotStarted", "Manual", "Unreachable", "CatchingUp", "Stabilizing"];
+    let fields = |it| format!("lag: Some(22), silence: Some(23), promotion_delay: Some({it})");
+    assert!(reasons.map(|it| report.find(&fields(it)).unwrap()).is_sorted(), "{report}");
 }
 
 #[test]

@@ -2,8 +2,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::mvcc::RangeSet;
+use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::state_machine::queue::ClaimTag;
-use crate::state_machine::tests::assert_fixture;
 use crate::state_machine::{ClientStamp, InviteCommand};
 
 fn origin() -> Origin {
@@ -166,15 +166,17 @@ fn member_samples() -> Vec<Command> {
     let refusal = Some(Box::new(MemberRejection::NoQuorum(vec![text()])));
     let others = [
         Command::Announce {
-            formats: crate::FormatRange::SUPPORTED,
+            formats: crate::FormatRange::new(crate::Format::FIRST, crate::Format::FIRST.next())
+                .unwrap(),
             address: None,
             version: text(),
         },
         Command::Announce {
-            formats: crate::FormatRange::SUPPORTED,
+            formats: crate::FormatRange::default(),
             address: Some(text()),
             version: String::new(),
         },
+        Command::RaiseFormat { format: crate::Format::FIRST.next() },
         Command::FinishChange { requested_at: index, refusal: None, secret: 5 },
         Command::FinishChange { requested_at: index, refusal, secret: 0 },
     ];
@@ -245,13 +247,9 @@ fn commands_round_trip() {
 }
 
 #[test]
-fn the_format_of_commands_changes_only_with_its_version() {
-    let mut out = BytesMut::new();
-    samples().iter().for_each(|command| crate::codec::put_bytes(&mut out, &payload(command)));
-    for restriction in restriction_samples() {
-        crate::codec::put_bytes(&mut out, &restricted(&put(b"k", b"", 0, false), &restriction));
-    }
-    assert_fixture("commands", &out);
+fn commands_match_their_fixture() {
+    let restrictions = restriction_samples().map(|it| restricted(&put(b"k", b"", 0, false), &it));
+    assert_fixture("commands", samples().iter().map(payload).chain(restrictions));
 }
 
 #[test]
@@ -358,7 +356,7 @@ fn members_beyond_the_limits_are_rejected() {
     let (id, address) = (NodeId::new(1), "a".repeat(1_025));
     for command in [
         Command::Announce {
-            formats: crate::FormatRange::SUPPORTED,
+            formats: crate::FormatRange::default(),
             address: Some(address.clone()),
             version: String::new(),
         },

@@ -1,4 +1,5 @@
 use super::*;
+use crate::mvcc::tests::fixtures::{assert_fixture, encoded};
 
 fn origin(boot: u64, sequence: u64, watermark: u64) -> Origin {
     let (node, incarnation) = (NodeId::new(1), Incarnation::new(10));
@@ -104,4 +105,24 @@ fn a_repeated_boot_count_gets_no_response_of_the_first_one() {
     let recorded = windows.recorded_response(first.node, restored.boot, 1);
     assert_eq!(recorded, Some(CommandResponse::Superseded));
     assert_eq!(apply(&mut windows, &mut revision, first), response);
+}
+
+#[test]
+fn recorded_responses_match_their_fixture() {
+    let (revision, lease, index) = (Revision::new(20), LeaseId::new(21), Index::new(22));
+    let responses = [
+        RecordedResponse::Put { revision },
+        RecordedResponse::Deleted { revision, count: 2 },
+        RecordedResponse::Txn { revision, succeeded: true },
+        RecordedResponse::NoItem { revision },
+        RecordedResponse::Compacted { revision },
+        RecordedResponse::Announced,
+        RecordedResponse::Granted(Box::new((lease, (2, index)))),
+        RecordedResponse::Revoked { lease, revision },
+        RecordedResponse::Rejected(Rejection::KeyNotFound),
+        RecordedResponse::MemberChanged(NodeId::new(23)),
+        RecordedResponse::AttributeSet { existed: true },
+        RecordedResponse::OriginOpened(index),
+    ];
+    assert_fixture("recorded-responses", responses.iter().map(encoded));
 }

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 
 use proptest::prelude::*;
 
-use super::super::tests::{open_in, test_header};
+use super::super::tests::{names_and_contents, open_in, test_header};
 use super::*;
 use crate::error::Error;
 use crate::ids::LeaseId;
+use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::mvcc::{GcLimits, KeyRange, Position, ReadPattern};
 use crate::simulated_disk::disk::{MemoryDisk, Plan};
 use crate::simulated_disk::rng::{Seed, SimRng};
@@ -460,4 +461,17 @@ fn a_file_of_another_member_with_the_same_name_is_damage() {
     store.disk.edit(&path, |bytes| *bytes = foreign).unwrap();
     store.snapshots.scrub(&*store.files(), 0);
     assert_eq!(store.files().take_damage().ranges.len(), 1);
+}
+
+#[test]
+fn snapshot_files_and_history_files_match_their_fixture() {
+    let mut store = SavedStore::new();
+    store.put(0..3, 8);
+    store.compact(0);
+    // These values take two blocks, and have stubs.
+    store.put(1..9, 200);
+    store.delete(0..2);
+    store.snapshot().unwrap();
+    assert_eq!(history_paths(&store.disk).len(), 1);
+    assert_fixture("snapshot-and-history", names_and_contents(&store.disk, "data/snap"));
 }

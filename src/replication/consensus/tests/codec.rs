@@ -5,6 +5,9 @@ use raft::eraftpb::MessageType::*;
 
 use super::*;
 use crate::codec::Malformed;
+use crate::ids::{ClusterId, Incarnation};
+use crate::mvcc::tests::fixtures::assert_fixture;
+use crate::replication::envelope::{EnvelopeAddress, EnvelopeBody};
 use crate::transport::Lane;
 
 fn encode(message: &Message) -> Bytes {
@@ -95,4 +98,21 @@ fn a_count_beyond_the_bytes_allocates_nothing() {
     let count = out.len() - 4;
     out[count..].copy_from_slice(&u32::MAX.to_le_bytes());
     assert_eq!(Message::decode(out.freeze()), Err(Malformed { what: "entries" }));
+}
+
+#[test]
+fn raft_messages_and_changes_of_the_configuration_match_their_fixtures() {
+    let from = EnvelopeAddress {
+        format: crate::Format::FIRST,
+        cluster: ClusterId::new(1),
+        node: NodeId::new(2),
+        incarnation: Incarnation::new(3),
+        max_message_bytes: 1 << 20,
+    };
+    let seal = |it| EnvelopeBody::Raft(it).seal(&from, NodeId::new(4), Incarnation::new(5));
+    assert_fixture("raft-messages", one_message_of_each_kind().into_iter().map(seal));
+
+    let [a, b, c] = [7, 8, u64::MAX].map(NodeId::new);
+    let steps = [ConfStep::Voter(a), ConfStep::Learner(b), ConfStep::Remove(c)];
+    assert_fixture("configuration-changes", [encode_change(&steps), encode_change(&[])]);
 }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::ids::Index;
 use crate::membership::{MAX_ADDRESS_BYTES, MAX_NAME_BYTES, MAX_SECRETS, ViewMember};
+use crate::mvcc::tests::fixtures::assert_fixture;
 
 fn contact(name: &str, address: &str) -> Contact {
     Contact { name: name.to_owned(), address: address.to_owned() }
@@ -171,4 +172,37 @@ fn an_invalid_body_is_rejected() {
             assert!(open(with_header(&body)).unwrap_err().is_invalid(), "{body:?}");
         }
     }
+}
+
+#[test]
+fn probes_and_answers_match_their_fixture() {
+    let (cluster, id, incarnation) = (ClusterId::new(2), NodeId::new(3), Incarnation::new(4));
+    let report = |is_empty, is_healing| NodeReport {
+        token: "token".into(),
+        is_empty,
+        is_healing,
+        cluster,
+        is_open: false,
+        leader: Some("leader:1".into()),
+        member: Some((id, (incarnation, BootId::new(5)))),
+    };
+    let formats = FormatRange::new(crate::Format::FIRST, crate::Format::FIRST.next()).unwrap();
+    let probe = Probe {
+        nonce: 6,
+        target: "seed:1".into(),
+        expected_name: Some("name".into()),
+        sender: report(true, false),
+        join: Some(JoinRequest { cluster, id, incarnation, formats }),
+    };
+    let member = ViewMember { id, name: "a".into(), ..ViewMember::default() };
+    let answer = Answer {
+        nonce: 6,
+        target: "seed:1".into(),
+        sender: report(false, true),
+        view: Some(ClusterView { version: Index::new(7), secrets: vec![8], members: vec![member] }),
+        refusal: Some("no".into()),
+        removal_proofs: vec![removal_proof(8, id, false), removal_proof(8, id, true)],
+    };
+    let messages = [SearchMessage::Probe(probe), SearchMessage::Answer(answer)];
+    assert_fixture("search-messages", messages.iter().map(SearchMessage::seal));
 }

@@ -1,0 +1,35 @@
+//! Compares the encodings of this module and of all higher ones with stored bytes.
+
+use bytes::{Bytes, BytesMut};
+
+use crate::codec::{ByteReader, Encode, byte_strings, decode_all, put_bytes};
+
+/// Compares encoded samples with a file. `UPDATE_GOLDENFILES=1` writes the file.
+#[expect(clippy::disallowed_methods, reason = "reads and writes the repository's own files")]
+#[track_caller]
+pub fn assert_fixture<T: AsRef<[u8]>>(name: &str, samples: impl IntoIterator<Item = T>) {
+    let path = format!("{}/tests/fixtures/format-1/{name}", env!("CARGO_MANIFEST_DIR"));
+    let mut found = BytesMut::new();
+    samples.into_iter().for_each(|sample| put_bytes(&mut found, sample.as_ref()));
+    if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
+        std::fs::write(&path, &found).unwrap();
+    }
+    let stored = std::fs::read(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
+    let equal = byte_strings(&stored).zip(byte_strings(&found)).take_while(|(a, b)| a == b).count();
+    assert!(
+        stored[..] == found[..],
+        "the encoding of {name} has changed, from sample {equal} on: raise the format, or before \
+         the first release make the fixture anew with UPDATE_GOLDENFILES=1"
+    );
+}
+
+pub fn encoded(value: &impl Encode) -> Bytes {
+    let mut out = BytesMut::new();
+    value.encode_to(&mut out);
+    out.freeze()
+}
+
+/// Creates a sample of a type with private fields from its encoding.
+pub fn decoded<T: Encode>(bytes: Bytes) -> T {
+    decode_all(ByteReader::new(bytes), "sample").unwrap()
+}

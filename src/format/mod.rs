@@ -15,7 +15,8 @@
 //! and their answers, the command `Announce`, and the first frame of each end of a link. Neither
 //! does the position of the format in the header of a file, an envelope or a command.
 //!
-//! `docs/releasing.md` describes how to add a format.
+//! To add a format, extend [`FormatRange::SUPPORTED`], choose each changed encoding by the format
+//! as the calls of `trial.rs` do, and store the fixtures of the new format beside the old ones.
 
 #[cfg(any(test, feature = "internals"))]
 pub mod trial;
@@ -105,10 +106,12 @@ impl FormatRange {
     pub const SUPPORTED: Self = Self { oldest: Format::FIRST, newest: Format::FIRST };
 
     /// The formats that have decoders.
-    #[cfg(not(any(test, feature = "internals")))]
-    pub(crate) const READABLE: Self = Self { oldest: Format::FIRST, ..Self::SUPPORTED };
-    #[cfg(any(test, feature = "internals"))]
-    pub(crate) const READABLE: Self = Self { oldest: Format::FIRST, newest: trial::TRIAL_FORMAT };
+    pub(crate) const READABLE: Self = {
+        let newest = Self::SUPPORTED.newest;
+        #[cfg(any(test, feature = "internals"))]
+        let newest = trial::after(newest);
+        Self { oldest: Format::FIRST, newest }
+    };
 
     /// Returns the formats from `oldest` to `newest`, or `None` if `newest` is the older one.
     pub fn new(oldest: Format, newest: Format) -> Option<Self> {

@@ -15,7 +15,7 @@ use crate::codec::{Malformed, checksum};
 use crate::config::Config;
 
 /// The format that only tests have.
-pub const TRIAL_FORMAT: Format = Format(FormatRange::SUPPORTED.newest.0 + 1);
+pub const TRIAL_FORMAT: Format = after(FormatRange::SUPPORTED.newest);
 
 /// The range of the release that would introduce [`TRIAL_FORMAT`].
 pub const NEXT_RELEASE: FormatRange =
@@ -26,6 +26,10 @@ pub const RELEASE_AFTER_NEXT: FormatRange =
     FormatRange { oldest: TRIAL_FORMAT, newest: TRIAL_FORMAT };
 
 const CHECKSUM_BYTES: usize = 4;
+
+pub(super) const fn after(format: Format) -> Format {
+    Format(format.0 + 1)
+}
 
 /// Makes a node behave like a release with this range.
 pub fn with_formats(config: Config, formats: FormatRange) -> Config {

@@ -34,7 +34,8 @@ struct ClientThread {
 /// - [`is_timeout`](Error::is_timeout) if no member serves the client in time. The message says why
 ///   the last link has ended.
 /// - [`is_permission_denied`](Error::is_permission_denied) if a member refuses the client.
-/// - [`is_unsupported_format`](Error::is_unsupported_format) if a member has another version of the protocol.
+/// - [`is_unsupported_format`](Error::is_unsupported_format) if the client does not support the
+///   format of the cluster.
 /// - [`is_io`](Error::is_io) if the operating system refuses the thread.
 pub fn connect(connector: impl Connector) -> Call<Store> {
     let (parker, id) = (Parker::new(), random_number());

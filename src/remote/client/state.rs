@@ -447,11 +447,11 @@ impl AgentContext for ClientContext {
         }
     }
 
-    /// Only the sequence is used: a frame has the origin and the watermark of its own time.
     fn format(&self) -> Format {
         self.info.format
     }
 
+    /// Only the sequence is used: a frame has the origin and the watermark of its own time.
     fn origin(&self, sequence: u64, watermark: u64) -> Origin {
         let (node, incarnation, boot) =
             (NodeId::default(), Incarnation::default(), BootId::default());

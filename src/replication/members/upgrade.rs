@@ -23,10 +23,9 @@ impl Replica {
             member.id == self.cx.identity.node
                 || (self.is_responding(member.id) && greeted <= Some(member.boot.count))
         };
-        // A replica that has yet to join may have the previous release.
-        let is_complete = members.voter_count() >= members.min_voters();
+
         if members.agree_to(format)
-            && is_complete
+            && self.cx.is_open
             && self.admission.is_announced()
             && members.iter().filter(|member| member.incarnation.is_some()).all(is_running)
         {

@@ -44,7 +44,9 @@ impl World {
     ) {
         self.on_unsupported_format(position, format!("refuses: {error}"));
         self.coverage.hit(RarePath::FormatRefused);
-        if let Some(before) = before {
+        // Only a replica can apply some entries, so it may be the one that finds a raise.
+        let is_only_in_log = error.to_string().starts_with("the cluster has format");
+        if let Some(before) = before.filter(|_| !is_only_in_log) {
             let after = contents(&self.nodes[position]);
             let mut paths = before.keys().chain(after.keys());
             if let Some(path) = paths.find(|path| before.get(*path) != after.get(*path)) {

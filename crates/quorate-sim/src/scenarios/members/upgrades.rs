@@ -206,7 +206,9 @@ fn bst_27_the_old_release_refuses_a_raise_that_only_the_log_has() {
     it.put("c", 3);
     it.kill("c");
     assert!(!it.has_new_snapshot("c"));
+    let before = it.files("c");
     it.assert_stops("c", THIS_RELEASE, "refuses", "the cluster has format 2");
+    assert!(it.files("c") == before, "the open has changed a file");
     it.upgrade("c");
     it.await_rise();
     it.settle_with_voters("a b c");

@@ -103,8 +103,7 @@ id! {
 id! {
     /// A position in the replicated log.
     ///
-    /// The initial state of a cluster has index 1, so its first log entry has index 2 (see
-    /// `docs/on-disk.md`).
+    /// The initial state of a cluster has index 1, so its first log entry has index 2.
     Index
 }
 id! {

@@ -65,7 +65,7 @@
 //!
 //! # API by task
 //!
-//! The folder `examples/` in the repository contains complete programs.
+//! The [`guides`] explain how to run a cluster, and what the calls guarantee.
 //!
 //! **Run a cluster**
 //!
@@ -94,7 +94,7 @@
 //! - Restart members without losing the quorum: [`Members::may_stop`](members::Members::may_stop)
 //! - Find out why a node is not ready: [`Status::obstacle`]
 //!
-//! `docs/operations.md` in the repository has a recipe for each task.
+//! [Operations](guides::operations) has a recipe for each task.
 //!
 //! **Write**
 //!
@@ -159,7 +159,8 @@
 //!   [`Queue::claim`](queue::Queue::claim)
 //! - Wait for an event: [`Store::barrier`]; start and finish together: [`Store::double_barrier`]
 //!
-//! Read `docs/locks-and-elections.md` and `docs/queues-and-barriers.md` in the repository first.
+//! First read [locks and elections](guides::locks_and_elections) and
+//! [queues and barriers](guides::queues_and_barriers).
 //! They explain what these calls guarantee after a crash or a pause.
 //!
 //! **Share a store**
@@ -197,9 +198,15 @@
 //!
 //! The crate `quorate-sim` simulates whole clusters with faults, also for your tests.
 //!
+//! # Building
+//!
+//! The dependency `raft` runs `protoc` when it is built. It contains one for Linux with glibc,
+//! Windows, and macOS on Intel processors. Elsewhere, `PROTOC` must name a `protoc` of version 3.1
+//! to 3.21, unless you use the `[patch]` that the README shows.
+//!
 //! # Source code
 //!
-//! A request passes through these modules from the top. See also `docs/architecture.md`.
+//! A request passes through these modules from the top.
 //!
 //! ```text
 //!   coordination         locks, elections, semaphores, barriers and queues
@@ -248,6 +255,7 @@ mod coordination;
 mod entry;
 mod error;
 mod format;
+pub mod guides;
 mod ids;
 pub mod inspect;
 #[cfg(any(test, feature = "internals"))]
@@ -324,7 +332,7 @@ pub mod barrier {
 /// The crate `quorate-tcp` connects clients over TCP with TLS. The items of this module are for
 /// other transports. A client has all calls of a store, within its [`Access`]. When its member
 /// fails, it continues on another one: each write is applied at most once and has its response,
-/// revisions never go back, and watchers miss nothing. `docs/clients.md` in the repository lists
+/// revisions never go back, and watchers miss nothing. The [guide](guides::clients) lists
 /// what differs from a node.
 ///
 /// ```no_run

@@ -19,8 +19,8 @@ use crate::sync::atomic::{AtomicU64, Ordering};
 ///
 /// With the [autopilot](crate::Config::autopilot), replicas join, move and heal without any of
 /// these calls. Every member accepts every call. The cluster carries out one change at a time, and
-/// a call returns when its change is complete. Writes continue meanwhile. `docs/operations.md` in
-/// the repository has a recipe for each task.
+/// a call returns when its change is complete. Writes continue meanwhile.
+/// [Operations](crate::guides::operations) has a recipe for each task.
 ///
 /// ```
 /// use quorate::members::MemberRole;

@@ -66,7 +66,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 /// With the feature `metrics`, a node publishes its metrics once a second through the crate
 /// `metrics`, and for the last time when it ends. The application installs the recorder, before or
 /// after it opens the node. The recorder runs on a thread of the node, so it must not block.
-/// `docs/metrics.md` in the repository lists all log events and metrics.
+/// A [guide](crate::guides::metrics) lists all log events and metrics.
 pub struct Node {
     shared: Arc<NodeShared>,
 }
@@ -299,8 +299,8 @@ impl Node {
     /// keeps its remaining time. The revision of the new cluster is 1,000,000,000,000 higher, and
     /// all earlier revisions are compacted. The new cluster therefore never reuses a revision or
     /// fencing token of the old one, and watchers and caches of the old cluster detect the change.
-    /// Locks and leaderships are held until their leases expire. See `docs/backups.md` in the
-    /// repository.
+    /// Locks and leaderships are held until their leases expire. See the
+    /// [guide to backups](crate::guides::backups).
     ///
     /// ```
     /// use quorate::{Config, LocalNetwork, Node};

@@ -85,6 +85,7 @@ const BASE: &[&str] = &[
     "application_code",
     "error",
     "format",
+    "guides",
     "ids",
     "time",
     "config",

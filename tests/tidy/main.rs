@@ -21,6 +21,7 @@ mod log_events;
 mod pages;
 mod paths;
 mod quotes;
+mod rustdoc;
 mod simulator_layers;
 mod source;
 mod style;

@@ -3,11 +3,6 @@
 //! The simulator runs the real replica, log, snapshots and handles. One queue of events replaces
 //! the threads, the clock, the disk and the network.
 //!
-//! ```toml
-//! [dev-dependencies]
-//! quorate-sim = { path = "../quorate/crates/quorate-sim" }
-//! ```
-//!
 //! A [`Seed`] determines everything that happens in a [`Cluster`]. Each member runs on a simulated
 //! machine, and programs access it through the real [`Store`](quorate::Store) handle. Programs run
 //! as tasks in the cluster, and use its [`Clock`] to sleep. A test can inject single faults
@@ -53,7 +48,7 @@
 //! # }
 //! ```
 //!
-//! `tests/scheduler.rs` in this package is a complete example. It also shows that such a test
+//! The test `scheduler` of this package is a complete example. It also shows that such a test
 //! detects an incorrect program.
 //!
 //! # Guarantees
@@ -106,8 +101,6 @@
 //!   iteration of one event loop runs at a time. Other tests in the repository
 //!   control the threads, or run whole nodes with real disks.
 //! - Processor time is not simulated: an iteration of the event loop takes no time.
-//!
-//! `docs/testing.md` in the repository contains the complete list.
 
 mod backend;
 #[doc(hidden)]

@@ -39,8 +39,8 @@
 //! - **Runtime**: the transport uses the tokio runtime of the calling thread, or starts its own if
 //!   there is none. See [`TcpTransport::bind`].
 //! - **Diagnostics**: the transport logs through `tracing` why it cannot reach a member, or rejects
-//!   a connection. With the feature `metrics`, it publishes metrics. The page `docs/metrics.md` of
-//!   the repository lists both.
+//!   a connection. With the feature `metrics`, it publishes metrics.
+//!   A [guide](quorate::guides::metrics) lists both.
 //!
 //! # Clients
 //!

@@ -23,7 +23,7 @@ const RELIST_PAUSE: Duration = Duration::from_millis(100);
 /// [`into_iter`](IntoIterator::into_iter) returns a blocking iterator. The last item is an error
 /// that states why the watcher has ended.
 ///
-/// The guarantees, with the terms of `docs/watch.md`:
+/// The guarantees, with the terms of the [guide](crate::guides::watch):
 ///
 /// - *Ordered, unique, reliable*: events arrive ordered by revision, each exactly once.
 /// - *Atomic*: all changes of one transaction in the range arrive in one batch.

@@ -35,7 +35,7 @@ use crate::ids::LeaseId;
 /// To protect data, write it through [`LockGuard::txn`], or send [`LockGuard::token`] to the system
 /// that stores the data, which must reject older tokens. Holding the lock is not enough, because a
 /// process can lose the lock without noticing it, for example while it is suspended.
-/// `docs/locks-and-elections.md` in the repository explains this with examples.
+/// The [guide](crate::guides::locks_and_elections) explains this with examples.
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {

@@ -1,6 +1,6 @@
 //! Reads and writes the database file of etcd, which is the content of its snapshots.
 //!
-//! The file is a bbolt database (`bolt.rs`) with the buckets of `schema.rs`. Both directions stream
+//! The file is a bbolt database (module `bolt`) with etcd's buckets. Both directions stream
 //! the versions. The fuzz targets include this folder, so it uses no other module of its crate.
 
 mod bolt;

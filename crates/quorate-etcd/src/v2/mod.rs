@@ -1,7 +1,7 @@
 //! The v2 API of etcd, as a translation to the calls of the gRPC services.
 //!
-//! A file or a directory of v2 is an ordinary key (`layout.rs`), and an index is a revision. Each
-//! change is one transaction (`write.rs`), also the deletion after a TTL (`expiry.rs`).
+//! A file or a directory of v2 is an ordinary key, and an index is a revision. Each
+//! change is one transaction, also the deletion after a TTL.
 //!
 //! These calls have no user, so the services refuse them while authentication is on.
 

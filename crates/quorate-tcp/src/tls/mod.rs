@@ -64,8 +64,9 @@ use crate::address::hosts;
 /// connections are accepted. Each is closed when the receiver learns of a member with its id, and
 /// the next one is checked against that member.
 ///
-/// A member believes such a node only if the node proves that it is a member. `docs/guarantees.md`
-/// in the repository lists the limits. Certificates cannot be revoked: if the key of a current
+/// A member believes such a node only if the node proves that it is a member. The
+/// [guarantees](quorate::guides::guarantees) list the limits.
+/// Certificates cannot be revoked: if the key of a current
 /// member may have been stolen, replace the authority.
 ///
 /// A [client](crate::connect) uses this type too, with a certificate of [another

@@ -1,0 +1,53 @@
+//! Guides: how to run a cluster, what the calls guarantee, and how to use them correctly.
+//!
+//! Start with [running a cluster](crate::guides::running_a_cluster) and the
+//! [data model](crate::guides::data_model). These modules contain no code.
+#![allow(missing_docs, reason = "only rustdoc reads the pages, so that an edit rebuilds nothing")]
+
+/// Declares a module for each page, and the targets of the links between the pages.
+///
+/// Markdown uses the first definition of a reference, so these override the paths in a page.
+/// Doctests skip these modules: `pages` in the crate root compiles the complete programs.
+macro_rules! guides {
+    ($($module:ident $page:literal $($anchor:literal)*;)*) => {
+        #[cfg(all(doc, not(doctest)))]
+        macro_rules! link_targets {
+            () => {
+                concat!($(
+                    "[", $page, "]: crate::guides::", stringify!($module), "\n",
+                    $(
+                        "[", $page, "#", $anchor, "]: ",
+                        "crate::guides::", stringify!($module), "#", $anchor, "\n",
+                    )*
+                )* "\n")
+            };
+        }
+        $(
+            #[cfg_attr(
+                all(doc, not(doctest)),
+                doc = concat!(link_targets!(), include_str!(concat!("../docs/", $page, ".md")))
+            )]
+            pub mod $module {}
+        )*
+    };
+}
+
+// The module, its page in `docs/`, and the anchors in it to which other guides link.
+guides! {
+    backups "backups";
+    clients "clients";
+    data_model "data-model";
+    differences_from_etcd "differences-from-etcd";
+    guarantees "guarantees" "damaged-values" "divergence" "founding" "full-disks" "healing";
+    inspecting "inspecting" "rescue";
+    kubernetes "kubernetes";
+    locks_and_elections "locks-and-elections" "guarantees-and-their-limits" "sessions";
+    metrics "metrics" "log-events";
+    operations "operations" "back-up-and-restore" "diverged-members" "full-disk" "lost-quorum"
+        "lost-values" "sizing";
+    queues_and_barriers "queues-and-barriers";
+    running_a_cluster "running-a-cluster" "certificates";
+    semantics "semantics" "watch";
+    upgrades "upgrades" "roll-back";
+    watch "watch";
+}

@@ -1,0 +1,213 @@
+//! Checks that a reader of the published documentation can follow each of its references.
+
+use super::source::{SourceFile, SourceTree, children_of, occurrences};
+use super::{assert_error, assert_no_errors};
+
+/// The file that includes the guides in the documentation of the library.
+const GUIDES: &str = "src/guides.rs";
+
+/// The index of the pages. The pages above its row "for contributors" are for users.
+const INDEX: &str = "docs/README.md";
+
+/// Pages for users that are not guides, with the reason.
+const REPORTS: &[(&str, &str)] = &[
+    ("etcd-clients", "it reports the results of scripts in the repository"),
+    ("performance", "it reports measurements, with images and scripts in the repository"),
+];
+
+/// Returns the first path in the repository that a line names.
+fn repository_path(line: &str) -> Option<&str> {
+    const FOLDERS: &[&str] =
+        &["src/", "docs/", "tests/", "examples/", "crates/", "tools/", "deploy/", "findings/"];
+    let words = line.split(|c: char| !c.is_ascii_alphanumeric() && !"_-./:".contains(c));
+    words.map(|word| word.trim_matches(['.', '/', ':'])).find(|word| {
+        let is_file = [".md", ".rs"].iter().any(|end| word.ends_with(end)) && *word != "docs.rs";
+        !word.contains("://") && (is_file || FOLDERS.iter().any(|folder| word.starts_with(folder)))
+    })
+}
+
+/// Returns the page of each guide, followed by its anchors.
+fn guides(tree: &SourceTree) -> Vec<Vec<&str>> {
+    let (_, list) = tree.get(GUIDES).unwrap().text.split_once("\nguides! {").unwrap();
+    let rows = list.split(';').map(|row| row.split('"').skip(1).step_by(2).collect::<Vec<_>>());
+    rows.filter(|row| !row.is_empty()).collect()
+}
+
+fn has_anchor(page: &str, anchor: &str) -> bool {
+    page.lines().filter(|line| line.starts_with('#')).any(|line| {
+        let heading = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        heading.replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), "") == anchor
+    })
+}
+
+fn check_guides(tree: &SourceTree, reports: &[(&str, &str)]) -> Vec<String> {
+    let guides = guides(tree);
+    let index = &tree.get(INDEX).unwrap().text;
+    let (for_users, for_contributors) = index.split_once("for contributors").unwrap();
+    let mut errors = Vec::new();
+    let mut labels = Vec::new();
+    for guide in &guides {
+        labels.push(guide[0].to_string());
+        labels.extend(guide[1..].iter().map(|anchor| format!("{}#{anchor}", guide[0])));
+    }
+    for file in &tree.0 {
+        let name = file.path.strip_prefix("docs/").and_then(|name| name.strip_suffix(".md"));
+        let Some(name) = name.filter(|name| !name.contains('/') && file.path != INDEX) else {
+            continue;
+        };
+        let link = format!("]({name}.md)");
+        if let Some(guide) = guides.iter().find(|guide| guide[0] == name) {
+            let gone = guide[1..].iter().filter(|anchor| !has_anchor(&file.text, anchor));
+            errors.extend(gone.map(|anchor| format!("{}: no heading for #{anchor}", file.path)));
+            errors.extend(check_guide(file, &labels));
+        } else if (for_users.contains(&link) || !for_contributors.contains(&link))
+            && !reports.iter().any(|(report, _)| *report == name)
+        {
+            errors.push(format!("{}: add it to {GUIDES}, or list it for contributors", file.path));
+        }
+    }
+    errors
+}
+
+/// Checks that each link of a guide works in the repository and in rustdoc.
+fn check_guide(file: &SourceFile, labels: &[String]) -> Vec<String> {
+    let definition = |label: &str| {
+        let (page, anchor) = label.split_at(label.find('#').unwrap_or(label.len()));
+        format!("[{label}]: {page}.md{anchor}")
+    };
+    let mut errors = Vec::new();
+    let mut fenced = false;
+    for (number, line) in file.text.lines().enumerate() {
+        fenced ^= line.starts_with("```");
+        // Rustdoc does not show the path after a fence.
+        if line.starts_with("```") || labels.iter().any(|label| definition(label) == line) {
+            continue;
+        }
+        let mut report = |error| errors.push(format!("{}:{}: {error}", file.path, number + 1));
+        if let Some(path) = repository_path(line) {
+            report(format!("rustdoc cannot open {path}: link to a guide as [text][page#anchor]"));
+            continue;
+        }
+        let prose: String = line.split('`').step_by(2).filter(|_| !fenced).collect();
+        for target in prose.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+            let anchor = target.strip_prefix('#');
+            if !target.contains("://") && !anchor.is_some_and(|it| has_anchor(&file.text, it)) {
+                report(format!("dead link {target}"));
+            }
+        }
+        for label in prose.split("][").skip(1).filter_map(|rest| rest.split(']').next()) {
+            if !labels.iter().any(|known| known == label) {
+                report(format!("add {label} to {GUIDES}"));
+            } else if !file.text.lines().any(|line| line == definition(label)) {
+                report(format!("end the page with `{}`", definition(label)));
+            }
+        }
+    }
+    errors
+}
+
+/// Returns whether a file is the root of a published library, or a visible module of one.
+fn is_public_module(tree: &SourceTree, file: &SourceFile) -> bool {
+    if file.path.ends_with("src/lib.rs") {
+        return file.path == "src/lib.rs" || file.path.starts_with("crates/");
+    }
+    let module = children_of(&file.path);
+    let Some((folder, name)) = module.rsplit_once('/') else { return false };
+    let paths = [".rs", "/mod.rs", "/lib.rs"].map(|end| format!("{folder}{end}"));
+    let mut parents = paths.iter().filter_map(|path| tree.get(path));
+    parents.any(|parent| {
+        parent.code.split_once(&format!("pub mod {name};")).is_some_and(|(before, _)| {
+            let attributes = before.rsplit([';', '}']).next().unwrap_or("");
+            !attributes.contains("doc(hidden)") && is_public_module(tree, parent)
+        })
+    })
+}
+
+/// Returns whether the `///` comment in line `at` belongs to a public item or to its members.
+fn is_public_item(code: &[&str], at: usize, is_exported: impl Fn(&str) -> bool) -> bool {
+    let is_item = |line: &&str| line.trim_start().starts_with(char::is_alphabetic);
+    let Some(next) = code[at..].iter().position(is_item).map(|offset| at + offset) else {
+        return false;
+    };
+    let item = code[next].trim_start();
+    let is_header = |line: &&&str| line.starts_with(char::is_alphabetic) && **line != "where";
+    let Some(header) = code[..=next].iter().rev().find(is_header) else { return false };
+    // These members have no `pub`. Macros define the ids.
+    let inherits = ["pub enum ", "pub trait ", " for ", "! {"].iter().any(|it| header.contains(it));
+    (inherits || item.starts_with("pub ")) && (header.contains("! {") || is_exported(header))
+}
+
+fn check_comments(tree: &SourceTree) -> Vec<String> {
+    let public: Vec<_> = tree.rust().filter(|file| is_public_module(tree, file)).collect();
+    let mut errors = Vec::new();
+    for file in tree.rust().filter(|file| !file.is_all_test()) {
+        let root = &file.path[..file.path.find("src/").unwrap() + "src/".len()];
+        let is_public = public.iter().any(|module| module.path == file.path);
+        // The names of types are unique, so a name in a public module identifies its type.
+        let is_exported = |header: &str| {
+            let words = header.split(|c: char| !c.is_alphanumeric() && c != '_');
+            let mut names = words.filter(|word| {
+                word.starts_with(char::is_uppercase) || header.contains(&format!("fn {word}"))
+            });
+            let modules = || public.iter().filter(|module| module.path.starts_with(root));
+            let is_named = |name: &str| {
+                name.len() > 1 && modules().any(|it| occurrences(&it.shipped, name).count() > 0)
+            };
+            is_public || names.any(is_named)
+        };
+        let code: Vec<&str> = file.code.lines().collect();
+        for (at, line) in file.text.lines().map(str::trim_start).enumerate() {
+            let Some(path) = repository_path(line) else { continue };
+            if (line.starts_with("//!") && is_public)
+                || (line.starts_with("///") && is_public_item(&code, at, is_exported))
+            {
+                errors.push(format!("{}:{}: rustdoc cannot open {path}", file.path, at + 1));
+            }
+        }
+    }
+    errors
+}
+
+#[test]
+fn the_guides_are_in_rustdoc_and_their_links_work() {
+    assert_no_errors(&check_guides(&SourceTree::load(), REPORTS));
+}
+
+#[test]
+fn public_documentation_names_no_path_in_the_repository() {
+    assert_no_errors(&check_comments(&SourceTree::load()));
+}
+
+#[test]
+fn a_missing_guide_or_a_dead_link_is_detected() {
+    let with = |path, text| {
+        let list = (GUIDES, "\nguides! {\n a \"a\" \"b-c\";\n}");
+        let index = (INDEX, "[a](a.md) [u](u.md) for contributors [c](c.md)");
+        let page = ("docs/a.md", "## B c");
+        check_guides(&SourceTree::of(&[list, index, page, (path, text)]), &[])
+    };
+    assert_no_errors(&with("docs/c.md", "`src/a.rs`"));
+    assert_error(&with("docs/u.md", ""), "add it to");
+    assert_error(&with("docs/new.md", ""), "add it to");
+    assert_no_errors(&with("docs/a.md", "# B c\n[x][a#b-c] [y](#b-c)\n[a#b-c]: a.md#b-c"));
+    assert_error(&with("docs/a.md", "# B"), "no heading for #b-c");
+    assert_error(&with("docs/a.md", "# B c\n[x](a.md)"), "cannot open a.md");
+    assert_error(&with("docs/a.md", "# B c\n[x](#d)"), "dead link #d");
+    assert_error(&with("docs/a.md", "# B c\n[x][a#d]"), "add a#d to");
+    assert_error(&with("docs/a.md", "# B c\n[x][a]"), "`[a]: a.md`");
+}
+
+#[test]
+fn a_path_in_public_documentation_is_detected() {
+    let root = ("src/lib.rs", "mod a;\npub mod b;\npub use a::Shown;");
+    let with = |path, text| check_comments(&SourceTree::of(&[root, (path, text)]));
+    assert_error(
+        &with("src/b.rs", "//! See `docs/a.md`."),
+        "b.rs:1: rustdoc cannot open docs/a.md",
+    );
+    assert_error(&with("src/a.rs", "/// `a.rs`\npub struct Shown;"), "a.rs:1");
+    assert_error(&with("src/a.rs", "pub enum Shown {\n    /// `a.rs`\n    A,\n}"), "a.rs:2");
+    assert_error(&with("src/a.rs", "impl Shown {\n    /// `a.rs`\n    pub fn f() {}\n}"), "a.rs:2");
+    assert_no_errors(&with("src/a.rs", "impl Shown {\n    /// `a.rs`\n    fn f() {}\n}"));
+    assert_no_errors(&with("src/a.rs", "//! `a.rs`\n/// `a.rs`\npub struct Internal;"));
+}

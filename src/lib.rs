@@ -180,7 +180,8 @@
 //! - Retry later: [`Error::is_overloaded`], [`Error::is_unavailable`], [`Error::is_timeout`]
 //! - Delete data to free space: [`Error::is_no_space`]
 //! - Close the node and open it again: [`Error::is_halted`]
-//! - Alert an operator: [`Error::is_corrupt`], [`Error::is_foreign`], [`Error::is_unsupported_format`]
+//! - Alert an operator: [`Error::is_corrupt`], [`Error::is_foreign`],
+//!   [`Error::is_unsupported_format`]
 //!
 //! # Terms
 //!

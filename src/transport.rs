@@ -319,8 +319,8 @@ impl Inbox {
     ///
     /// # Errors
     ///
-    /// - [`is_unsupported_format`](Error::is_unsupported_format) if a newer version of this library sent the
-    ///   envelope, [`is_corrupt`](Error::is_corrupt) if its bytes have changed,
+    /// - [`is_unsupported_format`](Error::is_unsupported_format) if a newer version of this library
+    ///   sent the envelope, [`is_corrupt`](Error::is_corrupt) if its bytes have changed,
     ///   [`is_foreign`](Error::is_foreign) if it belongs to another cluster, and
     ///   [`is_invalid`](Error::is_invalid) if it is invalid for another reason. The transport can
     ///   ignore these errors: the envelope was dropped and counted.

@@ -519,6 +519,6 @@ impl_encode!(enum ErrorKind {
     6: LeaseNotFound, 7: LeaseExists, 8: KeyNotFound, 9: DuplicateKey, 10: Conflict, 11: Lost,
     12: PermissionDenied, 13: NoSpace, 14: Overloaded, 15: Timeout, 16: Unavailable,
     17: MemberNotFound, 18: MemberExists, 19: ClusterExists, 20: NoQuorum, 21: Removed,
-    22: DataLost, 23: Closed, 24: Halted, 25: Locked, 26: Foreign, 27: UnsupportedFormat, 28: Corrupt,
-    29: Undecodable, 30: Io,
+    22: DataLost, 23: Closed, 24: Halted, 25: Locked, 26: Foreign, 27: UnsupportedFormat,
+    28: Corrupt, 29: Undecodable, 30: Io,
 });

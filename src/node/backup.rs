@@ -69,8 +69,8 @@ impl Backup {
     ///
     /// - [`is_corrupt`](crate::Error::is_corrupt) if the file is not a complete and undamaged
     ///   backup.
-    /// - [`is_unsupported_format`](crate::Error::is_unsupported_format) if a newer version of this library
-    ///   wrote the file.
+    /// - [`is_unsupported_format`](crate::Error::is_unsupported_format) if a newer version of this
+    ///   library wrote the file.
     /// - [`is_io`](crate::Error::is_io) if the operating system returns an error.
     pub fn read(path: impl AsRef<Path>) -> BlockingCall<Self> {
         Self::read_in(Arc::new(Disk::new()), path)

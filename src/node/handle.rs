@@ -89,10 +89,11 @@ impl Node {
     ///
     /// - [`is_config`](Error::is_config) if a setting is invalid. No file is touched in this case.
     /// - [`is_locked`](Error::is_locked) if another process or node uses the directory.
-    /// - [`is_foreign`](Error::is_foreign), [`is_unsupported_format`](Error::is_unsupported_format),
-    ///   [`is_corrupt`](Error::is_corrupt) or [`is_data_lost`](Error::is_data_lost) if the data in
-    ///   the directory cannot be used. A node heals the last two, unless it has done so within the
-    ///   last hour that it has run. To heal damage, it needs seeds.
+    /// - [`is_foreign`](Error::is_foreign),
+    ///   [`is_unsupported_format`](Error::is_unsupported_format), [`is_corrupt`](Error::is_corrupt)
+    ///   or [`is_data_lost`](Error::is_data_lost) if the data in the directory cannot be used. A
+    ///   node heals the last two, unless it has done so within the last hour that it has run. To
+    ///   heal damage, it needs seeds.
     /// - [`is_io`](Error::is_io) if the operating system returns an error.
     pub fn open(config: Config, transport: impl Transport) -> BlockingCall<Self> {
         let transport = Box::new(transport);

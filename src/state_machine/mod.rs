@@ -540,7 +540,7 @@ impl StateMachine {
     }
 }
 
-/// Decodes the command of an entry. It can be older than `format`, if it was proposed before a raise.
+/// Decodes the command of an entry. One that was proposed before a raise has an older format.
 fn decode_committed(entry: &Entry, format: Format) -> Result<(Origin, Command, Restriction)> {
     if let Some(found) = encoded_format(&entry.data).filter(|found| *found > format) {
         let text = format!("the command in log entry {} has format {found}", entry.index);

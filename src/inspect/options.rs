@@ -103,6 +103,11 @@ impl InspectOptions {
         let files = match vfs.list(&path) {
             Ok(_) => {
                 let wal_dir = absolute(&self.wal_dir.clone().unwrap_or_else(|| path.join("wal")))?;
+                // A mistyped path would look like a lost log.
+                if self.wal_dir.is_some() {
+                    let text = format!("cannot list {}", wal_dir.display());
+                    vfs.list(&wal_dir).map_err(|error| Error::io(text, error))?;
+                }
                 let dirs = StoppedDirs::open(vfs, path, wal_dir, self.aside)?;
                 InspectedFiles::Directory(Arc::new(dirs))
             }

@@ -69,7 +69,9 @@ pub(super) fn replay(
         let base = SnapshotMetadata { index, term, conf: machine.conf().clone() };
         let mut result = Ok(());
         read_entries(dirs, run, base, index, &mut |entry, conf, is_committed| {
-            committed = committed.max(if is_committed { entry.index } else { committed });
+            if is_committed {
+                committed = committed.max(entry.index);
+            }
             if result.is_err() || lost_value.is_some() || !(is_committed || has_uncommitted) {
                 return;
             }

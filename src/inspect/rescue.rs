@@ -51,9 +51,14 @@ impl StoredState {
         let snapshot = StateSnapshot::for_backup(&self.machine);
         let bytes = self.machine.mvcc().files().map(|files| files.file_bytes());
         self.meter.begin(bytes.map(|bytes| bytes * (1 + u64::from(self.salvages))));
-        if !self.salvages || snapshot.records().all(|record| record.is_ok()) {
-            let backup = Backup::stream(writer, &snapshot, || {})?;
-            return Ok(Rescue { backup, lost_keys: Vec::new() });
+        match self.salvages.then(|| snapshot.records().find_map(Result::err)).flatten() {
+            None => {
+                let backup = Backup::stream(writer, &snapshot, || {})?;
+                return Ok(Rescue { backup, lost_keys: Vec::new() });
+            }
+            // A temporary failure must not cost the history.
+            Some(error) if !is_damage(&error) => return Err(error),
+            Some(_) => {}
         }
         let history = snapshot.history();
         let live: Vec<Record> = history.records().filter(|it| self.is_live(it)).cloned().collect();

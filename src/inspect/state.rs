@@ -148,10 +148,13 @@ impl StoredState {
     /// [`is_corrupt`](Error::is_corrupt) if the value of a candidate is lost.
     pub fn locks(&self) -> Result<Vec<LockEntry>> {
         let (machine, view) = (&self.machine, self.machine.mvcc().view());
-        let leased = machine.leases().iter().flat_map(|(_, lease)| lease.keys());
-        let entries = leased.filter_map(|key| view.get(key)).filter(is_entry_of_any_wait_queue);
+        let entries = machine
+            .leased_keys()
+            .filter_map(|key| view.get(key))
+            .filter(is_entry_of_any_wait_queue);
         let mut records: Vec<Record> = entries.map(|kv| kv.record().clone()).collect();
         records.sort_by_key(Record::position);
+        records.dedup_by_key(|record| record.position());
         let entries = self.with_values(records).map(|record| record.map(KeyValue::new));
         let mut listed = Vec::new();
         list_contenders(

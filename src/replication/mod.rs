@@ -148,7 +148,7 @@ pub struct Replica {
     dirty: bool,
     /// Whether more has happened since the last `settle` than that requests have moved along.
     ///
-    /// Only then can the components have work that follow the state, the members or the ticks.
+    /// Only then can members, snapshots, the log cache and watchers have work (`iteration.rs`).
     has_news: bool,
 }
 

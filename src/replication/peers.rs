@@ -56,7 +56,7 @@ pub struct PeerInfo {
     unverified_ticks: u8,
     /// Until when its messages go to the address from its last hello instead of the recorded one.
     pub detour: Option<(Instant, String)>,
-    /// The count of the boot in its last hello.
+    /// The highest count of a boot in its hellos.
     pub greeting_boot: u32,
     /// When its last envelope arrived, not counting hellos.
     pub last_heard: Option<Instant>,

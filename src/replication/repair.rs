@@ -10,8 +10,8 @@
 //! damaged block are not evicted, because memory has the only good copy on this member. If no peer
 //! has a value, its file stays as it is, and the next read or scrub tries again.
 //!
-//! Damage that is reported during a repair waits for the next one. Each repair therefore ends, even
-//! if readers and the scrub report the same blocks again and again.
+//! Damage that is reported during a repair waits for the next one. Readers and the scrub can
+//! therefore not prolong a repair by reporting the same blocks again and again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -103,7 +103,6 @@ impl StateSnapshot {
     ) -> Self {
         let (state, history) = (&machine.state, machine.mvcc.pin_history());
         let mut head = BytesMut::new();
-
         // The fields of `MachineState`, in order.
         state.cluster.encode_to(&mut head);
         state.metadata.encode_to(&mut head);
@@ -204,7 +203,6 @@ pub(super) fn encode_head(
     compacted: Option<Revision>,
 ) -> Bytes {
     let mut head = BytesMut::new();
-
     state.encode_to(&mut head);
     (revision, compacted).encode_to(&mut head);
     seal_head(state.format, head.freeze())

@@ -161,7 +161,6 @@ pub(crate) struct SearchHello {
 impl SearchHello {
     pub(crate) fn encode(&self) -> Bytes {
         let name_bytes = u8::try_from(self.name.len()).expect("a name has at most 255 bytes");
-
         [SEARCH_MAGIC, &FORMATS, &[name_bytes], self.name.as_bytes(), self.address.as_bytes()]
             .concat()
             .into()

@@ -72,7 +72,7 @@ impl Replica {
         self.request_once(&Command::ChangeMembers(Box::new(change)));
     }
 
-    /// Changes and raises exclude each other, so that no node joins in a format that is ending.
+    /// This leader requests one change or raise at a time, so it accepts no node during its raise.
     pub(super) fn request_once(&mut self, command: &Command) {
         if !self.changes.is_requesting {
             self.changes.is_requesting =

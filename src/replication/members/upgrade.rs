@@ -47,19 +47,20 @@ impl Replica {
 
     /// Learns the format from the hello of a member, whose state may be newer than the own one.
     ///
-    /// A member that hears its leader supports the format, whatever another member claims.
+    /// A member that hears its leader believes no other member.
     pub(super) fn learn_format(&mut self, from: NodeId, hello: &Hello) {
         if let Some(peer) = self.cx.peers.by_id.get_mut(&from) {
-            peer.greeting_boot = hello.boot.count;
+            peer.greeting_boot = peer.greeting_boot.max(hello.boot.count);
         }
         let Hello { format, formats, has_state, .. } = *hello;
-        if !has_state || format <= self.cx.peers.address.format {
+        let is_trusted = !self.has_contact() || self.cx.role.leader == Some(from);
+        if !has_state || !is_trusted || format <= self.cx.peers.address.format {
             return;
         }
         let subject = format!("the cluster, in which {:?} supports {formats},", hello.name);
         match self.cx.settings.formats.check(format, subject) {
             Ok(()) => self.cx.peers.address.format = format,
-            Err(_) if self.has_contact() => {}
+
             Err(error) => self.halt(self.member_state(), error),
         }
     }

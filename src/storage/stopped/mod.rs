@@ -175,7 +175,9 @@ impl StoppedDirs {
     pub fn sizes(&self) -> Result<StoredFileSizes> {
         let total = |dir: &Path, is_selected: fn(&str) -> bool| -> Result<u64> {
             let names = list(&*self.vfs, dir)?.into_iter().filter(|name| is_selected(name));
-            names.map(|name| file_bytes(&*self.vfs, &dir.join(name))).sum()
+            let sizes = names.map(|name| file_bytes(&*self.vfs, &dir.join(name)));
+            // The call that reads the file reports the damage.
+            sizes.filter(|size| !size.as_ref().is_err_and(damage::is_damage)).sum()
         };
         let dir = self.data_dir.join(SNAPSHOT_DIR);
         Ok(StoredFileSizes {

@@ -27,12 +27,15 @@ pub(in crate::storage) fn verify_sectors(
     sink: &mut DamageSink<'_>,
 ) -> Result<()> {
     let path = dir.join(segment::file_name(sequence));
-    let file = vfs.open(&path, OpenMode::Read).map_err(io_context("open", &path))?;
-    let owner = match SegmentHeader::read(&*file, &path) {
-        Ok(header) => header.sector_owner(),
+    let opened =
+        vfs.open(&path, OpenMode::Read).map_err(io_context("open", &path)).and_then(|file| {
+            let owner = SegmentHeader::read(&*file, &path)?.sector_owner();
+            Ok((owner, file.size().map_err(io_context("measure", &path))?, file))
+        });
+    let (owner, size, file) = match opened {
+        Ok(opened) => opened,
         Err(error) => return sink.report(&path, error),
     };
-    let size = file.size().map_err(io_context("measure", &path))?;
     let (mut window, mut follows_damage) = (vec![0; WINDOW_BYTES], false);
     for start in (SECTOR_BYTES as u64..size).step_by(WINDOW_BYTES) {
         let read = sink.read(&*file, &path, start, &mut window)?.unwrap_or(0);

@@ -119,7 +119,7 @@ impl StateSnapshot {
             format: state.format,
             cluster: state.cluster,
             metadata: state.metadata.clone(),
-            head: seal_head(state.format, head.freeze()),
+            head: seal_head(state.format, &head),
             history,
             keys: machine.mvcc.stats().keys,
         }
@@ -205,14 +205,14 @@ pub(super) fn encode_head(
     let mut head = BytesMut::new();
     state.encode_to(&mut head);
     (revision, compacted).encode_to(&mut head);
-    seal_head(state.format, head.freeze())
+    seal_head(state.format, &head)
 }
 
 /// Returns the head that has these fields after its format.
-fn seal_head(format: Format, fields: Bytes) -> Bytes {
+fn seal_head(format: Format, fields: &[u8]) -> Bytes {
     #[cfg(any(test, feature = "internals"))]
-    let fields = crate::format::trial::convert_head(fields, format);
-    [&[format.get()], &*fields].concat().into()
+    let fields = &*crate::format::trial::convert_head(Bytes::copy_from_slice(fields), format);
+    [&[format.get()], fields].concat().into()
 }
 
 /// Returns the sections that contain an encoded head and the records. They end after an error.

@@ -91,3 +91,33 @@ fn commands_read_find_damage_and_rescue() {
     check(root, "backup a e --aside 7", 0, "keys");
     check(root, "diff c e", 0, "");
 }
+
+#[test]
+fn options_select_the_log_the_revision_and_the_keys() {
+    let temporary = tempfile::tempdir().unwrap();
+    let root = temporary.path();
+    fs::create_dir_all(root.join("a/wal")).unwrap();
+    let config = Config::new("a", root.join("a")).wal_dir(root.join("a/wal/log"));
+    let node = Node::open(config.found_if_all_empty(true), LocalNetwork::new().endpoint());
+    let node = node.wait().unwrap();
+    let store = node.store();
+    for (key, value) in [("k/1", &b"old"[..]), ("k/1", b"\xff"), ("k/2", b""), ("l", b"")] {
+        store.put(key, value.to_vec()).wait().unwrap();
+    }
+    let lease = store.grant(MINUTE * 9).wait().unwrap().id;
+    store.election("boss").campaign_with_lease(lease, "host").wait().unwrap();
+    node.close(MINUTE).wait().unwrap();
+
+    let check = |line: &str, code, expected| {
+        check(root, &format!("{line} --wal-dir a/wal/log"), code, expected);
+    };
+    check("get a k/1 --revision 2 --raw", 0, "old");
+    check("get a k/1 --json", 0, r#"{"base64":"/w=="}"#);
+    check("get a k/2 --revision 3", 1, "does not exist");
+    check("get a k/2 --revision 99", 2, "does not exist yet");
+    check("usage a --depth 0 --prefix k/ --json", 0, r#""keys":2"#);
+    check("usage a --depth 0 --start k/2 --end l --json", 0, r#""keys":1"#);
+    check("locks a --json", 0, r#""kind":"election""#);
+    check("status a --json", 0, r#""format":1"#);
+    crate::check(root, "backup a b --salvage --wal-dir typo", 2, "cannot list");
+}

@@ -55,8 +55,8 @@ fn a_node_rejects_oversized_and_garbage_search_frames_and_continues() {
         (&[&valid[..], &[b'x'; 2_048]].concat(), b"", "(limit 2048)"),
         (&long, b"\x01garbage", "empty or too long"),
         (b"quorate?", b"", "the hello is truncated"),
-        (b"quorate?\x01\x05name", b"", "the hello is truncated"),
-        (b"quorate?\x01\x01\xffa:1", b"", "is not UTF-8"),
+        (b"quorate?\x01\x01\x05name", b"", "the hello is truncated"),
+        (b"quorate?\x01\x01\x01\xffa:1", b"", "is not UTF-8"),
         (b"quorate?\x02\x03", b"", "the sender supports formats 2 to 3"),
     ];
     for (hello, message, expected) in cases {

@@ -178,7 +178,7 @@ fn health_checks_and_stray_connections_do_not_stop_a_sole_founder() {
         program
     };
     let (plain, secure) = (MemberAddresses::new("a", "http"), MemberAddresses::new("b", "https"));
-    let hello = [&b"\x21\0\0\0quorate\x01"[..], &[7; 24], &[0]].concat();
+    let hello = [&b"\x22\0\0\0quorate\x01\x01"[..], &[7; 24], &[0]].concat();
     start_and_send(&plain, "", &[b"", b"GET / HTTP/1.1\r\n\r\n", &[0; 64], &hello]).wait_for(READY);
     make_certificates(dir.path(), &[&secure]);
     start_and_send(&secure, &tls_flags("b"), &[b"", &hello]).wait_for(READY);

@@ -216,7 +216,7 @@ fn peer_tls_flags(name: &str) -> String {
 fn greet_in_plain_text(address: &str) -> String {
     let mut socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    socket.write_all(&[&b"\x21\0\0\0quorate\x01"[..], &[7; 24], &[0]].concat()).unwrap();
+    socket.write_all(&[&b"\x22\0\0\0quorate\x01\x01"[..], &[7; 24], &[0]].concat()).unwrap();
     let mut response = Vec::new();
     socket.read_to_end(&mut response).unwrap();
     String::from_utf8_lossy(&response).into_owned()

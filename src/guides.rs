@@ -40,7 +40,7 @@ guides! {
     differences_from_etcd "differences-from-etcd";
     guarantees "guarantees" "damaged-values" "divergence" "founding" "full-disks" "healing";
     inspecting "inspecting" "rescue";
-    kubernetes "kubernetes";
+    kubernetes "kubernetes" "the-service";
     locks_and_elections "locks-and-elections" "guarantees-and-their-limits" "sessions";
     metrics "metrics" "log-events";
     operations "operations" "back-up-and-restore" "diverged-members" "full-disk" "lost-quorum"

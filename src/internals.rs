@@ -256,7 +256,7 @@ pub fn open(
     max_changes: usize,
     seed: SecretSeed,
 ) -> Result<OpenedMember> {
-    open_with_limits(config, now, MachineLimits { max_changes, ..MachineLimits::default() }, seed)
+    open_with_limits(config, now, MachineLimits::with_max_changes(max_changes), seed)
 }
 
 pub fn open_with_limits(

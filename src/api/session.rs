@@ -34,6 +34,8 @@ use crate::waker_set::WakerSlot;
 /// On a client, the minimum is six election timeouts, because it may also have to find another
 /// member. [`Session::ttl`] returns the effective TTL.
 ///
+/// If the grant takes most of the TTL, for example during an election, it is repeated.
+///
 /// If the request is dropped before it is polled, nothing happens. If it is dropped later, the
 /// session is closed in the background.
 ///
@@ -59,11 +61,13 @@ pub type OpenSession = Operation<Session, OpenMethod>;
 pub struct OpenMethod {
     ttl: Duration,
     adopted: Option<LeaseId>,
+    /// The deadline of the call, after it has started.
+    deadline: crate::time::Instant,
 }
 
 impl OpenMethod {
     pub(crate) fn new(ttl: Duration) -> Self {
-        Self { ttl, adopted: None }
+        Self { ttl, adopted: None, deadline: crate::time::Instant::default() }
     }
 }
 
@@ -96,6 +100,8 @@ impl Method for OpenMethod {
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let store = context.store;
+        self.deadline =
+            context.deadline().unwrap_or_else(|| store.now().after(store.limits().request_timeout));
         let (adopted, scope) = (self.adopted, store.scope().lease_scope());
         let command = match adopted {
             Some(lease) => renew_command(store, lease),
@@ -114,7 +120,13 @@ impl Method for OpenMethod {
                 let session_ref =
                     SessionRef { store: store.clone(), managed_lease: unclaimed.claim() };
                 let owner = Arc::new(SessionOwner(session_ref.clone()));
-                Ok(Steps::Done(Session { session_ref, _owner: Some(owner) }))
+                let session = Session { session_ref, _owner: Some(owner) };
+                // The TTL counts from the request, which can have waited long for a leader.
+                if self.adopted.is_none() && session.remaining() < session.ttl() / 3 {
+                    let again = store.session(self.ttl).timeout(self.deadline.since(store.now()));
+                    return Ok(Steps::of(again.into_future()));
+                }
+                Ok(Steps::Done(session))
             }
             LeaseOpened::Failed(response) => {
                 Err(write_error("request to open a session", response))

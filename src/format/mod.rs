@@ -1,12 +1,12 @@
 //! The cluster format: one number that selects all encodings.
 //!
-//! | what has a format | which format it has | where it is encoded |
+//! | data | its format | module |
 //! |---|---|---|
-//! | the state, its snapshots and backups | that of the last applied raise | `state_snapshot.rs` |
-//! | identity, segments, history files | that of the newest snapshot | `file_header.rs` |
-//! | a command | that of the state of its proposer | `command.rs` |
-//! | an envelope | the newest that its sender has seen in a state | `envelope.rs` |
-//! | the frames of a client | that of the state, or the newest of the client | `frame.rs` |
+//! | the state, snapshots, backups | the format of the last applied raise | `state_snapshot.rs` |
+//! | identity, segments, history files | the format of the newest snapshot | `file_header.rs` |
+//! | commands | the format of the proposer's state | `command.rs` |
+//! | envelopes | the newest format that the sender knows to be in use | `envelope.rs` |
+//! | client frames | the cluster's format, or an older client's newest one | `frame.rs` |
 //!
 //! A release runs a cluster in its own format or in the one before. It reads the files and the
 //! commands of all formats up to its own, so nothing has to be converted before an upgrade.

@@ -21,7 +21,7 @@ pub const TRIAL_FORMAT: Format = after(FormatRange::SUPPORTED.newest);
 pub const NEXT_RELEASE: FormatRange =
     FormatRange { oldest: FormatRange::SUPPORTED.newest, newest: TRIAL_FORMAT };
 
-/// The part of the range of the release after that one which exists.
+/// The range of a still later release, which has dropped the formats before [`TRIAL_FORMAT`].
 pub const RELEASE_AFTER_NEXT: FormatRange =
     FormatRange { oldest: TRIAL_FORMAT, newest: TRIAL_FORMAT };
 

@@ -35,7 +35,8 @@ pub struct LogEntry {
 impl Inspector {
     /// Calls `visit` with the log entries in a range of indexes, in order, until it breaks.
     ///
-    /// After a damaged place, the entries continue with the next segment. Returns these places.
+    /// After a damaged place, the entries continue shortly after the last damage in that segment.
+    /// Returns the damaged places, so it reads the whole log even if `visit` breaks.
     ///
     /// ```no_run
     /// # fn example(inspector: quorate::inspect::Inspector) -> quorate::Result<()> {

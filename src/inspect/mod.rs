@@ -76,9 +76,10 @@ impl Inspector {
 
     /// Checks every checksum of every file, and calls `found` with each damaged place.
     ///
-    /// An interrupted write at the end of the log is no damage. The call builds no index of the
-    /// keys, and needs a few MiB and room for the largest write. Only [`state`](Self::state) checks
-    /// that the records are consistent with each other.
+    /// It does not report a torn write at the end of the log, because a node discards that write.
+    /// The call builds no index of the keys, and needs a few MiB and room for the largest write,
+    /// or for one segment if the log is damaged. Only [`state`](Self::state) checks that the
+    /// records are consistent with each other.
     ///
     /// Returns the history files that it cannot check, because no readable snapshot lists them.
     ///

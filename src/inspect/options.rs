@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{InspectedFiles, Inspector};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::ids::ClusterId;
-use crate::storage::stopped::{ReadOnlyVfs, StoppedDirs, file_bytes};
+use crate::storage::io_error;
+use crate::storage::stopped::{ReadOnlyVfs, StoppedDirs, check_is_backup};
 use crate::storage::vfs::{ContainedVfs, Disk, Vfs, absolute};
 use crate::sync::Mutex;
 
@@ -29,7 +30,7 @@ type ProgressCallback = Arc<dyn Fn(InspectProgress) + Send + Sync>;
 pub struct InspectOptions {
     wal_dir: Option<PathBuf>,
     aside: Option<ClusterId>,
-    pub(super) has_uncommitted: bool,
+    pub(super) applies_uncommitted: bool,
     pub(super) salvages: bool,
     vfs: Option<Arc<dyn Vfs>>,
     progress: Option<ProgressCallback>,
@@ -64,8 +65,8 @@ impl InspectOptions {
     /// Sets whether the state includes the log entries that may not be committed. Default: false.
     ///
     /// Without them, it can lack acknowledged writes. With them, it can have writes that failed.
-    pub fn uncommitted(self, has_uncommitted: bool) -> Self {
-        Self { has_uncommitted, ..self }
+    pub fn uncommitted(self, applies_uncommitted: bool) -> Self {
+        Self { applies_uncommitted, ..self }
     }
 
     /// Sets whether to use what is readable of a damaged directory. Default: false.
@@ -90,9 +91,10 @@ impl InspectOptions {
     ///
     /// # Errors
     ///
-    /// - [`is_locked`](Error::is_locked) if a node has the directory open.
-    /// - [`is_invalid`](Error::is_invalid) if the directory contains no data of a member.
-    /// - [`is_io`](Error::is_io) if the path does not exist, or may not be read.
+    /// - [`is_locked`](crate::Error::is_locked) if a node has the directory open.
+    /// - [`is_invalid`](crate::Error::is_invalid) if the directory has no data of a member, or the
+    ///   file is of another kind.
+    /// - [`is_io`](crate::Error::is_io) if the path does not exist, or may not be read.
     pub fn open(self, path: impl AsRef<Path>) -> Result<Inspector> {
         let path = absolute(path.as_ref())?;
         let meter =
@@ -105,8 +107,7 @@ impl InspectOptions {
                 let wal_dir = absolute(&self.wal_dir.clone().unwrap_or_else(|| path.join("wal")))?;
                 // A mistyped path would look like a lost log.
                 if self.wal_dir.is_some() {
-                    let text = format!("cannot list {}", wal_dir.display());
-                    vfs.list(&wal_dir).map_err(|error| Error::io(text, error))?;
+                    vfs.list(&wal_dir).map_err(|error| io_error("list", &wal_dir, error))?;
                 }
                 let dirs = StoppedDirs::open(vfs, path, wal_dir, self.aside)?;
                 InspectedFiles::Directory(Arc::new(dirs))
@@ -114,10 +115,10 @@ impl InspectOptions {
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::NotFound) =>
             {
-                file_bytes(&vfs, &path)?;
+                check_is_backup(&vfs, &path)?;
                 InspectedFiles::Backup(Arc::new(vfs), path)
             }
-            Err(error) => return Err(Error::io(format!("cannot list {}", path.display()), error)),
+            Err(error) => return Err(io_error("list", &path, error)),
         };
         Ok(Inspector { files, options: self, meter })
     }

@@ -16,7 +16,7 @@ pub(super) struct ReplayedState {
     /// The last entry that is known to be committed.
     pub(super) committed: Index,
     /// Why the replay has ended early, although the log continues.
-    pub(super) lost_value: Option<Error>,
+    pub(super) obstacle: Option<Error>,
 }
 
 /// Visits the entries of a run after `covered`. `base` is a committed position in the run, if any.
@@ -46,17 +46,14 @@ pub(super) fn read_entries(
     Ok(())
 }
 
-/// Restores the newest usable snapshot, and applies the entries that continue it.
-///
-/// `is_log_intact` excludes the snapshots that a node would not use either.
+/// Restores the newest intact snapshot, and applies the entries that continue it.
 pub(super) fn replay(
     dirs: &StoppedDirs,
     runs: &[LogRun],
-    is_log_intact: bool,
-    has_uncommitted: bool,
+    applies_uncommitted: bool,
     sink: &mut DamageSink<'_>,
 ) -> Result<ReplayedState> {
-    let mut machine = first_state(dirs, runs, is_log_intact, sink)?;
+    let mut machine = restore_newest_snapshot(dirs, runs, sink)?;
     // No caller waits for the responses.
     machine.respond_only_to(NodeId::default(), BootId::default());
     let (mut committed, mut lost_value) = (machine.applied().0, None);
@@ -72,7 +69,7 @@ pub(super) fn replay(
             if is_committed {
                 committed = committed.max(entry.index);
             }
-            if result.is_err() || lost_value.is_some() || !(is_committed || has_uncommitted) {
+            if result.is_err() || lost_value.is_some() || !(is_committed || applies_uncommitted) {
                 return;
             }
             if entry.kind == EntryKind::ConfChange {
@@ -87,13 +84,17 @@ pub(super) fn replay(
         result?;
     }
     machine.publish();
-    Ok(ReplayedState { machine, committed, lost_value })
+    let has_gap = runs.last().is_some_and(|run| run.floor() > machine.applied().0);
+    let gap = (has_gap && runs.len() == 1).then(missing_snapshot_error);
+    Ok(ReplayedState { machine, committed, obstacle: lost_value.or(gap) })
 }
 
-fn first_state(
+/// Returns the state of the newest intact snapshot, or an empty one if the log is complete.
+///
+/// The snapshot need not fit the log, because it contains only committed entries.
+fn restore_newest_snapshot(
     dirs: &StoppedDirs,
     runs: &[LogRun],
-    is_log_intact: bool,
     sink: &mut DamageSink<'_>,
 ) -> Result<StateMachine> {
     let restore = |key| -> Result<StateMachine> {
@@ -103,11 +104,9 @@ fn first_state(
         sections.verify().map(|_| machine)
     };
     for (key, path) in dirs.snapshot_files()? {
-        if !is_log_intact || runs.iter().any(|run| run.continues(key)) {
-            match restore(key) {
-                Ok(machine) => return Ok(machine),
-                Err(error) => sink.report(&path, error)?,
-            }
+        match restore(key) {
+            Ok(machine) => return Ok(machine),
+            Err(error) => sink.report(&path, error)?,
         }
     }
     let metadata = runs.first().and_then(LogRun::genesis).ok_or_else(missing_snapshot_error)?;

@@ -19,6 +19,8 @@ pub struct Rescue {
     pub backup: Backup,
     /// The live keys that it lacks, because their values are lost.
     pub lost_keys: Vec<StoredKey>,
+    /// Whether it lacks all older versions, because a value is lost.
+    pub is_history_lost: bool,
 }
 
 impl StoredState {
@@ -54,7 +56,7 @@ impl StoredState {
         match self.salvages.then(|| snapshot.records().find_map(Result::err)).flatten() {
             None => {
                 let backup = Backup::stream(writer, &snapshot, || {})?;
-                return Ok(Rescue { backup, lost_keys: Vec::new() });
+                return Ok(Rescue { backup, lost_keys: Vec::new(), is_history_lost: false });
             }
             // A temporary failure must not cost the history.
             Some(error) if !is_damage(&error) => return Err(error),
@@ -75,6 +77,7 @@ impl StoredState {
         let compacted = Some(snapshot.revision());
         let (head, keys) = (SnapshotHeader { compacted, ..snapshot_head(&snapshot) }, kept.len());
         let sections = snapshot.compacted_sections(history.whole(kept.into_iter()))?;
-        Ok(Rescue { backup: Backup::stream_sections(writer, &head, keys, sections)?, lost_keys })
+        let backup = Backup::stream_sections(writer, &head, keys, sections)?;
+        Ok(Rescue { backup, lost_keys, is_history_lost: true })
     }
 }

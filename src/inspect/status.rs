@@ -43,6 +43,8 @@ pub struct DirectoryStatus {
     pub committed: Index,
     /// The last readable entry of the log.
     pub last_index: Index,
+    /// Whether damage follows that entry, so that later ones may be lost.
+    pub is_log_cut: bool,
     /// The indexes of the snapshots, the newest first.
     pub snapshots: Vec<Index>,
     /// The size of the segments of the log.
@@ -139,7 +141,7 @@ impl Inspector {
         };
         if let Some(gap) = gap.filter(|_| !self.options.salvages) {
             return Err(Error::corrupt(format!(
-                "{gap}: salvage the state to use what is readable"
+                "{gap}: the option `salvage` uses what is readable"
             )));
         }
         let status = StoredStatus { state: Some(StateStatus::new(&machine)), ..status };
@@ -180,6 +182,7 @@ impl Inspector {
             log_start: runs.first().map(LogRun::floor).unwrap_or_default(),
             committed: hard_state.commit.min(last_index),
             last_index,
+            is_log_cut: last.is_none_or(|run| run.is_cut_by_damage),
             snapshots: dirs.snapshot_files()?.iter().map(|(key, _)| key.index).collect(),
             log_bytes: sizes.log,
             history_file_bytes: sizes.history,
@@ -191,10 +194,13 @@ impl Inspector {
         let mut found = |it: Damage| damage.push(it);
         let sink = &mut DamageSink { vfs, found: &mut found };
         dirs.check_identity(sink)?;
-        let machine = match replay(dirs, &runs, gap.is_none(), self.options.has_uncommitted, sink) {
+        if let Some(run) = last.filter(|_| gap.is_none()) {
+            dirs.check_log_end(run, sink)?;
+        }
+        let machine = match replay(dirs, &runs, self.options.applies_uncommitted, sink) {
             Ok(replayed) => {
                 directory.committed = directory.committed.max(replayed.committed);
-                if let Some(error) = replayed.lost_value {
+                if let Some(error) = replayed.obstacle {
                     sink.report(&dirs.data_dir, error)?;
                     gap = damage.last().cloned();
                 }

@@ -15,6 +15,9 @@ use crate::state_machine::{Command, MemberChange};
 const MAX_ITEMS: usize = 8;
 const MAX_KEY_BYTES: usize = 200;
 
+/// The number of levels of nested transactions that a text describes.
+const MAX_LEVELS: usize = 2;
+
 pub(super) fn conf_change(data: Bytes) -> String {
     let step = |step: &ConfStep| match step {
         ConfStep::Voter(id) => format!("{id} is a voter"),
@@ -32,7 +35,7 @@ pub(super) fn command(command: &Command) -> String {
     match command {
         Command::Put(it) => put(it),
         Command::Delete(it) => format!("delete {}", range(&it.range)),
-        Command::Txn(it) => txn(it),
+        Command::Txn(it) => txn(it, MAX_LEVELS),
         Command::Enqueue(it) => enqueue(it),
         Command::Take(it) => match &it.claim {
             Some(claim) => {
@@ -99,18 +102,19 @@ fn enqueue(it: &EnqueueCommand) -> String {
     format!("enqueue {} in {}", size(&it.value), quote(&it.queue))
 }
 
-fn txn(txn: &TxnCommand) -> String {
+fn txn(command: &TxnCommand, levels: usize) -> String {
     let operation = |op: &OpCommand| match op {
         OpCommand::Range(query) => format!("read {}", range(&query.range)),
         OpCommand::Put(it) => put(it),
         OpCommand::Delete(it) => format!("delete {}", range(&it.range)),
+        OpCommand::Txn(it) if levels > 0 => format!("({})", txn(it, levels - 1)),
         OpCommand::Txn(_) => "a nested transaction".to_owned(),
         OpCommand::Enqueue(it) => enqueue(it),
     };
     let parts = [
-        ("if", list(txn.compares.iter().map(condition))),
-        ("then", list(txn.success.iter().map(operation))),
-        ("else", list(txn.failure.iter().map(operation))),
+        ("if", list(command.compares.iter().map(condition))),
+        ("then", list(command.success.iter().map(operation))),
+        ("else", list(command.failure.iter().map(operation))),
     ];
     let used = parts.iter().filter(|(_, items)| !items.is_empty());
     used.fold("transaction".to_owned(), |text, (word, items)| format!("{text} {word} {items}"))

@@ -4,13 +4,16 @@ use super::Replica;
 use super::consensus::{ConsensusEffect, RoleInfo};
 use super::envelope::EnvelopeBody;
 use super::io::Output;
+use super::iteration::DueWork;
 use crate::entry::SnapshotMetadata;
 use crate::error::Result;
 
 impl Replica {
     pub(super) fn execute_effects(&mut self) -> Result<()> {
         while let Some(effect) = self.effects.pop_front() {
-            self.has_news |= !effect.serves_requests();
+            if !effect.serves_requests() {
+                self.due = DueWork::All;
+            }
             let Self { cx, reads, snapshots, .. } = self;
             match effect {
                 ConsensusEffect::Send { to, message } => cx.send(to, &EnvelopeBody::Raft(message)),
@@ -52,12 +55,12 @@ impl Replica {
         while self.has_values()
             && let Some(outcome) = self.apply_handler().apply_next()?
         {
-            self.has_news = true;
+            self.due = DueWork::All;
             if outcome.has_changed_members {
                 self.on_members_changed();
             }
             if let Some(((owner, response), deadline)) = outcome.completed {
-                self.complete_write_by(owner, response, deadline);
+                self.complete_write_with_deadline(owner, response, deadline);
             }
             outcome.incomplete.into_iter().for_each(|write| self.complete_kept_response(write));
             if outcome.starts_state_check {

@@ -131,7 +131,6 @@ impl Envelope {
                 bytes.len()
             )));
         };
-
         let format = Format::readable(
             header.get_u8().into(),
             format_args!("an envelope from member {from}"),

@@ -1,19 +1,23 @@
 //! The work of an iteration after its inputs are handled, and the work of a tick.
-//!
-//! | what has happened | the components that are asked for work |
-//! |---|---|
-//! | requests have arrived, or the log is durable | writes, reads, leases, consensus |
-//! | anything else, such as an applied entry | also members, snapshots, the log cache, watchers |
-//! | a tick | all |
 
 use super::Replica;
 use super::log_cache::KEPT_QUEUE_ITEMS;
 use crate::error::Result;
 
+/// The components that an iteration asks for work. A tick asks all of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum DueWork {
+    /// No input has arrived since the last iteration.
+    None,
+    /// Writes, reads, leases and consensus: requests have arrived, or the log is durable.
+    Requests,
+    /// Also members, snapshots, the log cache and watchers, for example after an applied entry.
+    All,
+}
+
 impl Replica {
     /// Processes all inputs since the last call, and a limited number of committed entries.
     pub(super) fn settle(&mut self) -> Result<()> {
-        self.dirty = false;
         self.admission.check_running()?;
         self.apply_queue.start_iteration();
         self.apply_committed()?;
@@ -25,11 +29,11 @@ impl Replica {
             self.on_tick();
         }
         self.expire();
-        if self.has_news {
+        if self.due == DueWork::All {
             self.log_cache_handler().discard_replicated();
         }
         loop {
-            if self.has_news {
+            if self.due == DueWork::All {
                 self.advance_cluster();
             }
             self.leases.maintain(&mut self.cx, &mut self.writes);
@@ -47,7 +51,7 @@ impl Replica {
         let is_leaderless = self.is_leaderless();
         self.leases.respond_if_sessions_ended(&mut self.cx, is_leaderless);
         self.reads.on_applied(&mut self.cx, self.machine.applied().0);
-        if std::mem::take(&mut self.has_news) {
+        if self.due == DueWork::All {
             if self.has_own_state() {
                 self.snapshots.take_if_due(&mut self.cx, &self.machine);
             }
@@ -75,7 +79,7 @@ impl Replica {
 
     /// Retries lost messages and checks for stalled work. Runs once per tick.
     fn on_tick(&mut self) {
-        self.has_news = true;
+        self.due = DueWork::All;
         if self.cx.is_leader() {
             self.watch_members();
             // A leader with a hanging disk applies nothing, but its heartbeats prevent an election.
@@ -116,7 +120,8 @@ impl Replica {
         if !self.cx.deadlines.start_expiry(self.cx.now) {
             return;
         }
-        (self.has_news, self.cx.obstacle) = (true, self.obstacle());
+        self.due = DueWork::All;
+        self.cx.obstacle = self.obstacle();
         for (owner, response) in self.writes.expire(&mut self.cx) {
             self.complete_write(owner, response);
         }

@@ -86,6 +86,7 @@ use self::disk::DiskState;
 use self::envelope::{Envelope, EnvelopeAddress};
 use self::inbound::{DroppedEnvelopes, EnvelopeHandler, ReplicaMessage};
 use self::io::{Input, Output, Response};
+use self::iteration::DueWork;
 use self::leadership::{LeaderHistory, LeadershipHandler, LeadershipTransfer};
 use self::lease_clock::LeaseTicker;
 use self::log_cache::{LogCache, LogCacheHandler};
@@ -109,7 +110,7 @@ use crate::ids::{NodeId, Term};
 use crate::managed_lease::{LeaseReleases, ManagedLease};
 use crate::membership::ClusterView;
 use crate::mvcc::MvccReader;
-use crate::state_machine::StateMachine;
+use crate::state_machine::{MachineLimits, StateMachine};
 use crate::time::Instant;
 use crate::watch_hub::WatchHub;
 
@@ -144,12 +145,8 @@ pub struct Replica {
     leader_history: LeaderHistory,
     leadership_transfer: Option<LeadershipTransfer>,
     dropped: DroppedEnvelopes,
-    /// An input was handled since the last `settle`.
-    dirty: bool,
-    /// Whether more has happened since the last `settle` than that requests have moved along.
-    ///
-    /// Only then can members, snapshots, the log cache and watchers have work (`iteration.rs`).
-    has_news: bool,
+    /// The work that the next iteration must do.
+    due: DueWork,
 }
 
 impl Replica {
@@ -161,14 +158,13 @@ impl Replica {
         let RestoredMember { identity, cluster, consensus_init, mut machine, .. } = restored;
         let saved_snapshot = restored.saved_snapshot;
         machine.respond_only_to(identity.node, identity.boot);
-        machine.limit_changes(settings.max_changes);
-        machine.limit_origins(settings.max_origins);
-        machine.limit_formats(settings.formats);
+        let ReplicaSettings { max_changes, max_origins, formats, .. } = settings;
+        machine.set_limits(MachineLimits { max_changes, max_origins, formats });
         let election_ticks = consensus_init.election_ticks;
         let mut consensus = Consensus::new(consensus_init)?;
         saved_snapshot.iter().for_each(|it| consensus.snapshot_saved(it.metadata.clone()));
         let NodeIdentity { node, incarnation, boot } = identity;
-        let (format, max_message_bytes) = (settings.formats.oldest(), settings.max_message_bytes);
+        let (format, max_message_bytes) = (formats.oldest(), settings.max_message_bytes);
         let address = EnvelopeAddress { format, cluster, node, incarnation, max_message_bytes };
         let peers = Peers::new(address, ClusterView::default());
         let role = consensus.role();
@@ -198,8 +194,7 @@ impl Replica {
             leader_history: LeaderHistory::default(),
             leadership_transfer: None,
             dropped: DroppedEnvelopes::default(),
-            dirty: true,
-            has_news: true,
+            due: DueWork::All,
             cx: Context::new(settings, identity, peers, now, role),
             consensus,
             machine,
@@ -216,8 +211,8 @@ impl Replica {
     /// Read `now` from the clock after taking the input from its queue. If `now` were earlier than
     /// a request to renew a lease, the lease could expire before its holder's deadline.
     pub fn handle(&mut self, now: Instant, input: Input) -> Result<()> {
-        self.dirty = true;
-        self.has_news |= !input.serves_requests() || !self.admission.is_admitted();
+        let is_request = input.serves_requests() && self.admission.is_admitted();
+        self.due = self.due.max(if is_request { DueWork::Requests } else { DueWork::All });
         let Self { cx, writes, leases, .. } = self;
         cx.now = cx.now.max(now);
         match input {
@@ -270,11 +265,12 @@ impl Replica {
     /// Returns the next output, or `None` if there is none until the next input.
     pub fn poll(&mut self) -> Result<Option<Output>> {
         let output = self.cx.next_output();
-        if output.is_some() || !self.dirty {
+        if output.is_some() || self.due == DueWork::None {
             return Ok(output);
         }
-        self.settle()?;
-        Ok(self.cx.next_output())
+        let settled = self.settle();
+        self.due = DueWork::None;
+        settled.map(|()| self.cx.next_output())
     }
 
     /// Returns the number of outputs that wait for [`poll`](Self::poll).

@@ -56,8 +56,8 @@ pub struct PeerInfo {
     unverified_ticks: u8,
     /// Until when its messages go to the address from its last hello instead of the recorded one.
     pub detour: Option<(Instant, String)>,
-    /// The highest count of a boot in its hellos.
-    pub greeting_boot: u32,
+    /// When the last hello of its newest boot arrived, and the count of that boot.
+    pub last_hello: Option<(Instant, u32)>,
     /// When its last envelope arrived, not counting hellos.
     pub last_heard: Option<Instant>,
     /// The last committed entry that it is known to have acknowledged.

@@ -67,11 +67,11 @@ impl Replica {
 
     /// Passes the response to a write of this node to its owner.
     pub(super) fn complete_write(&mut self, owner: WriteOwner, response: Response) {
-        self.complete_write_by(owner, response, self.cx.now);
+        self.complete_write_with_deadline(owner, response, self.cx.now);
     }
 
     /// Like [`complete_write`](Self::complete_write), but can wait for values until `deadline`.
-    pub(super) fn complete_write_by(
+    pub(super) fn complete_write_with_deadline(
         &mut self,
         owner: WriteOwner,
         response: Response,

@@ -117,7 +117,7 @@ impl StateMachine {
                 Ok(CommandResponse::Renewed(renewed.collect()))
             }
             Command::OpenOrigin { name } => {
-                Ok(clients.open(&name, entry.index, self.max_origins, examined))
+                Ok(clients.open(&name, entry.index, self.limits.max_origins, examined))
             }
             Command::Tick { .. }
             | Command::Continue
@@ -146,7 +146,7 @@ impl StateMachine {
     /// has deleted this lease, its response is [`CommandResponse::Revoked`].
     fn tick(&mut self, entry: &Entry, advance: u64) -> Result<CommandResponse> {
         let mut expired = Vec::new();
-        for lease in self.state.leases.tick(entry.term, advance, self.max_changes) {
+        for lease in self.state.leases.tick(entry.term, advance, self.limits.max_changes) {
             let source = CommandSource::ExpiredLease(lease);
             self.start(None, None, LargeCommand::EndLease(lease), source, entry.index)?;
             if self.unfinished.is_some() {
@@ -181,7 +181,7 @@ impl StateMachine {
         index: Index,
     ) -> Result<CommandResponse> {
         assert!(self.unfinished.is_none(), "changes wait for the unfinished command");
-        let max_changes = self.max_changes as u64;
+        let max_changes = self.limits.max_changes as u64;
         let progress = CommandProgress { source, steps: 0, max_changes, last_step: index };
         let detached = Vec::new();
         self.run_step(UnfinishedCommand { origin, client, command, detached, progress }, index)
@@ -209,14 +209,18 @@ impl StateMachine {
         index: Index,
     ) -> Result<CommandResponse> {
         let UnfinishedCommand { command, detached, .. } = &mut unfinished;
-        let mut step =
-            ChangeStep::new(&mut self.mvcc, &mut self.state.leases, detached, self.max_changes);
+        let mut step = ChangeStep::new(
+            &mut self.mvcc,
+            &mut self.state.leases,
+            detached,
+            self.limits.max_changes,
+        );
         let response = command.run(&mut step, &self.state.attributes, &mut self.values)?;
         self.examined += step.examined();
         if let Some(response) = response {
             step.finish();
             self.state.leases.pause_expiry(false);
-            if unfinished.detached.len() > self.max_changes {
+            if unfinished.detached.len() > self.limits.max_changes {
                 self.discarded = unfinished.detached;
             }
             return Ok(response);

@@ -37,7 +37,8 @@ impl StateMachine {
         let Some(lease) = self.state.leases.get(id) else { return Ok(LeaseKeys::default()) };
         let detached = self.unfinished.as_ref().map(|unfinished| unfinished.detached.as_slice());
         // During an unfinished command, each key takes a lookup, which costs as much as a change.
-        let max_keys = self.max_changes * if detached.is_some() { 1 } else { KEYS_PER_CHANGE };
+        let max_keys =
+            self.limits.max_changes * if detached.is_some() { 1 } else { KEYS_PER_CHANGE };
         if lease.keys().len() + detached.map_or(0, <[_]>::len) > max_keys {
             return self.reader().pin(None).map(LeaseKeys::Pinned);
         }

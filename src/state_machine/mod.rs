@@ -149,8 +149,17 @@ pub struct MachineLimits {
     pub max_changes: usize,
     /// The maximum number of origins of clients, at least 2.
     pub max_origins: usize,
-    /// The formats that the program supports. Unlike the other limits, members can differ in it.
+    /// The formats that the program supports. A raise to another one halts this member.
+    ///
+    /// Unlike the other limits, it can differ between members.
     pub formats: FormatRange,
+}
+
+#[cfg(any(test, feature = "internals"))]
+impl MachineLimits {
+    pub fn with_max_changes(max_changes: usize) -> Self {
+        Self { max_changes, ..Self::default() }
+    }
 }
 
 impl Default for MachineLimits {
@@ -169,12 +178,7 @@ pub struct StateMachine {
     respond_to: Option<(NodeId, BootId)>,
     /// A command with too many changes for one entry. The next entries continue it.
     unfinished: Option<UnfinishedCommand>,
-    /// The maximum number of changes that one entry makes: [`MAX_CHANGES`], or less in tests.
-    max_changes: usize,
-    /// The maximum number of origins of clients: [`MAX_ORIGINS`], or less in tests.
-    max_origins: usize,
-    /// The formats to which the cluster can rise without a halt of this member.
-    formats: FormatRange,
+    limits: MachineLimits,
     /// Old versions that a large command kept until its end. GC steps free them, because freeing
     /// all of them at once would delay other entries.
     discarded: Vec<KeyValue>,
@@ -254,9 +258,7 @@ impl StateMachine {
             mvcc,
             respond_to: None,
             unfinished: None,
-            max_changes: MAX_CHANGES,
-            max_origins: MAX_ORIGINS,
-            formats: FormatRange::READABLE,
+            limits: MachineLimits::default(),
             discarded: Vec::new(),
             examined: 0,
             attributes_version: AttributesVersion::default(),
@@ -265,19 +267,8 @@ impl StateMachine {
         }
     }
 
-    /// Sets the maximum number of changes that one entry makes. It must be equal on all members.
-    pub fn limit_changes(&mut self, max_changes: usize) {
-        self.max_changes = max_changes;
-    }
-
-    /// Sets the maximum number of origins of clients. It must be equal on all members.
-    pub fn limit_origins(&mut self, max_origins: usize) {
-        self.max_origins = max_origins;
-    }
-
-    /// Sets the formats that the program supports. A raise to another one fails.
-    pub fn limit_formats(&mut self, formats: FormatRange) {
-        self.formats = formats;
+    pub fn set_limits(&mut self, limits: MachineLimits) {
+        self.limits = limits;
     }
 
     /// Makes `apply` skip the reads and responses of transactions from all other nodes and boots.

@@ -17,6 +17,7 @@ use super::txn::{
     TxnCommand,
 };
 use super::*;
+use crate::format::{Format, FormatRange};
 use crate::ids::{Incarnation, Index, LeaseId, Revision};
 use crate::mvcc::KeyRange;
 use crate::mvcc::tests::fixtures::assert_fixture;
@@ -32,7 +33,7 @@ pub(super) fn genesis() -> Genesis {
     };
     let conf = ConfState { voters: ids.to_vec(), ..ConfState::default() };
     Genesis {
-        format: crate::Format::FIRST,
+        format: Format::FIRST,
         cluster: ClusterId::new(77),
         members: ids.map(member).to_vec(),
         metadata: SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf },
@@ -396,7 +397,7 @@ fn full_state() -> StateMachine {
     let (lease, granted_at, scope) = (LeaseId::new(6), Index::default(), Bytes::new());
     let compact = |revision| Command::Compact { revision: Revision::new(revision) };
     let announce = |address: &str| Command::Announce {
-        formats: crate::FormatRange::default(),
+        formats: FormatRange::default(),
         address: Some(address.into()),
         version: "1".into(),
     };
@@ -467,7 +468,7 @@ fn a_full_state_is_restored_and_matches_its_fixture() {
 #[test]
 fn a_state_with_an_unfinished_command_matches_its_fixture() {
     let mut machine = StateMachine::new(genesis());
-    machine.limit_changes(2);
+    machine.set_limits(MachineLimits::with_max_changes(2));
     for sequence in 1..=5 {
         apply(&mut machine, &put(sequence, vec![7]));
     }

@@ -24,7 +24,7 @@ impl StateMachine {
         // `apply` reports an entry that cannot be decoded.
         let Ok((_, command)) = decode_command(entry.data.clone()) else { return Vec::new() };
         let Self { mvcc, state, values, unfinished, .. } = self;
-        let (view, max_keys) = (&mvcc.view(), self.max_changes * KEYS_PER_CHANGE);
+        let (view, max_keys) = (&mvcc.view(), self.limits.max_changes * KEYS_PER_CHANGE);
         match (command, unfinished) {
             (Command::Put(put), None) => values.want_kept(&put, view),
             (command @ Command::Txn(_), None) if !command.needed_values().is_empty() => {

@@ -551,7 +551,7 @@ fn clamp_commit(state: HardState, log_start: Index, last: Index) -> HardState {
 }
 
 /// Returns an I/O error that names the failed action and the file.
-fn io_error(action: &str, path: &Path, error: io::Error) -> Error {
+pub(crate) fn io_error(action: &str, path: &Path, error: io::Error) -> Error {
     Error::io(format!("cannot {action} {}", path.display()), error)
 }
 

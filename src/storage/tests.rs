@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::open_with_entries as open;
 use super::*;
 use crate::entry::{ConfState, EntryKind, Section};
+use crate::format::Format;
 use crate::ids::{Revision, Term};
 use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::simulated_disk::disk::MemoryDisk;
@@ -60,7 +61,7 @@ pub(super) fn test_metadata(index: u64, term: u64) -> SnapshotMetadata {
 
 pub(super) fn test_header(index: u64, term: u64) -> SnapshotHeader {
     SnapshotHeader {
-        format: crate::Format::FIRST,
+        format: Format::FIRST,
         cluster: ClusterId::new(0xc1),
         metadata: test_metadata(index, term),
         revision: Revision::new(index),

@@ -28,7 +28,7 @@ fn assert_names(via: Via, contenders: &Contenders, expected: [&str; 2]) {
 }
 
 /// Runs a call in the background, and waits until its key exists.
-async fn enter<T: Send + 'static>(cluster: &TestCluster, call: Call<T>) {
+pub(crate) async fn enter<T: Send + 'static>(cluster: &TestCluster, call: Call<T>) {
     let mut keys = cluster.store(0).watch(..).list().await.unwrap().watcher;
     tokio::spawn(async move {
         let _guard = call.await;

@@ -12,7 +12,7 @@ use quorate::internals::{
     Freshness, KeyIdentity, Lookup, MemberChange, MemberFrame, MemberMessage, OpCommand,
     PutCommand, Query, Rejection, RelayedWrite, Response, Restriction, TxnCommand,
 };
-use quorate::{Access, Index, KeyRange, LeaseId, Revision};
+use quorate::{Access, FormatRange, Index, KeyRange, LeaseId, Revision};
 
 use super::cluster::{TIMEOUT, TestCluster, value};
 
@@ -30,11 +30,8 @@ impl Forger {
         let link = cluster.server(0).accept(name, access);
         let mut forger = Self { link, input: BytesMut::new(), sequence: 0 };
         let (cluster, seen) = Default::default();
-        let welcome = forger.request(&ClientFrame::Hello {
-            formats: quorate::FormatRange::SUPPORTED,
-            cluster,
-            seen,
-        });
+        let welcome =
+            forger.request(&ClientFrame::Hello { formats: FormatRange::SUPPORTED, cluster, seen });
         assert!(matches!(welcome, MemberMessage::Welcome { .. }), "{welcome:?}");
         forger
     }
@@ -121,7 +118,7 @@ fn a_client_cannot_act_as_a_member() {
     let before = cluster.node(0).status().last_index;
     for command in [
         Command::Announce {
-            formats: quorate::FormatRange::SUPPORTED,
+            formats: FormatRange::SUPPORTED,
             address: Some("elsewhere".to_owned()),
             version: "1".to_owned(),
         },

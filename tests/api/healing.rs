@@ -135,7 +135,7 @@ fn bst_23_a_member_that_is_damaged_again_does_not_open() {
     for text in [
         ".wal is damaged",
         "it has already healed within the last hour",
-        "then empty the directory",
+        "then move its files away",
     ] {
         assert_says(&error, text);
     }

@@ -97,7 +97,7 @@ fn a_copy_from_the_latest_boot_heals_once_and_then_halts() {
     }
     let status = node.status();
     assert_eq!(status.state, MemberState::DataLost);
-    assert!(status.halted.unwrap().contains("then empty the directory"));
+    assert!(status.halted.unwrap().contains("then move its files away"));
     cluster.wait_until("the halt is logged", || !logged(node, Level::ERROR).is_empty());
     let errors = logged(node, Level::ERROR);
     assert!(errors.len() == 1 && errors[0].contains("is an old copy"), "{errors:?}");

@@ -36,6 +36,7 @@ mod halting;
 mod hanging;
 mod healing;
 mod history;
+mod inspection;
 mod invalid_requests;
 mod large_requests;
 mod leased_locks;

@@ -40,7 +40,7 @@ fn fill(store: &Store, keys: std::ops::Range<usize>) {
 
 /// Lets the node run for a tick at a time, until a condition holds.
 #[track_caller]
-fn wait_until(node: &Node, goal: &str, mut is_reached: impl FnMut() -> bool) {
+pub(crate) fn wait_until(node: &Node, goal: &str, mut is_reached: impl FnMut() -> bool) {
     let (started, mut idle) = (Instant::now(), node.store().watch("idle").start().unwrap());
     while !is_reached() {
         assert!(started.elapsed() < TIMEOUT, "timeout before {goal}: {:#?}", node.status());

@@ -22,7 +22,7 @@ pub(crate) fn command() -> Command {
         reads_state("get", "Prints a key and its value").args([
             key(),
             revision(),
-            flag("raw", "Prints only the bytes of the value").conflicts_with("json"),
+            flag("raw", "Prints only the value, and all of it"),
         ]),
         reads_state("history", "Lists the versions of a key").arg(key()),
         reads_state("locks", "Lists the holders and waiters of locks, semaphores and elections"),
@@ -32,12 +32,12 @@ pub(crate) fn command() -> Command {
         reads_files("log", "Lists the entries of the log")
             .args([number("from", "The first index"), number("to", "The last index")]),
         reads_state("diff", "Lists the keys that differ between PATH and OTHER")
-            .arg(path("other", "OTHER"))
+            .arg(path("other", "OTHER", "Another data directory or backup"))
             .args(directory_options("other-wal-dir", "other-aside", "OTHER"))
             .args(range())
             .arg(revision()),
         reads_state("backup", "Rescues the data of a stopped member into the new file OUTPUT")
-            .arg(path("output", "OUTPUT")),
+            .arg(path("output", "OUTPUT", "The backup file to create")),
     ];
     Command::new("quorate")
         .version(env!("CARGO_PKG_VERSION"))
@@ -50,7 +50,8 @@ pub(crate) fn command() -> Command {
 }
 
 fn reads_files(name: &'static str, about: &'static str) -> Command {
-    let command = Command::new(name).about(about).after_help(NOTES).arg(path("path", "PATH"));
+    let input = path("path", "PATH", "The data directory of a stopped member, or a backup file");
+    let command = Command::new(name).about(about).after_help(NOTES).arg(input);
     command.args(directory_options("wal-dir", "aside", "PATH"))
 }
 
@@ -79,8 +80,8 @@ fn range() -> [Arg; 3] {
     ]
 }
 
-fn path(name: &'static str, value: &'static str) -> Arg {
-    Arg::new(name).value_name(value).required(true).value_parser(value_parser!(PathBuf))
+fn path(name: &'static str, value: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).value_name(value).help(help).required(true).value_parser(value_parser!(PathBuf))
 }
 
 fn number(name: &'static str, help: &str) -> Arg {

@@ -1,9 +1,9 @@
 //! Runs the commands. Each returns whether it has found no damage, difference or missing key.
 
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::ArgMatches;
 use quorate::inspect::{InspectOptions, Inspector, StoredState};
 use quorate::{Index, KeyRange, Revision};
@@ -11,48 +11,46 @@ use quorate::{Index, KeyRange, Revision};
 use crate::output::Output;
 use crate::{rescue, rows};
 
+/// The names of the arguments that describe an input: its path, its log and its old files.
+type InputNames = [&'static str; 3];
+pub(crate) const INPUT: InputNames = ["path", "wal-dir", "aside"];
+const OTHER_INPUT: InputNames = ["other", "other-wal-dir", "other-aside"];
+
 pub(crate) fn run(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let inspector = open(arguments, ["path", "wal-dir", "aside"], out)?;
     let at = || arguments.get_one("revision").copied().map(Revision::new);
     match name {
-        "status" => {
-            let status = inspector.status()?;
-            out.record(rows::status(&status));
-            return Ok(status.damage.is_empty());
-        }
-        "verify" => return verify(&inspector, out),
-        "log" => return log(&inspector, arguments, out),
-        "get" => return get(&load(&inspector, out)?, arguments, at(), out),
-        "history" => return history(&load(&inspector, out)?, arguments, out),
+        "status" => return status(&open(arguments, INPUT, out)?, out),
+        "verify" => return verify(&open(arguments, INPUT, out)?, out),
+        "log" => return log(&open(arguments, INPUT, out)?, arguments, out),
+        "get" => return get(arguments, at(), out),
+        "history" => return history(&load(arguments, INPUT, out)?, arguments, out),
         "diff" => {
-            let other = open(arguments, ["other", "other-wal-dir", "other-aside"], out)?;
-            let (left, right) = (load(&inspector, out)?, load(&other, out)?);
+            let (left, right) = (load(arguments, INPUT, out)?, load(arguments, OTHER_INPUT, out)?);
             let differences = left.diff(&right, range(arguments), at())?;
             return Ok(!out.rows(differences.map(|it| rows::difference(&it))));
         }
         "keys" => {
-            let state = load(&inspector, out)?;
+            let state = load(arguments, INPUT, out)?;
             out.rows(state.keys(range(arguments), at())?.map(|key| rows::key(&key)));
         }
         "locks" => {
-            let entries = load(&inspector, out)?.locks()?;
+            let entries = load(arguments, INPUT, out)?.locks()?;
             out.rows(entries.iter().map(rows::lock));
         }
         "usage" => {
             let depth = *arguments.get_one("depth").expect("it has a default");
-            let usage = load(&inspector, out)?.usage(range(arguments), depth);
+            let usage = load(arguments, INPUT, out)?.usage(range(arguments), depth);
             out.rows(usage.iter().map(rows::usage));
         }
-        "backup" => rescue::run(&inspector, arguments, out)?,
+        "backup" => rescue::run(arguments, out)?,
         _ => unreachable!("clap accepts no other command"),
     }
     Ok(true)
 }
 
-/// Opens the input that the arguments with these names describe.
 fn open(
     arguments: &ArgMatches,
-    [path, wal_dir, aside]: [&str; 3],
+    [path, wal_dir, aside]: InputNames,
     out: &Output,
 ) -> Result<Inspector> {
     let is_set = |flag| matches!(arguments.try_get_one::<bool>(flag), Ok(Some(true)));
@@ -66,24 +64,38 @@ fn open(
     if let Some(cluster) = arguments.get_one(aside) {
         options = options.aside(*cluster);
     }
-    Ok(options.open(arguments.get_one::<PathBuf>(path).expect("it is required"))?)
+    let path = path_of(arguments, path);
+    // Opening a pipe would block.
+    let is_special = path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir());
+    ensure!(!is_special, "{} is neither a directory nor a regular file", path.display());
+    Ok(options.open(path)?)
+}
+
+pub(crate) fn path_of<'a>(arguments: &'a ArgMatches, name: &str) -> &'a Path {
+    arguments.get_one::<PathBuf>(name).expect("it is required")
 }
 
 /// Loads the state, and warns of all that may make it differ from that of the cluster.
-pub(crate) fn load(inspector: &Inspector, out: &mut Output) -> Result<StoredState> {
-    let state = inspector.state()?;
-    let status = state.status();
+pub(crate) fn load(
+    arguments: &ArgMatches,
+    names: InputNames,
+    out: &mut Output,
+) -> Result<StoredState> {
+    let state = open(arguments, names, out)?.state()?;
+    let (status, path) = (state.status(), path_of(arguments, names[0]).display());
     status.damage.iter().for_each(|damage| out.note(format_args!("warning: {damage}")));
     if let (Some(directory), Some(summary)) = (&status.directory, &status.state) {
         let (applied, last) = (summary.applied, directory.last_index);
-        if applied < last {
-            let why = if applied < directory.committed { "damage" } else { "--uncommitted" };
-            out.note(format_args!(
-                "warning: the state ends at log entry {applied} of {last}: see {why}"
-            ));
+        let ends = format!("warning: the state of {path} ends at log entry {applied}");
+        if applied < directory.committed {
+            out.note(format_args!("{ends} of {last}, because of the damage"));
+        } else if applied < last && !arguments.get_flag("uncommitted") {
+            out.note(format_args!("{ends} of {last}: see --uncommitted"));
+        } else if directory.is_log_cut || applied > last {
+            out.note(format_args!("{ends}: later entries may be lost"));
         }
         if directory.is_diverged || directory.is_outdated {
-            out.note("warning: the current data of this member is marked as diverged or outdated");
+            out.note(format_args!("warning: {path} is marked as diverged or outdated"));
         }
     }
     Ok(state)
@@ -98,6 +110,15 @@ fn range(arguments: &ArgMatches) -> KeyRange {
         (None, None, Some(end)) => (..end).into(),
         (None, None, None) => KeyRange::all(),
     }
+}
+
+fn status(inspector: &Inspector, out: &mut Output) -> Result<bool> {
+    let status = inspector.status()?;
+    out.record(rows::status(&status));
+    if status.directory.is_some() {
+        out.note("`status` does not read all files: `verify` checks them");
+    }
+    Ok(status.damage.is_empty())
 }
 
 fn verify(inspector: &Inspector, out: &mut Output) -> Result<bool> {
@@ -130,15 +151,14 @@ fn key(arguments: &ArgMatches) -> &[u8] {
     arguments.get_one::<Vec<u8>>("key").expect("it is required")
 }
 
-fn get(
-    state: &StoredState,
-    arguments: &ArgMatches,
-    at: Option<Revision>,
-    out: &mut Output,
-) -> Result<bool> {
+fn get(arguments: &ArgMatches, at: Option<Revision>, out: &mut Output) -> Result<bool> {
+    // A conflict in clap would miss a `--json` before the command.
+    let is_raw = arguments.get_flag("raw");
+    ensure!(!(is_raw && arguments.get_flag("json")), "--raw cannot be used with --json");
+    let state = load(arguments, INPUT, out)?;
     let found = state.get(key(arguments), at)?;
     match &found {
-        Some(version) if arguments.get_flag("raw") => out.write(&version.value),
+        Some(version) if is_raw => out.write(&version.value),
         Some(version) => out.record(rows::version(version)),
         None => out.note("the key does not exist at this revision"),
     }

@@ -56,7 +56,11 @@ impl Field {
             Self::Size(bytes) => HumanBytes(*bytes).to_string(),
             Self::Text(text) => printable(text),
             Self::Bytes(bytes) if bytes.len() > MAX_CELL_BYTES => {
-                format!("{}... ({} bytes)", escape(&bytes[..MAX_CELL_BYTES]), bytes.len())
+                format!(
+                    "{}... ({} bytes, see --json)",
+                    escape(&bytes[..MAX_CELL_BYTES]),
+                    bytes.len()
+                )
             }
             Self::Bytes(bytes) => escape(bytes),
             Self::List(items) if items.is_empty() => "-".to_owned(),
@@ -71,10 +75,10 @@ impl Field {
 
 pub(crate) struct Output {
     is_json: bool,
-    /// The lines or the rows that are not printed yet, and their size.
+    /// The lines or the rows that are not printed yet, and the widths of their columns.
     lines: String,
     table: Table,
-    page_bytes: usize,
+    widths: Vec<usize>,
     /// It draws only if the standard error is a terminal.
     bar: ProgressBar,
     /// The first failed write. Nothing is written after it.
@@ -85,7 +89,14 @@ impl Output {
     pub(crate) fn new(is_json: bool) -> Self {
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
         let bar = bar.with_finish(ProgressFinish::AndClear);
-        Self { is_json, lines: String::new(), table: Table::new(), page_bytes: 0, bar, error: None }
+        Self {
+            is_json,
+            lines: String::new(),
+            table: Table::new(),
+            widths: Vec::new(),
+            bar,
+            error: None,
+        }
     }
 
     /// Returns a function that shows the progress of the library.
@@ -119,18 +130,31 @@ impl Output {
                 }
             }
             self.lines.push('\n');
-        } else {
-            if self.table.is_empty() {
-                self.table.set_header(row.iter().map(|(name, _)| name.to_uppercase()));
+            if self.lines.len() >= PAGE_BYTES {
+                self.flush();
             }
-            let cells: Vec<String> = row.iter().map(|(_, field)| field.to_text()).collect();
-            self.page_bytes += cells.iter().map(|cell| cell.len() + 1).sum::<usize>();
-            self.table.add_row(cells);
-        }
-        if self.page_bytes + self.lines.len() >= PAGE_BYTES {
-            self.flush();
+        } else {
+            self.add_to_table(&row);
         }
         self.error.is_none()
+    }
+
+    fn add_to_table(&mut self, row: &Row) {
+        let cells: Vec<String> = row.iter().map(|(_, field)| field.to_text()).collect();
+        // One long cell widens all rows of its page.
+        let line_bytes: usize =
+            self.widths.iter().zip(&cells).map(|(width, cell)| cell.len().max(*width) + 2).sum();
+        if line_bytes * (self.table.row_count() + 1) > PAGE_BYTES {
+            self.flush();
+        }
+        if self.table.is_empty() {
+            self.table.set_header(row.iter().map(|(name, _)| name.to_uppercase()));
+            self.widths = row.iter().map(|(name, _)| name.len()).collect();
+        }
+        for (width, cell) in self.widths.iter_mut().zip(&cells) {
+            *width = cell.len().max(*width);
+        }
+        self.table.add_row(cells);
     }
 
     /// Adds rows until the output is closed. Returns whether there was any.
@@ -181,7 +205,7 @@ impl Output {
             }
             text = format!("{}\n", table.trim_fmt());
         }
-        self.page_bytes = 0;
+        self.widths.clear();
         self.write(text.as_bytes());
     }
 }

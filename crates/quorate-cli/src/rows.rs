@@ -153,6 +153,7 @@ pub(crate) fn rescue(it: &Rescue) -> Row {
         ("compacted", optional(it.backup.compacted, revision)),
         ("keys", Number(it.backup.keys)),
         ("file_bytes", Size(it.backup.file_bytes)),
+        ("history_lost", Flag(it.is_history_lost)),
         ("lost_keys", list(&it.lost_keys, |lost| bytes(&lost.key))),
     ]
 }

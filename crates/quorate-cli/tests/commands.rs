@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate::{Config, LocalNetwork, Node};
+use quorate::{Config, LocalNetwork, Node, Op};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -78,6 +78,7 @@ fn commands_read_find_damage_and_rescue() {
         if offset == 12 {
             check(root, "backup a d", 1, "k/large");
             check(root, "backup a d --salvage --json", 0, r#""lost_keys":["k/large"]"#);
+            check(root, "backup a f --salvage", 0, "has no history");
         } else if offset == 4096 {
             check(root, "keys a", 1, "salvage");
             check(root, "status a", 1, "revision");
@@ -119,5 +120,58 @@ fn options_select_the_log_the_revision_and_the_keys() {
     check("usage a --depth 0 --start k/2 --end l --json", 0, r#""keys":1"#);
     check("locks a --json", 0, r#""kind":"election""#);
     check("status a --json", 0, r#""format":1"#);
+    check("--json get a k/1 --raw", 2, "cannot be used with");
+    check("backup a -", 2, "name a file");
     crate::check(root, "backup a b --salvage --wal-dir typo", 2, "cannot list");
+}
+
+/// Returns a folder in which the member `a` has written and closed.
+fn written(write: impl FnOnce(&quorate::Store)) -> tempfile::TempDir {
+    let root = tempfile::tempdir().unwrap();
+    let config = Config::new("a", root.path().join("a")).found_if_all_empty(true);
+    let node = Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap();
+    write(&node.store());
+    node.close(MINUTE).wait().unwrap();
+    root
+}
+
+#[test]
+fn a_wrong_path_gets_a_hint() {
+    let root = written(|_| {});
+    fs::write(root.path().join("b"), "a file of another program, which is long enough").unwrap();
+    check(root.path(), "status .", 2, "try ");
+    check(root.path(), "status a/wal", 2, "try ");
+    check(root.path(), "status a --aside 7", 2, "has no files `*.aside-7`");
+    check(root.path(), "verify b", 2, "not a backup of quorate");
+    #[cfg(unix)]
+    check(root.path(), "verify /dev/null", 2, "nor a regular file");
+}
+
+#[test]
+fn the_log_names_the_keys_of_nested_transactions() {
+    let root = written(|store| {
+        let inner = Op::txn().then(Op::put("inner", "1"));
+        store.txn().then(inner).wait().unwrap();
+    });
+    check(root.path(), "log a", 0, r#"then (transaction then put "inner" (1 bytes))"#);
+}
+
+#[test]
+fn a_long_table_has_little_padding_and_may_be_closed_early() {
+    let root = written(|store| {
+        for batch in 0..50 {
+            let puts: Vec<_> = (0..100).map(|it| Op::put(format!("{batch}/{it}"), "")).collect();
+            store.txn().then(puts).wait().unwrap();
+        }
+        store.put("3".repeat(4000), "").wait().unwrap();
+    });
+    let mut keys = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    keys.current_dir(root.path()).args(["keys", "a"]);
+    let bytes = keys.output().unwrap().stdout.len();
+    assert!((100 << 10..1 << 20).contains(&bytes), "{bytes} bytes");
+
+    let mut child = keys.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    drop(child.stdout.take());
+    let closed = child.wait_with_output().unwrap();
+    assert!(closed.status.success() && closed.stderr.is_empty(), "{closed:?}");
 }

@@ -12,7 +12,7 @@ use quorate::internals::{
     Backend, BackendInfo, ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits, LocalData,
     Mailbox, MvccReader, Replica, Scheduler, Submission, SubmitMode, WatchHub, WatchSource,
 };
-use quorate::{ClusterId, Error, Index, NodeId, Result, Term};
+use quorate::{ClusterId, Error, Format, Index, NodeId, Result, Term};
 
 const TASK_BLOCKS: &str = "a task of a simulation cannot block: await the call instead";
 
@@ -188,8 +188,7 @@ impl Backend for SimBackend {
 
     fn info(&self) -> BackendInfo {
         BackendInfo {
-            format: quorate::Format::new(self.format.load(Ordering::Relaxed))
-                .expect("no format is 0"),
+            format: Format::new(self.format.load(Ordering::Relaxed)).expect("no format is 0"),
             cluster: ClusterId::new(self.cluster.load(Ordering::Relaxed)),
             member: NodeId::new(self.member.load(Ordering::Relaxed)),
             term: Term::new(self.term.load(Ordering::Relaxed)),

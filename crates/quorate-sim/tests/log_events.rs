@@ -105,6 +105,20 @@ fn a_lost_member_is_reported_once_and_receives_a_snapshot() {
 }
 
 #[test]
+fn a_state_check_does_not_report_a_member_that_was_replaced() {
+    let events = events_of(Builder::new(Seed::new(1)), |cluster| {
+        let leader = cluster.wait_for_leader().unwrap();
+        cluster.run_for(Duration::from_secs(5)).unwrap();
+        let other = cluster.names().into_iter().find(|name| *name != leader).unwrap();
+        cluster.wipe(&other).unwrap();
+        cluster.start(&other).unwrap();
+        cluster.run_for(Duration::from_secs(60)).unwrap();
+    });
+    assert!(events.iter().any(|event| event.contains("healed")), "{events:#?}");
+    assert!(!events.iter().any(|event| event.contains("a state check")), "{events:#?}");
+}
+
+#[test]
 fn each_member_reports_the_rise_of_the_format_once() {
     let builder = Builder::new(Seed::new(1)).config(|config| with_formats(config, NEXT_RELEASE));
     let events = events_of(builder, |cluster| cluster.run_for(Duration::from_secs(20)).unwrap());

@@ -14,6 +14,7 @@ use crate::backend::{
 };
 use crate::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
+use crate::format::{Format, FormatRange};
 use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
 use crate::managed_lease::{
     LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases, LeaseState, ManagedLease, ManagedLeaseId,
@@ -134,7 +135,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         lease_releases: Arc::clone(&state.releases),
         clock_start: std::time::Instant::now(),
         limits: Mutex::new(Limits {
-            formats: crate::FormatRange::SUPPORTED,
+            formats: FormatRange::SUPPORTED,
             max_request_bytes: MAX_REQUEST_BYTES,
             max_txn_ops: MAX_TXN_OPS,
             quota_bytes: u64::MAX,
@@ -481,14 +482,7 @@ impl Backend for FakeNode {
 
     fn info(&self) -> BackendInfo {
         let (cluster, term, revision) = (ClusterId::new(9), Term::new(3), self.revision());
-        BackendInfo {
-            format: crate::Format::FIRST,
-            cluster,
-            member: MEMBER,
-            term,
-            revision,
-            client: None,
-        }
+        BackendInfo { format: Format::FIRST, cluster, member: MEMBER, term, revision, client: None }
     }
 
     fn limits(&self) -> Limits {

@@ -98,7 +98,8 @@ pub fn open(
         Some(storage) => restore(config, seed, recovery, storage)?,
         None => without_data(config, seed, cluster),
     };
-    restored.directory = DirectoryState { cause, has_healed: dirs.has_healed()? };
+    let (has_healed, damages) = (dirs.has_healed()?, dirs.snapshots.broken_count());
+    restored.directory = DirectoryState { cause, has_healed, damages };
     let replica = Replica::new(settings, restored, now)?;
     report_open(config, &replica, storage.as_ref());
     #[cfg(any(test, feature = "internals"))]

@@ -68,9 +68,7 @@ impl StateReceiver for StateRecovery {
             let mvcc = self.history.load(header, sections, value_budget)?;
             self.machine = StateMachine::restore_with(mvcc, sections, &header.metadata)?;
         }
-        self.machine.limit_changes(limits.max_changes);
-        self.machine.limit_origins(limits.max_origins);
-        self.machine.limit_formats(limits.formats);
+        self.machine.set_limits(limits);
         // No caller waits for the responses.
         self.machine.respond_only_to(NodeId::default(), BootId::default());
         Ok(())

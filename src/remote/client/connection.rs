@@ -113,9 +113,9 @@ impl ClientConnection {
         let Some(link) = self.link.take_if(|link| link.number == number) else { return };
         cx.wakeups.wakers.extend(link.waker);
         if cx.route.take().is_some() && self.attempts == 0 {
-            let (member, reason) = (cx.info.member, reason.clone());
+            let (id, reason) = (cx.info.member, reason.clone());
             cx.log(move |cluster| {
-                tracing::info!(%cluster, %member, reason, "the client has left its member");
+                tracing::info!(%cluster, %id, reason, "the client has left its member");
             });
         }
         cx.obstacle = Some(self.failures.add(reason));

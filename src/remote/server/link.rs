@@ -354,11 +354,13 @@ impl ServedClient {
         }
         let info = self.store.info();
         if cluster.get() != 0 && (info.cluster != cluster || info.revision < seen) {
-            let text = format!(
-                "the member has revision {} of cluster {}, but the client has seen revision \
-                 {seen} of cluster {cluster}: if the cluster was replaced, connect anew",
-                info.revision, info.cluster
-            );
+            // The text has no current revision, so that the client lists it once for all members.
+            let cause = if info.cluster == cluster {
+                format!("the member lacks revision {seen}, which the client has seen")
+            } else {
+                format!("the member is in cluster {}, but the client in {cluster}", info.cluster)
+            };
+            let text = format!("{cause}: if the cluster was replaced, connect anew");
             return Err(Error::new(ErrorKind::Foreign, text));
         }
         let format = link_format(info.format, limits.formats, formats)?;

@@ -1,5 +1,6 @@
 use super::*;
 use crate::entry::{ConfState, SnapshotMetadata};
+use crate::format::Format;
 use crate::format::FormatRange;
 use crate::ids::{BootId, Revision};
 use crate::membership::{ClusterView, ViewMember};
@@ -12,7 +13,7 @@ fn address(cluster: u64, node: u64) -> EnvelopeAddress {
     let incarnation = Incarnation::new(node + 100);
     let (cluster, node) = (ClusterId::new(cluster), NodeId::new(node));
     EnvelopeAddress {
-        format: crate::Format::FIRST,
+        format: Format::FIRST,
         cluster,
         node,
         incarnation,
@@ -35,7 +36,7 @@ fn bodies() -> Vec<EnvelopeBody> {
         .map(|stage| EnvelopeBody::ChunkAck { transfer: 3, stored_bytes: 4, stage });
     let conf = ConfState { voters: vec![NodeId::new(7), NodeId::new(8)], ..ConfState::default() };
     let metadata = SnapshotMetadata { index: Index::new(9), term: Term::new(2), conf };
-    let file = SnapshotFile { format: crate::Format::FIRST, metadata, file_bytes: 100, hash: 4 };
+    let file = SnapshotFile { format: Format::FIRST, metadata, file_bytes: 100, hash: 4 };
     let others = [
         EnvelopeBody::SnapshotOffer { transfer: 1, term: Term::new(3), file },
         EnvelopeBody::Forward(writes),

@@ -39,6 +39,8 @@ pub struct DirectoryState {
     pub cause: Option<SearchCause>,
     /// Whether the node has healed from a fault, and has not run for an hour since then.
     pub has_healed: bool,
+    /// The number of damaged snapshots.
+    pub damages: u64,
 }
 
 /// The reason why a node needs a new id.
@@ -150,6 +152,7 @@ impl Replica {
     /// Begins the admission of a node that has just opened.
     pub(in crate::replication) fn start_admission(&mut self, found: DirectoryState) -> Result<()> {
         self.on_members_changed();
+        self.repair.counts.damages = found.damages;
         self.admission.healed_at = found.has_healed.then_some(self.cx.now);
         match found.cause {
             Some(cause) => self.leave_consensus(cause),
@@ -277,8 +280,8 @@ impl Replica {
                  directory away, and keep it",
             ),
             Some(_) => Some(
-                "it has already healed within the last hour: find the cause, then empty the \
-                 directory",
+                "it has already healed within the last hour: find the cause, then move its files \
+                 away",
             ),
             None => None,
         };

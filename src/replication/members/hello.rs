@@ -48,7 +48,6 @@ pub struct Hello {
 
 impl_encode!(struct Hello {
     name, address, claims_address, boot, round, has_state, format, formats, wants_reply, view, reply
-
 });
 
 impl Hello {

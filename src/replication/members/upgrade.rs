@@ -14,16 +14,20 @@ use super::hello::Hello;
 use crate::ids::NodeId;
 use crate::state_machine::{Command, Member};
 
+/// For how many election timeouts after its hello a boot that is not announced delays the raise.
+///
+/// The hello can be from a copy of the directory that never announces itself.
+const RESTART_TIMEOUTS: u32 = 3;
+
 impl Replica {
     /// Requests the next format if all members agree to it. Runs once per tick on the leader.
     pub(super) fn raise_format_if_due(&mut self) {
         let (members, format) = (self.machine.members(), self.machine.format().next());
         let is_running = |member: &Member| {
-            let greeted = self.cx.peers.by_id.get(&member.id).map(|peer| peer.greeting_boot);
             member.id == self.cx.identity.node
-                || (self.is_responding(member.id) && greeted <= Some(member.boot.count))
+                || (self.is_responding(member.id)
+                    && !self.has_later_boot(member.id, member.boot.count))
         };
-
         if members.agree_to(format)
             && self.cx.is_open
             && self.admission.is_announced()
@@ -31,6 +35,14 @@ impl Replica {
         {
             self.request_once(&Command::RaiseFormat { format });
         }
+    }
+
+    /// Returns whether a member has recently sent a hello from a boot after the one with `count`.
+    fn has_later_boot(&self, id: NodeId, count: u32) -> bool {
+        let hello = self.cx.peers.by_id.get(&id).and_then(|peer| peer.last_hello);
+        hello.is_some_and(|(at, boot)| {
+            boot > count && self.cx.now.since(at) < self.cx.settings.election * RESTART_TIMEOUTS
+        })
     }
 
     /// Writes and sends the format of the state from now on.
@@ -49,8 +61,10 @@ impl Replica {
     ///
     /// A member that hears its leader believes no other member.
     pub(super) fn learn_format(&mut self, from: NodeId, hello: &Hello) {
-        if let Some(peer) = self.cx.peers.by_id.get_mut(&from) {
-            peer.greeting_boot = peer.greeting_boot.max(hello.boot.count);
+        if !self.has_later_boot(from, hello.boot.count)
+            && let Some(peer) = self.cx.peers.by_id.get_mut(&from)
+        {
+            peer.last_hello = Some((self.cx.now, hello.boot.count));
         }
         let Hello { format, formats, has_state, .. } = *hello;
         let is_trusted = !self.has_contact() || self.cx.role.leader == Some(from);
@@ -60,7 +74,6 @@ impl Replica {
         let subject = format!("the cluster, in which {:?} supports {formats},", hello.name);
         match self.cx.settings.formats.check(format, subject) {
             Ok(()) => self.cx.peers.address.format = format,
-
             Err(error) => self.halt(self.member_state(), error),
         }
     }

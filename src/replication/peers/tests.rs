@@ -1,5 +1,6 @@
 use super::*;
 use crate::codec::{ByteReader, Encode};
+use crate::format::Format;
 use crate::ids::ClusterId;
 use crate::state_machine::Member;
 
@@ -140,7 +141,7 @@ fn an_invalid_piece_is_rejected() {
 #[test]
 fn only_envelopes_between_bound_directories_are_accepted() {
     let address = |node, incarnation| EnvelopeAddress {
-        format: crate::Format::FIRST,
+        format: Format::FIRST,
         cluster: ClusterId::new(7),
         node: NodeId::new(node),
         incarnation: Incarnation::new(incarnation),

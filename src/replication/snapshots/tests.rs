@@ -2,6 +2,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::entry::SnapshotMetadata;
+use crate::format::Format;
 use crate::ids::Term;
 use crate::replication::context::tests::context;
 use crate::replication::envelope::TransferStage;
@@ -11,7 +12,7 @@ const PEER: NodeId = NodeId::new(2);
 
 fn file(file_bytes: u64, hash: u64) -> SnapshotFile {
     let metadata = SnapshotMetadata { index: Index::new(9), ..SnapshotMetadata::default() };
-    SnapshotFile { format: crate::Format::FIRST, metadata, file_bytes, hash }
+    SnapshotFile { format: Format::FIRST, metadata, file_bytes, hash }
 }
 
 /// Starts to send a snapshot of this size to the peer.

@@ -171,10 +171,12 @@ impl StateChecks {
     fn finish(&mut self, cx: &Context) {
         let Some(RunningCheck { comparison, .. }) = self.running.take() else { return };
         let index = comparison.own.index;
-        let (differing, missing) = (comparison.differing(), comparison.missing());
+        let (differing, mut missing) = (comparison.differing(), comparison.missing());
         if differing.is_empty() && missing.is_empty() {
             self.passed = index;
         }
+        // A member that was replaced meanwhile needs no attention.
+        missing.retain(|id| cx.peers.is_member(*id));
         self.incomplete += u64::from(!missing.is_empty());
         let peers = names(cx, &differing);
         if comparison.is_disputed() {

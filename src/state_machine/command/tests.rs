@@ -1,6 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::format::{Format, FormatRange};
 use crate::mvcc::RangeSet;
 use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::state_machine::queue::ClaimTag;
@@ -166,17 +167,16 @@ fn member_samples() -> Vec<Command> {
     let refusal = Some(Box::new(MemberRejection::NoQuorum(vec![text()])));
     let others = [
         Command::Announce {
-            formats: crate::FormatRange::new(crate::Format::FIRST, crate::Format::FIRST.next())
-                .unwrap(),
+            formats: FormatRange::new(Format::FIRST, Format::FIRST.next()).unwrap(),
             address: None,
             version: text(),
         },
         Command::Announce {
-            formats: crate::FormatRange::default(),
+            formats: FormatRange::default(),
             address: Some(text()),
             version: String::new(),
         },
-        Command::RaiseFormat { format: crate::Format::FIRST.next() },
+        Command::RaiseFormat { format: Format::FIRST.next() },
         Command::FinishChange { requested_at: index, refusal: None, secret: 5 },
         Command::FinishChange { requested_at: index, refusal, secret: 0 },
     ];
@@ -356,7 +356,7 @@ fn members_beyond_the_limits_are_rejected() {
     let (id, address) = (NodeId::new(1), "a".repeat(1_025));
     for command in [
         Command::Announce {
-            formats: crate::FormatRange::default(),
+            formats: FormatRange::default(),
             address: Some(address.clone()),
             version: String::new(),
         },

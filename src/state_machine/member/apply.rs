@@ -28,7 +28,7 @@ impl StateMachine {
         format: Format,
     ) -> Result<CommandResponse> {
         if format == self.state.format.next() && self.state.members.agree_to(format) {
-            self.formats.check(format, "the cluster")?;
+            self.limits.formats.check(format, "the cluster")?;
             self.state.format = format;
         }
         Ok(CommandResponse::Announced)

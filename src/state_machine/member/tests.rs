@@ -9,6 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::entry::{ConfStep, Entry, EntryKind};
+use crate::format::FormatRange;
 use crate::state_machine::tests::genesis;
 use crate::state_machine::{
     AppliedEntry, Command, CommandResponse, Origin, StateMachine, set_origin,
@@ -299,7 +300,7 @@ fn a_replacement_announces_its_address_while_the_replaced_learner_is_leaving() {
     let (incarnation, boot) = (Incarnation::new(8), BootId::new(1));
     let origin = Origin { node, incarnation, boot, sequence: 1, watermark: 1 };
     let announce = Command::Announce {
-        formats: crate::FormatRange::SUPPORTED,
+        formats: FormatRange::SUPPORTED,
         address: Some("d:1".into()),
         version: "1".into(),
     };
@@ -319,7 +320,7 @@ fn the_leader_does_not_promote_a_learner_that_was_demoted_meanwhile() {
 fn a_plain_restart_is_no_change() {
     let mut log = TestLog::new();
     let announce = |address: &str| Command::Announce {
-        formats: crate::FormatRange::SUPPORTED,
+        formats: FormatRange::SUPPORTED,
         address: Some(address.into()),
         version: "1".into(),
     };

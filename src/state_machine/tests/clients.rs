@@ -86,7 +86,7 @@ fn every_member_computes_the_whole_response_for_a_client() {
 #[test]
 fn the_response_to_a_restored_command_is_not_whole() {
     let mut machine = machine_with_client();
-    machine.limit_changes(2);
+    machine.set_limits(MachineLimits::with_max_changes(2));
     for key in ["a", "b", "c"] {
         propose(&mut machine, 1, &put_key(key, 0), None);
     }

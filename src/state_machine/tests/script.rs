@@ -50,6 +50,7 @@ use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Context};
 
 use super::{genesis, member_ids, restriction_parser};
+use crate::format::FormatRange;
 use crate::ids::{BootId, Incarnation, Index, LeaseId, Revision};
 use crate::mvcc::tests::script::number;
 use crate::mvcc::{KeyRange, KeyValue, MvccReader};
@@ -283,7 +284,9 @@ impl goldenscript::Runner for MachineScriptRunner {
             }
             "conf" => self.conf(&mut args),
             "limit" => {
-                self.machine.limit_changes(args.next_pos().ok_or("limit needs a number")?.parse()?);
+                self.machine.set_limits(MachineLimits::with_max_changes(
+                    args.next_pos().ok_or("limit needs a number")?.parse()?,
+                ));
                 Ok(String::new())
             }
             "state" => self.state(),
@@ -356,7 +359,7 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> MachineScriptRe
         "announce" => {
             let address = args.next_pos().map(ToOwned::to_owned);
             Ok(Command::Announce {
-                formats: crate::FormatRange::SUPPORTED,
+                formats: FormatRange::SUPPORTED,
                 address,
                 version: "1".to_owned(),
             })

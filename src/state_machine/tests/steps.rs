@@ -35,7 +35,7 @@ proptest! {
         max_changes in 1_usize..5,
     ) {
         let [mut whole, mut divided] = [(); 2].map(|()| StateMachine::new(genesis()));
-        divided.limit_changes(max_changes);
+        divided.set_limits(MachineLimits::with_max_changes(max_changes));
         let lease = Command::Grant { lease: LeaseId::new(1), ttl: 1000, scope: Bytes::new() };
         let grant = Proposal { origin: origin(1, 1, 1, 1), command: lease };
         prop_assert_eq!(apply(&mut whole, &grant), apply(&mut divided, &grant));
@@ -80,7 +80,7 @@ fn put_op(key: u8, value: u8) -> OpCommand {
 
 fn filled(max_changes: usize) -> StateMachine {
     let mut machine = StateMachine::new(genesis());
-    machine.limit_changes(max_changes);
+    machine.set_limits(MachineLimits::with_max_changes(max_changes));
     write(&mut machine, txn((0..KEYS).map(|key| put_op(key, key % 7)).collect()));
     machine
 }

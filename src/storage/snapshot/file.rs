@@ -180,6 +180,12 @@ pub struct SnapshotReader {
     damaged_sections: u64,
 }
 
+/// Returns whether a file with this beginning is of another kind, and not merely damaged.
+pub fn is_other_kind(start: &[u8]) -> bool {
+    let differing = start.iter().zip(MAGIC).filter(|(found, magic)| *found != magic).count();
+    differing > MAGIC.len() / 2 && start.iter().any(|byte| *byte != 0)
+}
+
 /// Opens a snapshot and reads its header.
 pub(super) fn open(
     file: Box<dyn VfsFile>,

@@ -50,6 +50,7 @@ use crate::format::Format;
 use crate::ids::{ClusterId, Index, Term};
 use crate::storage::vfs::{OpenMode, Vfs, parent_dir};
 use file::SnapshotDigest;
+pub(super) use file::is_other_kind;
 pub use file::{SnapshotHeader, SnapshotReader, encode as encode_snapshot};
 pub use incoming::{IncomingSnapshot, SnapshotFileId};
 
@@ -101,6 +102,8 @@ struct SnapshotDirState {
     sent: BTreeSet<LogPosition>,
     /// An incomplete received file that no [`IncomingSnapshot`] has open.
     partial: Option<incoming::PartialSnapshot>,
+    /// The number of damaged snapshots that the open has found.
+    broken: u64,
     /// A counter that makes the names of temporary files unique.
     temp_counter: u64,
 }
@@ -216,8 +219,10 @@ impl SnapshotStore {
             return damaged_files.into_iter().next().map_or(Ok(None), |(_, error)| Err(error));
         }
         for path in not_installed {
+            tracing::warn!(path = %path.display(), "a snapshot that the log lacks is removed");
             inner.vfs.remove(&path).map_err(io_context("remove", &path))?;
         }
+        inner.state.lock().broken = damaged_files.len() as u64;
         for (path, error) in damaged_files {
             tracing::warn!(%error, "a damaged snapshot is renamed to *.broken");
             let broken_path = path.with_extension("broken");
@@ -257,6 +262,11 @@ impl SnapshotStore {
         }
         inner.prune();
         Ok(info)
+    }
+
+    /// Returns the number of damaged snapshots that the open has renamed.
+    pub fn broken_count(&self) -> u64 {
+        self.inner.state.lock().broken
     }
 
     /// Returns the file system of the snapshots.

@@ -2,12 +2,12 @@
 //!
 //! All access goes through a [`ReadOnlyVfs`]. Recovery rejects a damaged log. This module instead
 //! divides it into *runs*: each run is a log that ends at a damaged place, and the next one begins
-//! with the next segment. An intact log has one run.
+//! after the last damage in that segment, or with the next segment. An intact log has one run.
 
 mod damage;
 mod view;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::healing::{self, HealingMarks};
 use super::history::{self, ListedFiles};
 use super::identity::{self, IDENTITY_FILE};
 use super::sector::{self, SECTOR_BYTES};
-use super::wal::{self, RecoveredLog};
+use super::wal::{self, RecoveredLog, UnreadLog};
 use super::{
     Identity, SNAPSHOT_DIR, SnapshotHeader, SnapshotMatch, SnapshotReader, SnapshotStore,
     corrupt_error, io_context, io_error, is_data_file, list, lock, match_snapshot, snapshot,
@@ -48,11 +48,11 @@ pub struct StoppedDirs {
 
 /// A part of the log without damage.
 pub struct LogRun {
-    /// Its segments, and all later ones.
-    segments: VecDeque<u64>,
+    /// The log from the beginning of this run.
+    start: UnreadLog,
     /// Contains no entries.
     log: RecoveredLog,
-    is_cut_by_damage: bool,
+    pub is_cut_by_damage: bool,
 }
 
 /// The sizes of the files of a member, in bytes.
@@ -81,8 +81,9 @@ impl StoppedDirs {
         vfs.aside_suffix = aside.map(|cluster| healing::aside_suffix(&cluster.to_string()));
         vfs.is_partly_renamed = aside.is_some() && aside == marks.setting_aside;
 
+        let no_data = || no_data_error(&*vfs.inner, &data_dir, aside, &clusters);
         let (found, identity_error) = match identity::read(&vfs, &data_dir) {
-            Ok(Some(found)) if found.owner.boot == 0 => return Err(no_data(&data_dir, &clusters)),
+            Ok(Some(found)) if found.owner.boot == 0 => return Err(no_data()),
             Ok(Some(found)) => {
                 let (path, offset) = (data_dir.join(IDENTITY_FILE), SECTOR_BYTES as u64);
                 let error = || corrupt_error(&path, offset, "checksum mismatch in the name");
@@ -92,7 +93,7 @@ impl StoppedDirs {
             Ok(None) => {
                 let files = list(&vfs, &snapshot_dir)?.into_iter().chain(list(&vfs, &wal_dir)?);
                 if !files.into_iter().any(|name| is_data_file(&name)) {
-                    return Err(no_data(&data_dir, &clusters));
+                    return Err(no_data());
                 }
                 (None, Some(Error::corrupt("the file is missing")))
             }
@@ -133,17 +134,25 @@ impl StoppedDirs {
     /// Reads the whole log without keeping entries, and reports the damage between its runs.
     pub fn log_runs(&self, sink: &mut DamageSink<'_>) -> Result<Vec<LogRun>> {
         let (vfs, dir) = (&*self.vfs, &self.wal_dir);
-        let (mut unread, mut runs) = (VecDeque::from(wal::list(vfs, dir)?), Vec::new());
-        let Some(owner) = self.owner.filter(|_| !unread.is_empty()) else {
+        let (mut unread, mut runs) = (UnreadLog::whole(vfs, dir)?, Vec::new());
+        let Some(owner) = self.owner.filter(|_| !unread.segments.is_empty()) else {
             let text =
                 "it has no readable log segment: if the log is elsewhere, name its directory";
             return sink.report(dir, Error::corrupt(text)).map(|()| runs);
         };
-        while !unread.is_empty() {
-            let (segments, all) = (unread.clone(), Index::new(u64::MAX));
+        while !unread.segments.is_empty() {
+            let (start, all) = (unread.clone(), Index::new(u64::MAX));
             let (log, error) = wal::recover_prefix(vfs, dir, &owner, &mut unread, all, &mut drop);
-            runs.extend(log.map(|log| LogRun { segments, log, is_cut_by_damage: error.is_some() }));
+            let opened = start.segments.len() - unread.segments.len();
+            // A segment has only one tail.
+            let may_have_tail = error.is_some() && (opened > 1 || start.tail.is_none());
+            let last = start.segments[opened - 1];
+            runs.extend(log.map(|log| LogRun { start, log, is_cut_by_damage: error.is_some() }));
             error.map_or(Ok(()), |error| sink.report(dir, error))?;
+            if may_have_tail && let Some(tail) = wal::find_intact_tail(vfs, dir, last)? {
+                unread.segments.push_front(last);
+                unread.tail = Some(tail);
+            }
         }
         Ok(runs)
     }
@@ -155,7 +164,7 @@ impl StoppedDirs {
         covered: Index,
         pass_on: &mut dyn FnMut(Vec<Entry>),
     ) -> Result<Vec<Entry>> {
-        let (owner, unread) = (self.owner.expect("a run has an owner"), &mut run.segments.clone());
+        let (owner, unread) = (self.owner.expect("a run has an owner"), &mut run.start.clone());
         match wal::recover_prefix(&*self.vfs, &self.wal_dir, &owner, unread, covered, pass_on) {
             (_, Some(error)) if !run.is_cut_by_damage || !is_damage(&error) => Err(error),
             (log, _) => Ok(log.map(|log| log.entries).unwrap_or_default()),
@@ -191,11 +200,11 @@ impl StoppedDirs {
     pub fn verify(&self, sink: &mut DamageSink<'_>) -> Result<Vec<PathBuf>> {
         self.check_identity(sink)?;
         let (mut listed, files) = (ListedFiles::default(), self.snapshot_files()?);
-        if let Some(run) = self.verify_log(sink)?
-            && run.genesis().is_none()
-            && !files.iter().any(|(key, _)| run.continues(*key))
-        {
-            sink.report(&self.data_dir, missing_snapshot_error())?;
+        if let Some(run) = self.verify_log(sink)? {
+            self.check_log_end(&run, sink)?;
+            if run.genesis().is_none() && !files.iter().any(|(key, _)| run.continues(*key)) {
+                sink.report(&self.data_dir, missing_snapshot_error())?;
+            }
         }
         for (key, path) in files {
             let mut is_intact = true;
@@ -218,6 +227,18 @@ impl StoppedDirs {
             |name: &String| history::parse_name(name).is_some_and(|id| !listed.contains(id));
         let unlisted = list(&*self.vfs, &dir)?.into_iter().filter(is_unlisted);
         Ok(unlisted.map(|name| self.vfs.real_path(&dir.join(name))).collect())
+    }
+
+    /// Reports a log that looks intact, but lacks the entry of the newest snapshot.
+    pub fn check_log_end(&self, run: &LogRun, sink: &mut DamageSink<'_>) -> Result<()> {
+        let is_lacking = |key: &_| match_snapshot(&run.log, *key) == SnapshotMatch::NotInLog;
+        let Some(key) = self.snapshots.file_keys()?.pop().filter(is_lacking) else { return Ok(()) };
+        let text = format!(
+            "the log lacks entry {} of the newest snapshot, so a node would remove that snapshot: \
+             the end of the log is lost, or the member stopped while it received the snapshot",
+            key.index
+        );
+        sink.report(&self.wal_dir, Error::corrupt(text))
     }
 
     /// Checks the sectors, and then the records. Returns the log if it is intact.
@@ -271,6 +292,19 @@ pub fn file_bytes(vfs: &dyn Vfs, path: &Path) -> Result<u64> {
     vfs.open(path, OpenMode::Read).and_then(|file| file.size()).map_err(io_context("open", path))
 }
 
+/// Fails if a file begins with other data than a backup. A few changed bytes and zeros pass.
+pub fn check_is_backup(vfs: &dyn Vfs, path: &Path) -> Result<()> {
+    let file = vfs.open(path, OpenMode::Read).map_err(io_context("open", path))?;
+    let mut start = [0; SECTOR_BYTES];
+    // The call that reads the backup reports an error of the disk.
+    let read = file.read_at(0, &mut start).unwrap_or(0);
+    if snapshot::is_other_kind(&start[..read]) {
+        let text = format!("{} is not a backup of quorate, or has lost its header", path.display());
+        return Err(Error::invalid(text));
+    }
+    Ok(())
+}
+
 /// Takes a shared lock. A copy of a directory may lack the file, and then no node has it open.
 fn lock_shared(vfs: &dyn Vfs, dir: &Path) -> Result<Option<VfsLock>> {
     let path = dir.join(lock::LOCK_FILE);
@@ -285,10 +319,24 @@ fn lock_shared(vfs: &dyn Vfs, dir: &Path) -> Result<Option<VfsLock>> {
     }
 }
 
-fn no_data(dir: &Path, aside: &BTreeSet<ClusterId>) -> Error {
-    let mut text = format!("{} contains no such data of a member", dir.display());
+/// Returns the error for a directory without a member, which names the places that have one.
+fn no_data_error(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    wanted: Option<ClusterId>,
+    aside: &BTreeSet<ClusterId>,
+) -> Error {
+    let mut text = match wanted {
+        Some(cluster) => format!("{} has no files `*.aside-{cluster}`", dir.display()),
+        None => format!("{} contains no data of a member", dir.display()),
+    };
     for cluster in aside {
         text += &format!("; it has files that were set aside for cluster {cluster}");
+    }
+    let children = list(vfs, dir).unwrap_or_default().into_iter().map(|name| dir.join(name));
+    let mut near = children.chain(dir.parent().map(Path::to_owned));
+    if let Some(other) = near.find(|it| file_bytes(vfs, &it.join(IDENTITY_FILE)).is_ok()) {
+        text += &format!("; try {}", other.display());
     }
     Error::invalid(text)
 }

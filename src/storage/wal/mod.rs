@@ -73,6 +73,7 @@ mod record;
 mod recover;
 mod scan;
 mod segment;
+mod tail;
 mod terms;
 mod verify;
 
@@ -87,10 +88,11 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Index;
 use crate::storage::vfs::Vfs;
 pub(super) use record::LogStart;
-pub(super) use recover::{RecoveredLog, list, recover, recover_prefix};
+pub(super) use recover::{RecoveredLog, UnreadLog, list, recover, recover_prefix};
 pub use segment::LogRoom;
 pub(super) use segment::parse_name;
 use segment::{ClosedSegment, Segment, SpareFile};
+pub(super) use tail::find_intact_tail;
 pub(super) use verify::{find_owner, verify_sectors};
 
 /// The maximum number of released segment files that are kept for reuse.

@@ -21,7 +21,7 @@ use crate::ids::{Index, NodeId, Term};
 
 pub(super) const RECORD_HEADER_BYTES: usize = 28;
 const COVERED_BYTES: usize = 24;
-const ALIGN_BYTES: usize = 8;
+pub(super) const ALIGN_BYTES: usize = 8;
 
 /// After the last record, sectors are filled with zeros. They look like a header with this kind.
 const KIND_END: u8 = 0;
@@ -130,6 +130,17 @@ pub(super) fn record_bytes(header: &[u8]) -> Option<usize> {
     // The length is not verified yet, so the sum can exceed a `usize` of 32 bits.
     let payload = length as usize;
     Some(payload.saturating_add(RECORD_HEADER_BYTES).saturating_add(padding(payload)))
+}
+
+/// Returns the length and the stored checksum, if `bytes` begin with what looks like a record.
+pub(super) fn peek(bytes: &[u8]) -> Option<(usize, u32)> {
+    let &[_, _, _, _, KIND_ENTRY..=KIND_SEAL, 0, 0, 0, .., a, b, c, d] =
+        bytes.first_chunk::<RECORD_HEADER_BYTES>()?
+    else {
+        return None;
+    };
+    let length = record_bytes(bytes).filter(|length| *length <= bytes.len())?;
+    Some((length, u32::from_le_bytes([a, b, c, d])))
 }
 
 /// Decodes a record, and returns it with its checksum. `chain` is the checksum of the previous one.

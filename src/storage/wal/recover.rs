@@ -25,6 +25,7 @@ use super::super::{Identity, TruncatedTail, corrupt_error, io_context};
 use super::record::{LogStart, WalRecord};
 use super::scan::{ScannedSegment, SegmentScanner};
 use super::segment::{self, ClosedSegment, SegmentHeader};
+use super::tail::IntactTail;
 use super::terms::EntryTerms;
 use crate::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
 use crate::error::{Error, Result};
@@ -70,6 +71,20 @@ impl RecoveredLog {
     }
 }
 
+/// The part of a log that is not read yet.
+#[derive(Clone)]
+pub(in crate::storage) struct UnreadLog {
+    pub(in crate::storage) segments: VecDeque<u64>,
+    /// The place in the first of them at which reading begins, if not at its start.
+    pub(in crate::storage) tail: Option<IntactTail>,
+}
+
+impl UnreadLog {
+    pub(in crate::storage) fn whole(vfs: &dyn Vfs, dir: &Path) -> Result<Self> {
+        Ok(Self { segments: list(vfs, dir)?.into(), tail: None })
+    }
+}
+
 /// Returns the numbers of all segments in ascending order; none if the directory is missing.
 pub(in crate::storage) fn list(vfs: &dyn Vfs, dir: &Path) -> Result<Vec<u64>> {
     let names = super::super::list(vfs, dir)?;
@@ -89,7 +104,8 @@ pub(in crate::storage) fn recover(
 ) -> Result<RecoveredLog> {
     pass_on(Vec::new());
     let mut log = LogBuilder { covered, passed: covered, ..LogBuilder::default() };
-    let segments = read_segments(vfs, dir, owner, &mut list(vfs, dir)?.into(), &mut log, pass_on)?;
+    let unread = &mut UnreadLog::whole(vfs, dir)?;
+    let segments = read_segments(vfs, dir, owner, unread, &mut log, pass_on)?;
     pass_on(log.take_committed());
     log.finish(dir, segments)
 }
@@ -102,7 +118,7 @@ pub(in crate::storage) fn recover_prefix(
     vfs: &dyn Vfs,
     dir: &Path,
     owner: &Identity,
-    unread: &mut VecDeque<u64>,
+    unread: &mut UnreadLog,
     covered: Index,
     pass_on: &mut dyn FnMut(Vec<Entry>),
 ) -> (Option<RecoveredLog>, Option<Error>) {
@@ -120,25 +136,34 @@ fn read_segments(
     vfs: &dyn Vfs,
     dir: &Path,
     owner: &Identity,
-    unread: &mut VecDeque<u64>,
+    unread: &mut UnreadLog,
     log: &mut LogBuilder,
     pass_on: &mut dyn FnMut(Vec<Entry>),
 ) -> Result<Vec<ScannedSegment>> {
     let mut segments: Vec<ScannedSegment> = Vec::new();
-    while let Some(&sequence) = unread.front() {
+    let mut tail = unread.tail.take();
+    while let Some(&sequence) = unread.segments.front() {
         let path = dir.join(segment::file_name(sequence));
         let previous = segments.last();
         if let Some(previous) = previous {
             check_sequence(dir, previous, sequence)?;
         }
-        unread.pop_front();
+        unread.segments.pop_front();
         let file = vfs.open(&path, OpenMode::Read).map_err(io_context("open", &path))?;
         let header = SegmentHeader::read_checked(&*file, &path, sequence, owner)?;
         let follows = previous.map_or(Ok(()), |previous| log.check_link(previous, &header));
         follows.map_err(|cause| corrupt_error(&path, 0, cause))?;
         let mut scan = SegmentScanner::new(&*file, &path, header);
         let (is_first, mut position) = (previous.is_none(), 0);
+        if let Some(tail) = tail.take() {
+            position = PREAMBLE_RECORDS;
+            scan.skip_to(&tail, position)?;
+            log.begin_without_preamble(tail.floor).map_err(|it| corrupt_error(&path, 0, it))?;
+        }
         while let Some((offset, record)) = scan.next()? {
+            if position < PREAMBLE_RECORDS && log.lacks_preamble {
+                log.adopt_preamble(&record);
+            }
             let known = log.check_preamble(&record, position, is_first);
             let taken = known.and_then(|()| log.add_record(record, header.last_before));
             taken.map_err(|cause| corrupt_error(&path, offset, cause))?;
@@ -200,9 +225,27 @@ struct LogBuilder {
     covered: Index,
     /// The last entry that was passed on, or `covered`.
     passed: Index,
+    /// Whether the log start and the hard state can be outdated, because reading began at a tail.
+    lacks_preamble: bool,
 }
 
 impl LogBuilder {
+    /// Begins the log after `floor`, with an unknown log start.
+    fn begin_without_preamble(&mut self, floor: LogPosition) -> Result<(), String> {
+        self.lacks_preamble = true;
+        let unknown = LogStart { metadata: SnapshotMetadata::default(), is_genesis: false };
+        self.add_record(WalRecord::LogStart(unknown), floor)
+    }
+
+    /// Takes over a record of the first preamble after a tail.
+    fn adopt_preamble(&mut self, record: &WalRecord) {
+        match record {
+            WalRecord::LogStart(log_start) => self.log_start = Some(log_start.clone()),
+            WalRecord::HardState(state) => (self.hard_state, self.lacks_preamble) = (*state, false),
+            WalRecord::Entry(_) | WalRecord::Seal => {}
+        }
+    }
+
     /// Returns whether there are enough entries, and at least half of them are committed.
     fn has_many_committed(&self) -> bool {
         let middle = self.entries.get(self.entries.len() / 2);

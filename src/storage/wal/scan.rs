@@ -18,12 +18,13 @@
 
 use std::path::Path;
 
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 
 use super::super::sector::{self, CONTENT_BYTES, SECTOR_BYTES, SectorStatus};
 use super::super::{TruncatedTail, corrupt_error, io_context};
 use super::record::{self, RECORD_HEADER_BYTES, WalRecord};
 use super::segment::{ClosedSegment, RECORDS_OFFSET, SegmentHeader, rewrite_last_sector};
+use super::tail::IntactTail;
 use crate::error::Result;
 use crate::ids::Index;
 use crate::storage::vfs::{OpenMode, Vfs, VfsFile};
@@ -153,6 +154,19 @@ impl<'a> SegmentScanner<'a> {
         }
     }
 
+    /// Begins at the tail of a damaged segment, as if it had read `records` records before.
+    pub(super) fn skip_to(&mut self, tail: &IntactTail, records: u64) -> Result<()> {
+        (self.content_position, self.chain, self.records) =
+            (tail.content_position, tail.chain, records);
+        let sector = sector::start_of(self.offset());
+        (self.next_sector, self.synced_end, self.unconfirmed_from) = (sector, sector, sector);
+        let skipped = usize::try_from(self.offset() - sector).expect("an offset within a sector");
+        if self.fill(skipped)? {
+            self.stream.advance(skipped);
+        }
+        Ok(())
+    }
+
     /// Returns the next record and its offset, or `None` after the last complete record.
     pub(super) fn next(&mut self) -> Result<Option<(u64, WalRecord)>> {
         let offset = self.offset();
@@ -185,6 +199,7 @@ impl<'a> SegmentScanner<'a> {
 
     /// Determines why the records ended. Call this after `next` has returned `None`.
     pub(super) fn finish(mut self) -> Result<ScannedSegment> {
+        self.header.check_length(self.file, self.path)?;
         let end = self.offset();
         let truncated = if self.is_sealed { None } else { self.find_truncation(end)? };
         let partial = self.truncate_unconfirmed(end);

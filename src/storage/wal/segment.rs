@@ -109,7 +109,7 @@ impl SegmentHeader {
         Self::decode(format, reader).map_err(|error| corrupt_error(path, 0, error))
     }
 
-    /// Reads the header of a segment, and checks its owner, its sequence and the file length.
+    /// Reads the header of a segment, and checks its owner and its sequence.
     pub(super) fn read_checked(
         file: &dyn VfsFile,
         path: &Path,
@@ -139,13 +139,18 @@ impl SegmentHeader {
         if sequence >= COUNTER_LIMIT {
             return Err(corrupt_error(path, 0, "no log has this many segments"));
         }
+        Ok(header)
+    }
+
+    /// Fails if the file has lost a part of its durable length.
+    pub(super) fn check_length(&self, file: &dyn VfsFile, path: &Path) -> Result<()> {
         let (size, expected) =
-            (file.size().map_err(io_context("measure", path))?, header.synced_length);
+            (file.size().map_err(io_context("measure", path))?, self.synced_length);
         if size < expected {
             let cause = format!("truncated file: {size} bytes (expected at least {expected})");
             return Err(corrupt_error(path, size, cause));
         }
-        Ok(header)
+        Ok(())
     }
 
     /// Returns the owner of the sectors after the header.

@@ -16,11 +16,11 @@ use super::members::{VOTERS, genesis};
 use super::store::{NESTED, RevisionWindow, StepDecoder};
 use quorate::internals::{
     BootId, COMMAND_HEADER_BYTES, ClaimTag, ClientStamp, Command, ConfState, EnqueueCommand, Entry,
-    EntryKind, InviteCommand, MAX_CHANGES, MAX_TTL_MS, MemberChange, MemberRejection, Origin,
-    RangeSet, Restriction, StateMachine, TakeCommand, UnclaimCommand, decode_proposal,
-    decode_request, set_origin,
+    EntryKind, InviteCommand, MAX_CHANGES, MAX_TTL_MS, MachineLimits, MemberChange,
+    MemberRejection, Origin, RangeSet, Restriction, StateMachine, TakeCommand, UnclaimCommand,
+    decode_proposal, decode_request, set_origin,
 };
-use quorate::{Incarnation, Index, NodeId, Revision};
+use quorate::{FormatRange, Incarnation, Index, NodeId, Revision};
 
 /// The maximum number of entries in a case. Each entry can add a dedup window to the snapshots.
 const MAX_ENTRIES: usize = 100;
@@ -127,8 +127,8 @@ impl MachinePair {
             // A restore repeats the steps of an unfinished command, so they must have one size.
             CONFIGURE if step & VARIANT != 0 && self.machine.unfinished_since().is_none() => {
                 self.max_changes = 1 + input.below(4);
-                self.machine.limit_changes(self.max_changes);
-                self.never_restored.limit_changes(self.max_changes);
+                self.machine.set_limits(MachineLimits::with_max_changes(self.max_changes));
+                self.never_restored.set_limits(MachineLimits::with_max_changes(self.max_changes));
                 true
             }
             CONFIGURE => {
@@ -187,7 +187,7 @@ impl MachinePair {
         let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap();
         assert_eq!(restored.snapshot().hash(), snapshot.hash());
         self.machine = restored;
-        self.machine.limit_changes(self.max_changes);
+        self.machine.set_limits(MachineLimits::with_max_changes(self.max_changes));
     }
 
     fn compare(mut self) {
@@ -340,7 +340,7 @@ fn member_command(input: &mut CaseReader<'_>) -> Command {
         14 => MemberChange::SetVoters { count: 1 + input.below(32) },
         _ => {
             return Command::Announce {
-                formats: quorate::FormatRange::SUPPORTED,
+                formats: FormatRange::SUPPORTED,
                 address: flag.then_some(address),
                 version: name,
             };

@@ -6,7 +6,7 @@ use quorate::internals::{
     ConfState, EnvelopeAddress, Genesis, HEADER_BYTES, MIN_MESSAGE_BYTES, Member, SnapshotMetadata,
     checksum,
 };
-use quorate::{ClusterId, Incarnation, Index, NodeId, Term};
+use quorate::{ClusterId, Format, Incarnation, Index, NodeId, Term};
 
 /// The members that vote.
 pub(super) const VOTERS: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
@@ -21,7 +21,7 @@ pub(super) fn incarnation(node: NodeId) -> Incarnation {
 pub(super) fn address(node: NodeId) -> EnvelopeAddress {
     let (cluster, incarnation) = (CLUSTER, incarnation(node));
     EnvelopeAddress {
-        format: quorate::Format::FIRST,
+        format: Format::FIRST,
         cluster,
         node,
         incarnation,
@@ -43,7 +43,7 @@ pub(super) fn genesis() -> Genesis {
     let metadata = SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf };
     let members = VOTERS.into_iter().chain([LEARNER]).map(member).collect();
     Genesis {
-        format: quorate::Format::FIRST,
+        format: Format::FIRST,
         cluster: CLUSTER,
         members,
         metadata,

@@ -17,7 +17,7 @@ use quorate::internals::{
     ErrorKind, OpenedStorage, Section, SnapshotFileId, SnapshotHeader, SnapshotInfo,
     SnapshotMetadata, StateMachine, StateSnapshot,
 };
-use quorate::{Error, Index, Result, Term};
+use quorate::{Error, Format, Index, Result, Term};
 use quorate_sim::MemoryDisk;
 
 /// Runs a case.
@@ -37,7 +37,7 @@ fn opened(disk: &MemoryDisk) -> Result<OpenedStorage> {
 fn write(opened: &OpenedStorage, snapshot: &StateSnapshot) -> SnapshotInfo {
     let (revision, compacted) = (snapshot.revision(), snapshot.compacted());
     let head = SnapshotHeader {
-        format: quorate::Format::FIRST,
+        format: Format::FIRST,
         cluster: CLUSTER,
         metadata: snapshot.metadata().clone(),
         revision,

@@ -168,8 +168,7 @@ impl Replay {
         let snapshot = replica.machine().snapshot();
         let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata());
         let mut machine = restored.map_err(|error| error.to_string())?;
-        machine.limit_changes(self.limits.max_changes);
-        machine.limit_origins(self.limits.max_origins);
+        machine.set_limits(self.limits);
         self.model = Model::of_state(&machine);
         (self.machine, self.cluster) = (Some(machine), Some(replica.address().cluster));
         Ok(())

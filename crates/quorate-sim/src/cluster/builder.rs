@@ -14,7 +14,7 @@ use quorate::internals::{
     ConfState, ErrorInternals, Genesis, MAX_CHANGES, MachineLimits, Member, MemberPlan,
     NodeIdentity, OldFiles, SecretSeed, SnapshotMetadata,
 };
-use quorate::{ClusterId, Config, Error, Index, Result, Term};
+use quorate::{ClusterId, Config, Error, Format, Index, Result, Term};
 
 /// The default number of members.
 const DEFAULT_MEMBERS: usize = 3;
@@ -195,7 +195,7 @@ fn prepare_directories(world: &World) -> Result<()> {
     voters.sort_unstable();
     let conf = ConfState { voters, ..ConfState::default() };
     let genesis = Genesis {
-        format: quorate::Format::FIRST,
+        format: Format::FIRST,
         cluster: ClusterId::new(rng.number() | 1),
         members: members.collect(),
         metadata: SnapshotMetadata { index: Index::new(GENESIS_INDEX), term: Term::new(1), conf },

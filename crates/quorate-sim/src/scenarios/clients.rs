@@ -161,6 +161,21 @@ fn a_session_outlives_a_member_that_fails_in_any_way() {
     }
 }
 
+#[test]
+fn rec_1_a_session_is_valid_although_its_grant_has_taken_longer_than_its_ttl() {
+    for is_client in [false, true] {
+        let scenario = Scenario::for_clients();
+        let store = if is_client { scenario.client("worker", "a") } else { scenario.store("a") };
+        ["b", "c"].into_iter().for_each(|name| scenario.cluster.isolate(name).unwrap());
+        let opened = scenario.start(store.session(Duration::ZERO).timeout(SECOND * 60));
+        scenario.run(SECOND * 15);
+        scenario.cluster.heal();
+        scenario.run(SECOND * 15);
+        let session = opened.lock().take().unwrap().unwrap();
+        assert!(!session.is_lost(), "on a client: {is_client}");
+    }
+}
+
 /// On the state of the next member, the waiter would have no predecessor.
 #[test]
 fn a_member_that_lags_does_not_serve_a_client() {

@@ -9,7 +9,7 @@ use crate::disk::MemoryDisk;
 use crate::node::{ProcessState, SEED_NAME, SimNode};
 use quorate::internals::{EnvelopeAddress, ErrorInternals, RaftRole, Replica};
 use quorate::members::MemberState;
-use quorate::{Config, Error, NodeId, Result};
+use quorate::{Config, Error, Format, NodeId, Result};
 
 /// The maximum number of machines, including those whose members have left.
 pub(crate) const MAX_MACHINES: usize = 32;
@@ -43,7 +43,7 @@ impl World {
         let (cluster, incarnation) = Default::default();
         let max_message_bytes = node.settings.max_message_bytes;
         let address = EnvelopeAddress {
-            format: quorate::Format::FIRST,
+            format: Format::FIRST,
             cluster,
             node: node.id,
             incarnation,

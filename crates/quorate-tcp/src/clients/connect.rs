@@ -59,7 +59,8 @@ use crate::tls::{PeerCertificate, Tls, wait_for_distrust};
 ///   member. If it belongs to a client, other clients could pose as members.
 /// - [`is_permission_denied`](Error::is_permission_denied) if a member gives this client no access.
 /// - [`is_timeout`](Error::is_timeout) if no member accepts the connection in time. The message
-///   contains the last reason, such as a rejected certificate.
+///   contains the last reason, such as a rejected certificate, or a cluster that has no leader or
+///   is not founded yet.
 /// - [`is_io`](Error::is_io) if the threads cannot be started.
 ///
 /// # Panics

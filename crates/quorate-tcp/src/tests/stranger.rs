@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate::internals::{Envelope, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, Verdict};
 use quorate::members::MemberState;
-use quorate::{ClusterId, Config, Inbox, Incarnation, Lane, Node, NodeId, Peer, Transport};
+use quorate::{ClusterId, Config, Format, Inbox, Incarnation, Lane, Node, NodeId, Peer, Transport};
 use tempfile::TempDir;
 
 use super::seeds::wait_for_obstacle;
@@ -56,7 +56,7 @@ impl Transport for RecordingTransport {
 fn address(cluster: ClusterId, node: NodeId) -> EnvelopeAddress {
     let incarnation = Incarnation::new(1);
     EnvelopeAddress {
-        format: quorate::Format::FIRST,
+        format: Format::FIRST,
         cluster,
         node,
         incarnation,

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use super::*;
 use crate::backend::Submission;
 use crate::entry::{ConfState, HardState, SnapshotMetadata};
+use crate::format::Format;
 use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Term};
 use crate::mvcc::KeyRange;
 use crate::node::driver::mailbox::MailboxLimits;
@@ -56,7 +57,7 @@ impl SingleMember {
             metadata.conf.members().map(|id| Member { id, ..Member::default() }).collect();
         let cluster = ClusterId::new(3);
         let genesis = Genesis {
-            format: crate::Format::FIRST,
+            format: Format::FIRST,
             cluster,
             members,
             metadata: metadata.clone(),

@@ -5,6 +5,7 @@ use raft::eraftpb::MessageType::*;
 
 use super::*;
 use crate::codec::Malformed;
+use crate::format::Format;
 use crate::ids::{ClusterId, Incarnation};
 use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::replication::envelope::{EnvelopeAddress, EnvelopeBody};
@@ -103,7 +104,7 @@ fn a_count_beyond_the_bytes_allocates_nothing() {
 #[test]
 fn raft_messages_and_changes_of_the_configuration_match_their_fixtures() {
     let from = EnvelopeAddress {
-        format: crate::Format::FIRST,
+        format: Format::FIRST,
         cluster: ClusterId::new(1),
         node: NodeId::new(2),
         incarnation: Incarnation::new(3),

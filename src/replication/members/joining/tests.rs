@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::super::{MemberPlan, SearchInput, SearchMessage, SecretSeed};
 use super::*;
 use crate::config::Config;
+use crate::format::FormatRange;
 use crate::ids::NodeId;
 use crate::membership::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES};
 use crate::node::driver;
@@ -45,7 +46,7 @@ fn leader(autopilot: bool, seeds: Vec<String>) -> Replica {
 fn refusal(mut leader: Replica, from: &Contact) -> String {
     let NodeReport { token, cluster, .. } = leader.own_report();
     let join = Some(JoinRequest {
-        formats: crate::FormatRange::SUPPORTED,
+        formats: FormatRange::SUPPORTED,
         cluster,
         id: NodeId::new(5),
         incarnation: Incarnation::new(6),
@@ -89,7 +90,7 @@ fn a_node_takes_an_invitation_only_after_it_has_answered_at_the_address() {
     let from = Contact { name: "b".to_owned(), address: "invited".to_owned() };
     let NodeReport { token, cluster, .. } = leader.own_report();
     let join = Some(JoinRequest {
-        formats: crate::FormatRange::SUPPORTED,
+        formats: FormatRange::SUPPORTED,
         cluster,
         id: NodeId::new(5),
         incarnation: Incarnation::new(6),

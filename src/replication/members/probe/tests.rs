@@ -1,6 +1,7 @@
 //! The encoding and the limits of probes and answers.
 
 use super::*;
+use crate::format::{Format, FormatRange};
 use crate::ids::Index;
 use crate::membership::{MAX_ADDRESS_BYTES, MAX_NAME_BYTES, MAX_SECRETS, ViewMember};
 use crate::mvcc::tests::fixtures::assert_fixture;
@@ -26,8 +27,7 @@ fn largest_probe() -> Probe {
         leader: Some("l".repeat(MAX_ADDRESS_BYTES)),
         member: Some((id, (incarnation, BootId::new(u64::MAX)))),
     };
-    let join =
-        Some(JoinRequest { formats: crate::FormatRange::SUPPORTED, cluster, id, incarnation });
+    let join = Some(JoinRequest { formats: FormatRange::SUPPORTED, cluster, id, incarnation });
     let (target, expected_name) = ("s".repeat(MAX_ADDRESS_BYTES), Some("n".repeat(MAX_NAME_BYTES)));
     Probe { nonce: u64::MAX, target, expected_name, sender, join }
 }
@@ -186,7 +186,7 @@ fn probes_and_answers_match_their_fixture() {
         leader: Some("leader:1".into()),
         member: Some((id, (incarnation, BootId::new(5)))),
     };
-    let formats = FormatRange::new(crate::Format::FIRST, crate::Format::FIRST.next()).unwrap();
+    let formats = FormatRange::new(Format::FIRST, Format::FIRST.next()).unwrap();
     let probe = Probe {
         nonce: 6,
         target: "seed:1".into(),

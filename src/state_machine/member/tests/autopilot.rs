@@ -1,6 +1,7 @@
 //! The changes that a cluster makes by itself: it opens, and replicas join, move and leave.
 
 use super::*;
+use crate::format::FormatRange;
 
 impl TestLog {
     /// Lets a node join that proposes `id`, and has the incarnation `id`.
@@ -146,7 +147,7 @@ fn a_joining_node_keeps_its_id_unless_a_member_has_ever_had_it() {
 fn a_running_node_can_take_a_recorded_address_but_a_request_cannot() {
     let mut log = TestLog::new();
     let announce = Command::Announce {
-        formats: crate::FormatRange::SUPPORTED,
+        formats: FormatRange::SUPPORTED,
         address: Some("host:2".into()),
         version: "1".into(),
     };

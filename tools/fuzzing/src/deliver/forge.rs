@@ -9,7 +9,7 @@ use quorate::internals::{
     BootId, Command, DeleteCommand, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, Origin,
     PutCommand, Replica, Verdict, ViewMember, put_bytes, set_origin,
 };
-use quorate::{Incarnation, Index, KeyRange, LeaseId, NodeId, Revision, Term};
+use quorate::{Format, FormatRange, Incarnation, Index, KeyRange, LeaseId, NodeId, Revision, Term};
 use quorate_sim::ControlledCluster;
 
 pub(super) const RAFT: u8 = 1;
@@ -124,8 +124,8 @@ impl Forger {
         let is_own = letter == 4 && from.node == STRANGER;
         let name = if is_own { own_name } else { char::from(b'a' + letter).to_string() };
         let hello = Hello {
-            format: quorate::Format::FIRST,
-            formats: quorate::FormatRange::SUPPORTED,
+            format: Format::FIRST,
+            formats: FormatRange::SUPPORTED,
             address: name.clone(),
             name,
             claims_address: input.flag(),
@@ -302,7 +302,7 @@ fn command(input: &mut CaseReader<'_>, from: &EnvelopeAddress) -> Bytes {
         5 => Command::Delete(DeleteCommand { range: KeyRange::starting_at(key), prev }),
         6 => Command::Compact { revision: Revision::new(input.number()) },
         _ => Command::Announce {
-            formats: quorate::FormatRange::SUPPORTED,
+            formats: FormatRange::SUPPORTED,
             address: None,
             version: input.number().to_string(),
         },

@@ -25,7 +25,7 @@ use quorate::internals::{
     KeyIdentity, LeaseFilter, Lookup, MemberFrame, MemberMessage, OpCommand, RelayedWrite,
     Response, TxnCommand,
 };
-use quorate::{Access, ClusterId, Index, KeyRange, LeaseId, Revision};
+use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, LeaseId, Revision};
 
 /// A key that the steps use, and that a restricted client has no access to.
 const SECRET_KEY: &str = "b";
@@ -188,7 +188,7 @@ impl ForgedClient {
         match kind {
             5 => {
                 let formats = if input.number() == 0 {
-                    quorate::FormatRange::SUPPORTED
+                    FormatRange::SUPPORTED
                 } else {
                     quorate::internals::RELEASE_AFTER_NEXT
                 };

@@ -8,7 +8,7 @@ use quorate::internals::{
     Answer, BootId, ClusterView, Contact, Input, JoinRequest, MemberInput, NodeReport, Probe,
     Replica, SearchInput, SearchMessage, ViewMember,
 };
-use quorate::{ClusterId, Incarnation, Index, NodeId};
+use quorate::{ClusterId, FormatRange, Incarnation, Index, NodeId};
 
 /// The strings used as names and addresses. The first is a stranger's, the others are the members'.
 const TEXTS: [&str; 4] = ["d", "a", "b", "c"];
@@ -44,7 +44,7 @@ impl ForgedSearch {
                 number => Incarnation::new(number),
             };
             let join = (shape & 2 == 0).then_some(JoinRequest {
-                formats: quorate::FormatRange::SUPPORTED,
+                formats: FormatRange::SUPPORTED,
                 cluster: sender.cluster,
                 id,
                 incarnation,

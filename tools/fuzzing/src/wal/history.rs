@@ -12,7 +12,7 @@ use quorate::internals::{
     Entry, EntryKind, HardState, OpenedStorage, Section, SnapshotFileId, SnapshotHeader,
     SnapshotMetadata,
 };
-use quorate::{Index, NodeId, Result, Revision, Term};
+use quorate::{Format, Index, NodeId, Result, Revision, Term};
 use quorate_sim::MemoryDisk;
 
 /// The operations on a log, by their byte.
@@ -367,7 +367,7 @@ const MAX_OPERATIONS: usize = 40;
 pub(super) fn header(index: Index, term: Term) -> SnapshotHeader {
     let metadata = SnapshotMetadata { index, term, conf: genesis().metadata.conf };
     let (cluster, revision) = (genesis().cluster, Revision::new(1));
-    SnapshotHeader { format: quorate::Format::FIRST, cluster, metadata, revision, compacted: None }
+    SnapshotHeader { format: Format::FIRST, cluster, metadata, revision, compacted: None }
 }
 
 /// Returns the content of the snapshot at this index.

@@ -6,7 +6,8 @@ use super::{ELECTION, HEARTBEAT, MemberScenario, without_autopilot};
 use crate::world::process::{InterruptedIo, PowerFailure};
 use crate::{Builder, Seed};
 use quorate::internals::{
-    EntryKind, NEXT_RELEASE, RELEASE_AFTER_NEXT, Replica, TRIAL_FORMAT, encoded_raise, with_formats,
+    EntryKind, EnvelopeBody, Hello, NEXT_RELEASE, RELEASE_AFTER_NEXT, Replica, TRIAL_FORMAT,
+    encoded_raise, with_formats,
 };
 use quorate::members::MemberState;
 use quorate::{Access, Config, Format, FormatRange};
@@ -82,6 +83,24 @@ impl MemberScenario {
         found.unwrap()
     }
 
+    /// Delivers a hello in the name of a running member, after `change` has modified it.
+    fn forge_hello(&self, from: &str, to: &str, change: impl FnOnce(&mut Hello)) {
+        let (sender, mut hello) = self.inspect(from, |replica| {
+            let (name, address) = (from.to_owned(), from.to_owned());
+            let (boot, view) = (replica.inspector().boot(), replica.machine().members().view());
+            (
+                *replica.address(),
+                Hello { name, address, boot, view, has_state: true, ..Hello::default() },
+            )
+        });
+        change(&mut hello);
+        let receiver = self.inspect(to, |replica| *replica.address());
+        let envelope =
+            EnvelopeBody::Hello(Box::new(hello)).seal(&sender, receiver.node, receiver.incarnation);
+        let position = self.position(to).unwrap();
+        self.shared.world.lock().deliver(sender.node, position, envelope);
+    }
+
     /// Asserts that the format does not rise for a while.
     #[track_caller]
     fn assert_held(&self) {
@@ -145,6 +164,33 @@ fn bst_26_the_leader_waits_for_a_silent_member() {
     it.assert_held();
     it.start_and_wait("c");
     it.await_rise();
+}
+
+#[test]
+fn bst_26_a_boot_that_never_announces_itself_only_delays_the_raise() {
+    let it = MemberScenario::new(3);
+    it.upgrade("a");
+    it.upgrade("b");
+    it.lead("a");
+    it.forge_hello("b", "a", |hello| hello.boot.count += 2);
+    it.upgrade("c");
+    it.advance(ELECTION);
+    assert!(!it.satisfies("a", has_raise));
+    it.await_rise();
+}
+
+#[test]
+fn bst_27_a_member_that_hears_its_leader_learns_no_format_from_another_member() {
+    let it = MemberScenario::new(3);
+    it.upgrade("b");
+    it.lead("a");
+    for to in ["a", "b"] {
+        it.forge_hello("c", to, |hello| {
+            (hello.format, hello.formats) = (TRIAL_FORMAT, NEXT_RELEASE);
+        });
+    }
+    it.assert_held();
+    it.settle_with_voters("a b c");
 }
 
 #[test]

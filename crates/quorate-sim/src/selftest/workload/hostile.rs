@@ -20,7 +20,7 @@ use quorate::internals::{
     COMMAND_HEADER_BYTES, ClientFrame, Command, CommandResponse, EventFilter, LeaseFilter, Lookup,
     MemberFrame, MemberMessage, PutCommand, RelayedWrite, Response, TakeCommand,
 };
-use quorate::{Access, ClusterId, Index, KeyRange, LeaseId, Revision};
+use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, LeaseId, Revision};
 
 /// The number of bytes that a member may accept from a client that has stopped reading.
 const MAX_UNPROCESSED_BYTES: usize = 128 << 10;
@@ -157,7 +157,7 @@ impl RawLink {
         let server = cluster.shared.world.lock().client_server(position)?;
         let mut raw = Self { link: server.accept(name, access), received: VecDeque::new() };
         let (cluster, seen) = (ClusterId::default(), Revision::default());
-        raw.send(&ClientFrame::Hello { formats: quorate::FormatRange::SUPPORTED, cluster, seen });
+        raw.send(&ClientFrame::Hello { formats: FormatRange::SUPPORTED, cluster, seen });
         matches!(raw.receive().await?, MemberMessage::Welcome { .. }).then_some(raw)
     }
 

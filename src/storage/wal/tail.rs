@@ -1,0 +1,174 @@
+//! Finds the records after the last damaged sector of a segment, for a salvage.
+//!
+//! A sector does not tell where its records begin. But each record stores the checksum from which
+//! the next one continues, so a wrong offset fails at the second record. A value can contain bytes
+//! that look like records, so the chain must also contain the first record of the last batch. The
+//! sectors tell where that record begins, and its checksum depends on the seed of the segment.
+
+use std::path::Path;
+
+use bytes::{Bytes, BytesMut};
+
+use super::super::io_context;
+use super::super::sector::{self, CONTENT_BYTES, SECTOR_BYTES, Sector, SectorStatus};
+use super::super::stopped::is_damage;
+use super::record::{self, ALIGN_BYTES, WalRecord};
+use super::segment::{self, RECORDS_OFFSET, SegmentHeader};
+use crate::entry::LogPosition;
+use crate::error::Result;
+use crate::storage::vfs::{OpenMode, Vfs, VfsFile};
+
+/// The number of bytes per read. It is small, because a failed read loses all of them.
+const WINDOW_BYTES: usize = 4096;
+
+/// The place in a damaged segment from which its records are intact.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::storage) struct IntactTail {
+    /// The entry or the log start before the place.
+    pub(super) floor: LogPosition,
+    /// The checksum of that record.
+    pub(super) chain: u32,
+    /// The number of content bytes before the place.
+    pub(super) content_position: u64,
+}
+
+/// Returns the tail of a segment, if a synced sector is damaged and an entry follows it.
+///
+/// It holds the sectors after the damage in memory.
+pub(in crate::storage) fn find_intact_tail(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    sequence: u64,
+) -> Result<Option<IntactTail>> {
+    let path = dir.join(segment::file_name(sequence));
+    let found =
+        vfs.open(&path, OpenMode::Read).map_err(io_context("open", &path)).and_then(|file| {
+            let header = SegmentHeader::read(&*file, &path)?;
+            search_segment(&*file, &path, &header)
+        });
+    found.or_else(|error| if is_damage(&error) { Ok(None) } else { Err(error) })
+}
+
+fn search_segment(
+    file: &dyn VfsFile,
+    path: &Path,
+    header: &SegmentHeader,
+) -> Result<Option<IntactTail>> {
+    let mut synced_end = RECORDS_OFFSET;
+    visit_sectors(file, path, header, |_, sector| {
+        synced_end = synced_end.max(sector.map_or(0, sector::synced_end));
+    })?;
+    let (mut content, mut start, mut has_ended) = (BytesMut::new(), 0, false);
+    visit_sectors(file, path, header, |offset, sector| match sector {
+        Some(sector) if !has_ended => content.extend_from_slice(sector::content(sector)),
+        None if offset < sector::start_of(synced_end) => {
+            content.clear();
+            start = content_position(offset + SECTOR_BYTES as u64);
+        }
+        _ => has_ended = true,
+    })?;
+    let synced = content_position(synced_end);
+    Ok(if start > 0 { search_content(&content.freeze(), start, synced) } else { None })
+}
+
+/// Calls `visit` with the offset of each sector of records, and with the sector if it is valid.
+fn visit_sectors(
+    file: &dyn VfsFile,
+    path: &Path,
+    header: &SegmentHeader,
+    mut visit: impl FnMut(u64, Option<&Sector>),
+) -> Result<()> {
+    let size = file.size().map_err(io_context("measure", path))?;
+    for start in (RECORDS_OFFSET..size).step_by(WINDOW_BYTES) {
+        let mut window = [0; WINDOW_BYTES];
+        match file.read_at(start, &mut window).map_err(io_context("read", path)) {
+            Err(error) if !is_damage(&error) => return Err(error),
+            _ => {}
+        }
+        for (sector, offset) in window.as_chunks().0.iter().zip((start..).step_by(SECTOR_BYTES)) {
+            let status = sector::status(sector, header.sector_owner(), offset);
+            visit(offset, (status == SectorStatus::Valid).then_some(sector));
+        }
+    }
+    Ok(())
+}
+
+/// Searches `content`, which is at the position `start`, for a chain with a record at `synced`.
+fn search_content(content: &Bytes, start: u64, synced: u64) -> Option<IntactTail> {
+    let mut candidate = 0;
+    while candidate < content.len() {
+        let mut next = candidate + ALIGN_BYTES;
+        if let Some((length, mut chain)) = record::peek(&content[candidate..]) {
+            let (mut end, mut tail, mut is_genuine) = (candidate + length, None, false);
+            while let Some((length, _)) = record::peek(&content[end..])
+                && let Ok(Some(decoded)) = record::decode(content.slice(end..end + length), chain)
+            {
+                is_genuine |= start + end as u64 == synced;
+                (end, chain) = (end + length, decoded.1);
+                let content_position = start + end as u64;
+                tail = tail.or_else(|| {
+                    Some(IntactTail { floor: position(&decoded.0)?, chain, content_position })
+                });
+                next = end;
+            }
+            if is_genuine {
+                return tail;
+            }
+        }
+        candidate = next;
+    }
+    None
+}
+
+/// Returns the position at which the log ends after a record, if the record alone tells that.
+fn position(record: &WalRecord) -> Option<LogPosition> {
+    match record {
+        WalRecord::Entry(entry) => Some(entry.position()),
+        WalRecord::LogStart(start) => Some(start.metadata.position()),
+        WalRecord::HardState(_) | WalRecord::Seal => None,
+    }
+}
+
+/// Converts an offset in the file to the number of content bytes before it.
+fn content_position(offset: u64) -> u64 {
+    let (offset, sector) = (offset - RECORDS_OFFSET, SECTOR_BYTES as u64);
+    offset / sector * CONTENT_BYTES as u64 + offset % sector
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::sector::{SectorOwner, SectorWriter};
+    use super::*;
+    use crate::entry::{Entry, EntryKind};
+    use crate::ids::{Index, Term};
+
+    /// Returns a chain of entries from `first` on, and the position of each of them.
+    fn chain(seed: u32, first: u64, values: &[&[u8]]) -> (Bytes, Vec<u64>) {
+        let mut out = SectorWriter::new(RECORDS_OFFSET, SectorOwner::default(), &[]);
+        let (mut chain, mut positions) = (seed, Vec::new());
+        for (value, index) in values.iter().zip(first..) {
+            positions.push(content_position(out.position()));
+            let (index, term, data) = (Index::new(index), Term::new(1), value.to_vec().into());
+            chain = record::put_entry(
+                &mut out,
+                chain,
+                &Entry { index, term, kind: EntryKind::Normal, data },
+            );
+        }
+        let sectors = out.finish().1.as_chunks().0.iter();
+        (sectors.flat_map(sector::content).copied().collect(), positions)
+    }
+
+    #[test]
+    fn records_in_a_value_are_never_the_tail() {
+        // The header of a record has 28 bytes, so four more align the false records.
+        let forged = [&[0; 4][..], &chain(1, 100, &[b"a", b"b", b"c"]).0].concat();
+        let (content, positions) = chain(2, 1, &[&forged[..]; 5]);
+        let floors = positions.iter().map(|damaged| {
+            let start = damaged + ALIGN_BYTES as u64;
+            let rest = content.slice(usize::try_from(start).unwrap()..);
+            search_content(&rest, start, positions[4]).map(|tail| tail.floor.index.get())
+        });
+        assert_eq!(floors.collect::<Vec<_>>(), [Some(3), Some(4), Some(5), None, None]);
+    }
+}

@@ -1,0 +1,310 @@
+//! Reading the directories of members that have crashed, lost their quorum or suffered damage.
+
+use std::fs;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate::inspect::{Damage, InspectOptions, Inspector, StoredState};
+use quorate::{Error, KeyRange, Op, Store, WriteOutcome};
+
+use super::cluster::{TestCluster, value};
+use super::contenders::enter;
+use super::faults::FaultyDisk;
+use super::values_on_disk::wait_until;
+
+const TTL: Duration = Duration::from_secs(600);
+
+/// The timeout of a write that cannot commit.
+const SHORT: Duration = Duration::from_secs(2);
+
+fn segments(dir: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir.join("wal")).unwrap().map(|entry| entry.unwrap().path());
+    let mut paths: Vec<_> =
+        paths.filter(|it| it.extension().is_some_and(|it| it == "wal")).collect();
+    paths.sort();
+    paths
+}
+
+fn keys(state: &StoredState) -> Vec<String> {
+    let keys = state.keys(.., None).unwrap();
+    keys.map(|it| String::from_utf8(it.key.to_vec()).unwrap()).collect()
+}
+
+fn damage(inspector: &Inspector) -> Vec<Damage> {
+    let mut found = Vec::new();
+    inspector.verify(|damage| found.push(damage)).unwrap();
+    found
+}
+
+/// Returns a closed cluster and the directory of its leader, whose last entry only that member has.
+fn cut_off_leader(
+    prepare: impl FnOnce(&Store),
+    write: impl FnOnce(&Store) -> Error,
+) -> (TestCluster, PathBuf) {
+    // The leader must not step down before it has appended the entry.
+    let mut cluster = TestCluster::open_with(3, |_, config| config.election_timeout(SHORT * 2));
+    let leader = cluster.leader();
+    prepare(&cluster.store(leader));
+    for follower in cluster.members().into_iter().filter(|member| *member != leader) {
+        drop(cluster.remove_node(follower));
+    }
+    assert_eq!(write(&cluster.store(leader)).outcome(), WriteOutcome::Unknown);
+    drop(cluster.remove_node(leader));
+    let dir = cluster.dir(leader);
+    (cluster, dir)
+}
+
+/// Returns a closed member with the keys `100` to `299`, and a snapshot of about half of them.
+fn member_with_snapshot(segment_bytes: u64) -> TestCluster {
+    let mut cluster = TestCluster::open_with(1, |_, config| {
+        config.snapshot_count(120).segment_bytes(segment_bytes)
+    });
+    (100..300).for_each(|key| put_numbered(&cluster.store(0), key));
+    let node = cluster.node(0);
+    wait_until(node, "a snapshot", || node.status().snapshots > 0);
+    cluster.close(0);
+    cluster
+}
+
+fn put_numbered(store: &Store, key: usize) {
+    store.put(key.to_string(), format!("<{key}>").repeat(100)).wait().unwrap();
+}
+
+/// Changes the segment that has the value of a key. `change` also receives the offset of the value.
+fn edit_log(dir: &Path, key: usize, change: impl FnOnce(&mut Vec<u8>, usize)) {
+    let text = format!("<{key}>");
+    let found = segments(dir).into_iter().find_map(|path| {
+        let bytes = fs::read(&path).unwrap();
+        let at = bytes.windows(text.len()).position(|it| it == text.as_bytes())?;
+        Some((path, bytes, at))
+    });
+    let (path, mut bytes, at) = found.unwrap();
+    change(&mut bytes, at);
+    fs::write(path, bytes).unwrap();
+}
+
+fn salvage(dir: &Path) -> StoredState {
+    InspectOptions::new().salvage(true).open(dir).unwrap().state().unwrap()
+}
+
+#[test]
+fn a_salvage_loses_nothing_to_damage_that_a_snapshot_covers() {
+    let changes: [fn(&mut Vec<u8>, usize); 3] = [
+        |bytes, at| bytes[at] ^= 1,
+        |bytes, at| bytes[at / 512 * 512..][..2048].fill(0),
+        // The preamble, and a second place.
+        |bytes, at| [4100, at].into_iter().for_each(|at| bytes[at] ^= 1),
+    ];
+    // With the smaller size, another segment follows the damaged one.
+    for segment_bytes in [1 << 20, 96 << 10] {
+        for (number, change) in changes.into_iter().enumerate() {
+            let cluster = member_with_snapshot(segment_bytes);
+            edit_log(&cluster.dir(0), 150, change);
+            let state = salvage(&cluster.dir(0));
+            assert_eq!(keys(&state).len(), 200, "change {number} with {segment_bytes}");
+            assert!(!state.status().damage.is_empty());
+            assert!(!state.status().directory.as_ref().unwrap().is_log_cut);
+        }
+    }
+}
+
+#[test]
+fn a_salvage_ends_before_damage_that_follows_the_snapshot() {
+    let changes: [fn(&mut Vec<u8>, usize); 2] = [|bytes, at| bytes[at] ^= 1, Vec::truncate];
+    for change in changes {
+        let cluster = member_with_snapshot(1 << 20);
+        edit_log(&cluster.dir(0), 280, change);
+        assert!(Inspector::open(cluster.dir(0)).unwrap().state().unwrap_err().is_corrupt());
+        // The damaged sector can have the end of the previous entry.
+        let count = keys(&salvage(&cluster.dir(0))).len();
+        assert!((179..=180).contains(&count), "{count} keys");
+    }
+}
+
+#[test]
+fn a_snapshot_after_the_end_of_the_log_is_reported_and_used() {
+    let cluster = member_with_snapshot(1 << 20);
+    edit_log(&cluster.dir(0), 150, |bytes, at| bytes[at / 512 * 512..].fill(0));
+    let inspector = Inspector::open(cluster.dir(0)).unwrap();
+    let state = inspector.state().unwrap();
+    assert!(keys(&state).len() > 100);
+    assert_eq!(damage(&inspector), state.status().damage);
+    assert!(state.status().damage[0].cause.contains("the newest snapshot"));
+}
+
+#[test]
+fn a_damaged_snapshot_counts_as_damage_after_the_open() {
+    let mut cluster = member_with_snapshot(1 << 20);
+    let paths = fs::read_dir(cluster.dir(0).join("snap")).unwrap().map(|it| it.unwrap().path());
+    let snapshot = paths.filter(|it| it.extension().unwrap() == "snapshot").max().unwrap();
+    fs::write(snapshot, "damaged").unwrap();
+    assert_eq!(keys(&Inspector::open(cluster.dir(0)).unwrap().state().unwrap()).len(), 200);
+    cluster.reopen(0);
+    assert_eq!(cluster.node(0).status().damages, 1);
+}
+
+#[test]
+fn a_rescue_has_an_uncommitted_write_only_on_request() {
+    let (_cluster, dir) = cut_off_leader(
+        |store| drop(store.put("committed", "1").wait().unwrap()),
+        |store| store.put("uncommitted", "2").timeout(SHORT).wait().unwrap_err(),
+    );
+    let mut last = None;
+    let visit = |entry| {
+        last = Some(entry);
+        ControlFlow::Continue(())
+    };
+    assert_eq!(Inspector::open(&dir).unwrap().log(.., visit).unwrap(), []);
+    let last = last.unwrap();
+    assert!(!last.is_committed && last.description.contains("uncommitted"), "{last:?}");
+
+    for is_wanted in [false, true] {
+        let state = InspectOptions::new().uncommitted(is_wanted).open(&dir).unwrap().state();
+        let backup = dir.with_file_name(format!("backup-{is_wanted}"));
+        state.unwrap().write_backup(fs::File::create_new(&backup).unwrap()).unwrap();
+        let restored = TestCluster::restore(1, &backup);
+        assert!(value(&restored.store(0), "committed").is_some());
+        assert_eq!(value(&restored.store(0), "uncommitted").is_some(), is_wanted);
+    }
+}
+
+#[test]
+fn a_lock_is_held_until_the_last_step_of_its_deletion() {
+    let fill = |store: &Store| {
+        let lease = store.grant(TTL).wait().unwrap().id;
+        store.lock("key/0").acquire_with_lease(lease).wait().unwrap();
+        // One log entry makes up to 5,000 changes.
+        for batch in 1..=60 {
+            let puts: Vec<_> =
+                (0..100).map(|it| Op::put(format!("key/{batch}/{it}"), "")).collect();
+            store.txn().then(puts).wait().unwrap();
+        }
+    };
+    let (_cluster, dir) = cut_off_leader(fill, |store| {
+        store.delete(KeyRange::prefix("key/")).timeout(SHORT).wait().unwrap_err()
+    });
+    let state = InspectOptions::new().uncommitted(true).open(dir).unwrap().state().unwrap();
+    let status = state.status();
+    assert_eq!(
+        status.state.as_ref().unwrap().applied,
+        status.directory.as_ref().unwrap().last_index
+    );
+    assert_eq!(keys(&state).len(), 6_001);
+    assert_eq!(state.locks().unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn locks_lists_the_holders_and_waiters_of_each_kind() -> anyhow::Result<()> {
+    let mut cluster = TestCluster::open(1);
+    let store = cluster.store(0);
+    let mut sessions = Vec::new();
+    for turn in 0..3 {
+        let session = store.session(TTL).await?;
+        enter(&cluster, store.lock("lock").acquire(&session)).await;
+        enter(&cluster, store.semaphore("pool", 2).acquire(&session)).await;
+        enter(&cluster, store.election("boss").campaign(&session, "host")).await;
+        if turn < 2 {
+            enter(&cluster, store.rw_lock("table").read(&session)).await;
+        } else {
+            enter(&cluster, store.rw_lock("table").write(&session)).await;
+        }
+        sessions.push(session);
+    }
+    drop(cluster.remove_node(0));
+
+    let locks = Inspector::open(cluster.dir(0))?.state()?.locks()?;
+    let listed: Vec<_> = locks
+        .iter()
+        .map(|it| {
+            let turn = sessions.iter().position(|session| session.lease() == it.contender.lease);
+            let role = if it.is_holder { "holds" } else { "waits" };
+            format!("{} {} {} {role}", it.name.escape_ascii(), it.kind, turn.unwrap())
+        })
+        .collect();
+    let expected = [
+        "boss election 0 holds, boss election 1 waits, boss election 2 waits",
+        "lock lock 0 holds, lock lock 1 waits, lock lock 2 waits",
+        "pool semaphore 0 holds, pool semaphore 1 holds, pool semaphore 2 waits",
+        "table reader 0 holds, table reader 1 holds, table writer 2 waits",
+    ];
+    assert_eq!(listed.join(", "), expected.join(", "));
+    assert!(locks.iter().all(|it| it.contender.member_name.as_deref() == Some("a")));
+    Ok(())
+}
+
+#[test]
+fn a_torn_write_is_not_damage() {
+    let mut cluster = TestCluster::open(1);
+    cluster.store(0).put("whole", "1").wait().unwrap();
+    cluster.store(0).put("torn", vec![b'T'; 20_000]).wait().unwrap();
+    let segment = segments(&cluster.dir(0)).pop().unwrap();
+    let mut bytes = fs::read(&segment).unwrap();
+    cluster.close(0);
+    // The second half of the value has not reached the disk.
+    let start = bytes.windows(8).position(|it| it == b"TTTTTTTT").unwrap();
+    bytes[(start + 10_000).next_multiple_of(4096)..].fill(0);
+    fs::write(&segment, bytes).unwrap();
+
+    let inspector = InspectOptions::new().uncommitted(true).open(cluster.dir(0)).unwrap();
+    assert_eq!(damage(&inspector), []);
+    assert_eq!(keys(&inspector.state().unwrap()), ["whole"]);
+}
+
+#[cfg(unix)]
+#[test]
+fn a_segment_that_cannot_be_opened_ends_the_salvaged_state() {
+    let mut cluster = TestCluster::open_with(1, |_, config| config.segment_bytes(64 << 10));
+    for key in 10..40 {
+        cluster.store(0).put(key.to_string(), vec![0; 10_000]).wait().unwrap();
+    }
+    cluster.close(0);
+    let segment = &segments(&cluster.dir(0))[2];
+    fs::remove_file(segment).unwrap();
+    std::os::unix::fs::symlink("nowhere", segment).unwrap();
+
+    let inspector = Inspector::open(cluster.dir(0)).unwrap();
+    assert!(damage(&inspector).iter().any(|it| it.path == *segment));
+    assert!(inspector.state().unwrap_err().is_corrupt());
+    let state = salvage(&cluster.dir(0));
+    let keys = keys(&state);
+    assert!((1..30).contains(&keys.len()) && keys[0] == "10", "{keys:?}");
+}
+
+#[test]
+fn a_salvage_gives_up_no_value_after_a_temporary_error() {
+    let mut cluster = TestCluster::open_with(1, |_, config| config.snapshot_count(1));
+    let node = cluster.node(0);
+    node.store().put("key", vec![7; 10_000]).wait().unwrap();
+    let applied = node.status().applied;
+    wait_until(node, "a snapshot", || {
+        node.store().put("filler", vec![0; 10_000]).wait().unwrap();
+        node.status().snapshot_index >= applied
+    });
+    cluster.close(0);
+
+    let (disk, faults) = FaultyDisk::new();
+    let inspector = InspectOptions::new().vfs(disk).salvage(true).open(cluster.dir(0)).unwrap();
+    let state = inspector.state().unwrap();
+    faults.exhaust_files(true);
+    assert!(state.write_backup(std::io::sink()).unwrap_err().is_io());
+    faults.exhaust_files(false);
+    let rescue = state.write_backup(std::io::sink()).unwrap();
+    assert_eq!((rescue.lost_keys, rescue.backup.compacted), (Vec::new(), None));
+}
+
+#[test]
+fn files_are_readable_after_a_crash_while_they_are_set_aside() {
+    let mut cluster = TestCluster::open(1);
+    cluster.store(0).put("key", "1").wait().unwrap();
+    let (dir, id) = (cluster.dir(0), cluster.node(0).status().cluster);
+    cluster.close(0);
+    fs::write(dir.join(format!("setting-aside-{id}")), "").unwrap();
+    for path in segments(&dir) {
+        fs::rename(&path, format!("{}.aside-{id}", path.display())).unwrap();
+    }
+
+    let inspector = Inspector::open(&dir).unwrap();
+    assert_eq!(damage(&inspector), []);
+    assert_eq!(keys(&inspector.state().unwrap()), ["key"]);
+}

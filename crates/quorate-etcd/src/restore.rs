@@ -81,7 +81,8 @@ async fn restore_file(
         convert(file, staging, options).await?
     } else {
         ensure!(!options.discards_auth, "discard-auth needs a file of `etcdctl snapshot save`");
-        let failure = || format!("{} is neither a snapshot of etcd nor a backup", file.display());
+        let failure =
+            || format!("cannot read {} as a snapshot of etcd or a backup", file.display());
         (file.to_owned(), Backup::read(file).await.with_context(failure)?)
     };
     create_member(member, &path).await?;

@@ -173,7 +173,7 @@ fn a_failed_restore_leaves_nothing_behind() {
         (&file[..10_000], "", "ends at byte 10000"),
         (&file[..10_000], "--skip-hash-check", "page 2 is damaged"),
         (&save(&head, &versions)[..], "--skip-hash-check", "too high"),
-        (&b"text"[..], "", "neither a snapshot of etcd nor a backup"),
+        (&b"text"[..], "", "as a snapshot of etcd or a backup"),
     ] {
         fs::write(dir.path().join("snapshot"), bytes).unwrap();
         let flags = format!("restore snapshot --data-dir new/data --wal-dir log {flags}");

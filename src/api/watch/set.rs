@@ -64,7 +64,8 @@ pub struct WatchSet {
     /// The first candidate for the next automatic ID.
     next_id: u64,
     progress: ProgressRequest,
-    /// The revision that a client must at least report: that of the request, or of a later batch.
+    /// The revision that a client must at least report: that of the request, of a later batch, or
+    /// at which a later watcher was added.
     progress_goal: Revision,
     end_state: WatchEndState,
 }
@@ -170,6 +171,7 @@ impl WatchSet {
         let mut cursor = watch.open_cursor(notifier)?;
         // Makes the watcher idle if there is nothing for it yet, or else queues it.
         cursor.idle_or_notify(cursor.created_revision());
+        self.progress_goal = self.progress_goal.max(cursor.created_revision());
         if watch.id.is_none() {
             self.next_id = id.get() + 1;
         }

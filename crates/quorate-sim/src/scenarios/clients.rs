@@ -7,6 +7,7 @@ use crate::selftest::watch_checks::WatchChecks;
 use crate::selftest::workload::hostile::stall;
 use crate::{Builder, Seed};
 use quorate::internals::Settings;
+use quorate::watch::WatchUpdate;
 use quorate::{Access, Config, KeyRange, LeaseId, Op, Revision, Store};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -174,6 +175,20 @@ fn rec_1_a_session_is_valid_although_its_grant_has_taken_longer_than_its_ttl() {
         let session = opened.lock().take().unwrap().unwrap();
         assert!(!session.is_lost(), "on a client: {is_client}");
     }
+}
+
+#[test]
+fn wat_23_the_progress_of_a_set_covers_a_watcher_that_was_added_after_the_request() {
+    let scenario = Scenario::for_clients();
+    let store = scenario.client("worker", "a");
+    let mut set = store.watch_set();
+    set.add(store.watch("first")).unwrap();
+    set.request_progress();
+    scenario.wait(store.put("other", "1")).unwrap();
+    let later = set.add(store.watch("later")).unwrap();
+    let created = set.created_revision(later).unwrap();
+    let update = scenario.wait(async move { set.next().await }).unwrap();
+    assert!(matches!(update, Ok(WatchUpdate::Progress(at)) if at >= created), "{update:?}");
 }
 
 /// On the state of the next member, the waiter would have no predecessor.

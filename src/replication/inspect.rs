@@ -160,7 +160,9 @@ impl<'a> ReplicaInspector<'a> {
             base: consensus.inspect_log().base.index,
             snapshot_index: snapshots.index(),
             outgoing_transfers: snapshots.outgoing.len(),
-            is_snapshot_in_progress: snapshots.is_busy(cx),
+            // The end of the pause after a failure is noticed at the next tick.
+            is_snapshot_in_progress: snapshots.is_busy(cx)
+                || cx.now < snapshots.retry_at.after(cx.settings.tick),
             max_catchup_entries: cx.settings.snapshot_catchup_entries,
             log_bytes: snapshots.log_bytes,
             snapshot_log_bytes: cx.settings.snapshot_log_bytes,

@@ -81,7 +81,7 @@ pub struct Snapshots {
     /// Bytes of log entries applied since the last snapshot was started.
     pub log_bytes: u64,
     /// The earliest time of the next snapshot, after one could not be stored.
-    retry_at: Instant,
+    pub retry_at: Instant,
     /// The delay between the last failed snapshot and the next one.
     retry_delay: Duration,
     /// The number of the last outgoing transfer.

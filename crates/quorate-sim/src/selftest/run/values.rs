@@ -79,7 +79,13 @@ impl ValuesOnDisk {
                     .newest()
                     .is_some_and(|newest| newest.machine().members().get(node.member).is_some())
             };
-            world.has_quorum().then(|| world.nodes.iter().filter(is_member).find_map(check))?
+            let members = || world.nodes.iter().filter(is_member);
+            let stores: Vec<_> =
+                members().filter_map(|node| Some(node.replica()?.machine().mvcc())).collect();
+            let is_repairable = |node: &&SimNode| {
+                node.replica().is_some_and(|it| !has_lost_value(it.machine().mvcc(), &stores))
+            };
+            world.has_quorum().then(|| members().filter(is_repairable).find_map(check))?
         };
         for _ in 0..UPKEEP_ELECTIONS / CHECK_ELECTIONS {
             if find_problem().is_none() {
@@ -132,6 +138,21 @@ pub(super) fn add_faults(faults: Faults, profile: Profile, seed: Seed) -> Faults
     }
     let every = rng.duration(Duration::from_millis(50), Duration::from_secs(1));
     faults.with(Fault::HistoryDamage, every, Duration::ZERO..Duration::ZERO)
+}
+
+/// Returns whether a store has a damaged value that none of `stores` can supply.
+///
+/// The operator can remove all members with an intact copy before the damage is found. The others
+/// can also have freed a compacted version that a slow watcher of this store still needs.
+fn has_lost_value(mvcc: &Mvcc, stores: &[&Mvcc]) -> bool {
+    let is_unreadable = |store: &Mvcc, record: &Record| {
+        record.is_stub() && store.files().is_some_and(|it| it.is_damaged_at(record.position()))
+    };
+    let history = mvcc.pin_history();
+    history.all_records().filter(|record| is_unreadable(mvcc, record)).any(|record| {
+        let range = record.position()..record.next_position();
+        stores.iter().all(|it| it.records_in(&range, 1).iter().all(|copy| is_unreadable(it, copy)))
+    })
 }
 
 /// Checks the size of the values in memory, and that of the records in the files.

@@ -34,7 +34,8 @@ use crate::waker_set::WakerSlot;
 /// On a client, the minimum is six election timeouts, because it may also have to find another
 /// member. [`Session::ttl`] returns the effective TTL.
 ///
-/// If the grant takes most of the TTL, for example during an election, it is repeated.
+/// If the grant takes more than two thirds of the TTL, for example during an election, the request
+/// grants another lease within its timeout.
 ///
 /// If the request is dropped before it is polled, nothing happens. If it is dropped later, the
 /// session is closed in the background.
@@ -100,8 +101,7 @@ impl Method for OpenMethod {
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let store = context.store;
-        self.deadline =
-            context.deadline().unwrap_or_else(|| store.now().after(store.limits().request_timeout));
+        self.deadline = store.now().after(context.effective_timeout());
         let (adopted, scope) = (self.adopted, store.scope().lease_scope());
         let command = match adopted {
             Some(lease) => renew_command(store, lease),

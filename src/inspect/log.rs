@@ -36,7 +36,7 @@ impl Inspector {
     /// Calls `visit` with the log entries in a range of indexes, in order, until it breaks.
     ///
     /// After a damaged place, the entries continue shortly after the last damage in that segment.
-    /// Returns the damaged places, so it reads the whole log even if `visit` breaks.
+    /// The call returns the damaged places. It reads the whole log even if `visit` breaks.
     ///
     /// ```no_run
     /// # fn example(inspector: quorate::inspect::Inspector) -> quorate::Result<()> {

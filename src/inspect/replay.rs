@@ -84,9 +84,9 @@ pub(super) fn replay(
         result?;
     }
     machine.publish();
-    let has_gap = runs.last().is_some_and(|run| run.floor() > machine.applied().0);
-    let gap = (has_gap && runs.len() == 1).then(missing_snapshot_error);
-    Ok(ReplayedState { machine, committed, obstacle: lost_value.or(gap) })
+    let has_gap = matches!(runs, [run] if run.floor() > machine.applied().0);
+    let obstacle = lost_value.or_else(|| has_gap.then(missing_snapshot_error));
+    Ok(ReplayedState { machine, committed, obstacle })
 }
 
 /// Returns the state of the newest intact snapshot, or an empty one if the log is complete.

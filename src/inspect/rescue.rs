@@ -19,7 +19,7 @@ pub struct Rescue {
     pub backup: Backup,
     /// The live keys that it lacks, because their values are lost.
     pub lost_keys: Vec<StoredKey>,
-    /// Whether it lacks all older versions, because a value is lost.
+    /// Whether the backup lacks all older versions, because a value is lost.
     pub is_history_lost: bool,
 }
 

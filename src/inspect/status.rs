@@ -43,7 +43,7 @@ pub struct DirectoryStatus {
     pub committed: Index,
     /// The last readable entry of the log.
     pub last_index: Index,
-    /// Whether damage follows that entry, so that later ones may be lost.
+    /// Whether the log is damaged after `last_index`, so that later entries may be lost.
     pub is_log_cut: bool,
     /// The indexes of the snapshots, the newest first.
     pub snapshots: Vec<Index>,

@@ -22,7 +22,7 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
         ensure!(!is_inside, "{} is inside the input: choose another directory", output.display());
     }
     let state = commands::load(arguments, commands::INPUT, out)?;
-    // A signal leaves the file behind, so its name must be easy to find.
+    // The file remains if a signal ends the program, so its name begins with that of the output.
     let name = output.file_name().unwrap_or_default();
     let file = tempfile::Builder::new().prefix(name).suffix(".part").tempfile_in(&dir);
     let file = file.with_context(failed)?;

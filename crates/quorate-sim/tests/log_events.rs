@@ -53,6 +53,14 @@ fn assert_counts(events: &[String], expected: &[(&str, usize)]) {
     assert_eq!(events.len(), total, "{events:#?}");
 }
 
+/// Waits for a leader, runs the cluster for five seconds, and returns the leader and a follower.
+fn leader_and_follower(cluster: &Cluster) -> (String, String) {
+    let leader = cluster.wait_for_leader().unwrap();
+    cluster.run_for(Duration::from_secs(5)).unwrap();
+    let follower = cluster.names().into_iter().find(|name| *name != leader).unwrap();
+    (leader, follower)
+}
+
 fn put(cluster: &Cluster, member: &str, count: usize, value_bytes: usize) {
     let store = cluster.store(member).unwrap();
     let puts = async move {
@@ -80,9 +88,7 @@ fn a_lost_member_is_reported_once_and_receives_a_snapshot() {
     let builder = Builder::new(Seed::new(1))
         .config(|config| config.snapshot_count(50).snapshot_catchup_entries(0));
     let events = events_of(builder, |cluster| {
-        let leader = cluster.wait_for_leader().unwrap();
-        cluster.run_for(Duration::from_secs(5)).unwrap();
-        let other = cluster.names().into_iter().find(|name| *name != leader).unwrap();
+        let (leader, other) = leader_and_follower(cluster);
         cluster.isolate(&other).unwrap();
         put(cluster, &leader, 60, 100);
         cluster.run_for(Duration::from_secs(60)).unwrap();
@@ -107,9 +113,7 @@ fn a_lost_member_is_reported_once_and_receives_a_snapshot() {
 #[test]
 fn a_state_check_does_not_report_a_member_that_was_replaced() {
     let events = events_of(Builder::new(Seed::new(1)), |cluster| {
-        let leader = cluster.wait_for_leader().unwrap();
-        cluster.run_for(Duration::from_secs(5)).unwrap();
-        let other = cluster.names().into_iter().find(|name| *name != leader).unwrap();
+        let (_, other) = leader_and_follower(cluster);
         cluster.wipe(&other).unwrap();
         cluster.start(&other).unwrap();
         cluster.run_for(Duration::from_secs(60)).unwrap();
@@ -134,9 +138,7 @@ fn each_member_reports_the_rise_of_the_format_once() {
 #[test]
 fn a_slow_disk_is_reported_once() {
     let events = events_of(Builder::new(Seed::new(1)), |cluster| {
-        let leader = cluster.wait_for_leader().unwrap();
-        cluster.run_for(Duration::from_secs(5)).unwrap();
-        let other = cluster.names().into_iter().find(|name| *name != leader).unwrap();
+        let (leader, other) = leader_and_follower(cluster);
         cluster.stall_disk(&other, Duration::from_secs(20)).unwrap();
         put(cluster, &leader, 10, 10);
         cluster.run_for(Duration::from_secs(60)).unwrap();

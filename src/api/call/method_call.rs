@@ -294,6 +294,11 @@ impl SubmitContext<'_> {
         self.timeout.map(|timeout| self.store.now().after(timeout))
     }
 
+    /// Returns the timeout of the call, or else the `request_timeout` of the node.
+    pub(crate) fn effective_timeout(&self) -> Duration {
+        self.timeout.unwrap_or_else(|| self.store.limits().request_timeout)
+    }
+
     /// Submits a command.
     pub(crate) fn write<M: Method<NodeResponse = CommandResponse>>(
         &self,
@@ -304,8 +309,7 @@ impl SubmitContext<'_> {
     }
 
     pub(crate) fn submit<M: Method>(&self, request: Request) -> Result<Submitted<M>> {
-        let timeout = self.timeout.unwrap_or_else(|| self.store.limits().request_timeout);
-        let (submission, receiver) = Submission::new(request, timeout);
+        let (submission, receiver) = Submission::new(request, self.effective_timeout());
         self.store.backend().submit(submission, self.mode)?;
         Ok(Submitted::Pending(receiver))
     }

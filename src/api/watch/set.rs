@@ -64,8 +64,8 @@ pub struct WatchSet {
     /// The first candidate for the next automatic ID.
     next_id: u64,
     progress: ProgressRequest,
-    /// The revision that a client must at least report: that of the request, of a later batch, or
-    /// at which a later watcher was added.
+    /// The lowest revision that the set of a client may report as progress. A request, a batch and
+    /// a new watcher each raise it to their revision.
     progress_goal: Revision,
     end_state: WatchEndState,
 }

@@ -14,7 +14,7 @@ use super::hello::Hello;
 use crate::ids::NodeId;
 use crate::state_machine::{Command, Member};
 
-/// For how many election timeouts after its hello a boot that is not announced delays the raise.
+/// The number of election timeouts for which a hello from an unannounced boot delays the raise.
 ///
 /// The hello can be from a copy of the directory that never announces itself.
 const RESTART_TIMEOUTS: u32 = 3;

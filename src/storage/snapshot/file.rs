@@ -180,7 +180,7 @@ pub struct SnapshotReader {
     damaged_sections: u64,
 }
 
-/// Returns whether a file with this beginning is of another kind, and not merely damaged.
+/// Returns whether the first bytes of a file differ too much from the magic to be mere damage.
 pub fn is_other_kind(start: &[u8]) -> bool {
     let differing = start.iter().zip(MAGIC).filter(|(found, magic)| *found != magic).count();
     differing > MAGIC.len() / 2 && start.iter().any(|byte| *byte != 0)

@@ -292,7 +292,7 @@ pub fn file_bytes(vfs: &dyn Vfs, path: &Path) -> Result<u64> {
     vfs.open(path, OpenMode::Read).and_then(|file| file.size()).map_err(io_context("open", path))
 }
 
-/// Fails if a file begins with other data than a backup. A few changed bytes and zeros pass.
+/// Fails if a file does not begin like a backup. It accepts zeros and a few changed bytes.
 pub fn check_is_backup(vfs: &dyn Vfs, path: &Path) -> Result<()> {
     let file = vfs.open(path, OpenMode::Read).map_err(io_context("open", path))?;
     let mut start = [0; SECTOR_BYTES];
@@ -319,7 +319,7 @@ fn lock_shared(vfs: &dyn Vfs, dir: &Path) -> Result<Option<VfsLock>> {
     }
 }
 
-/// Returns the error for a directory without a member, which names the places that have one.
+/// Returns the error for a directory without a member. The error suggests other places to look.
 fn no_data_error(
     vfs: &dyn Vfs,
     dir: &Path,

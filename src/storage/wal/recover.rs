@@ -141,6 +141,7 @@ fn read_segments(
     pass_on: &mut dyn FnMut(Vec<Entry>),
 ) -> Result<Vec<ScannedSegment>> {
     let mut segments: Vec<ScannedSegment> = Vec::new();
+    // The tail belongs to the first segment, even if that segment cannot be opened.
     let mut tail = unread.tail.take();
     while let Some(&sequence) = unread.segments.front() {
         let path = dir.join(segment::file_name(sequence));

@@ -154,7 +154,7 @@ impl<'a> SegmentScanner<'a> {
         }
     }
 
-    /// Begins at the tail of a damaged segment, as if it had read `records` records before.
+    /// Moves to the tail of a damaged segment, and counts `records` records as read.
     pub(super) fn skip_to(&mut self, tail: &IntactTail, records: u64) -> Result<()> {
         (self.content_position, self.chain, self.records) =
             (tail.content_position, tail.chain, records);
@@ -197,7 +197,7 @@ impl<'a> SegmentScanner<'a> {
         Ok(Some((offset, record)))
     }
 
-    /// Determines why the records ended. Call this after `next` has returned `None`.
+    /// Checks the file length, and why the records ended. Call this after `next` returns `None`.
     pub(super) fn finish(mut self) -> Result<ScannedSegment> {
         self.header.check_length(self.file, self.path)?;
         let end = self.offset();

@@ -5,6 +5,7 @@
 //! that look like records, so the chain must also contain the first record of the last batch. The
 //! sectors tell where that record begins, and its checksum depends on the seed of the segment.
 
+use std::ops::Range;
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
@@ -34,7 +35,7 @@ pub(in crate::storage) struct IntactTail {
 
 /// Returns the tail of a segment, if a synced sector is damaged and an entry follows it.
 ///
-/// It holds the sectors after the damage in memory.
+/// The search holds the sectors after the damage in memory.
 pub(in crate::storage) fn find_intact_tail(
     vfs: &dyn Vfs,
     dir: &Path,
@@ -97,30 +98,39 @@ fn visit_sectors(
 fn search_content(content: &Bytes, start: u64, synced: u64) -> Option<IntactTail> {
     let mut candidate = 0;
     while candidate < content.len() {
-        let mut next = candidate + ALIGN_BYTES;
-        if let Some((length, mut chain)) = record::peek(&content[candidate..]) {
-            let (mut end, mut tail, mut is_genuine) = (candidate + length, None, false);
-            while let Some((length, _)) = record::peek(&content[end..])
-                && let Ok(Some(decoded)) = record::decode(content.slice(end..end + length), chain)
-            {
-                is_genuine |= start + end as u64 == synced;
-                (end, chain) = (end + length, decoded.1);
-                let content_position = start + end as u64;
-                tail = tail.or_else(|| {
-                    Some(IntactTail { floor: position(&decoded.0)?, chain, content_position })
-                });
-                next = end;
-            }
-            if is_genuine {
-                return tail;
-            }
+        let (mut next, mut tail, mut is_genuine) = (candidate + ALIGN_BYTES, None, false);
+        for (span, record, chain) in records_after(content, candidate) {
+            is_genuine |= start + span.start as u64 == synced;
+            let content_position = start + span.end as u64;
+            let after =
+                position(&record).map(|floor| IntactTail { floor, chain, content_position });
+            (next, tail) = (span.end, tail.or(after));
+        }
+        if is_genuine {
+            return tail;
         }
         candidate = next;
     }
     None
 }
 
-/// Returns the position at which the log ends after a record, if the record alone tells that.
+/// Returns the records that continue the one at `first`, each with its place and its checksum.
+fn records_after(
+    content: &Bytes,
+    first: usize,
+) -> impl Iterator<Item = (Range<usize>, WalRecord, u32)> {
+    let mut previous =
+        record::peek(&content[first..]).map(|(length, chain)| (first + length, chain));
+    std::iter::from_fn(move || {
+        let (start, chain) = previous?;
+        let span = start..start + record::peek(&content[start..])?.0;
+        let (record, chain) = record::decode(content.slice(span.clone()), chain).ok()??;
+        previous = Some((span.end, chain));
+        Some((span, record, chain))
+    })
+}
+
+/// Returns the log position of an entry or a log start.
 fn position(record: &WalRecord) -> Option<LogPosition> {
     match record {
         WalRecord::Entry(entry) => Some(entry.position()),

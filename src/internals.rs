@@ -65,6 +65,7 @@ pub use crate::storage::{
     Bootstrap, DirLock, InitialSnapshot, LogRoom, OpenedStorage, SnapshotFileId, SnapshotHeader,
     SnapshotInfo, StorageOptions, WalStats, has_data, open_with_entries as open_storage,
 };
+pub use crate::test_effort::repetitions;
 pub use crate::time::{Instant, nanos};
 pub use crate::watch_hub::{
     CursorOutput, EventCursor, Notifier, NotifyBudget, ReadStep, WatchHub, WatchSource, WatchSpec,

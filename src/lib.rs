@@ -273,6 +273,8 @@ mod simulated_disk;
 mod state_machine;
 mod storage;
 mod sync;
+#[cfg(any(test, feature = "internals"))]
+mod test_effort;
 mod time;
 mod transport;
 mod waker_set;

@@ -87,8 +87,9 @@ impl MeasuredCluster {
     }
 }
 
+/// CMP-13
 #[test]
-fn cmp_13_no_member_keeps_large_entries_that_all_have() {
+fn no_member_keeps_large_entries_that_all_have() {
     let cluster = MeasuredCluster::open(3);
     cluster.overwrite_and_compact(240);
     for node in &cluster.nodes {
@@ -97,8 +98,9 @@ fn cmp_13_no_member_keeps_large_entries_that_all_have() {
     cluster.wait_for_limit();
 }
 
+/// CMP-13
 #[test]
-fn cmp_13_entries_for_a_member_that_is_down_are_released() {
+fn entries_for_a_member_that_is_down_are_released() {
     let mut cluster = MeasuredCluster::open(3);
     cluster.put("first", 1);
     cluster.nodes.pop().unwrap().close(MINUTE).wait().unwrap();
@@ -113,9 +115,10 @@ fn cmp_13_entries_for_a_member_that_is_down_are_released() {
     assert_eq!(returned.store().get("key").wait().unwrap().kv.unwrap().version(), 100);
 }
 
-/// Each small key that stays shares its page with versions that the next compaction discards.
+/// CMP-13: Each small key that stays shares its page with versions that the next compaction
+/// discards.
 #[test]
-fn cmp_13_frequent_compactions_leave_no_sparse_pages() {
+fn frequent_compactions_leave_no_sparse_pages() {
     let cluster = MeasuredCluster::open(1);
     let store = cluster.nodes.first().unwrap().store();
     for round in 0..100 {

@@ -265,8 +265,9 @@ fn pending_limits_are_validated() {
     );
 }
 
+/// CMP-17
 #[test]
-fn cmp_17_retention_settings_are_validated() {
+fn retention_settings_are_validated() {
     assert_valid(|config| config.retain_revisions(1).retain_bytes(64 << 10));
     assert_invalid(
         |config| config.retain_revisions(0),

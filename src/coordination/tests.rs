@@ -64,8 +64,9 @@ fn blocking_keys(store: &Store) -> Vec<String> {
     all_keys(store).into_iter().filter(|key| key != "d/ready").collect()
 }
 
+/// REC-10
 #[test]
-fn rec_10_no_dropped_acquisition_leaves_a_key_or_a_lease() {
+fn no_dropped_acquisition_leaves_a_key_or_a_lease() {
     for (name, call) in ACQUISITIONS {
         for (steps, is_held) in (0..MAX_STEPS).flat_map(|steps| [(steps, false), (steps, true)]) {
             let (node, store) = responding_node();
@@ -83,8 +84,9 @@ fn rec_10_no_dropped_acquisition_leaves_a_key_or_a_lease() {
     }
 }
 
+/// REC-12
 #[test]
-fn rec_12_no_dropped_release_leaves_a_key() {
+fn no_dropped_release_leaves_a_key() {
     let releases: [MakeCall; 4] = [
         |store, session| any(store.lock("l").acquire(session).wait().unwrap().release()),
         |store, session| any(store.double_barrier("d", 1).enter(session).wait().unwrap().leave()),
@@ -106,9 +108,9 @@ fn rec_12_no_dropped_release_leaves_a_key() {
     }
 }
 
-/// These calls return no guard, so their key stays exactly if they complete.
+/// REC-37: These calls return no guard, so their key stays exactly if they complete.
 #[test]
-fn rec_37_a_dropped_call_without_a_guard_holds_nothing() {
+fn a_dropped_call_without_a_guard_holds_nothing() {
     let holds: [MakeCall; 4] = [
         |store, _| any(store.barrier("b").hold()),
         |store, session| any(store.barrier("b").hold_with(session)),
@@ -126,8 +128,9 @@ fn rec_37_a_dropped_call_without_a_guard_holds_nothing() {
     }
 }
 
+/// REC-37
 #[test]
-fn rec_37_a_dropped_hold_does_not_release_a_barrier_that_another_call_has_found() {
+fn a_dropped_hold_does_not_release_a_barrier_that_another_call_has_found() {
     let (node, store) = responding_node();
     node.set_mode(FakeMode::Hold);
     let [mut dropped, mut repeated] = [(); 2].map(|()| store.barrier("b").hold());
@@ -139,8 +142,9 @@ fn rec_37_a_dropped_hold_does_not_release_a_barrier_that_another_call_has_found(
     assert_eq!(all_keys(&store), ["b"]);
 }
 
+/// REC-46
 #[test]
-fn rec_46_two_dropped_calls_of_one_lease_leave_the_queue() {
+fn two_dropped_calls_of_one_lease_leave_the_queue() {
     for steps in 1..MAX_STEPS {
         let (node, store) = responding_node();
         let (session, other) = (open_session(&store), open_session(&store));
@@ -153,8 +157,9 @@ fn rec_46_two_dropped_calls_of_one_lease_leave_the_queue() {
     }
 }
 
+/// REC-48
 #[test]
-fn rec_48_no_dropped_consumer_loses_an_item_or_changes_its_position() {
+fn no_dropped_consumer_loses_an_item_or_changes_its_position() {
     // Each call, and whether it removes the item if it completes.
     let takes: [(MakeCall, bool); 4] = [
         (|store, _| any(store.queue("q").dequeue()), true),
@@ -182,8 +187,9 @@ fn rec_48_no_dropped_consumer_loses_an_item_or_changes_its_position() {
     }
 }
 
+/// REC-48
 #[test]
-fn rec_48_a_loop_that_polls_each_dequeue_once_receives_all_items_in_order() {
+fn a_loop_that_polls_each_dequeue_once_receives_all_items_in_order() {
     let (node, store) = responding_node();
     for value in ["a", "b", "c"] {
         store.queue("s/q").enqueue(value).wait().unwrap();
@@ -200,8 +206,9 @@ fn rec_48_a_loop_that_polls_each_dequeue_once_receives_all_items_in_order() {
     assert_eq!(values, ["a", "b", "c"]);
 }
 
+/// REC-48
 #[test]
-fn rec_48_the_next_consumer_learns_that_an_item_may_be_lost() {
+fn the_next_consumer_learns_that_an_item_may_be_lost() {
     let (node, store) = responding_node();
     store.queue("q").enqueue("a").wait().unwrap();
     node.set_mode(FakeMode::Hold);

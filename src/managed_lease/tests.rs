@@ -12,8 +12,9 @@ fn at(ms: u64) -> Instant {
     Instant::from_nanos(ms * 1_000_000)
 }
 
+/// LSE-11
 #[test]
-fn lse_11_a_holder_stops_before_the_cluster_does() {
+fn a_holder_stops_before_the_cluster_does() {
     let second = Duration::from_secs(1);
     assert_eq!(margin(second * 10), Duration::from_millis(11));
     assert_eq!(deadline(at(500), second), at(1498));
@@ -33,8 +34,9 @@ fn an_ended_lease_is_never_held_again() {
     assert!(lease.has_ended(at(1000)));
 }
 
+/// LSE-11
 #[test]
-fn lse_11_a_lease_that_ends_early_has_no_future_deadline() {
+fn a_lease_that_ends_early_has_no_future_deadline() {
     let (lease, _) = managed_lease();
     lease.end(at(300));
     assert!(lease.has_ended(at(0)) && !lease.extend(at(0), at(2000)));
@@ -43,8 +45,9 @@ fn lse_11_a_lease_that_ends_early_has_no_future_deadline() {
     assert_eq!(lease.deadline(), at(300), "the moment of the end does not change");
 }
 
+/// REC-3
 #[test]
-fn rec_3_the_node_learns_of_released_and_unclaimed_leases() {
+fn the_node_learns_of_released_and_unclaimed_leases() {
     let (lease, releases) = managed_lease();
     let id = lease.id();
     lease.release(at(300));

@@ -62,7 +62,7 @@ fn collect_all_garbage(mvcc: &mut Mvcc) {
 
 /// CMP-7: compacts the same history at each of its revisions, and checks which versions are left.
 #[test]
-fn cmp_7_what_survives_a_compaction_in_one_step() {
+fn what_survives_a_compaction_in_one_step() {
     let table: [(u64, &[(u64, u32)]); 17] = [
         (1, &[]),
         (2, &[(2, 0)]),
@@ -399,9 +399,9 @@ fn empty_leaves_are_merged() {
     assert!(before > 10 && after < 3, "{before} leaves, then {after}");
 }
 
-/// A read of an older revision fails if its records are freed while the view exists.
+/// KV-2: A read of an older revision fails if its records are freed while the view exists.
 #[test]
-fn kv_2_a_view_of_an_old_revision_is_complete_or_fails() {
+fn a_view_of_an_old_revision_is_complete_or_fails() {
     let mut mvcc = Mvcc::new();
     for round in 0..2_u8 {
         for number in 0..200 {
@@ -427,9 +427,9 @@ fn kv_2_a_view_of_an_old_revision_is_complete_or_fails() {
     assert!(result.unwrap_err().is_compacted());
 }
 
-/// After a replacement, a pin whose revision is gone fails to read and does not delay GC.
+/// CMP-8: After a replacement, a pin whose revision is gone fails to read and does not delay GC.
 #[test]
-fn cmp_8_a_pin_without_its_revision_does_not_delay_gc() {
+fn a_pin_without_its_revision_does_not_delay_gc() {
     let mut mvcc = Mvcc::new();
     let put = |mvcc: &mut Mvcc, times| {
         for _ in 0..times {

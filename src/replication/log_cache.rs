@@ -116,8 +116,9 @@ mod tests {
         cache.next_period(Index::new(applied), acknowledged).get()
     }
 
+    /// CFG-5
     #[test]
-    fn cfg_5_entries_stay_for_a_member_only_while_it_catches_up() {
+    fn entries_stay_for_a_member_only_while_it_catches_up() {
         let mut cache = LogCache::default();
         assert_eq!(old_entries(&mut cache, 100, 10), 0);
         assert_eq!(old_entries(&mut cache, 200, 20), 20, "the member makes progress");

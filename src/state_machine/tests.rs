@@ -266,7 +266,7 @@ proptest! {
     /// HSH-3, DM-18: the progress of garbage collection affects no hash, no state snapshot and no
     /// response.
     #[test]
-    fn hsh_3_gc_progress_does_not_change_a_snapshot(
+    fn gc_progress_does_not_change_a_snapshot(
         log in log(),
         gc_steps in proptest::collection::vec(0_usize..4, 1..20),
     ) {
@@ -325,11 +325,11 @@ proptest! {
 }
 
 proptest! {
-    /// A response that is rebuilt from a window equals the original one. It can always be rebuilt
-    /// for a put or a deletion that does not return previous values, and for a transaction that
-    /// runs only such puts.
+    /// INV-6: A response that is rebuilt from a window equals the original one. It can always be
+    /// rebuilt for a put or a deletion that does not return previous values, and for a transaction
+    /// that runs only such puts.
     #[test]
-    fn inv_6_a_rebuilt_response_equals_the_original(
+    fn a_rebuilt_response_equals_the_original(
         steps in prop::collection::vec((0..6_usize, key(), 0..3_u64), 1..30),
     ) {
         let mut machine = StateMachine::new(genesis());
@@ -549,8 +549,9 @@ fn an_entry_of_the_wrong_kind_is_an_error() {
     machine.apply(&normal).unwrap();
 }
 
+/// DUR-20
 #[test]
-fn dur_20_a_reader_sees_the_state_before_or_after_an_install() {
+fn a_reader_sees_the_state_before_or_after_an_install() {
     let mut machine = StateMachine::new(genesis());
     apply(&mut machine, &put(1, vec![1]));
     machine.publish();

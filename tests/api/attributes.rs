@@ -11,19 +11,20 @@ use super::routed::assert_says;
 use super::via::{Via, test_both};
 
 test_both! {
-    dm_19_attributes_are_replicated_apart_from_the_keys,
-    dm_20_attributes_have_limits,
-    dm_19_a_write_of_several_attributes_is_atomic,
-    txn_21_a_transaction_depends_on_attributes,
+    attributes_are_replicated_apart_from_the_keys,
+    attributes_have_limits,
+    a_write_of_several_attributes_is_atomic,
+    a_transaction_depends_on_attributes,
     the_status_shows_the_quota_and_attributes_work_there,
-    wat_40_a_watcher_of_a_set_has_the_revision_of_its_creation,
+    a_watcher_of_a_set_has_the_revision_of_its_creation,
 }
 
 fn pairs(pairs: &[(&'static str, &'static str)]) -> Vec<(Bytes, Bytes)> {
     pairs.iter().map(|(key, value)| (Bytes::from(*key), Bytes::from(*value))).collect()
 }
 
-fn dm_19_attributes_are_replicated_apart_from_the_keys(via: Via) {
+/// DM-19
+fn attributes_are_replicated_apart_from_the_keys(via: Via) {
     let mut cluster = via.open(3);
     let revision = cluster.store(0).put("a/1", "key").wait().unwrap().header.revision;
     let attributes = cluster.store(0).attributes();
@@ -57,7 +58,8 @@ fn dm_19_attributes_are_replicated_apart_from_the_keys(via: Via) {
     assert_eq!(cluster.node(2).store().attributes().list_local("").wait().unwrap(), all);
 }
 
-fn dm_20_attributes_have_limits(via: Via) {
+/// DM-20
+fn attributes_have_limits(via: Via) {
     let cluster = via.open(1);
     let (attributes, largest) = (cluster.store(0).attributes(), vec![0; 64 << 10]);
     let fails = |key: &str, value: &[u8], text| {
@@ -79,7 +81,8 @@ fn dm_20_attributes_have_limits(via: Via) {
     attributes.put("63", &largest[..]).wait().unwrap();
 }
 
-fn dm_19_a_write_of_several_attributes_is_atomic(via: Via) {
+/// DM-19
+fn a_write_of_several_attributes_is_atomic(via: Via) {
     let cluster = via.open(1);
     let attributes = cluster.store(0).scoped("s/").attributes();
     attributes.write([("a", Some("1")), ("b", Some("old")), ("b", Some("2"))]).wait().unwrap();
@@ -99,8 +102,9 @@ fn dm_19_a_write_of_several_attributes_is_atomic(via: Via) {
     cluster.store(0).attributes().write(exchange).wait().unwrap();
 }
 
+/// DM-19
 #[test]
-fn dm_19_the_version_increases_before_later_revisions_are_visible() {
+fn the_version_increases_before_later_revisions_are_visible() {
     let mut cluster = TestCluster::open(3);
     let before = cluster.node(1).attributes_version();
     let early = cluster.node(1).attributes_changed(before).timeout(Duration::from_millis(1));
@@ -120,7 +124,8 @@ fn dm_19_the_version_increases_before_later_revisions_are_visible() {
     assert!(endless.join().unwrap().unwrap_err().is_closed());
 }
 
-fn txn_21_a_transaction_depends_on_attributes(via: Via) {
+/// TXN-21
+fn a_transaction_depends_on_attributes(via: Via) {
     let cluster = via.open(3);
     let store = cluster.store(1);
     cluster.store(0).attributes().put("alarms/1", "full").wait().unwrap();
@@ -163,7 +168,8 @@ fn the_status_shows_the_quota_and_attributes_work_there(via: Via) {
     assert!(!node.status().is_at_quota);
 }
 
-fn wat_40_a_watcher_of_a_set_has_the_revision_of_its_creation(via: Via) {
+/// WAT-40
+fn a_watcher_of_a_set_has_the_revision_of_its_creation(via: Via) {
     let mut cluster = via.open(1);
     let store = cluster.store(0);
     let before = store.put("key", "before").wait().unwrap().header;

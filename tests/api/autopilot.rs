@@ -26,8 +26,9 @@ fn assert_stays(cluster: &RoutedCluster, name: Name) {
     });
 }
 
+/// MEM-38
 #[test]
-fn mem_38_a_second_replica_with_a_name_waits_until_the_first_is_silent() {
+fn a_second_replica_with_a_name_waits_until_the_first_is_silent() {
     let mut cluster = RoutedCluster::found(&NAMES);
     let [_, _, name] = cluster.roles();
     let (id, before) = (cluster.id(name), summary(&cluster.list()));
@@ -51,8 +52,9 @@ fn mem_38_a_second_replica_with_a_name_waits_until_the_first_is_silent() {
     assert_eq!(value(&cluster.store("twin"), "k").unwrap(), b"v");
 }
 
+/// MEM-39
 #[test]
-fn mem_39_all_members_move_at_once_and_two_swap_their_addresses() {
+fn all_members_move_at_once_and_two_swap_their_addresses() {
     let mut cluster = RoutedCluster::found(&NAMES);
     let ids = NAMES.map(|name| cluster.id(name));
     for addresses in [["x:1", "y:1", "z:1"], ["y:1", "x:1", "z:1"]] {
@@ -73,8 +75,9 @@ fn mem_39_all_members_move_at_once_and_two_swap_their_addresses() {
     cluster.assert_equal_hashes();
 }
 
+/// MEM-40
 #[test]
-fn mem_40_a_silent_member_is_removed_only_above_the_minimum() {
+fn a_silent_member_is_removed_only_above_the_minimum() {
     let mut cluster = RoutedCluster::found_with(&NAMES, remove_soon);
     let [leader, _, dead] = cluster.roles();
     let id = cluster.id(dead);
@@ -87,8 +90,9 @@ fn mem_40_a_silent_member_is_removed_only_above_the_minimum() {
     assert_eq!(cluster.warnings(leader, "removing a member that stays silent"), 1);
 }
 
+/// MEM-42
 #[test]
-fn mem_42_the_cluster_keeps_its_number_of_voters_until_a_call_changes_it() {
+fn the_cluster_keeps_its_number_of_voters_until_a_call_changes_it() {
     let mut cluster = RoutedCluster::found_with(&NAMES, remove_soon);
     let [leader, other, name] = cluster.roles();
     cluster.stop(name);
@@ -110,8 +114,9 @@ fn mem_42_the_cluster_keeps_its_number_of_voters_until_a_call_changes_it() {
     assert_eq!(cluster.settle(2).named(name), None);
 }
 
+/// MEM-43
 #[test]
-fn mem_43_without_the_autopilot_only_calls_add_and_remove_members() {
+fn without_the_autopilot_only_calls_add_and_remove_members() {
     let mut cluster = RoutedCluster::found_with(&NAMES, |it| remove_soon(it).autopilot(false));
     let before = summary(&cluster.list());
     cluster.start_replica("d");

@@ -24,7 +24,7 @@ fn file(cluster: &TestCluster, name: &str) -> PathBuf {
 /// leases of the backup. Revisions and tokens are not reused, and a watcher with an old revision
 /// fails.
 #[test]
-fn snp_8_a_cluster_begins_with_a_backup() {
+fn a_cluster_begins_with_a_backup() {
     let old = TestCluster::open(1);
     let store = old.store(0);
     let lease = store.grant(TTL).wait().unwrap().id;
@@ -78,7 +78,7 @@ fn snp_8_a_cluster_begins_with_a_backup() {
 
 /// `SNP-5`, `BST-1`: the new cluster has another id, and needs the file only once.
 #[test]
-fn snp_5_only_an_empty_directory_uses_the_backup() {
+fn only_an_empty_directory_uses_the_backup() {
     let old = TestCluster::open(1);
     old.store(0).put("a", "old").wait().unwrap();
     let path = file(&old, "backup");
@@ -105,7 +105,7 @@ fn snp_5_only_an_empty_directory_uses_the_backup() {
 
 /// `SNP-7`, `SNP-13`: the first backup counts, and the other members receive it from the founder.
 #[test]
-fn snp_7_a_second_backup_changes_nothing() {
+fn a_second_backup_changes_nothing() {
     let old = TestCluster::open(1);
     for name in ["first", "second"] {
         old.store(0).put("a", name).wait().unwrap();
@@ -148,7 +148,7 @@ fn an_unreadable_backup_founds_nothing() {
 /// `SNP-2`, `SNP-3`, `SNP-4`: a backup file is created atomically, only its owner can read it, and
 /// every change of its content is detected.
 #[test]
-fn snp_4_a_file_is_checked_as_a_whole() {
+fn a_file_is_checked_as_a_whole() {
     let cluster = TestCluster::open(1);
     let path = file(&cluster, "backup");
     let node = cluster.node(0);
@@ -197,8 +197,9 @@ fn a_member_without_a_quorum_can_be_backed_up() {
     new.store(0).put("a", "2").wait().unwrap();
 }
 
+/// SNP-15
 #[test]
-fn snp_15_a_writer_receives_the_bytes_of_the_file() {
+fn a_writer_receives_the_bytes_of_the_file() {
     let cluster = TestCluster::open(1);
     cluster.store(0).put("large", vec![7; 1 << 19]).wait().unwrap();
     let (node, path) = (cluster.node(0), file(&cluster, "streamed"));
@@ -225,8 +226,9 @@ impl<F: FnMut()> std::io::Write for WriterWithHook<F> {
     }
 }
 
+/// SNP-15
 #[test]
-fn snp_15_a_writer_that_blocks_or_panics_does_not_stop_the_node() {
+fn a_writer_that_blocks_or_panics_does_not_stop_the_node() {
     let cluster = TestCluster::open(1);
     let (node, store) = (cluster.node(0), cluster.store(0));
     let blocking = WriterWithHook(move || drop(store.put("during", "backup").wait().unwrap()));
@@ -237,8 +239,9 @@ fn snp_15_a_writer_that_blocks_or_panics_does_not_stop_the_node() {
     assert_eq!(value(&cluster.store(0), "during").unwrap(), b"backup");
 }
 
+/// SNP-16
 #[test]
-fn snp_16_a_restored_directory_opens_without_the_backup() {
+fn a_restored_directory_opens_without_the_backup() {
     let old = TestCluster::open(1);
     old.store(0).put("key", "value").wait().unwrap();
     let backup = file(&old, "backup");

@@ -10,8 +10,8 @@ use super::via::{Via, test_both};
 
 test_both! {
     async:
-    rec_49_holders_and_waiters_are_listed_with_their_members,
-    rec_49_a_timeout_names_the_holder,
+    holders_and_waiters_are_listed_with_their_members,
+    a_timeout_names_the_holder,
     an_id_has_the_same_text_in_keys_errors_and_debug_output,
 }
 
@@ -37,7 +37,8 @@ pub(crate) async fn enter<T: Send + 'static>(cluster: &TestCluster, call: Call<T
     tokio::time::timeout(TIMEOUT, keys.next()).await.unwrap();
 }
 
-async fn rec_49_holders_and_waiters_are_listed_with_their_members(via: Via) -> anyhow::Result<()> {
+/// REC-49
+async fn holders_and_waiters_are_listed_with_their_members(via: Via) -> anyhow::Result<()> {
     let cluster = via.open(3);
     let [a, b, c] = [0, 1, 2].map(|member| cluster.store(member));
     let (at_a, at_b, at_c) = (a.session(TTL).await?, b.session(TTL).await?, c.session(TTL).await?);
@@ -67,7 +68,8 @@ async fn rec_49_holders_and_waiters_are_listed_with_their_members(via: Via) -> a
     Ok(())
 }
 
-async fn rec_49_a_timeout_names_the_holder(via: Via) -> anyhow::Result<()> {
+/// REC-49
+async fn a_timeout_names_the_holder(via: Via) -> anyhow::Result<()> {
     let cluster = via.open(3);
     let (a, b) = (cluster.store(0), cluster.store(1));
     let (at_a, at_b) = (a.session(TTL).await?, b.session(TTL).await?);

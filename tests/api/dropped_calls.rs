@@ -12,9 +12,9 @@ use super::via::{Via, test_both};
 
 test_both! {
     async:
-    rec_48_a_dequeue_in_select_with_a_new_handle_receives_every_item,
-    rec_48_an_undelivered_item_returns_to_its_position_for_other_members,
-    rec_48_a_node_that_closes_returns_its_undelivered_items,
+    a_dequeue_in_select_with_a_new_handle_receives_every_item,
+    an_undelivered_item_returns_to_its_position_for_other_members,
+    a_node_that_closes_returns_its_undelivered_items,
 }
 
 async fn fill(store: &Store, count: usize) -> Vec<String> {
@@ -34,7 +34,8 @@ async fn poll_once<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
     }
 }
 
-async fn rec_48_a_dequeue_in_select_with_a_new_handle_receives_every_item(via: Via) {
+/// REC-48
+async fn a_dequeue_in_select_with_a_new_handle_receives_every_item(via: Via) {
     for members in [1, 3] {
         let cluster = via.open(members);
         let store = cluster.store(members - 1);
@@ -58,7 +59,8 @@ async fn rec_48_a_dequeue_in_select_with_a_new_handle_receives_every_item(via: V
     }
 }
 
-async fn rec_48_an_undelivered_item_returns_to_its_position_for_other_members(via: Via) {
+/// REC-48
+async fn an_undelivered_item_returns_to_its_position_for_other_members(via: Via) {
     let cluster = via.open(3);
     let (here, there) = (cluster.store(0), cluster.store(1));
     let values = fill(&here, 3).await;
@@ -87,8 +89,9 @@ async fn rec_48_an_undelivered_item_returns_to_its_position_for_other_members(vi
     }
 }
 
-/// A program that shuts down leaves its loop and closes the node, often with the future in scope.
-async fn rec_48_a_node_that_closes_returns_its_undelivered_items(via: Via) {
+/// REC-48: A program that shuts down leaves its loop and closes the node, often with the future in
+/// scope.
+async fn a_node_that_closes_returns_its_undelivered_items(via: Via) {
     for is_dropped in [true, false] {
         let mut cluster = via.open(1);
         let store = cluster.store(0);

@@ -13,14 +13,14 @@ use super::via::{Via, test_both};
 
 test_both! {
     async:
-    rec_44_lead_returns_the_error_type_of_its_work,
-    rec_44_a_transient_error_inside_another_type_counts_as_a_loss,
+    lead_returns_the_error_type_of_its_work,
+    a_transient_error_inside_another_type_counts_as_a_loss,
     lead_is_a_temporary_in_select_and_changes_what_it_captures,
     lead_runs_in_a_spawned_task,
-    rec_33_transact_returns_the_error_type_of_its_function,
-    rec_47_a_scheduler_enqueues_only_while_it_leads,
-    rec_14_a_function_commits_only_while_its_lock_is_held,
-    rec_3_a_session_ends_with_its_last_clone_or_when_one_is_closed,
+    transact_returns_the_error_type_of_its_function,
+    a_scheduler_enqueues_only_while_it_leads,
+    a_function_commits_only_while_its_lock_is_held,
+    a_session_ends_with_its_last_clone_or_when_one_is_closed,
     a_value_is_available_as_text,
 }
 
@@ -34,7 +34,8 @@ enum AppError {
     Json(#[from] serde_json::Error),
 }
 
-async fn rec_44_lead_returns_the_error_type_of_its_work(via: Via) {
+/// REC-44
+async fn lead_returns_the_error_type_of_its_work(via: Via) {
     let cluster = via.open(1);
     let election = cluster.store(0).election("e");
     let missing = cluster.dir(0).join("missing");
@@ -52,7 +53,8 @@ async fn rec_44_lead_returns_the_error_type_of_its_work(via: Via) {
     assert_eq!(election.leader().await.unwrap(), None);
 }
 
-async fn rec_44_a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
+/// REC-44
+async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
     let cluster = via.open(1);
     let store = cluster.store(0);
     let time_out = || store.queue("empty").dequeue().timeout(Duration::ZERO);
@@ -136,7 +138,8 @@ async fn lead_runs_in_a_spawned_task(via: Via) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn rec_33_transact_returns_the_error_type_of_its_function(via: Via) -> anyhow::Result<()> {
+/// REC-33
+async fn transact_returns_the_error_type_of_its_function(via: Via) -> anyhow::Result<()> {
     let cluster = via.open(1);
     let store = cluster.store(0);
     let add = |key: &'static str| {
@@ -155,7 +158,8 @@ async fn rec_33_transact_returns_the_error_type_of_its_function(via: Via) -> any
     Ok(())
 }
 
-async fn rec_47_a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Result<()> {
+/// REC-47
+async fn a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Result<()> {
     let cluster = via.open(3);
     let (store, queue) = (cluster.store(0), cluster.store(0).queue("jobs"));
     let session = store.session(TTL).await?;
@@ -190,7 +194,8 @@ async fn rec_47_a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Re
     Ok(())
 }
 
-async fn rec_14_a_function_commits_only_while_its_lock_is_held(via: Via) -> anyhow::Result<()> {
+/// REC-14
+async fn a_function_commits_only_while_its_lock_is_held(via: Via) -> anyhow::Result<()> {
     let cluster = via.open(1);
     let store = cluster.store(0);
     let session = store.session(TTL).await?;
@@ -211,9 +216,8 @@ async fn rec_14_a_function_commits_only_while_its_lock_is_held(via: Via) -> anyh
     Ok(())
 }
 
-async fn rec_3_a_session_ends_with_its_last_clone_or_when_one_is_closed(
-    via: Via,
-) -> anyhow::Result<()> {
+/// REC-3
+async fn a_session_ends_with_its_last_clone_or_when_one_is_closed(via: Via) -> anyhow::Result<()> {
     let cluster = via.open(1);
     let store = cluster.store(0);
     let session = store.session(TTL).await?;

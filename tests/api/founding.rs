@@ -26,8 +26,9 @@ pub(crate) fn assert_unavailable(cluster: &RoutedCluster, name: Name, reason: &s
     assert!(!cluster.node(name).status().is_ready);
 }
 
+/// BST-19
 #[test]
-fn bst_19_empty_replicas_wait_for_one_call_of_found() {
+fn empty_replicas_wait_for_one_call_of_found() {
     let mut cluster = RoutedCluster::new(&NAMES);
     NAMES.into_iter().for_each(|name| cluster.start_replica(name));
     let ids = NAMES.map(|name| cluster.id(name));
@@ -55,9 +56,9 @@ fn bst_19_empty_replicas_wait_for_one_call_of_found() {
     assert_eq!(summary(&cluster.list()), before);
 }
 
-/// The member at the seed has no quorum, so the empty node cannot simply join.
+/// BST-19: The member at the seed has no quorum, so the empty node cannot simply join.
 #[test]
-fn bst_19_found_fails_if_a_seed_has_data() {
+fn found_fails_if_a_seed_has_data() {
     let mut cluster = RoutedCluster::found(&["a", "b"]);
     let id = cluster.node("b").status().cluster;
     cluster.wipe("a");
@@ -69,8 +70,9 @@ fn bst_19_found_fails_if_a_seed_has_data() {
     assert_no_data(&cluster.path("a"));
 }
 
+/// BST-19
 #[test]
-fn bst_19_the_wiped_first_member_of_a_grown_cluster_founds_nothing() {
+fn the_wiped_first_member_of_a_grown_cluster_founds_nothing() {
     let mut cluster = RoutedCluster::new(&["a"]);
     let first = cluster.config("a").address("a:1");
     cluster.start("a", first.clone());
@@ -95,8 +97,9 @@ fn bst_19_the_wiped_first_member_of_a_grown_cluster_founds_nothing() {
     assert_eq!(value(&cluster.store("a"), "refused"), None);
 }
 
+/// BST-20
 #[test]
-fn bst_20_a_cluster_opens_with_a_majority() {
+fn a_cluster_opens_with_a_majority() {
     let mut cluster = RoutedCluster::new(&NAMES);
     cluster.start_replica("a");
     cluster.node("a").found().wait().unwrap();
@@ -118,8 +121,9 @@ fn bst_20_a_cluster_opens_with_a_majority() {
     assert_eq!(value(&cluster.store("c"), "refused"), None);
 }
 
+/// BST-20
 #[test]
-fn bst_20_several_founders_end_in_one_cluster() {
+fn several_founders_end_in_one_cluster() {
     let mut cluster = RoutedCluster::new(&NAMES);
     for name in NAMES {
         cluster.network.set_outage(&address(name), Outage::Total);
@@ -142,8 +146,9 @@ fn bst_20_several_founders_end_in_one_cluster() {
     cluster.assert_equal_hashes();
 }
 
+/// BST-21
 #[test]
-fn bst_21_replicas_found_by_themselves_only_if_all_are_empty() {
+fn replicas_found_by_themselves_only_if_all_are_empty() {
     let mut cluster = RoutedCluster::new(&NAMES);
     cluster.network.set_group("store", &["a:1", "b:1", "c:1"]);
     // Two voters would be enough, but the seed leads to three nodes.

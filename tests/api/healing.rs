@@ -75,8 +75,9 @@ fn fail_to_open(cluster: &RoutedCluster, name: Name, config: Config) -> Error {
     error
 }
 
+/// BST-22
 #[test]
-fn bst_22_a_damaged_log_or_snapshot_or_identity_is_set_aside() {
+fn a_damaged_log_or_snapshot_or_identity_is_set_aside() {
     let mut cluster = found();
     for (name, suffix) in NAMES.into_iter().zip([".wal", ".snapshot", "identity"]) {
         let old = cluster.id(name);
@@ -100,8 +101,9 @@ fn bst_22_a_damaged_log_or_snapshot_or_identity_is_set_aside() {
     cluster.assert_equal_hashes();
 }
 
+/// BST-22
 #[test]
-fn bst_22_damaged_files_stay_until_a_quorum_has_agreed() {
+fn damaged_files_stay_until_a_quorum_has_agreed() {
     let mut cluster = found();
     let [_, down, name] = cluster.roles();
     damage(&mut cluster, name, ".wal");
@@ -121,8 +123,9 @@ fn bst_22_damaged_files_stay_until_a_quorum_has_agreed() {
     assert_set_aside(&before, &files(&cluster, name));
 }
 
+/// BST-23
 #[test]
-fn bst_23_a_member_that_is_damaged_again_does_not_open() {
+fn a_member_that_is_damaged_again_does_not_open() {
     let mut cluster = found();
     let [_, _, name] = cluster.roles();
     damage(&mut cluster, name, ".wal");

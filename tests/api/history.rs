@@ -9,8 +9,8 @@ use super::cluster::{TIMEOUT, TestCluster};
 use super::via::{Via, test_both};
 
 test_both! {
-    alm_3_a_full_store_accepts_writes_after_a_delete,
-    hsh_4_hashes_do_not_depend_on_garbage_collection,
+    a_full_store_accepts_writes_after_a_delete,
+    hashes_do_not_depend_on_garbage_collection,
 }
 
 /// Writes `keys` keys, each of them `times` times.
@@ -34,7 +34,7 @@ fn wait_for_data_below(cluster: &TestCluster, bytes: u64) {
 /// `ALM-1`: history is discarded to make room for new data, even if there are idle watchers.
 /// Readers that are too far behind fail, and all writes succeed.
 #[test]
-fn alm_1_history_and_slow_readers_do_not_fill_the_store() {
+fn history_and_slow_readers_do_not_fill_the_store() {
     const QUOTA: u64 = 1 << 20;
     let configure = |_, config: quorate::Config| config.quota_bytes(QUOTA).retain_revisions(100);
     let cluster = TestCluster::open_with(3, configure);
@@ -61,7 +61,7 @@ fn alm_1_history_and_slow_readers_do_not_fill_the_store() {
 
 /// `CMP-9`, `CMP-12`: a watcher that is not read delays no compaction, and keeps a limited history.
 #[test]
-fn cmp_12_a_stalled_watcher_keeps_a_limited_history() {
+fn a_stalled_watcher_keeps_a_limited_history() {
     const LIMIT: u64 = 1 << 20;
     let cluster = TestCluster::open_with(1, |_, config| config.max_watch_history_bytes(LIMIT));
     let store = cluster.store(0);
@@ -80,7 +80,7 @@ fn cmp_12_a_stalled_watcher_keeps_a_limited_history() {
 
 /// `CMP-12`: the previous values of a single revision count towards the limit too.
 #[test]
-fn cmp_12_a_stalled_watcher_does_not_keep_the_values_of_a_large_delete() {
+fn a_stalled_watcher_does_not_keep_the_values_of_a_large_delete() {
     const LIMIT: u64 = 1 << 20;
     let cluster = TestCluster::open_with(1, |_, config| config.max_watch_history_bytes(LIMIT));
     let store = cluster.store(0);
@@ -95,9 +95,9 @@ fn cmp_12_a_stalled_watcher_does_not_keep_the_values_of_a_large_delete() {
     assert_eq!(stalled.try_next().unwrap().unwrap().events().len(), 41);
 }
 
-/// `ALM-5`: a full store accepts writes again after a delete. In etcd, a client must also disarm an
-/// alarm.
-fn alm_3_a_full_store_accepts_writes_after_a_delete(via: Via) {
+/// ALM-3, ALM-5: a full store accepts writes again after a delete. In etcd, a client must also
+/// disarm an alarm.
+fn a_full_store_accepts_writes_after_a_delete(via: Via) {
     const QUOTA: u64 = 1 << 20;
     let mut cluster = via.open_with(1, |_, config| config.quota_bytes(QUOTA));
     let store = cluster.store(0);
@@ -116,7 +116,8 @@ fn alm_3_a_full_store_accepts_writes_after_a_delete(via: Via) {
     put(&store, 0).unwrap();
 }
 
-fn hsh_4_hashes_do_not_depend_on_garbage_collection(via: Via) {
+/// HSH-4
+fn hashes_do_not_depend_on_garbage_collection(via: Via) {
     let cluster = via.open(3);
     let store = cluster.store(0);
     let last = fill(&store, 20, 40);

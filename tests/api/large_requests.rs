@@ -61,8 +61,9 @@ fn compare_all(store: &Store, count: usize) -> quorate::txn::Txn {
     (0..count).fold(store.txn(), |txn, _| txn.when(Compare::version(jobs()).equals(1)))
 }
 
+/// SEL-16
 #[test]
-fn sel_16_every_large_read_lets_other_tasks_run() {
+fn every_large_read_lets_other_tasks_run() {
     let (cluster, lease) = filled(1);
     let store = cluster.store(0);
     assert_eq!(in_steps(store.range(jobs())).kvs.len(), KEYS);
@@ -85,8 +86,9 @@ fn sel_16_every_large_read_lets_other_tasks_run() {
     assert_eq!(client.range(jobs()).count_only().wait().unwrap().count, KEYS as u64 + 1);
 }
 
+/// SEL-16
 #[test]
-fn sel_16_a_large_read_is_a_snapshot_despite_writes_and_compactions() {
+fn a_large_read_is_a_snapshot_despite_writes_and_compactions() {
     let (cluster, _) = filled(1);
     let store = cluster.store(0);
     let mut polls = 0;
@@ -100,8 +102,9 @@ fn sel_16_a_large_read_is_a_snapshot_despite_writes_and_compactions() {
     assert_eq!((read.kvs.len(), read.count), (KEYS, KEYS as u64));
 }
 
+/// TXN-22
 #[test]
-fn txn_22_large_reads_of_a_write_see_the_state_at_their_place() {
+fn large_reads_of_a_write_see_the_state_at_their_place() {
     let (cluster, _) = filled(3);
     let store = cluster.store(1);
     let ops = (Op::delete("jobs/000000"), Op::range(jobs()), Op::delete(jobs()), Op::range(jobs()));
@@ -111,8 +114,9 @@ fn txn_22_large_reads_of_a_write_see_the_state_at_their_place() {
     cluster.assert_equal_hashes();
 }
 
+/// TXN-23
 #[test]
-fn txn_23_a_transaction_compares_and_returns_at_most_ten_million_keys() {
+fn a_transaction_compares_and_returns_at_most_ten_million_keys() {
     let (cluster, _) = filled(1);
     let store = cluster.store(0);
     let minute = Duration::from_secs(60);
@@ -127,8 +131,9 @@ fn txn_23_a_transaction_compares_and_returns_at_most_ten_million_keys() {
     assert_eq!(error.outcome(), quorate::WriteOutcome::Unknown);
 }
 
+/// SEL-16
 #[test]
-fn sel_16_leases_are_listed_in_pages() {
+fn leases_are_listed_in_pages() {
     let cluster = TestCluster::open(1);
     let store = cluster.store(0);
     // The first lease expires last.
@@ -140,8 +145,9 @@ fn sel_16_leases_are_listed_in_pages() {
     assert_eq!(client.leases().wait().unwrap().leases, granted);
 }
 
+/// SEL-17
 #[test]
-fn sel_17_a_lock_refuses_a_name_with_too_many_keys_below_it() {
+fn a_lock_refuses_a_name_with_too_many_keys_below_it() {
     let (cluster, _) = filled(1);
     for store in [cluster.store(0), cluster.connect(&[0], "worker", Access::all())] {
         let session = store.session(Duration::from_secs(3600)).wait().unwrap();

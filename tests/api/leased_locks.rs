@@ -11,9 +11,9 @@ use super::cluster::{TIMEOUT, value};
 use super::via::{Via, test_both};
 
 test_both! {
-    rec_45_leases_and_sessions_wait_in_one_queue,
-    rec_45_a_repeated_campaign_replaces_the_value,
-    rec_46_a_waiter_leaves_or_loses_its_key,
+    leases_and_sessions_wait_in_one_queue,
+    a_repeated_campaign_replaces_the_value,
+    a_waiter_leaves_or_loses_its_key,
 }
 
 const TTL: Duration = Duration::from_secs(600);
@@ -30,7 +30,8 @@ fn wait_for_key(store: &Store, key: &str, exists: bool) {
     }
 }
 
-fn rec_45_leases_and_sessions_wait_in_one_queue(via: Via) {
+/// REC-45
+fn leases_and_sessions_wait_in_one_queue(via: Via) {
     let cluster = via.open(3);
     let [a, b] = [0, 1].map(|member| cluster.store(member).scoped("tenant/"));
     let (session, lease) = (a.session(TTL).wait().unwrap(), grant(&b, 0xab));
@@ -52,7 +53,8 @@ fn rec_45_leases_and_sessions_wait_in_one_queue(via: Via) {
     assert!(a.lock("l").try_acquire(&session).wait().unwrap().is_some());
 }
 
-fn rec_45_a_repeated_campaign_replaces_the_value(via: Via) {
+/// REC-45
+fn a_repeated_campaign_replaces_the_value(via: Via) {
     let cluster = via.open(1);
     let store = cluster.store(0);
     let (election, lease) = (store.election("e"), grant(&store, 1));
@@ -66,7 +68,8 @@ fn rec_45_a_repeated_campaign_replaces_the_value(via: Via) {
     assert!(fails(2).is_lease_not_found() && fails(0).is_invalid());
 }
 
-fn rec_46_a_waiter_leaves_or_loses_its_key(via: Via) {
+/// REC-46
+fn a_waiter_leaves_or_loses_its_key(via: Via) {
     let cluster = via.open(1);
     let store = cluster.store(0);
     let (lock, [holder, waiter]) = (store.lock("l"), [1, 2].map(|id| grant(&store, id)));

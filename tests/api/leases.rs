@@ -7,11 +7,11 @@ use quorate::EventKind;
 use super::via::{Via, test_both};
 
 test_both! {
-    lse_11_a_lease_ends_by_itself_and_not_early,
+    a_lease_ends_by_itself_and_not_early,
 }
 
 /// `LSE-4`, `LSE-8`, `LSE-11`: a lease that was granted by a follower expires, but not too early.
-fn lse_11_a_lease_ends_by_itself_and_not_early(via: Via) {
+fn a_lease_ends_by_itself_and_not_early(via: Via) {
     let cluster = via.open(3);
     let leader = cluster.leader();
     let (granting, watching) = (cluster.store((leader + 1) % 3), cluster.store((leader + 2) % 3));

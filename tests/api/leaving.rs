@@ -5,8 +5,9 @@ use super::directories::assert_no_data;
 use super::log_events::logged;
 use super::routed::{RoutedCluster, SOON, assert_says, summary};
 
+/// MEM-41
 #[test]
-fn mem_41_a_leader_and_a_follower_leave_and_can_return() {
+fn a_leader_and_a_follower_leave_and_can_return() {
     let mut cluster = RoutedCluster::found(&["a", "b", "c"]);
     for is_leader in [true, false] {
         let [leader, other, follower] = cluster.roles();
@@ -31,8 +32,9 @@ fn mem_41_a_leader_and_a_follower_leave_and_can_return() {
     cluster.assert_equal_hashes();
 }
 
+/// MEM-41
 #[test]
-fn mem_41_the_last_voter_closes_and_stays_a_member() {
+fn the_last_voter_closes_and_stays_a_member() {
     let mut cluster = RoutedCluster::found(&["a"]);
     let id = cluster.store("a").put("k", "v").wait().unwrap().header.member;
     let error = cluster.node("a").leave(TIMEOUT).wait().unwrap_err();
@@ -44,8 +46,9 @@ fn mem_41_the_last_voter_closes_and_stays_a_member() {
     assert_eq!((cluster.id("a"), value(&cluster.store("a"), "k").unwrap()), (id, b"v".into()));
 }
 
+/// MEM-41
 #[test]
-fn mem_41_a_member_without_a_quorum_closes_and_stays_a_member() {
+fn a_member_without_a_quorum_closes_and_stays_a_member() {
     let mut cluster = RoutedCluster::found(&["a", "b"]);
     let before = summary(&cluster.list());
     ["a", "b"].into_iter().for_each(|name| cluster.stop(name));
@@ -58,8 +61,9 @@ fn mem_41_a_member_without_a_quorum_closes_and_stays_a_member() {
     assert_eq!(summary(&cluster.settle(2)), before);
 }
 
+/// MEM-41
 #[test]
-fn mem_41_a_node_that_searches_only_closes() {
+fn a_node_that_searches_only_closes() {
     let mut cluster = RoutedCluster::new(&["a", "b"]);
     cluster.start_replica("a");
     cluster.node("a").leave(TIMEOUT).wait().unwrap();

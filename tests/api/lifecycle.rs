@@ -60,7 +60,7 @@ const LONG_TTL: Duration = Duration::from_secs(3600);
 /// `LSE-28`: closing a node revokes the leases of its sessions at once. The lease of a session
 /// remains if `Session::orphan` was called.
 #[test]
-fn lse_28_closing_a_node_passes_on_what_its_sessions_hold() {
+fn closing_a_node_passes_on_what_its_sessions_hold() {
     let mut cluster = TestCluster::open(3);
     for closes_leader in [true, false] {
         let member = if closes_leader { cluster.leader() } else { cluster.follower() };
@@ -89,9 +89,9 @@ fn lse_28_closing_a_node_passes_on_what_its_sessions_hold() {
     }
 }
 
-/// The leader cannot write its log, so the next leader revokes the leases.
+/// LSE-28: The leader cannot write its log, so the next leader revokes the leases.
 #[test]
-fn lse_28_a_leader_with_a_hanging_disk_passes_on_its_locks() {
+fn a_leader_with_a_hanging_disk_passes_on_its_locks() {
     let (mut cluster, disks) = open_with_faulty_disks();
     let leader = cluster.leader();
     let (store, next) = (cluster.store(leader), cluster.store((leader + 1) % 3));

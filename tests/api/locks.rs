@@ -11,7 +11,7 @@ use super::cluster::{TIMEOUT, value};
 use super::via::{Via, test_both};
 
 test_both! {
-    rec_8_a_lock_has_one_holder_and_increasing_tokens,
+    a_lock_has_one_holder_and_increasing_tokens,
 }
 
 fn session(store: &Store) -> Session {
@@ -20,7 +20,7 @@ fn session(store: &Store) -> Session {
 
 /// `REC-8`, `REC-14`: threads at all members never hold the lock at the same time, and each holder
 /// has a greater token. The counter is written without a condition, because the lock protects it.
-fn rec_8_a_lock_has_one_holder_and_increasing_tokens(via: Via) {
+fn a_lock_has_one_holder_and_increasing_tokens(via: Via) {
     let cluster = via.open(3);
     let (inside, last) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {

@@ -9,8 +9,9 @@ use super::directories::{assert_no_data, contents};
 use super::founding::assert_unavailable;
 use super::routed::{RoutedCluster, address, summary};
 
+/// MEM-37
 #[test]
-fn mem_37_one_seed_that_leads_to_any_member_is_enough() {
+fn one_seed_that_leads_to_any_member_is_enough() {
     let mut cluster = RoutedCluster::found(&["a", "b", "c"]);
     cluster.store("a").put("k", "v").wait().unwrap();
     let [_, follower, other] = cluster.roles();
@@ -27,8 +28,9 @@ fn mem_37_one_seed_that_leads_to_any_member_is_enough() {
     cluster.assert_equal_hashes();
 }
 
+/// MEM-37
 #[test]
-fn mem_37_calls_that_start_during_the_search_complete_after_it() {
+fn calls_that_start_during_the_search_complete_after_it() {
     let mut cluster = RoutedCluster::found(&["a"]);
     cluster.network.block("b:1");
     cluster.start_replica("b");

@@ -9,12 +9,13 @@ use super::cluster::value;
 use super::via::{Via, test_both};
 
 test_both! {
-    inv_5_one_of_several_equal_compares_succeeds,
-    rec_29_concurrent_increments_are_not_lost,
-    txn_14_reads_never_see_a_part_of_a_transaction,
+    one_of_several_equal_compares_succeeds,
+    concurrent_increments_are_not_lost,
+    reads_never_see_a_part_of_a_transaction,
 }
 
-fn inv_5_one_of_several_equal_compares_succeeds(via: Via) {
+/// INV-5
+fn one_of_several_equal_compares_succeeds(via: Via) {
     let cluster = via.open(3);
     cluster.store(0).put("k", "0").wait().unwrap();
     for round in 1..=20 {
@@ -35,7 +36,8 @@ fn inv_5_one_of_several_equal_compares_succeeds(via: Via) {
     }
 }
 
-fn rec_29_concurrent_increments_are_not_lost(via: Via) {
+/// REC-29
+fn concurrent_increments_are_not_lost(via: Via) {
     const EACH: u64 = 40;
     let cluster = via.open(3);
     thread::scope(|scope| {
@@ -63,7 +65,7 @@ fn rec_29_concurrent_increments_are_not_lost(via: Via) {
 }
 
 /// `TXN-14`: both keys are written in one transaction, so every reader sees the same value in both.
-fn txn_14_reads_never_see_a_part_of_a_transaction(via: Via) {
+fn reads_never_see_a_part_of_a_transaction(via: Via) {
     let cluster = via.open(3);
     let done = AtomicBool::new(false);
     let read = |store: &Store| {

@@ -13,7 +13,7 @@ use super::via::{Via, test_both};
 test_both! {
     async:
     a_typed_queue_delivers_values,
-    rec_48_an_item_that_cannot_be_decoded_is_not_lost,
+    an_item_that_cannot_be_decoded_is_not_lost,
     a_typed_cache_decodes_reads_and_changes,
     typed_requests_have_options_and_are_operations_of_transactions,
 }
@@ -40,7 +40,8 @@ async fn a_typed_queue_delivers_values(via: Via) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn rec_48_an_item_that_cannot_be_decoded_is_not_lost(via: Via) -> anyhow::Result<()> {
+/// REC-48
+async fn an_item_that_cannot_be_decoded_is_not_lost(via: Via) -> anyhow::Result<()> {
     let cluster = via.open(1);
     let store = cluster.store(0);
     let session = store.session(Duration::from_secs(60)).await?;

@@ -5,8 +5,9 @@ use quorate::members::MemberRole;
 use super::directories::assert_no_data;
 use super::routed::{RoutedCluster, succeed, wait_for_list};
 
+/// MEM-32
 #[test]
-fn mem_32_a_member_gets_its_name_when_it_starts() {
+fn a_member_gets_its_name_when_it_starts() {
     let mut cluster = RoutedCluster::found(&["a"]);
     let members = cluster.members("a");
     let [first, second] = ["x:1", "y:1"].map(|address| succeed(|| members.invite("", address)));

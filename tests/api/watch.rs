@@ -10,11 +10,11 @@ use super::cluster::TestCluster;
 use super::via::{Via, test_both};
 
 test_both! {
-    wat_15_every_revision_arrives_once_and_in_order,
-    wat_8_cancelling_ends_a_blocked_watcher,
-    wat_5_a_range_without_keys_cannot_be_watched,
+    every_revision_arrives_once_and_in_order,
+    cancelling_ends_a_blocked_watcher,
+    a_range_without_keys_cannot_be_watched,
     next_timeout_returns_without_a_batch,
-    wat_24_progress_is_reported_without_writes,
+    progress_is_reported_without_writes,
     watchers_run_as_async_tasks,
 }
 
@@ -39,9 +39,9 @@ fn put(store: &Store, key: impl Into<String>, value: impl Into<String>) -> Revis
     store.put(key.into(), value.into()).wait().unwrap().header.revision
 }
 
-/// `WAT-12`, `WAT-17`: any writer's thread can run the event loop and notify the watchers. Each
-/// watcher still receives every revision once and in order.
-fn wat_15_every_revision_arrives_once_and_in_order(via: Via) {
+/// WAT-15: `WAT-12`, `WAT-17`: any writer's thread can run the event loop and notify the watchers.
+/// Each watcher still receives every revision once and in order.
+fn every_revision_arrives_once_and_in_order(via: Via) {
     const WRITERS: usize = 4;
     const PUTS: usize = 250;
     let cluster = via.open(1);
@@ -69,7 +69,7 @@ fn wat_15_every_revision_arrives_once_and_in_order(via: Via) {
 }
 
 /// `WAT-8`, `ERR-16`: another thread cancels the watcher.
-fn wat_8_cancelling_ends_a_blocked_watcher(via: Via) {
+fn cancelling_ends_a_blocked_watcher(via: Via) {
     let cluster = via.open(1);
     let store = cluster.store(0);
     let watcher = store.watch("k").start().unwrap();
@@ -82,7 +82,7 @@ fn wat_8_cancelling_ends_a_blocked_watcher(via: Via) {
 }
 
 /// `WAT-5`, `ERR-61`
-fn wat_5_a_range_without_keys_cannot_be_watched(via: Via) {
+fn a_range_without_keys_cannot_be_watched(via: Via) {
     let cluster = via.open(1);
     let error = cluster.store(0).watch("b".."a").start().unwrap_err();
     assert!(error.is_invalid(), "{error:?}");
@@ -100,7 +100,7 @@ fn next_timeout_returns_without_a_batch(via: Via) {
 }
 
 /// `WAT-24`: progress reports depend on the clock of the node. No write is needed.
-fn wat_24_progress_is_reported_without_writes(via: Via) {
+fn progress_is_reported_without_writes(via: Via) {
     let cluster = via.open(1);
     let store = cluster.store(0);
     let last = put(&store, "other", "v");

@@ -153,15 +153,24 @@ fn rule_ids(text: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// Returns the rule id of every test function such as `fn dm_4_..`, with its position.
-fn test_function_ids(text: &str) -> Vec<(usize, String)> {
-    let functions = text.match_indices("fn ").filter_map(|(at, _)| {
-        let mut words = text[at + 3..].split('_');
-        let (family, number) = (words.next()?.to_ascii_uppercase(), words.next()?);
-        let numbered = !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit());
-        (numbered && FAMILIES.contains(&&*family)).then(|| (at, format!("{family}-{number}")))
-    });
-    functions.collect()
+/// Finds functions and scripts whose names begin with a rule id, such as `dm_4_..` or `r3_..`.
+fn check_test_names(tree: &SourceTree) -> Vec<String> {
+    let begins_with_id = |name: &str| {
+        let mut words = name.split('_');
+        let (first, second) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+        let is_number = |word: &str| word.parse::<u32>().is_ok();
+        first.strip_prefix('r').is_some_and(is_number)
+            || FAMILIES.contains(&&*first.to_ascii_uppercase()) && is_number(second)
+    };
+    let mut errors = Vec::new();
+    for file in tree.0.iter().filter(|file| !file.path.starts_with("tests/tidy")) {
+        let functions = file.text.split("fn ").skip(1).filter_map(|rest| rest.split('(').next());
+        let names = functions.chain(file.path.rsplit('/').next());
+        for name in names.filter(|name| begins_with_id(name)) {
+            errors.push(format!("{}: move the rule id from `{name}` to a comment", file.path));
+        }
+    }
+    errors
 }
 
 /// Returns the rules that the page defines, whose ids are in bold.
@@ -182,7 +191,7 @@ fn check_rules(tree: &SourceTree, untested: &[(&str, &str)]) -> Vec<String> {
         if file.path.starts_with("tests/tidy") {
             continue; // these tests contain invented rules
         }
-        for (at, id) in rule_ids(&file.text).into_iter().chain(test_function_ids(&file.text)) {
+        for (at, id) in rule_ids(&file.text) {
             let line = line_of(&file.text, at);
             let place = format!("{}:{line}", file.path);
             if !known.contains(&id) {
@@ -286,6 +295,19 @@ fn every_rule_has_a_test_or_a_reason() {
 }
 
 #[test]
+fn no_test_name_begins_with_a_rule_id() {
+    assert_no_errors(&check_test_names(&SourceTree::load()));
+}
+
+#[test]
+fn a_rule_id_in_a_test_name_is_detected() {
+    let with = |path, text| check_test_names(&SourceTree::of(&[(path, text)]));
+    assert_error(&with("tests/a.rs", "fn dm_2_holds() {}"), "`dm_2_holds`");
+    assert_error(&with("tests/scripts/r3_votes", ""), "`r3_votes`");
+    assert_no_errors(&with("tests/a.rs", "fn dm_2nd() {} fn http_1_works() {} fn r_2() {}"));
+}
+
+#[test]
 fn a_dead_path_is_detected() {
     let bad = |text| check_paths(&SourceTree::of(&[("docs/a.md", text), ("src/b/c.rs", "")]));
     assert_error(&bad("é\n`src/gone.rs`."), "docs/a.md:2: src/gone.rs does not exist");
@@ -318,12 +340,6 @@ fn a_rule_without_a_test_is_detected() {
     assert_error(&with("// DM-1", &[]), "DM-2: no test");
     assert_error(&with("// DM-1 DM-2 DM-3", &[]), "a.rs:1: docs/semantics.md does not define DM-3");
     assert_no_errors(&with("// DM-1", &[("DM-2", "later")]));
-    assert_no_errors(&with("// DM-1\nfn dm_2_holds() {}", &[]));
-    assert_error(
-        &with("// DM-1 DM-2\nfn dm_3_holds() {}", &[]),
-        "a.rs:2: docs/semantics.md does not",
-    );
-    assert_error(&with("// DM-1\nfn dm_2nd() {}", &[]), "DM-2: no test");
     assert_no_errors(&with("// DM-1", &[("DM-*", "later")]));
     assert_error(
         &with("// DM-1 DM-2", &[("DM-*", "later")]),

@@ -92,9 +92,10 @@ impl Scenario {
     }
 }
 
-/// Compaction and garbage collection remove the lock's release event before the waiter reads it.
+/// REC-8: Compaction and garbage collection remove the lock's release event before the waiter reads
+/// it.
 #[test]
-fn rec_8_a_waiter_acquires_a_lock_whose_release_was_compacted() {
+fn a_waiter_acquires_a_lock_whose_release_was_compacted() {
     let without_pins = |config: Config| config.max_pinned_revisions(0);
     let scenario = Scenario::of(Builder::new(Seed::new(7)).config(without_pins));
     let [one, other] = &scenario.others;
@@ -122,8 +123,9 @@ fn rec_8_a_waiter_acquires_a_lock_whose_release_was_compacted() {
     assert!(!acquired.expect("the lock is free").unwrap().is_lost());
 }
 
+/// REC-21
 #[test]
-fn rec_21_a_failed_resignation_can_be_retried() {
+fn a_failed_resignation_can_be_retried() {
     let scenario = Scenario::new();
     let [one, other] = &scenario.others;
     let (own_session, other_session) = (scenario.session(one), scenario.session(other));
@@ -142,8 +144,9 @@ fn rec_21_a_failed_resignation_can_be_retried() {
     assert!(leads.token() > lead.token() && !leads.is_lost());
 }
 
+/// REC-8
 #[test]
-fn rec_8_a_thousand_waiters_acquire_in_order() {
+fn a_thousand_waiters_acquire_in_order() {
     let scenario = Scenario::new();
     let session = scenario.session(&scenario.leader);
     let order: Arc<Mutex<Vec<Revision>>> = Arc::default();
@@ -161,9 +164,9 @@ fn rec_8_a_thousand_waiters_acquire_in_order() {
     assert!(order.lock().is_sorted_by(|one, next| one < next) && order.lock().len() == 1_000);
 }
 
-/// A follower renews a new lease before it has applied the leader's grant.
+/// LSE-15: A follower renews a new lease before it has applied the leader's grant.
 #[test]
-fn lse_15_a_member_renews_a_lease_that_another_just_granted() {
+fn a_member_renews_a_lease_that_another_just_granted() {
     let cluster = Builder::new(Seed::new(7)).members(2).build().unwrap();
     let leader = cluster.wait_for_leader().unwrap();
     cluster.run_for(Duration::from_secs(1)).unwrap();
@@ -177,10 +180,10 @@ fn lse_15_a_member_renews_a_lease_that_another_just_granted() {
     assert!(renewed.unwrap());
 }
 
-/// A deletion takes several times the TTL of a session. Meanwhile, reads, renewals and the
+/// LSE-12: A deletion takes several times the TTL of a session. Meanwhile, reads, renewals and the
 /// leadership continue, and other writes wait.
 #[test]
-fn lse_12_sessions_outlive_a_long_deletion() {
+fn sessions_outlive_a_long_deletion() {
     const SHORTEST: Duration = Duration::from_millis(1500);
     let slow = Faults::none().delay(Duration::from_millis(5)..Duration::from_millis(10));
     let scenario = Scenario::of(Builder::new(Seed::new(7)).faults(slow).max_changes(1));
@@ -245,8 +248,9 @@ fn passes_to_next_holder(scenario: &Scenario, guard: &LockGuard) -> bool {
     next.is_some_and(|next| next.unwrap().token() > guard.token())
 }
 
+/// LSE-18
 #[test]
-fn lse_18_a_lock_survives_a_full_restart_until_its_lease_expires() {
+fn a_lock_survives_a_full_restart_until_its_lease_expires() {
     let scenario = Scenario::new();
     let (own_session, guard) = hold_until_renewal_is_due(&scenario);
     for name in scenario.cluster.names() {
@@ -262,7 +266,7 @@ fn lse_18_a_lock_survives_a_full_restart_until_its_lease_expires() {
 
 /// `SNP-14`: after a restore, a lease has the time that it had left when the backup was taken.
 #[test]
-fn snp_14_a_lock_survives_a_restore_until_its_lease_expires() {
+fn a_lock_survives_a_restore_until_its_lease_expires() {
     let old = Scenario::new();
     let (_own_session, guard) = hold_until_renewal_is_due(&old);
     let backup = old.cluster.backup(&old.leader).unwrap();
@@ -274,7 +278,7 @@ fn snp_14_a_lock_survives_a_restore_until_its_lease_expires() {
 /// `SNP-9`, `SNP-13`: members that start from a backup keep its data and all later writes, even if
 /// they crash, are cut off or lose power during the start or afterwards.
 #[test]
-fn snp_13_a_cluster_starts_from_a_backup_despite_faults() {
+fn a_cluster_starts_from_a_backup_despite_faults() {
     let old = Cluster::new(Seed::new(7)).unwrap();
     old.store("a").unwrap().put("before", "1").wait().unwrap();
     let backup = old.backup("a").unwrap();
@@ -307,7 +311,7 @@ fn snp_13_a_cluster_starts_from_a_backup_despite_faults() {
 
 /// REC-41: the urgent item precedes the dequeue in the log, even if the consumer has not seen it.
 #[test]
-fn rec_41_a_dequeue_returns_an_urgent_item_enqueued_concurrently() {
+fn a_dequeue_returns_an_urgent_item_enqueued_concurrently() {
     for steps in 0..10 {
         let scenario = Scenario::new();
         let queue = scenario.store(&scenario.leader).priority_queue("q");

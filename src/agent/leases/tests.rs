@@ -30,8 +30,9 @@ fn manage(leases: &mut LeaseAgent, now: Instant) -> Arc<ManagedLease> {
     leases.managed.add(LeaseId::new(7), terms(), now, &leases.releases)
 }
 
+/// LSE-26
 #[test]
-fn lse_26_managed_leases_are_limited_and_a_release_frees_a_slot() {
+fn managed_leases_are_limited_and_a_release_frees_a_slot() {
     let (mut leases, mut cx, mut writes) = (new_leases(), context(), PendingWrites::new());
     while leases.managed.reserve_slot() {}
     assert_eq!(leases.managed.len(), MAX_MANAGED_LEASES);
@@ -56,8 +57,9 @@ fn keep_alive(leases: &mut LeaseAgent, cx: &mut AgentTestContext, ids: &[u64]) {
     }
 }
 
+/// LSE-12
 #[test]
-fn lse_12_waiting_renewals_form_one_write() {
+fn waiting_renewals_form_one_write() {
     let (mut leases, mut cx, mut writes) = (new_leases(), context(), PendingWrites::new());
     keep_alive(&mut leases, &mut cx, &[7, 9, 7]);
     leases.maintain(&mut cx, &mut writes);
@@ -138,8 +140,9 @@ impl Deletions {
     }
 }
 
+/// REC-12
 #[test]
-fn rec_12_a_deletion_is_proposed_once_at_a_time_until_it_is_applied() {
+fn a_deletion_is_proposed_once_at_a_time_until_it_is_applied() {
     let mut deletions = Deletions::new();
     let key = || ["a".to_owned()];
     let mut proposed = deletions.add(["a", "a"].map(str::to_owned));
@@ -156,7 +159,7 @@ fn rec_12_a_deletion_is_proposed_once_at_a_time_until_it_is_applied() {
 
 /// `REC-40`: deletions of two generations differ, whether they are added together or not.
 #[test]
-fn rec_40_each_generation_of_a_key_has_its_own_deletion() {
+fn each_generation_of_a_key_has_its_own_deletion() {
     let mut deletions = Deletions::new();
     deletions.report("a", 5, true);
     let mut proposed = Vec::new();
@@ -168,8 +171,9 @@ fn rec_40_each_generation_of_a_key_has_its_own_deletion() {
     assert_eq!(proposed, [5, 7, 9].map(|since| deletion("a", since).encode().freeze()).into());
 }
 
+/// REC-10
 #[test]
-fn rec_10_the_number_of_proposed_deletions_is_limited() {
+fn the_number_of_proposed_deletions_is_limited() {
     let mut deletions = Deletions::new();
     let mut proposed = deletions.add((0..=MAX_PROPOSED).map(|key| key.to_string()));
     assert_eq!((proposed.len(), deletions.pending.proposed()), (MAX_PROPOSED, MAX_PROPOSED));
@@ -177,8 +181,9 @@ fn rec_10_the_number_of_proposed_deletions_is_limited() {
     assert!(deletions.pending.next_write(1).is_some());
 }
 
+/// REC-10
 #[test]
-fn rec_10_the_size_of_proposed_deletions_is_limited() {
+fn the_size_of_proposed_deletions_is_limited() {
     let mut deletions = Deletions::new();
     let mut first = deletions.add(["a".repeat(2 << 20)]);
     let others = ["b", "c", "d"].map(|key| key.repeat(200 << 10));
@@ -190,9 +195,9 @@ fn rec_10_the_size_of_proposed_deletions_is_limited() {
     assert!(deletions.pending.next_write(1).is_some());
 }
 
-/// Write 2 creates the key and times out. The deletion waits for writes 1 and 3.
+/// REC-10: Write 2 creates the key and times out. The deletion waits for writes 1 and 3.
 #[test]
-fn rec_10_a_deletion_waits_for_the_write_that_may_create_its_key() {
+fn a_deletion_waits_for_the_write_that_may_create_its_key() {
     let (mut deletions, mut cx, mut writes) = (Deletions::new(), context(), PendingWrites::new());
     let any_write = || Command::Compact { revision: Revision::new(1) }.encode();
     for deadline in [500, 100, 900] {
@@ -214,8 +219,9 @@ fn rec_10_a_deletion_waits_for_the_write_that_may_create_its_key() {
     assert!(writes.oldest_sequence() > 2, "the watermark of the deletion");
 }
 
+/// REC-10
 #[test]
-fn rec_10_the_number_of_pending_deletions_is_limited() {
+fn the_number_of_pending_deletions_is_limited() {
     let mut deletions = Deletions::new();
     for key in 0..MAX_PENDING_DELETIONS {
         assert!(deletions.holder.releases.check_pending_deletions().is_ok());
@@ -234,9 +240,9 @@ fn rec_10_the_number_of_pending_deletions_is_limited() {
     assert!(deletions.holder.releases.check_pending_deletions().is_ok());
 }
 
-/// A few deletions reach the size limit if their keys are as long as a request allows.
+/// REC-10: A few deletions reach the size limit if their keys are as long as a request allows.
 #[test]
-fn rec_10_the_size_of_pending_deletions_is_limited() {
+fn the_size_of_pending_deletions_is_limited() {
     let mut deletions = Deletions::new();
     let long = "k".repeat(480 << 10);
     let key = |number| format!("{long}{number:02}");

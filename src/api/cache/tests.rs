@@ -95,9 +95,9 @@ fn a_cache_is_current_and_sorted() {
     assert_eq!(node.take_log(), [""; 0], "no request was sent");
 }
 
-/// A cache shows an acknowledged write even if watchers have not been notified yet.
+/// INV-8: A cache shows an acknowledged write even if watchers have not been notified yet.
 #[test]
-fn inv_8_an_acknowledged_write_is_visible_at_once() {
+fn an_acknowledged_write_is_visible_at_once() {
     let (node, store) = fake_node(FakeMode::RespondAtOnce);
     node.set_leads_alone(true);
     let cache = store.cache(KeyRange::prefix("a")).wait().unwrap();
@@ -120,8 +120,9 @@ fn a_key_outside_the_range_is_an_error() {
     assert!(store.cache("").wait().unwrap_err().is_invalid(), "SEL-4");
 }
 
+/// HLP-1
 #[test]
-fn hlp_1_a_scoped_cache_has_its_own_keys_without_the_prefix() {
+fn a_scoped_cache_has_its_own_keys_without_the_prefix() {
     let (_, store) = filled_node();
     let scoped = store.scoped("t/");
     let cache = scoped.cache(..).wait().unwrap();
@@ -200,8 +201,9 @@ fn a_callback_that_panics_receives_later_changes() {
     assert_eq!(recorded.take(), ["a: 1 was nothing", "a: x was 1", "a: y was x", "a: z was y"]);
 }
 
+/// WAT-11
 #[test]
-fn wat_11_after_a_compaction_callbacks_receive_the_differences() {
+fn after_a_compaction_callbacks_receive_the_differences() {
     let (node, store) = filled_node();
     let cache = store.cache(..).wait().unwrap();
     let recorded = RecordedChanges::record(&cache);
@@ -264,8 +266,9 @@ fn a_call_that_applies_changes_wakes_waiting_tasks() {
     assert_eq!(task.poll(&mut changed).unwrap().unwrap(), rev(2));
 }
 
+/// WAT-2
 #[test]
-fn wat_2_wait_for_completes_when_the_revision_is_reached() {
+fn wait_for_completes_when_the_revision_is_reached() {
     let (node, store) = filled_node();
     let cache = store.scoped("t/").cache(..).wait().unwrap();
     let task = WakeSignal::new();
@@ -287,8 +290,9 @@ fn wat_2_wait_for_completes_when_the_revision_is_reached() {
     assert_eq!(task.poll(&mut late).unwrap().unwrap(), rev(8), "also after a compaction");
 }
 
+/// WAT-37
 #[test]
-fn wat_37_a_cache_and_its_futures_end_with_the_node() {
+fn a_cache_and_its_futures_end_with_the_node() {
     let (node, store) = filled_node();
     let cache = store.cache("a").wait().unwrap();
     let recorded = RecordedChanges::record(&cache);

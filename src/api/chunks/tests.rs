@@ -24,8 +24,9 @@ fn chunk_sizes(read: ChunkedRead) -> Vec<usize> {
     read.wait().unwrap().into_iter().map(|chunk| chunk.unwrap().len()).collect()
 }
 
+/// KV-19
 #[test]
-fn kv_19_chunks_start_small_and_double_up_to_the_limit() {
+fn chunks_start_small_and_double_up_to_the_limit() {
     let (node, store) = node_with_keys(FakeMode::RespondOnLogIo, 200);
     assert_eq!(chunk_sizes(store.chunks(..)), [10, 20, 40, 80, 50]);
     let one_request = ["read, 5s, Blocking", "log I/O, done: false"];
@@ -36,8 +37,9 @@ fn kv_19_chunks_start_small_and_double_up_to_the_limit() {
     assert_eq!(chunk_sizes(store.chunks("x"..)), [0; 0]);
 }
 
+/// KV-19
 #[test]
-fn kv_19_a_chunk_is_bounded_in_bytes_and_has_one_key_at_least() {
+fn a_chunk_is_bounded_in_bytes_and_has_one_key_at_least() {
     let (_, store) = fake_node(FakeMode::RespondAtOnce);
     for (key, bytes) in [("a", 9), ("b", 9), ("c", 99), ("d", 1), ("e", 2), ("f", 200), ("g", 1)] {
         store.put(key, vec![0; bytes]).wait().unwrap();
@@ -47,8 +49,9 @@ fn kv_19_a_chunk_is_bounded_in_bytes_and_has_one_key_at_least() {
     assert_eq!(chunk_sizes(store.chunks(..).chunk_bytes(20).keys_only()), [7], "KV-7: no values");
 }
 
+/// KV-19
 #[test]
-fn kv_19_all_chunks_have_the_revision_of_the_request() {
+fn all_chunks_have_the_revision_of_the_request() {
     let (_, store) = node_with_keys(FakeMode::RespondAtOnce, 20);
     let mut chunks = store.chunks(..).wait().unwrap();
     assert_eq!(chunks.revision(), Revision::new(21));
@@ -82,8 +85,9 @@ fn a_chunked_read_fails_like_other_reads() {
     assert!(error(store.chunks(..)).is_timeout());
 }
 
+/// KV-19
 #[test]
-fn kv_19_a_compaction_waits_for_chunks_until_they_are_too_far_behind() {
+fn a_compaction_waits_for_chunks_until_they_are_too_far_behind() {
     let (node, store) = node_with_keys(FakeMode::RespondAtOnce, 40);
     let mut chunks = store.chunks(..).wait().unwrap().into_iter();
     assert_eq!(chunks.next().unwrap().unwrap().len(), 10);
@@ -99,8 +103,9 @@ fn kv_19_a_compaction_waits_for_chunks_until_they_are_too_far_behind() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
+    /// KV-19
     #[test]
-    fn kv_19_chunks_together_are_the_range(
+    fn chunks_together_are_the_range(
         keys in proptest::collection::btree_set(0..300_u16, 0..120),
         (from, to) in (0..300_u16, 0..300_u16),
         (chunk_keys, chunk_bytes) in (0..40_usize, 0..200_usize),
@@ -127,10 +132,10 @@ proptest! {
     }
 }
 
-/// KV-18: the chunks are one snapshot during concurrent writes.
+/// KV-19, KV-18: the chunks are one snapshot during concurrent writes.
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the test needs a writer on another thread")]
-fn kv_19_chunks_are_one_snapshot_during_concurrent_writes() {
+fn chunks_are_one_snapshot_during_concurrent_writes() {
     let (_, store) = node_with_keys(FakeMode::RespondAtOnce, 300);
     let done = std::sync::atomic::AtomicBool::new(false);
     thread::scope(|scope| {

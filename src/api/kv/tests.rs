@@ -59,8 +59,9 @@ fn futures_and_handles_can_move_to_other_threads() {
     movable(&transfer_leader(&store, MEMBER));
 }
 
+/// SEL-7
 #[test]
-fn sel_7_a_put_returns_a_header_with_its_revision() {
+fn a_put_returns_a_header_with_its_revision() {
     let (node, store) = fake_node(FakeMode::RespondOnLogIo);
     let first = store.put("a", "1").prev_value().wait().unwrap();
     let header =
@@ -124,8 +125,9 @@ fn a_call_with_its_own_timeout_runs_no_log_io() {
     assert!(error.is_timeout() && error.is_unknown(), "{error:?}");
 }
 
+/// KV-16
 #[test]
-fn kv_16_a_serializable_read_sends_no_request() {
+fn a_serializable_read_sends_no_request() {
     let (node, store) = filled();
     node.set_mode(FakeMode::Reject(ErrorKind::Unavailable));
     assert_eq!(store.get("a").serializable().wait().unwrap().kv.unwrap().value(), b"3");
@@ -135,8 +137,9 @@ fn kv_16_a_serializable_read_sends_no_request() {
     assert!(store.get("a").wait().unwrap_err().is_unavailable(), "a linearizable read fails");
 }
 
+/// LIN-1
 #[test]
-fn lin_1_the_only_voter_reads_without_a_request() {
+fn the_only_voter_reads_without_a_request() {
     let (node, store) = filled();
     node.set_leads_alone(true);
     assert!(store.get("b").wait().unwrap().kv.is_some());
@@ -144,8 +147,9 @@ fn lin_1_the_only_voter_reads_without_a_request() {
     assert_eq!(node.take_log(), [""; 0]);
 }
 
+/// LIN-1
 #[test]
-fn lin_1_a_read_sees_what_was_written_before_its_round_ended() {
+fn a_read_sees_what_was_written_before_its_round_ended() {
     let (node, store) = filled();
     node.set_mode(FakeMode::Hold);
     let mut get = store.get("a");
@@ -159,9 +163,10 @@ fn lin_1_a_read_sees_what_was_written_before_its_round_ended() {
     assert_eq!(response.header.revision, rev(5));
 }
 
-/// INV-3: the read returns the state at the requested revision, and the header has the current one.
+/// SEL-7, INV-3: the read returns the state at the requested revision, and the header has the
+/// current one.
 #[test]
-fn sel_7_read_headers_have_the_current_revision() {
+fn read_headers_have_the_current_revision() {
     let (_, store) = filled();
     let newest = store.get("a").wait().unwrap();
     assert_eq!((newest.header.revision, newest.kv.unwrap().mod_revision()), (rev(4), rev(4)));
@@ -175,9 +180,9 @@ fn sel_7_read_headers_have_the_current_revision() {
     assert_eq!((count.header.revision, count.count), (rev(4), 1));
 }
 
-/// ERR-9, ERR-10.
+/// KV-2, ERR-9, ERR-10.
 #[test]
-fn kv_2_revision_0_is_the_newest_and_others_must_be_readable() {
+fn revision_0_is_the_newest_and_others_must_be_readable() {
     let (_, store) = filled();
     assert_eq!(store.get("a").at(rev(0)).wait().unwrap().kv.unwrap().value(), b"3");
     store.compact(rev(3)).wait().unwrap();
@@ -195,8 +200,9 @@ fn kv_2_revision_0_is_the_newest_and_others_must_be_readable() {
     assert!(store.range(..).at(rev(9)).count_only().wait().unwrap_err().is_future_revision());
 }
 
+/// KV-50
 #[test]
-fn kv_50_a_delete_takes_a_key_or_a_range() {
+fn a_delete_takes_a_key_or_a_range() {
     let (node, store) = filled();
     let one = store.delete("a").wait().unwrap();
     assert_eq!((one.header.revision, one.deleted, one.prev_kvs.len()), (rev(5), 1, 0));
@@ -209,9 +215,9 @@ fn kv_50_a_delete_takes_a_key_or_a_range() {
     assert_eq!(node.revision(), rev(7));
 }
 
-/// SEL-9: an empty key is reported before an excessive size.
+/// SEL-4, SEL-9: an empty key is reported before an excessive size.
 #[test]
-fn sel_4_an_empty_key_is_rejected_before_the_submission() {
+fn an_empty_key_is_rejected_before_the_submission() {
     let (node, store) = fake_node(FakeMode::RespondAtOnce);
     let long = vec![0; 2 * MAX_REQUEST_BYTES];
     let errors = [
@@ -230,8 +236,9 @@ fn sel_4_an_empty_key_is_rejected_before_the_submission() {
     assert_eq!(node.take_log(), [""; 0]);
 }
 
+/// SEL-10
 #[test]
-fn sel_10_a_large_request_is_rejected_before_the_submission() {
+fn a_large_request_is_rejected_before_the_submission() {
     let (node, store) = fake_node(FakeMode::RespondAtOnce);
     let fits = (0..MAX_REQUEST_BYTES)
         .rev()
@@ -310,8 +317,9 @@ fn a_write_rejected_by_the_state_machine_is_not_applied() {
     assert!(store.compact(rev(4)).wait().unwrap_err().is_compacted(), "CMP-1");
 }
 
+/// CMP-9
 #[test]
-fn cmp_9_a_physical_compaction_waits_for_the_gc() {
+fn a_physical_compaction_waits_for_the_gc() {
     let (node, store) = filled();
     store.compact(rev(2)).wait().unwrap();
     store.compact(rev(3)).physical().wait().unwrap();
@@ -320,8 +328,9 @@ fn cmp_9_a_physical_compaction_waits_for_the_gc() {
     assert_eq!(node.take_log(), [logical, physical].concat());
 }
 
+/// HSH-2
 #[test]
-fn hsh_2_a_hash_covers_the_data_of_this_member() {
+fn a_hash_covers_the_data_of_this_member() {
     let (_, store) = filled();
     let hash = store.hash().wait().unwrap();
     assert_eq!((hash.revision, hash.header.revision, hash.compacted), (rev(4), rev(4), None));

@@ -22,8 +22,9 @@ fn node() -> (Arc<FakeNode>, Store) {
     fake_node(FakeMode::RespondOnLogIo)
 }
 
+/// LSE-2
 #[test]
-fn lse_2_an_id_is_chosen_or_given() {
+fn an_id_is_chosen_or_given() {
     let (_, store) = node();
     let chosen = store.grant(secs(10)).wait().unwrap();
     assert_ne!(chosen.id, id(0));
@@ -36,8 +37,9 @@ fn lse_2_an_id_is_chosen_or_given() {
     store.grant(secs(10)).id(chosen.id).wait().unwrap();
 }
 
+/// LSE-3
 #[test]
-fn lse_3_a_ttl_has_a_maximum() {
+fn a_ttl_has_a_maximum() {
     let (node, store) = node();
     let longest = Duration::from_millis(MAX_TTL_MS);
     assert_eq!(store.grant(longest).wait().unwrap().ttl, longest);
@@ -50,8 +52,9 @@ fn lse_3_a_ttl_has_a_maximum() {
     assert!(node.take_log().is_empty(), "nothing was proposed");
 }
 
+/// LSE-4
 #[test]
-fn lse_4_a_ttl_is_rounded_up_and_raised_to_the_shortest() {
+fn a_ttl_is_rounded_up_and_raised_to_the_shortest() {
     let (_, store) = node();
     let granted = |ttl| store.grant(ttl).wait().unwrap().ttl;
     assert_eq!(granted(Duration::ZERO), MIN_TTL);
@@ -59,8 +62,9 @@ fn lse_4_a_ttl_is_rounded_up_and_raised_to_the_shortest() {
     assert_eq!(granted(Duration::from_micros(2_000_001)), Duration::from_millis(2001));
 }
 
+/// LSE-6
 #[test]
-fn lse_6_a_revocation_deletes_the_keys() {
+fn a_revocation_deletes_the_keys() {
     let (_, store) = node();
     let lease = store.grant(secs(10)).wait().unwrap().id;
     for key in ["b", "a"] {
@@ -73,8 +77,9 @@ fn lse_6_a_revocation_deletes_the_keys() {
     assert!(store.revoke(lease).wait().unwrap_err().is_lease_not_found());
 }
 
+/// KV-55
 #[test]
-fn kv_55_a_deleted_key_is_detached_and_its_lease_stays() {
+fn a_deleted_key_is_detached_and_its_lease_stays() {
     let (_, store) = node();
     let lease = store.grant(secs(10)).wait().unwrap().id;
     store.put("a", "1").lease(lease).wait().unwrap();
@@ -85,8 +90,9 @@ fn kv_55_a_deleted_key_is_detached_and_its_lease_stays() {
     assert_eq!(store.time_to_live(lease).keys().wait().unwrap().granted, Some(secs(10)));
 }
 
+/// LSE-13
 #[test]
-fn lse_13_a_keep_alive_of_an_unknown_lease_fails() {
+fn a_keep_alive_of_an_unknown_lease_fails() {
     let (node, store) = node();
     let lease = store.grant(secs(10)).wait().unwrap().id;
     assert_eq!(store.keep_alive(lease).wait().unwrap().ttl, secs(10));
@@ -104,8 +110,9 @@ fn block_on_async<T>(node: &FakeNode, future: impl Future<Output = T>) -> T {
     value
 }
 
+/// LSE-20
 #[test]
-fn lse_20_time_to_live_is_empty_for_an_unknown_lease() {
+fn time_to_live_is_empty_for_an_unknown_lease() {
     let (node, store) = node();
     let lease = store.grant(secs(10)).wait().unwrap().id;
     node.apply_write(&Command::Tick { advance: 0 });
@@ -130,8 +137,9 @@ fn lse_20_time_to_live_is_empty_for_an_unknown_lease() {
     assert!(store.time_to_live(lease).wait().unwrap_err().is_timeout());
 }
 
+/// LSE-21
 #[test]
-fn lse_21_leases_are_listed_in_the_order_in_which_they_end() {
+fn leases_are_listed_in_the_order_in_which_they_end() {
     let (node, store) = node();
     node.apply_write(&Command::Tick { advance: 0 });
     for (lease, ttl) in [(5, 30), (6, 10), (4, 20)] {
@@ -140,8 +148,9 @@ fn lse_21_leases_are_listed_in_the_order_in_which_they_end() {
     assert_eq!(store.leases().wait().unwrap().leases, [6, 4, 5].map(id));
 }
 
+/// HLP-1
 #[test]
-fn hlp_1_a_lease_belongs_to_the_scope_of_its_grant() {
+fn a_lease_belongs_to_the_scope_of_its_grant() {
     let (_, store) = node();
     let inside = store.scoped("a/");
     let [all, own] = [&store, &inside].map(|store| store.grant(secs(10)).wait().unwrap().id);

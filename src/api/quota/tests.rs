@@ -41,8 +41,9 @@ fn assert_no_space(errors: &[Option<Error>]) {
     assert!(errors.iter().all(is_rejected), "{errors:?}");
 }
 
+/// ALM-2
 #[test]
-fn alm_2_a_write_must_fit_below_the_quota() {
+fn a_write_must_fit_below_the_quota() {
     let (node, store, _session) = node();
     let bytes = node.live_bytes();
     node.set_quota(bytes + COST);
@@ -60,9 +61,9 @@ fn alm_2_a_write_must_fit_below_the_quota() {
     assert_cost(&node, COST, || store.put("key", "").ignore_value().wait());
 }
 
-/// A program that only locks and unlocks, or overwrites its keys, never fills the store.
+/// ALM-1: A program that only locks and unlocks, or overwrites its keys, never fills the store.
 #[test]
-fn alm_1_history_does_not_count() {
+fn history_does_not_count() {
     let (node, store, session) = node();
     store.put("key", "value").wait().unwrap();
     let live = node.live_bytes();
@@ -75,9 +76,9 @@ fn alm_1_history_does_not_count() {
     assert_eq!(node.live_bytes(), live);
 }
 
-/// With `retain_all`, the history counts until a client compacts it.
+/// ALM-1: With `retain_all`, the history counts until a client compacts it.
 #[test]
-fn alm_1_history_counts_if_all_of_it_is_retained() {
+fn history_counts_if_all_of_it_is_retained() {
     let (node, store, _session) = node();
     node.include_history_in_quota();
     node.set_quota(2 * node.live_bytes());
@@ -90,8 +91,9 @@ fn alm_1_history_counts_if_all_of_it_is_retained() {
     put().unwrap();
 }
 
+/// ALM-2
 #[test]
-fn alm_2_the_more_expensive_branch_counts() {
+fn the_more_expensive_branch_counts() {
     let (node, store, _session) = node();
     let put = || Op::put("key", "value");
     let nested = || Op::txn().then(Op::get("a")).or_else((put(), Op::delete("a")));
@@ -99,8 +101,9 @@ fn alm_2_the_more_expensive_branch_counts() {
     assert_cost(&node, COST + 257, two);
 }
 
+/// ALM-4
 #[test]
-fn alm_4_an_accepted_write_is_applied() {
+fn an_accepted_write_is_applied() {
     let (node, store, _session) = node();
     node.set_quota(node.live_bytes() + COST + 1);
     node.set_mode(FakeMode::Hold);
@@ -111,8 +114,9 @@ fn alm_4_an_accepted_write_is_applied() {
     assert!(store.put("key", "value").wait().unwrap_err().is_no_space());
 }
 
+/// ALM-7
 #[test]
-fn alm_7_a_full_store_rejects_only_permanent_data() {
+fn a_full_store_rejects_only_permanent_data() {
     let (node, store, session) = node();
     node.set_quota(node.live_bytes());
     let rejected = [
@@ -134,8 +138,9 @@ fn alm_7_a_full_store_rejects_only_permanent_data() {
     guard.release().wait().unwrap();
 }
 
+/// LSE-25
 #[test]
-fn lse_25_no_lease_is_granted_an_eighth_above_the_quota() {
+fn no_lease_is_granted_an_eighth_above_the_quota() {
     let (node, store, session) = node();
     let guard = store.lock("l").acquire(&session).wait().unwrap();
     let full = |cost: u64| (node.live_bytes() + cost) / 9 * 8;

@@ -18,8 +18,9 @@ fn store() -> Store {
     store
 }
 
+/// HLP-1
 #[test]
-fn hlp_1_the_prefix_is_added_to_requests_and_removed_from_responses() {
+fn the_prefix_is_added_to_requests_and_removed_from_responses() {
     let store = store();
     let inside = store.scoped("a/").scoped("b/");
     inside.put("k", "v").wait().unwrap();
@@ -32,8 +33,9 @@ fn hlp_1_the_prefix_is_added_to_requests_and_removed_from_responses() {
     assert_eq!(gone.prev_kvs.first().unwrap().key(), b"k");
 }
 
+/// SEL-4
 #[test]
-fn sel_4_the_empty_key_is_an_error_in_a_scope_too() {
+fn the_empty_key_is_an_error_in_a_scope_too() {
     let store = store();
     store.put("a/", "the prefix alone").wait().unwrap();
     let inside = store.scoped("a/");
@@ -409,7 +411,7 @@ impl HandleTester {
 proptest! {
     /// HLP-1: a scoped handle behaves like a separate store, and changes nothing outside.
     #[test]
-    fn hlp_1_a_scope_behaves_like_a_separate_store(
+    fn a_scope_behaves_like_a_separate_store(
         outer in key(),
         inner in key(),
         outside in proptest::collection::vec(key(), 0..12),

@@ -24,8 +24,9 @@ fn node() -> (Arc<FakeNode>, Store) {
     fake_node(FakeMode::RespondOnLogIo)
 }
 
+/// LSE-27
 #[test]
-fn lse_27_a_session_has_a_longer_minimum_ttl() {
+fn a_session_has_a_longer_minimum_ttl() {
     let (_, store) = node();
     for (ttl, effective) in [
         (Duration::ZERO, MIN_SESSION_TTL),
@@ -39,10 +40,10 @@ fn lse_27_a_session_has_a_longer_minimum_ttl() {
     assert_eq!(store.session(secs(10)).lease(lease).wait().unwrap().ttl(), MIN_TTL);
 }
 
-/// Without the check of the scope, the lock would fail with `is_lost`, and its caller would open
-/// new sessions forever.
+/// HLP-1: Without the check of the scope, the lock would fail with `is_lost`, and its caller would
+/// open new sessions forever.
 #[test]
-fn hlp_1_a_session_holds_locks_in_its_scope_only() {
+fn a_session_holds_locks_in_its_scope_only() {
     let (_, store) = fake_node(FakeMode::RespondAtOnce);
     let inside = store.scoped("a/");
     let session = open(&inside);
@@ -58,8 +59,9 @@ fn open(store: &Store) -> Session {
     store.session(secs(10)).wait().unwrap()
 }
 
+/// REC-2
 #[test]
-fn rec_2_a_session_ends_for_good_at_its_deadline() {
+fn a_session_ends_for_good_at_its_deadline() {
     let (node, store) = node();
     let session = open(&store);
     let zero = node.clock_start;
@@ -83,8 +85,9 @@ fn rec_2_a_session_ends_for_good_at_its_deadline() {
     session.lost().wait();
 }
 
+/// REC-2
 #[test]
-fn rec_2_the_end_of_a_session_wakes_waiting_tasks() {
+fn the_end_of_a_session_wakes_waiting_tasks() {
     let (node, store) = node();
     let session = open(&store);
     let signals = [(); 2].map(|()| WakeSignal::new());
@@ -101,9 +104,9 @@ fn rec_2_the_end_of_a_session_wakes_waiting_tasks() {
     assert!(session.lost().wait_timeout(Duration::ZERO));
 }
 
-/// The session ends before its TTL has passed.
+/// REC-2: The session ends before its TTL has passed.
 #[test]
-fn rec_2_a_session_that_is_over_has_no_deadline_in_the_future() {
+fn a_session_that_is_over_has_no_deadline_in_the_future() {
     let (node, store) = node();
     let session = open(&store);
     node.advance_clock(secs(1));
@@ -114,8 +117,9 @@ fn rec_2_a_session_that_is_over_has_no_deadline_in_the_future() {
     assert_eq!(session.valid_until(), node.clock_start + secs(1));
 }
 
+/// REC-3
 #[test]
-fn rec_3_the_node_revokes_if_the_session_could_not() {
+fn the_node_revokes_if_the_session_could_not() {
     let (node, store) = node();
     let sessions = [open(&store), open(&store)];
     let lease = sessions[0].lease();
@@ -126,9 +130,9 @@ fn rec_3_the_node_revokes_if_the_session_could_not() {
     assert_eq!(node.take_leases_to_revoke(), [lease]);
 }
 
-/// The lease was revoked and its id granted again. This member may not know that yet.
+/// REC-3: The lease was revoked and its id granted again. This member may not know that yet.
 #[test]
-fn rec_3_the_end_of_a_session_keeps_a_new_lease_with_the_same_id() {
+fn the_end_of_a_session_keeps_a_new_lease_with_the_same_id() {
     let (node, store) = node();
     let grant_again = |session: &Session| {
         let lease = session.lease();
@@ -148,7 +152,7 @@ fn rec_3_the_end_of_a_session_keeps_a_new_lease_with_the_same_id() {
 /// REC-4: if the request for a session is dropped while it is pending, the session is closed as
 /// soon as it opens.
 #[test]
-fn rec_4_a_session_whose_request_was_dropped_is_closed() {
+fn a_session_whose_request_was_dropped_is_closed() {
     let (node, store) = node();
     let mut opening = store.session(secs(10));
     node.set_mode(FakeMode::Hold);
@@ -163,8 +167,9 @@ fn rec_4_a_session_whose_request_was_dropped_is_closed() {
     assert_eq!(node.take_leases_to_revoke(), [managed_lease[0].lease()]);
 }
 
+/// REC-1
 #[test]
-fn rec_1_a_session_may_adopt_a_lease() {
+fn a_session_may_adopt_a_lease() {
     let (node, store) = node();
     let lease = store.grant(secs(30)).wait().unwrap().id;
     let session = store.session(Duration::ZERO).lease(lease).wait().unwrap();
@@ -175,8 +180,9 @@ fn rec_1_a_session_may_adopt_a_lease() {
     assert!(log.iter().any(|line| line.starts_with("adopt 63")), "{log:?}");
 }
 
+/// REC-3
 #[test]
-fn rec_3_closing_revokes_the_lease_if_it_exists() {
+fn closing_revokes_the_lease_if_it_exists() {
     let (node, store) = node();
     let session = open(&store);
     store.put("a", "1").lease(session.lease()).wait().unwrap();
@@ -196,8 +202,9 @@ fn rec_3_closing_revokes_the_lease_if_it_exists() {
     assert!(node.take_log().is_empty());
 }
 
+/// REC-3
 #[test]
-fn rec_3_dropping_revokes_in_the_background_and_orphaning_does_not() {
+fn dropping_revokes_in_the_background_and_orphaning_does_not() {
     let (node, store) = node();
     let session = open(&store);
     node.take_log();
@@ -231,8 +238,9 @@ fn a_failed_request_for_a_session_returns_the_reason() {
     assert!(error.is_closed() && error.is_unknown(), "{error}");
 }
 
+/// REC-5
 #[test]
-fn rec_5_sessions_with_the_same_lease_use_different_keys() {
+fn sessions_with_the_same_lease_use_different_keys() {
     let (_, store) = fake_node(FakeMode::RespondAtOnce);
     let opener = store.session(secs(60)).wait().unwrap();
     let adopter = store.session(secs(60)).lease(opener.lease()).wait().unwrap();
@@ -242,8 +250,9 @@ fn rec_5_sessions_with_the_same_lease_use_different_keys() {
     assert_ne!(name(guard.key()), name(other.key()), "the names differ even between queues");
 }
 
+/// REC-3
 #[test]
-fn rec_3_the_node_revokes_after_a_rejected_close() {
+fn the_node_revokes_after_a_rejected_close() {
     let (node, store) = node();
     let session = store.session(secs(10)).wait().unwrap();
     let lease = session.lease();

@@ -30,8 +30,9 @@ fn count_attempts(
     call.isolation(isolation).wait().unwrap().attempts
 }
 
+/// REC-27
 #[test]
-fn rec_27_reads_and_writes_are_one_transaction() {
+fn reads_and_writes_are_one_transaction() {
     let (node, store) = filled_node();
     let done = store
         .transact(async |tx| -> Result<_> {
@@ -47,8 +48,9 @@ fn rec_27_reads_and_writes_are_one_transaction() {
     assert_eq!((value(&store, "c"), value(&store, "b")), (Some(b"1".to_vec()), None));
 }
 
+/// REC-28
 #[test]
-fn rec_28_a_body_sees_its_own_writes() {
+fn a_body_sees_its_own_writes() {
     let (_, store) = filled_node();
     let call = store.transact(async |tx| -> Result<_> {
         tx.put("a", "9")?;
@@ -67,8 +69,9 @@ fn rec_28_a_body_sees_its_own_writes() {
     call.wait().unwrap();
 }
 
+/// REC-29
 #[test]
-fn rec_29_a_change_of_a_read_or_written_key_is_a_conflict() {
+fn a_change_of_a_read_or_written_key_is_a_conflict() {
     let (_, store) = filled_node();
     let level = Isolation::SerializableSnapshot;
     let read = async |tx: &mut Transaction| tx.get("a").await.and_then(|_| tx.put("x", "1"));
@@ -91,9 +94,9 @@ fn rec_29_a_change_of_a_read_or_written_key_is_a_conflict() {
     assert_eq!(count_attempts(&store, level, put("a"), read), 2, "missing when read, then created");
 }
 
-/// Also REC-32.
+/// REC-30: Also REC-32.
 #[test]
-fn rec_30_weaker_levels_check_less() {
+fn weaker_levels_check_less() {
     let (_, store) = filled_node();
     let read = async |tx: &mut Transaction| tx.get("a").await.and_then(|_| tx.put("x", "1"));
     let put = |key: &'static str| {
@@ -106,8 +109,9 @@ fn rec_30_weaker_levels_check_less() {
     assert_eq!(count_attempts(&store, Isolation::ReadCommitted, put("x"), read), 1);
 }
 
+/// REC-31
 #[test]
-fn rec_31_an_attempt_reads_one_state_at_every_level() {
+fn an_attempt_reads_one_state_at_every_level() {
     let (_, store) = filled_node();
     for isolation in
         [Isolation::SerializableSnapshot, Isolation::Serializable, Isolation::ReadCommitted]
@@ -243,8 +247,9 @@ fn an_ignored_compaction_causes_another_attempt() {
     assert_eq!(value(&store, "c").as_deref(), Some(&b"1"[..]));
 }
 
+/// REC-33
 #[test]
-fn rec_33_a_failed_read_fails_the_call_even_if_the_function_ignores_it() {
+fn a_failed_read_fails_the_call_even_if_the_function_ignores_it() {
     let (_, store) = filled_node();
     let restricted = store.restricted(crate::Access::none().read_write(crate::KeyRange::key("c")));
     for is_range in [false, true] {
@@ -281,8 +286,9 @@ fn a_function_that_borrows_or_consumes_variables_can_be_spawned() {
     assert_eq!(value(&store, "b").as_deref(), Some(&b"1"[..]));
 }
 
+/// HLP-1
 #[test]
-fn hlp_1_a_scoped_function_reaches_only_its_own_keys() {
+fn a_scoped_function_reaches_only_its_own_keys() {
     let (_, store) = filled_node();
     let scoped = store.scoped("s/");
     let done = scoped.transact(async |tx| -> Result<_> {

@@ -39,8 +39,9 @@ fn the_response_has_the_shape_of_the_operations() {
     assert_eq!(none, None);
 }
 
+/// TXN-20
 #[test]
-fn txn_20_repeated_calls_add_operations() {
+fn repeated_calls_add_operations() {
     let (_, store) = filled_node();
     let txn = |condition| {
         let txn = store.txn().when(condition).then(Op::get("a")).then(Op::get("b"));
@@ -55,8 +56,9 @@ fn txn_20_repeated_calls_add_operations() {
     assert_eq!(value(&inner.then().unwrap().2), b"3");
 }
 
+/// TXN-1
 #[test]
-fn txn_1_the_other_branch_is_taken_if_a_condition_fails() {
+fn the_other_branch_is_taken_if_a_condition_fails() {
     let (_, store) = filled_node();
     let true_condition = Compare::value("a").equals("1");
     let false_condition = Compare::mod_revision("b").greater_than(rev(3));
@@ -73,8 +75,9 @@ fn txn_1_the_other_branch_is_taken_if_a_condition_fails() {
     assert!(txn(&[]).wait().unwrap().succeeded());
 }
 
+/// TXN-2
 #[test]
-fn txn_2_each_operator_compares_correctly() {
+fn each_operator_compares_correctly() {
     let (_, store) = filled_node();
     let none = LeaseId::new(0);
     let true_conditions = [
@@ -108,8 +111,9 @@ fn txn_2_each_operator_compares_correctly() {
     }
 }
 
+/// TXN-19
 #[test]
-fn txn_19_nested_transactions_have_their_own_branches() {
+fn nested_transactions_have_their_own_branches() {
     let (_, store) = filled_node();
     let inner = Op::txn().when(Compare::absent("a")).then(Op::get("b")).or_else(Op::get("a"));
     let outer = store.txn().when(Compare::exists("a")).then((inner, Op::put("c", "3")));
@@ -146,8 +150,9 @@ fn a_list_can_contain_operations_of_any_kind() {
     assert!(inner.succeeded());
 }
 
+/// TXN-16
 #[test]
-fn txn_16_a_read_only_transaction_is_submitted_as_a_read() {
+fn a_read_only_transaction_is_submitted_as_a_read() {
     let (node, store) = filled_node();
     let read = || store.txn().when(Compare::exists("a")).then(Op::get("a")).or_else(Op::range(..));
     let done = read().wait().unwrap();
@@ -178,8 +183,9 @@ fn a_read_only_transaction_reports_an_unreadable_revision() {
     assert_eq!(value(&at(3).unwrap().branch.then().unwrap().1), b"1");
 }
 
+/// SEL-9
 #[test]
-fn sel_9_an_invalid_transaction_is_rejected_before_it_is_submitted() {
+fn an_invalid_transaction_is_rejected_before_it_is_submitted() {
     let (node, store) = filled_node();
     let rejected = |error: Option<crate::Error>| {
         assert!(node.take_log().is_empty());
@@ -220,8 +226,9 @@ fn a_transaction_that_fails_when_applied_changes_nothing() {
     assert!(store.txn().then(Op::put("c", "3")).wait().unwrap_err().is_unknown());
 }
 
+/// HLP-1
 #[test]
-fn hlp_1_a_scoped_transaction_reaches_only_its_own_keys() {
+fn a_scoped_transaction_reaches_only_its_own_keys() {
     let (_, store) = filled_node();
     let scoped = store.scoped("s/");
     scoped.put("a", "mine").wait().unwrap();

@@ -46,9 +46,10 @@ fn put(store: &Store, key: &'static str, value: &'static str) {
     store.put(key, value).wait().unwrap();
 }
 
-/// A reader holds back garbage collection only if its range has changes that it has not read.
+/// WAT-30: A reader holds back garbage collection only if its range has changes that it has not
+/// read.
 #[test]
-fn wat_30_a_reader_with_nothing_to_read_does_not_delay_gc() {
+fn a_reader_with_nothing_to_read_does_not_delay_gc() {
     let (node, store) = filled_node();
     let cache = store.cache("b").wait().unwrap();
     let mut never_polled = store.watch("b").start().unwrap();
@@ -82,8 +83,9 @@ fn wat_30_a_reader_with_nothing_to_read_does_not_delay_gc() {
     assert_eq!(node.collected(), Some(rev(20)));
 }
 
+/// WAT-2
 #[test]
-fn wat_2_a_watcher_starts_at_a_past_or_future_revision() {
+fn a_watcher_starts_at_a_past_or_future_revision() {
     let (_, store) = filled_node();
     let mut past = store.watch(..).from_revision(rev(2)).start().unwrap();
     let mut future = store.watch("a").from_revision(rev(5)).start().unwrap();
@@ -95,8 +97,9 @@ fn wat_2_a_watcher_starts_at_a_past_or_future_revision() {
     assert_eq!(drain(&mut future), ["5: (5,0) a=late create 2 version 3"]);
 }
 
+/// WAT-4, WAT-5
 #[test]
-fn wat_4_wat_5_invalid_ranges_are_rejected() {
+fn invalid_ranges_are_rejected() {
     let (_, store) = filled_node();
     assert!(store.watch("").start().unwrap_err().is_invalid());
     let error = store.watch("b".."a").start().unwrap_err();
@@ -106,16 +109,18 @@ fn wat_4_wat_5_invalid_ranges_are_rejected() {
     assert_eq!(watcher.next_revision(), rev(4));
 }
 
+/// WAT-6
 #[test]
-fn wat_6_a_single_watcher_has_the_requested_id() {
+fn a_single_watcher_has_the_requested_id() {
     let (_, store) = filled_node();
     let named = store.watch("a").id(WatchId::new(7)).start().unwrap();
     let other = store.watch("a").start().unwrap();
     assert_eq!((named.id(), other.id()), (WatchId::new(7), WatchId::new(0)));
 }
 
+/// WAT-8
 #[test]
-fn wat_8_a_cancelled_watcher_reports_its_end_once() {
+fn a_cancelled_watcher_reports_its_end_once() {
     let (_, store) = filled_node();
     let mut watcher = store.watch("a").start().unwrap();
     put(&store, "a", "x");
@@ -126,8 +131,9 @@ fn wat_8_a_cancelled_watcher_reports_its_end_once() {
     assert!(matches!(watcher.try_next(), Err(WatchEnd::Cancelled)));
 }
 
+/// WAT-10, WAT-11
 #[test]
-fn wat_10_wat_11_the_compacted_revision_is_the_first_possible_start() {
+fn the_compacted_revision_is_the_first_possible_start() {
     let (node, store) = filled_node();
     store.delete("a").wait().unwrap();
     store.compact(rev(4)).wait().unwrap();
@@ -141,8 +147,9 @@ fn wat_10_wat_11_the_compacted_revision_is_the_first_possible_start() {
     assert!(before.next().wait().is_none());
 }
 
+/// WAT-13, WAT-14
 #[test]
-fn wat_13_wat_14_events_describe_the_change() {
+fn events_describe_the_change() {
     let (_, store) = filled_node();
     let mut watcher = store.watch("a").from_revision(rev(2)).start().unwrap();
     put(&store, "a", "2");
@@ -158,8 +165,9 @@ fn wat_13_wat_14_events_describe_the_change() {
     assert_eq!((delete.kv().create_revision(), delete.kv().version()), (rev(0), 0));
 }
 
+/// WAT-20
 #[test]
-fn wat_20_filters_leave_out_puts_or_deletions() {
+fn filters_leave_out_puts_or_deletions() {
     let (_, store) = filled_node();
     let watch = || store.watch("a").from_revision(rev(2));
     let (mut deletes, mut puts) = (watch().no_puts().start(), watch().no_deletes().start());
@@ -172,8 +180,9 @@ fn wat_20_filters_leave_out_puts_or_deletions() {
     assert_eq!(drain(&mut neither), ["4: "], "only progress");
 }
 
+/// WAT-21
 #[test]
-fn wat_21_a_large_revision_is_split_into_fragments() {
+fn a_large_revision_is_split_into_fragments() {
     let (_, store) = filled_node();
     let watch = store.watch(KeyRange::prefix("k")).fragment_bytes(4);
     let mut watcher = watch.start().unwrap();
@@ -196,8 +205,9 @@ fn wat_21_a_large_revision_is_split_into_fragments() {
     assert_eq!(drain(&mut whole.unwrap()).len(), 1, "one batch without the option");
 }
 
+/// WAT-24
 #[test]
-fn wat_24_progress_notifications_follow_a_schedule() {
+fn progress_notifications_follow_a_schedule() {
     let (node, store) = filled_node();
     let every = Duration::from_secs(10);
     let mut watcher = store.watch("a").progress_every(every).start().unwrap();
@@ -217,8 +227,9 @@ fn wat_24_progress_notifications_follow_a_schedule() {
     node.notify_watchers(at(50));
 }
 
+/// WAT-28
 #[test]
-fn wat_28_an_ended_watcher_does_not_hold_back_gc() {
+fn an_ended_watcher_does_not_hold_back_gc() {
     let (node, store) = filled_node();
     let mut watchers: Vec<_> = (0..2).map(|_| store.watch("a").start().unwrap()).collect();
     for value in ["x", "y", "z"] {
@@ -236,8 +247,9 @@ fn wat_28_an_ended_watcher_does_not_hold_back_gc() {
     drop(watchers);
 }
 
+/// WAT-33
 #[test]
-fn wat_33_a_watcher_that_requires_a_leader_ends_without_one() {
+fn a_watcher_that_requires_a_leader_ends_without_one() {
     let (node, store) = filled_node();
     let mut requiring = store.watch("a").require_leader().start().unwrap();
     let mut other = store.watch("a").start().unwrap();
@@ -250,8 +262,9 @@ fn wat_33_a_watcher_that_requires_a_leader_ends_without_one() {
     assert_eq!(drain(&mut other), [""; 0]);
 }
 
+/// HLP-1
 #[test]
-fn hlp_1_a_scoped_watcher_sees_its_own_keys_without_the_prefix() {
+fn a_scoped_watcher_sees_its_own_keys_without_the_prefix() {
     let (_, store) = filled_node();
     let scoped = store.scoped("t/");
     let mut all = scoped.watch(..).prev_values().start().unwrap();

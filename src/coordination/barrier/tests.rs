@@ -9,8 +9,9 @@ use crate::api::tests::fake::stepping::{all_keys, notify_and_poll, open_session,
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse, fake_node};
 use crate::coordination::{BarrierGuard, DoubleBarrier};
 
+/// REC-37
 #[test]
-fn rec_37_a_release_lets_all_waiting_callers_pass() {
+fn a_release_lets_all_waiting_callers_pass() {
     let (node, store) = responding_node();
     let barrier = store.barrier("b");
     block_on(barrier.pass()).unwrap();
@@ -30,8 +31,9 @@ fn rec_37_a_release_lets_all_waiting_callers_pass() {
     assert!(block_on(store.barrier("").hold()).unwrap_err().is_invalid());
 }
 
+/// REC-37
 #[test]
-fn rec_37_callers_pass_even_if_the_barrier_is_held_again() {
+fn callers_pass_even_if_the_barrier_is_held_again() {
     let (node, store) = responding_node();
     let barrier = store.scoped("s/").barrier("b");
     block_on(barrier.hold()).unwrap();
@@ -51,8 +53,9 @@ fn rec_37_callers_pass_even_if_the_barrier_is_held_again() {
     assert_eq!(all_keys(&store), ["s/b"], "HLP-1");
 }
 
+/// REC-37
 #[test]
-fn rec_37_a_barrier_is_released_with_its_session() {
+fn a_barrier_is_released_with_its_session() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     assert!(block_on(store.barrier("b").hold_with(&session)).unwrap());
@@ -62,8 +65,9 @@ fn rec_37_a_barrier_is_released_with_its_session() {
     notify_and_poll(&node, &mut waiting).unwrap().unwrap();
 }
 
+/// REC-37
 #[test]
-fn rec_37_a_hold_checks_its_session() {
+fn a_hold_checks_its_session() {
     let (node, store) = responding_node();
     let (session, barrier) = (open_session(&store), store.barrier("b"));
     node.take_log();
@@ -97,8 +101,9 @@ fn rec_37_a_hold_checks_its_session() {
     assert!(!block_on(barrier.hold()).unwrap());
 }
 
+/// REC-38
 #[test]
-fn rec_38_all_enter_together_and_leave_together() {
+fn all_enter_together_and_leave_together() {
     let (node, store) = responding_node();
     let (barrier, session) = (store.scoped("s/").double_barrier("d", 3), open_session(&store));
     for _ in 0..2 {
@@ -123,8 +128,9 @@ fn rec_38_all_enter_together_and_leave_together() {
     }
 }
 
+/// REC-38
 #[test]
-fn rec_38_a_surplus_participant_is_rejected_before_the_barrier_opens() {
+fn a_surplus_participant_is_rejected_before_the_barrier_opens() {
     let (node, store) = responding_node();
     let (barrier, session) = (store.double_barrier("d", 2), open_session(&store));
     let mut first = barrier.enter(&session);
@@ -166,10 +172,10 @@ fn enter_three(
     [first, second, third]
 }
 
-/// The third participant reads the state after another one has left. It is rejected nevertheless,
-/// because the barrier was full when it entered.
+/// REC-38: The third participant reads the state after another one has left. It is rejected
+/// nevertheless, because the barrier was full when it entered.
 #[test]
-fn rec_38_a_surplus_participant_stays_rejected() {
+fn a_surplus_participant_stays_rejected() {
     let (node, store) = responding_node();
     let (barrier, session) = (store.double_barrier("d", 2), open_session(&store));
     let [mut first, mut second, mut third] = enter_three(&node, &barrier, &session);
@@ -180,9 +186,9 @@ fn rec_38_a_surplus_participant_stays_rejected() {
     drop(second);
 }
 
-/// The first participant leaves while the second one is opening the barrier.
+/// REC-38: The first participant leaves while the second one is opening the barrier.
 #[test]
-fn rec_38_no_participant_continues_alone() {
+fn no_participant_continues_alone() {
     let (node, store) = responding_node();
     let (barrier, session) = (store.double_barrier("d", 2), open_session(&store));
     let mut first = barrier.enter(&session);
@@ -204,10 +210,10 @@ fn rec_38_no_participant_continues_alone() {
     drop((third, notify_and_poll(&node, &mut second).unwrap().unwrap()));
 }
 
-/// The events that a participant watches for are compacted before it reads them. It then detects
-/// the change by reading the state.
+/// REC-38: The events that a participant watches for are compacted before it reads them. It then
+/// detects the change by reading the state.
 #[test]
-fn rec_38_waiting_participants_detect_changes_despite_compactions() {
+fn waiting_participants_detect_changes_despite_compactions() {
     let (node, store) = responding_node();
     let (barrier, session) = (store.double_barrier("d", 2), open_session(&store));
     let compact = || {
@@ -233,9 +239,10 @@ fn rec_38_waiting_participants_detect_changes_despite_compactions() {
     assert_eq!(all_keys(&store), ["d/ready", "k"]);
 }
 
-/// If the revision at which a participant entered is compacted, only the current entries count.
+/// REC-38: If the revision at which a participant entered is compacted, only the current entries
+/// count.
 #[test]
-fn rec_38_after_a_compaction_the_current_entries_decide() {
+fn after_a_compaction_the_current_entries_decide() {
     let (node, store) = responding_node();
     let (barrier, session) = (store.double_barrier("d", 2), open_session(&store));
     let [mut first, mut second, mut third] = enter_three(&node, &barrier, &session);
@@ -248,9 +255,9 @@ fn rec_38_after_a_compaction_the_current_entries_decide() {
     assert!(!first.is_lost() && !second.is_lost());
 }
 
-/// A participant that will be rejected has an entry for a short time, but does not count.
+/// REC-38: A participant that will be rejected has an entry for a short time, but does not count.
 #[test]
-fn rec_38_a_rejected_participant_does_not_count() {
+fn a_rejected_participant_does_not_count() {
     let (node, store) = responding_node();
     let (barrier, session) = (store.double_barrier("d", 2), open_session(&store));
     let [first, second, mut third] = enter_three(&node, &barrier, &session);
@@ -263,8 +270,9 @@ fn rec_38_a_rejected_participant_does_not_count() {
     assert_eq!(all_keys(&store), ["d/ready"]);
 }
 
+/// REC-38
 #[test]
-fn rec_38_a_different_count_is_rejected() {
+fn a_different_count_is_rejected() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let mut first = store.double_barrier("d", 2).enter(&session);
@@ -280,8 +288,9 @@ fn rec_38_a_different_count_is_rejected() {
     drop(block_on(store.double_barrier("d", 1).enter(&session)).unwrap());
 }
 
+/// REC-39
 #[test]
-fn rec_39_participants_do_not_wait_for_a_dead_one() {
+fn participants_do_not_wait_for_a_dead_one() {
     let (node, store) = responding_node();
     let barrier = store.double_barrier("d", 2);
     let (mine, other) = (open_session(&store), open_session(&store));

@@ -51,9 +51,9 @@ fn observed_values(node: &FakeNode, observer: &mut Observer) -> Vec<String> {
     values
 }
 
-/// The candidates of an election wait like the callers of a lock.
+/// REC-17: The candidates of an election wait like the callers of a lock.
 #[test]
-fn rec_17_a_candidate_leads_when_all_before_it_have_gone() {
+fn a_candidate_leads_when_all_before_it_have_gone() {
     let (node, store) = responding_node();
     let sessions = [(); 2].map(|()| open_session(&store));
     let election = store.election("e");
@@ -79,8 +79,9 @@ fn rec_17_a_candidate_leads_when_all_before_it_have_gone() {
     assert!(!other.unwrap().is_lost(), "REC-26");
 }
 
+/// REC-20
 #[test]
-fn rec_20_proclaim_changes_only_the_value() {
+fn proclaim_changes_only_the_value() {
     let (_, store) = responding_node();
     let session = open_session(&store);
     let lead = elect(&store, &session, "one");
@@ -96,8 +97,9 @@ fn rec_20_proclaim_changes_only_the_value() {
     assert_eq!(store.get(lead.key().clone()).wait().unwrap().kv.unwrap().value(), b"other");
 }
 
+/// REC-21
 #[test]
-fn rec_21_resign_deletes_only_the_leaders_own_key() {
+fn resign_deletes_only_the_leaders_own_key() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let lead = elect(&store, &session, "one");
@@ -118,8 +120,9 @@ fn rec_21_resign_deletes_only_the_leaders_own_key() {
     assert_eq!(count_candidates(&store), 1);
 }
 
+/// REC-23
 #[test]
-fn rec_23_an_observer_returns_every_change_in_order() {
+fn an_observer_returns_every_change_in_order() {
     let (node, store) = responding_node();
     let sessions = [(); 2].map(|()| open_session(&store));
     let mut observer = store.election("e").observe().wait().unwrap();
@@ -159,8 +162,9 @@ fn rec_23_an_observer_returns_every_change_in_order() {
     assert!(observer.next().wait().is_none());
 }
 
+/// REC-23
 #[test]
-fn rec_23_a_slow_observer_reports_the_gap() {
+fn a_slow_observer_reports_the_gap() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let mut observer = store.election("e").observe().wait().unwrap();
@@ -174,9 +178,10 @@ fn rec_23_a_slow_observer_reports_the_gap() {
     assert_eq!(observed_values(&node, &mut observer), ["-"]);
 }
 
+/// REC-24
 #[test]
 #[expect(clippy::mem_forget, reason = "simulates a process that ends without resigning")]
-fn rec_24_a_leadership_is_resumed_with_its_lease() {
+fn a_leadership_is_resumed_with_its_lease() {
     let (_, store) = responding_node();
     let session = open_session(&store);
     let lead = elect(&store, &session, "one");
@@ -202,9 +207,9 @@ fn rec_24_a_leadership_is_resumed_with_its_lease() {
     assert!(election.resume(&new_session, key, token).wait().unwrap_err().is_lost());
 }
 
-/// Keys that are not attached to the lease in their name are not candidates.
+/// REC-16: Keys that are not attached to the lease in their name are not candidates.
 #[test]
-fn rec_16_data_in_the_directory_is_no_candidate() {
+fn data_in_the_directory_is_no_candidate() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     for key in ["e/last", "e/5", "e/1-2-3", "e/5-7-9-p9"] {
@@ -266,9 +271,10 @@ fn an_outranked_leader_is_notified_and_waiting_candidates_move_back() {
     assert_eq!(count_candidates(&store), 1);
 }
 
-/// Another client deletes the key of a candidate while the candidate moves to the end of the queue.
+/// REC-9: Another client deletes the key of a candidate while the candidate moves to the end of the
+/// queue.
 #[test]
-fn rec_9_a_candidate_without_its_key_cannot_move_back() {
+fn a_candidate_without_its_key_cannot_move_back() {
     let (node, store) = responding_node();
     let sessions = [(); 3].map(|()| open_session(&store));
     let _first = elect(&store, &sessions[0], "one");
@@ -384,9 +390,9 @@ fn run_reports_a_loss_that_the_work_detects_first() {
     assert!(block_on(run).unwrap_err().is_lost());
 }
 
-/// The priority of the handle through which the leadership is resumed does not matter.
+/// REC-24: The priority of the handle through which the leadership is resumed does not matter.
 #[test]
-fn rec_24_a_leadership_is_resumed_with_its_own_priority() {
+fn a_leadership_is_resumed_with_its_own_priority() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let lead = store.election("e").priority(5).campaign(&session, "one").wait().unwrap();
@@ -401,9 +407,9 @@ fn rec_24_a_leadership_is_resumed_with_its_own_priority() {
     }
 }
 
-/// The observer has to read the candidates again, but its node ends before that.
+/// REC-23: The observer has to read the candidates again, but its node ends before that.
 #[test]
-fn rec_23_an_observer_returns_nothing_after_its_end() {
+fn an_observer_returns_nothing_after_its_end() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let mut observer = store.election("e").observe().wait().unwrap();
@@ -421,8 +427,9 @@ fn rec_23_an_observer_returns_nothing_after_its_end() {
     assert!(matches!(next(), Poll::Ready(None)));
 }
 
+/// HLP-1
 #[test]
-fn hlp_1_a_scoped_election_is_within_its_prefix() {
+fn a_scoped_election_is_within_its_prefix() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let scoped = store.scoped("t/");

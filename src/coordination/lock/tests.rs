@@ -31,8 +31,9 @@ fn keys(store: &Store) -> Vec<String> {
     kvs.iter().map(|kv| String::from_utf8_lossy(kv.key()).into_owned()).collect()
 }
 
+/// REC-5
 #[test]
-fn rec_5_the_key_is_in_a_directory_and_has_the_lease_in_its_name() {
+fn the_key_is_in_a_directory_and_has_the_lease_in_its_name() {
     let (_, store) = responding_node();
     let session = open_session(&store);
     let guard = acquired(&store, &session);
@@ -43,8 +44,9 @@ fn rec_5_the_key_is_in_a_directory_and_has_the_lease_in_its_name() {
     assert!(store.lock("").acquire(&session).wait().unwrap_err().is_invalid());
 }
 
+/// REC-8
 #[test]
-fn rec_8_each_entry_waits_for_the_one_before_it() {
+fn each_entry_waits_for_the_one_before_it() {
     let (node, store) = responding_node();
     let sessions = [(); 3].map(|()| open_session(&store));
     let first = acquired(&store, &sessions[0]);
@@ -65,8 +67,9 @@ fn rec_8_each_entry_waits_for_the_one_before_it() {
     assert!(notify_and_poll(&node, &mut third).unwrap().unwrap().token() > token);
 }
 
+/// REC-7
 #[test]
-fn rec_7_an_entry_that_leaves_from_the_middle_unblocks_no_other() {
+fn an_entry_that_leaves_from_the_middle_unblocks_no_other() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let first = acquired(&store, &session);
@@ -79,8 +82,9 @@ fn rec_7_an_entry_that_leaves_from_the_middle_unblocks_no_other() {
     let _guard = notify_and_poll(&node, &mut third).unwrap().unwrap();
 }
 
+/// REC-9
 #[test]
-fn rec_9_a_waiter_fails_when_its_entry_is_lost() {
+fn a_waiter_fails_when_its_entry_is_lost() {
     let (node, store) = responding_node();
     let sessions = [(); 3].map(|()| open_session(&store));
     let _first = acquired(&store, &sessions[0]);
@@ -97,9 +101,9 @@ fn rec_9_a_waiter_fails_when_its_entry_is_lost() {
     assert!(late.is_lost() && node.take_log().is_empty(), "there is no request: {late}");
 }
 
-/// The key may outlive its session, so only the end of the session can wake the waiter.
+/// REC-9: The key may outlive its session, so only the end of the session can wake the waiter.
 #[test]
-fn rec_9_the_end_of_a_session_wakes_its_waiters() {
+fn the_end_of_a_session_wakes_its_waiters() {
     let (node, store) = responding_node();
     let sessions = [open_session(&store), open_session(&store)];
     let _first = acquired(&store, &sessions[0]);
@@ -114,17 +118,19 @@ fn rec_9_the_end_of_a_session_wakes_its_waiters() {
     assert!(error.is_lost(), "{error}");
 }
 
+/// REC-9
 #[test]
-fn rec_9_no_entry_is_created_without_a_lease() {
+fn no_entry_is_created_without_a_lease() {
     let (_, store) = responding_node();
     let session = open_session(&store);
     store.revoke(session.lease()).wait().unwrap();
     assert!(store.lock("l").acquire(&session).wait().unwrap_err().is_lost());
 }
 
-/// The node retries the deletion of the key until it is applied. Until then, the lock is held.
+/// REC-12: The node retries the deletion of the key until it is applied. Until then, the lock is
+/// held.
 #[test]
-fn rec_12_the_node_repeats_a_failed_release() {
+fn the_node_repeats_a_failed_release() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     for way in ["refused", "dropped, refused", "dropped, failed", "dropped when pending, failed"] {
@@ -159,8 +165,9 @@ fn rec_12_the_node_repeats_a_failed_release() {
     }
 }
 
+/// REC-11
 #[test]
-fn rec_11_a_failed_try_creates_no_entry() {
+fn a_failed_try_creates_no_entry() {
     let (node, store) = responding_node();
     let sessions = [(); 2].map(|()| open_session(&store));
     let guard = store.lock("l").try_acquire(&sessions[0]).wait().unwrap().unwrap();
@@ -173,9 +180,9 @@ fn rec_11_a_failed_try_creates_no_entry() {
     assert!(block_on(store.lock("l").try_acquire(&sessions[1])).unwrap().is_some());
 }
 
-/// Another client enters the queue between the read and the write of `try_acquire`.
+/// REC-11: Another client enters the queue between the read and the write of `try_acquire`.
 #[test]
-fn rec_11_a_try_that_is_too_late_deletes_its_entry() {
+fn a_try_that_is_too_late_deletes_its_entry() {
     let (node, store) = responding_node();
     let sessions = [(); 2].map(|()| open_session(&store));
     node.set_mode(FakeMode::Hold);
@@ -196,8 +203,9 @@ fn rec_11_a_try_that_is_too_late_deletes_its_entry() {
     assert_eq!(keys(&store), [String::from_utf8_lossy(guard.key()).into_owned()]);
 }
 
+/// REC-12
 #[test]
-fn rec_12_release_returns_whether_the_lock_was_held() {
+fn release_returns_whether_the_lock_was_held() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     assert!(acquired(&store, &session).release().wait().unwrap());
@@ -222,8 +230,9 @@ fn rec_12_release_returns_whether_the_lock_was_held() {
     }
 }
 
+/// REC-14
 #[test]
-fn rec_14_a_transaction_commits_only_while_the_lock_is_held() {
+fn a_transaction_commits_only_while_the_lock_is_held() {
     let (node, store) = responding_node();
     let sessions = [(); 2].map(|()| open_session(&store));
     let guard = acquired(&store, &sessions[0]);
@@ -260,9 +269,9 @@ fn rec_14_a_transaction_commits_only_while_the_lock_is_held() {
     assert_eq!(store.get("k").wait().unwrap().kv.unwrap().value(), b"1");
 }
 
-/// After a failed request, the next one must not report that the key was already gone.
+/// REC-21: After a failed request, the next one must not report that the key was already gone.
 #[test]
-fn rec_21_a_failed_request_to_leave_can_be_repeated() {
+fn a_failed_request_to_leave_can_be_repeated() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let leads = store.election("e").campaign(&session, "").wait().unwrap();
@@ -273,9 +282,9 @@ fn rec_21_a_failed_request_to_leave_can_be_repeated() {
     assert!(!leads.resign().wait().unwrap());
 }
 
-/// Another client deletes the key and creates it again. The guard does not own the new key.
+/// REC-14: Another client deletes the key and creates it again. The guard does not own the new key.
 #[test]
-fn rec_14_a_key_that_was_created_again_is_not_held() {
+fn a_key_that_was_created_again_is_not_held() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let guard = acquired(&store, &session);
@@ -290,8 +299,9 @@ fn rec_14_a_key_that_was_created_again_is_not_held() {
     assert_eq!(keys(&store).len(), 1, "the release does not delete the new key");
 }
 
+/// REC-14
 #[test]
-fn rec_14_a_guard_is_valid_as_long_as_its_session() {
+fn a_guard_is_valid_as_long_as_its_session() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let guard = acquired(&store, &session);
@@ -330,8 +340,9 @@ fn errors_name_the_lock_and_the_cause() {
     assert!(error.starts_with("\"l\" is no longer held, because its session has ended"), "{error}");
 }
 
+/// REC-15
 #[test]
-fn rec_15_names_that_begin_alike_do_not_interfere() {
+fn names_that_begin_alike_do_not_interfere() {
     let (_, store) = responding_node();
     let session = open_session(&store);
     let acquire = |store: &Store, name: &'static str| {
@@ -348,9 +359,10 @@ fn rec_15_names_that_begin_alike_do_not_interfere() {
     assert!(store.semaphore("a", 3).try_acquire(&session).wait().unwrap().is_some());
 }
 
-/// Applications may store data in the directory of a lock: see `docs/locks-and-elections.md`.
+/// REC-7: Applications may store data in the directory of a lock: see
+/// `docs/locks-and-elections.md`.
 #[test]
-fn rec_7_data_in_the_directory_blocks_no_entry() {
+fn data_in_the_directory_blocks_no_entry() {
     let (_, store) = responding_node();
     let session = open_session(&store);
     for _ in 0..2 {
@@ -371,10 +383,10 @@ fn rec_7_data_in_the_directory_blocks_no_entry() {
     }
 }
 
-/// The directory contains many keys that are not entries, both older and newer than the entries. So
-/// the first page of a read contains no entry.
+/// REC-8: The directory contains many keys that are not entries, both older and newer than the
+/// entries. So the first page of a read contains no entry.
 #[test]
-fn rec_8_the_previous_entry_is_found_among_many_other_keys() {
+fn the_previous_entry_is_found_among_many_other_keys() {
     let (node, store) = responding_node();
     let sessions = [(); 2].map(|()| open_session(&store));
     let fill = |part: &str| {
@@ -392,10 +404,10 @@ fn rec_8_the_previous_entry_is_found_among_many_other_keys() {
     let _second = notify_and_poll(&node, &mut second).unwrap().unwrap();
 }
 
-/// A put that rewrites the key without its lease takes the lock away, because other entries then
-/// ignore the key.
+/// REC-14: A put that rewrites the key without its lease takes the lock away, because other entries
+/// then ignore the key.
 #[test]
-fn rec_14_a_key_without_its_lease_holds_nothing() {
+fn a_key_without_its_lease_holds_nothing() {
     let (node, store) = responding_node();
     let sessions = [(); 2].map(|()| open_session(&store));
     let first = acquired(&store, &sessions[0]);
@@ -413,8 +425,9 @@ fn rec_14_a_key_without_its_lease_holds_nothing() {
     assert!(first.release().wait().unwrap(), "the key is deleted nevertheless");
 }
 
+/// HLP-1
 #[test]
-fn hlp_1_a_scoped_lock_is_within_its_prefix() {
+fn a_scoped_lock_is_within_its_prefix() {
     let (_, store) = responding_node();
     let session = open_session(&store);
     let scoped = store.scoped("t/");
@@ -426,9 +439,9 @@ fn hlp_1_a_scoped_lock_is_within_its_prefix() {
     let _other = acquired(&store, &session);
 }
 
-/// Another client creates an entry whose key has the format of etcd clients.
+/// REC-6: Another client creates an entry whose key has the format of etcd clients.
 #[test]
-fn rec_6_etcd_clients_wait_in_the_same_queue() {
+fn etcd_clients_wait_in_the_same_queue() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let theirs = store.grant(secs(10)).wait().unwrap().id;

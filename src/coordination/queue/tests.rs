@@ -24,8 +24,9 @@ fn try_value(queue: &Queue) -> Option<String> {
     try_next(queue).map(|item| String::from_utf8(item.value.to_vec()).unwrap())
 }
 
+/// REC-40
 #[test]
-fn rec_40_items_are_dequeued_in_order() {
+fn items_are_dequeued_in_order() {
     let (_, store) = responding_node();
     let queue = store.queue("q");
     let revisions = ["a", "b", "c"].map(|value| enqueue(&queue, value));
@@ -42,8 +43,9 @@ fn rec_40_items_are_dequeued_in_order() {
     assert!(all_keys(&store).is_empty());
 }
 
+/// REC-40
 #[test]
-fn rec_40_an_empty_name_is_rejected() {
+fn an_empty_name_is_rejected() {
     let (_, store) = responding_node();
     let (queue, session) = (store.queue(""), open_session(&store));
     assert!(block_on(queue.enqueue("a")).unwrap_err().is_invalid());
@@ -52,9 +54,9 @@ fn rec_40_an_empty_name_is_rejected() {
     assert!(block_on(queue.try_claim(&session)).unwrap_err().is_invalid());
 }
 
-/// Another consumer claims the item between the read and the write of a dequeue.
+/// REC-40: Another consumer claims the item between the read and the write of a dequeue.
 #[test]
-fn rec_40_a_late_dequeue_skips_a_claimed_item() {
+fn a_late_dequeue_skips_a_claimed_item() {
     let (node, store) = responding_node();
     let (session, queue) = (open_session(&store), store.queue("q"));
     enqueue(&queue, "a");
@@ -82,7 +84,7 @@ fn rec_40_a_late_dequeue_skips_a_claimed_item() {
 
 /// `REC-40`: in etcd, a queue named "q" also contains the items of "q2".
 #[test]
-fn rec_40_names_that_begin_alike_are_different_queues() {
+fn names_that_begin_alike_are_different_queues() {
     let (_, store) = responding_node();
     for name in ["q2", "q/r", "q/p00000", "q/p00000-0000000000000001"] {
         enqueue(&store.queue(name), "other");
@@ -96,8 +98,9 @@ fn rec_40_names_that_begin_alike_are_different_queues() {
     assert_eq!(try_next(&store.queue("q")).unwrap().priority, 5);
 }
 
+/// REC-40
 #[test]
-fn rec_40_waiting_consumers_receive_new_items_in_order() {
+fn waiting_consumers_receive_new_items_in_order() {
     let (node, store) = responding_node();
     let queue = store.queue("q");
     let (mut first, mut second) = (queue.dequeue(), queue.clone().dequeue());
@@ -113,9 +116,9 @@ fn rec_40_waiting_consumers_receive_new_items_in_order() {
     assert!(poll_once(&mut second).unwrap().unwrap_err().is_invalid());
 }
 
-/// If many consumers share a handle, only one of them sends a request for a new item.
+/// REC-40: If many consumers share a handle, only one of them sends a request for a new item.
 #[test]
-fn rec_40_a_new_item_causes_one_write() {
+fn a_new_item_causes_one_write() {
     let (node, store) = responding_node();
     let queue = store.queue("q");
     let mut waiting: Vec<_> = (0..16).map(|_| queue.dequeue()).collect();
@@ -128,9 +131,10 @@ fn rec_40_a_new_item_causes_one_write() {
     assert_eq!((got, writes), (1, 1));
 }
 
-/// The item that was read is gone when the write is applied. The write then takes the next one.
+/// REC-40: The item that was read is gone when the write is applied. The write then takes the next
+/// one.
 #[test]
-fn rec_40_a_late_dequeue_takes_the_next_item() {
+fn a_late_dequeue_takes_the_next_item() {
     let (node, store) = responding_node();
     let queue = store.queue("q");
     for value in ["a", "b", "c"] {
@@ -147,9 +151,9 @@ fn rec_40_a_late_dequeue_takes_the_next_item() {
     assert_eq!(&poll_once(&mut slow).unwrap().unwrap().value[..], b"b");
 }
 
-/// Consumers that share a handle take different items at the same time.
+/// REC-40: Consumers that share a handle take different items at the same time.
 #[test]
-fn rec_40_the_first_remaining_items_are_taken() {
+fn the_first_remaining_items_are_taken() {
     let (node, store) = responding_node();
     let queue = store.queue("q");
     for value in ["a", "b", "c"] {
@@ -170,8 +174,9 @@ fn rec_40_the_first_remaining_items_are_taken() {
     assert!(node.take_log().iter().all(|line| line == "event loop"));
 }
 
+/// REC-40
 #[test]
-fn rec_40_a_dequeue_that_times_out_takes_nothing() {
+fn a_dequeue_that_times_out_takes_nothing() {
     let (node, store) = responding_node();
     let queue = store.queue("q");
     let mut waiting = queue.dequeue().timeout(Duration::from_secs(1));
@@ -236,8 +241,9 @@ fn an_empty_queue_is_confirmed_by_a_linearizable_read() {
     assert_eq!(node.take_log(), ["write, 5s, Async"]);
 }
 
+/// REC-41
 #[test]
-fn rec_41_the_smallest_priority_number_comes_first() {
+fn the_smallest_priority_number_comes_first() {
     let (node, store) = responding_node();
     let queue = store.priority_queue("q");
     for (priority, value) in [(7, "c"), (0, "a"), (u16::MAX, "e"), (7, "d"), (1, "b")] {
@@ -256,8 +262,9 @@ fn rec_41_the_smallest_priority_number_comes_first() {
     assert_eq!(poll_once(&mut waiting).unwrap().unwrap().priority, 3);
 }
 
+/// REC-41
 #[test]
-fn rec_41_a_more_urgent_item_is_taken_first() {
+fn a_more_urgent_item_is_taken_first() {
     let (node, store) = responding_node();
     let queue = store.priority_queue("q");
     block_on(queue.enqueue(5, "b")).unwrap();
@@ -272,8 +279,9 @@ fn rec_41_a_more_urgent_item_is_taken_first() {
     assert_eq!(poll_once(&mut slow).unwrap().unwrap().priority, 4);
 }
 
+/// REC-42
 #[test]
-fn rec_42_items_are_deleted_with_their_lease() {
+fn items_are_deleted_with_their_lease() {
     let (_, store) = responding_node();
     let queue = store.queue("q");
     let session = open_session(&store);
@@ -332,8 +340,9 @@ fn a_claim_ends_with_its_session_and_its_ack_fails() {
     assert!(poll_once(&mut waiting).unwrap().unwrap_err().is_lost());
 }
 
+/// HLP-1
 #[test]
-fn hlp_1_a_scoped_queue_is_within_its_prefix() {
+fn a_scoped_queue_is_within_its_prefix() {
     let (_, store) = responding_node();
     let (scoped, session) = (store.scoped("s/"), open_session(&store));
     enqueue(&scoped.queue("q"), "mine");
@@ -368,10 +377,10 @@ fn only_items_have_a_priority() {
     }
 }
 
-/// The state machine examines a limited number of claimed items. It then continues at the item that
-/// the member of the consumer has found.
+/// REC-40: The state machine examines a limited number of claimed items. It then continues at the
+/// item that the member of the consumer has found.
 #[test]
-fn rec_40_items_after_many_claimed_ones_are_found() {
+fn items_after_many_claimed_ones_are_found() {
     let (node, store) = responding_node();
     let (session, queue) = (open_session(&store), store.queue("q"));
     for _ in 0..MAX_EXAMINED + 3 {
@@ -520,13 +529,15 @@ fn compare_with_model(has_priorities: bool, steps: Vec<QueueTestStep>) {
 }
 
 proptest! {
+    /// REC-40
     #[test]
-    fn rec_40_a_queue_matches_the_reference_model(steps in steps()) {
+    fn a_queue_matches_the_reference_model(steps in steps()) {
         compare_with_model(false, steps);
     }
 
+    /// REC-41
     #[test]
-    fn rec_41_a_priority_queue_matches_the_reference_model(steps in steps()) {
+    fn a_priority_queue_matches_the_reference_model(steps in steps()) {
         compare_with_model(true, steps);
     }
 }

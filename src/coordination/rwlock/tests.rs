@@ -4,8 +4,9 @@ use crate::api::Op;
 use crate::api::tests::fake::stepping::{open_session, responding_node};
 use crate::mvcc::KeyRange;
 
+/// REC-36
 #[test]
-fn rec_36_readers_and_writers_have_separate_directories() {
+fn readers_and_writers_have_separate_directories() {
     let (_, store) = responding_node();
     let (lock, session) = (store.scoped("s/").rw_lock("l"), open_session(&store));
     let reader = block_on(lock.read(&session)).unwrap();

@@ -270,8 +270,9 @@ fn the_consumers_of_a_handle_share_one_wait() {
     assert_eq!(poll_once(&mut next).unwrap().unwrap().value, "a");
 }
 
+/// REC-48
 #[test]
-fn rec_48_the_next_dequeue_adopts_the_wait_of_a_dropped_one() {
+fn the_next_dequeue_adopts_the_wait_of_a_dropped_one() {
     let (client, store, _) = connect();
     store.queue("q").enqueue("a").wait().unwrap();
     let poll_new_dequeue = || poll_once(&mut store.queue("q").dequeue());

@@ -9,8 +9,9 @@ use crate::api::tests::fake::{self, fake_node};
 use crate::ids::LeaseId;
 use crate::mvcc::KeyRange;
 
+/// REC-5
 #[test]
-fn rec_5_an_entry_is_recognized_by_its_name_and_its_lease() {
+fn an_entry_is_recognized_by_its_name_and_its_lease() {
     let (_, store) = fake_node(fake::FakeMode::RespondAtOnce);
     let lease = store.grant(Duration::from_secs(10)).id(LeaseId::new(0x1f)).wait().unwrap().id;
     let is_wait_queue_entry = |name: &str, lease| {

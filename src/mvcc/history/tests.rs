@@ -15,7 +15,7 @@ fn record(main: u64) -> Record {
 
 /// CMP-8: a write waits only while a limited number of records is repacked.
 #[test]
-fn cmp_8_a_block_is_repacked_in_small_steps() {
+fn a_block_is_repacked_in_small_steps() {
     let mut history = MvccHistory::default();
     (2..2 + BLOCK_RECORDS as u64).map(record).for_each(|record| history.push(record));
     let before: Vec<Record> = history.iter_from(Position::default()).cloned().collect();

@@ -19,8 +19,9 @@ fn value_bytes_do_not_copy() {
     assert_eq!(bytes, "value");
 }
 
+/// KV-7
 #[test]
-fn kv_7_only_the_value_is_hidden() {
+fn only_the_value_is_hidden() {
     let without_value = key_value(5).without_value();
     assert_eq!((without_value.key(), without_value.value()), (b"key".as_slice(), b"".as_slice()));
     assert!(without_value.value_bytes().is_empty());

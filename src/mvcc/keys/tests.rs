@@ -3,8 +3,9 @@
 use super::*;
 use proptest::prelude::*;
 
+/// SEL-1
 #[test]
-fn sel_1_the_wire_form_is_a_key_an_interval_or_an_open_range() {
+fn the_wire_form_is_a_key_an_interval_or_an_open_range() {
     assert_eq!(KeyRange::from_etcd("a", ""), KeyRange::key("a"));
     assert_eq!(KeyRange::from_etcd("a", "\0"), KeyRange::from("a"..));
     assert_eq!(KeyRange::from_etcd("a", "c"), KeyRange::from("a".."c"));
@@ -12,8 +13,9 @@ fn sel_1_the_wire_form_is_a_key_an_interval_or_an_open_range() {
     assert!(KeyRange::all().contains(b"\0"), "SEL-2: the byte 0 is a legal key");
 }
 
+/// SEL-3
 #[test]
-fn sel_3_an_end_that_is_not_after_the_start_selects_nothing() {
+fn an_end_that_is_not_after_the_start_selects_nothing() {
     for range in ["b".."a", "b".."b", "b".."\0", "b".."", "\0".."\0", "\0".."", "\0\0".."\0"] {
         let range = KeyRange::from(range);
         range.check().unwrap();
@@ -26,8 +28,9 @@ fn sel_3_an_end_that_is_not_after_the_start_selects_nothing() {
     assert!(!KeyRange::from(.."\0").contains(b"\0"));
 }
 
+/// SEL-4
 #[test]
-fn sel_4_the_empty_key_is_refused() {
+fn the_empty_key_is_refused() {
     let empty = [KeyRange::key(""), ("".."b").into(), ("".."").into(), (""..).into()];
     let from_etcd = ["", "\0", "b"].map(|end| KeyRange::from_etcd("", end));
     for range in empty.iter().chain(&from_etcd) {
@@ -35,8 +38,9 @@ fn sel_4_the_empty_key_is_refused() {
     }
 }
 
+/// SEL-5
 #[test]
-fn sel_5_the_end_of_a_prefix_has_its_last_byte_incremented() {
+fn the_end_of_a_prefix_has_its_last_byte_incremented() {
     let end = |prefix: &'static [u8]| KeyRange::prefix(prefix).to_wire().1;
     assert_eq!(end(b"a"), "b");
     assert_eq!(end(b"a\xff\xff"), "b");
@@ -50,8 +54,9 @@ fn keys() -> impl Strategy<Value = Vec<u8>> {
 }
 
 proptest! {
+    /// SEL-5
     #[test]
-    fn sel_5_a_prefix_range_contains_the_keys_with_that_prefix(
+    fn a_prefix_range_contains_the_keys_with_that_prefix(
         prefix in keys(),
         key in keys(),
     ) {
@@ -59,8 +64,9 @@ proptest! {
         prop_assert_eq!(range.contains(&key), key.starts_with(&prefix));
     }
 
+    /// HLP-1
     #[test]
-    fn hlp_1_adding_a_prefix_selects_the_same_keys_under_it(
+    fn adding_a_prefix_selects_the_same_keys_under_it(
         prefix in keys(),
         start in keys(),
         end in keys(),
@@ -86,8 +92,9 @@ proptest! {
         }
     }
 
+    /// SEL-1
     #[test]
-    fn sel_1_the_wire_form_selects_the_same_keys(
+    fn the_wire_form_selects_the_same_keys(
         start in keys(),
         end in keys(),
         key in keys(),

@@ -5,7 +5,7 @@ use super::*;
 /// KV-6: a reader concurrent with the writer gets the count of its own revision, or none.
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the test needs a reader on another thread")]
-fn kv_6_a_count_never_includes_newer_changes() {
+fn a_count_never_includes_newer_changes() {
     const LAST: u64 = 400_000;
     let (count, published) = (LiveCount::default(), AtomicU64::new(0));
     std::thread::scope(|scope| {

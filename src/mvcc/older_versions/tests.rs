@@ -47,7 +47,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     /// DM-10: all variants behave like one queue for each slot.
     #[test]
-    fn dm_10_older_versions_behave_like_queues(
+    fn older_versions_behave_like_queues(
         steps in prop::collection::vec(step(), 1..200),
     ) {
         let (mut older, mut model) = (OlderVersions::default(), vec![Vec::new(); LEAF_SLOTS]);

@@ -15,8 +15,9 @@ fn decode(bytes: &[u8]) -> Result<Record, &'static str> {
     Record::from_bytes(&mut RecordPages::default(), bytes)
 }
 
+/// DM-8
 #[test]
-fn dm_8_a_tombstone_has_a_key_and_a_revision_only() {
+fn a_tombstone_has_a_key_and_a_revision_only() {
     let position = (Revision::new(4), 3);
     let record = Record::tombstone(&mut RecordPages::default(), b"key", position);
     assert!(record.is_tombstone());
@@ -56,8 +57,9 @@ fn a_first_version_has_a_header_of_ten_bytes() {
 }
 
 proptest! {
+    /// DM-6
     #[test]
-    fn dm_6_a_record_carries_its_fields(
+    fn a_record_carries_its_fields(
         (main, age, sub) in (3..u64::MAX >> 1, any::<u64>(), any::<u32>()),
         (version, lease) in (1..u64::MAX, any::<u64>()),
         key in prop::collection::vec(any::<u8>(), 1..300),

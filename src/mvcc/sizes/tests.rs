@@ -4,7 +4,7 @@ use super::*;
 
 /// CMP-15: the sizes are almost exact, and the number of samples is small.
 #[test]
-fn cmp_15_sizes_of_the_history_are_known_by_revision() {
+fn sizes_of_the_history_are_known_by_revision() {
     let mut sizes = SupersededSizes::new();
     let mut totals = vec![0];
     for revision in 1..=100_000_u64 {

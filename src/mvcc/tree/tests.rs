@@ -183,7 +183,7 @@ proptest! {
 
     /// KV-5, KV-6, KV-10: counts and keys in both directions, at the newest and at older revisions.
     #[test]
-    fn kv_5_the_tree_matches_a_map(
+    fn the_tree_matches_a_map(
         steps in proptest::collection::vec((op(), 0..KEYS, 0..KEYS, 0..=10_u64), 1..24),
     ) {
         let mut harness = TreeHarness::new();
@@ -208,7 +208,7 @@ fn filled() -> Mvcc {
 
 /// KV-6: a count reads only the leaves at the ends of its range and those changed after `at`.
 #[test]
-fn kv_6_a_count_does_not_visit_every_leaf() {
+fn a_count_does_not_visit_every_leaf() {
     let mut mvcc = filled();
     let (all, part) = (KeyRange::all(), range(KEYS / 10, KEYS - KEYS / 10));
     let at = mvcc.revision().get();
@@ -235,7 +235,7 @@ fn kv_6_a_count_does_not_visit_every_leaf() {
 
 /// KV-5: in both directions, the count includes the keys beyond the limit.
 #[test]
-fn kv_5_a_limit_ends_the_walk_from_either_end() {
+fn a_limit_ends_the_walk_from_either_end() {
     let mvcc = filled();
     for order in [Order::Ascending, Order::Descending] {
         let query = Query { limit: 3, order, ..Query::new(KeyRange::all()) };
@@ -250,7 +250,7 @@ fn kv_5_a_limit_ends_the_walk_from_either_end() {
 
 /// DM-10: a walk skips leaves whose keys are all deleted, even if they are not compacted yet.
 #[test]
-fn dm_10_a_walk_skips_leaves_without_live_keys() {
+fn a_walk_skips_leaves_without_live_keys() {
     let mut mvcc = filled();
     let before = mvcc.revision().get();
     mvcc.begin().delete(&range(KEYS / 10, KEYS - KEYS / 10));
@@ -283,7 +283,7 @@ fn collect_all_garbage(mvcc: &mut Mvcc) {
 
 /// CMP-6: leaves and inner nodes that lose their keys are merged.
 #[test]
-fn cmp_6_sparse_nodes_are_merged() {
+fn sparse_nodes_are_merged() {
     let mut mvcc = filled();
     let before = mvcc.index.verify();
     // One in twenty keys stays.
@@ -323,7 +323,7 @@ fn changed_keys(main: u64) -> ([u32; 3], [u32; 2]) {
 /// changes, published or not.
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the test needs readers on other threads")]
-fn kv_6_every_concurrent_count_is_of_one_revision() {
+fn every_concurrent_count_is_of_one_revision() {
     const LAST: u64 = 3_900;
     let part = range(KEYS / 4, KEYS / 2);
     // The number of live keys at each revision, in the whole store and in `part`.

@@ -25,8 +25,9 @@ fn leader_clock() -> (LeaseTicker, LeaseTable) {
     (clock, leases)
 }
 
+/// LSE-8
 #[test]
-fn lse_8_a_rejected_tick_is_retried_after_a_pause() {
+fn a_rejected_tick_is_retried_after_a_pause() {
     let (mut clock, leases) = leader_clock();
     let advance = |clock: &LeaseTicker, ms| clock.advance_for_batch(at(ms), &leases, false);
     assert_eq!(advance(&clock, 10), Some(10), "the first tick of a term");
@@ -35,8 +36,9 @@ fn lse_8_a_rejected_tick_is_retried_after_a_pause() {
     assert_eq!(advance(&clock, 60), Some(60), "the time before the retry is included");
 }
 
+/// LSE-8
 #[test]
-fn lse_8_one_tick_is_in_flight_and_other_terms_do_not_count() {
+fn one_tick_is_in_flight_and_other_terms_do_not_count() {
     let (mut clock, leases) = leader_clock();
     clock.on_proposed(at(10), 10);
     assert_eq!(clock.next_due(&leases), None);
@@ -46,8 +48,9 @@ fn lse_8_one_tick_is_in_flight_and_other_terms_do_not_count() {
     assert!(clock.next_due(&leases).is_some());
 }
 
+/// LSE-11
 #[test]
-fn lse_11_the_rest_of_a_millisecond_counts_for_the_next_tick() {
+fn the_rest_of_a_millisecond_counts_for_the_next_tick() {
     let (mut clock, leases) = leader_clock();
     let now = Instant::from_nanos(1_900_000);
     assert_eq!(clock.advance_for_batch(now, &leases, true), Some(1));
@@ -55,8 +58,9 @@ fn lse_11_the_rest_of_a_millisecond_counts_for_the_next_tick() {
     assert_eq!(clock.advance_for_batch(at(3), &leases, true), Some(2));
 }
 
+/// LSE-16
 #[test]
-fn lse_16_a_tick_adds_at_most_twenty_election_timeouts() {
+fn a_tick_adds_at_most_twenty_election_timeouts() {
     let (mut clock, leases) = leader_clock();
     let advance = |clock: &LeaseTicker, ms| clock.advance_for_batch(at(ms), &leases, true);
     assert_eq!(advance(&clock, 19_999), Some(19_999));

@@ -24,8 +24,9 @@ fn leader_compaction(retention: &mut Retention, stats: HistoryStats) -> Option<u
     retention.next_compaction(stats, true).map(Revision::get)
 }
 
+/// CMP-14
 #[test]
-fn cmp_14_compacts_by_time() {
+fn compacts_by_time() {
     let mut retention = retention(0, HOUR);
     for minute in 0..60 {
         let found = leader_compaction(&mut retention, stats(minute * 60, 100 + minute, 0));
@@ -45,8 +46,9 @@ fn cmp_14_compacts_by_time() {
     assert!(retention.time_samples.len() <= 12);
 }
 
+/// CMP-15
 #[test]
-fn cmp_15_compacts_by_revision_count() {
+fn compacts_by_revision_count() {
     let mut retention = retention(100, 0);
     assert_eq!(leader_compaction(&mut retention, stats(1, 50, 0)), None);
     assert_eq!(
@@ -72,8 +74,9 @@ fn of_count_and_time_the_lower_revision_applies() {
     assert_eq!(leader_compaction(&mut retention, stats(HOUR + 2, 5_000, 450)), Some(500));
 }
 
+/// CMP-15
 #[test]
-fn cmp_15_the_limit_on_bytes_overrides_the_others_at_any_time() {
+fn the_limit_on_bytes_overrides_the_others_at_any_time() {
     let mut retention = retention(1_000, HOUR);
     assert_eq!(leader_compaction(&mut retention, stats(1, 50, 0)), None);
     let oversized = HistoryStats { oversized: Some(Revision::new(40)), ..stats(1, 50, 0) };
@@ -82,16 +85,18 @@ fn cmp_15_the_limit_on_bytes_overrides_the_others_at_any_time() {
     assert_eq!(leader_compaction(&mut retention, compacted), None);
 }
 
+/// CMP-16
 #[test]
-fn cmp_16_only_the_leader_acts_and_a_new_one_has_the_samples() {
+fn only_the_leader_acts_and_a_new_one_has_the_samples() {
     let mut retention = retention(0, HOUR);
     assert!(retention.next_compaction(stats(0, 100, 0), false).is_none());
     assert!(retention.next_compaction(stats(HOUR, 200, 0), false).is_none());
     assert_eq!(leader_compaction(&mut retention, stats(HOUR + 1, 201, 0)), Some(100));
 }
 
+/// CMP-14
 #[test]
-fn cmp_14_a_failed_attempt_is_made_again() {
+fn a_failed_attempt_is_made_again() {
     let mut retention = retention(10, 0);
     assert_eq!(leader_compaction(&mut retention, stats(1, 50, 0)), Some(40));
     let until = Instant::from_nanos(10_000_000_000);

@@ -252,8 +252,9 @@ fn commands_match_their_fixture() {
     assert_fixture("commands", samples().iter().map(payload).chain(restrictions));
 }
 
+/// LSE-3
 #[test]
-fn lse_3_an_invalid_ttl_is_rejected() {
+fn an_invalid_ttl_is_rejected() {
     for ttl in [0, MAX_TTL_MS + 1, u64::MAX] {
         let grant = Command::Grant { lease: LeaseId::new(1), ttl, scope: Bytes::new() };
         assert_eq!(
@@ -343,8 +344,9 @@ fn keys_and_values_are_not_copied() {
     assert!(inside.contains(&key.as_ptr()) && inside.contains(&value.as_ptr()));
 }
 
+/// SEL-4
 #[test]
-fn sel_4_an_empty_key_is_rejected() {
+fn an_empty_key_is_rejected() {
     let delete = Command::Delete(DeleteCommand { range: KeyRange::key(""), prev: false });
     for command in [put(b"", b"value", 0, false), delete] {
         decode_command(payload(&command)).unwrap_err();

@@ -221,7 +221,7 @@ fn step() -> impl Strategy<Value = LeaseTestStep> {
 proptest! {
     /// LSE-2: two grants never generate the same id, whatever their indexes.
     #[test]
-    fn lse_2_generated_ids_are_unique(
+    fn generated_ids_are_unique(
         one in 0..GENERATED_ID_BIT,
         other in 0..GENERATED_ID_BIT,
         step in 1_u64..1000,
@@ -279,9 +279,9 @@ fn terms(ttl: u64, granted_at: u64) -> LeaseTerms {
     LeaseTerms { ttl, granted_at: Index::new(granted_at), scope: Bytes::new() }
 }
 
-/// LSE-14: a put cannot name an expired lease, even if no tick has deleted it yet.
+/// LSE-9, LSE-14: a put cannot name an expired lease, even if no tick has deleted it yet.
 #[test]
-fn lse_9_a_tick_deletes_a_limited_number_of_leases() {
+fn a_tick_deletes_a_limited_number_of_leases() {
     let mut tester = LeaseTester::new();
     tester.apply(&Command::Tick { advance: 0 });
     let count = MAX_EXPIRED as u64 * 2 + 10;
@@ -318,8 +318,9 @@ fn lse_9_a_tick_deletes_a_limited_number_of_leases() {
     );
 }
 
+/// LSE-20
 #[test]
-fn lse_20_the_remaining_ttl_follows_the_lease_clock() {
+fn the_remaining_ttl_follows_the_lease_clock() {
     let mut tester = LeaseTester::new();
     tester.apply(&grant(1, 100));
     let left = |tester: &LeaseTester| {
@@ -333,8 +334,9 @@ fn lse_20_the_remaining_ttl_follows_the_lease_clock() {
     assert_eq!(left(&tester), 70);
 }
 
+/// LSE-21
 #[test]
-fn lse_21_leases_are_listed_in_order_of_expiry() {
+fn leases_are_listed_in_order_of_expiry() {
     let mut tester = LeaseTester::new();
     tester.apply(&Command::Tick { advance: 0 });
     for (id, ttl) in [(3, 300), (1, 200), (2, 300), (9, 100)] {
@@ -346,9 +348,10 @@ fn lse_21_leases_are_listed_in_order_of_expiry() {
     assert_eq!(ids, [9, 1, 2, 3, 4], "the fresh lease is last");
 }
 
-/// LSE-17: the leases expire together, but several ticks delete them, so that each tick is short.
+/// LSE-9, LSE-17: the leases expire together, but several ticks delete them, so that each tick is
+/// short.
 #[test]
-fn lse_9_a_tick_deletes_a_limited_number_of_keys() {
+fn a_tick_deletes_a_limited_number_of_keys() {
     let mut tester = LeaseTester::new();
     tester.apply(&Command::Tick { advance: 0 });
     let keys = [10, MAX_CHANGES - 10, 1, MAX_CHANGES + 1, 1];
@@ -377,8 +380,9 @@ fn lse_9_a_tick_deletes_a_limited_number_of_keys() {
     assert!(tester.keys().is_empty());
 }
 
+/// LSE-2
 #[test]
-fn lse_2_generated_ids_are_far_from_small_numbers() {
+fn generated_ids_are_far_from_small_numbers() {
     let mut tester = LeaseTester::new();
     let choose = |tester: &mut LeaseTester| match tester.apply(&grant(0, 100)) {
         CommandResponse::Granted { lease, .. } => lease,

@@ -29,7 +29,7 @@ fn apply_in_steps(machine: &mut StateMachine, proposal: &Proposal) -> CommandRes
 proptest! {
     /// `SEL-14`: a command that takes several entries has the same result as in one entry.
     #[test]
-    fn sel_14_steps_have_the_result_of_one_entry(
+    fn steps_have_the_result_of_one_entry(
         log in log(),
         txns in proptest::collection::vec(proptest::collection::vec(command(), 1..6), 1..10),
         max_changes in 1_usize..5,
@@ -135,7 +135,7 @@ proptest! {
     /// `SEL-15`, `TXN-22`: neither the steps of conditions nor deferred reads change the response,
     /// whatever happens to the store before the caller reads.
     #[test]
-    fn sel_15_conditions_and_reads_in_steps_have_the_result_of_one_entry(
+    fn conditions_and_reads_in_steps_have_the_result_of_one_entry(
         txn in wide_txn(),
         max_changes in 1_usize..5,
     ) {
@@ -153,7 +153,7 @@ proptest! {
 
     /// `SEL-15`: deleted keys that only one member still holds do not change the number of entries.
     #[test]
-    fn sel_15_all_members_need_the_same_entries(txn in wide_txn(), deleted in wide_range()) {
+    fn all_members_need_the_same_entries(txn in wide_txn(), deleted in wide_range()) {
         let [here, there] = [false, true].map(|has_collected| {
             let mut machine = filled(1);
             let delete = DeleteCommand { range: deleted.clone(), prev: false };
@@ -171,8 +171,9 @@ proptest! {
     }
 }
 
+/// TXN-22
 #[test]
-fn txn_22_a_deferred_read_fails_if_its_state_is_gone() {
+fn a_deferred_read_fails_if_its_state_is_gone() {
     let mut machine = filled(1);
     let read = OpCommand::Range(Query::new(KeyRange::all()));
     let CommandResponse::Txn(mut response) = write(&mut machine, txn(vec![put_op(0, 1), read]))
@@ -188,7 +189,7 @@ fn txn_22_a_deferred_read_fails_if_its_state_is_gone() {
 
 /// `SEL-15`: the search for one of many claims takes steps too, and a search for an item counts.
 #[test]
-fn sel_15_queue_commands_count_the_keys_that_they_examine() {
+fn queue_commands_count_the_keys_that_they_examine() {
     const ITEMS: u8 = 40;
     let mut machine = filled(1);
     let (queue, lease) = (Bytes::from_static(b"q/"), LeaseId::new(1));
@@ -214,8 +215,9 @@ fn sel_15_queue_commands_count_the_keys_that_they_examine() {
     }
 }
 
+/// SEL-16
 #[test]
-fn sel_16_a_read_that_loses_its_pin_again_and_again_ends() {
+fn a_read_that_loses_its_pin_again_and_again_ends() {
     let mut machine = filled(MAX_CHANGES);
     let (reader, query, mut read) =
         (machine.reader(), Query::new(KeyRange::all()), LongRead::default());
@@ -247,7 +249,7 @@ proptest! {
 
     /// `SEL-14`: a member that restores a snapshot after each entry stays equal to the others.
     #[test]
-    fn sel_14_a_snapshot_contains_an_unfinished_command(
+    fn a_snapshot_contains_an_unfinished_command(
         commands in proptest::collection::vec(prop_oneof![
             6 => Just(Command::Continue),
             6 => lease_command(),

@@ -68,8 +68,9 @@ fn writes_twice(ops: &[OpCommand]) -> bool {
 }
 
 proptest! {
+    /// TXN-9
     #[test]
-    fn txn_9_no_key_is_written_twice_on_any_path(
+    fn no_key_is_written_twice_on_any_path(
         success in proptest::collection::vec(op(), 0..7),
         failure in proptest::collection::vec(op(), 0..4),
     ) {
@@ -90,8 +91,9 @@ fn of_size(compares: usize, success: Vec<OpCommand>) -> TxnCommand {
     TxnCommand { compares: vec![compare; compares], success, failure: Vec::new() }
 }
 
+/// TXN-6
 #[test]
-fn txn_6_the_longest_list_counts_and_nested_transactions_share_the_limit() {
+fn the_longest_list_counts_and_nested_transactions_share_the_limit() {
     let read = || OpCommand::Range(Query::new(KeyRange::key("k")));
     of_size(3, vec![read(), read()]).check(3, 0).unwrap();
     assert!(of_size(4, vec![]).check(3, 0).unwrap_err().is_too_large());
@@ -104,8 +106,9 @@ fn txn_6_the_longest_list_counts_and_nested_transactions_share_the_limit() {
     assert!(error.is_too_large() && error.to_string().contains('5'), "{error}");
 }
 
+/// TXN-16
 #[test]
-fn txn_16_a_read_only_transaction_has_only_reads_in_both_branches() {
+fn a_read_only_transaction_has_only_reads_in_both_branches() {
     let read = || OpCommand::Range(Query::new(KeyRange::key("k")));
     let put = || OpCommand::Put(PutCommand::new("k".into(), Bytes::new()));
     assert!(TxnCommand::default().is_read_only());
@@ -138,8 +141,9 @@ fn put_over_leased_key(ignore_value: bool, ignore_lease: bool) -> KeyValue {
     mvcc.view().get(b"k").unwrap()
 }
 
+/// KV-36
 #[test]
-fn kv_36_a_put_that_keeps_only_the_value_detaches_the_lease() {
+fn a_put_that_keeps_only_the_value_detaches_the_lease() {
     let lease = LeaseId::new(9);
     let shown = |kv: KeyValue| (kv.value().to_vec(), kv.lease(), kv.version());
     assert_eq!(shown(put_over_leased_key(true, false)), (b"v".to_vec(), LeaseId::new(0), 2));
@@ -148,8 +152,9 @@ fn kv_36_a_put_that_keeps_only_the_value_detaches_the_lease() {
     assert_eq!(shown(put_over_leased_key(false, false)), (Vec::new(), LeaseId::new(0), 2), "KV-32");
 }
 
+/// TXN-18
 #[test]
-fn txn_18_skipping_reads_changes_nothing_else() {
+fn skipping_reads_changes_nothing_else() {
     let read = OpCommand::Range(Query::new(KeyRange::all()));
     let put =
         OpCommand::Put(PutCommand { prev: true, ..PutCommand::new("k".into(), Bytes::new()) });

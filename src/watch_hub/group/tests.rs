@@ -19,8 +19,9 @@ fn idle_group(count: u64) -> (WatchGroup, Vec<Arc<WatcherSlot>>) {
     (group, slots)
 }
 
+/// WAT-29
 #[test]
-fn wat_29_a_watcher_that_is_idle_again_waits_for_the_next_round() {
+fn a_watcher_that_is_idle_again_waits_for_the_next_round() {
     let (group, slots) = idle_group(50);
     assert!(group.record_change(rev(2)));
     let (mut notified, mut round) = (Vec::new(), NotifyRound::default());
@@ -45,8 +46,9 @@ fn wat_29_a_watcher_that_is_idle_again_waits_for_the_next_round() {
     assert!(slots.iter().all(|slot| slot.cursor() > rev(2)));
 }
 
+/// WAT-2
 #[test]
-fn wat_2_a_watcher_of_a_future_revision_stays_idle() {
+fn a_watcher_of_a_future_revision_stays_idle() {
     let (group, slots) = idle_group(3);
     group.try_idle(&slots[1], rev(2), rev(8));
     assert!(group.record_change(rev(5)));

@@ -80,7 +80,7 @@ fn matching<T: Clone>(matcher: &Matcher<T>, key: &[u8]) -> Vec<T> {
 proptest! {
     /// WAT-22, SEL-1, SEL-3: the matcher agrees with the model after any insertions and removals.
     #[test]
-    fn wat_22_a_key_is_in_the_ranges_that_contain_it(ops in vec(op(), 1..160)) {
+    fn a_key_is_in_the_ranges_that_contain_it(ops in vec(op(), 1..160)) {
         let (mut matcher, mut model) = (Matcher::default(), MatcherModel::default());
         for (number, op) in ops.into_iter().enumerate() {
             match op {
@@ -170,7 +170,7 @@ fn the_tree_stays_balanced_for_every_order_of_changes() {
 
 /// WAT-22: ranges that do not contain the key are not visited.
 #[test]
-fn wat_22_other_ranges_cost_nothing() {
+fn other_ranges_cost_nothing() {
     let mut matcher = filled(0..RANGE_COUNT);
     let visited = |matcher: &Matcher<usize>, number| {
         let key = format!("{}/state", numbered_key(number));
@@ -195,8 +195,9 @@ fn wat_22_other_ranges_cost_nothing() {
     }
 }
 
+/// SEL-3
 #[test]
-fn sel_3_an_empty_range_is_an_entry_that_no_key_matches() {
+fn an_empty_range_is_an_entry_that_no_key_matches() {
     let mut matcher = Matcher::default();
     let ranges = [KeyRange::from("b".."a"), KeyRange::from("b".."b"), KeyRange::from(.."\0")];
     for (number, range) in ranges.iter().enumerate() {
@@ -211,8 +212,9 @@ fn sel_3_an_empty_range_is_an_entry_that_no_key_matches() {
     assert!(matcher.is_empty());
 }
 
+/// SEL-1
 #[test]
-fn sel_1_a_key_and_an_interval_of_that_key_alone_are_two_entries() {
+fn a_key_and_an_interval_of_that_key_alone_are_two_entries() {
     let mut matcher = Matcher::default();
     let (single, interval) = (KeyRange::key("a"), KeyRange::from("a".."a\0"));
     matcher.entry(&interval, || "interval");

@@ -31,7 +31,8 @@ fn resident(case: &str) -> u64 {
     not(all(target_os = "linux", target_env = "gnu")),
     ignore = "requires Linux with glibc, which returns free memory on request"
 )]
-fn cmp_8_nine_tenths_deleted_and_compacted_are_given_back() {
+/// CMP-8
+fn nine_tenths_deleted_and_compacted_are_given_back() {
     let (fresh, left) = (resident("tenth"), resident("deleted"));
     assert!(fresh > 28_800_000, "{fresh} bytes are less than the keys and values");
     assert!(left * 4 <= fresh * 5, "{left} bytes, but a new store needs {fresh}");

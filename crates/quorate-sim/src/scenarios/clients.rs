@@ -162,8 +162,9 @@ fn a_session_outlives_a_member_that_fails_in_any_way() {
     }
 }
 
+/// REC-1
 #[test]
-fn rec_1_a_session_is_valid_although_its_grant_has_taken_longer_than_its_ttl() {
+fn a_session_is_valid_although_its_grant_has_taken_longer_than_its_ttl() {
     for is_client in [false, true] {
         let scenario = Scenario::for_clients();
         let store = if is_client { scenario.client("worker", "a") } else { scenario.store("a") };
@@ -177,8 +178,9 @@ fn rec_1_a_session_is_valid_although_its_grant_has_taken_longer_than_its_ttl() {
     }
 }
 
+/// WAT-23
 #[test]
-fn wat_23_the_progress_of_a_set_covers_a_watcher_that_was_added_after_the_request() {
+fn the_progress_of_a_set_covers_a_watcher_that_was_added_after_the_request() {
     let scenario = Scenario::for_clients();
     let store = scenario.client("worker", "a");
     let mut set = store.watch_set();

@@ -26,8 +26,9 @@ fn with_items() -> (Scenario, Store) {
     (scenario, store)
 }
 
+/// REC-48
 #[test]
-fn rec_48_the_item_of_a_dropped_dequeue_returns_to_its_position() {
+fn the_item_of_a_dropped_dequeue_returns_to_its_position() {
     for dropped_after in [Duration::ZERO, CLEANUP] {
         let (scenario, store) = with_items();
         let mut dequeue = store.queue("q").dequeue();
@@ -43,9 +44,10 @@ fn rec_48_the_item_of_a_dropped_dequeue_returns_to_its_position() {
     }
 }
 
-/// The loop behaves like a `select!` that races a dequeue on a new handle against a 1 ms timer.
+/// REC-48: The loop behaves like a `select!` that races a dequeue on a new handle against a 1 ms
+/// timer.
 #[test]
-fn rec_48_a_loop_that_drops_each_pending_dequeue_receives_all_items() {
+fn a_loop_that_drops_each_pending_dequeue_receives_all_items() {
     let (scenario, store) = with_items();
     let mut values = Vec::new();
     for _ in 0..500 {
@@ -57,8 +59,9 @@ fn rec_48_a_loop_that_drops_each_pending_dequeue_receives_all_items() {
     assert_eq!(values, ITEMS);
 }
 
+/// REC-37
 #[test]
-fn rec_37_a_dropped_hold_is_undone() {
+fn a_dropped_hold_is_undone() {
     let scenario = Scenario::new();
     let store = scenario.store(&scenario.others[0]);
     let before = scenario.wait(store.get("b")).unwrap().header.revision;
@@ -69,9 +72,9 @@ fn rec_37_a_dropped_hold_is_undone() {
     assert_eq!(after.header.revision, before.next().next(), "the key is created and deleted");
 }
 
-/// The later call writes the key again, so the earlier call can no longer delete it.
+/// REC-46: The later call writes the key again, so the earlier call can no longer delete it.
 #[test]
-fn rec_46_two_dropped_calls_of_one_lease_leave_no_key() {
+fn two_dropped_calls_of_one_lease_leave_no_key() {
     let scenario = Scenario::new();
     let [one, other] = &scenario.others;
     let (own_session, other_session) = (scenario.session(one), scenario.session(other));

@@ -113,18 +113,21 @@ fn keep_sessions_through_elections(members: usize, heartbeat_ms: u64, election_m
     }
 }
 
+/// LSE-27
 #[test]
-fn lse_27_sessions_with_the_shortest_ttl_outlive_elections() {
+fn sessions_with_the_shortest_ttl_outlive_elections() {
     keep_sessions_through_elections(3, 100, 1_000);
 }
 
+/// LSE-27
 #[test]
-fn lse_27_sessions_outlive_elections_in_a_larger_cluster() {
+fn sessions_outlive_elections_in_a_larger_cluster() {
     keep_sessions_through_elections(5, 100, 1_000);
 }
 
+/// LSE-27
 #[test]
-fn lse_27_sessions_outlive_elections_with_the_shortest_election_timeout() {
+fn sessions_outlive_elections_with_the_shortest_election_timeout() {
     keep_sessions_through_elections(3, 20, 100);
 }
 
@@ -141,8 +144,9 @@ fn isolate_all(cluster: &Cluster) {
 /// With the longer TTL, the leader's transactions time out before the leadership is lost.
 const TTLS: [Duration; 2] = [Duration::from_secs(4), Duration::from_secs(20)];
 
+/// REC-44
 #[test]
-fn rec_44_a_candidate_leads_again_after_30_s_without_a_majority() {
+fn a_candidate_leads_again_after_30_s_without_a_majority() {
     for ttl in TTLS {
         let cluster = Cluster::new(Seed::new(7)).unwrap();
         cluster.wait_for_leader().unwrap();
@@ -173,8 +177,9 @@ fn rec_44_a_candidate_leads_again_after_30_s_without_a_majority() {
     }
 }
 
+/// REC-44
 #[test]
-fn rec_44_a_blocking_candidate_leads_again_after_30_s_without_a_majority() {
+fn a_blocking_candidate_leads_again_after_30_s_without_a_majority() {
     for ttl in TTLS {
         let cluster = Cluster::new(Seed::new(7)).unwrap();
         let store = cluster.store(&cluster.wait_for_leader().unwrap()).unwrap();
@@ -194,9 +199,9 @@ fn rec_44_a_blocking_candidate_leads_again_after_30_s_without_a_majority() {
     }
 }
 
-/// A candidate's `lead` call fails when its node is closed or killed.
+/// REC-44: A candidate's `lead` call fails when its node is closed or killed.
 #[test]
-fn rec_44_a_candidate_ends_with_its_node() {
+fn a_candidate_ends_with_its_node() {
     let cluster = Cluster::new(Seed::new(7)).unwrap();
     let leader = cluster.wait_for_leader().unwrap();
     let store = cluster.store(&leader).unwrap();

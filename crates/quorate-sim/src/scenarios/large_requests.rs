@@ -59,29 +59,33 @@ fn many_reads() -> Vec<RangeRead<()>> {
     (0..100).map(|_| Op::range(jobs())).collect()
 }
 
+/// SEL-15
 #[test]
-fn sel_15_a_condition_on_many_keys_takes_several_entries() {
+fn a_condition_on_many_keys_takes_several_entries() {
     let (scenario, store) = filled(1, 100, b"");
     let entries = count_entries(&scenario, &store, Compare::version(jobs()).equals(1));
     assert!(entries >= 100 / 16, "{entries} entries");
 }
 
+/// SEL-15
 #[test]
-fn sel_15_a_condition_on_large_values_takes_several_entries() {
+fn a_condition_on_large_values_takes_several_entries() {
     let value = vec![7_u8; 16 << 10];
     let (scenario, store) = filled(1, 8, &value);
     let entries = count_entries(&scenario, &store, Compare::value(jobs()).equals(value));
     assert!(entries >= 8, "{entries} entries");
 }
 
+/// SEL-16
 #[test]
-fn sel_16_large_reads_let_other_tasks_run() {
+fn large_reads_let_other_tasks_run() {
     let (scenario, store) = filled(10, 100, b"");
     assert!(count_polls(&scenario, store.txn().then(many_reads())) > 1);
 }
 
+/// TXN-22
 #[test]
-fn txn_22_the_caller_runs_the_large_reads_of_a_write() {
+fn the_caller_runs_the_large_reads_of_a_write() {
     let (scenario, store) = filled(10, 100, b"");
     assert!(count_polls(&scenario, store.txn().then((Op::put("k", ""), many_reads()))) > 1);
 }

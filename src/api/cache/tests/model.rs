@@ -55,7 +55,7 @@ impl ChangeReplay {
 proptest! {
     /// INV-7, INV-8: the cache equals the model, and so do the maps that callbacks build.
     #[test]
-    fn inv_7_a_cache_and_its_callbacks_match_the_model(
+    fn a_cache_and_its_callbacks_match_the_model(
         ops in vec(op(), 1..60),
         bounds in (0..8_u8, 0..9_u8),
         is_scoped in any::<bool>(),

@@ -13,9 +13,9 @@ fn keys(listing: &Listing) -> Vec<String> {
     listing.kvs.iter().map(|kv| format!("{kv:?}")).collect()
 }
 
-/// `HLP-6`
+/// WAT-12: `HLP-6`
 #[test]
-fn wat_12_listing_and_events_contain_each_change_once() {
+fn listing_and_events_contain_each_change_once() {
     let (_, store) = filled_node();
     let mut listing = store.watch(..).prev_values().list().wait().unwrap();
     assert_eq!(listing.header.revision, rev(3));
@@ -26,9 +26,9 @@ fn wat_12_listing_and_events_contain_each_change_once() {
     assert_eq!(drain(&mut listing.watcher), [next]);
 }
 
-/// Changes during the read are part of the listing, even after a compaction.
+/// WAT-12: Changes during the read are part of the listing, even after a compaction.
 #[test]
-fn wat_12_changes_during_the_read_are_not_missed() {
+fn changes_during_the_read_are_not_missed() {
     let (node, store) = filled_node();
     node.set_mode(FakeMode::Hold);
     let mut call = pin!(store.watch("a").list());
@@ -52,8 +52,9 @@ fn wat_12_changes_during_the_read_are_not_missed() {
     assert_eq!(drain(&mut listing.watcher), ["6: (6,0) a=z create 2 version 4"]);
 }
 
+/// WAT-11, WAT-35
 #[test]
-fn wat_11_wat_35_relist_resumes_after_a_compaction() {
+fn relist_resumes_after_a_compaction() {
     let (node, store) = filled_node();
     let scoped = store.scoped("t/");
     put(&scoped, "gone", "1");
@@ -80,8 +81,9 @@ fn wat_11_wat_35_relist_resumes_after_a_compaction() {
     assert_eq!(drain(&mut listing.watcher).len(), 1, "a progress notification on schedule");
 }
 
+/// LIN-1
 #[test]
-fn lin_1_the_freshness_of_the_listing_can_be_set() {
+fn the_freshness_of_the_listing_can_be_set() {
     let (node, store) = filled_node();
     let listed = |list: crate::watch::ListAndWatch| -> Result<(u64, usize)> {
         let revision = list.wait()?.header.revision.get();

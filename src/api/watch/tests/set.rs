@@ -35,8 +35,9 @@ fn set_of(store: &Store, keys: &[&'static str]) -> WatchSet {
     set
 }
 
+/// WAT-6
 #[test]
-fn wat_6_ids_are_requested_or_counted_up_from_0() {
+fn ids_are_requested_or_counted_up_from_0() {
     let (_, store) = filled_node();
     let mut set = store.watch_set();
     let mut add = |requested: Option<u64>| {
@@ -74,8 +75,9 @@ fn a_rejected_watch_does_not_change_the_set() {
     assert_eq!(drain_all(&mut set), lines);
 }
 
+/// WAT-8
 #[test]
-fn wat_8_a_cancelled_watcher_has_no_more_updates() {
+fn a_cancelled_watcher_has_no_more_updates() {
     let (_, store) = filled_node();
     let mut set = set_of(&store, &["a", "a"]);
     put(&store, "a", "x");
@@ -89,8 +91,9 @@ fn wat_8_a_cancelled_watcher_has_no_more_updates() {
     assert_eq!(drain_all(&mut set), ["1| 6: (6,0) a=z create 2 version 4"]);
 }
 
+/// WAT-9
 #[test]
-fn wat_9_dropping_a_set_ends_its_watchers() {
+fn dropping_a_set_ends_its_watchers() {
     let (node, store) = filled_node();
     let mut set = set_of(&store, &["a"]);
     set.add(store.watch("b").from_revision(rev(2))).unwrap();
@@ -99,8 +102,9 @@ fn wat_9_dropping_a_set_ends_its_watchers() {
     assert_eq!(node.watch_hub().oldest_unread(rev(0)), None);
 }
 
+/// WAT-11, WAT-28
 #[test]
-fn wat_11_wat_28_a_slow_watcher_ends_and_the_others_continue() {
+fn a_slow_watcher_ends_and_the_others_continue() {
     let (node, store) = filled_node();
     let mut set = set_of(&store, &["a", "b"]);
     assert_eq!(drain_all(&mut set), [""; 0]);
@@ -118,9 +122,9 @@ fn wat_11_wat_28_a_slow_watcher_ends_and_the_others_continue() {
     assert_eq!(drain_all(&mut set), ["1| 7: (7,0) b=x create 3 version 2"]);
 }
 
-/// EX-8.
+/// WAT-25, WAT-26: EX-8.
 #[test]
-fn wat_25_wat_26_progress_holds_for_all_watchers() {
+fn progress_holds_for_all_watchers() {
     let (_, store) = filled_node();
     let mut set = store.watch_set();
     set.request_progress();
@@ -146,8 +150,9 @@ fn wat_25_wat_26_progress_holds_for_all_watchers() {
     assert_eq!(lines, [format!("0| {event}"), format!("1| {event}")]);
 }
 
+/// WAT-26
 #[test]
-fn wat_26_progress_waits_for_a_future_revision() {
+fn progress_waits_for_a_future_revision() {
     let (_, store) = filled_node();
     let mut set = set_of(&store, &["a"]);
     set.add(store.watch("a").from_revision(rev(5))).unwrap();
@@ -158,9 +163,9 @@ fn wat_26_progress_waits_for_a_future_revision() {
     assert_eq!(drain_all(&mut set), ["all 5"]);
 }
 
-/// A write is acknowledged before watchers are notified.
+/// WAT-25: A write is acknowledged before watchers are notified.
 #[test]
-fn wat_25_progress_includes_acknowledged_writes() {
+fn progress_includes_acknowledged_writes() {
     let (_, store) = fake_node(FakeMode::RespondAtOnce);
     let mut set = set_of(&store, &["a", "b"]);
     assert_eq!(drain_all(&mut set), [""; 0], "the watchers are idle");
@@ -172,8 +177,9 @@ fn wat_25_progress_includes_acknowledged_writes() {
     assert_eq!(poll(&mut set, &signal).as_deref(), Some("all 2"));
 }
 
+/// WAT-24
 #[test]
-fn wat_24_each_watcher_has_its_own_schedule() {
+fn each_watcher_has_its_own_schedule() {
     let (node, store) = filled_node();
     let mut set = set_of(&store, &["a"]);
     let every = Duration::from_secs(10);
@@ -237,8 +243,9 @@ fn try_next_does_not_replace_the_waker_of_a_task() {
     assert_eq!(signal.take_count(), 1);
 }
 
+/// WAT-37
 #[test]
-fn wat_37_a_shutdown_is_reported_once() {
+fn a_shutdown_is_reported_once() {
     let (node, store) = filled_node();
     let (mut set, mut empty) = (set_of(&store, &["a"]), store.watch_set());
     let signal = WakeSignal::new();

@@ -4,8 +4,9 @@ use super::*;
 use crate::error::ErrorKind;
 use crate::managed_lease::PendingDeletion;
 
+/// REC-38
 #[test]
-fn rec_38_other_keys_in_the_directory_are_no_participants() {
+fn other_keys_in_the_directory_are_no_participants() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let barrier = store.double_barrier("d", 2);
@@ -29,9 +30,10 @@ fn rec_38_other_keys_in_the_directory_are_no_participants() {
     assert_eq!(all_keys(&store), left, "the ready key of the barrier itself is deleted");
 }
 
-/// A participant enters while the last participant of the previous round deletes the ready key.
+/// REC-38: A participant enters while the last participant of the previous round deletes the ready
+/// key.
 #[test]
-fn rec_38_a_late_deletion_keeps_the_ready_key_of_the_next_round() {
+fn a_late_deletion_keeps_the_ready_key_of_the_next_round() {
     let (node, store) = responding_node();
     let (barrier, session) = (store.double_barrier("d", 1), open_session(&store));
     let first = block_on(barrier.enter(&session)).unwrap();
@@ -51,9 +53,10 @@ fn rec_38_a_late_deletion_keeps_the_ready_key_of_the_next_round() {
     drop(second);
 }
 
-/// The error states the reason for the rejection, even if the entry could not be deleted in time.
+/// REC-43: The error states the reason for the rejection, even if the entry could not be deleted in
+/// time.
 #[test]
-fn rec_43_a_rejected_participant_receives_the_reason() {
+fn a_rejected_participant_receives_the_reason() {
     let (node, store) = responding_node();
     let (barrier, session) = (store.double_barrier("d", 2), open_session(&store));
     let [first, second, mut third] = enter_three(&node, &barrier, &session);

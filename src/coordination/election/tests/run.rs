@@ -13,8 +13,9 @@ fn count_sessions(node: &FakeNode) -> usize {
     node.take_log().iter().filter(|line| line.starts_with("open")).count()
 }
 
+/// REC-44
 #[test]
-fn rec_44_a_candidate_leads_again_after_every_loss() {
+fn a_candidate_leads_again_after_every_loss() {
     let (node, store) = responding_node();
     let election = store.election("e");
     let terms = Cell::new(0);
@@ -63,8 +64,9 @@ fn a_leader_can_use_its_own_session() {
     assert!(!session.is_lost(), "dropping the leadership does not end the session");
 }
 
+/// REC-44
 #[test]
-fn rec_44_errors_that_occur_at_once_cause_no_busy_loop() {
+fn errors_that_occur_at_once_cause_no_busy_loop() {
     let (node, store) = responding_node();
     let election = store.election("e");
     let mut lead = pin!(election.lead(TTL, "one", async |_| Ok::<_, Error>(7)));
@@ -78,8 +80,9 @@ fn rec_44_errors_that_occur_at_once_cause_no_busy_loop() {
     assert_eq!(notify_and_poll(&node, &mut lead).unwrap().unwrap(), 7);
 }
 
+/// REC-44
 #[test]
-fn rec_44_an_error_that_cannot_pass_ends_the_candidate() {
+fn an_error_that_cannot_pass_ends_the_candidate() {
     let (node, store) = responding_node();
     let lead = |name: &str| {
         let election = store.election(name.to_owned());

@@ -5,8 +5,9 @@ use crate::managed_lease::{MAX_PENDING_DELETIONS, PendingDeletion};
 use crate::state_machine::Command;
 use crate::state_machine::txn::DeleteCommand;
 
+/// REC-10
 #[test]
-fn rec_10_a_cancelled_acquire_leaves_the_queue() {
+fn a_cancelled_acquire_leaves_the_queue() {
     let (node, store) = responding_node();
     let sessions = [(); 2].map(|()| open_session(&store));
     let first = acquired(&store, &sessions[0]);
@@ -29,10 +30,10 @@ fn rec_10_a_cancelled_acquire_leaves_the_queue() {
     assert!(keys(&store).is_empty());
 }
 
-/// A key that is being created is deleted only when it is known to exist. An earlier deletion would
-/// find nothing.
+/// REC-10: A key that is being created is deleted only when it is known to exist. An earlier
+/// deletion would find nothing.
 #[test]
-fn rec_10_a_key_created_for_a_dropped_call_is_deleted() {
+fn a_key_created_for_a_dropped_call_is_deleted() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     node.set_mode(FakeMode::Hold);
@@ -48,9 +49,9 @@ fn rec_10_a_key_created_for_a_dropped_call_is_deleted() {
     assert!(node.take_held().is_empty());
 }
 
-/// The write creates the key, but its response is lost.
+/// REC-10: The write creates the key, but its response is lost.
 #[test]
-fn rec_10_a_key_that_may_have_been_created_is_deleted() {
+fn a_key_that_may_have_been_created_is_deleted() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     node.set_mode(FakeMode::Hold);
@@ -68,9 +69,9 @@ fn rec_10_a_key_that_may_have_been_created_is_deleted() {
     assert!(keys(&store).is_empty());
 }
 
-/// The call is dropped, and then the response to its write is lost.
+/// REC-10: The call is dropped, and then the response to its write is lost.
 #[test]
-fn rec_10_a_key_that_a_dropped_call_may_have_created_is_deleted() {
+fn a_key_that_a_dropped_call_may_have_created_is_deleted() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     node.set_mode(FakeMode::Hold);
@@ -87,8 +88,9 @@ fn rec_10_a_key_that_a_dropped_call_may_have_created_is_deleted() {
     assert!(keys(&store).is_empty());
 }
 
+/// REC-10
 #[test]
-fn rec_10_too_many_pending_deletions_reject_new_entries() {
+fn too_many_pending_deletions_reject_new_entries() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let add_pending_deletion = |key: usize| {
@@ -106,10 +108,10 @@ fn rec_10_too_many_pending_deletions_reject_new_entries() {
     assert_eq!(keys(&store).len(), 1);
 }
 
-/// A write that enters the queue has the usual timeout, so that it cannot block later writes. After
-/// a timeout, it is repeated.
+/// REC-10: A write that enters the queue has the usual timeout, so that it cannot block later
+/// writes. After a timeout, it is repeated.
 #[test]
-fn rec_10_a_write_that_times_out_is_repeated() {
+fn a_write_that_times_out_is_repeated() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     node.set_mode(FakeMode::Hold);
@@ -133,9 +135,10 @@ fn rec_10_a_write_that_times_out_is_repeated() {
     assert!(store.lock("l").try_acquire(&session).wait().unwrap_err().is_timeout());
 }
 
-/// If an earlier run of this member has created a key with the same name, that key must stay.
+/// REC-10: If an earlier run of this member has created a key with the same name, that key must
+/// stay.
 #[test]
-fn rec_10_a_key_that_existed_before_stays() {
+fn a_key_that_existed_before_stays() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let number = node.revision().get() + 1;
@@ -151,9 +154,9 @@ fn rec_10_a_key_that_existed_before_stays() {
     assert_eq!(keys(&store).len(), 2);
 }
 
-/// The client repeats a call before the node has seen the response to the cancelled one.
+/// REC-46: The client repeats a call before the node has seen the response to the cancelled one.
 #[test]
-fn rec_46_a_cancelled_call_does_not_delete_the_key_of_its_repetition() {
+fn a_cancelled_call_does_not_delete_the_key_of_its_repetition() {
     let (node, store) = responding_node();
     let lease = store.grant(secs(60)).wait().unwrap().id;
     node.set_mode(FakeMode::Hold);
@@ -168,9 +171,9 @@ fn rec_46_a_cancelled_call_does_not_delete_the_key_of_its_repetition() {
     assert_eq!(keys(&store).len(), 1);
 }
 
-/// The later of two waiting calls gives up, and its deletion fails at first.
+/// REC-46: The later of two waiting calls gives up, and its deletion fails at first.
 #[test]
-fn rec_46_a_late_deletion_does_not_remove_a_returned_key() {
+fn a_late_deletion_does_not_remove_a_returned_key() {
     for is_deleted_first in [false, true] {
         let (node, store) = responding_node();
         let [holder, lease] = [(); 2].map(|()| store.grant(secs(60)).wait().unwrap().id);

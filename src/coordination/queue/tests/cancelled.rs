@@ -41,9 +41,10 @@ fn a_claim_of_a_dropped_request_is_released() {
     assert_eq!(all_keys(&store).len(), 1);
 }
 
-/// The node deletes a claim with an unknown outcome once the claim can no longer be created.
+/// REC-40: The node deletes a claim with an unknown outcome once the claim can no longer be
+/// created.
 #[test]
-fn rec_40_the_node_deletes_a_claim_with_an_unknown_outcome() {
+fn the_node_deletes_a_claim_with_an_unknown_outcome() {
     let (node, store) = responding_node();
     let queue = store.queue("q");
     enqueue(&queue, "a");
@@ -97,10 +98,10 @@ fn claim_with_unknown_outcome(
     (decode_command(payload.freeze()).unwrap().1, deletions.remove(0))
 }
 
-/// Each attempt has its own claim ID, and never deletes the claim of another attempt, even if both
-/// have the same session.
+/// REC-40: Each attempt has its own claim ID, and never deletes the claim of another attempt, even
+/// if both have the same session.
 #[test]
-fn rec_40_an_attempt_deletes_only_its_own_claim() {
+fn an_attempt_deletes_only_its_own_claim() {
     let (node, store) = responding_node();
     let queue = store.queue("q");
     enqueue(&queue, "a");
@@ -157,9 +158,10 @@ fn a_restarted_member_uses_new_claim_ids() {
     assert!(number >= revisions[99].get(), "{number}");
 }
 
-/// The request claims the first item that exists when it is applied. The deletion must find it.
+/// REC-40: The request claims the first item that exists when it is applied. The deletion must find
+/// it.
 #[test]
-fn rec_40_an_attempt_releases_whichever_item_it_claimed() {
+fn an_attempt_releases_whichever_item_it_claimed() {
     let (node, store) = responding_node();
     let (queue, scoped) = (store.queue("s/q"), store.scoped("s/").queue("q"));
     for value in ["a", "b"] {
@@ -174,9 +176,10 @@ fn rec_40_an_attempt_releases_whichever_item_it_claimed() {
     assert_eq!(try_value(&queue).as_deref(), Some("b"));
 }
 
-/// `REC-10`: the number of pending deletions is limited, so that they do not exhaust the memory.
+/// REC-40, REC-10: the number of pending deletions is limited, so that they do not exhaust the
+/// memory.
 #[test]
-fn rec_40_too_many_pending_deletions_reject_new_claims() {
+fn too_many_pending_deletions_reject_new_claims() {
     let (node, store) = responding_node();
     let (queue, session) = (store.queue("q"), open_session(&store));
     enqueue(&queue, "a");
@@ -271,9 +274,9 @@ fn a_claim_whose_key_was_deleted_is_not_valid() {
     assert!(claimed.valid_until() <= now && claimed.is_lost());
 }
 
-/// If the release of a dropped claim is rejected or fails, the node retries it.
+/// REC-40: If the release of a dropped claim is rejected or fails, the node retries it.
 #[test]
-fn rec_40_a_failed_release_is_repeated() {
+fn a_failed_release_is_repeated() {
     let (node, store) = responding_node();
     let (queue, session) = (store.queue("q"), open_session(&store));
     enqueue(&queue, "a");
@@ -321,9 +324,9 @@ fn rec_40_a_failed_release_is_repeated() {
     assert!(all_keys(&store).len() == 1 && node.take_keys_to_delete().is_empty());
 }
 
-/// A claim cannot resume an abandoned dequeue, and does not block a dequeue that can.
+/// REC-40: A claim cannot resume an abandoned dequeue, and does not block a dequeue that can.
 #[test]
-fn rec_40_the_next_dequeue_resumes_an_abandoned_one_despite_earlier_claims() {
+fn the_next_dequeue_resumes_an_abandoned_one_despite_earlier_claims() {
     let (node, store) = responding_node();
     let (queue, session) = (store.queue("q"), open_session(&store));
     enqueue(&queue, "a");

@@ -14,10 +14,10 @@ struct LockCaller {
 }
 
 proptest! {
-    /// With permits, the first callers hold one. Otherwise, a reader holds the lock if no writer is
-    /// before it, and a writer holds it if it is first.
+    /// REC-36: With permits, the first callers hold one. Otherwise, a reader holds the lock if no
+    /// writer is before it, and a writer holds it if it is first.
     #[test]
-    fn rec_36_the_holders_match_a_reference_list(
+    fn the_holders_match_a_reference_list(
         permits in prop::option::of(1..4_usize),
         steps in prop::collection::vec((prop::option::of(0..6_usize), any::<bool>()), 0..40),
     ) {

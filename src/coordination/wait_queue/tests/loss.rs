@@ -10,9 +10,9 @@ use crate::sync::wake_signal::WakeSignal;
 
 use super::*;
 
-/// A resignation wakes the waiting tasks when it is requested, even if it never completes.
+/// REC-21: A resignation wakes the waiting tasks when it is requested, even if it never completes.
 #[test]
-fn rec_21_a_resignation_wakes_the_tasks_that_wait_for_the_loss() {
+fn a_resignation_wakes_the_tasks_that_wait_for_the_loss() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let leads = store.election("e").campaign(&session, "me").wait().unwrap();
@@ -32,10 +32,10 @@ fn rec_21_a_resignation_wakes_the_tasks_that_wait_for_the_loss() {
     assert!(poll_once(&mut lost).is_some() && poll_once(&mut outranked).is_some());
 }
 
-/// Other entries ignore a key that was overwritten without its lease, so its holder must be
+/// REC-14: Other entries ignore a key that was overwritten without its lease, so its holder must be
 /// notified at once.
 #[test]
-fn rec_14_a_key_that_loses_its_lease_is_lost() {
+fn a_key_that_loses_its_lease_is_lost() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let guard = store.lock("l").acquire(&session).wait().unwrap();
@@ -60,10 +60,10 @@ fn rec_14_a_key_that_loses_its_lease_is_lost() {
     drop(notify_and_poll(&node, &mut third).unwrap().unwrap());
 }
 
-/// One `Tick` command ends only a limited number of expired leases. A write with an expired lease
-/// fails even if no tick has ended that lease yet.
+/// REC-20: One `Tick` command ends only a limited number of expired leases. A write with an expired
+/// lease fails even if no tick has ended that lease yet.
 #[test]
-fn rec_20_a_proclamation_with_a_lease_that_is_due_fails() {
+fn a_proclamation_with_a_lease_that_is_due_fails() {
     let (node, store) = responding_node();
     for _ in 0..1100 {
         store.grant(Duration::from_secs(9)).wait().unwrap();
@@ -78,10 +78,10 @@ fn rec_20_a_proclamation_with_a_lease_that_is_due_fails() {
     assert!(error.is_lost() && leads.is_lost(), "{error}");
 }
 
-/// A waiting candidate moves to the end of the queue when one with a higher priority enters. If the
-/// outcome of the move is unknown, the waiting candidate enters the queue again.
+/// REC-17: A waiting candidate moves to the end of the queue when one with a higher priority
+/// enters. If the outcome of the move is unknown, the waiting candidate enters the queue again.
 #[test]
-fn rec_17_a_candidate_enters_again_after_an_unknown_outcome() {
+fn a_candidate_enters_again_after_an_unknown_outcome() {
     let (node, store) = responding_node();
     let sessions = [(); 3].map(|()| open_session(&store));
     let first = store.election("e").campaign(&sessions[0], "one").wait().unwrap();

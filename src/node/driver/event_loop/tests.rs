@@ -173,11 +173,11 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// An iteration must not use a time that is earlier than the arrival of its requests.
+/// LSE-11: An iteration must not use a time that is earlier than the arrival of its requests.
 ///
 /// Here a request arrives after the iteration has read the clock.
 #[test]
-fn lse_11_an_iteration_is_not_earlier_than_its_input() {
+fn an_iteration_is_not_earlier_than_its_input() {
     let mut member = SingleMember::new();
     let payload = Command::Grant { lease: LEASE, ttl: 2000, scope: Bytes::new() }.encode();
     let granted = member.submit(Request::Write(payload));
@@ -223,7 +223,7 @@ fn the_time_of_recovery_does_not_count_as_time_without_a_leader() {
 /// `SEL-14`: the changes of many commands that are committed together, or of a large command, are
 /// spread over several iterations, so that messages and reads do not wait for all of them.
 #[test]
-fn sel_14_an_iteration_makes_few_changes() {
+fn an_iteration_makes_few_changes() {
     const KEYS: usize = MAX_CHANGES / 2 + 1;
     let mut member = SingleMember::new();
     let mut submit = |commands: Vec<Command>| {
@@ -286,10 +286,10 @@ fn put_command(key: u8) -> Command {
     })
 }
 
-/// If the node has no idle time, the event loop frees garbage after each iteration with writes. The
-/// memory for history is therefore limited, even with fast writes and slow readers.
+/// CMP-8: If the node has no idle time, the event loop frees garbage after each iteration with
+/// writes. The memory for history is therefore limited, even with fast writes and slow readers.
 #[test]
-fn cmp_8_garbage_collection_keeps_pace_with_writes() {
+fn garbage_collection_keeps_pace_with_writes() {
     const QUOTA: u64 = 1 << 20;
     const HISTORY: u64 = 1 << 16;
     let mut member = SingleMember::with_settings(|settings| {

@@ -336,8 +336,9 @@ fn a_second_leader_in_one_term() {
     assert_invalid(2, 3, snapshot(2, &metadata_at(9, 2, conf_of(&[1, 2], &[]))), "second leader");
 }
 
+/// R6
 #[test]
-fn r6_a_response_to_an_unknown_read_round() {
+fn a_response_to_an_unknown_read_round() {
     let mut cluster = cluster();
     let answer = |context| eraftpb::Message { context, ..message(MsgHeartbeatResponse, 2) };
     let (nonce, seed) = (ReadRounds::new(1, 99), 5 ^ (1 << 32) ^ (1 << 48));

@@ -25,8 +25,9 @@ fn deliver_all(cluster: &mut ConsensusCluster, kind: MessageType, to: u64) -> us
     passed
 }
 
+/// R1
 #[test]
-fn r1_inputs_may_pile_up_before_one_drain() {
+fn inputs_may_pile_up_before_one_drain() {
     let mut cluster = three_member_cluster();
     let consensus = cluster.consensus(1);
     for i in 0..5 {
@@ -43,8 +44,9 @@ fn r1_inputs_may_pile_up_before_one_drain() {
     assert_eq!(cluster.nodes[&1].reads.len(), 5);
 }
 
+/// R2
 #[test]
-fn r2_response_in_an_empty_ready_waits_for_earlier_readies() {
+fn response_in_an_empty_ready_waits_for_earlier_readies() {
     let mut cluster = three_member_cluster();
     cluster.propose(1, &["a"]).unwrap();
     let append = cluster.packets(MsgAppend, 2).remove(0);
@@ -65,8 +67,9 @@ fn r2_response_in_an_empty_ready_waits_for_earlier_readies() {
     assert_eq!(cluster.nodes[&2].applied, 3);
 }
 
+/// R3
 #[test]
-fn r3_the_crate_is_notified_before_messages_are_sent() {
+fn the_crate_is_notified_before_messages_are_sent() {
     let mut cluster = three_member_cluster();
     cluster.propose(1, &["a"]).unwrap();
     deliver_all(&mut cluster, MsgAppend, 2);
@@ -83,8 +86,9 @@ fn r3_the_crate_is_notified_before_messages_are_sent() {
     assert_eq!(consensus.effects.len(), held);
 }
 
+/// R4
 #[test]
-fn r4_a_sole_voter_sends_nothing_before_its_term_is_durable() {
+fn a_sole_voter_sends_nothing_before_its_term_is_durable() {
     let mut cluster = ConsensusCluster::new(5, &conf_of(&[1], &[2]), &[]);
     while cluster.status(1).role != RaftRole::Leader {
         cluster.tick(1);
@@ -110,16 +114,18 @@ fn r4_a_sole_voter_sends_nothing_before_its_term_is_durable() {
     assert_eq!(cluster.committed_entries[&3].data, "kept");
 }
 
+/// R5
 #[test]
-fn r5_lease_based_reads_are_disabled() {
+fn lease_based_reads_are_disabled() {
     let config = raft_config(&init_from_disk(1, 1, &ConsensusDisk::default()));
     assert_eq!(config.read_only_option, raft::ReadOnlyOption::Safe);
     assert!(config.check_quorum && config.pre_vote && !config.batch_append);
     assert_eq!((config.min_election_tick, config.max_election_tick), (10, 20));
 }
 
+/// R6
 #[test]
-fn r6_contexts_differ_by_member_boot_term_and_round() {
+fn contexts_differ_by_member_boot_term_and_round() {
     let mut seen = std::collections::BTreeSet::new();
     for (id, seed) in [(1, 1), (1, 2), (2, 1)] {
         let mut rounds = ReadRounds::new(id, seed);
@@ -134,8 +140,9 @@ fn r6_contexts_differ_by_member_boot_term_and_round() {
     }
 }
 
+/// R7
 #[test]
-fn r7_a_leader_that_is_removed_steps_down_first() {
+fn a_leader_that_is_removed_steps_down_first() {
     for step in [ConfStep::Remove(NodeId::new(1)), ConfStep::Learner(NodeId::new(1))] {
         let mut cluster = three_member_cluster();
         assert_eq!(
@@ -161,8 +168,9 @@ fn r7_a_leader_that_is_removed_steps_down_first() {
     }
 }
 
+/// R8
 #[test]
-fn r8_a_joint_configuration_ends_by_itself() {
+fn a_joint_configuration_ends_by_itself() {
     let mut cluster = ConsensusCluster::new(5, &conf_of(&[1, 2, 3], &[4]), &[]);
     cluster.elect(1);
     cluster.run_heartbeat(1);
@@ -185,8 +193,9 @@ fn r8_a_joint_configuration_ends_by_itself() {
     assert_eq!(cluster.nodes[&4].conf, conf_of(&[1, 2, 4], &[]));
 }
 
+/// R10
 #[test]
-fn r10_undelivered_entries_are_not_compacted() {
+fn undelivered_entries_are_not_compacted() {
     let mut cluster = three_member_cluster();
     cluster.propose(1, &["a"]).unwrap();
     cluster.settle();
@@ -223,8 +232,9 @@ fn hard_state(term: u64, commit: u64) -> HardState {
     HardState { term: Term::new(term), vote: NodeId::new(0), commit: Index::new(commit) }
 }
 
+/// R11
 #[test]
-fn r11_the_commit_index_is_clamped_at_boot() {
+fn the_commit_index_is_clamped_at_boot() {
     let disk = |commit| ConsensusDisk {
         hard_state: hard_state(3, commit),
         metadata: metadata_at(5, 2, conf_of(&[1, 2], &[])),
@@ -244,9 +254,9 @@ fn r11_the_commit_index_is_clamped_at_boot() {
     }
 }
 
-/// The log of a sole voter is a quorum, up to an entry that may add another voter.
+/// R11: The log of a sole voter is a quorum, up to an entry that may add another voter.
 #[test]
-fn r11_a_sole_voter_starts_with_its_whole_log() {
+fn a_sole_voter_starts_with_its_whole_log() {
     let commit = |voters: &[u64], kind| {
         let disk = ConsensusDisk {
             hard_state: hard_state(3, 5),
@@ -262,8 +272,9 @@ fn r11_a_sole_voter_starts_with_its_whole_log() {
     assert_eq!(commit(&[1, 2], EntryKind::Normal), 5);
 }
 
+/// R12
 #[test]
-fn r12_an_invalid_start_state_is_rejected() {
+fn an_invalid_start_state_is_rejected() {
     let good = ConsensusDisk {
         hard_state: hard_state(3, 5),
         metadata: metadata_at(5, 2, conf_of(&[1, 2], &[3])),
@@ -292,8 +303,9 @@ fn r12_an_invalid_start_state_is_rejected() {
     assert_rejected("the recorded term", &|s| s.hard_state.term = Term::new(2));
 }
 
+/// R12
 #[test]
-fn r12_a_new_member_never_campaigns_and_joins_by_snapshot() {
+fn a_new_member_never_campaigns_and_joins_by_snapshot() {
     let mut cluster = ConsensusCluster::new(5, &conf_of(&[1, 2, 3], &[]), &[9]);
     for _ in 0..100 {
         cluster.tick(9);

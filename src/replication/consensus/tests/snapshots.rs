@@ -38,8 +38,9 @@ fn tick_until_snapshot_is_sent(cluster: &mut ConsensusCluster) -> usize {
     panic!("the leader sends no snapshot");
 }
 
+/// R9
 #[test]
-fn r9_no_election_starts_while_a_snapshot_is_installed() {
+fn no_election_starts_while_a_snapshot_is_installed() {
     let mut cluster = cluster_with_lagging_follower();
     let at = tick_until_snapshot_is_sent(&mut cluster);
     cluster.deliver(at, true);
@@ -65,8 +66,9 @@ fn r9_no_election_starts_while_a_snapshot_is_installed() {
     assert_eq!(cluster.status(3).role, RaftRole::Candidate);
 }
 
+/// R9
 #[test]
-fn r9_a_second_snapshot_may_arrive_before_the_first_is_durable() {
+fn a_second_snapshot_may_arrive_before_the_first_is_durable() {
     let mut cluster = cluster_with_lagging_follower();
     let at = tick_until_snapshot_is_sent(&mut cluster);
     cluster.deliver(at, true);
@@ -99,8 +101,9 @@ fn r9_a_second_snapshot_may_arrive_before_the_first_is_durable() {
     assert_eq!(cluster.nodes[&3].applied, cluster.committed_index());
 }
 
+/// R14
 #[test]
-fn r14_a_deposed_leader_sends_no_snapshot() {
+fn a_deposed_leader_sends_no_snapshot() {
     let mut cluster = cluster_with_lagging_follower();
     tick_until_snapshot_is_sent(&mut cluster);
     cluster.drop_network();
@@ -124,8 +127,9 @@ fn r14_a_deposed_leader_sends_no_snapshot() {
     assert!(cluster.packets(MsgSnapshot, 3).is_empty());
 }
 
+/// R15
 #[test]
-fn r15_only_the_documented_errors() {
+fn only_the_documented_errors() {
     let entry = |index| Entry {
         index: Index::new(index),
         term: Term::new(index / 2),
@@ -227,8 +231,9 @@ fn a_leader_discards_the_entries_that_all_members_have() {
     assert_eq!(discard(&mut cluster, 1), 1_024);
 }
 
+/// CFG-5
 #[test]
-fn cfg_5_leader_and_followers_discard_a_few_large_entries_too() {
+fn leader_and_followers_discard_a_few_large_entries_too() {
     let mut cluster = ConsensusCluster::new(5, &conf_of(&[1, 2, 3], &[]), &[]);
     cluster.elect(1);
     for _ in 0..10 {

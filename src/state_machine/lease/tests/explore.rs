@@ -225,14 +225,16 @@ fn explore(mistake: RenewalMistake) -> Result<usize, Box<RenewalModel>> {
     Ok(seen.len())
 }
 
+/// LSE-11
 #[test]
-fn lse_11_two_holders_never_rely_on_one_lock() {
+fn two_holders_never_rely_on_one_lock() {
     let states = explore(RenewalMistake::None).unwrap();
     assert!(states > 1_000, "{states} states");
 }
 
+/// LSE-11
 #[test]
-fn lse_11_each_mistake_lets_two_holders_rely_on_one_lock() {
+fn each_mistake_lets_two_holders_rely_on_one_lock() {
     for mistake in [
         RenewalMistake::CountsFromResponse,
         RenewalMistake::CountsTimeTwice,

@@ -26,9 +26,9 @@ impl MemberScenario {
     }
 }
 
-/// Also MEM-40.
+/// MEM-37: Also MEM-40.
 #[test]
-fn mem_37_a_cluster_grows_to_five_and_shrinks_to_three_by_itself() {
+fn a_cluster_grows_to_five_and_shrinks_to_three_by_itself() {
     let it = MemberScenario::with(3, with_removal);
     ["d", "e"].into_iter().for_each(|name| it.join(name, name).unwrap());
     it.settle_with_voters("a b c d e");
@@ -51,8 +51,9 @@ fn wipe_with_outdated_seeds(it: &MemberScenario, change: fn(Config) -> Config) {
     it.configure("c", |config| change(config.seeds(["gone"]))).unwrap();
 }
 
+/// MEM-37
 #[test]
-fn mem_37_the_leader_finds_an_empty_replica_whose_seeds_are_outdated() {
+fn the_leader_finds_an_empty_replica_whose_seeds_are_outdated() {
     let it = MemberScenario::new(3);
     wipe_with_outdated_seeds(&it, |config| config);
     it.await_voter("c");
@@ -87,8 +88,9 @@ fn a_replica_of_another_cluster_ignores_the_probes_for_the_previous_owner_of_its
     }
 }
 
+/// MEM-38
 #[test]
-fn mem_38_a_second_replica_with_a_name_waits_until_the_first_is_silent() {
+fn a_second_replica_with_a_name_waits_until_the_first_is_silent() {
     let it = MemberScenario::new(3);
     let first = it.id_of("c");
     it.join("twin", "twin").unwrap();
@@ -105,8 +107,9 @@ fn mem_38_a_second_replica_with_a_name_waits_until_the_first_is_silent() {
     assert_eq!(it.list("a").named("c").unwrap().id, it.id_of("twin"));
 }
 
+/// MEM-38
 #[test]
-fn mem_38_a_replica_with_an_empty_disk_and_a_new_address_takes_its_old_place() {
+fn a_replica_with_an_empty_disk_and_a_new_address_takes_its_old_place() {
     let it = MemberScenario::new(3);
     let longest = it.write_load("a");
     it.join("c", "new").unwrap();
@@ -130,8 +133,9 @@ fn a_rolling_update_with_empty_disks_keeps_all_data() {
     it.settle_with_voters("a b c");
 }
 
+/// MEM-39
 #[test]
-fn mem_39_all_members_move_at_once_or_exchange_their_addresses() {
+fn all_members_move_at_once_or_exchange_their_addresses() {
     let it = MemberScenario::new(3);
     let ids = || ["a", "b", "c"].map(|name| it.id_of(name));
     let before = ids();
@@ -147,8 +151,9 @@ fn mem_39_all_members_move_at_once_or_exchange_their_addresses() {
     assert_eq!(ids(), before);
 }
 
+/// MEM-40
 #[test]
-fn mem_40_a_silent_voter_stays_until_another_replica_can_take_its_place() {
+fn a_silent_voter_stays_until_another_replica_can_take_its_place() {
     let it = MemberScenario::with(3, with_removal);
     it.switch_off("c").unwrap();
     it.advance(REMOVE_AFTER * 2);
@@ -210,8 +215,9 @@ fn a_replica_that_receives_no_snapshot_reports_the_addresses_of_the_members() {
     it.assert_obstacle("d", r#"receives no snapshot: check that it can reach {"a", "b", "c"}"#);
 }
 
+/// MEM-40
 #[test]
-fn mem_40_the_silence_of_a_member_survives_changes_of_the_leader() {
+fn the_silence_of_a_member_survives_changes_of_the_leader() {
     let it = MemberScenario::with(4, with_removal);
     it.switch_off("d").unwrap();
     // No member leads for more than a third of `REMOVE_AFTER` in total.
@@ -240,8 +246,9 @@ fn a_joiner_that_was_removed_before_its_first_snapshot_joins_again() {
     }
 }
 
+/// MEM-41
 #[test]
-fn mem_41_a_member_leaves_at_once_and_can_return() {
+fn a_member_leaves_at_once_and_can_return() {
     for (leaving, others) in [("a", "b c"), ("c", "a b")] {
         let it = MemberScenario::new(3);
         it.block_on(it.0.clone().leave(leaving, ELECTION * 5)).unwrap().unwrap();
@@ -251,8 +258,9 @@ fn mem_41_a_member_leaves_at_once_and_can_return() {
     }
 }
 
+/// MEM-42
 #[test]
-fn mem_42_the_minimum_of_the_cluster_holds_until_a_call_changes_it() {
+fn the_minimum_of_the_cluster_holds_until_a_call_changes_it() {
     let it = MemberScenario::with(4, |config| config.remove_after(REMOVE_AFTER));
     for name in it.names() {
         it.configure(&name, with_removal).unwrap();
@@ -266,8 +274,9 @@ fn mem_42_the_minimum_of_the_cluster_holds_until_a_call_changes_it() {
     it.settle_with_voters("a b c");
 }
 
+/// MEM-43
 #[test]
-fn mem_43_without_the_autopilot_members_join_and_leave_only_by_calls() {
+fn without_the_autopilot_members_join_and_leave_only_by_calls() {
     let it = MemberScenario::with(4, |config| without_autopilot(with_removal(config)));
     it.switch_off("d").unwrap();
     it.join("e", "e").unwrap();

@@ -58,8 +58,9 @@ impl MemberScenario {
     }
 }
 
+/// HSH-8
 #[test]
-fn hsh_8_a_diverged_follower_of_an_idle_cluster_stops_serving_and_heals() {
+fn a_diverged_follower_of_an_idle_cluster_stops_serving_and_heals() {
     let it = MemberScenario::with(3, with_checks);
     it.put("a", 3);
     let (before, store) = (it.ids(), it.store("c").unwrap());
@@ -83,9 +84,9 @@ fn hsh_8_a_diverged_follower_of_an_idle_cluster_stops_serving_and_heals() {
     assert!(!it.files("c").keys().any(|path| path.to_string_lossy().contains("diverged")));
 }
 
-/// etcd#14828
+/// HSH-8: etcd#14828
 #[test]
-fn hsh_8_a_diverged_leader_gives_up_and_no_follower_is_blamed() {
+fn a_diverged_leader_gives_up_and_no_follower_is_blamed() {
     let it = MemberScenario::with(3, with_checks);
     let before = it.ids();
     it.corrupt("a", "1");
@@ -98,9 +99,9 @@ fn hsh_8_a_diverged_leader_gives_up_and_no_follower_is_blamed() {
     it.assert_healed("a", before);
 }
 
-/// cockroach#173894
+/// HSH-9: cockroach#173894
 #[test]
-fn hsh_9_three_hashes_raise_an_alarm_and_stop_no_member() {
+fn three_hashes_raise_an_alarm_and_stop_no_member() {
     let it = MemberScenario::with(3, with_checks);
     let before = it.ids();
     it.corrupt("b", "1");
@@ -117,9 +118,9 @@ fn hsh_9_three_hashes_raise_an_alarm_and_stop_no_member() {
     it.assert_healed("c", before);
 }
 
-/// etcd#8313
+/// HSH-10: etcd#8313
 #[test]
-fn hsh_10_a_diverged_leader_sends_no_snapshot() {
+fn a_diverged_leader_sends_no_snapshot() {
     let it = MemberScenario::with(3, |config| with_snapshots(config.remove_after(ELECTION * 600)));
     let installed = || it.inspect("c", |it| it.inspector().counters().installed_snapshots);
     it.crash("c").unwrap();
@@ -134,9 +135,9 @@ fn hsh_10_a_diverged_leader_sends_no_snapshot() {
     assert_eq!(it.state("b").unwrap(), MemberState::Active);
 }
 
-/// cockroach#48171
+/// HSH-11: cockroach#48171
 #[test]
-fn hsh_11_a_check_that_times_out_is_reported_and_does_not_pass() {
+fn a_check_that_times_out_is_reported_and_does_not_pass() {
     let it = MemberScenario::with(3, with_checks);
     let status = || it.inspect("a", quorate::internals::Replica::status);
     it.await_passed_check("a");
@@ -157,8 +158,9 @@ fn hsh_11_a_check_that_times_out_is_reported_and_does_not_pass() {
     it.assert_healed("b", before);
 }
 
+/// HSH-8
 #[test]
-fn hsh_8_the_verdict_survives_a_restart_and_the_files_stay_without_a_quorum() {
+fn the_verdict_survives_a_restart_and_the_files_stay_without_a_quorum() {
     let it = MemberScenario::with(3, with_checks);
     let before = it.ids();
     it.corrupt("c", "1");
@@ -186,9 +188,9 @@ fn a_member_that_diverges_again_within_an_hour_halts() {
     it.put("a", 1);
 }
 
-/// etcd#15919
+/// HSH-7: etcd#15919
 #[test]
-fn hsh_7_a_crash_during_garbage_collection_keeps_the_hashes_equal() {
+fn a_crash_during_garbage_collection_keeps_the_hashes_equal() {
     let it = MemberScenario::with(3, |config| with_snapshots(with_checks(config)));
     it.put("a", 40);
     let store = it.store("a").unwrap();

@@ -26,8 +26,9 @@ impl MemberScenario {
     }
 }
 
+/// BST-19
 #[test]
-fn bst_19_empty_replicas_wait_for_the_call_and_a_second_call_is_refused() {
+fn empty_replicas_wait_for_the_call_and_a_second_call_is_refused() {
     let it = MemberScenario::unfounded(3, |config| config);
     it.advance(ELECTION * 10);
     it.assert_states(&["a", "b", "c"], MemberState::Searching);
@@ -46,8 +47,9 @@ fn bst_19_empty_replicas_wait_for_the_call_and_a_second_call_is_refused() {
     it.settle_with_voters("a b c");
 }
 
+/// BST-20
 #[test]
-fn bst_20_a_cluster_serves_nothing_until_a_majority_of_its_replicas_vote() {
+fn a_cluster_serves_nothing_until_a_majority_of_its_replicas_vote() {
     let it = MemberScenario::unfounded(5, |config| config);
     ["c", "d", "e"].into_iter().for_each(|name| it.crash(name).unwrap());
     it.found_at("a").unwrap();
@@ -82,8 +84,9 @@ fn found_in_groups(count: usize, groups: &[&str]) -> MemberScenario {
     it
 }
 
+/// BST-20
 #[test]
-fn bst_20_several_founders_end_in_one_cluster() {
+fn several_founders_end_in_one_cluster() {
     let cases: [(usize, &[&str]); 5] = [
         (3, &["a", "b", "c"]),
         (3, &["a", "bc"]),
@@ -100,8 +103,9 @@ fn bst_20_several_founders_end_in_one_cluster() {
     }
 }
 
+/// BST-20
 #[test]
-fn bst_20_two_clusters_with_half_of_the_replicas_each_report_the_remedy() {
+fn two_clusters_with_half_of_the_replicas_each_report_the_remedy() {
     let it = found_in_groups(4, &["ab", "cd"]);
     it.advance(ELECTION * 3);
     it.names().iter().for_each(|name| it.assert_obstacle(name, "has not opened either"));
@@ -109,9 +113,10 @@ fn bst_20_two_clusters_with_half_of_the_replicas_each_report_the_remedy() {
     it.settle_with_voters("a b c d");
 }
 
-/// Three replicas satisfy `voters`, but must still wait for a fourth that the seeds point to.
+/// BST-21: Three replicas satisfy `voters`, but must still wait for a fourth that the seeds point
+/// to.
 #[test]
-fn bst_21_the_lowest_name_founds_once_every_seed_has_answered() {
+fn the_lowest_name_founds_once_every_seed_has_answered() {
     let lists_seeds = |config| if_all_empty(config).voters(3).seeds(["a", "b", "c", "d"]);
     for configure in [|config| if_all_empty(config).voters(3), lists_seeds] {
         let it = MemberScenario::unfounded(4, configure);
@@ -125,8 +130,9 @@ fn bst_21_the_lowest_name_founds_once_every_seed_has_answered() {
     }
 }
 
+/// BST-21
 #[test]
-fn bst_21_a_damaged_replica_does_not_count_as_empty() {
+fn a_damaged_replica_does_not_count_as_empty() {
     let it = MemberScenario::with(3, if_all_empty);
     it.damage("c");
     ["a", "b"].into_iter().for_each(|name| it.wipe(name).unwrap());
@@ -137,8 +143,9 @@ fn bst_21_a_damaged_replica_does_not_count_as_empty() {
     assert!(it.found_at("c").unwrap_err().is_cluster_exists());
 }
 
+/// BST-24
 #[test]
-fn bst_24_a_damaged_member_does_not_join_the_cluster_of_wrong_seeds() {
+fn a_damaged_member_does_not_join_the_cluster_of_wrong_seeds() {
     let it = MemberScenario::new(3);
     it.join("d", "d").unwrap();
     it.configure("d", |config| if_all_empty(config).seeds(["d"]).voters(1)).unwrap();
@@ -154,9 +161,10 @@ fn bst_24_a_damaged_member_does_not_join_the_cluster_of_wrong_seeds() {
     assert_eq!(it.list("d").members.len(), 1);
 }
 
-/// The cluster of the seed is unopened and refuses the replica, so the other one would be better.
+/// MEM-37: The cluster of the seed is unopened and refuses the replica, so the other one would be
+/// better.
 #[test]
-fn mem_37_an_empty_replica_prefers_the_cluster_of_its_seeds_to_one_that_lists_it() {
+fn an_empty_replica_prefers_the_cluster_of_its_seeds_to_one_that_lists_it() {
     let it = MemberScenario::new(3);
     it.join("d", "d").unwrap();
     it.configure("d", |config| config.seeds(["d"]).autopilot(false)).unwrap();
@@ -168,8 +176,9 @@ fn mem_37_an_empty_replica_prefers_the_cluster_of_its_seeds_to_one_that_lists_it
     it.assert_obstacle("c", "the autopilot is off");
 }
 
+/// BST-25
 #[test]
-fn bst_25_a_wiped_majority_founds_no_second_cluster_and_reports_the_remedy() {
+fn a_wiped_majority_founds_no_second_cluster_and_reports_the_remedy() {
     for configure in [|config| config, if_all_empty] {
         let it = MemberScenario::with(3, configure);
         it.put("a", 2);
@@ -256,8 +265,9 @@ fn a_new_cluster_gives_way_to_an_open_one_that_elects_a_leader_soon() {
     it.settle_with_voters("a b c d e");
 }
 
+/// BST-25
 #[test]
-fn bst_25_a_damaged_majority_is_reported_with_the_remedy() {
+fn a_damaged_majority_is_reported_with_the_remedy() {
     let it = MemberScenario::new(3);
     ["b", "c"].into_iter().for_each(|name| it.damage(name));
     ["b", "c"].into_iter().for_each(|name| it.start_and_wait(name));

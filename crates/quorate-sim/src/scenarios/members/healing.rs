@@ -25,8 +25,9 @@ impl MemberScenario {
     }
 }
 
+/// BST-22
 #[test]
-fn bst_22_damaged_files_stay_in_place_until_a_quorum_has_agreed() {
+fn damaged_files_stay_in_place_until_a_quorum_has_agreed() {
     let it = MemberScenario::new(3);
     it.put("c", 3);
     it.damage("c");
@@ -43,8 +44,9 @@ fn bst_22_damaged_files_stay_in_place_until_a_quorum_has_agreed() {
     assert_eq!(it.inspect("c", |replica| replica.status().healings), 1);
 }
 
+/// BST-22
 #[test]
-fn bst_22_a_crash_at_each_disk_operation_of_a_healing_loses_no_file() {
+fn a_crash_at_each_disk_operation_of_a_healing_loses_no_file() {
     let random = |seed| PowerFailure::LoseRandom(SimRng::new(Seed::new(seed)));
     for power in [|_| PowerFailure::None, |_| PowerFailure::LoseAll, random] {
         let heals_after = |operations: &u64| {
@@ -63,8 +65,9 @@ fn bst_22_a_crash_at_each_disk_operation_of_a_healing_loses_no_file() {
     }
 }
 
+/// BST-23
 #[test]
-fn bst_23_a_member_heals_again_only_after_it_has_run_for_an_hour() {
+fn a_member_heals_again_only_after_it_has_run_for_an_hour() {
     for (pause, heals) in [(HOUR - ELECTION * 60, false), (HOUR + ELECTION * 60, true)] {
         // Use long timeouts, so that simulating an hour takes few events.
         let it = MemberScenario::with(3, |config| {
@@ -83,8 +86,9 @@ fn bst_23_a_member_heals_again_only_after_it_has_run_for_an_hour() {
     }
 }
 
+/// BST-23
 #[test]
-fn bst_23_an_old_copy_halts_if_the_member_has_just_healed() {
+fn an_old_copy_halts_if_the_member_has_just_healed() {
     let it = MemberScenario::new(3);
     it.damage_and_heal("c");
     let copy = it.copy_disk("c").unwrap();

@@ -129,8 +129,9 @@ fn has_risen(replica: &Replica) -> bool {
     replica.status().format == TRIAL_FORMAT
 }
 
+/// BST-26
 #[test]
-fn bst_26_the_format_rises_after_the_last_upgrade_and_each_member_saves_it() {
+fn the_format_rises_after_the_last_upgrade_and_each_member_saves_it() {
     let it = MemberScenario::new(3);
     it.upgrade("c");
     it.upgrade("a");
@@ -141,8 +142,9 @@ fn bst_26_the_format_rises_after_the_last_upgrade_and_each_member_saves_it() {
     it.settle_with_voters("a b c");
 }
 
+/// BST-26
 #[test]
-fn bst_26_a_limit_on_one_member_keeps_the_rollback_possible() {
+fn a_limit_on_one_member_keeps_the_rollback_possible() {
     let it = MemberScenario::new(3);
     it.deploy("b", NEXT_RELEASE, Format::FIRST.get());
     it.upgrade("a");
@@ -153,8 +155,9 @@ fn bst_26_a_limit_on_one_member_keeps_the_rollback_possible() {
     it.settle_with_voters("a b c");
 }
 
+/// BST-26
 #[test]
-fn bst_26_the_leader_waits_for_a_silent_member() {
+fn the_leader_waits_for_a_silent_member() {
     let it = MemberScenario::new(3);
     it.upgrade("b");
     it.upgrade("c");
@@ -166,8 +169,9 @@ fn bst_26_the_leader_waits_for_a_silent_member() {
     it.await_rise();
 }
 
+/// BST-26
 #[test]
-fn bst_26_a_boot_that_never_announces_itself_only_delays_the_raise() {
+fn a_boot_that_never_announces_itself_only_delays_the_raise() {
     let it = MemberScenario::new(3);
     it.upgrade("a");
     it.upgrade("b");
@@ -179,8 +183,9 @@ fn bst_26_a_boot_that_never_announces_itself_only_delays_the_raise() {
     it.await_rise();
 }
 
+/// BST-27
 #[test]
-fn bst_27_a_member_that_hears_its_leader_learns_no_format_from_another_member() {
+fn a_member_that_hears_its_leader_learns_no_format_from_another_member() {
     let it = MemberScenario::new(3);
     it.upgrade("b");
     it.lead("a");
@@ -193,8 +198,9 @@ fn bst_27_a_member_that_hears_its_leader_learns_no_format_from_another_member() 
     it.settle_with_voters("a b c");
 }
 
+/// BST-26
 #[test]
-fn bst_26_a_learner_with_the_old_release_holds_the_format() {
+fn a_learner_with_the_old_release_holds_the_format() {
     let it = MemberScenario::with(3, without_autopilot);
     it.add_learner("a", "d");
     ALL.into_iter().for_each(|name| it.upgrade(name));
@@ -203,9 +209,9 @@ fn bst_26_a_learner_with_the_old_release_holds_the_format() {
     it.await_rise();
 }
 
-/// The former leader sends its raise to the next one, after `c` has been rolled back.
+/// BST-26: The former leader sends its raise to the next one, after `c` has been rolled back.
 #[test]
-fn bst_26_an_earlier_announcement_of_the_old_release_cancels_the_raise() {
+fn an_earlier_announcement_of_the_old_release_cancels_the_raise() {
     let it = MemberScenario::new(3);
     it.propose_raise();
     it.isolate("a").unwrap();
@@ -222,8 +228,9 @@ fn bst_26_an_earlier_announcement_of_the_old_release_cancels_the_raise() {
     it.settle_with_voters("a b c");
 }
 
+/// BST-27
 #[test]
-fn bst_27_the_old_release_refuses_a_directory_after_the_rise() {
+fn the_old_release_refuses_a_directory_after_the_rise() {
     let it = MemberScenario::new(3);
     it.upgrade_all();
     // The first time only the snapshot has the new format, and then the identity file too.
@@ -239,8 +246,9 @@ fn bst_27_the_old_release_refuses_a_directory_after_the_rise() {
     it.settle_with_voters("a b c");
 }
 
+/// BST-27
 #[test]
-fn bst_27_the_old_release_refuses_a_raise_that_only_the_log_has() {
+fn the_old_release_refuses_a_raise_that_only_the_log_has() {
     let it = MemberScenario::new(3);
     it.upgrade("c");
     // The snapshot worker of `c` never starts another job.
@@ -260,8 +268,9 @@ fn bst_27_the_old_release_refuses_a_raise_that_only_the_log_has() {
     it.settle_with_voters("a b c");
 }
 
+/// BST-27
 #[test]
-fn bst_27_the_old_release_halts_if_it_has_missed_the_raise() {
+fn the_old_release_halts_if_it_has_missed_the_raise() {
     let it = MemberScenario::new(3);
     let id = it.id_of("c");
     it.rise_without_c();
@@ -272,16 +281,18 @@ fn bst_27_the_old_release_halts_if_it_has_missed_the_raise() {
     assert_eq!(it.id_of("c"), id);
 }
 
+/// BST-27
 #[test]
-fn bst_27_an_upgrade_cannot_skip_a_format() {
+fn an_upgrade_cannot_skip_a_format() {
     let it = MemberScenario::new(3);
     it.assert_stops("c", RELEASE_AFTER_NEXT, "refuses", "upgrade one release of quorate at a time");
     it.deploy("c", THIS_RELEASE, u8::MAX);
     it.settle_with_voters("a b c");
 }
 
+/// BST-27
 #[test]
-fn bst_27_a_member_catches_up_with_the_raise_beside_the_release_after_next() {
+fn a_member_catches_up_with_the_raise_beside_the_release_after_next() {
     let it = MemberScenario::new(3);
     it.rise_without_c();
     it.deploy("a", RELEASE_AFTER_NEXT, u8::MAX);
@@ -291,8 +302,9 @@ fn bst_27_a_member_catches_up_with_the_raise_beside_the_release_after_next() {
     it.settle_with_voters("a b c");
 }
 
+/// BST-28
 #[test]
-fn bst_28_a_replica_with_the_old_release_cannot_join() {
+fn a_replica_with_the_old_release_cannot_join() {
     let it = MemberScenario::new(3);
     it.upgrade_all();
     it.join("d", "d").unwrap();
@@ -306,8 +318,9 @@ fn bst_28_a_replica_with_the_old_release_cannot_join() {
     it.settle_with_voters("a b c d");
 }
 
+/// BST-28
 #[test]
-fn bst_28_a_client_works_with_the_next_release_but_not_with_the_one_after() {
+fn a_client_works_with_the_next_release_but_not_with_the_one_after() {
     let it = MemberScenario::new(3);
     let connect = || it.finish(it.connect("worker", Access::all()));
     let earlier = connect().unwrap();
@@ -324,8 +337,9 @@ fn bst_28_a_client_works_with_the_next_release_but_not_with_the_one_after() {
     }
 }
 
+/// BST-28
 #[test]
-fn bst_28_a_backup_of_each_format_founds_a_cluster_of_that_format() {
+fn a_backup_of_each_format_founds_a_cluster_of_that_format() {
     let old = MemberScenario::new(3);
     old.put("a", 1);
     let first = old.backup("a").unwrap();

@@ -51,8 +51,9 @@ fn compare_all(count: usize, target: CompareTarget) -> Command {
     Command::Txn(TxnCommand { compares: vec![compare; count], success, failure: Vec::new() })
 }
 
+/// SEL-15
 #[test]
-fn sel_15_reads_and_renewals_continue_while_conditions_are_evaluated() {
+fn reads_and_renewals_continue_while_conditions_are_evaluated() {
     let mut member = SingleMember::filled(MAX_KEYS / 4, b"");
     let txn = member.start(&compare_all(100, CompareTarget::Version(1)));
     for _ in 0..5 {
@@ -67,16 +68,18 @@ fn sel_15_reads_and_renewals_continue_while_conditions_are_evaluated() {
     assert!(matches!(response, Response::Applied(CommandResponse::Txn(txn)) if txn.succeeded));
 }
 
+/// SEL-15
 #[test]
-fn sel_15_large_values_count_in_conditions() {
+fn large_values_count_in_conditions() {
     let value = Bytes::from(vec![7; 8 << 10]);
     let mut member = SingleMember::filled(MAX_KEYS / 100, &value);
     let txn = member.start(&compare_all(100, CompareTarget::Value(value)));
     assert!(member.iterations_until(|| txn.has_message()) >= 8);
 }
 
+/// SEL-15
 #[test]
-fn sel_15_many_small_transactions_share_the_limit_of_an_iteration() {
+fn many_small_transactions_share_the_limit_of_an_iteration() {
     let mut member = SingleMember::filled(MAX_KEYS / 2, b"");
     let compare = CompareCondition {
         range: KeyRange::all(),
@@ -91,8 +94,9 @@ fn sel_15_many_small_transactions_share_the_limit_of_an_iteration() {
     }
 }
 
+/// TXN-22
 #[test]
-fn txn_22_an_entry_leaves_large_reads_to_the_caller() {
+fn an_entry_leaves_large_reads_to_the_caller() {
     let mut member = SingleMember::filled(MAX_KEYS / 4, b"");
     let all = Query::new(KeyRange::all());
     let sorted = Query { sort: SortBy::ModRevision, limit: 1, ..all.clone() };
@@ -106,8 +110,9 @@ fn txn_22_an_entry_leaves_large_reads_to_the_caller() {
     }
 }
 
+/// SEL-15
 #[test]
-fn sel_15_lookups_share_the_limit_of_an_iteration() {
+fn lookups_share_the_limit_of_an_iteration() {
     let mut member = SingleMember::filled(MAX_KEYS / 2, b"");
     let lookups = [(); 10].map(|()| {
         let filter = LeaseFilter::default();

@@ -16,6 +16,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::entry::{ConfState, ConfStep, SnapshotMetadata};
 use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
+use crate::vec_map::VecMap;
 
 /// The error for a value that cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -484,23 +485,29 @@ macro_rules! impl_encode_list {
 
 impl_encode_list!(Vec, VecDeque);
 
-impl<K: Encode + Ord, V: Encode> Encode for BTreeMap<K, V> {
-    fn encode_to(&self, out: &mut impl ByteWriter) {
-        encode_len(self.len(), out);
-        for (key, value) in self {
-            key.encode_to(out);
-            value.encode_to(out);
-        }
-    }
+macro_rules! impl_encode_map {
+    ($($map:ident),+) => {$(
+        impl<K: Encode + Ord, V: Encode> Encode for $map<K, V> {
+            fn encode_to(&self, out: &mut impl ByteWriter) {
+                encode_len(self.len(), out);
+                for (key, value) in self.iter() {
+                    key.encode_to(out);
+                    value.encode_to(out);
+                }
+            }
 
-    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        let items: Vec<(K, V)> = decode_items(reader, what)?;
-        if !items.is_sorted_by(|(a, _), (b, _)| a < b) {
-            return Err(Malformed { what });
+            fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+                let items: Vec<(K, V)> = decode_items(reader, what)?;
+                if !items.is_sorted_by(|(a, _), (b, _)| a < b) {
+                    return Err(Malformed { what });
+                }
+                Ok(items.into_iter().collect())
+            }
         }
-        Ok(items.into_iter().collect())
-    }
+    )+};
 }
+
+impl_encode_map!(BTreeMap, VecMap);
 
 /// A configuration has the same format as in file headers.
 impl Encode for ConfState {

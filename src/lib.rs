@@ -195,7 +195,8 @@
 //!   and `Deserialize`. [`Status`] and the [list of members](members::MemberList) implement
 //!   `Serialize`. `Store::typed` stores Rust types as values.
 //! - `metrics`: each node publishes [metrics](Node#metrics) for an operator.
-//! - `test-util`: `LocalCluster::open(3)` starts a throwaway cluster for a test.
+//! - `test-util`: `LocalCluster::open(3)` starts a throwaway cluster for a test, which can stop,
+//!   crash, restart, wipe and add members.
 //!
 //! The crate `quorate-sim` simulates whole clusters with faults, also for your tests.
 //!
@@ -277,6 +278,7 @@ mod sync;
 mod test_effort;
 mod time;
 mod transport;
+mod vec_map;
 mod waker_set;
 mod watch_hub;
 
@@ -290,8 +292,8 @@ pub use mvcc::{Event, EventKind, IntoBytes, KeyRange, KeyValue, Order, SortBy};
 #[cfg(feature = "test-util")]
 pub use node::LocalCluster;
 pub use node::{
-    Backup, BlockingCall, Halted, LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Node, Role,
-    StateHash, Status,
+    Backup, BlockingCall, Halted, LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Node,
+    Outage, Role, StateHash, Status,
 };
 pub use storage::vfs::{Disk, OpenMode, Vfs, VfsFile, VfsLock};
 pub use transport::{Inbox, Lane, Peer, Transport};

@@ -21,3 +21,11 @@ pub fn repetitions<T: TryFrom<u64> + TryInto<u64>>(full: T) -> T {
     let scaled = scaled.and_then(|scaled| T::try_from(scaled.div_ceil(100).max(1)).ok());
     scaled.unwrap_or_else(|| panic!("{VARIABLE} is too large: {percent}"))
 }
+
+/// Returns the settings of a property test with a `full` number of cases.
+///
+/// The cases in `proptest-regressions/`, which once failed, run at any effort.
+#[cfg(test)]
+pub(crate) fn proptest_cases(full: u32) -> proptest::test_runner::Config {
+    proptest::test_runner::Config::with_cases(repetitions(full))
+}

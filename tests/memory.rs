@@ -1,138 +1,154 @@
 //! Checks that the memory in use follows what is stored, not what was written (`CMP-13`).
 //!
-//! These tests have their own program, because they count all allocations of the process.
+//! These tests have their own program, because they count all allocations of the process. At any
+//! effort, each one writes more than its limit.
 #![allow(
     clippy::disallowed_methods,
-    clippy::disallowed_types,
     clippy::unwrap_used,
     reason = "a test may panic, and uses threads, files and clocks"
 )]
 
+#[expect(dead_code, reason = "these tests need only a disk that does not wait for its device")]
+#[path = "api/faults.rs"]
+mod faults;
+
 use std::alloc::System;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate::{Config, LocalNetwork, Node, Op, Revision};
+use parking_lot::Mutex;
+use quorate::inspect::{InspectOptions, Inspector};
+use quorate::internals::repetitions;
+use quorate::{Config, LocalCluster, Op, Revision, Status, Store};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
-use tempfile::TempDir;
+
+use faults::FaultyDisk;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
+/// Each test holds this lock, so that its cluster is the only one in the process.
+static EXCLUSIVE: Mutex<()> = Mutex::new(());
+
 const MINUTE: Duration = Duration::from_secs(60);
-const NAMES: [&str; 3] = ["a", "b", "c"];
 const LARGE_VALUE_BYTES: usize = 900 << 10;
 
-/// The only cluster in this process.
-struct MeasuredCluster {
-    nodes: Vec<Node>,
-    configs: Vec<Config>,
-    network: LocalNetwork,
-    _root: TempDir,
-    _exclusive: MutexGuard<'static, ()>,
+fn used_bytes() -> u64 {
+    let stats = ALLOCATOR.stats();
+    stats.bytes_allocated.saturating_sub(stats.bytes_deallocated) as u64
 }
 
-impl MeasuredCluster {
-    fn open(members: usize) -> Self {
-        static EXCLUSIVE: Mutex<()> = Mutex::new(());
-        let exclusive = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
-        let (root, network) = (tempfile::tempdir().unwrap(), LocalNetwork::new());
-        let names = NAMES.into_iter().take(members);
-        let config = |name| {
-            Config::new(name, root.path().join(name))
-                .seeds(names.clone())
-                .voters(members)
-                .found_if_all_empty(true)
-                .election_timeout(Duration::from_millis(500))
-                .request_timeout(MINUTE)
-                .retain_all(true)
-        };
-        let configs: Vec<Config> = names.clone().map(config).collect();
-        let open = |config: &Config| Node::open(config.clone(), network.endpoint()).wait().unwrap();
-        let nodes: Vec<Node> = configs.iter().map(open).collect();
-        nodes.iter().for_each(|node| node.wait_ready(MINUTE).wait().unwrap());
-        Self { nodes, configs, network, _root: root, _exclusive: exclusive }
-    }
+fn open(members: usize, change: fn(Config) -> Config) -> (LocalCluster, Store) {
+    let configure = move |config: Config| {
+        change(config.request_timeout(MINUTE).retain_all(true).vfs(FaultyDisk::new().0))
+    };
+    let cluster = LocalCluster::open_with(members, configure).wait().unwrap();
+    let store = cluster.store(0).unwrap();
+    (cluster, store)
+}
 
-    fn put(&self, key: impl Into<String>, bytes: usize) -> Revision {
-        let store = self.nodes.first().unwrap().store();
-        store.put(key.into(), vec![7; bytes]).wait().unwrap().header.revision
-    }
+fn put(store: &Store, key: impl Into<String>, bytes: usize) -> Revision {
+    store.put(key.into(), vec![7; bytes]).wait().unwrap().header.revision
+}
 
-    /// Overwrites one key, and compacts its history.
-    fn overwrite_and_compact(&self, puts: usize) {
-        let last = (0..puts).map(|_| self.put("key", LARGE_VALUE_BYTES)).max().unwrap();
-        self.nodes.first().unwrap().store().compact(last).physical().wait().unwrap();
-    }
+/// Overwrites one key, and compacts its history.
+fn overwrite_and_compact(store: &Store, puts: usize) {
+    let last = (0..puts).map(|_| put(store, "key", LARGE_VALUE_BYTES)).max().unwrap();
+    store.compact(last).physical().wait().unwrap();
+}
 
-    /// Fails unless the memory of the process falls to the sum of the members' limits.
-    #[track_caller]
-    fn wait_for_limit(&self) {
-        let limit = |node: &Node| {
-            let status = node.status();
-            status.data_bytes * 3 / 2 + status.versions * 130 + (32 << 20)
-        };
-        let deadline = Instant::now() + MINUTE;
-        loop {
-            let stats = ALLOCATOR.stats();
-            let used = stats.bytes_allocated.saturating_sub(stats.bytes_deallocated) as u64;
-            let limit: u64 = self.nodes.iter().map(limit).sum();
-            let is_collected = |node: &Node| node.status().collected == node.status().compacted;
-            if used <= limit && self.nodes.iter().all(is_collected) {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{used} bytes are in use (limit {limit})");
-            std::thread::park_timeout(Duration::from_millis(50));
+/// Fails unless the memory of the process falls to the sum of the members' limits.
+#[track_caller]
+fn wait_for_limit(cluster: &LocalCluster) {
+    let limit = |status: &Status| status.data_bytes * 3 / 2 + status.versions * 130 + (32 << 20);
+    let deadline = Instant::now() + MINUTE;
+    loop {
+        let nodes = cluster.running().into_iter().map(|member| cluster.node(member).unwrap());
+        let statuses: Vec<Status> = nodes.map(|node| node.status()).collect();
+        let (used, limit) = (used_bytes(), statuses.iter().map(limit).sum::<u64>());
+        if used <= limit && statuses.iter().all(|status| status.collected == status.compacted) {
+            return;
         }
+        assert!(Instant::now() < deadline, "{used} bytes are in use (limit {limit})");
+        std::thread::park_timeout(Duration::from_millis(5));
     }
 }
 
 /// CMP-13
 #[test]
 fn no_member_keeps_large_entries_that_all_have() {
-    let cluster = MeasuredCluster::open(3);
-    cluster.overwrite_and_compact(240);
-    for node in &cluster.nodes {
-        node.store().get("key").wait().unwrap();
-    }
-    cluster.wait_for_limit();
+    let _exclusive = EXCLUSIVE.lock();
+    let (cluster, store) = open(3, |config| config);
+    overwrite_and_compact(&store, repetitions(240).max(60));
+    cluster.wait_ready(MINUTE).wait().unwrap();
+    wait_for_limit(&cluster);
 }
 
 /// CMP-13
 #[test]
 fn entries_for_a_member_that_is_down_are_released() {
-    let mut cluster = MeasuredCluster::open(3);
-    cluster.put("first", 1);
-    cluster.nodes.pop().unwrap().close(MINUTE).wait().unwrap();
-    cluster.overwrite_and_compact(100);
+    let _exclusive = EXCLUSIVE.lock();
+    let (cluster, store) = open(3, |config| {
+        // The entries stay for up to 30 election timeouts.
+        config
+            .heartbeat_interval(Duration::from_millis(8))
+            .election_timeout(Duration::from_millis(40))
+    });
+    let puts = repetitions(100).max(60);
+    put(&store, "first", 1);
+    cluster.stop(2).wait().unwrap();
+    overwrite_and_compact(&store, puts);
     // The renewals of a session keep the log growing.
-    let _session =
-        cluster.nodes.first().unwrap().store().session(Duration::from_secs(5)).wait().unwrap();
-    cluster.wait_for_limit();
+    let _session = store.session(Duration::ZERO).wait().unwrap();
+    wait_for_limit(&cluster);
 
-    let config = cluster.configs.pop().unwrap();
-    let returned = Node::open(config, cluster.network.endpoint()).wait().unwrap();
-    assert_eq!(returned.store().get("key").wait().unwrap().kv.unwrap().version(), 100);
+    cluster.start(2).wait().unwrap();
+    let read = cluster.store(2).unwrap().get("key").wait().unwrap();
+    assert_eq!(read.kv.unwrap().version(), puts as u64);
 }
 
 /// CMP-13: Each small key that stays shares its page with versions that the next compaction
 /// discards.
 #[test]
 fn frequent_compactions_leave_no_sparse_pages() {
-    let cluster = MeasuredCluster::open(1);
-    let store = cluster.nodes.first().unwrap().store();
-    for round in 0..100 {
+    let _exclusive = EXCLUSIVE.lock();
+    let (cluster, store) =
+        open(1, |config| config.max_txn_ops(450).heartbeat_interval(Duration::from_millis(4)));
+    for round in 0..repetitions(100).max(60) {
         let ops = (0..50).flat_map(|number| {
             let kept = Op::put(format!("kept/{round}/{number}"), "");
             let put = move |part| Op::put(format!("busy/{number}/{part}"), vec![7; 1_900]);
             (0..8).map(put).chain([kept]).map(Op::from)
         });
-        let ops: Vec<Op> = ops.collect();
-        for part in ops.chunks(90) {
-            store.txn().then(part.to_vec()).wait().unwrap();
-        }
+        store.txn().then(ops.collect::<Vec<Op>>()).wait().unwrap();
         store.delete("busy/".."busy0").wait().unwrap();
-        store.compact(cluster.put("last", 0)).physical().wait().unwrap();
+        store.compact(put(&store, "last", 0)).physical().wait().unwrap();
     }
-    cluster.wait_for_limit();
+    wait_for_limit(&cluster);
+}
+
+#[test]
+fn verify_holds_no_values_and_a_replay_changes_the_members() {
+    let _exclusive = EXCLUSIVE.lock();
+    let (cluster, store) = open(1, |config| config.snapshot_log_bytes(8 << 20));
+    for key in 0..100 {
+        put(&store, key.to_string(), 256 << 10);
+    }
+    let added = cluster.add().wait().unwrap();
+    put(&cluster.store(added).unwrap(), "last", 0);
+    cluster.stop(0).wait().unwrap();
+    cluster.crash(added).wait().unwrap();
+
+    let (before, peak) = (used_bytes(), Arc::new(AtomicU64::new(0)));
+    let sampled = Arc::clone(&peak);
+    let options = InspectOptions::new().progress(move |_| {
+        sampled.fetch_max(used_bytes(), Ordering::Relaxed);
+    });
+    options.open(cluster.dir(0)).unwrap().verify(|it| panic!("{it}")).unwrap();
+    let peak = peak.load(Ordering::Relaxed);
+    assert!(peak > 0 && peak < before + (4 << 20), "{peak} bytes after {before}");
+
+    let state = Inspector::open(cluster.dir(0)).unwrap().status().unwrap().state.unwrap();
+    assert_eq!((state.members.len(), state.keys >= 100), (2, true));
 }

@@ -1,6 +1,5 @@
 //! The requests of handles, and their responses.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use crate::mvcc::{KeyRange, KeyValue, KeyValues, MissingValues, PinnedHistory};
 use crate::state_machine::CommandResponse;
 use crate::state_machine::lease::{LeaseFilter, LeasePage};
 use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
+use crate::vec_map::VecMap;
 
 /// A request from a handle to its backend.
 #[derive(Debug)]
@@ -173,7 +173,7 @@ pub enum Response {
     Keys(TxnCommandResponse),
     Chunk(ChunkPage),
     Hash(KeyHash),
-    MemberNames(BTreeMap<NodeId, String>),
+    MemberNames(VecMap<NodeId, String>),
     /// The key of an item that was available.
     Item(Bytes),
 }

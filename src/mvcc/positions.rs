@@ -191,12 +191,15 @@ mod tests {
 
     use super::*;
     use crate::codec::decode_all;
+    use crate::test_effort::proptest_cases;
 
     fn position((main, sub): (u64, u32)) -> Position {
         (Revision::new(main), sub)
     }
 
     proptest! {
+        #![proptest_config(proptest_cases(256))]
+
         #[test]
         fn a_list_has_exactly_its_positions(
             set in prop::collection::btree_set((2..30_u64, prop_oneof![Just(0), 0..4_u32]), 0..60),

@@ -14,6 +14,7 @@ use super::record::RecordFields;
 use super::*;
 use crate::ids::LeaseId;
 use crate::mvcc::KeyRange;
+use crate::test_effort::proptest_cases;
 
 fn op() -> impl Strategy<Value = MvccOp> {
     prop_oneof![
@@ -30,7 +31,7 @@ fn op() -> impl Strategy<Value = MvccOp> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
+    #![proptest_config(proptest_cases(96))]
 
     /// DM-1, DM-2, DM-5..DM-11, DM-16, DM-18, KV-1..KV-11, KV-13..KV-15, KV-18, KV-19,
     /// KV-50..KV-53, CMP-3..CMP-6, CMP-8, CMP-10, CMP-11, HSH-3: all reads, state snapshots and

@@ -68,7 +68,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 /// after it opens the node. The recorder runs on a thread of the node, so it must not block.
 /// A [guide](crate::guides::metrics) lists all log events and metrics.
 pub struct Node {
-    shared: Arc<NodeShared>,
+    pub(super) shared: Arc<NodeShared>,
 }
 
 impl Node {
@@ -562,7 +562,7 @@ impl NodeShared {
     }
 
     /// Ends all threads, closes the files and drops the transport.
-    fn shut_down(&self, until: Instant) -> Result<()> {
+    pub(super) fn shut_down(&self, until: Instant) -> Result<()> {
         let left = || until.since(self.clock.now());
         let Some(mut open_threads) = self.threads.try_lock_for(left()) else {
             return Err(Error::new(ErrorKind::Timeout, "another call is still closing the node"));

@@ -15,7 +15,7 @@ mod tests;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, OnceLock};
@@ -35,8 +35,11 @@ const MAX_DELAYED_BYTES: usize = 64 << 20;
 /// A network for nodes in one process. Clones refer to the same network.
 ///
 /// It is meant for tests, examples and services that run all members in one process. Open each node
-/// with an [`endpoint`](Self::endpoint) of the network. Addresses can be any texts, and by default
-/// are the names. Initially no link has a fault.
+/// with an [`endpoint`](Self::endpoint) of the network. Initially nothing has a fault.
+///
+/// A node listens at its [address](crate::Config::address), which can be any text, and by default
+/// is its name. A message reaches the node that was opened last at the address of the receiver. So
+/// the network can show that a member has moved, or that a seed is wrong.
 ///
 /// ```no_run
 /// use quorate::{Config, LocalNetwork, Node};
@@ -66,6 +69,34 @@ pub struct LocalEndpoint {
     network: LocalNetwork,
     /// Set when the node opens.
     inbox: OnceLock<Inbox>,
+    addresses: Mutex<EndpointAddresses>,
+}
+
+/// The addresses that an endpoint uses, as indexes of [`RouteTable::listeners`].
+#[derive(Default)]
+struct EndpointAddresses {
+    own: usize,
+    peers: Vec<(NodeId, usize)>,
+}
+
+/// What a [`LocalNetwork`] drops for one address. Each kind includes the kinds before it.
+///
+/// ```
+/// use quorate::{LocalNetwork, Outage};
+///
+/// let network = LocalNetwork::new();
+/// network.set_outage("b", Outage::Incoming);
+/// network.end_outage("b");
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Outage {
+    /// The envelopes to the address. A node there still finds its cluster, but receives no data.
+    Envelopes,
+    /// All messages to the address. A node there can still send.
+    Incoming,
+    /// All messages to the address, and from the node that has this address.
+    Total,
 }
 
 /// The faults of the link from one node to another. By default there are none.
@@ -94,7 +125,7 @@ pub struct LinkFaults {
 pub struct LinkCounts {
     /// Envelopes delivered to the receiver's inbox. A duplicated envelope counts twice.
     pub sent: u64,
-    /// Envelopes dropped: because of a fault, because the receiver was never opened, because too
+    /// Envelopes dropped: because of a fault, because no node listened at the address, because too
     /// many delayed envelopes were waiting, or because they were larger than the
     /// [`max_message_bytes`](crate::Config::max_message_bytes) of one of the two nodes.
     pub dropped: u64,
@@ -102,15 +133,27 @@ pub struct LinkCounts {
 
 #[derive(Default)]
 struct RouteTable {
-    /// The last inbox of each node that was opened in this network.
-    inboxes: BTreeMap<NodeId, Inbox>,
-    /// The inbox of the last node that was opened with each address.
-    addresses: BTreeMap<String, Inbox>,
+    /// The ids of all nodes that were opened in this network.
+    ids: BTreeSet<NodeId>,
+    /// The index of each address in `listeners`, so that sending an envelope compares no texts.
+    addresses: BTreeMap<String, usize>,
+    /// They are never removed, so their indexes stay valid.
+    listeners: Vec<LocalListener>,
+    /// The seeds that lead to several addresses.
+    groups: BTreeMap<String, Vec<String>>,
     /// All links by sender and receiver. They are never removed, so a node that is opened again
     /// keeps its links.
     links: BTreeMap<(NodeId, NodeId), LocalLink>,
     /// The size of all delayed envelopes. It never exceeds [`MAX_DELAYED_BYTES`].
     delayed_bytes: usize,
+}
+
+/// The state of one address.
+#[derive(Default)]
+struct LocalListener {
+    /// `None` while no node listens.
+    inbox: Option<Inbox>,
+    outage: Option<Outage>,
 }
 
 /// The link from one node to another, in one direction.
@@ -128,6 +171,8 @@ struct DelayedEnvelope {
     delay: Duration,
     from: NodeId,
     to: NodeId,
+    /// The index of the receiver's address.
+    listener: usize,
     envelope: Bytes,
     /// How many times the envelope is delivered.
     copies: u64,
@@ -141,7 +186,32 @@ impl LocalNetwork {
 
     /// Returns a transport with which to open one node.
     pub fn endpoint(&self) -> LocalEndpoint {
-        LocalEndpoint { network: self.clone(), inbox: OnceLock::new() }
+        LocalEndpoint { network: self.clone(), inbox: OnceLock::new(), addresses: Mutex::default() }
+    }
+
+    /// Lets the node that listens at `old` listen at `new` too, until it is closed.
+    ///
+    /// A running member needs this before [`set_address`](crate::members::Members::set_address).
+    /// If no node listens at `old`, none listens at `new` afterwards.
+    pub fn add_address(&self, old: &str, new: &str) {
+        let mut routes = self.routes.lock();
+        routes.listener(new).inbox = routes.listener(old).inbox.clone();
+    }
+
+    /// Lets a [seed](crate::Config::seeds) lead to several addresses, like a DNS name.
+    pub fn set_group(&self, seed: &str, addresses: &[&str]) {
+        let addresses = addresses.iter().map(|address| (*address).to_owned()).collect();
+        self.routes.lock().groups.insert(seed.to_owned(), addresses);
+    }
+
+    /// Drops the messages of an address, also for the nodes that are opened there later.
+    pub fn set_outage(&self, address: &str, outage: Outage) {
+        self.routes.lock().listener(address).outage = Some(outage);
+    }
+
+    /// Ends the outage of an address, if it has one.
+    pub fn end_outage(&self, address: &str) {
+        self.routes.lock().listener(address).outage = None;
     }
 
     /// Sets the faults of the link from `from` to `to`. Those of the opposite link do not change.
@@ -152,7 +222,7 @@ impl LocalNetwork {
     /// Cuts all links from and to `id`, for all nodes that were opened so far.
     pub fn isolate(&self, id: NodeId) {
         let mut routes = self.routes.lock();
-        let opened: Vec<NodeId> = routes.inboxes.keys().copied().collect();
+        let opened: Vec<NodeId> = routes.ids.iter().copied().collect();
         for other in opened.into_iter().filter(|&other| other != id) {
             for link in [(id, other), (other, id)] {
                 routes.links.entry(link).or_default().faults.is_cut = true;
@@ -160,10 +230,11 @@ impl LocalNetwork {
         }
     }
 
-    /// Removes all faults from all links.
+    /// Removes all faults from all links, and ends all outages.
     pub fn heal_all(&self) {
         let mut routes = self.routes.lock();
         routes.links.values_mut().for_each(|link| link.set_faults(LinkFaults::default()));
+        routes.listeners.iter_mut().for_each(|listener| listener.outage = None);
     }
 
     /// Returns how many envelopes from `from` to `to` were sent and dropped so far.
@@ -190,7 +261,7 @@ impl fmt::Debug for LocalNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let routes = self.routes.lock();
         f.debug_struct("LocalNetwork")
-            .field("nodes", &routes.inboxes.keys())
+            .field("nodes", &routes.ids)
             .field("links", &routes.links)
             .finish()
     }
@@ -204,59 +275,127 @@ impl fmt::Debug for LocalEndpoint {
 
 impl Transport for LocalEndpoint {
     fn start(&self, inbox: Inbox) {
-        let (address, mut routes) = (inbox.address(), self.network.routes.lock());
-        routes.inboxes.insert(inbox.id(), inbox.clone());
-        routes.addresses.insert(address, inbox.clone());
+        let address = inbox.address();
+        // The new node replaces any other one at its address.
+        self.network.routes.lock().listener(&address).inbox = None;
+        self.listen(&inbox, &address);
         // An endpoint is started only once, because its node owns it.
         let _ = self.inbox.set(inbox);
     }
 
-    /// Registers the node again, because its id may have changed. Envelopes need no addresses.
-    fn members_changed(&self, _peers: &[Peer]) {
-        if let Some(inbox) = self.inbox.get() {
-            self.network.routes.lock().inboxes.insert(inbox.id(), inbox.clone());
-        }
+    fn members_changed(&self, peers: &[Peer]) {
+        let Some(inbox) = self.inbox.get() else { return };
+        self.listen(inbox, &inbox.address());
+        let mut routes = self.network.routes.lock();
+        let peers = peers.iter().map(|peer| (peer.id, routes.index(&peer.address))).collect();
+        drop(routes);
+        self.addresses.lock().peers = peers;
     }
 
     /// Sends an envelope. The lane is ignored, because envelopes do not wait in a queue.
     fn send(&self, to: NodeId, _lane: Lane, envelope: Bytes) {
         let Some(sender) = self.inbox.get() else { return };
-        let from = sender.id();
+        let (from, addresses) = (sender.id(), self.addresses.lock());
+        let own = addresses.own;
+        let listener = addresses.peers.iter().find(|(id, _)| *id == to).map(|(_, index)| *index);
+        drop(addresses);
         let mut routes = self.network.routes.lock();
-        let is_too_large = [Some(sender), routes.inboxes.get(&to)]
-            .into_iter()
-            .flatten()
-            .any(|inbox| envelope.len() > inbox.max_message_bytes());
+        let receiver = listener.and_then(|index| routes.listeners[index].inbox.as_ref());
+        let fits = |inbox: &Inbox| envelope.len() <= inbox.max_message_bytes();
+        let can_pass =
+            fits(sender) && receiver.is_none_or(fits) && routes.listeners[own].can_send();
         let link = routes.links.entry((from, to)).or_default();
         link.total += 1;
-        if link.faults.is_cut || is_too_large || is_nth(link.total, link.faults.drop_every) {
+        let is_lost = !can_pass || link.faults.is_cut || is_nth(link.total, link.faults.drop_every);
+        let Some(listener) = listener.filter(|_| !is_lost) else {
             link.counts.dropped += 1;
             return;
-        }
+        };
         link.undropped += 1;
         let copies = if is_nth(link.undropped, link.faults.duplicate_every) { 2 } else { 1 };
-        let delayed = DelayedEnvelope { delay: link.faults.delay, from, to, envelope, copies };
-        if delayed.delay.is_zero() {
+        let delay = link.faults.delay;
+        let delayed = DelayedEnvelope { delay, from, to, listener, envelope, copies };
+        if delay.is_zero() {
             return delayed.deliver(routes);
         }
         drop(routes);
         self.network.deliver_later(delayed);
     }
 
-    /// Sends a message at once, unless the link is cut. It has no other fault, and no count.
+    /// Sends a message at once. Only cut links and outages affect it, and it is not counted.
     fn send_to(&self, address: &str, message: Bytes) {
         let Some(sender) = self.inbox.get() else { return };
-        let (own_address, mut routes) = (sender.address(), self.network.routes.lock());
-        // The cluster may have recorded another address, to which the answer then goes.
-        routes.addresses.entry(own_address.clone()).or_insert_with(|| sender.clone());
-        let Some(receiver) = routes.addresses.get(address).cloned() else { return };
-        let link = routes.links.get(&(sender.id(), receiver.id()));
-        let is_cut = link.is_some_and(|link| link.faults.is_cut);
-        drop(routes);
-        if !is_cut {
-            // Ignore errors: the node counts the messages that it rejects.
-            drop(receiver.deliver_from(sender.name(), &own_address, message));
+        let own_address = sender.address();
+        let own = self.listen(sender, &own_address);
+        let group = self.network.routes.lock().groups.get(address).cloned();
+        if let Some(group) = &group {
+            sender.report_nodes(address, group.len());
         }
+        for address in group.unwrap_or_else(|| vec![address.to_owned()]) {
+            let mut routes = self.network.routes.lock();
+            let Some(receiver) = routes.listener(&address).receiver(Outage::Incoming) else {
+                continue;
+            };
+            let link = routes.links.get(&(sender.id(), receiver.id()));
+            let is_cut = link.is_some_and(|link| link.faults.is_cut);
+            let can_pass = !is_cut && routes.listeners[own].can_send();
+            drop(routes);
+            if can_pass {
+                // Ignore errors: the node counts the messages that it rejects.
+                drop(receiver.deliver_from(sender.name(), &own_address, message.clone()));
+            }
+        }
+    }
+}
+
+impl LocalEndpoint {
+    /// Listens at the node's own address, unless another node does, and returns its index.
+    ///
+    /// The id and the address of a node can change when it learns what its cluster has recorded.
+    fn listen(&self, inbox: &Inbox, address: &str) -> usize {
+        let mut routes = self.network.routes.lock();
+        routes.ids.insert(inbox.id());
+        let own = routes.index(address);
+        routes.listeners[own].inbox.get_or_insert_with(|| inbox.clone());
+        drop(routes);
+        self.addresses.lock().own = own;
+        own
+    }
+}
+
+/// Frees the addresses of the node.
+impl Drop for LocalEndpoint {
+    fn drop(&mut self) {
+        let Some(own) = self.inbox.get() else { return };
+        for listener in &mut self.network.routes.lock().listeners {
+            listener.inbox.take_if(|inbox| Arc::ptr_eq(&inbox.ids, &own.ids));
+        }
+    }
+}
+
+impl RouteTable {
+    /// Returns the index of an address in `listeners`, and adds the address if it is new.
+    fn index(&mut self, address: &str) -> usize {
+        *self.addresses.entry(address.to_owned()).or_insert_with(|| {
+            self.listeners.push(LocalListener::default());
+            self.listeners.len() - 1
+        })
+    }
+
+    fn listener(&mut self, address: &str) -> &mut LocalListener {
+        let index = self.index(address);
+        &mut self.listeners[index]
+    }
+}
+
+impl LocalListener {
+    /// Returns the inbox at this address, unless the address has an outage that includes `outage`.
+    fn receiver(&self, outage: Outage) -> Option<Inbox> {
+        self.inbox.as_ref().filter(|_| self.outage < Some(outage)).cloned()
+    }
+
+    fn can_send(&self) -> bool {
+        self.outage != Some(Outage::Total)
     }
 }
 
@@ -277,10 +416,10 @@ impl DelayedEnvelope {
         self.envelope.len() + size_of::<Self>()
     }
 
-    /// Delivers the envelope, unless the link was cut meanwhile.
+    /// Delivers the envelope, unless the link was cut or the address has an outage.
     fn deliver(self, mut routes: MutexGuard<'_, RouteTable>) {
-        let Self { from, to, envelope, copies, .. } = self;
-        let inbox = routes.inboxes.get(&to).cloned();
+        let Self { from, to, listener, envelope, copies, .. } = self;
+        let inbox = routes.listeners[listener].receiver(Outage::Envelopes);
         let link = routes.links.entry((from, to)).or_default();
         let Some(inbox) = inbox.filter(|_| !link.faults.is_cut) else {
             link.counts.dropped += copies;

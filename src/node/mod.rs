@@ -46,5 +46,5 @@ pub use self::handle::Node;
 #[cfg(feature = "test-util")]
 pub use self::local_cluster::LocalCluster;
 pub use self::local_connector::LocalConnector;
-pub use self::local_network::{LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork};
+pub use self::local_network::{LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Outage};
 pub use self::status::{Role, StateHash, Status};

@@ -10,7 +10,6 @@
 //! - **In a snapshot** (`snapshots/mod.rs`). This limits the size while a member is down and writes
 //!   continue.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::consensus::Consensus;
@@ -19,6 +18,7 @@ use super::snapshots::Snapshots;
 use crate::ids::{Index, NodeId};
 use crate::state_machine::StateMachine;
 use crate::time::Instant;
+use crate::vec_map::VecMap;
 
 /// The length of a period, in election timeouts. A member that restarts within this time catches up
 /// from the log.
@@ -43,7 +43,7 @@ pub struct LogCache {
     /// The applied index at the start of the period.
     applied: Index,
     /// What each other member had acknowledged at the start of the period.
-    acknowledged: BTreeMap<NodeId, Index>,
+    acknowledged: VecMap<NodeId, Index>,
     /// Whether a member has waited for a snapshot in this period. It needs all entries after that
     /// snapshot, but acknowledges nothing until it has installed it.
     is_snapshot_awaited: bool,
@@ -51,7 +51,7 @@ pub struct LogCache {
 
 impl LogCache {
     /// Starts the next period. Returns the last entry that is old, and that no member is fetching.
-    fn next_period(&mut self, applied: Index, acknowledged: BTreeMap<NodeId, Index>) -> Index {
+    fn next_period(&mut self, applied: Index, acknowledged: VecMap<NodeId, Index>) -> Index {
         let progressing =
             acknowledged.iter().filter(|(id, index)| self.acknowledged.get(id) != Some(index));
         let old = progressing.map(|(_, index)| *index).fold(self.applied, Index::min);
@@ -112,7 +112,7 @@ mod tests {
 
     /// Ends a period in which one other member has reached `acknowledged`.
     fn old_entries(cache: &mut LogCache, applied: u64, acknowledged: u64) -> u64 {
-        let acknowledged = BTreeMap::from([(NodeId::new(2), Index::new(acknowledged))]);
+        let acknowledged = VecMap::from_iter([(NodeId::new(2), Index::new(acknowledged))]);
         cache.next_period(Index::new(applied), acknowledged).get()
     }
 

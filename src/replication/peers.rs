@@ -13,7 +13,7 @@
 //! repeats it like any other message. The receiver keeps the pieces of the first attempt, and
 //! needs only the missing ones.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -27,6 +27,7 @@ use crate::membership::{ClusterView, ViewMember};
 use crate::state_machine::Membership;
 use crate::time::Instant;
 use crate::transport::Peer;
+use crate::vec_map::VecMap;
 
 /// The maximum number of nodes outside the view that this member lists at the same time.
 pub const MAX_STRANGERS: usize = 8;
@@ -92,7 +93,7 @@ impl PeerInfo {
 pub struct Peers {
     pub address: EnvelopeAddress,
     /// The members in the state of this member and in `view`, and some strangers.
-    pub by_id: BTreeMap<NodeId, PeerInfo>,
+    pub by_id: VecMap<NodeId, PeerInfo>,
     /// The newest view that this member has seen. It may be newer than its own state.
     pub view: ClusterView,
     /// A member, and the new address at which this leader is trying to reach it.
@@ -105,7 +106,7 @@ pub struct Peers {
 
 impl Peers {
     pub fn new(address: EnvelopeAddress, view: ClusterView) -> Self {
-        Self { address, by_id: BTreeMap::new(), view, trial: None, published: None, cut_count: 0 }
+        Self { address, by_id: VecMap::new(), view, trial: None, published: None, cut_count: 0 }
     }
 
     /// Forgets all nodes, because this one is a new member. [`update`](Self::update) must follow.
@@ -131,7 +132,7 @@ impl Peers {
             // The first list is there before the transport delivers anything.
             let unverified_ticks = self.published.as_ref().map_or(0, |_| UNVERIFIED_TICKS);
             let new = || PeerInfo { unverified_ticks, ..PeerInfo::default() };
-            let peer = self.by_id.entry(member.id).or_insert_with(new);
+            let peer = self.by_id.get_or_insert_with(member.id, new);
             if peer.forget_at.is_some() && !peer.is_at(&member.name, &member.address) {
                 *peer = new();
             }
@@ -358,7 +359,7 @@ fn cut(
 /// A message of which some pieces have arrived.
 #[derive(Debug)]
 pub struct IncomingMessage {
-    pieces: BTreeMap<u32, MessagePiece>,
+    pieces: VecMap<u32, MessagePiece>,
     /// When the newest piece arrived.
     last_heard: Instant,
 }
@@ -383,7 +384,7 @@ impl IncomingMessages {
         };
         let known = self.0.iter().position(is_same).and_then(|at| self.0.remove(at));
         let mut message =
-            known.unwrap_or_else(|| IncomingMessage { pieces: BTreeMap::new(), last_heard: now });
+            known.unwrap_or_else(|| IncomingMessage { pieces: VecMap::new(), last_heard: now });
         let (kind, count, total_bytes) = (piece.kind, piece.count(), piece.total_bytes);
         message.last_heard = now;
         message.pieces.insert(piece.number, piece);

@@ -30,13 +30,14 @@
 //!
 //! Clients have windows too (`client_origins.rs`).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use super::command::Origin;
 use super::command_response::{CommandResponse, Rejection};
 use super::txn::TxnCommandResponse;
 use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
+use crate::vec_map::VecMap;
 
 /// The maximum number of sequences in a window, which begins at the watermark.
 ///
@@ -298,7 +299,7 @@ impl DedupWindow {
 /// The windows of all nodes. Each member has at most one, which limits their number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct DedupWindows {
-    by_node: BTreeMap<NodeId, DedupWindow>,
+    by_node: VecMap<NodeId, DedupWindow>,
 }
 
 impl Encode for DedupWindows {
@@ -318,8 +319,7 @@ impl DedupWindows {
 
     /// Decides whether to apply a proposal. `Membership::bind` must have accepted its origin.
     pub(super) fn admit(&mut self, origin: &Origin) -> Execution {
-        let window = self.by_node.entry(origin.node);
-        window.or_insert_with(|| DedupWindow::new(origin)).admit(origin)
+        self.by_node.get_or_insert_with(origin.node, || DedupWindow::new(origin)).admit(origin)
     }
 
     /// Returns whether the origin has a window. If so, `Membership::bind` has accepted it.

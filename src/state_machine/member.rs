@@ -31,6 +31,7 @@ use crate::entry::ConfState;
 use crate::format::{Format, FormatRange};
 use crate::ids::{BootId, Incarnation, Index, NodeId};
 use crate::membership::{ClusterView, ViewMember};
+use crate::vec_map::VecMap;
 
 /// A member of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,7 +79,7 @@ impl Member {
 /// The members by id, the same on all members that applied the same entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
-    by_id: BTreeMap<NodeId, Member>,
+    by_id: VecMap<NodeId, Member>,
     /// The index of the last entry that changed the list. A snapshot does not change it.
     version: Index,
     /// The leader removes no voter by itself below this number.
@@ -168,17 +169,20 @@ impl Membership {
         if let Some(pending) = &mut self.pending {
             pending.steps.clear();
             pending.is_configured = true;
-            self.by_id.extend(pending.invited.take().map(|member| (member.id, member)));
+            if let Some(member) = pending.invited.take() {
+                self.by_id.insert(member.id, member);
+            }
             // The new voter is not ready until the other one has left.
             if let MemberChange::Promote { id, evicts: Some(evicted), .. } = pending.change
                 && conf.voters_outgoing.contains(&evicted)
                 && !conf.voters.contains(&evicted)
+                && let Some(member) = self.by_id.get_mut(&id)
             {
-                self.by_id.entry(id).and_modify(|member| member.replaces = Some(evicted));
+                member.replaces = Some(evicted);
             }
         }
         for id in conf.members() {
-            self.by_id.entry(id).or_insert_with(|| Member { id, ..Member::default() });
+            self.by_id.get_or_insert_with(id, || Member { id, ..Member::default() });
         }
         for member in self.by_id.values_mut() {
             member.learner = !conf.is_voter(member.id);

@@ -21,6 +21,7 @@ use crate::format::{Format, FormatRange};
 use crate::ids::{Incarnation, Index, LeaseId, Revision};
 use crate::mvcc::KeyRange;
 use crate::mvcc::tests::fixtures::assert_fixture;
+use crate::test_effort::proptest_cases;
 
 /// Returns the initial state of a cluster with members 1, 2 and 3.
 pub(super) fn genesis() -> Genesis {
@@ -201,6 +202,8 @@ fn without_unrecorded_parts(response: CommandResponse) -> CommandResponse {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// Invariant 2 of the state machine. A second machine applies only the proposals that the model
     /// admits. Each one has its own boot number there, so the machine never treats it as a repeat.
     /// The stores must be equal.
@@ -325,6 +328,8 @@ proptest! {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// INV-6: A response that is rebuilt from a window equals the original one. It can always be
     /// rebuilt for a put or a deletion that does not return previous values, and for a transaction
     /// that runs only such puts.

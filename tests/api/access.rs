@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use quorate::watch::WatchUpdate;
-use quorate::{Access, Bytes, Compare, KeyRange, LeaseId, Op, Result, Revision, Session, Store};
+use quorate::{
+    Access, Bytes, Compare, KeyRange, LeaseId, LocalCluster, Op, Result, Revision, Session, Store,
+};
 
 use super::clients::Started;
 use super::closing::begin;
-use super::cluster::{TIMEOUT, TestCluster, value};
+use super::cluster::{ClusterChecks, TIMEOUT, open, value};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -36,10 +38,10 @@ fn prefix(prefix: &'static str) -> KeyRange {
 
 /// Opens a cluster with a key `k` and an item in a queue `q` under each prefix. Returns it with a
 /// handle that may read `r/`, write `w/`, do both with `rw/`, and do nothing with `no/`.
-fn open_restricted(via: Via) -> (TestCluster, Store) {
-    let cluster = TestCluster::open(1);
+fn open_restricted(via: Via) -> (LocalCluster, Store) {
+    let cluster = open(1);
     for prefix in ["no/", "r/", "rw/", "w/"] {
-        let store = cluster.store(0).scoped(prefix);
+        let store = cluster.store_at(0).scoped(prefix);
         store
             .txn()
             .then((Op::put("k", "secret"), store.queue("q").enqueue("secret")))
@@ -48,7 +50,7 @@ fn open_restricted(via: Via) -> (TestCluster, Store) {
     }
     let access = Access::none().read(prefix("r/")).write(prefix("w/")).read_write(prefix("rw/"));
     let store = match via {
-        Via::Node => cluster.store(0).restricted(access),
+        Via::Node => cluster.store_at(0).restricted(access),
         Via::Client => cluster.connect(&[0], "worker", access),
     };
     (cluster, store)
@@ -185,7 +187,7 @@ fn every_call_outside_the_access_is_denied_and_has_no_effect(via: Via) {
     let session = store.session(TTL).wait().unwrap();
     let guard = store.lock("rw/l").acquire(&session).wait().unwrap();
     let claimed = store.queue("rw/q").claim(&session).wait().unwrap();
-    let before = cluster.store(0).range(..).wait().unwrap();
+    let before = cluster.store_at(0).range(..).wait().unwrap();
     for scope in ["no/", "w/"] {
         assert_denied(reads(&store.scoped(scope), &session), scope);
     }
@@ -207,11 +209,11 @@ fn every_call_outside_the_access_is_denied_and_has_no_effect(via: Via) {
     ];
     assert_denied(partly, "");
     // The failed acknowledgement releases its claim.
-    let after = cluster.store(0).range(..).wait().unwrap();
+    let after = cluster.store_at(0).range(..).wait().unwrap();
     assert!(after.kvs.iter().all(|kv| before.kvs.contains(kv)), "{after:?}");
     assert!(after.count + 1 >= before.count, "{after:?}");
     assert!(after.header.revision <= before.header.revision.next(), "a key has changed");
-    assert!(cluster.store(0).attributes().list("").wait().unwrap().is_empty());
+    assert!(cluster.store_at(0).attributes().list("").wait().unwrap().is_empty());
 }
 
 fn calls_within_the_access_succeed(via: Via) {
@@ -236,8 +238,7 @@ fn calls_within_the_access_succeed(via: Via) {
 }
 
 fn a_dropped_dequeue_passes_its_item_to_no_handle_without_access(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let (queue, stranger) = (store.queue("q"), store.restricted(Access::none()).queue("q"));
     let dropped = begin(queue.dequeue());
     queue.enqueue("secret").wait().unwrap();
@@ -247,7 +248,7 @@ fn a_dropped_dequeue_passes_its_item_to_no_handle_without_access(via: Via) {
 
 fn a_lease_gives_no_access_to_other_keys(via: Via) {
     let (cluster, store) = open_restricted(via);
-    let (whole, foreign) = (cluster.store(0), LeaseId::new(7));
+    let (whole, foreign) = (cluster.store_at(0), LeaseId::new(7));
     whole.grant(TTL).id(foreign).wait().unwrap();
     whole.put("no/secret", "").lease(foreign).wait().unwrap();
     let put = || Op::put("rw/k", "").lease(foreign);
@@ -304,8 +305,7 @@ fn a_nested_handle_never_has_more_access(via: Via) {
 }
 
 fn a_write_depends_on_an_attribute(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     store.attributes().put("roles", "1").wait().unwrap();
     let restricted = store.restricted(Access::all().only_while("roles", Some(Bytes::from("1"))));
     restricted.put("k", "old").wait().unwrap();

@@ -6,8 +6,7 @@ use bytes::Bytes;
 use quorate::watch::WatchUpdate;
 use quorate::{Compare, KeyRange, Op, WatchId};
 
-use super::cluster::{TIMEOUT, TestCluster, value};
-use super::routed::assert_says;
+use super::cluster::{ClusterChecks, TIMEOUT, assert_says, open, open_restored, value};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -25,43 +24,43 @@ fn pairs(pairs: &[(&'static str, &'static str)]) -> Vec<(Bytes, Bytes)> {
 
 /// DM-19
 fn attributes_are_replicated_apart_from_the_keys(via: Via) {
-    let mut cluster = via.open(3);
-    let revision = cluster.store(0).put("a/1", "key").wait().unwrap().header.revision;
-    let attributes = cluster.store(0).attributes();
+    let (cluster, stores) = via.open(3);
+    let revision = stores[0].put("a/1", "key").wait().unwrap().header.revision;
+    let attributes = stores[0].attributes();
     for (key, value) in [("b", "3"), ("a/2", "2"), ("a/1", "old"), ("a/1", "1")] {
         attributes.put(key, value).wait().unwrap();
     }
-    let other = cluster.store(1).attributes();
+    let other = stores[1].attributes();
     assert_eq!(other.list("a/").wait().unwrap(), pairs(&[("a/1", "1"), ("a/2", "2")]));
     assert_eq!(other.get("b").wait().unwrap().unwrap(), "3");
     assert_eq!(other.get("a").wait().unwrap(), None);
     assert_eq!([(); 2].map(|()| other.delete("a/2").wait().unwrap()), [true, false]);
 
-    let scoped = cluster.store(2).scoped("a/").attributes();
+    let scoped = stores[2].scoped("a/").attributes();
     scoped.put("3", "").wait().unwrap();
     assert_eq!(scoped.list("").wait().unwrap(), pairs(&[("1", "1"), ("3", "")]));
-    let keys = cluster.store(2).range(..).wait().unwrap();
+    let keys = stores[2].range(..).wait().unwrap();
     assert_eq!((keys.header.revision, keys.count), (revision, 1));
-    assert_eq!(value(&cluster.store(2), "a/1").unwrap(), b"key");
+    assert_eq!(value(&stores[2], "a/1").unwrap(), b"key");
     cluster.assert_equal_hashes();
 
     let all = pairs(&[("a/1", "1"), ("a/3", ""), ("b", "3")]);
     assert_eq!(other.list_local("a/1").wait().unwrap(), all[..1]);
-    let backup = cluster.dir(0).with_file_name("backup");
-    cluster.node(2).backup(&backup).wait().unwrap();
-    let restored = TestCluster::restore(1, &backup);
-    assert_eq!(restored.store(0).attributes().list("").wait().unwrap(), all);
+    let backup = cluster.path("backup");
+    cluster.at(2).backup(&backup).wait().unwrap();
+    let restored = open_restored(1, &backup);
+    assert_eq!(restored.store_at(0).attributes().list("").wait().unwrap(), all);
 
     // Without a quorum, and after a restart.
-    (0..3).for_each(|member| drop(cluster.remove_node(member).close(TIMEOUT).wait()));
-    cluster.reopen(2);
-    assert_eq!(cluster.node(2).store().attributes().list_local("").wait().unwrap(), all);
+    (0..3).for_each(|member| cluster.stop(member).wait().unwrap());
+    cluster.start(2).wait().unwrap();
+    assert_eq!(cluster.at(2).store().attributes().list_local("").wait().unwrap(), all);
 }
 
 /// DM-20
 fn attributes_have_limits(via: Via) {
-    let cluster = via.open(1);
-    let (attributes, largest) = (cluster.store(0).attributes(), vec![0; 64 << 10]);
+    let (_cluster, store) = via.open_single();
+    let (attributes, largest) = (store.attributes(), vec![0; 64 << 10]);
     let fails = |key: &str, value: &[u8], text| {
         let error = attributes.put(key, value).wait().unwrap_err();
         assert!(error.is_invalid() && !error.is_unknown(), "{error}");
@@ -83,13 +82,13 @@ fn attributes_have_limits(via: Via) {
 
 /// DM-19
 fn a_write_of_several_attributes_is_atomic(via: Via) {
-    let cluster = via.open(1);
-    let attributes = cluster.store(0).scoped("s/").attributes();
+    let (_cluster, store) = via.open_single();
+    let attributes = store.scoped("s/").attributes();
     attributes.write([("a", Some("1")), ("b", Some("old")), ("b", Some("2"))]).wait().unwrap();
     attributes.write([("a", None), ("c", Some("3"))]).wait().unwrap();
     let large = |keys: std::ops::Range<u8>| keys.map(|key| (vec![key], Some(vec![0; 64 << 10])));
     for first in (0..63).step_by(9) {
-        cluster.store(0).attributes().write(large(first..first + 9)).wait().unwrap();
+        store.attributes().write(large(first..first + 9)).wait().unwrap();
     }
     let deletion = [(b"b".to_vec(), None)];
     let error = attributes.write(large(0..1).chain(deletion.clone())).wait().unwrap_err();
@@ -99,36 +98,36 @@ fn a_write_of_several_attributes_is_atomic(via: Via) {
     assert_eq!(attributes.list("").wait().unwrap(), pairs(&[("b", "2"), ("c", "3")]));
     // A deletion makes room for an earlier key of the same write.
     let exchange = [(vec![0, 0], Some(vec![0; 64 << 10])), (vec![62], None)];
-    cluster.store(0).attributes().write(exchange).wait().unwrap();
+    store.attributes().write(exchange).wait().unwrap();
 }
 
 /// DM-19
 #[test]
 fn the_version_increases_before_later_revisions_are_visible() {
-    let mut cluster = TestCluster::open(3);
-    let before = cluster.node(1).attributes_version();
-    let early = cluster.node(1).attributes_changed(before).timeout(Duration::from_millis(1));
+    let cluster = open(3);
+    let before = cluster.at(1).attributes_version();
+    let early = cluster.at(1).attributes_changed(before).timeout(Duration::from_millis(1));
     assert!(early.wait().unwrap_err().is_timeout());
-    let mut watcher = cluster.store(1).watch("key").start().unwrap();
-    let waiting = cluster.node(1).attributes_changed(before);
+    let mut watcher = cluster.store_at(1).watch("key").start().unwrap();
+    let waiting = cluster.at(1).attributes_changed(before);
     let waiting = std::thread::spawn(move || waiting.timeout(TIMEOUT).wait());
-    cluster.store(0).attributes().put("a", "").wait().unwrap();
-    cluster.store(0).put("key", "").wait().unwrap();
+    cluster.store_at(0).attributes().put("a", "").wait().unwrap();
+    cluster.store_at(0).put("key", "").wait().unwrap();
     watcher.next_timeout(TIMEOUT).unwrap().unwrap();
-    let after = cluster.node(1).attributes_version();
+    let after = cluster.at(1).attributes_version();
     assert!(after > before);
     waiting.join().unwrap().unwrap();
-    let endless = cluster.node(1).attributes_changed(u64::MAX);
+    let endless = cluster.at(1).attributes_changed(u64::MAX);
     let endless = std::thread::spawn(move || endless.wait());
-    cluster.close(1);
+    cluster.stop(1).wait().unwrap();
     assert!(endless.join().unwrap().unwrap_err().is_closed());
 }
 
 /// TXN-21
 fn a_transaction_depends_on_attributes(via: Via) {
-    let cluster = via.open(3);
-    let store = cluster.store(1);
-    cluster.store(0).attributes().put("alarms/1", "full").wait().unwrap();
+    let (cluster, stores) = via.open(3);
+    let store = stores[1].clone();
+    stores[0].attributes().put("alarms/1", "full").wait().unwrap();
     store.put("key", "full").wait().unwrap();
     let holds = |condition| store.txn().when(condition).wait().unwrap().succeeded();
     assert!(holds(Compare::attribute("alarms/1", "full")));
@@ -145,16 +144,16 @@ fn a_transaction_depends_on_attributes(via: Via) {
         value(&store, "key").unwrap()
     };
     assert_eq!(put(), b"full");
-    cluster.store(2).attributes().delete("alarms/1").wait().unwrap();
+    stores[2].attributes().delete("alarms/1").wait().unwrap();
     assert_eq!(put(), b"new");
     cluster.assert_equal_hashes();
 }
 
 /// `MNT-1`, `DM-19`
 fn the_status_shows_the_quota_and_attributes_work_there(via: Via) {
-    let cluster =
+    let (cluster, stores) =
         via.open_with(1, |_, config| config.max_request_bytes(1 << 16).quota_bytes(1 << 16));
-    let (node, store) = (cluster.node(0), cluster.store(0));
+    let (node, store) = (cluster.at(0), &stores[0]);
     assert_eq!((node.status().quota_bytes, node.status().is_at_quota), (1 << 16, false));
     store.put("large", vec![0; 65_000]).wait().unwrap();
     for key in 1..=u8::MAX {
@@ -170,8 +169,7 @@ fn the_status_shows_the_quota_and_attributes_work_there(via: Via) {
 
 /// WAT-40
 fn a_watcher_of_a_set_has_the_revision_of_its_creation(via: Via) {
-    let mut cluster = via.open(1);
-    let store = cluster.store(0);
+    let (cluster, store) = via.open_single();
     let before = store.put("key", "before").wait().unwrap().header;
     assert_eq!(store.header().unwrap(), before);
     let mut set = store.watch_set();
@@ -181,6 +179,6 @@ fn a_watcher_of_a_set_has_the_revision_of_its_creation(via: Via) {
     assert_eq!(batch.events()[0].kv().mod_revision(), after);
     assert_eq!(set.created_revision(id), Some(before.revision));
     assert_eq!(set.created_revision(WatchId::new(7)), None);
-    cluster.close(0);
+    via.stop(&cluster, &store);
     assert!(store.header().unwrap_err().is_closed());
 }

@@ -3,7 +3,7 @@
 use quorate::kv::RangeResponse;
 use quorate::{KeyRange, KeyValue, Order, Revision, SortBy, Store};
 
-use super::cluster::value;
+use super::cluster::{ClusterChecks, value};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -12,16 +12,21 @@ test_both! {
 }
 
 fn everything_works_through_each_of_three_members(via: Via) {
-    via.open(3).test_through_each(check_everything);
+    let (cluster, stores) = via.open(3);
+    for store in &stores {
+        check_everything(store);
+        store.delete(..).wait().unwrap();
+    }
+    cluster.assert_equal_hashes();
 }
 
 /// `HLP-1`: the calls of a scoped store neither read nor change keys outside its prefix.
 fn a_scoped_store_stays_within_its_prefix(via: Via) {
-    let cluster = via.open(3);
-    let whole = cluster.store(0);
+    let (_cluster, stores) = via.open(3);
+    let whole = stores[0].clone();
     whole.put("tenant-b/k", "outside").wait().unwrap();
-    for member in 0..3 {
-        let store = cluster.store(member).scoped("tenant-").scoped("a/");
+    for store in &stores {
+        let store = store.scoped("tenant-").scoped("a/");
         puts_and_gets(&store);
         ranges(&store);
         deletes(&store);

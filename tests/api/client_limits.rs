@@ -5,11 +5,10 @@ use std::sync::mpsc::{Sender, channel};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use futures_executor::block_on;
 use quorate::{Access, KeyRange};
 
-use super::closing::begin;
-use super::cluster::{TIMEOUT, TestCluster};
+use super::clients::Started;
+use super::cluster::{ClusterChecks, TIMEOUT, open, open_with};
 
 const TTL: Duration = Duration::from_secs(600);
 
@@ -27,11 +26,11 @@ impl Wake for WakeSender {
 
 #[test]
 fn the_item_of_a_dropped_dequeue_returns_with_the_lease_of_another_name() {
-    let cluster = TestCluster::open(1);
+    let cluster = open(1);
     let connector = cluster.connector(&[0], "worker", jobs());
     let worker = quorate::client::connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
     worker.delete("jobs/none").wait().unwrap();
-    let store = cluster.store(0);
+    let store = cluster.store_at(0);
     let session = store.session(TTL).wait().unwrap();
     let (mut dequeue, (sender, woken)) = (Box::pin(worker.queue("jobs").dequeue()), channel());
     let waker = Waker::from(Arc::new(WakeSender(sender)));
@@ -57,7 +56,7 @@ fn the_item_of_a_dropped_dequeue_returns_with_the_lease_of_another_name() {
 
 #[test]
 fn the_leases_of_one_name_have_a_limit() {
-    let cluster = TestCluster::open(1);
+    let cluster = open(1);
     let [greedy, other] = ["a", "b"].map(|name| cluster.connect(&[0], name, Access::none()));
     let greedy = greedy.scoped(vec![b'x'; 900_000]);
     let grants = (0..100).map_while(|_| greedy.grant(TTL).wait().ok());
@@ -71,8 +70,8 @@ fn the_leases_of_one_name_have_a_limit() {
 
 #[test]
 fn a_client_repeats_a_cleanup_that_the_cluster_has_rejected() {
-    let cluster = TestCluster::open(1);
-    let store = cluster.store(0);
+    let cluster = open(1);
+    let store = cluster.store_at(0);
     let worker = cluster.connect(&[0], "worker", jobs().only_while("frozen", None));
     let session = worker.session(TTL).wait().unwrap();
     let guard = worker.lock("jobs").acquire(&session).wait().unwrap();
@@ -89,10 +88,10 @@ fn a_client_repeats_a_cleanup_that_the_cluster_has_rejected() {
 
 #[test]
 fn busy_clients_do_not_overload_their_member() {
-    let cluster = TestCluster::open_with(1, |_, config| config.max_pending_requests(32));
+    let cluster = open_with(1, |_, config| config.max_pending_requests(32));
     let workers = [(); 3].map(|()| cluster.connect(&[0], "worker", jobs()));
-    let puts = (0..600).map(|nth| begin(workers[nth % 3].put("jobs/k", "").timeout(TIMEOUT)));
-    for put in puts.collect::<Vec<_>>() {
-        block_on(put).unwrap();
+    let put = |nth: usize| Started::new(workers[nth % 3].put("jobs/k", "").timeout(TIMEOUT));
+    for put in (0..600).map(put).collect::<Vec<_>>() {
+        put.finish().unwrap();
     }
 }

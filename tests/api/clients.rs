@@ -6,17 +6,19 @@ use std::time::Duration;
 use futures_executor::block_on;
 use quorate::client::{ClientServer, Connector, Link, LocalConnector, connect};
 use quorate::watch::WatchEnd;
-use quorate::{Access, Event, KeyRange, Op, Store, WriteOutcome};
+use quorate::{Access, Event, KeyRange, LocalCluster, Op, Store, WriteOutcome};
 
 use super::closing::begin;
-use super::cluster::{TIMEOUT, TestCluster, value};
-use super::routed::assert_says;
+use super::cluster::{
+    ClusterChecks, ELECTION_TIMEOUT, SOON, TIMEOUT, assert_says, open, open_with,
+    open_without_quorum, value,
+};
 use super::watch_options::{next_batch, put_many};
 
 const TTL: Duration = Duration::from_secs(600);
 
 /// Connects a client that moves through all three members, and has an origin for its writes.
-fn moving_client(cluster: &TestCluster) -> (Store, LocalConnector) {
+fn moving_client(cluster: &LocalCluster) -> (Store, LocalConnector) {
     let connector = cluster.connector(&[0, 1, 2], "worker", Access::all());
     let client = connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
     client.delete("none").wait().unwrap();
@@ -25,11 +27,11 @@ fn moving_client(cluster: &TestCluster) -> (Store, LocalConnector) {
 
 /// Lets a member apply a write whose response the client never receives, and then ends the link.
 fn lose_response<F: Future + Unpin>(
-    cluster: &TestCluster,
+    cluster: &LocalCluster,
     connector: &LocalConnector,
     write: F,
 ) -> F::Output {
-    let mut changes = cluster.store(0).watch(..).list().wait().unwrap().watcher;
+    let mut changes = cluster.store_at(0).watch(..).list().wait().unwrap().watcher;
     connector.mute();
     let write = begin(write);
     next_batch(&mut changes);
@@ -39,7 +41,7 @@ fn lose_response<F: Future + Unpin>(
 
 #[test]
 fn a_write_is_applied_once_and_has_its_response_after_a_failover() {
-    let cluster = TestCluster::open(3);
+    let cluster = open(3);
     let (client, connector) = moving_client(&cluster);
     let first = client.put("k", "one").wait().unwrap().header;
     let put = lose_response(&cluster, &connector, client.put("k", "two").prev_value()).unwrap();
@@ -64,14 +66,14 @@ fn a_write_is_applied_once_and_has_its_response_after_a_failover() {
 
 #[test]
 fn a_client_keeps_its_lock_and_its_waiting_calls_when_its_member_ends() {
-    let mut cluster = TestCluster::open(3);
+    let cluster = open(3);
     let (client, _) = moving_client(&cluster);
     let session = client.session(TTL).wait().unwrap();
     let guard = client.lock("l").acquire(&session).wait().unwrap();
     let item = begin(client.queue("q").dequeue());
     let before = client.put("k", "v").wait().unwrap().header;
     let member = (0..3).find(|member| cluster.id(*member) == before.member).unwrap();
-    drop(cluster.remove_node(member));
+    cluster.crash(member).wait().unwrap();
     let read = client.get("k").serializable().wait().unwrap();
     assert!(read.kv.is_some() && read.header.member != before.member);
     guard.txn().then(client.queue("q").enqueue("job")).wait().unwrap();
@@ -81,11 +83,11 @@ fn a_client_keeps_its_lock_and_its_waiting_calls_when_its_member_ends() {
 
 #[test]
 fn a_client_leaves_an_isolated_member_and_never_reads_an_older_revision() {
-    let cluster = TestCluster::open(3);
-    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let cluster = open(3);
+    let [leader, follower, _] = cluster.roles();
     let connector = cluster.connector(&[follower, leader], "worker", Access::all());
     let client = connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
-    cluster.network.isolate(cluster.id(follower));
+    cluster.network().isolate(cluster.id(follower));
     let written = client.put("k", "v").wait().unwrap().header;
     assert_eq!(written.member, cluster.id(leader));
     // The next link goes to the member that lacks the write.
@@ -97,15 +99,15 @@ fn a_client_leaves_an_isolated_member_and_never_reads_an_older_revision() {
 
 #[test]
 fn a_watcher_resumes_on_another_member_without_a_gap() {
-    let cluster = TestCluster::open_with(3, |_, config| config.max_txn_ops(128));
+    let cluster = open_with(3, |_, config| config.max_txn_ops(128));
     let (client, connector) = moving_client(&cluster);
     let watch = || client.watch(..).prev_values();
     let mut watchers = [watch(), watch().fragment_bytes(100_000)].map(|it| it.start().unwrap());
-    let mut local = cluster.store(0).watch(..).prev_values().start().unwrap();
+    let mut local = cluster.store_at(0).watch(..).prev_values().start().unwrap();
     connector.mute();
     // With the previous values, a revision takes several pages.
     for _ in 0..3 {
-        put_many(&cluster.store(0), 50, 18_000);
+        put_many(&cluster.store_at(0), 50, 18_000);
     }
     let mut expected: Vec<Event> = Vec::new();
     while expected.len() < 150 {
@@ -128,7 +130,7 @@ fn a_watcher_resumes_on_another_member_without_a_gap() {
 
 #[test]
 fn disconnecting_ends_the_sessions_and_all_calls() {
-    let cluster = TestCluster::open(1);
+    let cluster = open(1);
     let client = cluster.connect(&[0], "worker", Access::all());
     let session = client.session(TTL).wait().unwrap();
     let guard = client.lock("l").acquire(&session).wait().unwrap();
@@ -140,8 +142,8 @@ fn disconnecting_ends_the_sessions_and_all_calls() {
     assert!(matches!(watcher.next_timeout(TIMEOUT), Err(WatchEnd::Closed)));
     let error = client.put("k", "v").wait().unwrap_err();
     assert!(error.is_closed() && error.outcome() == WriteOutcome::NotApplied, "{error}");
-    assert_eq!(cluster.store(0).range(KeyRange::prefix("l/")).wait().unwrap().count, 0);
-    assert!(cluster.store(0).leases().wait().unwrap().leases.is_empty());
+    assert_eq!(cluster.store_at(0).range(KeyRange::prefix("l/")).wait().unwrap().count, 0);
+    assert!(cluster.store_at(0).leases().wait().unwrap().leases.is_empty());
 }
 
 #[test]
@@ -157,7 +159,7 @@ fn a_client_cleans_up_and_ends_with_its_last_handle() {
         }
     }
 
-    let cluster = TestCluster::open(1);
+    let cluster = open(1);
     let ((sender, dropped), inner) = (mpsc::channel(), cluster.connector(&[0], "w", Access::all()));
     let client = connect(DroppedConnector { inner, _sender: sender }).wait().unwrap();
     let session = client.session(TTL).wait().unwrap();
@@ -168,8 +170,8 @@ fn a_client_cleans_up_and_ends_with_its_last_handle() {
     guard.txn().then(Op::put("k", "v")).wait().unwrap();
     drop((guard, session, cache, item));
     assert_eq!(dropped.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
-    assert_eq!(cluster.store(0).range(KeyRange::prefix("l/")).wait().unwrap().count, 0);
-    assert!(cluster.store(0).leases().wait().unwrap().leases.is_empty());
+    assert_eq!(cluster.store_at(0).range(KeyRange::prefix("l/")).wait().unwrap().count, 0);
+    assert!(cluster.store_at(0).leases().wait().unwrap().leases.is_empty());
 }
 
 #[test]
@@ -178,15 +180,15 @@ fn connecting_fails_with_the_reason() {
     let error = connect(refusing).wait().unwrap_err();
     assert!(error.is_permission_denied(), "{error}");
     assert_says(&error, "its name is unknown");
-    let cluster = TestCluster::without_quorum(|_, config| config);
+    let cluster = open_without_quorum(|_, config| config);
     let connector = cluster.connector(&[0], "worker", Access::all());
-    assert!(connect(connector).wait_timeout(Duration::from_millis(50)).unwrap_err().is_timeout());
+    assert!(connect(connector).wait_timeout(SOON).unwrap_err().is_timeout());
 }
 
 #[test]
 fn a_client_never_moves_to_another_cluster() {
-    let clusters = [TestCluster::open(1), TestCluster::open(1)];
-    let servers = clusters.each_ref().map(|cluster| cluster.node(0).client_server());
+    let clusters = [open(1), open(1)];
+    let servers = clusters.each_ref().map(|cluster| cluster.at(0).client_server());
     let servers = std::sync::Mutex::new(servers.into_iter().cycle());
     let accept = move || servers.lock().unwrap().next().unwrap().accept("w", Access::all());
     let connector = LocalConnector::new(accept);
@@ -196,16 +198,16 @@ fn a_client_never_moves_to_another_cluster() {
         connector.cut();
         assert_eq!(client.put(key, "v").wait().unwrap().header.cluster, home);
     }
-    let counts = clusters.each_ref().map(|it| it.store(0).range(..).wait().unwrap().count);
+    let counts = clusters.each_ref().map(|it| it.store_at(0).range(..).wait().unwrap().count);
     assert_eq!(counts[0] * counts[1], 0);
 }
 
 #[test]
 fn a_large_range_is_too_large_to_read_but_can_be_listed_and_cached() {
     const KEYS: usize = 50;
-    let cluster = TestCluster::open(1);
+    let cluster = open(1);
     for key in 0..KEYS {
-        cluster.store(0).put(format!("{key:02}"), vec![7; 100_000]).wait().unwrap();
+        cluster.store_at(0).put(format!("{key:02}"), vec![7; 100_000]).wait().unwrap();
     }
     let client = cluster.connect(&[0], "worker", Access::all());
     let error = client.range(..).wait().unwrap_err();
@@ -231,8 +233,8 @@ fn a_large_range_is_too_large_to_read_but_can_be_listed_and_cached() {
 
 #[test]
 fn a_cache_of_a_client_lists_its_range_again_after_a_compaction() {
-    let cluster = TestCluster::open(3);
-    let ((client, connector), store) = (moving_client(&cluster), cluster.store(0));
+    let cluster = open(3);
+    let ((client, connector), store) = (moving_client(&cluster), cluster.store_at(0));
     store.put("gone", "v").wait().unwrap();
     let cache = client.cache(..).wait().unwrap();
     connector.mute();
@@ -248,8 +250,8 @@ fn a_cache_of_a_client_lists_its_range_again_after_a_compaction() {
 
 #[test]
 fn a_transaction_of_a_client_continues_after_its_revision_was_compacted() {
-    let cluster = TestCluster::open(1);
-    let (client, store) = (cluster.connect(&[0], "worker", Access::all()), cluster.store(0));
+    let cluster = open(1);
+    let (client, store) = (cluster.connect(&[0], "worker", Access::all()), cluster.store_at(0));
     let first = client.header().unwrap().revision;
     let read = client.transact(async |tx| {
         if tx.revision() == first {
@@ -264,7 +266,7 @@ fn a_transaction_of_a_client_continues_after_its_revision_was_compacted() {
 
 #[test]
 fn more_calls_than_a_link_carries_wait_in_the_client() {
-    let cluster = TestCluster::open(1);
+    let cluster = open(1);
     let client = cluster.connect(&[0], "worker", Access::all());
     let calls = (0..700).map(|_| (client.put("k", "v"), client.get("k").serializable()));
     let calls: Vec<_> = calls.map(|(put, get)| (Started::new(put), Started::new(get))).collect();
@@ -285,7 +287,7 @@ impl<F: Future + Unpin> Started<F> {
         Self(call, first)
     }
 
-    fn finish(self) -> F::Output {
+    pub(crate) fn finish(self) -> F::Output {
         if let std::task::Poll::Ready(output) = self.1 { output } else { block_on(self.0) }
     }
 }
@@ -293,16 +295,16 @@ impl<F: Future + Unpin> Started<F> {
 #[tokio::test]
 async fn one_item_wakes_one_waiting_client_of_a_member() {
     // A long election timeout keeps a slow client from losing its turn.
-    let single = TestCluster::open_with(1, |_, config| config.election_timeout(TIMEOUT));
+    let single = open_with(1, |_, config| config.election_timeout(TIMEOUT));
     assert_eq!(serve_waiting_clients(&single).await, 2, "one enqueue and one dequeue");
     // A follower can forward a write twice, so the entries say nothing here.
-    serve_waiting_clients(&TestCluster::open(3)).await;
+    serve_waiting_clients(&open(3)).await;
 }
 
 /// Gives an item to each of many waiting clients. Returns the number of log entries for the first.
-async fn serve_waiting_clients(cluster: &TestCluster) -> u64 {
+async fn serve_waiting_clients(cluster: &LocalCluster) -> u64 {
     const CLIENTS: usize = 12;
-    let members = cluster.members().len();
+    let members = cluster.running().len();
     let (sender, mut items) = tokio::sync::mpsc::unbounded_channel();
     for number in 0..CLIENTS {
         let client = cluster.connect(&[number % members], "w", Access::all());
@@ -314,11 +316,11 @@ async fn serve_waiting_clients(cluster: &TestCluster) -> u64 {
     }
     let entries = || cluster.hashes()[0].applied.get();
     let before = entries();
-    cluster.store(0).queue("q").enqueue("job").await.unwrap();
+    cluster.store_at(0).queue("q").enqueue("job").await.unwrap();
     assert_eq!(items.recv().await.unwrap(), "job");
     let added = entries() - before;
     for _ in 1..CLIENTS {
-        cluster.store(members - 1).queue("q").enqueue("more").await.unwrap();
+        cluster.store_at(members - 1).queue("q").enqueue("more").await.unwrap();
     }
     for _ in 1..CLIENTS {
         assert_eq!(tokio::time::timeout(TIMEOUT, items.recv()).await.unwrap().unwrap(), "more");
@@ -328,11 +330,11 @@ async fn serve_waiting_clients(cluster: &TestCluster) -> u64 {
 
 #[test]
 fn a_session_has_a_minimum_ttl_and_clients_share_the_leases_of_their_name() {
-    let cluster = TestCluster::open(1);
+    let cluster = open(1);
     let access = || Access::none().read_write(KeyRange::prefix("jobs/"));
     let [a, same, other] = ["a", "a", "b"].map(|name| cluster.connect(&[0], name, access()));
     let session = a.session(Duration::ZERO).wait().unwrap();
-    assert_eq!(session.ttl(), 6 * Duration::from_millis(200));
+    assert_eq!(session.ttl(), 6 * ELECTION_TIMEOUT);
     let lease = a.grant(TTL).wait().unwrap().id;
     assert!(other.leases().wait().unwrap().leases.is_empty());
     assert!(other.revoke(lease).wait().unwrap_err().is_lease_not_found());

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use futures_executor::block_on;
-use quorate::{Node, WriteOutcome};
+use quorate::{LocalCluster, Node, Outage, WriteOutcome};
 
-use super::cluster::{TIMEOUT, value};
-use super::routed::{RoutedCluster, address};
+use super::cluster::{ClusterChecks, TIMEOUT, hasty, open_with, value};
+use super::replicas::{address, found_with};
 
 /// Polls a call once, so that its node receives it.
 pub(crate) fn begin<F: Future + Unpin>(mut call: F) -> F {
@@ -30,10 +30,8 @@ fn close(node: &Node, meanwhile: impl FnOnce()) {
 }
 
 /// Returns a cluster that does not miss its leader while a test blocks the responses.
-fn patient_cluster() -> RoutedCluster {
-    RoutedCluster::found_with(&["a", "b", "c"], |config| {
-        config.election_timeout(Duration::from_secs(2))
-    })
+fn patient_cluster() -> LocalCluster {
+    found_with(3, |config| config.election_timeout(Duration::from_secs(2)))
 }
 
 /// `BST-18`
@@ -41,14 +39,14 @@ fn patient_cluster() -> RoutedCluster {
 fn a_closing_follower_completes_its_writes_and_reads() {
     let cluster = patient_cluster();
     let [leader, _, follower] = cluster.roles();
-    let store = cluster.store(follower);
-    cluster.network.block(&address(follower));
+    let store = cluster.store_at(follower);
+    cluster.network().set_outage(&address(follower), Outage::Incoming);
     let puts: Vec<_> = (0..8).map(|key| begin(store.put(key.to_string(), "v"))).collect();
     let read = begin(store.get("0"));
-    close(cluster.node(follower), || cluster.network.unblock(&address(follower)));
+    close(&cluster.at(follower), || cluster.network().end_outage(&address(follower)));
     puts.into_iter().for_each(|put| drop(block_on(put).unwrap()));
     block_on(read).unwrap();
-    assert_eq!(value(&cluster.store(leader), "late"), None);
+    assert_eq!(value(&cluster.store_at(leader), "late"), None);
 }
 
 /// `BST-18`: the pending requests continue with the next leader.
@@ -56,24 +54,24 @@ fn a_closing_follower_completes_its_writes_and_reads() {
 fn a_closing_leader_completes_a_transaction_and_a_grant() {
     let cluster = patient_cluster();
     let [leader, other, _] = cluster.roles();
-    let store = cluster.store(leader);
-    cluster.network.block(&address(leader));
+    let store = cluster.store_at(leader);
+    cluster.network().set_outage(&address(leader), Outage::Incoming);
     let txn = begin(store.txn().then(quorate::Op::put("k", "v")));
     let grant = begin(store.grant(TIMEOUT));
-    close(cluster.node(leader), || cluster.network.unblock(&address(leader)));
+    close(&cluster.at(leader), || cluster.network().end_outage(&address(leader)));
     block_on(txn).unwrap();
     block_on(grant).unwrap();
-    assert_eq!(value(&cluster.store(other), "k").unwrap(), b"v");
+    assert_eq!(value(&cluster.store_at(other), "k").unwrap(), b"v");
 }
 
 /// `BST-18`: half of the timeout would be hours.
 #[test]
 fn a_node_without_a_leader_does_not_wait_for_its_sessions_and_writes() {
-    let mut cluster = super::cluster::TestCluster::open(2);
-    let store = cluster.store(0);
+    let cluster = open_with(2, |_, config| hasty(config));
+    let store = cluster.store_at(0);
     let _session = store.session(TIMEOUT).wait().unwrap();
-    cluster.close(1);
+    cluster.stop(1).wait().unwrap();
     let put = begin(store.put("k", "v").timeout(TIMEOUT * 1000));
-    cluster.node(0).close(TIMEOUT * 1000).wait().unwrap();
+    cluster.at(0).close(TIMEOUT * 1000).wait().unwrap();
     assert!(block_on(put).unwrap_err().is_closed());
 }

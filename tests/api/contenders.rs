@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use quorate::lock::{Contender, Contenders};
-use quorate::{Call, KeyRange, LeaseId, NodeId};
+use quorate::{Call, KeyRange, LeaseId, LocalCluster, NodeId};
 
-use super::cluster::{TIMEOUT, TestCluster};
+use super::cluster::{ClusterChecks, TIMEOUT};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -22,14 +22,14 @@ const TTL: Duration = Duration::from_secs(60);
 fn assert_names(via: Via, contenders: &Contenders, expected: [&str; 2]) {
     let name = |it: &Contender| it.member_name.clone().unwrap_or_else(|| "-".to_owned());
     let lists = [&contenders.holders, &contenders.waiters];
-    let names: [String; 2] = lists.map(|list| list.iter().map(name).collect());
-    let hide = |names: &str| names.replace(|_| via == Via::Client, "-");
-    assert_eq!(names, expected.map(hide));
+    let names = lists.map(|list| list.iter().map(name).collect::<Vec<_>>());
+    let hide = |name| if via == Via::Client { "-" } else { name };
+    assert_eq!(names, expected.map(|names| names.split(' ').map(hide).collect::<Vec<_>>()));
 }
 
 /// Runs a call in the background, and waits until its key exists.
-pub(crate) async fn enter<T: Send + 'static>(cluster: &TestCluster, call: Call<T>) {
-    let mut keys = cluster.store(0).watch(..).list().await.unwrap().watcher;
+pub(crate) async fn enter<T: Send + 'static>(cluster: &LocalCluster, call: Call<T>) {
+    let mut keys = cluster.store_at(0).watch(..).list().await.unwrap().watcher;
     tokio::spawn(async move {
         let _guard = call.await;
         std::future::pending::<()>().await;
@@ -39,8 +39,8 @@ pub(crate) async fn enter<T: Send + 'static>(cluster: &TestCluster, call: Call<T
 
 /// REC-49
 async fn holders_and_waiters_are_listed_with_their_members(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(3);
-    let [a, b, c] = [0, 1, 2].map(|member| cluster.store(member));
+    let (cluster, stores) = via.open(3);
+    let [a, b, c] = [0, 1, 2].map(|member| stores[member].clone());
     let (at_a, at_b, at_c) = (a.session(TTL).await?, b.session(TTL).await?, c.session(TTL).await?);
     assert_eq!(a.lock("l").contenders().await?, Contenders::default());
 
@@ -48,7 +48,7 @@ async fn holders_and_waiters_are_listed_with_their_members(via: Via) -> anyhow::
     enter(&cluster, c.lock("l").acquire(&at_c)).await;
     enter(&cluster, a.lock("l").acquire_with_lease(a.grant(TTL).await?.id)).await;
     let contenders = a.lock("l").contenders().await?;
-    assert_names(via, &contenders, ["b", "c-"]);
+    assert_names(via, &contenders, ["m1", "m2 -"]);
     let Contender { member, lease, token, key, .. } = &contenders.holders[0];
     assert_eq!((*member, *lease), ((via == Via::Node).then(|| cluster.id(1)), at_b.lease()));
     assert_eq!((*token, key), (guard.token(), guard.key()));
@@ -57,21 +57,21 @@ async fn holders_and_waiters_are_listed_with_their_members(via: Via) -> anyhow::
     enter(&cluster, a.rw_lock("rw").read(&at_a)).await;
     enter(&cluster, b.rw_lock("rw").write(&at_b)).await;
     enter(&cluster, c.rw_lock("rw").read(&at_c)).await;
-    assert_names(via, &b.rw_lock("rw").contenders().await?, ["ca", "bc"]);
+    assert_names(via, &b.rw_lock("rw").contenders().await?, ["m2 m0", "m1 m2"]);
 
     for (store, session) in [(&b, &at_b), (&a, &at_a), (&c, &at_c)] {
         enter(&cluster, store.semaphore("s", 2).acquire(session)).await;
         enter(&cluster, store.election("e").campaign(session, "value")).await;
     }
-    assert_names(via, &c.semaphore("s", 2).contenders().await?, ["ba", "c"]);
-    assert_names(via, &c.election("e").contenders().await?, ["b", "ac"]);
+    assert_names(via, &c.semaphore("s", 2).contenders().await?, ["m1 m0", "m2"]);
+    assert_names(via, &c.election("e").contenders().await?, ["m1", "m0 m2"]);
     Ok(())
 }
 
 /// REC-49
 async fn a_timeout_names_the_holder(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(3);
-    let (a, b) = (cluster.store(0), cluster.store(1));
+    let (cluster, stores) = via.open(3);
+    let (a, b) = (stores[0].clone(), stores[1].clone());
     let (at_a, at_b) = (a.session(TTL).await?, b.session(TTL).await?);
     let _lock = b.lock("l").acquire(&at_b).await?;
     let _writer = b.rw_lock("rw").write(&at_b).await?;
@@ -87,7 +87,7 @@ async fn a_timeout_names_the_holder(via: Via) -> anyhow::Result<()> {
     ];
     for error in errors {
         let holder = match via {
-            Via::Node => format!("is held by member \"b\" (lease {}, token ", at_b.lease()),
+            Via::Node => format!("is held by member \"m1\" (lease {}, token ", at_b.lease()),
             Via::Client => "call `contenders` to list the holders".to_owned(),
         };
         assert!(error.is_timeout() && error.to_string().contains(&holder), "{error}");
@@ -96,8 +96,7 @@ async fn a_timeout_names_the_holder(via: Via) -> anyhow::Result<()> {
 }
 
 async fn an_id_has_the_same_text_in_keys_errors_and_debug_output(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (cluster, store) = via.open_single();
     let session = store.session(TTL).await?;
     let (lease, member) = (session.lease(), cluster.id(0));
     let _guard = store.lock("l").acquire(&session).await?;

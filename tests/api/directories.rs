@@ -4,23 +4,23 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{env, fs, thread};
 
-use quorate::{Config, Error, LocalNetwork, Node};
+use quorate::{Config, Error, LocalCluster, LocalNetwork, Node};
 
-use super::cluster::{self, TIMEOUT, TestCluster};
+use super::cluster::{ClusterChecks, TIMEOUT, hasty, open, open_with, prepare, value};
 use super::faults::FaultyDisk;
 
 /// Occurs only once in the log.
 const VALUE: &str = "the value in the log";
 
 /// Returns a cluster whose directory contains data and is closed.
-fn closed_cluster() -> TestCluster {
-    let mut cluster = TestCluster::open(1);
-    cluster.store(0).put("k", VALUE).wait().unwrap();
-    cluster.close(0);
+fn closed_cluster() -> LocalCluster {
+    let cluster = open(1);
+    cluster.store_at(0).put("k", VALUE).wait().unwrap();
+    cluster.stop(0).wait().unwrap();
     cluster
 }
 
-fn open(config: &Config) -> Result<Node, Error> {
+fn open_node(config: &Config) -> Result<Node, Error> {
     Node::open(config.clone(), LocalNetwork::new().endpoint()).wait()
 }
 
@@ -47,9 +47,9 @@ pub(crate) fn assert_no_data(dir: &Path) {
 
 /// Asserts that opening fails with an error that contains `names`, and changes no file.
 #[track_caller]
-fn assert_rejected(cluster: &TestCluster, config: &Config, names: &[&str]) -> Error {
+fn assert_rejected(cluster: &LocalCluster, config: &Config, names: &[&str]) -> Error {
     let before = contents(&cluster.dir(0));
-    let error = open(config).map(drop).expect_err("the directory was opened");
+    let error = open_node(config).map(drop).expect_err("the directory was opened");
     assert!(contents(&cluster.dir(0)) == before, "a file was changed: {error}");
     for name in names {
         assert!(error.to_string().contains(name), "{name:?} is not in {error}");
@@ -57,7 +57,7 @@ fn assert_rejected(cluster: &TestCluster, config: &Config, names: &[&str]) -> Er
     error
 }
 
-fn segment(cluster: &TestCluster) -> PathBuf {
+fn segment(cluster: &LocalCluster) -> PathBuf {
     let mut files = contents(&cluster.dir(0)).into_keys();
     files.rfind(|path| path.extension().is_some_and(|end| end == "wal")).unwrap()
 }
@@ -67,11 +67,11 @@ fn segment(cluster: &TestCluster) -> PathBuf {
 fn directory_of_a_cluster_with_other_settings() {
     let cluster = closed_cluster();
     let config = cluster.config(0).seeds(["host:1", "host:2"]).voters(3).cluster_token("other");
-    let node = open(&config).unwrap();
-    assert_eq!(cluster::value(&node.store(), "k").unwrap(), VALUE.as_bytes());
+    let node = open_node(&config).unwrap();
+    assert_eq!(value(&node.store(), "k").unwrap(), VALUE.as_bytes());
     let members = node.members().list().wait().unwrap().members;
     let members: Vec<_> = members.iter().map(|member| (member.id, &*member.address)).collect();
-    assert_eq!(members, [(cluster.id(0), "a")]);
+    assert_eq!(members, [(cluster.id(0), "m0")]);
 }
 
 /// `BST-1`, `BST-13`, `CFG-41`: neither the address nor seeds make it the directory of this node.
@@ -79,8 +79,8 @@ fn directory_of_a_cluster_with_other_settings() {
 fn directory_of_another_member() {
     let cluster = closed_cluster();
     let config = Config::new("b", cluster.dir(0));
-    let names = ["another member", "data of \"a\"", "node is \"b\"", "correct name or data_dir"];
-    for config in [config.clone(), config.clone().address("a"), config.seeds(["a", "b", "c"])] {
+    let names = ["another member", "data of \"m0\"", "node is \"b\"", "correct name or data_dir"];
+    for config in [config.clone(), config.clone().address("m0"), config.seeds(["m0", "b"])] {
         assert!(assert_rejected(&cluster, &config, &names).is_foreign());
     }
 }
@@ -88,7 +88,7 @@ fn directory_of_another_member() {
 /// `CFG-2`
 #[test]
 fn directory_with_other_files() {
-    let cluster = TestCluster::closed(1, |_, config| config);
+    let cluster = prepare(1, |_, config| config);
     let (dir, config) = (cluster.dir(0), cluster.config(0));
     fs::create_dir_all(dir.join("lost+found")).unwrap();
     fs::write(dir.join(".hidden"), "").unwrap();
@@ -103,18 +103,18 @@ fn directory_with_other_files() {
     fs::rename(dir.join("letter"), dir.with_file_name("letter")).unwrap();
     fs::create_dir(dir.join("log")).unwrap();
     let config = config.wal_dir(dir.join("log"));
-    open(&config).unwrap().close(TIMEOUT).wait().unwrap();
+    open_node(&config).unwrap().close(TIMEOUT).wait().unwrap();
     // Other files may be added later.
     fs::write(dir.join("letter"), "").unwrap();
-    open(&config).unwrap().close(TIMEOUT).wait().unwrap();
+    open_node(&config).unwrap().close(TIMEOUT).wait().unwrap();
 }
 
 /// A separate log directory can belong to another member.
 #[test]
 fn log_of_another_member() {
-    let mut cluster = TestCluster::open(3);
+    let cluster = open_with(3, |_, config| hasty(config));
     cluster.leader();
-    (0..3).for_each(|member| cluster.close(member));
+    (0..3).for_each(|member| cluster.stop(member).wait().unwrap());
     let log = cluster.dir(1).join("wal");
     let name = log.display().to_string();
     let config = cluster.config(0).wal_dir(log);
@@ -169,14 +169,14 @@ fn directory_with_a_damaged_log() {
 /// `BST-7`, `DUR-22`
 #[test]
 fn directory_that_is_already_open() {
-    let mut cluster = closed_cluster();
-    cluster.reopen(0);
+    let cluster = closed_cluster();
+    cluster.start(0).wait().unwrap();
     let name = cluster.dir(0).display().to_string();
-    let error = open(&cluster.config(0)).unwrap_err();
+    let error = open_node(&cluster.config(0)).unwrap_err();
     assert!(error.is_locked() && error.to_string().contains(&name), "{error}");
-    cluster.store(0).put("k", "w").wait().unwrap();
-    cluster.close(0);
-    open(&cluster.config(0)).unwrap().close(TIMEOUT).wait().unwrap();
+    cluster.store_at(0).put("k", "w").wait().unwrap();
+    cluster.stop(0).wait().unwrap();
+    open_node(&cluster.config(0)).unwrap().close(TIMEOUT).wait().unwrap();
 }
 
 /// `BST-7`: a child process has copies of all descriptors until it runs its program.
@@ -216,21 +216,21 @@ fn directory_without_permission() {
 fn directories_are_private() {
     use std::os::unix::fs::PermissionsExt;
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    let mut cluster = TestCluster::closed(1, |_, config| config);
-    let log = cluster.dir(0).with_file_name("log");
+    let cluster = prepare(1, |_, config| config);
+    let log = cluster.path("log");
     let config = cluster.config(0).wal_dir(&log);
     for round in ["one", "two"] {
-        cluster.open_member(0, config.clone(), cluster.network.endpoint());
-        cluster.store(0).put(round, "v").wait().unwrap();
-        cluster.close(0);
+        cluster.start_with(0, config.clone()).wait().unwrap();
+        cluster.store_at(0).put(round, "v").wait().unwrap();
+        cluster.stop(0).wait().unwrap();
     }
     assert_eq!((mode(&cluster.dir(0)), mode(&log)), (0o700, 0o700));
     for path in contents(&cluster.dir(0)).keys().chain(contents(&log).keys()) {
         assert_eq!(mode(path), 0o600, "{}", path.display());
     }
-    cluster.open_member(0, config, cluster.network.endpoint());
+    cluster.start_with(0, config).wait().unwrap();
     for key in ["one", "two"] {
-        assert!(cluster::value(&cluster.store(0), key).is_some(), "{key}");
+        assert!(value(&cluster.store_at(0), key).is_some(), "{key}");
     }
 }
 
@@ -247,7 +247,7 @@ fn a_change_of_the_working_directory_moves_no_file() {
     let config = config.found_if_all_empty(true);
 
     env::set_current_dir(&one).unwrap();
-    let node = open(&config).unwrap();
+    let node = open_node(&config).unwrap();
     env::set_current_dir(&other).unwrap();
     for key in ["a", "b", "c"] {
         node.store().put(key, vec![1; 60 << 10]).wait().unwrap();
@@ -271,7 +271,7 @@ fn a_change_of_the_working_directory_moves_no_file() {
     assert!(one.join("backup").exists());
 
     env::set_current_dir(&one).unwrap();
-    let node = open(&config).unwrap();
+    let node = open_node(&config).unwrap();
     assert_eq!(node.store().range(..).wait().unwrap().kvs.len(), 3);
     node.close(TIMEOUT).wait().unwrap();
     env::set_current_dir(before).unwrap();

@@ -37,8 +37,8 @@ async fn poll_once<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
 /// REC-48
 async fn a_dequeue_in_select_with_a_new_handle_receives_every_item(via: Via) {
     for members in [1, 3] {
-        let cluster = via.open(members);
-        let store = cluster.store(members - 1);
+        let (_cluster, stores) = via.open(members);
+        let store = stores[members - 1].clone();
         let values = fill(&store, 200).await;
         let mut received = Vec::new();
         let mut ticks = tokio::time::interval(Duration::from_millis(1));
@@ -61,8 +61,8 @@ async fn a_dequeue_in_select_with_a_new_handle_receives_every_item(via: Via) {
 
 /// REC-48
 async fn an_undelivered_item_returns_to_its_position_for_other_members(via: Via) {
-    let cluster = via.open(3);
-    let (here, there) = (cluster.store(0), cluster.store(1));
+    let (_cluster, stores) = via.open(3);
+    let (here, there) = (stores[0].clone(), stores[1].clone());
     let values = fill(&here, 3).await;
     let listing = there.watch(KeyRange::prefix("q/")).list().await.unwrap();
     let (first, mut changes) = (listing.kvs[0].clone(), listing.watcher);
@@ -93,19 +93,18 @@ async fn an_undelivered_item_returns_to_its_position_for_other_members(via: Via)
 /// scope.
 async fn a_node_that_closes_returns_its_undelivered_items(via: Via) {
     for is_dropped in [true, false] {
-        let mut cluster = via.open(1);
-        let store = cluster.store(0);
+        let (cluster, store) = via.open_single();
         fill(&store, 2).await;
         let mut dequeue = store.queue("q").dequeue();
         let mut delivered = u64::from(poll_once(&mut dequeue).await.is_some());
         let kept = (!is_dropped && delivered == 0).then_some(dequeue);
-        cluster.close(0);
+        via.stop(&cluster, &store);
         if let Some(kept) = kept {
             let error = kept.await.unwrap_err();
             assert!(error.is_closed() && !error.is_unknown(), "{error}");
         }
-        cluster.reopen(0);
-        delivered += cluster.store(0).queue("q").len().await.unwrap();
+        cluster.start(0).wait().unwrap();
+        delivered += via.store(&cluster, 0).queue("q").len().await.unwrap();
         assert_eq!(delivered, 2, "dropped: {is_dropped}");
     }
 }

@@ -4,9 +4,9 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate::{Inbox, Lane, LocalEndpoint, NodeId, Peer, Transport};
+use quorate::{Inbox, Lane, LocalCluster, LocalEndpoint, Node, NodeId, Peer, Transport};
 
-use super::cluster::TestCluster;
+use super::cluster::{ClusterChecks, prepare, wait_for_founding};
 
 /// The second byte of an envelope with which a node introduces itself.
 const HELLO_KIND: u8 = 10;
@@ -43,29 +43,26 @@ impl Transport for RecordingTransport {
     }
 }
 
-/// Three members, and envelopes that the third one sent to the first one.
-struct RecordedCluster {
-    cluster: TestCluster,
-    inboxes: Vec<Inbox>,
-    /// They include heartbeats, votes, entries, read rounds and forwarded writes.
-    envelopes: Vec<Bytes>,
-}
-
-fn record_envelopes() -> RecordedCluster {
-    let mut cluster = TestCluster::closed(3, |_, config| config);
+/// Returns three members, their inboxes, and envelopes that the third one sent to the first one.
+///
+/// The envelopes include heartbeats, votes, entries, read rounds and forwarded writes.
+fn record_envelopes() -> (LocalCluster, Vec<Inbox>, Vec<Bytes>) {
+    let cluster = prepare(3, |_, config| config);
     let recordings = [0, 1, 2].map(|member| {
         let recording = Arc::new(Recording::default());
-        let endpoint = cluster.network.endpoint();
+        let endpoint = cluster.network().endpoint();
         let transport = RecordingTransport { endpoint, recording: Arc::clone(&recording) };
-        cluster.open_member(member, cluster.config(member), transport);
+        cluster
+            .insert(member, Node::open(cluster.config(member), transport).wait().unwrap())
+            .unwrap();
         recording
     });
-    cluster.wait_ready();
+    wait_for_founding(&cluster);
     for leader in [0, 2] {
         let now = cluster.leader();
-        cluster.node(now).transfer_leader(cluster.id(leader)).wait().unwrap();
-        cluster.store(2).put("k", "v").wait().unwrap();
-        cluster.store(2).get("k").wait().unwrap();
+        cluster.at(now).transfer_leader(cluster.id(leader)).wait().unwrap();
+        cluster.store_at(2).put("k", "v").wait().unwrap();
+        cluster.store_at(2).get("k").wait().unwrap();
     }
     let to = cluster.id(0);
     let mut envelopes: Vec<_> = recordings[2]
@@ -80,13 +77,13 @@ fn record_envelopes() -> RecordedCluster {
     envelopes.dedup_by_key(|envelope| envelope.len());
     assert!(envelopes.len() >= 3, "{envelopes:?}");
     let inboxes = recordings.iter().map(|it| it.inbox.get().unwrap().clone()).collect();
-    RecordedCluster { cluster, inboxes, envelopes }
+    (cluster, inboxes, envelopes)
 }
 
 #[test]
 fn a_damaged_envelope_is_rejected() {
-    let RecordedCluster { cluster, inboxes, envelopes } = record_envelopes();
-    let (node, from) = (cluster.node(0), cluster.id(2));
+    let (cluster, inboxes, envelopes) = record_envelopes();
+    let (node, from) = (cluster.at(0), cluster.id(2));
     let before = (cluster.hashes(), node.status().dropped_envelopes);
     let mut refused = 0;
     let mut refuse = |bytes: Vec<u8>, what: String| {
@@ -113,8 +110,8 @@ fn a_damaged_envelope_is_rejected() {
 
 #[test]
 fn an_envelope_of_another_member_is_rejected() {
-    let RecordedCluster { cluster, inboxes, envelopes } = record_envelopes();
-    let foreign = record_envelopes().envelopes;
+    let (cluster, inboxes, envelopes) = record_envelopes();
+    let (_, _, foreign) = record_envelopes();
     let before = cluster.hashes();
     for envelope in &envelopes {
         let error = inboxes[0].deliver(cluster.id(1), envelope.clone()).unwrap_err();
@@ -134,15 +131,15 @@ fn an_envelope_of_another_member_is_rejected() {
 /// A transport may repeat envelopes at any time. A closed node rejects them.
 #[test]
 fn an_old_envelope_changes_nothing() {
-    let RecordedCluster { mut cluster, inboxes, envelopes } = record_envelopes();
-    let before = cluster.store(0).get("k").wait().unwrap();
+    let (cluster, inboxes, envelopes) = record_envelopes();
+    let before = cluster.store_at(0).get("k").wait().unwrap();
     for envelope in envelopes.iter().chain(envelopes.iter().rev()) {
         inboxes[0].deliver(cluster.id(2), envelope.clone()).unwrap();
     }
-    let after = cluster.store(0).get("k").wait().unwrap();
+    let after = cluster.store_at(0).get("k").wait().unwrap();
     assert_eq!((after.kv, after.header.revision), (before.kv, before.header.revision));
     cluster.assert_equal_hashes();
-    cluster.close(0);
+    cluster.stop(0).wait().unwrap();
     let error = inboxes[0].deliver(cluster.id(2), envelopes[0].clone()).unwrap_err();
     assert!(error.is_closed(), "{error:?}");
 }
@@ -151,21 +148,21 @@ fn an_old_envelope_changes_nothing() {
 /// envelopes for its former id.
 #[test]
 fn a_member_that_lost_its_disk_rejects_envelopes() {
-    let RecordedCluster { mut cluster, envelopes, .. } = record_envelopes();
-    (0..3).for_each(|member| drop(cluster.remove_node(member)));
-    std::fs::remove_dir_all(cluster.dir(0)).unwrap();
+    let (cluster, _, envelopes) = record_envelopes();
+    (0..3).for_each(|member| cluster.crash(member).wait().unwrap());
+    cluster.wipe(0).wait().unwrap();
     let recording = Arc::new(Recording::default());
-    let endpoint = cluster.network.endpoint();
+    let endpoint = cluster.network().endpoint();
     let transport = RecordingTransport { endpoint, recording: Arc::clone(&recording) };
-    cluster.open_member(0, cluster.config(0), transport);
-    let before = cluster.node(0).status();
+    cluster.insert(0, Node::open(cluster.config(0), transport).wait().unwrap()).unwrap();
+    let before = cluster.at(0).status();
     for envelope in envelopes {
         let error = recording.inbox.get().unwrap().deliver(cluster.id(2), envelope).unwrap_err();
         assert!(error.is_foreign(), "{error:?}");
     }
     // The node responds to this call after it has handled the envelopes.
-    cluster.node(0).members().list_local().wait().unwrap();
-    let after = cluster.node(0).status();
+    cluster.at(0).members().list_local().wait().unwrap();
+    let after = cluster.at(0).status();
     assert!(after.dropped_envelopes > 0);
     assert_eq!(
         (after.leader, after.term, after.last_index),

@@ -5,9 +5,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::thread;
 
-use quorate::{Config, LocalNetwork, Node};
+use quorate::{Config, LocalNetwork, Node, Store};
 
-use super::cluster::{TIMEOUT, TestCluster};
+use super::cluster::TIMEOUT;
 use super::via::{Via, test_both};
 
 test_both! {
@@ -23,9 +23,9 @@ fn key(call: usize) -> String {
 }
 
 /// Checks that each member has every key with version 1.
-fn check(cluster: &TestCluster) {
-    for member in cluster.members() {
-        let read = cluster.store(member).range(..).wait().unwrap();
+fn check(stores: &[Store]) {
+    for store in stores {
+        let read = store.range(..).wait().unwrap();
         assert_eq!(read.kvs.len(), CALLS);
         for (call, kv) in read.kvs.iter().enumerate() {
             assert_eq!((kv.key(), kv.version()), (key(call).as_bytes(), 1));
@@ -51,10 +51,10 @@ async fn join<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
 }
 
 fn plain_threads(via: Via) {
-    let cluster = via.open(3);
+    let (_cluster, stores) = via.open(3);
     thread::scope(|scope| {
         for first in 0..8 {
-            let store = cluster.store(first % 3);
+            let store = stores[first % 3].clone();
             scope.spawn(move || {
                 for call in (first..CALLS).step_by(8) {
                     store.put(key(call), "v").wait().unwrap();
@@ -62,29 +62,29 @@ fn plain_threads(via: Via) {
             });
         }
     });
-    check(&cluster);
+    check(&stores);
 }
 
 fn a_bare_block_on(via: Via) {
-    let cluster = via.open(3);
-    let calls = (0..CALLS).map(|call| cluster.store(call % 3).put(key(call), "v"));
+    let (_cluster, stores) = via.open(3);
+    let calls = (0..CALLS).map(|call| stores[call % 3].put(key(call), "v"));
     for answer in futures_executor::block_on(join(calls)) {
         answer.unwrap();
     }
-    let reads = (0..CALLS).map(|call| cluster.store(call % 3).get(key(call)));
+    let reads = (0..CALLS).map(|call| stores[call % 3].get(key(call)));
     for answer in futures_executor::block_on(join(reads)) {
         assert_eq!(answer.unwrap().kv.unwrap().value(), b"v");
     }
-    check(&cluster);
+    check(&stores);
 }
 
 fn tokio_on_two_threads(via: Via) {
-    let cluster = via.open(3);
+    let (_cluster, stores) = via.open(3);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
     runtime.block_on(async {
         let mut tasks = Vec::new();
         for call in 0..CALLS {
-            let store = cluster.store(call % 3);
+            let store = stores[call % 3].clone();
             tasks.push(tokio::spawn(async move {
                 store.put(key(call), "v").await?;
                 store.get(key(call)).await
@@ -94,7 +94,7 @@ fn tokio_on_two_threads(via: Via) {
             assert!(task.await.unwrap().unwrap().kv.is_some());
         }
     });
-    check(&cluster);
+    check(&stores);
 }
 
 /// Opening, hashing and closing block a thread, but not that of the runtime.

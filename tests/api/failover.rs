@@ -4,67 +4,67 @@ use std::thread;
 
 use quorate::LinkFaults;
 
-use super::cluster::{TestCluster, value};
+use super::cluster::{ClusterChecks, hasty, open, open_with, value};
 
 #[test]
 fn the_others_continue_without_the_leader() {
-    let mut cluster = TestCluster::open(3);
+    let cluster = open(3);
     let leader = cluster.leader();
     let survivor = (leader + 1) % 3;
-    cluster.store(leader).put("before", "v").wait().unwrap();
-    drop(cluster.remove_node(leader));
-    cluster.store(survivor).put("after", "v").wait().unwrap();
-    assert!(value(&cluster.store(survivor), "before").is_some());
+    cluster.store_at(leader).put("before", "v").wait().unwrap();
+    cluster.crash(leader).wait().unwrap();
+    cluster.store_at(survivor).put("after", "v").wait().unwrap();
+    assert!(value(&cluster.store_at(survivor), "before").is_some());
     assert_ne!(cluster.leader(), leader);
 
-    cluster.reopen(leader);
-    assert!(value(&cluster.store(leader), "after").is_some());
+    cluster.start(leader).wait().unwrap();
+    assert!(value(&cluster.store_at(leader), "after").is_some());
     cluster.assert_equal_hashes();
 }
 
 /// `LIN-14`: a leader that is closed transfers its leadership, so no election timeout passes.
 #[test]
 fn a_closed_leader_transfers_its_leadership() {
-    let mut cluster = TestCluster::open(3);
+    let cluster = open(3);
     let leader = cluster.leader();
-    let term = cluster.node(leader).status().term;
-    cluster.close(leader);
+    let term = cluster.at(leader).status().term;
+    cluster.stop(leader).wait().unwrap();
     let next = cluster.leader();
-    assert_eq!(cluster.node(next).status().term.get(), term.get() + 1);
+    assert_eq!(cluster.at(next).status().term.get(), term.get() + 1);
 }
 
 /// `MEM-25`
 #[test]
 fn leadership_can_be_transferred() {
-    let cluster = TestCluster::open(3);
+    let cluster = open(3);
     let leader = cluster.leader();
     let to = (leader + 1) % 3;
-    cluster.node(leader).transfer_leader(cluster.id(to)).wait().unwrap();
+    cluster.at(leader).transfer_leader(cluster.id(to)).wait().unwrap();
     assert_eq!(cluster.leader(), to);
-    cluster.store(leader).put("k", "v").wait().unwrap();
+    cluster.store_at(leader).put("k", "v").wait().unwrap();
 
-    let error = cluster.node(leader).transfer_leader(cluster.id(leader)).wait().unwrap_err();
+    let error = cluster.at(leader).transfer_leader(cluster.id(leader)).wait().unwrap_err();
     assert!(error.is_unavailable(), "only the leader can transfer the leadership: {error:?}");
     let stranger = quorate::NodeId::new(7);
-    let error = cluster.node(to).transfer_leader(stranger).wait().unwrap_err();
+    let error = cluster.at(to).transfer_leader(stranger).wait().unwrap_err();
     assert!(error.is_invalid(), "{error:?}");
     // A transfer to the current leader succeeds without an effect.
-    cluster.node(to).transfer_leader(cluster.id(to)).wait().unwrap();
+    cluster.at(to).transfer_leader(cluster.id(to)).wait().unwrap();
 }
 
 #[test]
 fn all_members_restart() {
     for members in [1, 3, 5] {
-        let mut cluster = TestCluster::open(members);
+        let cluster = open_with(members, |_, config| hasty(config));
         let mut last = None;
         for key in 0..50 {
-            let store = cluster.store(key % members);
+            let store = cluster.store_at(key % members);
             last = Some(store.put(format!("k/{key}"), key.to_string()).wait().unwrap());
         }
         for round in 0..2 {
-            (0..members).for_each(|member| drop(cluster.remove_node(member)));
-            (0..members).for_each(|member| cluster.reopen(member));
-            let read = cluster.store(round % members).range(..).wait().unwrap();
+            (0..members).for_each(|member| cluster.crash(member).wait().unwrap());
+            (0..members).for_each(|member| cluster.start(member).wait().unwrap());
+            let read = cluster.store_at(round % members).range(..).wait().unwrap();
             assert_eq!(read.count, 50);
             assert!(read.kvs.iter().all(|kv| kv.version() == 1));
             assert_eq!(Some(read.header.revision), last.as_ref().map(|put| put.header.revision));
@@ -77,20 +77,20 @@ fn all_members_restart() {
 /// it receives a snapshot. Reads return the state before or after the snapshot, but no mixture.
 #[test]
 fn a_member_far_behind_receives_a_snapshot() {
-    let mut cluster = TestCluster::open_with(3, |_, config| {
+    let cluster = open_with(3, |_, config| {
         config.snapshot_count(50).snapshot_catchup_entries(5).segment_bytes(64 << 10)
     });
-    let late = cluster.follower();
-    drop(cluster.remove_node(late));
-    let store = cluster.store((late + 1) % 3);
+    let late = cluster.roles()[1];
+    cluster.crash(late).wait().unwrap();
+    let store = cluster.store_at((late + 1) % 3);
     for key in 0..500 {
         store.put(format!("k/{key}"), vec![7; 2_000]).wait().unwrap();
     }
     let leader = cluster.leader();
-    let first = cluster.node(leader).status().first_index;
-    cluster.reopen(late);
-    assert!(cluster.node(late).status().last_index < first, "the log has all missing entries");
-    let store = cluster.store(late);
+    let first = cluster.at(leader).status().first_index;
+    cluster.start(late).wait().unwrap();
+    assert!(cluster.at(late).status().last_index < first, "the log has all missing entries");
+    let store = cluster.store_at(late);
     loop {
         let read = store.range(..).serializable().wait().unwrap();
         assert_eq!(read.kvs.len() as u64, read.count);
@@ -99,31 +99,31 @@ fn a_member_far_behind_receives_a_snapshot() {
         if read.count == 500 {
             break;
         }
-        assert_eq!(cluster.node(late).status().halted, None);
+        assert_eq!(cluster.at(late).status().halted, None);
     }
-    assert!(cluster.node(late).status().snapshot_index >= first);
+    assert!(cluster.at(late).status().snapshot_index >= first);
     cluster.assert_equal_hashes();
 
-    drop(cluster.remove_node(late));
-    cluster.reopen(late);
-    assert_eq!(cluster.store(late).range(..).wait().unwrap().count, 500);
+    cluster.crash(late).wait().unwrap();
+    cluster.start(late).wait().unwrap();
+    assert_eq!(cluster.store_at(late).range(..).wait().unwrap().count, 500);
     cluster.assert_equal_hashes();
 }
 
 /// `LIN-3`, `LIN-15`: a write is applied exactly once, even if envelopes are lost or repeated.
 #[test]
 fn lost_and_repeated_envelopes_do_not_affect_writes() {
-    let cluster = TestCluster::open(3);
+    let cluster = open(3);
     cluster.leader();
     let faults = LinkFaults { drop_every: 7, duplicate_every: 3, ..LinkFaults::default() };
     for from in 0..3 {
         for to in (0..3).filter(|to| *to != from) {
-            cluster.network.set_faults(cluster.id(from), cluster.id(to), faults);
+            cluster.network().set_faults(cluster.id(from), cluster.id(to), faults);
         }
     }
     thread::scope(|scope| {
         for writer in 0..6 {
-            let store = cluster.store(writer % 3);
+            let store = cluster.store_at(writer % 3);
             scope.spawn(move || {
                 for key in 0..40 {
                     store.put(format!("k/{writer}/{key}"), "v").wait().unwrap();
@@ -131,8 +131,8 @@ fn lost_and_repeated_envelopes_do_not_affect_writes() {
             });
         }
     });
-    cluster.network.heal_all();
-    let read = cluster.store(0).range(..).wait().unwrap();
+    cluster.network().heal_all();
+    let read = cluster.store_at(0).range(..).wait().unwrap();
     assert_eq!(read.count, 240);
     assert!(read.kvs.iter().all(|kv| kv.version() == 1), "a write was applied twice");
     cluster.assert_equal_hashes();

@@ -3,13 +3,17 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use quorate::{Disk, OpenMode, Vfs, VfsFile, VfsLock};
 
-use super::cluster::TIMEOUT;
+/// How long a test waits for a sync before it fails.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A real disk with fault injection. [`DiskFaults`] controls the faults.
+///
+/// Its syncs do not reach the device, which would only take time: no test here cuts the power.
 pub(crate) struct FaultyDisk {
     disk: Disk,
     faults: Arc<DiskFaults>,
@@ -60,7 +64,7 @@ impl DiskFaults {
     pub(crate) fn wait_for_a_sync(&self) {
         let mut state = self.state.lock();
         while state.blocked_syncs == 0 {
-            let waited = self.changed.wait_for(&mut state, TIMEOUT);
+            let waited = self.changed.wait_for(&mut state, SYNC_TIMEOUT);
             assert!(!waited.timed_out(), "timeout while waiting for a sync");
         }
     }
@@ -140,9 +144,8 @@ impl Vfs for FaultyDisk {
         self.disk.remove(path)
     }
 
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.faults.check_open()?;
-        self.disk.sync_dir(dir)
+    fn sync_dir(&self, _: &Path) -> io::Result<()> {
+        self.faults.check_open()
     }
 
     fn lock(&self, path: &Path) -> io::Result<VfsLock> {
@@ -160,6 +163,10 @@ impl VfsFile for FaultyFile {
         self.file.read_at(offset, buf)
     }
 
+    fn try_read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+        self.file.try_read_at(offset, buf)
+    }
+
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let is_full = self.faults.state.lock().filler.as_deref().is_some_and(Path::exists);
         if is_full && offset + bytes.len() as u64 > self.file.size()? {
@@ -169,8 +176,7 @@ impl VfsFile for FaultyFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.faults.before_sync()?;
-        self.file.sync()
+        self.faults.before_sync()
     }
 
     fn size(&self) -> io::Result<u64> {

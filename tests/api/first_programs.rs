@@ -8,7 +8,7 @@ use anyhow::Context;
 use quorate::{Compare, Op};
 use tokio::sync::mpsc;
 
-use super::cluster::value;
+use super::cluster::{ClusterChecks, value};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -36,8 +36,8 @@ enum AppError {
 
 /// REC-44
 async fn lead_returns_the_error_type_of_its_work(via: Via) {
-    let cluster = via.open(1);
-    let election = cluster.store(0).election("e");
+    let (cluster, store) = via.open_single();
+    let election = store.election("e");
     let missing = cluster.dir(0).join("missing");
     let read = election.lead(TTL, "a", async |lead| {
         lead.txn().then(Op::put("k", fs::read(&missing)?)).await?;
@@ -48,15 +48,14 @@ async fn lead_returns_the_error_type_of_its_work(via: Via) {
 
     let parse = election.lead(TTL, "a", async |_| Ok(serde_json::from_str::<u8>("{")?));
     assert!(matches!(parse.await, Err(AppError::Json(_))));
-    let nameless = cluster.store(0).election("").lead(TTL, "a", async |_| Ok(()));
+    let nameless = store.election("").lead(TTL, "a", async |_| Ok(()));
     assert!(matches!(nameless.await, Err(AppError::Store(error)) if error.is_invalid()));
     assert_eq!(election.leader().await.unwrap(), None);
 }
 
 /// REC-44
 async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let time_out = || store.queue("empty").dequeue().timeout(Duration::ZERO);
     let mut terms = 0;
     let with_context = store.election("e").lead(TTL, "a", async |_| {
@@ -89,8 +88,7 @@ async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
 async fn lead_is_a_temporary_in_select_and_changes_what_it_captures(
     via: Via,
 ) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let (sender, mut numbers) = mpsc::channel(3);
     for text in ["1", "2", "3"] {
         sender.send(text).await?;
@@ -117,8 +115,7 @@ async fn lead_is_a_temporary_in_select_and_changes_what_it_captures(
 }
 
 async fn lead_runs_in_a_spawned_task(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let (sender, mut keys) = mpsc::channel::<String>(1);
     let mut count = 0;
     let owning = tokio::spawn(store.election("e").lead(TTL, "a", async move |lead| {
@@ -140,8 +137,7 @@ async fn lead_runs_in_a_spawned_task(via: Via) -> anyhow::Result<()> {
 
 /// REC-33
 async fn transact_returns_the_error_type_of_its_function(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let add = |key: &'static str| {
         store.transact(async move |tx| -> Result<u32, AppError> {
             tx.put("touched", key)?;
@@ -160,8 +156,8 @@ async fn transact_returns_the_error_type_of_its_function(via: Via) -> anyhow::Re
 
 /// REC-47
 async fn a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(3);
-    let (store, queue) = (cluster.store(0), cluster.store(0).queue("jobs"));
+    let (cluster, stores) = via.open(3);
+    let (store, queue) = (stores[0].clone(), stores[0].queue("jobs"));
     let session = store.session(TTL).await?;
     let leadership = store.election("e").campaign(&session, "a").await?;
     assert!(queue.is_empty().await?);
@@ -174,14 +170,14 @@ async fn a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Result<()
     leadership.transact(async |tx| tx.enqueue(queue.enqueue("e"))).await?;
 
     // Another member deposes the leader, whose own member may not know that yet.
-    cluster.store(1).delete(leadership.key().clone()).await?;
+    stores[1].delete(leadership.key().clone()).await?;
     assert!(leadership.txn().then(queue.enqueue("x")).await.unwrap_err().is_lost());
     let late = leadership.transact(async |tx| tx.enqueue(queue.enqueue("x")));
     assert!(late.await.unwrap_err().is_lost());
-    let foreign = cluster.store(1).txn().then(queue.enqueue("x"));
+    let foreign = stores[1].txn().then(queue.enqueue("x"));
     assert!(foreign.await.unwrap_err().is_invalid());
 
-    let elsewhere = cluster.store(2).queue("jobs");
+    let elsewhere = stores[2].queue("jobs");
     assert_eq!(elsewhere.len().await?, 5);
     assert_eq!(elsewhere.dequeue().await?.value, "a");
     for (index, job) in (0..).zip(["b", "c", "d"]) {
@@ -196,8 +192,7 @@ async fn a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Result<()
 
 /// REC-14
 async fn a_function_commits_only_while_its_lock_is_held(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let session = store.session(TTL).await?;
     let guard = store.lock("stock").acquire(&session).await?;
     let sold = guard.transact(async |tx| {
@@ -218,8 +213,7 @@ async fn a_function_commits_only_while_its_lock_is_held(via: Via) -> anyhow::Res
 
 /// REC-3
 async fn a_session_ends_with_its_last_clone_or_when_one_is_closed(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let session = store.session(TTL).await?;
     let (lock, clone) = (store.lock("l"), session.clone());
     let guard = tokio::spawn(async move { lock.acquire(&clone).await }).await??;
@@ -236,8 +230,7 @@ async fn a_session_ends_with_its_last_clone_or_when_one_is_closed(via: Via) -> a
 }
 
 async fn a_value_is_available_as_text(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     store.txn().then((Op::put("port", "80"), Op::put("raw", vec![0xff]))).await?;
     let kvs = store.range(..).await?.kvs;
     assert_eq!(kvs[0].value_str()?.parse::<u16>()?, 80);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures_executor::block_on;
-use quorate::client::Link;
+use quorate::client::{ClientServer, Link, LocalConnector, connect};
 use quorate::internals::{
     COMMAND_HEADER_BYTES, ClientFrame, ClientStamp, Command, CommandResponse, EventFilter,
     Freshness, KeyIdentity, Lookup, MemberChange, MemberFrame, MemberMessage, OpCommand,
@@ -14,7 +14,7 @@ use quorate::internals::{
 };
 use quorate::{Access, FormatRange, Index, KeyRange, LeaseId, Revision};
 
-use super::cluster::{TIMEOUT, TestCluster, value};
+use super::cluster::{ClusterChecks, TIMEOUT, open, value};
 
 /// The test's end of a link to a member.
 struct Forger {
@@ -25,9 +25,9 @@ struct Forger {
 
 impl Forger {
     /// Connects a client that may read and write the prefix `own/`.
-    fn connect(cluster: &TestCluster, name: &str) -> Self {
+    fn connect(server: &ClientServer, name: &str) -> Self {
         let access = Access::none().read_write(KeyRange::prefix("own/"));
-        let link = cluster.server(0).accept(name, access);
+        let link = server.accept(name, access);
         let mut forger = Self { link, input: BytesMut::new(), sequence: 0 };
         let (cluster, seen) = Default::default();
         let welcome =
@@ -112,10 +112,10 @@ fn rejection(message: MemberMessage) -> Rejection {
 
 #[test]
 fn a_client_cannot_act_as_a_member() {
-    let cluster = TestCluster::open(1);
-    let mut forger = Forger::connect(&cluster, "worker");
+    let cluster = open(1);
+    let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
     let origin = forger.open_origin();
-    let before = cluster.node(0).status().last_index;
+    let before = cluster.at(0).status().last_index;
     for command in [
         Command::Announce {
             formats: FormatRange::SUPPORTED,
@@ -134,15 +134,15 @@ fn a_client_cannot_act_as_a_member() {
         let error = response(forger.write(origin, &command, &Restriction::default())).unwrap_err();
         assert!(error.is_permission_denied() || error.is_invalid(), "{command:?}: {error}");
     }
-    assert_eq!(cluster.node(0).status().last_index, before);
+    assert_eq!(cluster.at(0).status().last_index, before);
 }
 
 #[test]
 fn a_client_cannot_use_the_origin_or_the_leases_of_another_name() {
-    let cluster = TestCluster::open(1);
-    let foreign = Forger::connect(&cluster, "admin").open_origin();
-    let lease = cluster.store(0).grant(Duration::from_secs(600)).wait().unwrap().id;
-    let mut forger = Forger::connect(&cluster, "worker");
+    let cluster = open(1);
+    let foreign = Forger::connect(&cluster.at(0).client_server(), "admin").open_origin();
+    let lease = cluster.store_at(0).grant(Duration::from_secs(600)).wait().unwrap().id;
+    let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
     let (own, plain) = (forger.open_origin(), Restriction::default());
     let written = forger.write(foreign, &Command::Put(put("own/k")), &plain);
     assert_eq!(rejection(written), Rejection::OriginUnknown);
@@ -153,19 +153,19 @@ fn a_client_cannot_use_the_origin_or_the_leases_of_another_name() {
     let revoke = Command::Revoke { lease, granted_at: Index::default(), scope: Bytes::new() };
     let refused = response(forger.write(own, &revoke, &stamped));
     assert!(!matches!(refused, Ok(Response::Applied(CommandResponse::Revoked { .. }))));
-    assert_eq!(cluster.store(0).leases().wait().unwrap().leases, [lease]);
+    assert_eq!(cluster.store_at(0).leases().wait().unwrap().leases, [lease]);
 
     let guess = Restriction { attributes: vec![("roles".into(), None)], ..Restriction::default() };
     let error = response(forger.write(own, &Command::Put(put("own/k")), &guess)).unwrap_err();
     assert!(error.is_permission_denied(), "{error}");
-    assert_eq!(value(&cluster.store(0), "own/k"), None);
+    assert_eq!(value(&cluster.store_at(0), "own/k"), None);
 }
 
 #[test]
 fn a_lookup_neither_writes_nor_reveals_other_keys() {
-    let cluster = TestCluster::open(1);
-    let create_revision = cluster.store(0).put("secret", "v").wait().unwrap().header.revision;
-    let mut forger = Forger::connect(&cluster, "worker");
+    let cluster = open(1);
+    let create_revision = cluster.store_at(0).put("secret", "v").wait().unwrap().header.revision;
+    let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
     let writing = lookup(1, &keys(OpCommand::Put(put("own/k"))));
     assert!(response(forger.request(&writing)).unwrap_err().is_invalid());
     let key = KeyIdentity { key: "secret".into(), create_revision, lease: LeaseId::new(0) };
@@ -177,14 +177,14 @@ fn a_lookup_neither_writes_nor_reveals_other_keys() {
     ] {
         assert!(response(forger.request(&frame)).unwrap_err().is_permission_denied(), "{frame:?}");
     }
-    assert_eq!(cluster.store(0).header().unwrap().revision, create_revision);
+    assert_eq!(cluster.store_at(0).header().unwrap().revision, create_revision);
 }
 
 #[test]
 fn invalid_bytes_end_only_their_link() {
-    let cluster = TestCluster::open(1);
+    let cluster = open(1);
     for bytes in [&[0xff; 8][..], &[1, 0, 0, 0, 0xee]] {
-        let mut forger = Forger::connect(&cluster, "worker");
+        let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
         forger.link.receive(bytes);
         assert!(matches!(forger.next(), Some(MemberMessage::Refused(error)) if error.is_invalid()));
         assert!(forger.next().is_none());
@@ -194,11 +194,12 @@ fn invalid_bytes_end_only_their_link() {
 
 #[test]
 fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
-    let cluster = TestCluster::open(1);
-    let store = cluster.store(0);
+    let cluster = open(1);
+    let store = cluster.store_at(0);
     store.put("own/large", vec![7; 500_000]).wait().unwrap();
+    let server = cluster.at(0).client_server();
     let (mut stalled, context) =
-        (Forger::connect(&cluster, "a"), &mut Context::from_waker(Waker::noop()));
+        (Forger::connect(&server, "a"), &mut Context::from_waker(Waker::noop()));
     // It is the first consumer of the queue, and then only sends.
     stalled.send(&lookup(0, &Lookup::AwaitItem("own/q/".into())));
     let read = keys(OpCommand::Range(Query::new(KeyRange::key("own/large"))));
@@ -212,7 +213,8 @@ fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
         stalled.send(&lookup(frames, &read));
         assert!(stalled.link.poll_closed(context).is_pending());
     }
-    let other = cluster.connect(&[0], "b", Access::all());
+    let other = LocalConnector::new(move || server.accept("b", Access::all()));
+    let other = connect(other).wait_timeout(TIMEOUT).unwrap();
     std::thread::scope(|scope| {
         let dequeue = scope.spawn(|| other.queue("own/q").dequeue().wait_timeout(TIMEOUT));
         store.queue("own/q").enqueue("job").wait().unwrap();
@@ -227,8 +229,8 @@ fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
 /// Each copy of a write would get the whole response, so small frames could fill the memory.
 #[test]
 fn a_second_copy_of_a_pending_write_ends_the_link() {
-    let cluster = TestCluster::open(1);
-    let mut forger = Forger::connect(&cluster, "a");
+    let cluster = open(1);
+    let mut forger = Forger::connect(&cluster.at(0).client_server(), "a");
     let command = Command::Put(put("own/k")).encode().freeze().slice(COMMAND_HEADER_BYTES..);
     let (origin, timeout, is_physical) = (forger.open_origin(), TIMEOUT, false);
     let write = RelayedWrite { origin, sequence: 1, watermark: 1, timeout, is_physical, command };

@@ -3,50 +3,51 @@
 use std::thread;
 
 use futures_executor::block_on;
-use quorate::Config;
 use quorate::members::MemberState;
+use quorate::{LocalCluster, Outage};
 
 use super::closing::begin;
-use super::cluster::{TIMEOUT, value};
+use super::cluster::{ClusterChecks, SOON, assert_says, start_all, value};
 use super::directories::{assert_no_data, contents};
-use super::routed::{Name, Outage, RoutedCluster, SOON, address, assert_says, summary};
-
-const NAMES: [Name; 3] = ["a", "b", "c"];
+use super::replicas::{
+    add_voter, address, bare_config, found, name, summary, unfounded, wait_for_obstacle,
+    wait_for_warning, warnings,
+};
 
 /// Asserts that a write and `wait_ready` time out with a reason, and that the write has no effect.
 #[track_caller]
-pub(crate) fn assert_unavailable(cluster: &RoutedCluster, name: Name, reason: &str) {
-    cluster.wait_for_obstacle(name, reason);
-    let put = begin(cluster.store(name).put("refused", "v").timeout(SOON));
-    let ready = block_on(cluster.node(name).wait_ready(SOON));
+pub(crate) fn assert_unavailable(cluster: &LocalCluster, member: usize, reason: &str) {
+    wait_for_obstacle(cluster, member, reason);
+    let put = begin(cluster.store_at(member).put("refused", "v").timeout(SOON));
+    let ready = block_on(cluster.at(member).wait_ready(SOON));
     for error in [ready.unwrap_err(), block_on(put).unwrap_err()] {
         assert!(error.is_timeout() && !error.is_unknown(), "{error:?}");
         assert_says(&error, reason);
     }
-    assert!(!cluster.node(name).status().is_ready);
+    assert!(!cluster.at(member).status().is_ready);
 }
 
 /// BST-19
 #[test]
 fn empty_replicas_wait_for_one_call_of_found() {
-    let mut cluster = RoutedCluster::new(&NAMES);
-    NAMES.into_iter().for_each(|name| cluster.start_replica(name));
-    let ids = NAMES.map(|name| cluster.id(name));
-    assert_unavailable(&cluster, "a", "if the cluster is new, call found on one of them");
-    for name in NAMES {
-        let status = cluster.node(name).status();
+    let cluster = unfounded(3);
+    start_all(&cluster, 3);
+    let ids = [0, 1, 2].map(|member| cluster.id(member));
+    assert_unavailable(&cluster, 0, "if the cluster is new, call found on one of them");
+    for member in 0..3 {
+        let status = cluster.at(member).status();
         assert_eq!((status.state, status.cluster.get()), (MemberState::Searching, 0));
-        assert_no_data(&cluster.path(name));
+        assert_no_data(&cluster.dir(member));
     }
 
-    cluster.node("b").found().wait().unwrap();
+    cluster.at(1).found().wait().unwrap();
     let before = summary(&cluster.settle(3));
-    assert_eq!(NAMES.map(|name| cluster.id(name)), ids);
-    assert_eq!(value(&cluster.store("a"), "refused"), None);
-    for name in NAMES {
-        let error = cluster.node(name).found().wait().unwrap_err();
+    assert_eq!([0, 1, 2].map(|member| cluster.id(member)), ids);
+    assert_eq!(value(&cluster.store_at(0), "refused"), None);
+    for member in 0..3 {
+        let error = cluster.at(member).found().wait().unwrap_err();
         assert!(error.is_cluster_exists() && !error.is_unknown(), "{error:?}");
-        let status = cluster.node(name).status();
+        let status = cluster.at(member).status();
         assert_says(&error, &format!("this node has the data of cluster {}", status.cluster));
         assert_eq!(
             (status.state, status.obstacle, status.healings),
@@ -59,114 +60,115 @@ fn empty_replicas_wait_for_one_call_of_found() {
 /// BST-19: The member at the seed has no quorum, so the empty node cannot simply join.
 #[test]
 fn found_fails_if_a_seed_has_data() {
-    let mut cluster = RoutedCluster::found(&["a", "b"]);
-    let id = cluster.node("b").status().cluster;
-    cluster.wipe("a");
-    cluster.start_replica("a");
-    let error = cluster.node("a").found().wait().unwrap_err();
+    let cluster = found(2);
+    let id = cluster.at(1).status().cluster;
+    cluster.wipe(0).wait().unwrap();
+    cluster.start(0).wait().unwrap();
+    let error = cluster.at(0).found().wait().unwrap_err();
     assert!(error.is_cluster_exists(), "{error:?}");
-    assert_says(&error, &format!("\"b\" at \"b:1\" has the data of cluster {id}"));
-    assert_eq!(cluster.node("a").status().state, MemberState::Searching);
-    assert_no_data(&cluster.path("a"));
+    assert_says(&error, &format!("\"m1\" at \"m1:1\" has the data of cluster {id}"));
+    assert_eq!(cluster.at(0).status().state, MemberState::Searching);
+    assert_no_data(&cluster.dir(0));
 }
 
 /// BST-19
 #[test]
 fn the_wiped_first_member_of_a_grown_cluster_founds_nothing() {
-    let mut cluster = RoutedCluster::new(&["a"]);
-    let first = cluster.config("a").address("a:1");
-    cluster.start("a", first.clone());
-    cluster.node("a").found().wait().unwrap();
-    cluster.store("a").put("k", "v").wait().unwrap();
-    for name in ["b", "c"] {
-        cluster.add_voter(name);
+    let cluster = unfounded(1);
+    let first = bare_config(&cluster, 0).address("m0:1");
+    cluster.start_with(0, first.clone()).wait().unwrap();
+    cluster.at(0).found().wait().unwrap();
+    cluster.store_at(0).put("k", "v").wait().unwrap();
+    for _ in 0..2 {
+        add_voter(&cluster);
     }
-    cluster.stop("b");
-    cluster.stop("c");
-    cluster.wipe("a");
-    cluster.start("a", first);
-    assert_unavailable(&cluster, "a", "if the cluster is new, call found");
-    assert_eq!(cluster.node("a").status().state, MemberState::Searching);
-    assert_no_data(&cluster.path("a"));
+    cluster.crash(1).wait().unwrap();
+    cluster.crash(2).wait().unwrap();
+    cluster.wipe(0).wait().unwrap();
+    cluster.start_with(0, first).wait().unwrap();
+    assert_unavailable(&cluster, 0, "if the cluster is new, call found");
+    assert_eq!(cluster.at(0).status().state, MemberState::Searching);
+    assert_no_data(&cluster.dir(0));
 
     // It has no seeds, but the others probe it (MEM-37).
-    cluster.start_replica("b");
-    cluster.start_replica("c");
+    cluster.start(1).wait().unwrap();
+    cluster.start(2).wait().unwrap();
     cluster.settle(3);
-    assert_eq!(value(&cluster.store("a"), "k").unwrap(), b"v");
-    assert_eq!(value(&cluster.store("a"), "refused"), None);
+    assert_eq!(value(&cluster.store_at(0), "k").unwrap(), b"v");
+    assert_eq!(value(&cluster.store_at(0), "refused"), None);
 }
 
 /// BST-20
 #[test]
 fn a_cluster_opens_with_a_majority() {
-    let mut cluster = RoutedCluster::new(&NAMES);
-    cluster.start_replica("a");
-    cluster.node("a").found().wait().unwrap();
-    assert_unavailable(&cluster, "a", "has 1 of 3 voters, and opens with 2");
-    assert_eq!(cluster.node("a").status().state, MemberState::Founding);
-    assert!(cluster.store("a").get("k").wait_timeout(SOON).unwrap_err().is_timeout());
+    let cluster = unfounded(3);
+    cluster.start(0).wait().unwrap();
+    cluster.at(0).found().wait().unwrap();
+    assert_unavailable(&cluster, 0, "has 1 of 3 voters, and opens with 2");
+    assert_eq!(cluster.at(0).status().state, MemberState::Founding);
+    assert!(cluster.store_at(0).get("k").wait_timeout(SOON).unwrap_err().is_timeout());
 
     // The founder keeps waiting after a restart.
-    cluster.stop("a");
-    cluster.start_replica("a");
-    assert_eq!(cluster.node("a").status().state, MemberState::Founding);
-    let put = begin(cluster.store("a").put("k", "v"));
-    cluster.start_replica("b");
+    cluster.crash(0).wait().unwrap();
+    cluster.start(0).wait().unwrap();
+    assert_eq!(cluster.at(0).status().state, MemberState::Founding);
+    let put = begin(cluster.store_at(0).put("k", "v"));
+    cluster.start(1).wait().unwrap();
     block_on(put).unwrap();
     assert_eq!(cluster.settle(2).min_voters, 3);
 
-    cluster.add_voter("c");
-    assert_eq!(value(&cluster.store("c"), "k").unwrap(), b"v");
-    assert_eq!(value(&cluster.store("c"), "refused"), None);
+    cluster.start(2).wait().unwrap();
+    cluster.settle(3);
+    assert_eq!(value(&cluster.store_at(2), "k").unwrap(), b"v");
+    assert_eq!(value(&cluster.store_at(2), "refused"), None);
 }
 
 /// BST-20
 #[test]
 fn several_founders_end_in_one_cluster() {
-    let mut cluster = RoutedCluster::new(&NAMES);
-    for name in NAMES {
-        cluster.network.set_outage(&address(name), Outage::Total);
-        cluster.start_replica(name);
+    let cluster = unfounded(3);
+    for member in 0..3 {
+        cluster.network().set_outage(&address(member), Outage::Total);
+        cluster.start(member).wait().unwrap();
     }
     thread::scope(|scope| {
-        for node in NAMES.map(|name| cluster.node(name)) {
-            scope.spawn(|| node.found().wait().unwrap());
+        for node in [0, 1, 2].map(|member| cluster.at(member)) {
+            scope.spawn(move || node.found().wait().unwrap());
         }
     });
-    let [a, b, c] = NAMES.map(|name| cluster.node(name).status().cluster);
+    let [a, b, c] = [0, 1, 2].map(|member| cluster.at(member).status().cluster);
     assert!(a != b && b != c && a != c);
-    let puts = NAMES.map(|name| begin(cluster.store(name).put(name, "v")));
+    let puts = [0, 1, 2].map(|member| begin(cluster.store_at(member).put(name(member), "v")));
 
-    NAMES.into_iter().for_each(|name| cluster.network.unblock(&address(name)));
+    (0..3).for_each(|member| cluster.network().end_outage(&address(member)));
     let [a, b, c] = puts.map(|put| block_on(put).unwrap().header.cluster);
     assert!(a == b && b == c);
     cluster.settle(3);
-    assert_eq!(cluster.store("a").range(..).wait().unwrap().count, 3);
+    assert_eq!(cluster.store_at(0).range(..).wait().unwrap().count, 3);
     cluster.assert_equal_hashes();
 }
 
 /// BST-21
 #[test]
 fn replicas_found_by_themselves_only_if_all_are_empty() {
-    let mut cluster = RoutedCluster::new(&NAMES);
-    cluster.network.set_group("store", &["a:1", "b:1", "c:1"]);
+    let cluster = unfounded(3);
+    cluster.network().set_group("store", &["m0:1", "m1:1", "m2:1"]);
     // Two voters would be enough, but the seed leads to three nodes.
-    let start = |cluster: &mut RoutedCluster, name| {
-        let config: Config = cluster.replica_config(name).seeds(["store"]).voters(2);
-        cluster.start(name, config.found_if_all_empty(true));
+    let start = |member| {
+        let config = cluster.config(member).seeds(["store"]).voters(2);
+        cluster.start_with(member, config.found_if_all_empty(true)).wait().unwrap();
     };
-    ["a", "b"].into_iter().for_each(|name| start(&mut cluster, name));
+    (0..2).for_each(start);
     let reason = "needs all of its replicas once, and the seeds [\"store\"] have not answered";
-    ["a", "b"].into_iter().for_each(|name| assert_unavailable(&cluster, name, reason));
-    start(&mut cluster, "c");
-    let id = cluster.store("c").put("k", "v").wait().unwrap().header.cluster;
+    (0..2).for_each(|member| assert_unavailable(&cluster, member, reason));
+    start(2);
+    let id = cluster.store_at(2).put("k", "v").wait().unwrap().header.cluster;
     cluster.settle(3);
 
-    ["a", "b"].into_iter().for_each(|name| cluster.wipe(name));
-    ["a", "b"].into_iter().for_each(|name| start(&mut cluster, name));
-    assert_unavailable(&cluster, "a", &format!("cluster {id} has no leader"));
-    ["a", "b"].into_iter().for_each(|name| assert_no_data(&cluster.path(name)));
+    (0..2).for_each(|member| cluster.wipe(member).wait().unwrap());
+    (0..2).for_each(start);
+    assert_unavailable(&cluster, 0, &format!("cluster {id} has no leader"));
+    (0..2).for_each(|member| assert_no_data(&cluster.dir(member)));
 }
 
 /// `BST-25`, `BST-8`
@@ -174,38 +176,37 @@ fn replicas_found_by_themselves_only_if_all_are_empty() {
 fn two_wiped_members_leave_no_quorum_until_an_operator_founds_anew() {
     const REMEDY: &str = "back up the member that has applied the most before you stop it, empty \
                           all directories, and found a new cluster from the backup";
-    let mut cluster = RoutedCluster::found(&NAMES);
-    let old = cluster.store("c").put("k", "v").wait().unwrap().header.cluster;
-    cluster.node("c").close(TIMEOUT).wait().unwrap();
-    cluster.stop("c");
-    ["a", "b"].into_iter().for_each(|name| cluster.wipe(name));
-    ["a", "b"].into_iter().for_each(|name| cluster.start_replica(name));
-    assert_unavailable(&cluster, "a", "no replica that has answered has data");
+    let cluster = found(3);
+    let old = cluster.store_at(2).put("k", "v").wait().unwrap().header.cluster;
+    cluster.stop(2).wait().unwrap();
+    (0..2).for_each(|member| cluster.wipe(member).wait().unwrap());
+    (0..2).for_each(|member| cluster.start(member).wait().unwrap());
+    assert_unavailable(&cluster, 0, "no replica that has answered has data");
 
-    cluster.start_replica("c");
-    let files = contents(&cluster.path("c"));
+    cluster.start(2).wait().unwrap();
+    let files = contents(&cluster.dir(2));
     let no_leader = format!("cluster {old} has no leader");
     let no_quorum = "have lost their data, so the cluster has no quorum";
-    for (name, reason) in [("a", &*no_leader), ("b", &no_leader), ("c", no_quorum)] {
-        cluster.wait_for_warning(name, reason);
-        assert!(cluster.warnings(name, REMEDY) > 0);
-        assert!(cluster.wait_for_obstacle(name, reason).contains(REMEDY));
-        assert_unavailable(&cluster, name, reason);
+    for (member, reason) in [(0, &*no_leader), (1, &no_leader), (2, no_quorum)] {
+        wait_for_warning(&cluster, member, reason);
+        assert!(warnings(&cluster, member, REMEDY) > 0);
+        assert!(wait_for_obstacle(&cluster, member, reason).contains(REMEDY));
+        assert_unavailable(&cluster, member, reason);
     }
-    ["a", "b"].into_iter().for_each(|name| assert_no_data(&cluster.path(name)));
-    assert!(contents(&cluster.path("c")) == files, "a file of the last member was changed");
+    (0..2).for_each(|member| assert_no_data(&cluster.dir(member)));
+    assert!(contents(&cluster.dir(2)) == files, "a file of the last member was changed");
 
     let backup = cluster.path("backup");
-    cluster.node("c").backup(&backup).wait().unwrap();
-    assert!(cluster.node("a").found_from(&backup).wait().unwrap_err().is_cluster_exists());
-    cluster.wipe("c");
-    cluster.start_replica("c");
-    cluster.wait_until("a has heard that c is empty", || {
-        let result = cluster.node("a").found_from(&backup).wait();
+    cluster.at(2).backup(&backup).wait().unwrap();
+    assert!(cluster.at(0).found_from(&backup).wait().unwrap_err().is_cluster_exists());
+    cluster.wipe(2).wait().unwrap();
+    cluster.start(2).wait().unwrap();
+    cluster.wait_until("member 0 has heard that member 2 is empty", || {
+        let result = cluster.at(0).found_from(&backup).wait();
         result.inspect_err(|error| assert!(error.is_cluster_exists(), "{error:?}")).is_ok()
     });
     cluster.settle(3);
-    assert_eq!(value(&cluster.store("b"), "k").unwrap(), b"v");
-    assert_eq!(value(&cluster.store("b"), "refused"), None);
-    assert_ne!(cluster.store("c").put("k", "w").wait().unwrap().header.cluster, old);
+    assert_eq!(value(&cluster.store_at(1), "k").unwrap(), b"v");
+    assert_eq!(value(&cluster.store_at(1), "refused"), None);
+    assert_ne!(cluster.store_at(2).put("k", "w").wait().unwrap().header.cluster, old);
 }

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use quorate::Store;
+use quorate::{LocalCluster, Store};
 
-use super::cluster::{TIMEOUT, TestCluster, value};
+use super::cluster::{ClusterChecks, TIMEOUT, open_with, prepare, value, wait_for_founding};
 use super::faults::FaultyDisk;
 
 const SEGMENT_BYTES: u64 = 64 << 10;
@@ -19,7 +19,7 @@ struct SmallDisks(Vec<PathBuf>);
 impl SmallDisks {
     /// Mounts a file system at the directory of each member. Returns `None` without permission.
     #[expect(clippy::print_stdout, reason = "shows that the test was skipped")]
-    fn mount(cluster: &TestCluster, members: usize) -> Option<Self> {
+    fn mount(cluster: &LocalCluster, members: usize) -> Option<Self> {
         let mut disks = Self(Vec::new());
         for member in 0..members {
             let dir = cluster.dir(member);
@@ -82,28 +82,30 @@ fn is_ok_or_full(result: &quorate::Result<()>) -> bool {
 /// Nothing halts, and everything resumes.
 #[test]
 fn a_full_disk_halts_nothing() {
-    let mut cluster = TestCluster::closed(3, |_, config| {
+    let cluster = prepare(3, |_, config| {
         config.segment_bytes(SEGMENT_BYTES).snapshot_count(20).retain_revisions(10)
     });
     let Some(disks) = SmallDisks::mount(&cluster, 3) else { return };
-    (0..3).for_each(|member| cluster.reopen(member));
-    cluster.wait_ready();
-    let is_full = |member: usize| cluster.node(member).status().disk_full;
+    (0..3).for_each(|member| cluster.start(member).wait().unwrap());
+    wait_for_founding(&cluster);
+    let is_full = |member: usize| cluster.at(member).status().disk_full;
 
     // The leader has no room: another member takes over, and no write fails.
     let first = cluster.leader();
-    let store = cluster.store((first + 1) % 3);
+    let store = cluster.store_at((first + 1) % 3);
     let session = store.session(Duration::from_secs(5)).wait().unwrap();
     disks.fill(first);
     let results = put_until(&store, || is_full(first));
     assert!(results.iter().all(Result::is_ok), "{results:?}");
-    // The member without room is behind, so ask only the others for the leader.
-    let others: Vec<_> = (0..3).filter(|member| *member != first).collect();
-    let second = cluster.leader_among(&others);
+    let mut second = first;
+    cluster.wait_until("another member leads", || {
+        second = cluster.leader();
+        second != first
+    });
     // The member frees some space itself when it deletes old files, so fill the disk again.
-    let results = put_until(&cluster.store(first), || {
+    let results = put_until(&cluster.store_at(first), || {
         disks.fill(first);
-        cluster.store(first).put("k", "v").wait().is_err()
+        cluster.store_at(first).put("k", "v").wait().is_err()
     });
     assert!(results.iter().all(is_ok_or_full), "{results:?}");
     for _ in 0..100 {
@@ -128,21 +130,21 @@ fn a_full_disk_halts_nothing() {
     put_until(&store, || !is_full(first) && !is_full(second));
     put_until(&store, || store.put("l", "v").wait().is_ok());
     assert!(!session.is_lost());
-    assert!((0..3).all(|member| cluster.node(member).status().halted.is_none()));
+    assert!((0..3).all(|member| cluster.at(member).status().halted.is_none()));
     cluster.assert_equal_hashes();
-    (0..3).for_each(|member| cluster.close(member));
+    (0..3).for_each(|member| cluster.stop(member).wait().unwrap());
 }
 
 /// Without file descriptors, the log continues in its open file, and snapshots are taken later.
 #[test]
 fn missing_file_descriptors_halt_nothing() {
     let (disk, faults) = FaultyDisk::new();
-    let cluster = TestCluster::open_with(1, |_, config| {
+    let cluster = open_with(1, move |_, config| {
         config.vfs(disk.clone()).segment_bytes(SEGMENT_BYTES).snapshot_count(10)
     });
-    let store = cluster.store(0);
+    let store = cluster.store_at(0);
     store.put("k", "v").wait().unwrap();
-    let status = || cluster.node(0).status();
+    let status = || cluster.at(0).status();
     let before = status();
 
     faults.exhaust_files(true);
@@ -164,20 +166,20 @@ fn missing_file_descriptors_halt_nothing() {
 /// The directory of a member that is closed on a full disk can be opened when there is room.
 #[test]
 fn a_member_opens_again_after_its_disk_was_full() {
-    let mut cluster = TestCluster::closed(1, |_, config| config.segment_bytes(SEGMENT_BYTES));
+    let cluster = prepare(1, |_, config| config.segment_bytes(SEGMENT_BYTES));
     let Some(disks) = SmallDisks::mount(&cluster, 1) else { return };
-    cluster.reopen(0);
-    let store = cluster.store(0);
+    cluster.start(0).wait().unwrap();
+    let store = cluster.store_at(0);
     store.put("l", "v").wait().unwrap();
     let results = put_until(&store, || {
         disks.fill(0);
         store.put("k", "v").wait().is_err()
     });
     assert!(results.iter().all(is_ok_or_full), "{results:?}");
-    assert!(cluster.node(0).status().disk_full);
-    cluster.close(0);
+    assert!(cluster.at(0).status().disk_full);
+    cluster.stop(0).wait().unwrap();
     disks.free(0);
-    cluster.reopen(0);
-    assert!(value(&cluster.store(0), "l").is_some());
-    cluster.store(0).put("k", "v").wait().unwrap();
+    cluster.start(0).wait().unwrap();
+    assert!(value(&cluster.store_at(0), "l").is_some());
+    cluster.store_at(0).put("k", "v").wait().unwrap();
 }

@@ -5,13 +5,13 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use quorate::kv::{Put, PutResponse};
-use quorate::{Error, Inbox, Lane, LocalEndpoint, NodeId, Peer, Transport};
+use quorate::{Error, Inbox, Lane, LocalCluster, LocalEndpoint, Node, NodeId, Peer, Transport};
 
-use super::cluster::{TIMEOUT, TestCluster, value};
+use super::cluster::{ClusterChecks, SOON, TIMEOUT, open_with, prepare, value, wait_for_founding};
 use super::faults::{DiskFaults, FaultyDisk};
 
 /// Polls a call once.
@@ -20,10 +20,9 @@ pub(crate) fn poll(call: &mut Put) -> Poll<Result<PutResponse, Error>> {
 }
 
 /// Opens three members on disks with fault injection.
-pub(crate) fn open_with_faulty_disks() -> (TestCluster, Vec<Arc<DiskFaults>>) {
-    let disks: Vec<_> = (0..3).map(|_| FaultyDisk::new()).collect();
-    let cluster = TestCluster::open_with(3, |member, config| config.vfs(disks[member].0.clone()));
-    (cluster, disks.into_iter().map(|(_, switch)| switch).collect())
+pub(crate) fn open_with_faulty_disks() -> (LocalCluster, Vec<Arc<DiskFaults>>) {
+    let (disks, switches): (Vec<_>, _) = (0..3).map(|_| FaultyDisk::new()).unzip();
+    (open_with(3, move |member, config| config.vfs(disks[member].clone())), switches)
 }
 
 /// `DUR-9`, `LIN-5`, `LIN-12`: the sync of the leader alone is not a majority, and a follower does
@@ -33,7 +32,7 @@ fn nothing_is_acknowledged_before_a_quorum_synced() {
     let (cluster, switches) = open_with_faulty_disks();
     let leader = cluster.leader();
     let followers: Vec<_> = (0..3).filter(|member| *member != leader).collect();
-    let store = cluster.store(leader);
+    let store = cluster.store_at(leader);
     store.put("before", "v").wait().unwrap();
 
     followers.iter().for_each(|follower| switches[*follower].block_syncs());
@@ -59,8 +58,8 @@ fn nothing_is_acknowledged_before_a_quorum_synced() {
 #[test]
 fn a_failed_sync_halts_the_node_with_its_cause() {
     let (disk, switch) = FaultyDisk::new();
-    let mut cluster = TestCluster::open_with(1, |_, config| config.vfs(disk.clone()));
-    let store = cluster.store(0);
+    let cluster = open_with(1, move |_, config| config.vfs(disk.clone()));
+    let store = cluster.store_at(0);
     store.put("k", "v").wait().unwrap();
 
     switch.fail_syncs("injected failure of the disk");
@@ -71,7 +70,7 @@ fn a_failed_sync_halts_the_node_with_its_cause() {
         assert!(error.is_halted(), "{error:?}");
         assert!(error.to_string().contains("injected failure of the disk"), "{error}");
     }
-    let halted = cluster.node(0).status().halted.expect("the status contains no cause");
+    let halted = cluster.at(0).status().halted.expect("the status contains no cause");
     assert!(halted.contains("sync"), "{halted}");
     // The state in memory is intact, so reads without a leader still work.
     assert!(store.get("k").serializable().wait().unwrap().kv.is_some());
@@ -79,17 +78,17 @@ fn a_failed_sync_halts_the_node_with_its_cause() {
     assert!(store.get("k").wait().unwrap_err().is_halted());
 
     // The data in memory can still be backed up to a disk that works.
-    let backup = cluster.dir(0).with_file_name("backup");
-    assert!(cluster.node(0).backup(&backup).wait().unwrap_err().is_io());
+    let backup = cluster.path("backup");
+    assert!(cluster.at(0).backup(&backup).wait().unwrap_err().is_io());
     switch.stop_failing();
-    assert_eq!(cluster.node(0).backup(&backup).wait().unwrap().keys, 1);
-    assert!(cluster.remove_node(0).close(TIMEOUT).wait().unwrap_err().is_halted());
+    assert_eq!(cluster.at(0).backup(&backup).wait().unwrap().keys, 1);
+    assert!(cluster.stop(0).wait().unwrap_err().is_halted());
 
     // Open the same directory with a disk that works.
     let config = cluster.config(0).vfs(FaultyDisk::new().0);
-    cluster.open_member(0, config, cluster.network.endpoint());
-    assert!(value(&cluster.store(0), "k").is_some());
-    assert!(value(&cluster.store(0), "next").is_none());
+    cluster.start_with(0, config).wait().unwrap();
+    assert!(value(&cluster.store_at(0), "k").is_some());
+    assert!(value(&cluster.store_at(0), "next").is_none());
 }
 
 /// The disk of one of three members fails, and the others continue.
@@ -99,12 +98,12 @@ fn the_others_continue_without_a_halted_member() {
     let leader = cluster.leader();
     switches[leader].fail_syncs("injected failure of the disk");
     // This write fails. It may have been applied nevertheless, so the result is ignored.
-    drop(cluster.store(leader).put("k", "v").wait());
-    let store = cluster.store((leader + 1) % 3);
+    drop(cluster.store_at(leader).put("k", "v").wait());
+    let store = cluster.store_at((leader + 1) % 3);
     store.put("k", "w").wait().unwrap();
     assert_eq!(value(&store, "k").as_deref(), Some(&b"w"[..]));
-    assert!(cluster.node(leader).status().halted.is_some());
-    assert!(cluster.store(leader).get("k").wait().unwrap_err().is_halted());
+    assert!(cluster.at(leader).status().halted.is_some());
+    assert!(cluster.store_at(leader).get("k").wait().unwrap_err().is_halted());
 }
 
 /// A transport that panics when `armed` is set.
@@ -135,24 +134,24 @@ impl Transport for PanickingTransport {
 /// A panic in `send` loses a message, as a network does, and harms neither the node nor the caller.
 #[test]
 fn a_panic_in_the_transport_loses_only_messages() {
-    let mut cluster = TestCluster::closed(3, |_, config| config);
-    cluster.reopen(0);
-    cluster.reopen(1);
+    let cluster = prepare(3, |_, config| config);
+    cluster.start(0).wait().unwrap();
+    cluster.start(1).wait().unwrap();
     let armed = Arc::new(AtomicBool::new(false));
-    let endpoint = cluster.network.endpoint();
+    let endpoint = cluster.network().endpoint();
     let transport = PanickingTransport { endpoint, armed: Arc::clone(&armed) };
-    cluster.open_member(2, cluster.config(2), transport);
-    cluster.wait_ready();
-    let store = cluster.store(2);
+    cluster.insert(2, Node::open(cluster.config(2), transport).wait().unwrap()).unwrap();
+    wait_for_founding(&cluster);
+    let store = cluster.store_at(2);
     store.put("k", "v").wait().unwrap();
 
     armed.store(true, Ordering::SeqCst);
     // A linearizable read sends a message, which causes the panic.
-    let error = store.get("k").wait_timeout(Duration::from_millis(300)).unwrap_err();
+    let error = store.get("k").wait_timeout(SOON * 2).unwrap_err();
     assert!(error.is_timeout(), "{error:?}");
-    assert_eq!(cluster.node(2).status().halted, None);
+    assert_eq!(cluster.at(2).status().halted, None);
     assert!(store.get("k").serializable().wait().unwrap().kv.is_some());
-    cluster.store(0).put("k", "w").wait().unwrap();
+    cluster.store_at(0).put("k", "w").wait().unwrap();
 
     armed.store(false, Ordering::SeqCst);
     assert_eq!(value(&store, "k").as_deref(), Some(&b"w"[..]));
@@ -173,8 +172,8 @@ impl Wake for PanickingWaker {
 #[test]
 fn a_panic_in_a_waker_harms_no_other_call() {
     let (disk, faults) = FaultyDisk::new();
-    let mut cluster = TestCluster::open_with(1, |_, config| config.vfs(disk.clone()));
-    let store = cluster.store(0);
+    let cluster = open_with(1, move |_, config| config.vfs(disk.clone()));
+    let store = cluster.store_at(0);
     let session = store.session(TIMEOUT).wait().unwrap();
     let mut watcher = store.watch("k").start().unwrap();
     let panics = Arc::new(PanickingWaker(AtomicUsize::new(0)));
@@ -201,8 +200,8 @@ fn a_panic_in_a_waker_harms_no_other_call() {
     }
     futures_executor::block_on(first).unwrap();
     assert!(watcher.next().wait().unwrap().is_ok());
-    assert_eq!(cluster.node(0).status().halted, None);
-    cluster.close(0);
+    assert_eq!(cluster.at(0).status().halted, None);
+    cluster.stop(0).wait().unwrap();
     assert!(session.is_lost());
     assert_eq!(panics.0.load(Ordering::SeqCst), 3, "the call, the watcher and the session");
 }

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
-use quorate::{Error, Inbox, Lane, LocalEndpoint, NodeId, Peer, Transport};
+use quorate::{Error, Inbox, Lane, LocalEndpoint, Node, NodeId, Peer, Transport};
 
-use super::cluster::{TIMEOUT, TestCluster, value};
+use super::cluster::{ClusterChecks, TIMEOUT, open_with, prepare, value, wait_for_founding};
 use super::faults::FaultyDisk;
 
 /// The timeout of calls that cannot succeed.
-const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The time limit for a call. Calls return within 50 ms after their timeout on an idle machine.
 const MAX_DURATION: Duration = Duration::from_secs(10);
@@ -45,8 +45,8 @@ fn assert_times_out<T>(call: impl FnOnce() -> Result<T, Error>) {
 #[test]
 fn a_call_returns_by_its_timeout_while_the_disk_hangs() {
     let (disk, faults) = FaultyDisk::new();
-    let mut cluster = TestCluster::open_with(1, |_, config| config.vfs(disk.clone()));
-    let store = cluster.store(0);
+    let cluster = open_with(1, move |_, config| config.vfs(disk.clone()));
+    let store = cluster.store_at(0);
     let session = store.session(TIMEOUT).wait().unwrap();
     let guard = store.lock("held").acquire(&session).wait().unwrap();
     store.queue("q").enqueue("job").wait().unwrap();
@@ -65,8 +65,8 @@ fn a_call_returns_by_its_timeout_while_the_disk_hangs() {
             assert_times_out(|| guard.release().wait_timeout(SHORT_TIMEOUT));
             assert_times_out(|| store.lock("l").acquire(&session).timeout(SHORT_TIMEOUT).wait());
             assert_times_out(|| store.queue("q").claim(&session).wait_timeout(SHORT_TIMEOUT));
-            assert_eq!(cluster.node(0).status().halted, None);
-            assert_times_out(|| cluster.remove_node(0).close(SHORT_TIMEOUT).wait());
+            assert_eq!(cluster.at(0).status().halted, None);
+            assert_times_out(|| cluster.at(0).close(SHORT_TIMEOUT).wait());
         },
     );
     faults.unblock_syncs();
@@ -138,15 +138,15 @@ impl Transport for BlockingTransport {
 
 #[test]
 fn only_messages_wait_for_a_transport_that_blocks() {
-    let mut cluster = TestCluster::closed(3, |_, config| config);
-    cluster.reopen(0);
-    cluster.reopen(1);
+    let cluster = prepare(3, |_, config| config);
+    cluster.start(0).wait().unwrap();
+    cluster.start(1).wait().unwrap();
     let gate = Arc::new(Gate::default());
-    let endpoint = cluster.network.endpoint();
+    let endpoint = cluster.network().endpoint();
     let transport = BlockingTransport { endpoint, gate: Arc::clone(&gate) };
-    cluster.open_member(2, cluster.config(2), transport);
-    cluster.wait_ready();
-    let store = cluster.store(2);
+    cluster.insert(2, Node::open(cluster.config(2), transport).wait().unwrap()).unwrap();
+    wait_for_founding(&cluster);
+    let store = cluster.store_at(2);
     store.put("k", "v").wait().unwrap();
 
     gate.close();
@@ -156,13 +156,10 @@ fn only_messages_wait_for_a_transport_that_blocks() {
         assert_returns(
             || gate.open(),
             || {
-                let node = cluster.node(2);
+                let node = cluster.at(2);
                 assert_eq!(node.status().halted, None);
                 assert_eq!(node.hash().wait().unwrap().revision, node.status().revision);
-                assert_eq!(
-                    node.backup(cluster.dir(2).with_file_name("backup")).wait().unwrap().keys,
-                    1
-                );
+                assert_eq!(node.backup(cluster.path("backup")).wait().unwrap().keys, 1);
                 assert!(store.get("k").serializable().wait().unwrap().kv.is_some());
                 assert_times_out(|| store.put("k", "w").wait_timeout(SHORT_TIMEOUT));
             },

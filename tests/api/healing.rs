@@ -5,14 +5,14 @@ use std::fs;
 use std::path::PathBuf;
 
 use quorate::members::MemberState;
-use quorate::{Config, Error, Node};
+use quorate::{Config, Error, LocalCluster, Node, Outage};
 
 use super::autopilot::remove_soon;
-use super::cluster::{TIMEOUT, value};
+use super::cluster::{ClusterChecks, TIMEOUT, assert_says, hasty, value, wait_for_list};
 use super::directories::contents;
-use super::routed::{Name, Outage, RoutedCluster, address, assert_says, summary, wait_for_list};
-
-const NAMES: [Name; 3] = ["a", "b", "c"];
+use super::replicas::{
+    add_voter, bare_config, found_with, summary, unfounded, wait_for_obstacle, warnings,
+};
 
 /// Occurs in the log of each member that has joined before it was written.
 const VALUE: &str = "the value in the log";
@@ -20,32 +20,31 @@ const VALUE: &str = "the value in the log";
 type FileContents = BTreeMap<PathBuf, Vec<u8>>;
 
 /// Returns settings with the log outside of the data directory.
-fn config(cluster: &RoutedCluster, name: Name) -> Config {
-    cluster.replica_config(name).wal_dir(log_dir(cluster, name))
+fn config(cluster: &LocalCluster, member: usize) -> Config {
+    hasty(cluster.config(member)).wal_dir(log_dir(cluster, member))
 }
 
-fn log_dir(cluster: &RoutedCluster, name: Name) -> PathBuf {
-    cluster.path(&format!("{name}-log"))
+fn log_dir(cluster: &LocalCluster, member: usize) -> PathBuf {
+    cluster.path(&format!("m{member}-log"))
 }
 
-fn files(cluster: &RoutedCluster, name: Name) -> FileContents {
-    contents(&cluster.path(name)).into_iter().chain(contents(&log_dir(cluster, name))).collect()
+fn files(cluster: &LocalCluster, member: usize) -> FileContents {
+    contents(&cluster.dir(member)).into_iter().chain(contents(&log_dir(cluster, member))).collect()
 }
 
-fn found() -> RoutedCluster {
-    let mut cluster = RoutedCluster::new(&NAMES);
-    NAMES.into_iter().for_each(|name| cluster.start(name, config(&cluster, name)));
-    cluster.node("a").found().wait().unwrap();
+fn found_with_log_dirs() -> LocalCluster {
+    let cluster = unfounded(3);
+    (0..3).for_each(|member| cluster.start_with(member, config(&cluster, member)).wait().unwrap());
+    cluster.at(0).found().wait().unwrap();
     cluster.settle(3);
     cluster
 }
 
 /// Closes a member, and flips a bit in each of its files whose name ends with `suffix`.
-fn damage(cluster: &mut RoutedCluster, name: Name, suffix: &str) {
-    cluster.store(name).put("k", VALUE).wait().unwrap();
-    cluster.node(name).close(TIMEOUT).wait().unwrap();
-    cluster.stop(name);
-    let mut selected = files(cluster, name);
+fn damage(cluster: &LocalCluster, member: usize, suffix: &str) {
+    cluster.store_at(member).put("k", VALUE).wait().unwrap();
+    cluster.stop(member).wait().unwrap();
+    let mut selected = files(cluster, member);
     selected.retain(|path, _| path.to_str().unwrap().ends_with(suffix));
     assert!(!selected.is_empty(), "no file ends with {suffix}");
     for (path, mut bytes) in selected {
@@ -68,35 +67,35 @@ fn assert_set_aside(before: &FileContents, after: &FileContents) {
 
 /// Returns the error of opening a member, which must change no file.
 #[track_caller]
-fn fail_to_open(cluster: &RoutedCluster, name: Name, config: Config) -> Error {
-    let before = files(cluster, name);
-    let error = Node::open(config, cluster.network.endpoint(&address(name))).wait().unwrap_err();
-    assert!(files(cluster, name) == before, "a file was changed: {error}");
+fn fail_to_open(cluster: &LocalCluster, member: usize, config: Config) -> Error {
+    let before = files(cluster, member);
+    let error = Node::open(config, cluster.network().endpoint()).wait().unwrap_err();
+    assert!(files(cluster, member) == before, "a file was changed: {error}");
     error
 }
 
 /// BST-22
 #[test]
 fn a_damaged_log_or_snapshot_or_identity_is_set_aside() {
-    let mut cluster = found();
-    for (name, suffix) in NAMES.into_iter().zip([".wal", ".snapshot", "identity"]) {
-        let old = cluster.id(name);
-        damage(&mut cluster, name, suffix);
-        let before = files(&cluster, name);
+    let cluster = found_with_log_dirs();
+    for (member, suffix) in (0..3).zip([".wal", ".snapshot", "identity"]) {
+        let old = cluster.id(member);
+        damage(&cluster, member, suffix);
+        let before = files(&cluster, member);
 
         // Without seeds, the node could find no cluster.
-        let alone = cluster.config(name).wal_dir(log_dir(&cluster, name));
-        let error = fail_to_open(&cluster, name, alone);
+        let alone = bare_config(&cluster, member).wal_dir(log_dir(&cluster, member));
+        let error = fail_to_open(&cluster, member, alone);
         assert!(error.is_corrupt(), "{error:?}");
         assert_says(&error, &format!("{suffix} is damaged"));
 
-        cluster.start(name, config(&cluster, name));
-        assert_eq!(value(&cluster.store(name), "k").unwrap(), VALUE.as_bytes());
+        cluster.start_with(member, config(&cluster, member)).wait().unwrap();
+        assert_eq!(value(&cluster.store_at(member), "k").unwrap(), VALUE.as_bytes());
         assert_eq!(cluster.settle(3).get(old), None);
-        assert_eq!(cluster.node(name).status().healings, 1);
-        assert_eq!(cluster.warnings(name, "healed: continues as a new member"), 1);
-        assert!(cluster.warnings(name, &format!("{suffix} is damaged")) > 0);
-        assert_set_aside(&before, &files(&cluster, name));
+        assert_eq!(cluster.at(member).status().healings, 1);
+        assert_eq!(warnings(&cluster, member, "healed: continues as a new member"), 1);
+        assert!(warnings(&cluster, member, &format!("{suffix} is damaged")) > 0);
+        assert_set_aside(&before, &files(&cluster, member));
     }
     cluster.assert_equal_hashes();
 }
@@ -104,36 +103,36 @@ fn a_damaged_log_or_snapshot_or_identity_is_set_aside() {
 /// BST-22
 #[test]
 fn damaged_files_stay_until_a_quorum_has_agreed() {
-    let mut cluster = found();
-    let [_, down, name] = cluster.roles();
-    damage(&mut cluster, name, ".wal");
-    cluster.stop(down);
-    let before = files(&cluster, name);
-    cluster.start(name, config(&cluster, name));
-    let obstacle = cluster.wait_for_obstacle(name, "has no leader: start the missing members");
+    let cluster = found_with_log_dirs();
+    let [_, down, member] = cluster.roles();
+    damage(&cluster, member, ".wal");
+    cluster.crash(down).wait().unwrap();
+    let before = files(&cluster, member);
+    cluster.start_with(member, config(&cluster, member)).wait().unwrap();
+    let obstacle = wait_for_obstacle(&cluster, member, "has no leader: start the missing members");
     assert!(obstacle.contains(".wal is damaged"), "{obstacle}");
     // `BST-19`
-    assert!(cluster.node(name).found().wait().unwrap_err().is_cluster_exists());
-    let status = cluster.node(name).status();
+    assert!(cluster.at(member).found().wait().unwrap_err().is_cluster_exists());
+    let status = cluster.at(member).status();
     assert_eq!((status.state, status.healings), (MemberState::Healing, 0));
-    assert!(files(&cluster, name) == before, "a file was changed");
+    assert!(files(&cluster, member) == before, "a file was changed");
 
-    cluster.start(down, config(&cluster, down));
+    cluster.start_with(down, config(&cluster, down)).wait().unwrap();
     cluster.settle(3);
-    assert_set_aside(&before, &files(&cluster, name));
+    assert_set_aside(&before, &files(&cluster, member));
 }
 
 /// BST-23
 #[test]
 fn a_member_that_is_damaged_again_does_not_open() {
-    let mut cluster = found();
-    let [_, _, name] = cluster.roles();
-    damage(&mut cluster, name, ".wal");
-    cluster.start(name, config(&cluster, name));
+    let cluster = found_with_log_dirs();
+    let [_, _, member] = cluster.roles();
+    damage(&cluster, member, ".wal");
+    cluster.start_with(member, config(&cluster, member)).wait().unwrap();
     cluster.settle(3);
 
-    damage(&mut cluster, name, ".wal");
-    let error = fail_to_open(&cluster, name, config(&cluster, name));
+    damage(&cluster, member, ".wal");
+    let error = fail_to_open(&cluster, member, config(&cluster, member));
     assert!(error.is_corrupt(), "{error:?}");
     for text in [
         ".wal is damaged",
@@ -147,24 +146,24 @@ fn a_member_that_is_damaged_again_does_not_open() {
 /// `BST-22`, `MEM-40`: the member is removed while its node runs.
 #[test]
 fn handles_stay_valid_across_a_healing() {
-    let mut cluster = RoutedCluster::found_with(&["a", "b"], remove_soon);
-    let old = cluster.add_voter("c");
-    let (store, members) = (cluster.store("c"), cluster.members("c"));
+    let cluster = found_with(2, remove_soon);
+    let old = add_voter(&cluster);
+    let (store, members) = (cluster.store_at(2), cluster.at(2).members());
     let (mut watcher, changes) = (store.watch("k").start().unwrap(), members.watch());
     let session = store.session(TIMEOUT * 10).wait().unwrap();
     let mut written = vec![store.put("k", "before").wait().unwrap().header.revision];
     changes.next().wait().unwrap();
 
-    cluster.network.set_outage("c:1", Outage::Total);
-    wait_for_list(cluster.node("a"), |list| list.get(old).is_none());
-    written.push(cluster.store("a").put("k", "meanwhile").wait().unwrap().header.revision);
-    cluster.network.unblock("c:1");
-    cluster.wait_until("c has healed", || cluster.node("c").status().healings == 1);
+    cluster.network().set_outage("m2:1", Outage::Total);
+    wait_for_list(&cluster.at(0), |list| list.get(old).is_none());
+    written.push(cluster.store_at(0).put("k", "meanwhile").wait().unwrap().header.revision);
+    cluster.network().end_outage("m2:1");
+    cluster.wait_until("member 2 has healed", || cluster.at(2).status().healings == 1);
 
     let after = store.put("k", "after").wait().unwrap().header;
     written.push(after.revision);
     let list = cluster.settle(3);
-    assert_eq!((list.get(old), list.named("c").unwrap().id), (None, after.member));
+    assert_eq!((list.get(old), list.named("m2").unwrap().id), (None, after.member));
     assert_eq!(summary(&members.list().wait().unwrap()), summary(&list));
     assert_eq!(summary(&changes.next().wait().unwrap()), summary(&list));
     let mut seen = Vec::new();

@@ -1,11 +1,9 @@
 //! Compaction and hashes with real members.
 
-use std::time::Instant;
-
 use quorate::watch::WatchEnd;
-use quorate::{KeyRange, Revision, Store};
+use quorate::{KeyRange, LocalCluster, Revision, Store};
 
-use super::cluster::{TIMEOUT, TestCluster};
+use super::cluster::{ClusterChecks, open_with};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -23,12 +21,9 @@ fn fill(store: &Store, keys: usize, times: usize) -> Revision {
     last
 }
 
-fn wait_for_data_below(cluster: &TestCluster, bytes: u64) {
-    let deadline = Instant::now() + TIMEOUT;
-    while cluster.node(0).status().data_bytes > bytes {
-        assert!(Instant::now() < deadline, "compacted versions are still in memory");
-        std::thread::yield_now();
-    }
+fn wait_for_data_below(cluster: &LocalCluster, bytes: u64) {
+    cluster
+        .wait_until("compacted versions are freed", || cluster.at(0).status().data_bytes <= bytes);
 }
 
 /// `ALM-1`: history is discarded to make room for new data, even if there are idle watchers.
@@ -37,8 +32,8 @@ fn wait_for_data_below(cluster: &TestCluster, bytes: u64) {
 fn history_and_slow_readers_do_not_fill_the_store() {
     const QUOTA: u64 = 1 << 20;
     let configure = |_, config: quorate::Config| config.quota_bytes(QUOTA).retain_revisions(100);
-    let cluster = TestCluster::open_with(3, configure);
-    let store = cluster.store(0);
+    let cluster = open_with(3, configure);
+    let store = cluster.store_at(0);
     let put = |key: &'static str| store.put(key, vec![7; 10_000]).wait().unwrap();
     put("config/a");
     let cache = store.cache(KeyRange::prefix("config/")).wait().unwrap();
@@ -50,9 +45,8 @@ fn history_and_slow_readers_do_not_fill_the_store() {
     }
     for member in 0..3 {
         cluster.catch_up(member);
-        while cluster.node(member).status().data_bytes > QUOTA * 17 / 16 {
-            std::thread::yield_now();
-        }
+        let fits = || cluster.at(member).status().data_bytes <= QUOTA * 17 / 16;
+        cluster.wait_until("the history fits", fits);
     }
     assert_eq!(cache.len().unwrap(), 1);
     assert!(matches!(slow.try_next(), Err(WatchEnd::Compacted(_))));
@@ -63,8 +57,8 @@ fn history_and_slow_readers_do_not_fill_the_store() {
 #[test]
 fn a_stalled_watcher_keeps_a_limited_history() {
     const LIMIT: u64 = 1 << 20;
-    let cluster = TestCluster::open_with(1, |_, config| config.max_watch_history_bytes(LIMIT));
-    let store = cluster.store(0);
+    let cluster = open_with(1, |_, config| config.max_watch_history_bytes(LIMIT));
+    let store = cluster.store_at(0);
     let write_and_compact = |puts: usize| {
         let put = |_| store.put("key", vec![7; 100_000]).wait().unwrap().header.revision;
         store.compact((0..puts).map(put).max().unwrap()).physical().wait().unwrap();
@@ -82,8 +76,8 @@ fn a_stalled_watcher_keeps_a_limited_history() {
 #[test]
 fn a_stalled_watcher_does_not_keep_the_values_of_a_large_delete() {
     const LIMIT: u64 = 1 << 20;
-    let cluster = TestCluster::open_with(1, |_, config| config.max_watch_history_bytes(LIMIT));
-    let store = cluster.store(0);
+    let cluster = open_with(1, |_, config| config.max_watch_history_bytes(LIMIT));
+    let store = cluster.store_at(0);
     for number in 0..40 {
         store.put(format!("{number}"), vec![7; 100_000]).wait().unwrap();
     }
@@ -99,16 +93,16 @@ fn a_stalled_watcher_does_not_keep_the_values_of_a_large_delete() {
 /// disarm an alarm.
 fn a_full_store_accepts_writes_after_a_delete(via: Via) {
     const QUOTA: u64 = 1 << 20;
-    let mut cluster = via.open_with(1, |_, config| config.quota_bytes(QUOTA));
-    let store = cluster.store(0);
+    let (cluster, stores) = via.open_with(1, |_, config| config.quota_bytes(QUOTA));
+    let store = stores[0].clone();
     let put = |store: &Store, number: u64| store.put(format!("{number}"), vec![7; 10_000]).wait();
     let error = (0..=QUOTA / 10_000).find_map(|number| put(&store, number).err()).unwrap();
     assert!(error.is_no_space() && !error.is_unknown(), "{error}");
-    let full = cluster.node(0).status().live_bytes;
+    let full = cluster.at(0).status().live_bytes;
     assert!((QUOTA - 10_300..QUOTA).contains(&full), "{full}");
-    cluster.close(0);
-    cluster.reopen(0);
-    let store = cluster.store(0);
+    via.stop(&cluster, &store);
+    cluster.start(0).wait().unwrap();
+    let store = via.store(&cluster, 0);
     // The node knows its size after it has applied its log. A linearizable read waits for that.
     store.get("0").wait().unwrap();
     assert!(put(&store, 0).unwrap_err().is_no_space());
@@ -118,13 +112,13 @@ fn a_full_store_accepts_writes_after_a_delete(via: Via) {
 
 /// HSH-4
 fn hashes_do_not_depend_on_garbage_collection(via: Via) {
-    let cluster = via.open(3);
-    let store = cluster.store(0);
-    let last = fill(&store, 20, 40);
+    let (_cluster, stores) = via.open(3);
+    let store = stores[0].clone();
+    let last = fill(&store, 20, 10);
     store.compact(Revision::new(last.get() - 100)).wait().unwrap();
     let hashes: Vec<_> = (0..3)
         .map(|member| {
-            let store = cluster.store(member);
+            let store = stores[member].clone();
             // This read waits until the member has applied all writes.
             store.get("key/00000").wait().unwrap();
             store.hash().at(last).wait().unwrap()

@@ -5,18 +5,16 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures_executor::block_on;
 use quorate::inspect::{Damage, InspectOptions, Inspector, StoredState};
-use quorate::{Error, KeyRange, Op, Store, WriteOutcome};
+use quorate::{LocalCluster, Op, Store, WriteOutcome};
 
-use super::cluster::{TestCluster, value};
+use super::closing::begin;
+use super::cluster::{ClusterChecks, open, open_restored, open_with, value};
 use super::contenders::enter;
 use super::faults::FaultyDisk;
-use super::values_on_disk::wait_until;
 
 const TTL: Duration = Duration::from_secs(600);
-
-/// The timeout of a write that cannot commit.
-const SHORT: Duration = Duration::from_secs(2);
 
 fn segments(dir: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir.join("wal")).unwrap().map(|entry| entry.unwrap().path());
@@ -38,32 +36,36 @@ fn damage(inspector: &Inspector) -> Vec<Damage> {
 }
 
 /// Returns a closed cluster and the directory of its leader, whose last entry only that member has.
-fn cut_off_leader(
+///
+/// The write must contain the text "uncommitted".
+fn cut_off_leader<T, F: Future<Output = quorate::Result<T>> + Unpin>(
     prepare: impl FnOnce(&Store),
-    write: impl FnOnce(&Store) -> Error,
-) -> (TestCluster, PathBuf) {
+    write: impl FnOnce(&Store) -> F,
+) -> (LocalCluster, PathBuf) {
     // The leader must not step down before it has appended the entry.
-    let mut cluster = TestCluster::open_with(3, |_, config| config.election_timeout(SHORT * 2));
-    let leader = cluster.leader();
-    prepare(&cluster.store(leader));
-    for follower in cluster.members().into_iter().filter(|member| *member != leader) {
-        drop(cluster.remove_node(follower));
-    }
-    assert_eq!(write(&cluster.store(leader)).outcome(), WriteOutcome::Unknown);
-    drop(cluster.remove_node(leader));
+    let cluster = open_with(3, |_, config| config.election_timeout(Duration::from_secs(4)));
+    let [leader, followers @ ..] = cluster.roles();
+    prepare(&cluster.store_at(leader));
+    followers.into_iter().for_each(|follower| cluster.crash(follower).wait().unwrap());
     let dir = cluster.dir(leader);
+    let write = begin(write(&cluster.store_at(leader)));
+    cluster.wait_until("the entry is in the log", || {
+        let mut files = segments(&dir).into_iter().filter_map(|path| fs::read(path).ok());
+        files.any(|bytes| String::from_utf8_lossy(&bytes).contains("uncommitted"))
+    });
+    cluster.crash(leader).wait().unwrap();
+    assert_eq!(block_on(write).map(drop).unwrap_err().outcome(), WriteOutcome::Unknown);
     (cluster, dir)
 }
 
 /// Returns a closed member with the keys `100` to `299`, and a snapshot of about half of them.
-fn member_with_snapshot(segment_bytes: u64) -> TestCluster {
-    let mut cluster = TestCluster::open_with(1, |_, config| {
-        config.snapshot_count(120).segment_bytes(segment_bytes)
-    });
-    (100..300).for_each(|key| put_numbered(&cluster.store(0), key));
-    let node = cluster.node(0);
-    wait_until(node, "a snapshot", || node.status().snapshots > 0);
-    cluster.close(0);
+fn member_with_snapshot(segment_bytes: u64) -> LocalCluster {
+    let cluster =
+        open_with(1, move |_, config| config.snapshot_count(120).segment_bytes(segment_bytes));
+    (100..225).for_each(|key| put_numbered(&cluster.store_at(0), key));
+    cluster.wait_until("a snapshot", || cluster.at(0).status().snapshot_index.get() >= 100);
+    (225..300).for_each(|key| put_numbered(&cluster.store_at(0), key));
+    cluster.stop(0).wait().unwrap();
     cluster
 }
 
@@ -135,20 +137,20 @@ fn a_snapshot_after_the_end_of_the_log_is_reported_and_used() {
 
 #[test]
 fn a_damaged_snapshot_counts_as_damage_after_the_open() {
-    let mut cluster = member_with_snapshot(1 << 20);
+    let cluster = member_with_snapshot(1 << 20);
     let paths = fs::read_dir(cluster.dir(0).join("snap")).unwrap().map(|it| it.unwrap().path());
     let snapshot = paths.filter(|it| it.extension().unwrap() == "snapshot").max().unwrap();
     fs::write(snapshot, "damaged").unwrap();
     assert_eq!(keys(&Inspector::open(cluster.dir(0)).unwrap().state().unwrap()).len(), 200);
-    cluster.reopen(0);
-    assert_eq!(cluster.node(0).status().damages, 1);
+    cluster.start(0).wait().unwrap();
+    assert_eq!(cluster.at(0).status().damages, 1);
 }
 
 #[test]
 fn a_rescue_has_an_uncommitted_write_only_on_request() {
     let (_cluster, dir) = cut_off_leader(
         |store| drop(store.put("committed", "1").wait().unwrap()),
-        |store| store.put("uncommitted", "2").timeout(SHORT).wait().unwrap_err(),
+        |store| store.put("uncommitted", "2"),
     );
     let mut last = None;
     let visit = |entry| {
@@ -163,9 +165,9 @@ fn a_rescue_has_an_uncommitted_write_only_on_request() {
         let state = InspectOptions::new().uncommitted(is_wanted).open(&dir).unwrap().state();
         let backup = dir.with_file_name(format!("backup-{is_wanted}"));
         state.unwrap().write_backup(fs::File::create_new(&backup).unwrap()).unwrap();
-        let restored = TestCluster::restore(1, &backup);
-        assert!(value(&restored.store(0), "committed").is_some());
-        assert_eq!(value(&restored.store(0), "uncommitted").is_some(), is_wanted);
+        let restored = open_restored(1, &backup);
+        assert!(value(&restored.store_at(0), "committed").is_some());
+        assert_eq!(value(&restored.store_at(0), "uncommitted").is_some(), is_wanted);
     }
 }
 
@@ -181,9 +183,7 @@ fn a_lock_is_held_until_the_last_step_of_its_deletion() {
             store.txn().then(puts).wait().unwrap();
         }
     };
-    let (_cluster, dir) = cut_off_leader(fill, |store| {
-        store.delete(KeyRange::prefix("key/")).timeout(SHORT).wait().unwrap_err()
-    });
+    let (_cluster, dir) = cut_off_leader(fill, |store| store.delete("key/".."uncommitted"));
     let state = InspectOptions::new().uncommitted(true).open(dir).unwrap().state().unwrap();
     let status = state.status();
     assert_eq!(
@@ -196,8 +196,8 @@ fn a_lock_is_held_until_the_last_step_of_its_deletion() {
 
 #[tokio::test]
 async fn locks_lists_the_holders_and_waiters_of_each_kind() -> anyhow::Result<()> {
-    let mut cluster = TestCluster::open(1);
-    let store = cluster.store(0);
+    let cluster = open(1);
+    let store = cluster.store_at(0);
     let mut sessions = Vec::new();
     for turn in 0..3 {
         let session = store.session(TTL).await?;
@@ -211,7 +211,7 @@ async fn locks_lists_the_holders_and_waiters_of_each_kind() -> anyhow::Result<()
         }
         sessions.push(session);
     }
-    drop(cluster.remove_node(0));
+    cluster.crash(0).wait().unwrap();
 
     let locks = Inspector::open(cluster.dir(0))?.state()?.locks()?;
     let listed: Vec<_> = locks
@@ -229,18 +229,18 @@ async fn locks_lists_the_holders_and_waiters_of_each_kind() -> anyhow::Result<()
         "table reader 0 holds, table reader 1 holds, table writer 2 waits",
     ];
     assert_eq!(listed.join(", "), expected.join(", "));
-    assert!(locks.iter().all(|it| it.contender.member_name.as_deref() == Some("a")));
+    assert!(locks.iter().all(|it| it.contender.member_name.as_deref() == Some("m0")));
     Ok(())
 }
 
 #[test]
 fn a_torn_write_is_not_damage() {
-    let mut cluster = TestCluster::open(1);
-    cluster.store(0).put("whole", "1").wait().unwrap();
-    cluster.store(0).put("torn", vec![b'T'; 20_000]).wait().unwrap();
+    let cluster = open(1);
+    cluster.store_at(0).put("whole", "1").wait().unwrap();
+    cluster.store_at(0).put("torn", vec![b'T'; 20_000]).wait().unwrap();
     let segment = segments(&cluster.dir(0)).pop().unwrap();
     let mut bytes = fs::read(&segment).unwrap();
-    cluster.close(0);
+    cluster.stop(0).wait().unwrap();
     // The second half of the value has not reached the disk.
     let start = bytes.windows(8).position(|it| it == b"TTTTTTTT").unwrap();
     bytes[(start + 10_000).next_multiple_of(4096)..].fill(0);
@@ -254,11 +254,11 @@ fn a_torn_write_is_not_damage() {
 #[cfg(unix)]
 #[test]
 fn a_segment_that_cannot_be_opened_ends_the_salvaged_state() {
-    let mut cluster = TestCluster::open_with(1, |_, config| config.segment_bytes(64 << 10));
+    let cluster = open_with(1, |_, config| config.segment_bytes(64 << 10));
     for key in 10..40 {
-        cluster.store(0).put(key.to_string(), vec![0; 10_000]).wait().unwrap();
+        cluster.store_at(0).put(key.to_string(), vec![0; 10_000]).wait().unwrap();
     }
-    cluster.close(0);
+    cluster.stop(0).wait().unwrap();
     let segment = &segments(&cluster.dir(0))[2];
     fs::remove_file(segment).unwrap();
     std::os::unix::fs::symlink("nowhere", segment).unwrap();
@@ -273,15 +273,15 @@ fn a_segment_that_cannot_be_opened_ends_the_salvaged_state() {
 
 #[test]
 fn a_salvage_gives_up_no_value_after_a_temporary_error() {
-    let mut cluster = TestCluster::open_with(1, |_, config| config.snapshot_count(1));
-    let node = cluster.node(0);
+    let cluster = open_with(1, |_, config| config.snapshot_count(1));
+    let node = cluster.at(0);
     node.store().put("key", vec![7; 10_000]).wait().unwrap();
     let applied = node.status().applied;
-    wait_until(node, "a snapshot", || {
+    cluster.wait_until("a snapshot", || {
         node.store().put("filler", vec![0; 10_000]).wait().unwrap();
         node.status().snapshot_index >= applied
     });
-    cluster.close(0);
+    cluster.stop(0).wait().unwrap();
 
     let (disk, faults) = FaultyDisk::new();
     let inspector = InspectOptions::new().vfs(disk).salvage(true).open(cluster.dir(0)).unwrap();
@@ -295,10 +295,10 @@ fn a_salvage_gives_up_no_value_after_a_temporary_error() {
 
 #[test]
 fn files_are_readable_after_a_crash_while_they_are_set_aside() {
-    let mut cluster = TestCluster::open(1);
-    cluster.store(0).put("key", "1").wait().unwrap();
-    let (dir, id) = (cluster.dir(0), cluster.node(0).status().cluster);
-    cluster.close(0);
+    let cluster = open(1);
+    cluster.store_at(0).put("key", "1").wait().unwrap();
+    let (dir, id) = (cluster.dir(0), cluster.at(0).status().cluster);
+    cluster.stop(0).wait().unwrap();
     fs::write(dir.join(format!("setting-aside-{id}")), "").unwrap();
     for path in segments(&dir) {
         fs::rename(&path, format!("{}.aside-{id}", path.display())).unwrap();

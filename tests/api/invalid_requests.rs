@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate::{Config, Error, KeyRange, LocalNetwork, Node, Revision, WriteOutcome};
 
+use super::cluster::ClusterChecks;
 use super::via::{Via, test_both};
 
 test_both! {
@@ -22,10 +23,10 @@ fn assert_message(error: &Error, parts: &[&str]) {
 
 /// `SEL-4`, `SEL-10`, `KV-2`, `CMP-1`, `ERR-10`
 fn a_wrong_request_changes_nothing(via: Via) {
-    let cluster = via.open_with(1, |_, config| config.max_request_bytes(2_048));
-    let store = cluster.store(0);
+    let (cluster, stores) = via.open_with(1, |_, config| config.max_request_bytes(2_048));
+    let store = stores[0].clone();
     let now = store.put("k", "v").wait().unwrap().header.revision;
-    let before = cluster.node(0).hash().wait().unwrap();
+    let before = cluster.at(0).hash().wait().unwrap();
 
     for empty in [
         store.put("", "v").wait().map(drop),
@@ -50,16 +51,15 @@ fn a_wrong_request_changes_nothing(via: Via) {
         assert!(error.is_future_revision(), "{error}");
         assert_message(&error, &[&future.to_string(), &now.to_string()]);
     }
-    assert_eq!(cluster.node(0).status().revision, now);
+    assert_eq!(cluster.at(0).status().revision, now);
     // The rejected requests changed no data.
     assert_eq!(store.get("k").wait().unwrap().kv.unwrap().value(), b"v");
-    assert_eq!(cluster.node(0).hash().wait().unwrap().revision, before.revision);
+    assert_eq!(cluster.at(0).hash().wait().unwrap().revision, before.revision);
 }
 
 /// `CMP-1`, `KV-2`, `ERR-9`
 fn compacted_revisions_cannot_be_read(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let first = store.put("k", "one").wait().unwrap().header.revision;
     let second = store.put("k", "two").wait().unwrap().header.revision;
     store.compact(second).wait().unwrap();

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_executor::block_on;
 use quorate::kv::RangeRead;
-use quorate::{Access, Compare, KeyRange, LeaseId, Op, SortBy, Store};
+use quorate::{Access, Compare, KeyRange, LeaseId, LocalCluster, Op, SortBy, Store};
 
-use super::cluster::{TIMEOUT, TestCluster};
+use super::cluster::{ClusterChecks, TIMEOUT, open, open_with};
 
 /// More keys than one log entry examines.
 const KEYS: usize = 100_000;
@@ -21,13 +21,13 @@ fn jobs() -> KeyRange {
 }
 
 /// Opens a cluster with [`KEYS`] keys of one lease. The values descend.
-fn filled(members: usize) -> (TestCluster, LeaseId) {
-    let cluster = TestCluster::open_with(members, |_, config| {
+fn filled(members: usize) -> (LocalCluster, LeaseId) {
+    let cluster = open_with(members, move |_, config| {
         // A client leaves a member that takes an election timeout to encode a large response.
         let config = if members == 1 { config.election_timeout(TIMEOUT) } else { config };
         config.max_txn_ops(5000)
     });
-    let store = cluster.store(0);
+    let store = cluster.store_at(0);
     let lease = store.grant(Duration::from_secs(3600)).wait().unwrap().id;
     for first in (0..KEYS).step_by(5000) {
         let put = |key| Op::put(format!("jobs/{key:06}"), format!("{:06}", KEYS - key));
@@ -65,7 +65,7 @@ fn compare_all(store: &Store, count: usize) -> quorate::txn::Txn {
 #[test]
 fn every_large_read_lets_other_tasks_run() {
     let (cluster, lease) = filled(1);
-    let store = cluster.store(0);
+    let store = cluster.store_at(0);
     assert_eq!(in_steps(store.range(jobs())).kvs.len(), KEYS);
     let first = in_steps(store.range(jobs()).sort_by(SortBy::Value).limit(1));
     assert_eq!((first.kvs[0].key(), first.more), (&b"jobs/099999"[..], true));
@@ -90,7 +90,7 @@ fn every_large_read_lets_other_tasks_run() {
 #[test]
 fn a_large_read_is_a_snapshot_despite_writes_and_compactions() {
     let (cluster, _) = filled(1);
-    let store = cluster.store(0);
+    let store = cluster.store_at(0);
     let mut polls = 0;
     let read = in_steps_with(store.range(jobs()), || {
         if polls > 0 {
@@ -106,7 +106,7 @@ fn a_large_read_is_a_snapshot_despite_writes_and_compactions() {
 #[test]
 fn large_reads_of_a_write_see_the_state_at_their_place() {
     let (cluster, _) = filled(3);
-    let store = cluster.store(1);
+    let store = cluster.store_at(1);
     let ops = (Op::delete("jobs/000000"), Op::range(jobs()), Op::delete(jobs()), Op::range(jobs()));
     let (_, before, _, after) = in_steps(compare_all(&store, 3).then(ops)).branch.then().unwrap();
     assert_eq!((before.kvs.len(), before.kvs[0].key()), (KEYS - 1, &b"jobs/000001"[..]));
@@ -118,7 +118,7 @@ fn large_reads_of_a_write_see_the_state_at_their_place() {
 #[test]
 fn a_transaction_compares_and_returns_at_most_ten_million_keys() {
     let (cluster, _) = filled(1);
-    let store = cluster.store(0);
+    let store = cluster.store_at(0);
     let minute = Duration::from_secs(60);
     let error = compare_all(&store, 101).then(Op::put("k", "")).wait_timeout(minute).unwrap_err();
     assert!(error.is_too_large() && error.to_string().contains("10000000"), "{error}");
@@ -134,8 +134,8 @@ fn a_transaction_compares_and_returns_at_most_ten_million_keys() {
 /// SEL-16
 #[test]
 fn leases_are_listed_in_pages() {
-    let cluster = TestCluster::open(1);
-    let store = cluster.store(0);
+    let cluster = open(1);
+    let store = cluster.store_at(0);
     // The first lease expires last.
     let grant = |nth: u64| store.grant(Duration::from_secs(1_000_000 - nth * 100));
     let mut granted: Vec<_> = (0..5000).map(|nth| grant(nth).wait().unwrap().id).collect();
@@ -149,7 +149,7 @@ fn leases_are_listed_in_pages() {
 #[test]
 fn a_lock_refuses_a_name_with_too_many_keys_below_it() {
     let (cluster, _) = filled(1);
-    for store in [cluster.store(0), cluster.connect(&[0], "worker", Access::all())] {
+    for store in [cluster.store_at(0), cluster.connect(&[0], "worker", Access::all())] {
         let session = store.session(Duration::from_secs(3600)).wait().unwrap();
         let error = store.lock("jobs").acquire(&session).wait().unwrap_err();
         assert!(error.is_too_large() && error.to_string().contains("65536"), "{error}");

@@ -32,8 +32,8 @@ fn wait_for_key(store: &Store, key: &str, exists: bool) {
 
 /// REC-45
 fn leases_and_sessions_wait_in_one_queue(via: Via) {
-    let cluster = via.open(3);
-    let [a, b] = [0, 1].map(|member| cluster.store(member).scoped("tenant/"));
+    let (_cluster, stores) = via.open(3);
+    let [a, b] = [0, 1].map(|member| stores[member].scoped("tenant/"));
     let (session, lease) = (a.session(TTL).wait().unwrap(), grant(&b, 0xab));
     let guard = a.lock("l").acquire(&session).wait().unwrap();
     let held = thread::scope(|scope| {
@@ -55,8 +55,7 @@ fn leases_and_sessions_wait_in_one_queue(via: Via) {
 
 /// REC-45
 fn a_repeated_campaign_replaces_the_value(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let (election, lease) = (store.election("e"), grant(&store, 1));
     let [first, same, other] =
         ["a", "a", "b"].map(|value| election.campaign_with_lease(lease, value).wait().unwrap());
@@ -70,8 +69,7 @@ fn a_repeated_campaign_replaces_the_value(via: Via) {
 
 /// REC-46
 fn a_waiter_leaves_or_loses_its_key(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let (lock, [holder, waiter]) = (store.lock("l"), [1, 2].map(|id| grant(&store, id)));
     lock.acquire_with_lease(holder).wait().unwrap();
 

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use quorate::EventKind;
 
+use super::cluster::{ClusterChecks, ELECTION_TIMEOUT};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -12,16 +13,22 @@ test_both! {
 
 /// `LSE-4`, `LSE-8`, `LSE-11`: a lease that was granted by a follower expires, but not too early.
 fn a_lease_ends_by_itself_and_not_early(via: Via) {
-    let cluster = via.open(3);
+    let (cluster, stores) = via.open(3);
     let leader = cluster.leader();
-    let (granting, watching) = (cluster.store((leader + 1) % 3), cluster.store((leader + 2) % 3));
+    let (granting, watching) = (stores[(leader + 1) % 3].clone(), stores[(leader + 2) % 3].clone());
     // A client needs an additional log entry before its first write.
     watching.delete("none").wait().unwrap();
-    let begun = Instant::now();
-    // This TTL is below the minimum, to which the members raise it.
-    let lease = granting.grant(Duration::from_millis(1)).wait().unwrap();
-    assert_eq!(lease.ttl, Duration::from_millis(300));
-    let put = watching.put("k", "here").lease(lease.id).wait().unwrap().header.revision;
+    let (begun, lease, put) = loop {
+        let begun = Instant::now();
+        // This TTL is below the minimum, to which the members raise it.
+        let lease = granting.grant(Duration::from_millis(1)).wait().unwrap();
+        assert_eq!(lease.ttl, ELECTION_TIMEOUT * 3 / 2);
+        match watching.put("k", "here").lease(lease.id).wait() {
+            // A busy machine can delay the put beyond the TTL.
+            Err(error) if error.is_lease_not_found() => assert!(begun.elapsed() >= lease.ttl),
+            put => break (begun, lease, put.unwrap().header.revision),
+        }
+    };
     let mut watcher = watching.watch("k").from_revision(put.next()).start().unwrap();
     let keys = watching.time_to_live(lease.id).keys().wait().unwrap().keys;
     assert!(keys == ["k"] || begun.elapsed() >= lease.ttl, "{keys:?}");

@@ -1,32 +1,32 @@
 //! The planned departure of a member.
 
-use super::cluster::{TIMEOUT, value};
+use super::cluster::{ClusterChecks, SOON, TIMEOUT, assert_says, value};
 use super::directories::assert_no_data;
 use super::log_events::logged;
-use super::routed::{RoutedCluster, SOON, assert_says, summary};
+use super::replicas::{found, summary, unfounded};
 
 /// MEM-41
 #[test]
 fn a_leader_and_a_follower_leave_and_can_return() {
-    let mut cluster = RoutedCluster::found(&["a", "b", "c"]);
+    let cluster = found(3);
     for is_leader in [true, false] {
         let [leader, other, follower] = cluster.roles();
-        let name = if is_leader { leader } else { follower };
-        let (node, id, store) = (cluster.node(name), cluster.id(name), cluster.store(name));
+        let member = if is_leader { leader } else { follower };
+        let (node, id, store) = (cluster.at(member), cluster.id(member), cluster.store_at(member));
         let session = store.session(TIMEOUT * 100).wait().unwrap();
         let _guard = store.lock("l").acquire(&session).wait().unwrap();
         node.leave(TIMEOUT).wait().unwrap();
 
-        let list = cluster.members(other).list().wait().unwrap();
+        let list = cluster.at(other).members().list().wait().unwrap();
         assert_eq!((list.get(id), list.members.len(), list.min_voters), (None, 2, 3));
-        assert_eq!(cluster.store(other).range(..).wait().unwrap().count, 0, "the lock is held");
+        assert_eq!(cluster.store_at(other).range(..).wait().unwrap().count, 0, "the lock is held");
         assert!(store.get("k").wait().is_err() && session.is_lost());
-        assert_eq!(logged(node, tracing::Level::ERROR), [""; 0]);
+        assert_eq!(logged(&node, tracing::Level::ERROR), [""; 0]);
         node.leave(TIMEOUT).wait().expect("the call can be repeated");
-        cluster.stop(name);
+        cluster.crash(member).wait().unwrap();
 
-        cluster.start_replica(name);
-        cluster.node(name).wait_ready(TIMEOUT).wait().unwrap();
+        cluster.start(member).wait().unwrap();
+        cluster.at(member).wait_ready(TIMEOUT).wait().unwrap();
         assert_eq!(cluster.settle(3).get(id), None);
     }
     cluster.assert_equal_hashes();
@@ -35,38 +35,38 @@ fn a_leader_and_a_follower_leave_and_can_return() {
 /// MEM-41
 #[test]
 fn the_last_voter_closes_and_stays_a_member() {
-    let mut cluster = RoutedCluster::found(&["a"]);
-    let id = cluster.store("a").put("k", "v").wait().unwrap().header.member;
-    let error = cluster.node("a").leave(TIMEOUT).wait().unwrap_err();
+    let cluster = found(1);
+    let id = cluster.store_at(0).put("k", "v").wait().unwrap().header.member;
+    let error = cluster.at(0).leave(TIMEOUT).wait().unwrap_err();
     assert!(error.is_no_quorum() && !error.is_unknown(), "{error:?}");
-    assert_says(&error, "\"a\" is the last voter");
-    assert!(cluster.store("a").get("k").wait().unwrap_err().is_closed());
-    cluster.stop("a");
-    cluster.start_replica("a");
-    assert_eq!((cluster.id("a"), value(&cluster.store("a"), "k").unwrap()), (id, b"v".into()));
+    assert_says(&error, "\"m0\" is the last voter");
+    assert!(cluster.store_at(0).get("k").wait().unwrap_err().is_closed());
+    cluster.crash(0).wait().unwrap();
+    cluster.start(0).wait().unwrap();
+    assert_eq!((cluster.id(0), value(&cluster.store_at(0), "k").unwrap()), (id, b"v".into()));
 }
 
 /// MEM-41
 #[test]
 fn a_member_without_a_quorum_closes_and_stays_a_member() {
-    let mut cluster = RoutedCluster::found(&["a", "b"]);
+    let cluster = found(2);
     let before = summary(&cluster.list());
-    ["a", "b"].into_iter().for_each(|name| cluster.stop(name));
-    cluster.start_replica("b");
-    let error = cluster.node("b").leave(SOON * 8).wait().unwrap_err();
+    (0..2).for_each(|member| cluster.crash(member).wait().unwrap());
+    cluster.start(1).wait().unwrap();
+    let error = cluster.at(1).leave(SOON * 8).wait().unwrap_err();
     assert!(error.is_timeout() && !error.is_unknown(), "{error:?}");
-    assert!(cluster.store("b").get("k").wait().unwrap_err().is_closed());
-    cluster.stop("b");
-    ["a", "b"].into_iter().for_each(|name| cluster.start_replica(name));
+    assert!(cluster.store_at(1).get("k").wait().unwrap_err().is_closed());
+    cluster.crash(1).wait().unwrap();
+    (0..2).for_each(|member| cluster.start(member).wait().unwrap());
     assert_eq!(summary(&cluster.settle(2)), before);
 }
 
 /// MEM-41
 #[test]
 fn a_node_that_searches_only_closes() {
-    let mut cluster = RoutedCluster::new(&["a", "b"]);
-    cluster.start_replica("a");
-    cluster.node("a").leave(TIMEOUT).wait().unwrap();
-    assert!(cluster.node("a").found().wait().unwrap_err().is_closed());
-    assert_no_data(&cluster.path("a"));
+    let cluster = unfounded(2);
+    cluster.start(0).wait().unwrap();
+    cluster.at(0).leave(TIMEOUT).wait().unwrap();
+    assert!(cluster.at(0).found().wait().unwrap_err().is_closed());
+    assert_no_data(&cluster.dir(0));
 }

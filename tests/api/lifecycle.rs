@@ -6,52 +6,54 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate::{Inbox, Lane, NodeId, Peer, Transport, WriteOutcome};
+use quorate::internals::repetitions;
+use quorate::{Inbox, Lane, Node, NodeId, Peer, Transport, WriteOutcome};
 
-use super::cluster::{TIMEOUT, TestCluster, value};
+use super::cluster::{ClusterChecks, SOON, TIMEOUT, open, open_without_quorum, prepare, value};
 use super::halting::{open_with_faulty_disks, poll};
 
 /// A closed node leaves no lock and no unneeded files, so it can be reopened at once.
 #[test]
-fn opens_and_closes_a_thousand_times() {
-    let mut cluster = TestCluster::closed(1, |_, config| {
+fn opens_and_closes_many_times() {
+    let rounds = repetitions(200_u64).max(10) * 5;
+    let cluster = prepare(1, move |_, config| {
         config
             .heartbeat_interval(Duration::from_millis(2))
             .election_timeout(Duration::from_millis(10))
             .segment_bytes(64 << 10)
-            .snapshot_count(100)
+            .snapshot_count(rounds / 10)
             .max_snapshots(2)
     });
-    for round in 1..=1_000_u64 {
-        cluster.reopen(0);
+    for round in 1..=rounds {
+        cluster.start(0).wait().unwrap();
         // Only every fifth round writes, so that other rounds end before there is a leader.
         if round % 5 == 0 {
-            cluster.store(0).put("round", round.to_string()).wait().unwrap();
+            cluster.store_at(0).put("round", round.to_string()).wait().unwrap();
         }
-        cluster.close(0);
+        cluster.stop(0).wait().unwrap();
     }
-    cluster.reopen(0);
-    let read = cluster.store(0).get("round").wait().unwrap();
+    cluster.start(0).wait().unwrap();
+    let read = cluster.store_at(0).get("round").wait().unwrap();
     let kv = read.kv.unwrap();
-    assert_eq!((kv.value(), kv.version()), (&b"1000"[..], 200));
-    let status = cluster.node(0).status();
+    assert_eq!((kv.value(), kv.version()), (rounds.to_string().as_bytes(), rounds / 5));
+    let status = cluster.at(0).status();
     assert!(status.snapshots <= 2, "{status:#?}");
     // Each round starts a new segment, and snapshots allow the node to delete old ones.
-    assert!(status.segments < 500, "{status:#?}");
+    assert!(status.segments < rounds / 2, "{status:#?}");
 }
 
 /// `ERR-33`
 #[test]
 fn calls_fail_after_the_node_is_closed() {
-    let mut cluster = TestCluster::open(1);
-    let store = cluster.store(0);
+    let cluster = open(1);
+    let store = cluster.store_at(0);
     store.put("k", "v").wait().unwrap();
-    cluster.close(0);
+    cluster.stop(0).wait().unwrap();
     let error = store.put("k", "w").wait().unwrap_err();
     assert!(error.is_closed() && error.outcome() == WriteOutcome::NotApplied, "{error:?}");
     assert!(store.get("k").wait().unwrap_err().is_closed());
-    cluster.reopen(0);
-    assert_eq!(value(&cluster.store(0), "k").as_deref(), Some(&b"v"[..]));
+    cluster.start(0).wait().unwrap();
+    assert_eq!(value(&cluster.store_at(0), "k").as_deref(), Some(&b"v"[..]));
 }
 
 /// Much longer than a test takes, so that only a revoked lease lets others continue.
@@ -61,10 +63,10 @@ const LONG_TTL: Duration = Duration::from_secs(3600);
 /// remains if `Session::orphan` was called.
 #[test]
 fn closing_a_node_passes_on_what_its_sessions_hold() {
-    let mut cluster = TestCluster::open(3);
+    let cluster = open(3);
     for closes_leader in [true, false] {
-        let member = if closes_leader { cluster.leader() } else { cluster.follower() };
-        let (store, next) = (cluster.store(member), cluster.store((member + 1) % 3));
+        let member = if closes_leader { cluster.leader() } else { cluster.roles()[1] };
+        let (store, next) = (cluster.store_at(member), cluster.store_at((member + 1) % 3));
         let session = store.session(LONG_TTL).wait().unwrap();
         let guard = store.lock("l").acquire(&session).wait().unwrap();
         let leadership = store.election("e").campaign(&session, "old").wait().unwrap();
@@ -74,7 +76,7 @@ fn closing_a_node_passes_on_what_its_sessions_hold() {
         let orphaned_lease = orphan.lease();
         orphan.orphan();
 
-        cluster.close(member);
+        cluster.stop(member).wait().unwrap();
         assert!(session.is_lost() && guard.is_lost() && leadership.is_lost());
         assert!(claimed.is_lost());
         let heir = next.session(LONG_TTL).wait().unwrap();
@@ -85,40 +87,42 @@ fn closing_a_node_passes_on_what_its_sessions_hold() {
         assert!(left.granted.is_some(), "the orphaned lease was revoked");
         next.revoke(orphaned_lease).wait().unwrap();
         heir.close().wait().unwrap();
-        cluster.reopen(member);
+        cluster.start(member).wait().unwrap();
     }
 }
 
 /// LSE-28: The leader cannot write its log, so the next leader revokes the leases.
 #[test]
 fn a_leader_with_a_hanging_disk_passes_on_its_locks() {
-    let (mut cluster, disks) = open_with_faulty_disks();
+    let (cluster, disks) = open_with_faulty_disks();
     let leader = cluster.leader();
-    let (store, next) = (cluster.store(leader), cluster.store((leader + 1) % 3));
+    let (store, next) = (cluster.store_at(leader), cluster.store_at((leader + 1) % 3));
     let session = store.session(LONG_TTL).wait().unwrap();
     let guard = store.lock("l").acquire(&session).wait().unwrap();
     disks[leader].block_syncs();
-    let node = cluster.remove_node(leader);
-    let error = node.close(Duration::from_secs(4)).wait().unwrap_err();
-    assert!(error.is_timeout() && guard.is_lost(), "{error:?}");
-    let heir = next.session(LONG_TTL).wait().unwrap();
-    drop(next.lock("l").acquire(&heir).timeout(TIMEOUT).wait().unwrap());
-    disks[leader].unblock_syncs();
+    std::thread::scope(|scope| {
+        let closing = scope.spawn(|| cluster.stop(leader).wait());
+        let heir = next.session(LONG_TTL).wait().unwrap();
+        let acquired = next.lock("l").acquire(&heir).timeout(TIMEOUT).wait();
+        let (is_lost, is_closed) = (guard.is_lost(), closing.is_finished());
+        disks[leader].unblock_syncs();
+        assert!(acquired.is_ok() && is_lost && !is_closed, "{acquired:?} {is_lost} {is_closed}");
+    });
 }
 
 /// Without a quorum, calls stay pending until the node is closed, and then fail.
 #[test]
 fn close_ends_every_pending_call() {
-    let mut cluster = TestCluster::without_quorum(|_, config| config);
-    let store = cluster.store(0);
+    let cluster = open_without_quorum(|_, config| config);
+    let store = cluster.store_at(0);
     let mut puts: Vec<_> = (0..100).map(|call| store.put(format!("k/{call}"), "v")).collect();
     assert!(puts.iter_mut().all(|put| poll(put).is_pending()));
     let blocked = std::thread::spawn({
         let store = store.clone();
         move || store.get("k").wait()
     });
-    assert_eq!(cluster.node(0).status().revision.get(), 1);
-    cluster.close(0);
+    assert_eq!(cluster.at(0).status().revision.get(), 1);
+    cluster.stop(0).wait().unwrap();
     for put in &mut puts {
         let Poll::Ready(Err(error)) = poll(put) else { panic!("the call is still pending") };
         assert!(error.is_closed(), "{error:?}");
@@ -128,22 +132,22 @@ fn close_ends_every_pending_call() {
 
 #[test]
 fn the_status_counts_writes_that_time_out_and_not_those_that_the_store_rejects() {
-    let mut cluster = TestCluster::open(2);
-    let store = cluster.store(0);
+    let cluster = open(2);
+    let store = cluster.store_at(0);
     assert!(store.put("k", "v").ignore_lease().wait().unwrap_err().is_key_not_found());
-    assert_eq!(cluster.node(0).status().failed_writes, 0);
-    cluster.close(1);
+    assert_eq!(cluster.at(0).status().failed_writes, 0);
+    cluster.stop(1).wait().unwrap();
     // A blocking call could give up before the node does.
-    let put = store.put("k", "v").timeout(Duration::from_millis(50));
+    let put = store.put("k", "v").timeout(SOON);
     assert!(futures_executor::block_on(put).unwrap_err().is_timeout());
-    assert_eq!(cluster.node(0).status().failed_writes, 1);
+    assert_eq!(cluster.at(0).status().failed_writes, 1);
 }
 
 /// `SEL-11`, `ERR-12`
 #[test]
 fn a_full_mailbox_rejects_new_requests() {
-    let mut cluster = TestCluster::without_quorum(|_, config| config.max_pending_requests(8));
-    let store = cluster.store(0);
+    let cluster = open_without_quorum(|_, config| config.max_pending_requests(8));
+    let store = cluster.store_at(0);
     let mut puts: Vec<_> = (0..8).map(|call| store.put(format!("k/{call}"), "v")).collect();
     assert!(puts.iter_mut().all(|put| poll(put).is_pending()));
     let error = store.put("one more", "v").wait().unwrap_err();
@@ -151,8 +155,8 @@ fn a_full_mailbox_rejects_new_requests() {
     assert!(store.get("k").wait().unwrap_err().is_overloaded());
 
     // With a quorum, the pending calls complete, and new ones are accepted.
-    cluster.reopen(1);
-    cluster.reopen(2);
+    cluster.start(1).wait().unwrap();
+    cluster.start(2).wait().unwrap();
     for put in puts {
         futures_executor::block_on(put).unwrap();
     }
@@ -190,18 +194,25 @@ impl Drop for CallRecorder {
 
 #[test]
 fn the_node_starts_and_drops_its_transport() {
-    let mut cluster = TestCluster::without_quorum(|_, config| config);
+    let cluster = open_without_quorum(|_, config| config);
     // The first member greets the others, and the second one has no data and asks its seeds.
-    cluster.close(0);
-    std::fs::remove_dir_all(cluster.dir(1)).unwrap();
+    cluster.stop(0).wait().unwrap();
+    cluster.wipe(1).wait().unwrap();
     for member in [0, 1] {
         let calls = Arc::new(Mutex::new(Vec::new()));
-        cluster.open_member(member, cluster.config(member), CallRecorder(Arc::clone(&calls)));
+        cluster
+            .insert(
+                member,
+                Node::open(cluster.config(member), CallRecorder(Arc::clone(&calls)))
+                    .wait()
+                    .unwrap(),
+            )
+            .unwrap();
         while !calls.lock().contains(&"send") {
-            let read = cluster.store(member).get("k").wait_timeout(Duration::from_millis(10));
+            let read = cluster.store_at(member).get("k").wait_timeout(Duration::from_millis(10));
             assert!(read.unwrap_err().is_timeout());
         }
-        cluster.close(member);
+        cluster.stop(member).wait().unwrap();
         let mut calls = std::mem::take(&mut *calls.lock());
         calls.dedup();
         assert_eq!(calls, ["start", "members_changed", "send", "drop"]);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_executor::block_on;
 use quorate::{KeyRange, Op, Session, Store};
 
-use super::cluster::{TIMEOUT, value};
+use super::cluster::{ClusterChecks, TIMEOUT, value};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -21,11 +21,11 @@ fn session(store: &Store) -> Session {
 /// `REC-8`, `REC-14`: threads at all members never hold the lock at the same time, and each holder
 /// has a greater token. The counter is written without a condition, because the lock protects it.
 fn a_lock_has_one_holder_and_increasing_tokens(via: Via) {
-    let cluster = via.open(3);
+    let (cluster, stores) = via.open(3);
     let (inside, last) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {
         for member in [0, 1, 2, 0, 1, 2] {
-            let store = cluster.store(member);
+            let store = stores[member].clone();
             let (inside, last) = (&inside, &last);
             scope.spawn(move || {
                 let session = session(&store);
@@ -53,7 +53,7 @@ fn a_lock_has_one_holder_and_increasing_tokens(via: Via) {
             });
         }
     });
-    let store = cluster.store(0);
+    let store = stores[0].clone();
     assert_eq!(value(&store, "count").unwrap(), b"30");
     // Dropped guards are released in the background. Acquire the lock once more to wait for this.
     let last = session(&store);

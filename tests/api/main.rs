@@ -1,6 +1,6 @@
 //! Tests of the public API with real nodes, directories, threads and clocks.
 //!
-//! The tests contain no sleeps. They wait for a call to complete, or for a simulated disk fault.
+//! The tests contain no sleeps. They wait for a call to complete, or until a condition holds.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -43,6 +43,7 @@ mod leased_locks;
 mod leases;
 mod leaving;
 mod lifecycle;
+mod local_cluster;
 mod locks;
 mod log_events;
 mod lost_data;
@@ -52,9 +53,10 @@ mod operations;
 mod readiness;
 mod recipes;
 mod refused_changes;
-mod routed;
+mod replicas;
 mod searching;
 mod startup;
+mod stored_files;
 mod supervision;
 mod transactions;
 #[cfg(feature = "serde")]

@@ -8,11 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use quorate::members::Members;
-use quorate::{Backup, Config, Node, Transport};
+use quorate::{Backup, Config, LocalCluster, Node, Outage, Transport};
 
-use super::cluster::{TIMEOUT, value};
+use super::cluster::{ClusterChecks, SOON, TIMEOUT, hasty, quick, succeed, value, wait_for_list};
 use super::faults::FaultyDisk;
-use super::routed::{Name, RoutedCluster, SOON, address, succeed, wait_for_halt, wait_for_list};
+use super::replicas::{
+    add_voter, address, bare_config, found, found_with, name, unfounded, wait_for_halt,
+};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -72,32 +74,35 @@ fn repeat<T>(step: impl Fn() -> Result<T>) -> T {
     step().or_else(|_| step()).or_else(|_| step()).unwrap()
 }
 
-fn join(cluster: &mut RoutedCluster, name: Name, address: &str) {
-    let config = cluster.replica_config(name).address(address);
-    cluster.insert(name, start(config, cluster.network.endpoint(address)).unwrap());
+fn join(cluster: &LocalCluster, member: usize, address: &str) {
+    let config = cluster.config(member).address(address);
+    cluster.insert(member, start(config, cluster.network().endpoint()).unwrap()).unwrap();
 }
 
 /// Starts a new cluster from a file.
-fn restored(file: &Path) -> RoutedCluster {
-    let mut cluster = RoutedCluster::new(&["x", "y"]);
-    ["x", "y"].into_iter().for_each(|name| cluster.start_replica(name));
-    restore(cluster.node("x"), file).unwrap();
+fn restored(file: &Path) -> LocalCluster {
+    let cluster = unfounded(2);
+    for (member, name) in ["x", "y"].into_iter().enumerate() {
+        let config = quick(Config::new(name, cluster.dir(member))).seeds(["x", "y"]).voters(2);
+        cluster.start_with(member, config).wait().unwrap();
+    }
+    restore(&cluster.at(0), file).unwrap();
     cluster
 }
 
 /// `MEM-30`
 #[test]
 fn a_new_version_is_rolled_out() {
-    let names = ["a", "b", "c"];
-    let mut cluster = RoutedCluster::found(&names);
-    for (name, next) in names.into_iter().zip(["b", "c", "a"]) {
-        cluster.wait_until("the member may stop", || try_stop(cluster.node(name)).unwrap());
-        cluster.stop(name);
-        assert!(!try_stop(cluster.node(next)).unwrap(), "two members have stopped");
-        cluster.store(next).put(name, "v").wait().unwrap();
-        let node = start(cluster.config(name), cluster.network.endpoint(&address(name))).unwrap();
-        assert!(node.store().get(name).serializable().wait().unwrap().kv.is_some());
-        cluster.insert(name, node);
+    let cluster = found_with(3, hasty);
+    for (member, next) in (0..3).zip([1, 2, 0]) {
+        cluster.wait_until("the member may stop", || try_stop(&cluster.at(member)).unwrap());
+        cluster.crash(member).wait().unwrap();
+        assert!(!try_stop(&cluster.at(next)).unwrap(), "two members have stopped");
+        cluster.store_at(next).put(name(member), "v").wait().unwrap();
+        let node =
+            start(hasty(bare_config(&cluster, member)), cluster.network().endpoint()).unwrap();
+        assert!(node.store().get(name(member)).serializable().wait().unwrap().kv.is_some());
+        cluster.insert(member, node).unwrap();
     }
     cluster.assert_equal_hashes();
 }
@@ -105,17 +110,17 @@ fn a_new_version_is_rolled_out() {
 /// `MEM-31`, `MEM-38`: the cluster outlives all of its machines.
 #[test]
 fn every_machine_is_replaced() {
-    let mut cluster = RoutedCluster::found(&["a", "b", "c"]);
-    let first = cluster.store("a").put("k", "old").wait().unwrap().header.revision;
-    cluster.store("a").put("k", "new").wait().unwrap();
-    for (name, address) in [("a", "a:1"), ("b", "b:2"), ("c", "c:2")] {
-        let old = cluster.id(name);
-        cluster.wipe(name);
-        join(&mut cluster, name, address);
-        let list = cluster.members(name).list().wait().unwrap();
+    let cluster = found_with(3, hasty);
+    let first = cluster.store_at(0).put("k", "old").wait().unwrap().header.revision;
+    cluster.store_at(0).put("k", "new").wait().unwrap();
+    for (member, address) in [(0, "m0:1"), (1, "m1:2"), (2, "m2:2")] {
+        let old = cluster.id(member);
+        cluster.wipe(member).wait().unwrap();
+        join(&cluster, member, address);
+        let list = cluster.at(member).members().list().wait().unwrap();
         assert_eq!((list.get(old), list.members.len()), (None, 3));
     }
-    let old = cluster.store("c").get("k").at(first).wait().unwrap();
+    let old = cluster.store_at(2).get("k").at(first).wait().unwrap();
     assert_eq!(old.kv.unwrap().value(), b"old");
     cluster.assert_equal_hashes();
 }
@@ -123,13 +128,14 @@ fn every_machine_is_replaced() {
 /// `MEM-31`
 #[test]
 fn the_only_member_is_replaced_while_it_runs() {
-    let mut cluster = RoutedCluster::found(&["a"]);
-    cluster.store("a").put("k", "v").wait().unwrap();
-    succeed(|| cluster.members("a").replace(cluster.id("a"), "a", "a:2"));
-    let config = Config::new("a", cluster.path("new")).address("a:2").seeds(["a:1"]).voters(1);
-    let new = start(config.request_timeout(TIMEOUT), cluster.network.endpoint("a:2")).unwrap();
-    assert!(wait_for_halt(cluster.node("a")).is_removed());
-    cluster.stop("a");
+    let cluster = found(1);
+    cluster.store_at(0).put("k", "v").wait().unwrap();
+    succeed(|| cluster.at(0).members().replace(cluster.id(0), "m0", "m0:2"));
+    let config =
+        quick(Config::new("m0", cluster.path("new"))).address("m0:2").seeds(["m0:1"]).voters(1);
+    let new = start(config, cluster.network().endpoint()).unwrap();
+    assert!(wait_for_halt(&cluster.at(0)).is_removed());
+    cluster.crash(0).wait().unwrap();
     new.store().put("l", "v").wait().unwrap();
     assert_eq!(value(&new.store(), "k").unwrap(), b"v");
 }
@@ -144,27 +150,27 @@ fn a_cluster_grows_and_shrinks_under_load() {
             self.0.store(true, Ordering::Relaxed);
         }
     }
-    let mut cluster = RoutedCluster::found(&["a"]);
+    let cluster = found(1);
     let (store, members, is_done) =
-        (cluster.store("a"), cluster.members("a"), AtomicBool::default());
+        (cluster.store_at(0), cluster.at(0).members(), AtomicBool::default());
     let writes = thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let running = (0..).take_while(|_| !is_done.load(Ordering::Relaxed));
             running.map(|_: u64| store.put("k", "v").wait().unwrap()).fold(0, |count, _| count + 1)
         });
         let stop = StopOnDrop(&is_done);
-        for name in ["b", "c", "d", "e"] {
-            join(&mut cluster, name, &address(name));
+        for member in [1, 2, 3, 4] {
+            join(&cluster, member, &address(member));
         }
         cluster.settle(5);
-        for (name, voters) in [("b", 4), ("c", 3)] {
-            shrink(cluster.node(name), voters).unwrap();
-            cluster.wipe(name);
+        for (member, voters) in [(1, 4), (2, 3)] {
+            shrink(&cluster.at(member), voters).unwrap();
+            cluster.wipe(member).wait().unwrap();
         }
-        for name in ["d", "e"] {
-            repeat(|| remove(&members, name));
-            assert!(wait_for_halt(cluster.node(name)).is_removed());
-            cluster.wipe(name);
+        for member in [3, 4] {
+            repeat(|| remove(&members, &name(member)));
+            assert!(wait_for_halt(&cluster.at(member)).is_removed());
+            cluster.wipe(member).wait().unwrap();
         }
         drop(stop);
         writer.join().unwrap()
@@ -175,51 +181,54 @@ fn a_cluster_grows_and_shrinks_under_load() {
 
 #[test]
 fn every_member_is_moved() {
-    let mut cluster = RoutedCluster::found(&["a", "b", "c"]);
-    for name in ["a", "b", "c"] {
-        let (id, new) = (cluster.id(name), format!("{name}:2"));
-        cluster.wait_until("the member may stop", || try_stop(cluster.node(name)).unwrap());
-        cluster.stop(name);
-        join(&mut cluster, name, &new);
-        wait_for_list(cluster.node("a"), |list| list.get(id).unwrap().address == new);
+    let cluster = found(3);
+    for member in 0..3 {
+        let (id, new) = (cluster.id(member), format!("m{member}:2"));
+        cluster.wait_until("the member may stop", || try_stop(&cluster.at(member)).unwrap());
+        cluster.crash(member).wait().unwrap();
+        join(&cluster, member, &new);
+        wait_for_list(&cluster.at(0), |list| list.get(id).unwrap().address == new);
     }
-    cluster.store("a").put("k", "v").wait().unwrap();
+    cluster.store_at(0).put("k", "v").wait().unwrap();
     cluster.assert_equal_hashes();
 }
 
 #[test]
 fn a_full_disk_gets_room() {
-    let mut cluster = RoutedCluster::found(&["a", "b", "c"]);
-    let ([leader, _, name], (disk, faults)) = (cluster.roles(), FaultyDisk::new());
-    cluster.stop(name);
-    cluster.start(name, cluster.config(name).vfs(disk).segment_bytes(64 << 10));
-    let (node, reserve) = (cluster.node(name), cluster.path("reserve"));
+    let cluster = found(3);
+    let ([leader, _, member], (disk, faults)) = (cluster.roles(), FaultyDisk::new());
+    cluster.crash(member).wait().unwrap();
+    cluster
+        .start_with(member, bare_config(&cluster, member).vfs(disk).segment_bytes(64 << 10))
+        .wait()
+        .unwrap();
+    let (node, reserve) = (cluster.at(member), cluster.path("reserve"));
     fs::write(&reserve, "").unwrap();
-    make_room(node, &reserve).unwrap();
+    make_room(&node, &reserve).unwrap();
     assert!(reserve.exists());
 
     faults.fill_while_exists(&reserve);
-    let put = |key| cluster.store(leader).put(key, vec![1; 32 << 10]).wait().unwrap();
+    let put = |key| cluster.store_at(leader).put(key, vec![1; 32 << 10]).wait().unwrap();
     cluster.wait_until("the disk is full", || {
         put("k");
         node.status().disk_full
     });
     put("last");
-    make_room(node, &reserve).unwrap();
+    make_room(&node, &reserve).unwrap();
     assert!(node.store().get("last").serializable().wait().unwrap().kv.is_some());
 }
 
 /// `SNP-8`, `SNP-13`
 #[test]
 fn a_backup_is_restored() {
-    let mut old = RoutedCluster::found(&["a"]);
-    old.add_voter("b");
-    old.store("a").put("k", "v").wait().unwrap();
-    assert_eq!(back_up(old.node("b"), &old.path("backup")).unwrap().keys, 1);
-    ["a", "b"].into_iter().for_each(|name| old.stop(name));
+    let old = found(1);
+    add_voter(&old);
+    old.store_at(0).put("k", "v").wait().unwrap();
+    assert_eq!(back_up(&old.at(1), &old.path("backup")).unwrap().keys, 1);
+    (0..2).for_each(|member| old.crash(member).wait().unwrap());
 
     let new = restored(&old.path("backup"));
-    assert_eq!(value(&new.store("y"), "k").unwrap(), b"v");
+    assert_eq!(value(&new.store_at(1), "k").unwrap(), b"v");
     let list = new.settle(2);
     assert!(list.named("x").is_some() && list.named("y").is_some(), "{list:?}");
 }
@@ -227,22 +236,22 @@ fn a_backup_is_restored() {
 /// `BST-8`
 #[test]
 fn the_data_is_rescued_after_the_loss_of_the_quorum() {
-    let mut old = RoutedCluster::found(&["a", "b", "c", "d"]);
+    let old = found(4);
     let leader = old.leader();
-    let mut others = ["a", "b", "c", "d"].into_iter().filter(|name| *name != leader);
+    let mut others = (0..4).filter(|member| *member != leader);
     let lagging = others.next().unwrap();
-    old.network.block(&address(lagging));
-    old.store(leader).put("k", "v").wait().unwrap();
+    old.network().set_outage(&address(lagging), Outage::Incoming);
+    old.store_at(leader).put("k", "v").wait().unwrap();
     let lost: Vec<_> = others.collect();
     let id = old.id(lost[0]);
-    lost.into_iter().for_each(|name| old.wipe(name));
+    lost.into_iter().for_each(|member| old.wipe(member).wait().unwrap());
     // No change of the members helps now.
-    assert!(old.members(leader).remove(id).wait_timeout(SOON).unwrap_err().is_timeout());
+    assert!(old.at(leader).members().remove(id).wait_timeout(SOON).unwrap_err().is_timeout());
 
     let file = old.path("rescued");
-    assert_eq!(rescue(&[old.node(leader), old.node(lagging)], &file).unwrap().keys, 1);
-    [leader, lagging].into_iter().for_each(|name| old.stop(name));
+    assert_eq!(rescue(&[&old.at(leader), &old.at(lagging)], &file).unwrap().keys, 1);
+    [leader, lagging].into_iter().for_each(|member| old.crash(member).wait().unwrap());
     let new = restored(&file);
-    assert_eq!(value(&new.store("x"), "k").unwrap(), b"v");
-    new.store("x").put("k", "w").wait().unwrap();
+    assert_eq!(value(&new.store_at(0), "k").unwrap(), b"v");
+    new.store_at(0).put("k", "w").wait().unwrap();
 }

@@ -6,7 +6,7 @@ use quorate::election::Observed;
 use quorate::{Call, KeyRange, LeaseId, Op, Store};
 use tokio::task::JoinHandle;
 
-use super::cluster::{TIMEOUT, value};
+use super::cluster::{ClusterChecks, TIMEOUT, hasty, value};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -33,8 +33,8 @@ async fn enter<T: Send + 'static>(store: &Store, call: Call<T>) -> JoinHandle<qu
 }
 
 async fn a_lease_is_granted_renewed_listed_and_revoked(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let (store, id) = (cluster.store(0), LeaseId::new(7));
+    let (_cluster, stores) = via.open(1);
+    let (store, id) = (stores[0].clone(), LeaseId::new(7));
     assert_eq!(store.grant(TTL).id(id).await?.ttl, TTL);
     assert!(store.grant(TTL).id(id).await.unwrap_err().is_lease_exists());
     store.put("k", "v").lease(id).await?;
@@ -53,8 +53,8 @@ async fn a_lease_is_granted_renewed_listed_and_revoked(via: Via) -> anyhow::Resu
 }
 
 async fn a_session_is_orphaned_adopted_and_closed(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(3);
-    let (here, there) = (cluster.store(0), cluster.store(1));
+    let (_cluster, stores) = via.open(3);
+    let (here, there) = (stores[0].clone(), stores[1].clone());
     let begun = Instant::now();
     let session = here.session(TTL).await?;
     assert!(session.ttl() == TTL && session.remaining() <= TTL);
@@ -71,23 +71,30 @@ async fn a_session_is_orphaned_adopted_and_closed(via: Via) -> anyhow::Result<()
 }
 
 async fn a_session_outlives_its_ttl_and_ends_with_its_lease(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
-    let session = store.session(Duration::from_secs(2)).await?;
-    assert!(tokio::time::timeout(session.ttl(), session.lost()).await.is_err());
-    cluster.node(0).store().revoke(session.lease()).await?;
+    let (cluster, stores) = via.open_with(1, |_, config| hasty(config));
+    let (store, begun) = (&stores[0], Instant::now());
+    // A busy machine can delay a renewal beyond the TTL, so each attempt has a longer one.
+    let session = loop {
+        assert!(begun.elapsed() < TIMEOUT, "no session outlives its TTL");
+        let session = store.session(begun.elapsed()).await?;
+        if tokio::time::timeout(session.ttl(), session.lost()).await.is_err() {
+            break session;
+        }
+    };
+    let revoked = cluster.store_at(0).revoke(session.lease()).await;
+    assert!(revoked.is_ok() || session.is_lost(), "{revoked:?}");
     tokio::time::timeout(TIMEOUT, session.lost()).await?;
     assert!(store.lock("l").acquire(&session).await.unwrap_err().is_lost());
     Ok(())
 }
 
 async fn a_guard_notices_that_its_key_is_deleted(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(3);
-    let store = cluster.store(0);
+    let (_cluster, stores) = via.open(3);
+    let store = stores[0].clone();
     let session = store.session(TTL).await?;
     let guard = store.lock("l").try_acquire(&session).await?.unwrap();
     assert!(!guard.is_lost() && guard.valid_until() > Instant::now());
-    cluster.store(1).delete(guard.key().clone()).await?;
+    stores[1].delete(guard.key().clone()).await?;
     tokio::time::timeout(TIMEOUT, guard.lost()).await?;
     assert!(guard.is_lost() && guard.valid_until() <= Instant::now() && !session.is_lost());
     assert!(!guard.release().await?);
@@ -95,8 +102,7 @@ async fn a_guard_notices_that_its_key_is_deleted(via: Via) -> anyhow::Result<()>
 }
 
 async fn readers_share_a_lock_and_permits_are_counted(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let (session, lock) = (store.session(TTL).await?, store.rw_lock("rw"));
     let readers = [lock.read(&session).await?, lock.try_read(&session).await?.unwrap()];
     let writer = enter(&store, lock.write(&session)).await;
@@ -115,8 +121,8 @@ async fn readers_share_a_lock_and_permits_are_counted(via: Via) -> anyhow::Resul
 }
 
 async fn a_leader_is_observed_outranked_and_resigns(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(3);
-    let [a, b, c] = [0, 1, 2].map(|member| cluster.store(member));
+    let (_cluster, stores) = via.open(3);
+    let [a, b, c] = [0, 1, 2].map(|member| stores[member].clone());
     let (at_a, at_b) = (a.session(TTL).await?, b.session(TTL).await?);
     let mut observer = c.election("e").observe().await?;
     let mut next_value = async || loop {
@@ -141,8 +147,8 @@ async fn a_leader_is_observed_outranked_and_resigns(via: Via) -> anyhow::Result<
 }
 
 async fn barriers_block_until_they_are_released_or_full(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(3);
-    let (a, b) = (cluster.store(0), cluster.store(1));
+    let (_cluster, stores) = via.open(3);
+    let (a, b) = (stores[0].clone(), stores[1].clone());
     let (at_a, at_b) = (a.session(TTL).await?, b.session(TTL).await?);
     assert!(a.barrier("b").hold().await? && !b.barrier("b").hold_with(&at_b).await?);
     let short = Duration::from_millis(20);
@@ -161,8 +167,8 @@ async fn barriers_block_until_they_are_released_or_full(via: Via) -> anyhow::Res
 }
 
 async fn items_are_claimed_released_and_acknowledged(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let store = cluster.store(0).scoped("s/");
+    let (_cluster, stores) = via.open(1);
+    let store = stores[0].scoped("s/");
     let (session, queue) = (store.session(TTL).await?, store.priority_queue("q"));
     queue.enqueue(5, "later").await?;
     queue.enqueue(1, "urgent").await?;
@@ -177,8 +183,8 @@ async fn items_are_claimed_released_and_acknowledged(via: Via) -> anyhow::Result
 }
 
 async fn a_waiting_consumer_receives_the_item_of_an_ended_session(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(3);
-    let (a, b) = (cluster.store(0), cluster.store(1));
+    let (_cluster, stores) = via.open(3);
+    let (a, b) = (stores[0].clone(), stores[1].clone());
     let session = a.session(TTL).await?;
     let claim = tokio::spawn(a.queue("q").claim(&session).timeout(TIMEOUT));
     b.queue("q").enqueue("job").await?;

@@ -1,29 +1,30 @@
 //! Nodes that look for their cluster at their seeds.
 
 use futures_executor::block_on;
+use quorate::Outage;
 use quorate::members::MemberState;
 
 use super::closing::begin;
-use super::cluster::{TIMEOUT, value};
+use super::cluster::{ClusterChecks, TIMEOUT, value};
 use super::directories::{assert_no_data, contents};
 use super::founding::assert_unavailable;
-use super::routed::{RoutedCluster, address, summary};
+use super::replicas::{address, bare_config, found, summary, wait_for_warning};
 
 /// MEM-37
 #[test]
 fn one_seed_that_leads_to_any_member_is_enough() {
-    let mut cluster = RoutedCluster::found(&["a", "b", "c"]);
-    cluster.store("a").put("k", "v").wait().unwrap();
+    let cluster = found(3);
+    cluster.store_at(0).put("k", "v").wait().unwrap();
     let [_, follower, other] = cluster.roles();
-    cluster.network.set_group("store", &["gone:1", "e:1", &address(other)]);
-    for (name, seed) in [("d", &*address(follower)), ("e", "store")] {
-        cluster.start(name, cluster.replica_config(name).seeds(["gone:1", seed]));
+    cluster.network().set_group("store", &["gone:1", "m4:1", &address(other)]);
+    for (member, seed) in [(3, &*address(follower)), (4, "store")] {
+        cluster.start_with(member, cluster.config(member).seeds(["gone:1", seed])).wait().unwrap();
     }
     // Replicas beyond the minimum vote too.
     assert_eq!(cluster.settle(5).min_voters, 3);
-    for name in ["d", "e"] {
-        assert_eq!(value(&cluster.store(name), "k").unwrap(), b"v");
-        assert_eq!(cluster.node(name).status().healings, 0);
+    for member in [3, 4] {
+        assert_eq!(value(&cluster.store_at(member), "k").unwrap(), b"v");
+        assert_eq!(cluster.at(member).status().healings, 0);
     }
     cluster.assert_equal_hashes();
 }
@@ -31,14 +32,14 @@ fn one_seed_that_leads_to_any_member_is_enough() {
 /// MEM-37
 #[test]
 fn calls_that_start_during_the_search_complete_after_it() {
-    let mut cluster = RoutedCluster::found(&["a"]);
-    cluster.network.block("b:1");
-    cluster.start_replica("b");
-    assert_unavailable(&cluster, "b", "the seeds [\"a:1\"] have not answered");
-    let (node, store) = (cluster.node("b"), cluster.store("b"));
+    let cluster = found(1);
+    cluster.network().set_outage("m1:1", Outage::Incoming);
+    cluster.start(1).wait().unwrap();
+    assert_unavailable(&cluster, 1, "the seeds [\"m0:1\"] have not answered");
+    let (node, store) = (cluster.at(1), cluster.store_at(1));
     let (id, changes) = (node.id(), node.members().watch());
     let mut watcher = store.watch("k").start().unwrap();
-    let early = cluster.store("a").put("k", "early").wait().unwrap().header;
+    let early = cluster.store_at(0).put("k", "early").wait().unwrap().header;
     let put = begin(store.put("k", "late"));
     let read = begin(store.get("k"));
     let session = begin(store.session(TIMEOUT));
@@ -46,14 +47,14 @@ fn calls_that_start_during_the_search_complete_after_it() {
     let list = begin(changes.next());
     assert_eq!(node.status().state, MemberState::Searching);
 
-    cluster.network.unblock("b:1");
+    cluster.network().end_outage("m1:1");
     let late = block_on(put).unwrap().header;
     assert_eq!((late.cluster, late.member), (early.cluster, id));
     assert!(block_on(read).unwrap().kv.is_some());
     let session = block_on(session).unwrap();
     drop(store.lock("l").acquire(&session).wait().unwrap());
     block_on(ready).unwrap();
-    assert!(block_on(list).unwrap().named("a").is_some());
+    assert!(block_on(list).unwrap().named("m0").is_some());
     let mut revisions = Vec::new();
     while revisions.len() < 2 {
         let batch = watcher.next_timeout(TIMEOUT).unwrap().unwrap();
@@ -65,34 +66,37 @@ fn calls_that_start_during_the_search_complete_after_it() {
 /// `BST-24`, `CFG-41`
 #[test]
 fn an_empty_node_does_not_join_a_cluster_with_another_token() {
-    let mut cluster = RoutedCluster::found(&["a"]);
+    let cluster = found(1);
     let before = summary(&cluster.list());
-    cluster.start("b", cluster.replica_config("b").cluster_token("other"));
-    let reason = "the seeds lead to another cluster: \"a\" at \"a:1\" has the cluster_token \
+    cluster.start_with(1, cluster.config(1).cluster_token("other")).wait().unwrap();
+    let reason = "the seeds lead to another cluster: \"m0\" at \"m0:1\" has the cluster_token \
                   \"quorate\", and this node has \"other\": correct seeds, cluster_token";
-    assert_unavailable(&cluster, "b", reason);
-    assert!(cluster.node("b").found().wait().unwrap_err().is_cluster_exists());
-    assert_no_data(&cluster.path("b"));
+    assert_unavailable(&cluster, 1, reason);
+    assert!(cluster.at(1).found().wait().unwrap_err().is_cluster_exists());
+    assert_no_data(&cluster.dir(1));
     assert_eq!(summary(&cluster.list()), before);
 }
 
 /// `BST-24`, `MEM-4`: the other cluster even has the names and addresses of the members.
 #[test]
 fn a_member_does_not_join_a_cluster_with_another_id() {
-    let mut cluster = RoutedCluster::found(&["a", "b"]);
-    let own = cluster.store("b").put("k", "v").wait().unwrap().header.cluster;
-    cluster.stop("b");
-    cluster.wipe("a");
-    cluster.start("a", cluster.config("a").address("a:1").found_if_all_empty(true));
-    let (other, before) = (cluster.node("a").status().cluster, summary(&cluster.settle(1)));
+    let cluster = found(2);
+    let own = cluster.store_at(1).put("k", "v").wait().unwrap().header.cluster;
+    cluster.crash(1).wait().unwrap();
+    cluster.wipe(0).wait().unwrap();
+    cluster
+        .start_with(0, bare_config(&cluster, 0).address("m0:1").found_if_all_empty(true))
+        .wait()
+        .unwrap();
+    let (other, before) = (cluster.at(0).status().cluster, summary(&cluster.settle(1)));
 
-    cluster.start_replica("b");
-    let (id, files) = (cluster.id("b"), contents(&cluster.path("b")));
+    cluster.start(1).wait().unwrap();
+    let (id, files) = (cluster.id(1), contents(&cluster.dir(1)));
     let reason = format!("is in cluster {other}, and the data of this node is of cluster {own}");
-    assert_unavailable(&cluster, "b", &reason);
-    cluster.wait_for_warning("b", &reason);
-    assert!(contents(&cluster.path("b")) == files, "a file was changed");
-    assert_eq!((cluster.id("b"), summary(&cluster.list())), (id, before));
-    assert!(cluster.node("a").status().dropped_envelopes > 0);
-    assert_eq!(value(&cluster.store("a"), "k"), None);
+    assert_unavailable(&cluster, 1, &reason);
+    wait_for_warning(&cluster, 1, &reason);
+    assert!(contents(&cluster.dir(1)) == files, "a file was changed");
+    assert_eq!((cluster.id(1), summary(&cluster.list())), (id, before));
+    assert!(cluster.at(0).status().dropped_envelopes > 0);
+    assert_eq!(value(&cluster.store_at(0), "k"), None);
 }

@@ -1,4 +1,4 @@
-//! What an application does with its node: supervise it, report it, and test with it.
+//! What an application does with its node: supervise it and report it.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate::{Config, LocalNetwork, Node, Transport};
 
-use super::cluster::{TIMEOUT, TestCluster};
+use super::cluster::{ClusterChecks, TIMEOUT, open, open_with};
 use super::faults::FaultyDisk;
 
 struct WakeSignal(Sender<()>);
@@ -22,17 +22,17 @@ impl Wake for WakeSignal {
 #[test]
 fn halted_wakes_its_task_and_returns_the_cause() {
     let (disk, faults) = FaultyDisk::new();
-    let cluster = TestCluster::open_with(1, |_, config| config.vfs(disk.clone()));
-    cluster.store(0).put("k", "v").wait().unwrap();
+    let cluster = open_with(1, move |_, config| config.vfs(disk.clone()));
+    cluster.store_at(0).put("k", "v").wait().unwrap();
     let (sender, woken) = channel();
     let waker = Waker::from(Arc::new(WakeSignal(sender)));
-    let mut halted = pin!(cluster.node(0).halted());
+    let mut halted = pin!(cluster.at(0).halted());
     assert!(halted.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
 
     faults.fail_syncs("injected failure of the disk");
-    cluster.store(0).put("k", "v").wait().unwrap_err();
+    cluster.store_at(0).put("k", "v").wait().unwrap_err();
     woken.recv_timeout(TIMEOUT).unwrap();
-    for error in [futures_executor::block_on(halted), cluster.node(0).halted().wait()] {
+    for error in [futures_executor::block_on(halted), cluster.at(0).halted().wait()] {
         assert!(error.is_halted() && error.to_string().contains("injected failure"), "{error}");
     }
 }
@@ -53,8 +53,8 @@ fn halted_also_ends_with_a_dropped_node() {
 #[cfg(feature = "serde")]
 #[test]
 fn the_status_and_the_members_can_be_serialized() {
-    let cluster = TestCluster::open(1);
-    let node = cluster.node(0);
+    let cluster = open(1);
+    let node = cluster.at(0);
     node.wait_ready(TIMEOUT).wait().unwrap();
     let status = serde_json::to_value(node.status()).unwrap();
     assert_eq!((&status["role"], &status["state"]), (&"leader".into(), &"active".into()));
@@ -63,18 +63,4 @@ fn the_status_and_the_members_can_be_serialized() {
     assert_eq!(serde_json::from_value(status["id"].clone()).ok(), Some(node.id()));
     let list = serde_json::to_value(node.members().list().wait().unwrap()).unwrap();
     assert_eq!((&list["members"][0]["role"], &list["leader"]), (&"voter".into(), &status["id"]));
-}
-
-#[cfg(feature = "test-util")]
-#[test]
-fn local_clusters_are_independent_and_check_their_size() {
-    use quorate::LocalCluster;
-
-    let [one, other] = [3, 1].map(|members| LocalCluster::open(members).wait().unwrap());
-    one.store().put("k", "v").wait().unwrap();
-    assert!(one.nodes()[2].store().get("k").wait().unwrap().kv.is_some());
-    assert!(other.store().get("k").wait().unwrap().kv.is_none());
-    for members in [0, 33, usize::MAX] {
-        assert!(LocalCluster::open(members).wait().unwrap_err().is_config());
-    }
 }

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
+use quorate::internals::repetitions;
 use quorate::{Compare, KeyValue, Op, Store};
 
 use super::cluster::value;
@@ -16,14 +17,14 @@ test_both! {
 
 /// INV-5
 fn one_of_several_equal_compares_succeeds(via: Via) {
-    let cluster = via.open(3);
-    cluster.store(0).put("k", "0").wait().unwrap();
+    let (_cluster, stores) = via.open(3);
+    stores[0].put("k", "0").wait().unwrap();
     for round in 1..=20 {
-        let seen = cluster.store(0).get("k").wait().unwrap().kv.unwrap().mod_revision();
+        let seen = stores[0].get("k").wait().unwrap().kv.unwrap().mod_revision();
         let winners = AtomicU64::new(0);
         thread::scope(|scope| {
-            for member in 0..3 {
-                let (store, winners) = (cluster.store(member), &winners);
+            for (member, store) in stores.iter().enumerate() {
+                let winners = &winners;
                 scope.spawn(move || {
                     let unchanged = Compare::mod_revision("k").equals(seen);
                     let put = Op::put("k", format!("{round} by {member}"));
@@ -38,13 +39,13 @@ fn one_of_several_equal_compares_succeeds(via: Via) {
 
 /// REC-29
 fn concurrent_increments_are_not_lost(via: Via) {
-    const EACH: u64 = 40;
-    let cluster = via.open(3);
+    let each = repetitions(40_u64).max(10);
+    let (_cluster, stores) = via.open(3);
     thread::scope(|scope| {
         for member in 0..6 {
-            let store = cluster.store(member % 3);
+            let store = stores[member % 3].clone();
             scope.spawn(move || {
-                for _ in 0..EACH {
+                for _ in 0..each {
                     let done = store.transact(async |tx| -> quorate::Result<_> {
                         let text = tx.get("count").await?.unwrap_or_default();
                         let count: u64 = String::from_utf8_lossy(&text).parse().unwrap_or(0);
@@ -56,17 +57,14 @@ fn concurrent_increments_are_not_lost(via: Via) {
             });
         }
     });
-    assert_eq!(
-        value(&cluster.store(1), "count").as_deref(),
-        Some((6 * EACH).to_string().as_bytes())
-    );
-    let kv = cluster.store(2).get("count").wait().unwrap().kv.unwrap();
-    assert_eq!(kv.version(), 6 * EACH);
+    assert_eq!(value(&stores[1], "count").as_deref(), Some((6 * each).to_string().as_bytes()));
+    let kv = stores[2].get("count").wait().unwrap().kv.unwrap();
+    assert_eq!(kv.version(), 6 * each);
 }
 
 /// `TXN-14`: both keys are written in one transaction, so every reader sees the same value in both.
 fn reads_never_see_a_part_of_a_transaction(via: Via) {
-    let cluster = via.open(3);
+    let (_cluster, stores) = via.open(3);
     let done = AtomicBool::new(false);
     let read = |store: &Store| {
         let range = store.range("pair/".."pair0").serializable().wait().unwrap();
@@ -74,16 +72,16 @@ fn reads_never_see_a_part_of_a_transaction(via: Via) {
         assert!(values.is_empty() || (values.len() == 2 && values[0] == values[1]), "{values:?}");
     };
     thread::scope(|scope| {
-        for member in 0..3 {
-            let (store, done) = (cluster.store(member), &done);
+        for store in &stores {
+            let done = &done;
             scope.spawn(move || {
                 while !done.load(Ordering::Relaxed) {
-                    read(&store);
+                    read(store);
                 }
             });
         }
-        let store = cluster.store(0);
-        for round in 0..200_u32 {
+        let store = stores[0].clone();
+        for round in 0..repetitions(200_u32).max(40) {
             let value = round.to_string();
             let put = |key| Op::put(key, value.clone());
             let pair = (put("pair/a"), put("pair/b"));

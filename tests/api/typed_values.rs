@@ -24,8 +24,7 @@ struct Resize {
 }
 
 async fn a_typed_queue_delivers_values(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let session = store.session(Duration::from_secs(60)).await?;
     let (jobs, done) = (store.typed::<Resize>().priority_queue("jobs"), store.typed::<u32>());
     jobs.enqueue(5, &Resize { width: 2 }).await?;
@@ -42,8 +41,7 @@ async fn a_typed_queue_delivers_values(via: Via) -> anyhow::Result<()> {
 
 /// REC-48
 async fn an_item_that_cannot_be_decoded_is_not_lost(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let session = store.session(Duration::from_secs(60)).await?;
     let jobs = store.typed::<Resize>().queue("jobs");
     jobs.untyped().enqueue("crop").await?;
@@ -55,8 +53,8 @@ async fn an_item_that_cannot_be_decoded_is_not_lost(via: Via) -> anyhow::Result<
 }
 
 async fn a_typed_cache_decodes_reads_and_changes(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let ports = cluster.store(0).scoped("ports/").typed::<u16>();
+    let (_cluster, store) = via.open_single();
+    let ports = store.scoped("ports/").typed::<u16>();
     ports.put("web", &80).await?;
     let cache = ports.cache(..).serializable().await?;
     let (sender, changes) = mpsc::channel();
@@ -76,8 +74,7 @@ async fn a_typed_cache_decodes_reads_and_changes(via: Via) -> anyhow::Result<()>
 async fn typed_requests_have_options_and_are_operations_of_transactions(
     via: Via,
 ) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let sizes = store.scoped("sizes/").typed::<Resize>();
     let (small, large) = (Resize { width: 1 }, Resize { width: 9 });
     let first = sizes.put("a", &small).await?.header.revision;

@@ -3,14 +3,15 @@
 use std::fs::{self, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_executor::block_on;
+use quorate::internals::repetitions;
 use quorate::{
-    Access, Compare, Config, KeyRange, KeyValue, Node, Op, Order, Revision, SortBy, Store,
+    Access, Compare, Config, KeyRange, KeyValue, LocalCluster, Op, Order, Revision, SortBy, Store,
 };
 
-use super::cluster::{TIMEOUT, TestCluster, value};
+use super::cluster::{ClusterChecks, TIMEOUT, hasty, open_with, prepare, value};
 use super::faults::FaultyDisk;
 
 const VALUE_BYTES: usize = 300;
@@ -38,31 +39,25 @@ fn fill(store: &Store, keys: std::ops::Range<usize>) {
     }
 }
 
-/// Lets the node run for a tick at a time, until a condition holds.
-#[track_caller]
-pub(crate) fn wait_until(node: &Node, goal: &str, mut is_reached: impl FnMut() -> bool) {
-    let (started, mut idle) = (Instant::now(), node.store().watch("idle").start().unwrap());
-    while !is_reached() {
-        assert!(started.elapsed() < TIMEOUT, "timeout before {goal}: {:#?}", node.status());
-        idle.next_timeout(Duration::from_millis(5)).unwrap();
-    }
-}
-
 /// Writes small values until snapshots have saved all large ones, and these are evicted.
 #[track_caller]
-fn evict(cluster: &TestCluster, members: &[usize]) {
-    for node in members.iter().map(|member| cluster.node(*member)) {
-        wait_until(node, "the eviction", || {
+fn evict(cluster: &LocalCluster, members: &[usize]) {
+    for node in members.iter().map(|member| cluster.at(*member)) {
+        cluster.wait_until("the eviction", || {
             node.store().put("filler", vec![0; 64]).wait().unwrap();
             node.status().value_bytes == 0
         });
     }
 }
 
-fn cold_cluster(members: usize, keys: usize, change: impl Fn(Config) -> Config) -> TestCluster {
-    let cluster = TestCluster::open_with(members, |_, config| change(on_disk(config)));
-    fill(&cluster.store(0), 0..keys);
-    evict(&cluster, &cluster.members());
+fn cold_cluster(
+    members: usize,
+    keys: usize,
+    change: impl Fn(Config) -> Config + Send + 'static,
+) -> LocalCluster {
+    let cluster = open_with(members, move |_, config| change(on_disk(config)));
+    fill(&cluster.store_at(0), 0..keys);
+    evict(&cluster, &cluster.running());
     cluster
 }
 
@@ -132,15 +127,19 @@ fn check_reads(store: &Store, keys: usize) {
 #[test]
 fn every_read_returns_values_from_the_disk() {
     for is_mapped in [false, true] {
-        let mut cluster = cold_cluster(1, 5000, |config| config.map_history_files(is_mapped));
-        check_reads(&cluster.store(0), 5000);
+        // Only the default disk maps files.
+        let configure = move |config| on_disk(config).map_history_files(is_mapped);
+        let cluster = LocalCluster::open_with(1, move |it| configure(it).request_timeout(TIMEOUT));
+        let cluster = cluster.wait().unwrap();
+        fill(&cluster.store_at(0), 0..5000);
+        evict(&cluster, &[0]);
+        check_reads(&cluster.store_at(0), 5000);
         check_reads(&cluster.connect(&[0], "worker", Access::all()), 5000);
-        let hash = cluster.store(0).hash().wait().unwrap().hash;
-        cluster.close(0);
-        cluster.change_config(0, |config| config.value_memory_bytes(1 << 30));
-        cluster.reopen(0);
-        assert_eq!(cluster.node(0).status().value_bytes, 5000 * VALUE_BYTES as u64);
-        assert_eq!(cluster.store(0).hash().wait().unwrap().hash, hash);
+        let hash = cluster.store_at(0).hash().wait().unwrap().hash;
+        cluster.stop(0).wait().unwrap();
+        cluster.start_with(0, cluster.config(0).value_memory_bytes(1 << 30)).wait().unwrap();
+        assert_eq!(cluster.at(0).status().value_bytes, 5000 * VALUE_BYTES as u64);
+        assert_eq!(cluster.store_at(0).hash().wait().unwrap().hash, hash);
     }
 }
 
@@ -148,11 +147,11 @@ fn every_read_returns_values_from_the_disk() {
 #[test]
 fn every_write_that_needs_values_gets_them_on_all_members() {
     let cluster = cold_cluster(3, 200, |config| config);
-    cluster.store(0).queue("jobs").enqueue(value_of(0)).wait().unwrap();
-    cluster.store(0).queue("jobs").enqueue(value_of(0)).wait().unwrap();
+    cluster.store_at(0).queue("jobs").enqueue(value_of(0)).wait().unwrap();
+    cluster.store_at(0).queue("jobs").enqueue(value_of(0)).wait().unwrap();
     evict(&cluster, &[0, 1, 2]);
     let client = cluster.connect(&[2], "worker", Access::all());
-    for (store, first) in [(cluster.store(1), 0), (client, 100)] {
+    for (store, first) in [(cluster.store_at(1), 0), (client, 100)] {
         let mut watcher = store.watch(key(first)).prev_values().start().unwrap();
         let put = store.put(key(first), "new").prev_value().wait().unwrap();
         assert_values(&put.prev_kv, first..first + 1);
@@ -180,8 +179,8 @@ fn every_write_that_needs_values_gets_them_on_all_members() {
 #[test]
 fn keys_counts_hashes_and_compactions_read_no_file() {
     let (disk, faults) = FaultyDisk::new();
-    let cluster = cold_cluster(1, 200, |config| config.vfs(disk.clone()));
-    let (store, all) = (cluster.store(0), || KeyRange::prefix("key/"));
+    let cluster = cold_cluster(1, 200, move |config| config.vfs(disk.clone()));
+    let (store, all) = (cluster.store_at(0), || KeyRange::prefix("key/"));
     faults.exhaust_files(true);
     assert_eq!(store.range(all()).keys_only().wait().unwrap().kvs.len(), 200);
     assert_eq!(store.range(all()).count_only().wait().unwrap().count, 200);
@@ -192,67 +191,65 @@ fn keys_counts_hashes_and_compactions_read_no_file() {
     assert!(store.get(key(150)).wait().unwrap_err().is_io());
     faults.exhaust_files(false);
     assert_eq!(value(&store, key(150)).unwrap(), value_of(150));
-    assert_eq!(cluster.node(0).status().damages, 0);
+    assert_eq!(cluster.at(0).status().damages, 0);
 }
 
 /// `DUR-29`.
 #[test]
 fn on_a_single_member_only_the_damaged_key_fails() {
-    let mut cluster = cold_cluster(1, 200, |config| config);
+    let cluster = cold_cluster(1, 200, |config| config);
     damage_value(&cluster.dir(0), 50);
     for _ in 0..2 {
-        let store = cluster.store(0);
-        let logged = cluster.node(0).status().revision;
+        let store = cluster.store_at(0);
+        let logged = cluster.at(0).status().revision;
         let condition = Compare::value(KeyRange::prefix("key/")).not_equals("other");
         for error in [
             store.get(key(50)).wait().unwrap_err(),
             store.put(key(50), "").ignore_value().wait().unwrap_err(),
             store.txn().when(condition).then(Op::put("k", "v")).wait().unwrap_err(),
-            cluster.node(0).backup(cluster.dir(0).with_extension("backup")).wait().unwrap_err(),
+            cluster.at(0).backup(cluster.dir(0).with_extension("backup")).wait().unwrap_err(),
         ] {
             assert!(error.is_corrupt() && error.to_string().contains("\"key/00050\""), "{error}");
             assert_ne!(error.outcome(), quorate::WriteOutcome::Unknown);
         }
-        assert_eq!(cluster.node(0).status().revision, logged);
+        assert_eq!(cluster.at(0).status().revision, logged);
         assert_values(&store.range(key(51)..key(200)).wait().unwrap().kvs, 51..200);
-        cluster.close(0);
-        cluster.reopen(0);
+        cluster.stop(0).wait().unwrap();
+        cluster.start(0).wait().unwrap();
     }
-    let error = cluster.store(0).put(key(50), "new").prev_value().wait().unwrap_err();
+    let error = cluster.store_at(0).put(key(50), "new").prev_value().wait().unwrap_err();
     assert!(error.to_string().starts_with("the write was applied: cannot read"), "{error}");
     assert!(error.is_corrupt() && error.is_unknown(), "{error}");
-    assert_eq!(value(&cluster.store(0), key(50)).unwrap(), b"new");
+    assert_eq!(value(&cluster.store_at(0), key(50)).unwrap(), b"new");
 }
 
 /// `DUR-28`.
 #[test]
 fn a_read_and_an_entry_wait_for_the_repair_of_their_value() {
     let cluster = cold_cluster(3, 200, |config| config);
-    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let [leader, follower, _] = cluster.roles();
     damage_value(&cluster.dir(follower), 10);
-    assert_eq!(value(&cluster.store(follower), key(10)).unwrap(), value_of(10));
+    assert_eq!(value(&cluster.store_at(follower), key(10)).unwrap(), value_of(10));
     [leader, follower].into_iter().for_each(|member| damage_value(&cluster.dir(member), 150));
     let condition = Compare::value(key(150)).equals(value_of(150));
-    let txn = cluster.store(3 - leader - follower).txn().when(condition).then(Op::put("k", "v"));
+    let txn = cluster.store_at(3 - leader - follower).txn().when(condition).then(Op::put("k", "v"));
     assert!(txn.wait().unwrap().succeeded());
     cluster.assert_equal_hashes();
-    let status = cluster.node(follower).status();
+    let status = cluster.at(follower).status();
     assert!(status.restored_values >= 2 && status.healings == 0, "{status:#?}");
 }
 
-/// Damages a file in one of several ways. Returns false if the file has been replaced meanwhile.
-fn damage_file(path: &Path, rng: &mut fastrand::Rng) -> bool {
+/// Damages a file in a way that depends on `number`. Returns false if the file is gone.
+fn damage_file(path: &Path, number: usize, rng: &mut fastrand::Rng) -> bool {
     let Ok(bytes) = fs::read(path) else { return false };
     let Ok(mut file) = OpenOptions::new().write(true).open(path) else { return false };
     let at = rng.usize(..bytes.len().max(1));
-    let changed: Vec<u8> = match rng.u32(..1000) {
+    let changed: Vec<u8> = match number % 250 {
         _ if bytes.is_empty() => return false,
-        0 => return fs::remove_file(path).is_ok(),
-        1 => return file.set_len(at as u64).is_ok(),
-        2..100 => bytes[at..].iter().take(512).map(|byte| u8::from(*byte == 0)).collect(),
-        100..200 => {
-            bytes[at..].iter().take(rng.usize(1..4096)).map(|it| it ^ rng.u8(1..)).collect()
-        }
+        120 => return fs::remove_file(path).is_ok(),
+        240 => return file.set_len(at as u64).is_ok(),
+        0..25 => bytes[at..].iter().take(512).map(|byte| u8::from(*byte == 0)).collect(),
+        25..50 => bytes[at..].iter().take(rng.usize(1..4096)).map(|it| it ^ rng.u8(1..)).collect(),
         _ => vec![bytes[at] ^ 1 << rng.u32(..8)],
     };
     file.seek(SeekFrom::Start(at as u64)).and_then(|_| file.write_all(&changed)).is_ok()
@@ -260,13 +257,13 @@ fn damage_file(path: &Path, rng: &mut fastrand::Rng) -> bool {
 
 /// `DUR-28`.
 #[test]
-fn ten_thousand_damages_are_repaired_and_no_wrong_value_is_returned() {
+fn many_damages_are_repaired_and_no_wrong_value_is_returned() {
     const KEYS: usize = 2000;
     let cluster = cold_cluster(3, KEYS, |config| {
         config.scrub_interval(Duration::from_millis(10)).max_snapshots(1)
     });
     let (mut rng, mut damages) = (fastrand::Rng::with_seed(36), 0);
-    while damages < 10_000 {
+    while damages < repetitions(10_000) {
         // One member always has each value.
         let spared = rng.usize(..3);
         let mut damaged = Vec::new();
@@ -274,7 +271,7 @@ fn ten_thousand_damages_are_repaired_and_no_wrong_value_is_returned() {
             let files = history_files(&cluster.dir(member));
             for _ in 0..rng.usize(1..200) {
                 let path = &files[rng.usize(..files.len())];
-                if damage_file(path, &mut rng) {
+                if damage_file(path, damages + damaged.len(), &mut rng) {
                     damaged.push((member, path.clone()));
                 }
             }
@@ -282,59 +279,59 @@ fn ten_thousand_damages_are_repaired_and_no_wrong_value_is_returned() {
         damages += damaged.len();
         // Sometimes a reader finds the damage, and otherwise the scrub.
         let read_all = |member| {
-            let read = cluster.store(member).range(KeyRange::prefix("key/")).serializable();
+            let read = cluster.store_at(member).range(KeyRange::prefix("key/")).serializable();
             assert_values(&read.wait().unwrap().kvs, 0..KEYS);
         };
         (0..3).filter(|_| rng.bool()).for_each(read_all);
         for (member, path) in &damaged {
-            let (node, dir) = (cluster.node(*member), cluster.dir(*member));
+            let (node, dir) = (cluster.at(*member), cluster.dir(*member));
             let is_whole = || node.status().history_file_bytes == history_bytes(&dir);
-            wait_until(node, "the rewrite", || !path.exists() && is_whole());
+            cluster.wait_until("the rewrite", || !path.exists() && is_whole());
         }
     }
     cluster.assert_equal_hashes();
     for member in 0..3 {
-        check_reads(&cluster.store(member), KEYS);
-        assert_eq!(cluster.node(member).status().healings, 0);
+        check_reads(&cluster.store_at(member), KEYS);
+        assert_eq!(cluster.at(member).status().healings, 0);
     }
 }
 
 /// `DUR-27`.
 #[test]
 fn a_follower_beyond_the_log_keeps_its_files_and_loses_deleted_keys() {
-    let mut cluster = cold_cluster(3, 2000, |config| config.autopilot(false));
-    let (leader, follower) = (cluster.leader(), cluster.follower());
-    let (applied, dir) = (cluster.node(follower).status().applied, cluster.dir(follower));
-    cluster.close(follower);
-    let (store, before) = (cluster.store(leader), history_bytes(&dir));
+    let cluster = cold_cluster(3, 2000, |config| config.autopilot(false));
+    let [leader, follower, _] = cluster.roles();
+    let (applied, dir) = (cluster.at(follower).status().applied, cluster.dir(follower));
+    cluster.stop(follower).wait().unwrap();
+    let (store, before) = (cluster.store_at(leader), history_bytes(&dir));
     store.delete(key(1990)..key(2000)).wait().unwrap();
     fill(&store, 0..20);
     store.compact(store.header().unwrap().revision).physical().wait().unwrap();
     evict(&cluster, &[leader]);
-    assert!(cluster.node(leader).status().first_index > applied.next());
+    assert!(cluster.at(leader).status().first_index > applied.next());
 
-    cluster.reopen(follower);
-    let all = cluster.store(follower).range(KeyRange::prefix("key/")).wait().unwrap();
+    cluster.start(follower).wait().unwrap();
+    let all = cluster.store_at(follower).range(KeyRange::prefix("key/")).wait().unwrap();
     assert_values(&all.kvs, 0..1990);
     assert!(history_bytes(&dir) < before + before / 10, "{before} {}", history_bytes(&dir));
-    cluster.close(follower);
-    cluster.reopen(follower);
+    cluster.stop(follower).wait().unwrap();
+    cluster.start(follower).wait().unwrap();
     cluster.assert_equal_hashes();
 }
 
 /// `DUR-24`.
 #[test]
 fn the_directory_shrinks_after_a_compaction_without_further_writes() {
-    let config = |config: Config| config.snapshot_count(1000).snapshot_log_bytes(256 << 10);
-    let cluster = TestCluster::open_with(1, |_, it| config(it));
-    let (store, dir) = (cluster.store(0), cluster.dir(0));
+    let config = |config: Config| hasty(config).snapshot_count(1000).snapshot_log_bytes(256 << 10);
+    let cluster = open_with(1, move |_, it| config(it));
+    let (store, dir) = (cluster.store_at(0), cluster.dir(0));
     fill(&store, 0..20_000);
     store.delete(key(1000)..key(19_000)).wait().unwrap();
     let revision = store.put("k", "v").wait().unwrap().header.revision;
     store.compact(revision).wait().unwrap();
-    let live_bytes = cluster.node(0).status().live_bytes;
-    wait_until(cluster.node(0), "the cleanup", || {
-        let status = cluster.node(0).status();
+    let live_bytes = cluster.at(0).status().live_bytes;
+    cluster.wait_until("the cleanup", || {
+        let status = cluster.at(0).status();
         status.snapshot_index == status.applied && history_bytes(&dir) < 2 * live_bytes
     });
 }
@@ -343,32 +340,34 @@ fn the_directory_shrinks_after_a_compaction_without_further_writes() {
 fn a_backup_has_the_values_on_disk_and_a_new_cluster_leaves_them_there() {
     let cluster = cold_cluster(1, 1000, |config| config);
     let path = cluster.dir(0).with_extension("backup");
-    cluster.node(0).backup(&path).wait().unwrap();
-    let mut restored = TestCluster::closed(1, |_, it| on_disk(it).found_if_all_empty(false));
-    restored.reopen(0);
-    restored.node(0).found_from(&path).wait().unwrap();
-    assert_values(&restored.store(0).range(KeyRange::prefix("key/")).wait().unwrap().kvs, 0..1000);
-    assert_eq!(restored.node(0).status().value_bytes, 0);
+    cluster.at(0).backup(&path).wait().unwrap();
+    let restored = prepare(1, |_, it| on_disk(it).found_if_all_empty(false));
+    restored.start(0).wait().unwrap();
+    restored.at(0).found_from(&path).wait().unwrap();
+    assert_values(
+        &restored.store_at(0).range(KeyRange::prefix("key/")).wait().unwrap().kvs,
+        0..1000,
+    );
+    assert_eq!(restored.at(0).status().value_bytes, 0);
 }
 
 /// DUR-29: This is the remedy in `docs/operations.md`.
 #[test]
 fn a_member_opens_again_after_the_values_of_a_lost_file_are_compacted() {
-    let mut cluster = cold_cluster(1, 200, |config| config);
-    cluster.close(0);
-    cluster.change_config(0, |config| config.snapshot_count(1_000));
-    cluster.reopen(0);
-    let (store, path) = (cluster.store(0), history_files(&cluster.dir(0)).remove(0));
+    let cluster = cold_cluster(1, 200, hasty);
+    cluster.stop(0).wait().unwrap();
+    cluster.start_with(0, cluster.config(0).snapshot_count(1_000)).wait().unwrap();
+    let (store, path) = (cluster.store_at(0), history_files(&cluster.dir(0)).remove(0));
     fs::write(&path, "").unwrap();
     assert!(store.get(key(0)).wait().unwrap_err().is_corrupt());
-    let saved = cluster.node(0).status().applied;
-    wait_until(cluster.node(0), "a snapshot", || cluster.node(0).status().snapshot_index >= saved);
+    let saved = cluster.at(0).status().applied;
+    cluster.wait_until("a snapshot", || cluster.at(0).status().snapshot_index >= saved);
     let revision = store.delete(KeyRange::prefix("key/")).wait().unwrap().header.revision;
     store.compact(revision).wait().unwrap();
-    let compacted = cluster.node(0).status().applied;
-    let is_saved = || cluster.node(0).status().snapshot_index >= compacted;
-    wait_until(cluster.node(0), "the cleanup", is_saved);
-    cluster.close(0);
-    cluster.reopen(0);
-    assert_eq!(value(&cluster.store(0), key(0)), None);
+    let compacted = cluster.at(0).status().applied;
+    let is_saved = || cluster.at(0).status().snapshot_index >= compacted;
+    cluster.wait_until("the cleanup", is_saved);
+    cluster.stop(0).wait().unwrap();
+    cluster.start(0).wait().unwrap();
+    assert_eq!(value(&cluster.store_at(0), key(0)), None);
 }

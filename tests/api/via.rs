@@ -3,29 +3,53 @@
 use std::process::{ExitCode, Termination};
 
 use quorate::watch::Cache;
-use quorate::{Config, Revision};
+use quorate::{Access, Config, LocalCluster, Revision, Store};
 
-use super::cluster::{TIMEOUT, TestCluster};
+use super::cluster::{ClusterChecks, TIMEOUT, open_with};
 
-/// What [`TestCluster::store`] returns.
+/// How a test reaches the members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Via {
     Node,
-    /// A client with access to everything, which knows only the address of that member.
+    /// A client with access to everything, which knows only the address of one member.
     Client,
 }
 
 impl Via {
-    pub(crate) fn open(self, members: usize) -> TestCluster {
-        TestCluster::open(members).via(self)
+    /// Opens a cluster, and returns it with a store for each member.
+    pub(crate) fn open(self, members: usize) -> (LocalCluster, Vec<Store>) {
+        self.open_with(members, |_, config| config)
     }
 
     pub(crate) fn open_with(
         self,
         members: usize,
-        change: impl Fn(usize, Config) -> Config,
-    ) -> TestCluster {
-        TestCluster::open_with(members, change).via(self)
+        change: fn(usize, Config) -> Config,
+    ) -> (LocalCluster, Vec<Store>) {
+        let cluster = open_with(members, change);
+        let stores = (0..members).map(|member| self.store(&cluster, member)).collect();
+        (cluster, stores)
+    }
+
+    pub(crate) fn open_single(self) -> (LocalCluster, Store) {
+        let (cluster, mut stores) = self.open(1);
+        (cluster, stores.remove(0))
+    }
+
+    /// Returns the store of a member, or a new client of it.
+    pub(crate) fn store(self, cluster: &LocalCluster, member: usize) -> Store {
+        match self {
+            Self::Node => cluster.store_at(member),
+            Self::Client => cluster.connect(&[member], &format!("client-{member}"), Access::all()),
+        }
+    }
+
+    /// Stops the only member of a cluster, after its client has disconnected.
+    pub(crate) fn stop(self, cluster: &LocalCluster, store: &Store) {
+        if self == Self::Client {
+            store.disconnect().wait().unwrap();
+        }
+        cluster.stop(0).wait().unwrap();
     }
 
     /// Waits until a cache has a write of its own store. On a node, it has it at once.

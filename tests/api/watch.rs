@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate::watch::{WatchEnd, Watcher};
 use quorate::{Event, KeyRange, Revision, Store};
 
-use super::cluster::TestCluster;
+use super::cluster::{ClusterChecks, TIMEOUT, open};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -44,8 +44,7 @@ fn put(store: &Store, key: impl Into<String>, value: impl Into<String>) -> Revis
 fn every_revision_arrives_once_and_in_order(via: Via) {
     const WRITERS: usize = 4;
     const PUTS: usize = 250;
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let watcher = store.watch(KeyRange::prefix("k/")).start().unwrap();
     let single = store.watch("k/0").start().unwrap();
     let follow = |mut watcher: Watcher, count| thread::spawn(move || take(&mut watcher, count));
@@ -70,8 +69,7 @@ fn every_revision_arrives_once_and_in_order(via: Via) {
 
 /// `WAT-8`, `ERR-16`: another thread cancels the watcher.
 fn cancelling_ends_a_blocked_watcher(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let watcher = store.watch("k").start().unwrap();
     let canceller = watcher.canceller();
     let blocked = thread::spawn(move || watcher.into_iter().collect::<Vec<_>>());
@@ -83,26 +81,24 @@ fn cancelling_ends_a_blocked_watcher(via: Via) {
 
 /// `WAT-5`, `ERR-61`
 fn a_range_without_keys_cannot_be_watched(via: Via) {
-    let cluster = via.open(1);
-    let error = cluster.store(0).watch("b".."a").start().unwrap_err();
+    let (_cluster, store) = via.open_single();
+    let error = store.watch("b".."a").start().unwrap_err();
     assert!(error.is_invalid(), "{error:?}");
 }
 
 fn next_timeout_returns_without_a_batch(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let mut watcher = store.watch("k").start().unwrap();
     assert_eq!(watcher.next_timeout(Duration::from_millis(5)).unwrap(), None);
     assert_eq!(watcher.next_timeout(Duration::ZERO).unwrap(), None);
     let writer = thread::spawn(move || put(&store, "k", "v"));
-    let batch = watcher.next_timeout(super::cluster::TIMEOUT).unwrap().unwrap();
+    let batch = watcher.next_timeout(TIMEOUT).unwrap().unwrap();
     assert_eq!(batch.revision(), writer.join().unwrap());
 }
 
 /// `WAT-24`: progress reports depend on the clock of the node. No write is needed.
 fn progress_is_reported_without_writes(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let last = put(&store, "other", "v");
     let watch = store.watch("k").progress_every(Duration::from_millis(100));
     let mut watcher = watch.start().unwrap();
@@ -115,8 +111,8 @@ fn progress_is_reported_without_writes(via: Via) {
 /// The events of a thousand watchers share the memory of one value.
 #[test]
 fn all_watchers_of_a_key_share_the_event() {
-    let cluster = TestCluster::open(1);
-    let store = cluster.store(0);
+    let cluster = open(1);
+    let store = cluster.store_at(0);
     let mut watchers: Vec<_> = (0..1_000).map(|_| store.watch("k").start().unwrap()).collect();
     // Poll half of the watchers before the event, so that they wait for a notification. The others
     // are polled only after the event.
@@ -134,8 +130,7 @@ fn all_watchers_of_a_key_share_the_event() {
 
 /// Watchers and writers are async tasks on two threads.
 fn watchers_run_as_async_tasks(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
     runtime.block_on(async {
         let watch = |_| {

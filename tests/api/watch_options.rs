@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate::watch::{WatchBatch, WatchEnd, WatchSet, WatchUpdate, Watcher};
 use quorate::{Event, EventKind, KeyRange, KeyValue, Op, Revision, Store, WatchId};
 
-use super::cluster::TIMEOUT;
+use super::cluster::{ClusterChecks, TIMEOUT, hasty};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -44,8 +44,8 @@ fn next_update(set: &mut WatchSet) -> WatchUpdate {
 }
 
 fn a_watcher_filters_events_and_has_previous_values(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0).scoped("s/");
+    let (_cluster, stores) = via.open(1);
+    let store = stores[0].scoped("s/");
     let first = put(&store, "k", "one");
     let deleted = store.delete("k").wait().unwrap().header.revision;
     let watch = || store.watch(..).from_revision(first);
@@ -57,15 +57,14 @@ fn a_watcher_filters_events_and_has_previous_values(via: Via) {
     let [event] = batch.events() else { panic!("{batch:?}") };
     assert_eq!((event.kind(), event.kv().key()), (EventKind::Delete, &b"k"[..]));
     assert_eq!(event.prev().map(|kv| (kv.key(), kv.value())), Some((&b"k"[..], &b"one"[..])));
-    let last = put(&cluster.store(0), "outside", "");
+    let last = put(&stores[0], "outside", "");
     puts.request_progress();
     let batch = next_batch(&mut puts);
     assert!(batch.is_progress() && batch.revision() == last, "{batch:?}");
 }
 
 fn a_large_revision_arrives_in_fragments(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let mut whole = store.watch(..).start().unwrap();
     let mut split = store.watch(..).fragment_bytes(2_500).start().unwrap();
     let revision = put_many(&store, 10, 1_000);
@@ -79,8 +78,7 @@ fn a_large_revision_arrives_in_fragments(via: Via) {
 }
 
 fn a_watcher_before_the_compaction_ends_and_a_listing_continues(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let [first, _, last] = ["1", "2", "3"].map(|value| put(&store, "k", value));
     store.compact(last).physical().wait().unwrap();
     let end = store.watch("k").from_revision(first).start().unwrap().next_timeout(TIMEOUT);
@@ -93,8 +91,7 @@ fn a_watcher_before_the_compaction_ends_and_a_listing_continues(via: Via) {
 }
 
 fn a_watcher_waits_for_a_future_revision(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let future = put(&store, "k", "1").next().next();
     let mut watcher = store.watch("k").from_revision(future).start().unwrap();
     put(&store, "k", "2");
@@ -104,16 +101,15 @@ fn a_watcher_waits_for_a_future_revision(via: Via) {
 }
 
 fn a_watcher_that_requires_a_leader_ends_without_one(via: Via) {
-    let cluster = via.open(3);
-    let follower = cluster.follower();
-    let mut watcher = cluster.store(follower).watch("k").require_leader().start().unwrap();
-    cluster.network.isolate(cluster.id(follower));
+    let (cluster, stores) = via.open_with(3, |_, config| hasty(config));
+    let follower = cluster.roles()[1];
+    let mut watcher = stores[follower].watch("k").require_leader().start().unwrap();
+    cluster.network().isolate(cluster.id(follower));
     assert!(matches!(watcher.next_timeout(TIMEOUT), Err(WatchEnd::NoLeader)));
 }
 
 fn a_set_delivers_batches_progress_and_ends(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     let mut set = store.watch_set();
     let [a, b] = ["a", "b"].map(|key| set.add(store.watch(key)).unwrap());
     let written = put(&store, "b", "1");
@@ -138,8 +134,8 @@ fn a_set_delivers_batches_progress_and_ends(via: Via) {
 }
 
 async fn a_cache_follows_its_range(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(3);
-    let (here, there) = (cluster.store(0), cluster.store(1));
+    let (_cluster, stores) = via.open(3);
+    let (here, there) = (stores[0].clone(), stores[1].clone());
     put(&there, "c/a", "1");
     let cache = here.cache(KeyRange::prefix("c/")).await?;
     assert_eq!(cache.get("c/a")?.unwrap().value(), b"1");
@@ -154,8 +150,8 @@ async fn a_cache_follows_its_range(via: Via) -> anyhow::Result<()> {
 }
 
 fn chunks_have_one_revision(via: Via) {
-    let cluster = via.open(1);
-    let store = cluster.store(0).scoped("s/");
+    let (_cluster, stores) = via.open(1);
+    let store = stores[0].scoped("s/");
     let revision = put_many(&store, 45, 10);
     let chunks = store.chunks(..).wait().unwrap();
     assert_eq!(chunks.revision(), revision);
@@ -169,15 +165,14 @@ fn chunks_have_one_revision(via: Via) {
 
     let mut chunks = store.chunks(..).at(revision).wait().unwrap().into_iter();
     chunks.next().unwrap().unwrap();
-    cluster.store(0).compact(revision.next()).wait().unwrap();
+    stores[0].compact(revision.next()).wait().unwrap();
     // Only a node pins the revision.
     let is_compacted = chunks.next().unwrap().is_err_and(|error| error.is_compacted());
     assert_eq!(is_compacted, via == Via::Client);
 }
 
 async fn chunks_are_a_stream_whose_futures_can_be_dropped(via: Via) -> anyhow::Result<()> {
-    let cluster = via.open(1);
-    let store = cluster.store(0);
+    let (_cluster, store) = via.open_single();
     put_many(&store, 20, 1);
     let (mut chunks, mut kvs) = (store.chunks(..).chunk_keys(1).await?, Vec::new());
     loop {
@@ -194,10 +189,10 @@ async fn chunks_are_a_stream_whose_futures_can_be_dropped(via: Via) -> anyhow::R
 }
 
 fn a_read_accepts_a_state_that_is_recent_enough(via: Via) {
-    let cluster = via.open(3);
-    let written = put(&cluster.store(0), "k", "v");
-    assert!(cluster.store(1).get("k").at_least(written).wait().unwrap().kv.is_some());
-    let store = cluster.store(2);
+    let (_cluster, stores) = via.open(3);
+    let written = put(&stores[0], "k", "v");
+    assert!(stores[1].get("k").at_least(written).wait().unwrap().kv.is_some());
+    let store = stores[2].clone();
     assert!(store.get("k").max_staleness(Duration::ZERO).wait().unwrap().kv.is_some());
     assert!(store.txn().then(Op::get("k")).max_staleness(TIMEOUT).wait().unwrap().succeeded());
     assert!(store.get("k").at_least(written.next()).wait().unwrap_err().is_future_revision());

@@ -95,6 +95,7 @@ const BASE: &[&str] = &[
     "sync",
     "transport",
     "storage/vfs",
+    "vec_map",
     "waker_set",
 ];
 

@@ -1,7 +1,8 @@
 #!/usr/bin/env -S python3 -B
 """Loads three members of etcd 3.5 and of quorate-etcd in turn with load.go, and prints a table.
 
-Run it on a quiet machine with a release build: load.py --server target/release/quorate-etcd
+Run it on a quiet machine with a release build that has the feature `jemalloc`:
+load.py --server target/release/quorate-etcd
 The members use no TLS, and keep their data in TMPDIR, which must be on a real disk. Takes about
 two minutes after the installation. Needs Debian.
 

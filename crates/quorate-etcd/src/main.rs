@@ -31,7 +31,7 @@ use tracing::level_filters::LevelFilter;
 use self::settings::{ServerSettings, SettingValues, command_line, table};
 
 /// The allocator of glibc keeps freed memory resident.
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "jemalloc", target_os = "linux"))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

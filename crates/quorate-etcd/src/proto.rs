@@ -9,7 +9,7 @@ use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
 /// The `.proto` files as an encoded `FileDescriptorSet`.
-pub(crate) const DESCRIPTORS: &[u8] = include_bytes!("proto/descriptors.bin");
+pub const DESCRIPTORS: &[u8] = include_bytes!("proto/descriptors.bin");
 
 macro_rules! generated_module {
     ($(#[$doc:meta])* $name:ident, $file:literal) => {

@@ -39,7 +39,8 @@ const MAX_SEARCHES: usize = 64;
 /// The pause after an error of the operating system, such as too many open files.
 pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How often an open connection in plain text checks that this member still accepts it.
-const PLAIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Unit tests wait for it.
+const PLAIN_CHECK_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1_000 });
 
 /// The incoming connections of a node.
 pub(crate) struct Incoming {

@@ -90,7 +90,7 @@ mod scoped_task;
 mod search;
 mod socket;
 #[cfg(any(test, feature = "test-util"))]
-mod test_authority;
+mod test_kit;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -113,7 +113,10 @@ pub mod internals {
     pub use crate::resolver::HostResolver;
     pub use crate::socket::{Socket, SocketListener};
     #[cfg(any(test, feature = "test-util"))]
-    pub use crate::test_authority::TestAuthority;
+    pub use crate::test_kit::{
+        ProcessCluster, ProcessOutput, ProcessSignal, TestAuthority, TestProcess, reserve_address,
+        reserve_port,
+    };
     pub use crate::tls::{
         AllowedNames, MemberNameCheck, PeerCertificate, TlsContext, TlsOptions, wait_for_distrust,
     };

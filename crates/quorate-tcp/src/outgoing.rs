@@ -174,15 +174,16 @@ impl Outgoing {
 mod tests {
     use bytes::Bytes;
     use quorate::NodeId;
-    use tokio::io::split;
+    use tokio::io::{AsyncReadExt, split};
+    use tokio::net::TcpListener;
     use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
-    use tokio::time::Instant;
+    use tokio::time::{self, Instant};
 
     use super::*;
     use crate::frames::{Connection, FrameReader, PendingPings};
     use crate::queue::{QueueSender, queue};
     use crate::resolver::NameLookup;
-    use crate::tests::{endpoint, peer};
+    use crate::tests::{TIMEOUT, endpoint, peer};
 
     /// Starts to connect to a member that is unreachable. Returns the times of the attempts.
     fn connect_in_vain() -> (UnboundedReceiver<Instant>, Arc<KnownPeer>, QueueSender) {
@@ -192,11 +193,35 @@ mod tests {
             Err(io::ErrorKind::NotFound.into())
         });
         let known = Arc::new(KnownPeer::new(peer(2, "b.example:7000"), &lookup));
+        let sender = start_lane(&known);
+        (attempts, known, sender)
+    }
+
+    fn start_lane(known: &Arc<KnownPeer>) -> QueueSender {
         let (sender, queue) = queue(1_000, &Arc::default());
         let endpoint = Arc::new(endpoint(NodeId::new(1)));
         let (own, lane) = (endpoint.own_ids(), Lane::Urgent);
-        tokio::spawn(Outgoing { endpoint, own, known: Arc::clone(&known), lane, queue }.run());
-        (attempts, known, sender)
+        tokio::spawn(Outgoing { endpoint, own, known: Arc::clone(known), lane, queue }.run());
+        sender
+    }
+
+    #[tokio::test]
+    async fn the_next_address_is_tried_after_five_seconds_of_silence() {
+        let listen = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (silent, next) = (listen().await, listen().await);
+        let [first, second] = [&silent, &next].map(|it| it.local_addr().unwrap());
+        let peer = peer(2, &format!("{first},{second}"));
+        let known = Arc::new(KnownPeer::new(peer, &crate::resolver::system_lookup()));
+        let _sender = start_lane(&known);
+        let (mut connection, _) = silent.accept().await.unwrap();
+        // The time limit runs once the hello has begun.
+        connection.read_u8().await.unwrap();
+        time::pause();
+        time::advance(Duration::from_secs(5)).await;
+        time::resume();
+        timeout(TIMEOUT, next.accept()).await.unwrap().unwrap();
+        let reason = format!("hello to {first}: no response within 5s");
+        assert!(!known.outage.lock().logged.insert(&reason), "the failure was not logged");
     }
 
     #[tokio::test(start_paused = true)]

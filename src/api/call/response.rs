@@ -1,6 +1,5 @@
 //! The conversion of the responses of a backend, and a future for one response.
 
-use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -17,6 +16,7 @@ use crate::state_machine::lease::LeasePage;
 use crate::state_machine::txn::TxnCommandResponse;
 use crate::sync::Mutex;
 use crate::sync::oneshot::{AsyncReceiver, RecvError};
+use crate::vec_map::VecMap;
 
 /// The content of one kind of response.
 pub(crate) trait FromResponse: Sized + Unpin {
@@ -46,7 +46,7 @@ impl_from_response! {
     Vec<(Bytes, Bytes)>: Response::Attributes(attributes) => attributes;
     TxnCommandResponse: Response::Keys(response) => response;
     ChunkPage: Response::Chunk(page) => page;
-    BTreeMap<NodeId, String>: Response::MemberNames(names) => names;
+    VecMap<NodeId, String>: Response::MemberNames(names) => names;
     Bytes: Response::Item(key) => key;
     Vec<KeyValue>: Response::Values(kvs) => kvs;
 }

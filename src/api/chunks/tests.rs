@@ -8,6 +8,7 @@ use super::*;
 use crate::api::tests::fake::stepping::poll_once;
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse, fake_node};
 use crate::error::ErrorKind;
+use crate::test_effort::proptest_cases;
 
 /// Creates a node with `keys` keys, named `00000`, `00001` and so on.
 fn node_with_keys(mode: FakeMode, keys: u32) -> (Arc<FakeNode>, Store) {
@@ -101,7 +102,7 @@ fn a_compaction_waits_for_chunks_until_they_are_too_far_behind() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
+    #![proptest_config(proptest_cases(48))]
 
     /// KV-19
     #[test]

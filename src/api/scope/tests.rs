@@ -11,6 +11,7 @@ use crate::coordination::{Leadership, LockGuard};
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{Order, SortBy};
 use crate::state_machine::COMMAND_HEADER_BYTES;
+use crate::test_effort::proptest_cases;
 
 fn store() -> Store {
     let (node, store) = fake_node(FakeMode::RespondAtOnce);
@@ -409,6 +410,8 @@ impl HandleTester {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// HLP-1: a scoped handle behaves like a separate store, and changes nothing outside.
     #[test]
     fn a_scope_behaves_like_a_separate_store(

@@ -10,6 +10,7 @@ use crate::api::tests::fake::{FakeMode, FakeResponse};
 use crate::error::ErrorKind;
 use crate::ids::Revision;
 use crate::state_machine::queue::{ItemName, MAX_EXAMINED, claim_key, item_range};
+use crate::test_effort::proptest_cases;
 use crate::{Op, Session};
 
 fn enqueue(queue: &Queue, value: &'static str) -> Revision {
@@ -529,6 +530,8 @@ fn compare_with_model(has_priorities: bool, steps: Vec<QueueTestStep>) {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// REC-40
     #[test]
     fn a_queue_matches_the_reference_model(steps in steps()) {

@@ -86,7 +86,9 @@ impl Backend for FakeClient {
                 let read = LongRead::default().step(txn, self.node.reader()?, usize::MAX);
                 read.map(|response| Response::Keys(response.unwrap()))
             }
-            Lookup::MemberNames => Ok(Response::MemberNames([(MEMBER, "a".to_owned())].into())),
+            Lookup::MemberNames => {
+                Ok(Response::MemberNames([(MEMBER, "a".to_owned())].into_iter().collect()))
+            }
             _ if state.is_overloaded => return Err(Error::new(ErrorKind::Overloaded, "injected")),
             _ => {
                 state.waiting.push(submission);

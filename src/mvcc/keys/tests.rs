@@ -1,6 +1,7 @@
 //! Unit tests of `keys.rs`.
 
 use super::*;
+use crate::test_effort::proptest_cases;
 use proptest::prelude::*;
 
 /// SEL-1
@@ -54,6 +55,8 @@ fn keys() -> impl Strategy<Value = Vec<u8>> {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// SEL-5
     #[test]
     fn a_prefix_range_contains_the_keys_with_that_prefix(

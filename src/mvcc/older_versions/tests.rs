@@ -6,6 +6,7 @@ use super::*;
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::leaf::LEAF_SLOTS;
 use crate::mvcc::record::{RecordFields, RecordPages};
+use crate::test_effort::proptest_cases;
 
 fn record(main: u64) -> Record {
     let position = (Revision::new(main), 0);
@@ -45,6 +46,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// DM-10: all variants behave like one queue for each slot.
     #[test]
     fn older_versions_behave_like_queues(

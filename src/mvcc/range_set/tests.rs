@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::codec::decode_all;
+use crate::test_effort::proptest_cases;
 
 /// Returns all keys of up to three bytes from 0 to 2.
 ///
@@ -44,6 +45,8 @@ fn round_trip(set: &RangeSet) -> Result<RangeSet, Malformed> {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     #[test]
     fn a_set_matches_the_reference_model(ranges in ranges(), others in ranges(), asked in range()) {
         let (set, model) = (set_of(&ranges), model_of(&ranges));

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::test_effort::proptest_cases;
 
 fn record(create: u64, main: u64, version: u64) -> Record {
     let position = (Revision::new(main), 7);
@@ -57,6 +58,8 @@ fn a_first_version_has_a_header_of_ten_bytes() {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// DM-6
     #[test]
     fn a_record_carries_its_fields(

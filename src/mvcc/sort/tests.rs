@@ -5,8 +5,11 @@ use proptest::prelude::*;
 use super::*;
 use crate::ids::Revision;
 use crate::mvcc::record::RecordPages;
+use crate::test_effort::proptest_cases;
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// The keys have long common prefixes, and some of them are prefixes of others.
     #[test]
     fn records_are_sorted_by_key_and_then_by_position(

@@ -15,6 +15,7 @@ use crate::mvcc::index::{KeyIndex, WalkRange};
 use crate::mvcc::record::{Record, RecordFields, RecordPages};
 use crate::mvcc::tests::StopOnDrop;
 use crate::mvcc::{GcLimits, KeyRange, Mvcc, Query};
+use crate::test_effort::proptest_cases;
 
 /// The number of different keys: enough for several inner nodes.
 const KEYS: u32 = 12_000;
@@ -179,7 +180,7 @@ fn op() -> impl Strategy<Value = TreeOp> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
+    #![proptest_config(proptest_cases(24))]
 
     /// KV-5, KV-6, KV-10: counts and keys in both directions, at the newest and at older revisions.
     #[test]

@@ -28,7 +28,9 @@ impl<F: Fn(NodeId, Bytes) + Send + Sync> EnvelopeReceiver for TestNode<F> {
         self.deliver(NodeId::default(), text.into())
     }
 
-    fn report_nodes(&self, _: &str, _: usize) {}
+    fn report_nodes(&self, address: &str, nodes: usize) {
+        (self.0)(NodeId::default(), format!("{address} has {nodes} nodes").into());
+    }
 
     fn report_rejection(&self, _: &str, _: &str) {}
 
@@ -52,6 +54,9 @@ fn start(
         max_message_bytes: MAX_BYTES,
         receiver: Arc::downgrade(&node),
     });
+    let others = [A, B, C].into_iter().filter(|other| *other != id);
+    let peers: Vec<_> = others.map(|id| Peer::new(id, "test", format!("host:{id}"))).collect();
+    endpoint.members_changed(&peers);
     node
 }
 
@@ -147,6 +152,54 @@ fn the_last_opened_node_receives_the_envelopes() {
     let _node = start(&again, B, move |_, envelope| sender.send(envelope).unwrap());
     nodes.send(A, B, &["x"]);
     assert_eq!((received.try_iter().count(), nodes.received().len()), (1, 0));
+    drop(again);
+    nodes.send(A, B, &["lost"]);
+    assert_eq!(nodes.network.counts(A, B), counts(1, 1));
+}
+
+#[test]
+fn an_envelope_goes_to_the_address_of_its_receiver() {
+    let nodes = TestNetwork::new();
+    nodes.endpoints[0].members_changed(&[Peer::new(B, "test", "new")]);
+    nodes.send(A, B, &["lost"]);
+    nodes.send(A, C, &["lost"]);
+    for (old, text) in [("host:2", "x"), ("host:3", "y"), ("nowhere", "lost")] {
+        nodes.network.add_address(old, "new");
+        nodes.send(A, B, &[text]);
+    }
+    assert_eq!(nodes.received(), ["2: x", "3: y"]);
+}
+
+#[test]
+fn a_group_leads_to_all_its_addresses() {
+    let nodes = TestNetwork::new();
+    nodes.network.set_group("all", &["host:2", "gone", "host:3"]);
+    nodes.endpoints[0].send_to("all", Bytes::from_static(b"x"));
+    let expected = ["1: all has 3 nodes", "2: x from test at host:1", "3: x from test at host:1"];
+    assert_eq!(nodes.received(), expected);
+}
+
+#[test]
+fn each_outage_drops_more_than_the_one_before() {
+    let nodes = TestNetwork::new();
+    let send_all = || {
+        nodes.send(A, B, &["envelope"]);
+        nodes.endpoints[0].send_to("host:2", Bytes::from_static(b"message"));
+        nodes.send(B, A, &["envelope"]);
+        nodes.endpoints[1].send_to("host:1", Bytes::from_static(b"message"));
+        nodes.received()
+    };
+    let all = send_all();
+    assert_eq!(all.len(), 4);
+    for (outage, dropped) in [(Outage::Envelopes, 1), (Outage::Incoming, 2), (Outage::Total, 4)] {
+        nodes.network.set_outage("host:2", outage);
+        assert_eq!(send_all(), all[dropped..], "{outage:?}");
+    }
+    nodes.network.end_outage("host:2");
+    assert_eq!(send_all(), all);
+    nodes.network.set_outage("host:2", Outage::Total);
+    nodes.network.heal_all();
+    assert_eq!(send_all(), all);
 }
 
 #[test]
@@ -200,7 +253,8 @@ fn drops_and_repeats_follow_their_counts() {
 fn delayed_envelopes_arrive_in_order_on_the_delay_thread() {
     let nodes = TestNetwork::new();
     let (sender, received) = channel();
-    let _node = start(&nodes.network.endpoint(), B, move |_, envelope| {
+    let endpoint = nodes.network.endpoint();
+    let _node = start(&endpoint, B, move |_, envelope| {
         let thread = std::thread::current().name().unwrap_or_default().to_owned();
         sender.send((envelope, thread)).unwrap();
     });
@@ -218,10 +272,12 @@ fn delayed_envelopes_arrive_in_order_on_the_delay_thread() {
 #[test]
 fn a_delayed_envelope_on_a_cut_link_is_dropped() {
     let nodes = TestNetwork::new();
+    let listener = nodes.network.routes.lock().index("host:2");
     let delayed = || DelayedEnvelope {
         delay: Duration::ZERO,
         from: A,
         to: B,
+        listener,
         envelope: Bytes::from_static(b"x"),
         copies: 1,
     };

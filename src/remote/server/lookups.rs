@@ -1,6 +1,5 @@
 //! The lookups of clients, as calls on their restricted handles.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::time::Duration;
 
@@ -24,6 +23,7 @@ use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::queue::TakeCommand;
 use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{Command, LeaseKeys};
+use crate::vec_map::VecMap;
 
 /// The maximum size of the keys and values in a chunk.
 const MAX_CHUNK_BYTES: usize = 1 << 20;
@@ -89,7 +89,7 @@ impl ServedClient {
             Lookup::MemberNames => {
                 let list: MemberList = self.submit(Request::ListMembers, timeout).await?;
                 let names = list.members.into_iter().map(|member| (member.id, member.name));
-                Response::MemberNames(names.collect::<BTreeMap<_, _>>())
+                Response::MemberNames(names.collect::<VecMap<_, _>>())
             }
             other => unreachable!("`look_up` handles {other:?}"),
         })

@@ -14,7 +14,6 @@
 //! A node that cannot use its data *heals*: it searches like an empty one, and continues as a new
 //! member. It halts instead if a fault recurs, or if its data may be the only copy of some writes.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -28,6 +27,7 @@ use crate::ids::NodeId;
 use crate::membership::MemberState;
 use crate::state_machine::{Command, CommandResponse, Rejection};
 use crate::time::Instant;
+use crate::vec_map::VecSet;
 
 /// How long a node must run after it has healed from a fault before it may do so again.
 const HEALING_PAUSE: Duration = Duration::from_secs(3_600);
@@ -94,7 +94,7 @@ pub(super) enum AdmissionStage {
     /// The disk creates the directory of a new member.
     Creating,
     /// The node waits for more confirmations than those of these members.
-    Checking(BTreeSet<NodeId>),
+    Checking(VecSet<NodeId>),
     Admitted,
     Halted(MemberState),
 }
@@ -110,7 +110,7 @@ enum Announcement {
 impl Admission {
     pub fn new(now: Instant) -> Self {
         Self {
-            stage: AdmissionStage::Checking(BTreeSet::new()),
+            stage: AdmissionStage::Checking(VecSet::new()),
             address: String::new(),
             round: 0,
             last_hello_at: now,

@@ -8,7 +8,6 @@
 //! A founder that stays alone has therefore acknowledged nothing, and can still join another
 //! cluster (`search.rs`).
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use super::super::io::{RequestId, Response};
@@ -21,6 +20,7 @@ use crate::ids::{BootId, ClusterId, Incarnation, Index, NodeId, Term};
 use crate::membership::{ClusterView, MAX_MEMBERS};
 use crate::state_machine::{Genesis, Member};
 use crate::time::Instant;
+use crate::vec_map::VecSet;
 
 /// How many election timeouts a call of `found` waits for the answers of silent seeds.
 const ANSWER_TIMEOUTS: u32 = 2;
@@ -95,7 +95,7 @@ impl MemberPlan {
             ..Member::default()
         };
         // Without the autopilot, the other replicas can join only with invitations.
-        let others: BTreeSet<_> =
+        let others: VecSet<_> =
             settings.seeds.iter().filter(|it| !settings.autopilot && *it != address).collect();
         let invited = (0..).zip(others).take(MAX_MEMBERS - 1).map(|(number, address)| Member {
             id: NodeId::new(seed.number(Purpose::InvitedSeed, number)),
@@ -177,7 +177,7 @@ impl Replica {
     }
 
     /// Returns the names of this node and of all nodes that it has heard of, with its token.
-    pub(super) fn known_replicas(&self) -> BTreeSet<&str> {
+    pub(super) fn known_replicas(&self) -> VecSet<&str> {
         let settings = &self.cx.settings;
         let others = self.search.all_reports().filter(|(_, it)| it.accepts(&settings.token));
         others.map(|(contact, _)| contact.name.as_str()).chain([settings.name.as_str()]).collect()

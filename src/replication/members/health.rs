@@ -5,7 +5,6 @@
 //! list the members, to continue as the next leader, and to recognize an old copy of a data
 //! directory while the leader is down.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::super::Replica;
@@ -15,6 +14,7 @@ use crate::ids::{Index, NodeId, Term};
 use crate::membership::{MAX_LISTED_MEMBERS, MemberInfo, MemberList, MemberRole, PromotionDelay};
 use crate::state_machine::{Member, MemberChange};
 use crate::time::{Instant, nanos};
+use crate::vec_map::VecMap;
 
 /// The number of reports in each election timeout.
 const REPORTS_PER_TIMEOUT: u32 = 4;
@@ -25,7 +25,7 @@ const MAX_PROMOTION_LAG: u64 = 1_024;
 /// The measurements of the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProgressReport {
-    members: BTreeMap<NodeId, MemberProgress>,
+    members: VecMap<NodeId, MemberProgress>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,9 +55,9 @@ pub struct MemberHealth {
     /// The last report from a leader, and when it arrived.
     received: Option<(Instant, ProgressReport)>,
     next_report_at: Instant,
-    learners: BTreeMap<NodeId, LearnerRound>,
+    learners: VecMap<NodeId, LearnerRound>,
     /// When this member first saw each unused invitation, by member and index.
-    invitations: BTreeMap<(NodeId, Index), Instant>,
+    invitations: VecMap<(NodeId, Index), Instant>,
     /// The minimum number of voters that was last compared with the setting.
     compared_voters: usize,
 }
@@ -141,7 +141,7 @@ impl Replica {
                 (self.machine.applied().0, self.consensus.acknowledged(id));
             let is_responding = self.is_responding(id);
             let first = LearnerRound { target: commit, began: now, keeps_up_since: None };
-            let round = self.health.learners.entry(id).or_insert(first);
+            let round = self.health.learners.get_or_insert_with(id, || first);
             let is_short = is_responding && now.since(round.began) < self.cx.settings.election;
             round.keeps_up_since = round.keeps_up_since.filter(|_| is_short);
             // A learner without a snapshot has acknowledged nothing.
@@ -291,7 +291,7 @@ impl Replica {
     /// Records how far each member has acknowledged committed entries, if this member leads.
     pub(super) fn note_acknowledged(&mut self) {
         if self.cx.is_leader() {
-            for (id, peer) in &mut self.cx.peers.by_id {
+            for (id, peer) in self.cx.peers.by_id.iter_mut() {
                 peer.acknowledged = peer.acknowledged.max(self.consensus.acknowledged(*id));
             }
         }
@@ -321,7 +321,7 @@ impl Replica {
         if self.cx.role.leader != Some(from) {
             return;
         }
-        for (id, progress) in &report.members {
+        for (id, progress) in report.members.iter() {
             if let Some(peer) = self.cx.peers.by_id.get_mut(id) {
                 peer.acknowledged = peer.acknowledged.max(progress.acknowledged);
                 peer.absence = Duration::from_nanos(progress.absence);

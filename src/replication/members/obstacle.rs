@@ -1,12 +1,11 @@
 //! Why this node takes no part in a cluster, for its status, its log and its timeout errors.
 
-use std::collections::BTreeSet;
-
 use super::super::Replica;
 use super::admission::{AdmissionStage, SearchCause};
 use super::probe::{Contact, NodeReport};
 use crate::membership::MemberState;
 use crate::time::Instant;
+use crate::vec_map::VecSet;
 
 /// For how many election timeouts an obstacle must last before it is logged.
 const LOG_TIMEOUTS: u32 = 3;
@@ -77,7 +76,7 @@ impl Replica {
 
     fn joining_obstacle(&self) -> String {
         let others = self.cx.peers.view.members.iter().filter(|it| it.id != self.cx.identity.node);
-        let addresses: BTreeSet<_> = others.map(|member| &member.address).collect();
+        let addresses: VecSet<_> = others.map(|member| &member.address).collect();
         format!(
             "this node has joined, but receives no snapshot: check that it can reach \
              {addresses:?}, and read the log of the leader"
@@ -218,10 +217,10 @@ impl Replica {
     /// Returns the remedy if half of the voters or more have answered that their data is lost.
     fn lost_quorum(&self) -> Option<String> {
         let lost = self.search.answers().filter(|(_, it)| it.is_empty || it.is_healing);
-        let lost: BTreeSet<_> = lost.map(|(contact, _)| contact.name.as_str()).collect();
+        let lost: VecSet<_> = lost.map(|(contact, _)| contact.name.as_str()).collect();
         let voters = self.cx.peers.view.members.iter().filter(|member| member.is_voter);
-        let names: BTreeSet<_> = voters.map(|member| member.name.as_str()).collect();
-        let lost: Vec<_> = names.intersection(&lost).collect();
+        let names: VecSet<_> = voters.map(|member| member.name.as_str()).collect();
+        let lost: Vec<_> = names.iter().filter(|name| lost.contains(name)).collect();
         (!lost.is_empty() && lost.len() * 2 >= names.len()).then(|| {
             format!(
                 "the voters {lost:?} have lost their data, so the cluster has no quorum: \

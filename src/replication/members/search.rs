@@ -14,7 +14,6 @@
 //! sender like a seed.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use super::super::Replica;
 use super::super::io::Output;
@@ -29,6 +28,7 @@ use crate::ids::ClusterId;
 use crate::membership::{ClusterView, MAX_LISTED_MEMBERS, MemberState};
 use crate::replication::NodeIdentity;
 use crate::time::Instant;
+use crate::vec_map::VecMap;
 
 /// The maximum number of reports: from each node a probe, and answers for three addresses.
 pub const MAX_REPORTS: usize = 4 * MAX_LISTED_MEMBERS;
@@ -40,7 +40,7 @@ const REPORT_TIMEOUTS: u32 = 3;
 const ELECTION_WAIT_TIMEOUTS: u32 = 10;
 
 /// The addresses to probe, each with the name of the member that is recorded there.
-type ProbeTargets = BTreeMap<String, Option<String>>;
+type ProbeTargets = VecMap<String, Option<String>>;
 
 /// What this node has learned from probes and answers.
 #[derive(Debug)]
@@ -52,9 +52,9 @@ pub struct Search {
     round: u64,
     /// The newest report of each node, by the address that it has answered for. `None` stands for
     /// a probe, which any node can send.
-    pub(in crate::replication) reports: BTreeMap<(Contact, Option<String>), (Instant, NodeReport)>,
+    pub(in crate::replication) reports: VecMap<(Contact, Option<String>), (Instant, NodeReport)>,
     /// The number of nodes at each seed, if the transport has reported it.
-    seed_sizes: BTreeMap<String, usize>,
+    seed_sizes: VecMap<String, usize>,
     /// Why the leader has refused this node, and why a transport has.
     pub(super) refusal: Option<(Instant, String)>,
     pub(super) rejection: Option<(Instant, String)>,
@@ -76,8 +76,8 @@ impl Search {
             seed,
             generation: 0,
             round: 0,
-            reports: BTreeMap::new(),
-            seed_sizes: BTreeMap::new(),
+            reports: VecMap::new(),
+            seed_sizes: VecMap::new(),
             refusal: None,
             rejection: None,
             prober: None,
@@ -133,7 +133,7 @@ impl Search {
         let fits = self.reports.len() < limit || self.reports.contains_key(&key);
         if fits {
             // The node may have changed since it has answered for another address.
-            for ((contact, _), (_, known)) in &mut self.reports {
+            for ((contact, _), (_, known)) in self.reports.iter_mut() {
                 if key.1.is_some() && *contact == key.0 {
                     known.clone_from(&report);
                 }

@@ -26,7 +26,6 @@ mod incoming;
 mod outgoing;
 mod records;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,6 +44,7 @@ use crate::ids::{BootId, Index, NodeId, Revision};
 use crate::mvcc::{Mvcc, ValueFiles};
 use crate::state_machine::StateMachine;
 use crate::time::Instant;
+use crate::vec_map::{VecMap, VecSet};
 
 /// The size of the freed records in the history files that is never worth a snapshot.
 const MIN_FREED_BYTES: u64 = 1 << 20;
@@ -89,8 +89,8 @@ pub struct Snapshots {
     /// The number of the last request for the records of an incoming snapshot.
     last_request: u64,
     /// The requests of other members whose records are being read.
-    pub reading: BTreeSet<(NodeId, u64)>,
-    pub outgoing: BTreeMap<NodeId, OutgoingTransfer>,
+    pub reading: VecSet<(NodeId, u64)>,
+    pub outgoing: VecMap<NodeId, OutgoingTransfer>,
     pub incoming: Option<IncomingTransfer>,
     /// The results of outgoing transfers that consensus does not know yet: whether the snapshot was
     /// sent to the member.
@@ -124,8 +124,8 @@ impl Snapshots {
             retry_delay: Duration::ZERO,
             last_transfer: u64::from(boot.count) << 40,
             last_request: u64::from(boot.count) << 31,
-            reading: BTreeSet::new(),
-            outgoing: BTreeMap::new(),
+            reading: VecSet::new(),
+            outgoing: VecMap::new(),
             incoming: None,
             results: Vec::new(),
         }

@@ -174,7 +174,7 @@ impl Snapshots {
         let (now, retry_interval) = (cx.now, cx.settings.retry_interval());
         let stall_timeout = cx.settings.stall_timeout();
         let mut stalled = Vec::new();
-        for (&to, outgoing) in &mut self.outgoing {
+        for (&to, outgoing) in self.outgoing.iter_mut() {
             let idle_time = now.since(outgoing.last_progress);
             if idle_time >= stall_timeout {
                 stalled.push(to);

@@ -71,7 +71,7 @@ impl Snapshots {
         (to, request): (NodeId, u64),
         positions: PositionList,
     ) {
-        let pending = self.reading.range((to, 0)..=(to, u64::MAX)).count();
+        let pending = self.reading.iter().filter(|(member, _)| *member == to).count();
         if pending >= MAX_READS_PER_MEMBER || !self.reading.insert((to, request)) {
             return;
         }

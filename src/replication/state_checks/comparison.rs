@@ -1,10 +1,9 @@
 //! The comparison of the hashes that the voters have at one log entry.
 
-use std::collections::BTreeMap;
-
 use crate::codec::impl_encode;
 use crate::entry::{ConfState, LogPosition};
 use crate::ids::{Index, NodeId, Term};
+use crate::vec_map::VecMap;
 
 /// The hash of the sender's state after the entry of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,12 +32,12 @@ pub struct HashComparison {
     /// The configuration as of the entry.
     conf: ConfState,
     /// The hashes of the voters, including that of this member if it votes.
-    hashes: BTreeMap<NodeId, u64>,
+    hashes: VecMap<NodeId, u64>,
 }
 
 impl HashComparison {
     pub fn new(node: NodeId, own: HashReport, conf: ConfState) -> Self {
-        let mut comparison = Self { own, conf, hashes: BTreeMap::new() };
+        let mut comparison = Self { own, conf, hashes: VecMap::new() };
         comparison.add(node, &own);
         comparison
     }
@@ -46,7 +45,7 @@ impl HashComparison {
     /// Records the first hash of a voter for this entry, and ignores all other reports.
     pub fn add(&mut self, from: NodeId, report: &HashReport) {
         if self.own.is_comparable(report) && self.conf.is_voter(from) {
-            self.hashes.entry(from).or_insert(report.hash);
+            self.hashes.get_or_insert_with(from, || report.hash);
         }
     }
 

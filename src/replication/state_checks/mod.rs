@@ -18,7 +18,7 @@
 
 mod comparison;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 pub use self::comparison::HashReport;
 use self::comparison::{HashComparison, is_majority};
@@ -30,6 +30,7 @@ use crate::entry::LogPosition;
 use crate::ids::{Index, NodeId};
 use crate::state_machine::{Command, StateMachine};
 use crate::time::Instant;
+use crate::vec_map::VecMap;
 
 /// The number of its own hashes that a member keeps for members that lag.
 const KEPT_HASHES: usize = 16;
@@ -47,7 +48,7 @@ pub struct StateChecks {
     /// The last check in which a majority had the hash of this member.
     confirmed: Index,
     /// Since when the snapshot for each member has waited for a check.
-    waiting: BTreeMap<NodeId, Instant>,
+    waiting: VecMap<NodeId, Instant>,
     /// The voters that differed and that were missing in the last check, so each is logged once.
     logged: (Vec<NodeId>, Vec<NodeId>),
     /// Whether a voter had another hash, and no majority has confirmed this member since.
@@ -77,7 +78,7 @@ impl StateChecks {
             own: VecDeque::new(),
             running: None,
             confirmed: Index::default(),
-            waiting: BTreeMap::new(),
+            waiting: VecMap::new(),
             logged: Default::default(),
             has_alarm: false,
             is_diverged: false,
@@ -270,7 +271,8 @@ impl Replica {
             if checks.proposed < index {
                 checks.next_at = cx.now;
             }
-            if cx.now.since(*checks.waiting.entry(to).or_insert(cx.now)) < cx.settings.election {
+            let since = *checks.waiting.get_or_insert_with(to, || cx.now);
+            if cx.now.since(since) < cx.settings.election {
                 return false;
             }
         }

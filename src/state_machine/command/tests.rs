@@ -6,6 +6,7 @@ use crate::mvcc::RangeSet;
 use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::state_machine::queue::ClaimTag;
 use crate::state_machine::{ClientStamp, InviteCommand};
+use crate::test_effort::proptest_cases;
 
 fn origin() -> Origin {
     Origin {
@@ -395,6 +396,8 @@ fn an_invalid_header_is_rejected() {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// Every payload is rejected, or is exactly what encoding its command returns.
     #[test]
     fn each_command_has_one_encoding(

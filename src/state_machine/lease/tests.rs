@@ -16,6 +16,7 @@ use crate::state_machine::txn::{DeleteCommand, PutCommand};
 use crate::state_machine::{
     Command, CommandResponse, MAX_CHANGES, Origin, StateMachine, set_origin,
 };
+use crate::test_effort::proptest_cases;
 
 /// A state machine that applies each command as a new proposal.
 struct LeaseTester {
@@ -219,6 +220,8 @@ fn step() -> impl Strategy<Value = LeaseTestStep> {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// LSE-2: two grants never generate the same id, whatever their indexes.
     #[test]
     fn generated_ids_are_unique(

@@ -374,7 +374,9 @@ impl Membership {
     ) -> Result<ChangePlan, MemberRejection> {
         if self.get(id).ok_or(MemberRejection::NotFound(id))?.address == old && old != new {
             self.check_address(id, new)?;
-            self.by_id.entry(id).and_modify(|member| new.clone_into(&mut member.address));
+            if let Some(member) = self.by_id.get_mut(&id) {
+                new.clone_into(&mut member.address);
+            }
             self.version = index;
         }
         Ok(ChangePlan::Done(id))
@@ -450,10 +452,10 @@ impl Membership {
     ) -> Result<ChangePlan, MemberRejection> {
         let earlier = self.iter().find(|it| self.is_result_of(invite, it)).map(|it| it.id);
         if let Some(id) = earlier {
-            self.by_id.entry(id).and_modify(|member| {
+            if let Some(member) = self.by_id.get_mut(&id) {
                 // The time of an unused invitation starts again.
                 member.invited_at = member.incarnation.map_or(index, |_| member.invited_at);
-            });
+            }
             return Ok(ChangePlan::Done(id));
         }
         let replaced = invite.replaces.map(|id| self.get(id).ok_or(MemberRejection::NotFound(id)));

@@ -14,6 +14,7 @@ use crate::state_machine::tests::genesis;
 use crate::state_machine::{
     AppliedEntry, Command, CommandResponse, Origin, StateMachine, set_origin,
 };
+use crate::test_effort::proptest_cases;
 
 type ChangeResult = Result<NodeId, MemberRejection>;
 
@@ -365,6 +366,8 @@ fn any_change(members: &Membership, (kind, pick, text): (u8, usize, u8)) -> Memb
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// The invariants of the module. MEM-6, MEM-8, MEM-9, MEM-40.
     #[test]
     fn any_requests_keep_the_invariants(

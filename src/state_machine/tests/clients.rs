@@ -5,6 +5,7 @@ use bytes::BytesMut;
 use super::*;
 use crate::mvcc::{Query, RangeSet, STEP_KEYS};
 use crate::state_machine::lease::LeaseFilter;
+use crate::test_effort::proptest_cases;
 
 /// The id of the origin that [`machine_with_client`] opens.
 const ORIGIN: Index = Index::new(2);
@@ -40,6 +41,8 @@ fn put_key(key: &str, lease: u64) -> Command {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// Invariant 8. A second machine applies only the first copy of each write, without a stamp.
     #[test]
     fn a_write_is_applied_once_and_a_rebuilt_response_is_right(

@@ -4,6 +4,7 @@ use super::*;
 use crate::mvcc::{LongRead, Order, Query, SortBy};
 use crate::state_machine::queue::{ClaimTag, UnclaimCommand};
 use crate::state_machine::txn::{OpCommandResponse, RangeReads};
+use crate::test_effort::proptest_cases;
 
 /// Applies a proposal, and continues it until it is complete.
 fn apply_in_steps(machine: &mut StateMachine, proposal: &Proposal) -> CommandResponse {
@@ -27,6 +28,8 @@ fn apply_in_steps(machine: &mut StateMachine, proposal: &Proposal) -> CommandRes
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// `SEL-14`: a command that takes several entries has the same result as in one entry.
     #[test]
     fn steps_have_the_result_of_one_entry(
@@ -132,6 +135,8 @@ fn delete_all() -> Command {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// `SEL-15`, `TXN-22`: neither the steps of conditions nor deferred reads change the response,
     /// whatever happens to the store before the caller reads.
     #[test]
@@ -245,7 +250,7 @@ fn lease_command() -> impl Strategy<Value = Command> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(proptest_cases(64))]
 
     /// `SEL-14`: a member that restores a snapshot after each entry stays equal to the others.
     #[test]

@@ -8,6 +8,7 @@ use crate::mvcc::Mvcc;
 use crate::state_machine::lease::LeaseTable;
 use crate::state_machine::unfinished::ChangeStep;
 use crate::state_machine::{AttributeTable, CommandResponse};
+use crate::test_effort::proptest_cases;
 
 /// Generates one of a few keys, so that operations often use the same key.
 fn key() -> impl Strategy<Value = Bytes> {
@@ -68,6 +69,8 @@ fn writes_twice(ops: &[OpCommand]) -> bool {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// TXN-9
     #[test]
     fn no_key_is_written_twice_on_any_path(

@@ -1,6 +1,6 @@
 //! The history files in a directory: which exist, which are in use, and which are open.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -14,6 +14,7 @@ use super::format::intact_frame;
 use crate::error::{Error, Result};
 
 use crate::storage::vfs::{OpenMode, Vfs, VfsFile};
+use crate::vec_map::{VecMap, VecSet};
 
 /// The maximum number of files that stay open. With files of full size, these have 8 GiB.
 const MAX_OPEN_FILES: usize = 128;
@@ -30,7 +31,7 @@ pub(super) struct HistoryDir {
 struct HistoryDirState {
     /// The highest id that this process has used or seen.
     last_id: u64,
-    claims: BTreeMap<u64, Weak<FileClaim>>,
+    claims: VecMap<u64, Weak<FileClaim>>,
     /// The files with an open handle, in the order in which they were opened.
     open: VecDeque<Weak<FileClaim>>,
 }
@@ -62,7 +63,8 @@ impl HistoryDir {
 
     /// Creates a file with a new id.
     pub(super) fn create(self: &Arc<Self>) -> Result<(Arc<FileClaim>, Box<dyn VfsFile>)> {
-        let newest = self.ids()?.last().copied().unwrap_or(0).max(self.state.lock().last_id);
+        let newest =
+            self.ids()?.iter().next_back().copied().unwrap_or(0).max(self.state.lock().last_id);
         let id = newest.checked_add(1).ok_or_else(|| {
             Error::corrupt(format!("{} has the last possible id", self.path(newest).display()))
         })?;
@@ -73,7 +75,7 @@ impl HistoryDir {
     }
 
     /// Returns the ids of the files that exist and have no claim.
-    pub(super) fn unclaimed(&self) -> Result<BTreeSet<u64>> {
+    pub(super) fn unclaimed(&self) -> Result<VecSet<u64>> {
         let mut ids = self.ids()?;
         let mut state = self.state.lock();
         state.claims.retain(|_, claim| claim.strong_count() > 0);
@@ -82,7 +84,7 @@ impl HistoryDir {
     }
 
     /// Removes files that no snapshot lists. Tries all of them, and returns the first error.
-    pub(super) fn remove(&self, ids: &BTreeSet<u64>) -> Result<()> {
+    pub(super) fn remove(&self, ids: &VecSet<u64>) -> Result<()> {
         if ids.is_empty() {
             return Ok(());
         }
@@ -97,7 +99,7 @@ impl HistoryDir {
         self.vfs.sync_dir(&self.dir).map_err(io_context("sync", &self.dir))
     }
 
-    fn ids(&self) -> Result<BTreeSet<u64>> {
+    fn ids(&self) -> Result<VecSet<u64>> {
         Ok(list(&*self.vfs, &self.dir)?.iter().filter_map(|name| parse_name(name)).collect())
     }
 

@@ -34,7 +34,6 @@ mod tests;
 mod verify;
 mod writer;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -51,6 +50,7 @@ use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::{Mvcc, PinnedHistory, Record, ValueFiles};
 use crate::storage::vfs::Vfs;
+use crate::vec_map::VecMap;
 
 /// The history files of one node. Clones share the same state.
 #[derive(Clone)]
@@ -145,9 +145,12 @@ impl SnapshotStore {
         let mut unused = dir.unclaimed()?;
         let mut listed = self.listed_files()?;
         if let Some((newest, older)) = listed.split_last() {
-            let old: BTreeMap<_, _> =
-                older.iter().flatten().filter(|(id, _)| !newest.contains_key(id)).collect();
-            if old.into_values().sum::<u64>() > max_old_bytes.max(newest.values().sum()) {
+            let old: VecMap<_, _> = older
+                .iter()
+                .flat_map(VecMap::iter)
+                .filter(|(id, _)| !newest.contains_key(id))
+                .collect();
+            if old.values().copied().sum::<u64>() > max_old_bytes.max(newest.values().sum()) {
                 self.prune_to(1);
                 listed = self.listed_files()?;
             }
@@ -157,7 +160,7 @@ impl SnapshotStore {
     }
 
     /// Returns the size of the records in each history file by its id, for each snapshot file.
-    pub(crate) fn listed_files(&self) -> Result<Vec<BTreeMap<u64, u64>>> {
+    pub(crate) fn listed_files(&self) -> Result<Vec<VecMap<u64, u64>>> {
         let mut listed = Vec::new();
         for key in self.file_keys()? {
             match self

@@ -13,6 +13,7 @@ use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::mvcc::{GcLimits, KeyRange, Position, ReadPattern};
 use crate::simulated_disk::disk::{MemoryDisk, Plan};
 use crate::simulated_disk::rng::{Seed, SimRng};
+use crate::test_effort::proptest_cases;
 
 /// A store that takes snapshots, without a log or a state machine.
 struct SavedStore {
@@ -163,7 +164,7 @@ fn change(store: &mut SavedStore, change: &StoreChange, rng: &mut SimRng) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(128))]
+    #![proptest_config(proptest_cases(128))]
 
     /// Deleted keys stay deleted, whichever files were rewritten and however far GC has come. The
     /// same holds for a follower that never saw the deletion, also if its transfer is interrupted.

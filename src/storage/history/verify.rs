@@ -1,6 +1,5 @@
 //! Checks history files in one sequential pass, without an index of their records.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -17,10 +16,11 @@ use crate::entry::Section;
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::{Record, RecordPages};
+use crate::vec_map::VecMap;
 
 /// The history files that snapshots list. Only a snapshot has the salt and the groups of a file.
 #[derive(Default)]
-pub(in crate::storage) struct ListedFiles(BTreeMap<u64, HistoryFileEntry>);
+pub(in crate::storage) struct ListedFiles(VecMap<u64, HistoryFileEntry>);
 
 impl ListedFiles {
     /// Adds the files in the first sections of a snapshot.

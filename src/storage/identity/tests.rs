@@ -5,8 +5,11 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use crate::simulated_disk::disk::MemoryDisk;
+use crate::test_effort::proptest_cases;
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     #[test]
     fn reads_what_it_writes(
         (cluster, node, incarnation, boot) in any::<(u64, u64, u64, u64)>(),

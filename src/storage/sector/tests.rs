@@ -1,6 +1,7 @@
 //! Unit tests of `sector.rs`.
 
 use super::*;
+use crate::test_effort::proptest_cases;
 use proptest::prelude::*;
 
 #[test]
@@ -22,6 +23,8 @@ fn tells_torn_from_damaged() {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// The file content does not depend on how the stream is split into puts and batches.
     #[test]
     fn lays_out_the_stream(

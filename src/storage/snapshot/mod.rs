@@ -35,7 +35,6 @@
 mod file;
 mod incoming;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -49,6 +48,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::format::Format;
 use crate::ids::{ClusterId, Index, Term};
 use crate::storage::vfs::{OpenMode, Vfs, parent_dir};
+use crate::vec_map::{VecMap, VecSet};
 use file::SnapshotDigest;
 pub(super) use file::is_other_kind;
 pub use file::{SnapshotHeader, SnapshotReader, encode as encode_snapshot};
@@ -93,13 +93,13 @@ impl SnapshotInfo {
 #[derive(Default)]
 struct SnapshotDirState {
     cluster: ClusterId,
-    infos: BTreeMap<LogPosition, SnapshotInfo>,
+    infos: VecMap<LogPosition, SnapshotInfo>,
     /// The last received snapshot, if its installation may be incomplete. It does not count towards
     /// `max_snapshots`.
     adopted: Option<LogPosition>,
     /// The snapshots that another member received parts of since the last one was written. They do
     /// not count either, because a transfer can take longer than the time between two snapshots.
-    sent: BTreeSet<LogPosition>,
+    sent: VecSet<LogPosition>,
     /// An incomplete received file that no [`IncomingSnapshot`] has open.
     partial: Option<incoming::PartialSnapshot>,
     /// The number of damaged snapshots that the open has found.
@@ -195,7 +195,7 @@ impl SnapshotStore {
         let inner = &*self.inner;
         let mut chosen = None;
         let (mut infos, mut not_installed, mut damaged_files) =
-            (BTreeMap::new(), Vec::new(), Vec::new());
+            (VecMap::new(), Vec::new(), Vec::new());
         for key in self.file_keys()?.into_iter().rev() {
             let path = inner.path(key);
             if match_snapshot(key) == SnapshotMatch::NotInLog {
@@ -393,7 +393,7 @@ impl SnapshotDir {
         self.prune_to(self.max_snapshots, &sent);
     }
 
-    fn prune_to(&self, max: usize, sent: &BTreeSet<LogPosition>) {
+    fn prune_to(&self, max: usize, sent: &VecSet<LogPosition>) {
         loop {
             let (key, info) = {
                 let mut state = self.state.lock();

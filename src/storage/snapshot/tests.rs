@@ -8,6 +8,7 @@ use super::*;
 use crate::simulated_disk::disk::MemoryDisk;
 use crate::simulated_disk::disk::Plan;
 use crate::simulated_disk::rng::{Seed, SimRng};
+use crate::test_effort::proptest_cases;
 
 /// Reads a file with these bytes as a snapshot, to its end.
 fn read(bytes: &[u8]) -> Result<(SnapshotHeader, Vec<Section>)> {
@@ -117,6 +118,8 @@ fn pieces_out_of_range_are_rejected() {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     #[test]
     fn survives_any_bytes(bytes: Vec<u8>) {
         prop_assert!(read(&bytes).is_err());

@@ -3,10 +3,13 @@
 use super::*;
 use crate::entry::ConfState;
 use crate::ids::NodeId;
+use crate::test_effort::proptest_cases;
 use bytes::Bytes;
 use proptest::prelude::*;
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     #[test]
     fn reads_what_it_puts(lists: [Vec<u64>; 4], auto_leave: bool, index: u64, term: u64) {
         let [voters, learners, voters_outgoing, learners_next] =

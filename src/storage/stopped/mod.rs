@@ -7,7 +7,6 @@
 mod damage;
 mod view;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,6 +27,7 @@ use crate::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, Index};
 use crate::storage::vfs::{OpenMode, Vfs, VfsLock};
+use crate::vec_map::VecSet;
 
 /// The directories of a stopped member. No node can open them while this value exists.
 pub struct StoppedDirs {
@@ -75,7 +75,7 @@ impl StoppedDirs {
         let mut names = list(&vfs, &data_dir)?;
         let marks = HealingMarks::among(&names);
         names.extend(list(&vfs, &snapshot_dir)?.into_iter().chain(list(&vfs, &wal_dir)?));
-        let clusters: BTreeSet<_> =
+        let clusters: VecSet<_> =
             names.iter().filter_map(|it| healing::aside_cluster(it)).collect();
         let aside = aside.or(marks.setting_aside);
         vfs.aside_suffix = aside.map(|cluster| healing::aside_suffix(&cluster.to_string()));
@@ -119,7 +119,7 @@ impl StoppedDirs {
             name: found.and_then(|found| found.name),
             cluster,
             marks,
-            aside_clusters: clusters.into_iter().collect(),
+            aside_clusters: clusters.iter().copied().collect(),
             snapshots,
             identity_error,
             _locks: locks,
@@ -244,7 +244,7 @@ impl StoppedDirs {
     /// Checks the sectors, and then the records. Returns the log if it is intact.
     fn verify_log(&self, sink: &mut DamageSink<'_>) -> Result<Option<LogRun>> {
         // Both checks can find the same sector.
-        let mut sectors = BTreeSet::new();
+        let mut sectors = VecSet::new();
         let mut found = |damage: Damage| {
             let sector = damage.offset.map(|at| (damage.path.clone(), sector::start_of(at)));
             if sector.is_none_or(|sector| sectors.insert(sector)) {
@@ -324,13 +324,13 @@ fn no_data_error(
     vfs: &dyn Vfs,
     dir: &Path,
     wanted: Option<ClusterId>,
-    aside: &BTreeSet<ClusterId>,
+    aside: &VecSet<ClusterId>,
 ) -> Error {
     let mut text = match wanted {
         Some(cluster) => format!("{} has no files `*.aside-{cluster}`", dir.display()),
         None => format!("{} contains no data of a member", dir.display()),
     };
-    for cluster in aside {
+    for cluster in aside.iter() {
         text += &format!("; it has files that were set aside for cluster {cluster}");
     }
     let children = list(vfs, dir).unwrap_or_default().into_iter().map(|name| dir.join(name));

@@ -6,6 +6,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::test_effort::proptest_cases;
 
 /// Generates keys from a small set, so that starts, ends and keys often coincide.
 fn key() -> impl Strategy<Value = Vec<u8>> {
@@ -78,6 +79,8 @@ fn matching<T: Clone>(matcher: &Matcher<T>, key: &[u8]) -> Vec<T> {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// WAT-22, SEL-1, SEL-3: the matcher agrees with the model after any insertions and removals.
     #[test]
     fn a_key_is_in_the_ranges_that_contain_it(ops in vec(op(), 1..160)) {

@@ -6,6 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
+use quorate::internals::repetitions;
 use quorate_sim::Seed;
 use quorate_sim::rng::SimRng;
 
@@ -47,7 +48,7 @@ impl Drop for RunningCase<'_> {
     }
 }
 
-/// Runs the corpus of a target, and `mutations` mutations of each case.
+/// Runs the corpus of a target, and `mutations` mutations of each case at full effort.
 fn run(target: &str, function: fn(&[u8]), mutations: u64) {
     let cases = corpus(target);
     assert!(cases.len() >= 5, "{} cases in {}", cases.len(), folder(target).display());
@@ -58,7 +59,7 @@ fn run(target: &str, function: fn(&[u8]), mutations: u64) {
     };
     for (at, (name, bytes)) in cases.iter().enumerate() {
         run(name.clone(), bytes);
-        for change in 0..mutations {
+        for change in 0..repetitions(mutations) {
             let mut rng = SimRng::new(Seed::new((at as u64) << 32 | change));
             let mut bytes = bytes.clone();
             for _ in 0..=rng.below(3) {

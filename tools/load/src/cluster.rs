@@ -187,6 +187,11 @@ impl LoadCluster {
         Ok(opened)
     }
 
+    /// Lets a member listen at a second address, if the network is local.
+    pub(crate) fn add_address(&self, old: &str, new: &str) {
+        self.local.iter().for_each(|network| network.add_address(old, new));
+    }
+
     /// Isolates a member from all others, and returns the time of the isolation.
     pub(crate) fn isolate(&self, index: usize) -> BoxResult<Instant> {
         let node = self.nodes.get(index).ok_or("unknown member")?;

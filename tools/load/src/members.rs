@@ -220,12 +220,13 @@ fn replace(cluster: &mut LoadCluster, old: NodeId) -> BoxResult<()> {
 fn set_address(cluster: &mut LoadCluster, id: NodeId) -> BoxResult<()> {
     let members = cluster.members_handle(id)?;
     let list = members.list().wait()?;
-    let address = match list.get(id).ok_or("unknown member")?.address.split_once(':') {
+    let old = &list.get(id).ok_or("unknown member")?.address;
+    let address = match old.split_once(':') {
         Some(("localhost", port)) => format!("127.0.0.1:{port}"),
         Some((_, port)) => format!("localhost:{port}"),
-        // A local network ignores the addresses.
         None => format!("moved-at-{}", list.version),
     };
+    cluster.add_address(old, &address);
     Ok(members.set_address(id, address).wait()?)
 }
 

@@ -1,22 +1,28 @@
-//! Tests that a store returns the memory of deleted keys to the system.
-//!
-//! Each case of `src/bin/memory.rs` runs in its own process, so that it does not measure the
-//! memory of another case. The resident memory is measured after the allocator has returned its
-//! free memory to the system. The allocator cannot return small gaps between used records, so the
-//! result includes those gaps.
+//! Measures the resident memory of stores and of idle watchers.
 #![allow(
+    clippy::disallowed_methods,
     clippy::print_stdout,
     clippy::unwrap_used,
-    reason = "a test prints its result, and may panic"
+    reason = "a test reads its memory usage, prints its result, and may panic"
 )]
 
 use std::process::Command;
 
+use quorate::internals::repetitions;
+use quorate::watch::WatchUpdate;
+use quorate::{Config, KeyRange, LocalNetwork, Node};
+
+const WATCHERS: u64 = 100_000;
+
+/// The maximum number of bytes for each watcher. All of them together may use 50 MB.
+const MAX_BYTES_PER_WATCHER: u64 = 500;
+
 /// Runs a case of `src/bin/memory.rs`, and returns the resident memory of the store in bytes.
 ///
-/// The cases have up to a million keys of 32 bytes, with values of 256 bytes.
-fn resident(case: &str) -> u64 {
-    let out = Command::new(env!("CARGO_BIN_EXE_memory")).arg(case).output().unwrap();
+/// The keys have 32 bytes, and the values 256 bytes.
+fn store_bytes(case: &str, keys: u64) -> u64 {
+    let out = Command::new(env!("CARGO_BIN_EXE_memory")).args([case, &keys.to_string()]).output();
+    let out = out.unwrap();
     let (stdout, stderr) =
         (String::from_utf8(out.stdout).unwrap(), String::from_utf8(out.stderr).unwrap());
     assert!(out.status.success(), "{case}: {stderr}");
@@ -26,14 +32,67 @@ fn resident(case: &str) -> u64 {
 }
 
 /// CMP-8: a compaction frees the memory of deleted keys.
+///
+/// Each case runs in its own process, so that it measures nothing else. The resident memory is
+/// measured after the allocator has returned its free memory to the system. The allocator cannot
+/// return small gaps between used records, so the result includes those gaps.
 #[test]
 #[cfg_attr(
     not(all(target_os = "linux", target_env = "gnu")),
     ignore = "requires Linux with glibc, which returns free memory on request"
 )]
-/// CMP-8
 fn nine_tenths_deleted_and_compacted_are_given_back() {
-    let (fresh, left) = (resident("tenth"), resident("deleted"));
-    assert!(fresh > 28_800_000, "{fresh} bytes are less than the keys and values");
-    assert!(left * 4 <= fresh * 5, "{left} bytes, but a new store needs {fresh}");
+    let keys = repetitions(10_000) * 100;
+    let (fresh, left) = (store_bytes("tenth", keys), store_bytes("deleted", keys));
+    assert!(fresh > keys / 10 * 288, "{fresh} bytes are less than the keys and values");
+    // The fixed allowance counts only for small stores: the buffers of any store stay.
+    let limit = fresh + (fresh / 4).max(2 << 20);
+    assert!(left <= limit, "{left} bytes, but a new store needs {fresh}");
+}
+
+fn key(number: u64) -> String {
+    format!("tenant/{number:06}/config")
+}
+
+/// Returns the resident memory of this process in bytes.
+fn resident() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/statm").unwrap();
+    status.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * 4096
+}
+
+/// Each of the watchers in one set has its own key.
+///
+/// The result includes everything that a watcher needs: its key, its entry in the index of watched
+/// ranges, its state in the node, and its state in the watch set. The other test only waits
+/// meanwhile, and the allocator returns no memory to the system, so the result tends to
+/// overestimate the memory of a watcher.
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads a file that only Linux has")]
+fn a_hundred_thousand_idle_watchers_take_less_than_50_mb() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = Config::new("solo", dir.path()).found_if_all_empty(true);
+    let node = Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap();
+    let store = node.store();
+    store.put("warm", "up").wait().unwrap();
+    let mut set = store.watch_set();
+    // Allocate everything that only the first watcher needs before the measurement.
+    set.add(store.watch(KeyRange::prefix("warm"))).unwrap();
+    assert!(set.try_next().unwrap().is_none());
+
+    let before = resident();
+    for number in 0..WATCHERS {
+        set.add(store.watch(key(number))).unwrap();
+    }
+    assert!(set.try_next().unwrap().is_none(), "all watchers are idle");
+    let bytes = (resident() - before) / WATCHERS;
+    println!("{bytes} bytes for each idle watcher");
+
+    let last = key(WATCHERS - 1);
+    store.put(last.clone(), "now").wait().unwrap();
+    let Some(WatchUpdate::Batch(_, batch)) = set.try_next().unwrap() else { panic!("no event") };
+    assert_eq!(batch.events().first().unwrap().key(), last.as_bytes());
+    assert!(
+        bytes <= MAX_BYTES_PER_WATCHER,
+        "{bytes} bytes for each watcher (limit {MAX_BYTES_PER_WATCHER})"
+    );
 }

@@ -40,9 +40,12 @@ const MIN_PROGRESS_BYTES: u64 = 5 << 20;
 
 /// The responses that share pools.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ResponseClass {
+pub enum ResponseClass {
+    /// The only response of a call.
     Unary,
+    /// A message of a stream.
     Stream,
+    /// Any response above 4 MiB.
     Large,
 }
 
@@ -110,12 +113,6 @@ impl ClassPools {
 /// A server creates one for each connection, adds a clone to the extensions of each request, and
 /// closes the connection when [`stalled`](Self::stalled) completes. A request without this
 /// extension counts as a connection of its own, which is never closed.
-///
-/// ```
-/// let connection = quorate_etcd::grpc::ClientConnection::default();
-/// let mut request = axum::http::Request::new(());
-/// request.extensions_mut().insert(connection.clone());
-/// ```
 #[derive(Clone, Debug)]
 pub struct ClientConnection(Arc<ConnectionShare>);
 
@@ -152,15 +149,17 @@ impl ClientConnection {
 
 /// The budget of a member.
 #[derive(Clone, Debug)]
-pub(super) struct ResponseBudget(Arc<ClassPools>);
+pub struct ResponseBudget(Arc<ClassPools>);
 
-impl ResponseBudget {
-    pub(super) fn new() -> Self {
+impl Default for ResponseBudget {
+    fn default() -> Self {
         Self(Arc::new(ClassPools::new(1)))
     }
+}
 
+impl ResponseBudget {
     /// Waits until a response of `bytes` fits. Returns `None` if it needs no reservation.
-    pub(super) async fn reserve(
+    pub async fn reserve(
         &self,
         connection: &ClientConnection,
         class: ResponseClass,
@@ -180,7 +179,7 @@ impl ResponseBudget {
 
 /// A part of the budget, which is released when this is dropped.
 #[derive(Debug)]
-pub(super) struct Reservation {
+pub struct Reservation {
     budget: ResponseBudget,
     connection: ClientConnection,
     class: ResponseClass,
@@ -236,13 +235,14 @@ impl ProgressChecks {
 
 /// An encoded response on its way to the client. A task checks its progress.
 #[derive(Debug)]
-pub(super) struct ResponseInFlight {
+pub struct ResponseInFlight {
     reservation: Reservation,
     checks: AbortHandle,
 }
 
 impl ResponseInFlight {
-    pub(super) fn start(reservation: Reservation) -> Arc<Self> {
+    /// Starts the checks, which end when the result is dropped.
+    pub fn start(reservation: Reservation) -> Arc<Self> {
         Arc::new_cyclic(|response| {
             let progress = ProgressChecks::new(&reservation);
             let checks = tokio::spawn(check_progress(Weak::clone(response), progress));
@@ -250,7 +250,8 @@ impl ResponseInFlight {
         })
     }
 
-    pub(super) fn record_sent(&self, bytes: usize) {
+    /// Counts bytes that were written to the socket.
+    pub fn record_sent(&self, bytes: usize) {
         self.reservation.share().sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
@@ -271,64 +272,5 @@ async fn check_progress(response: Weak<ResponseInFlight>, mut progress: Progress
         if progress.is_stalled(&response.reservation) {
             return response.reservation.connection.0.stall.notify_one();
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt;
-
-    use super::ResponseClass::{Stream, Unary};
-    use super::*;
-
-    const MIB: usize = 1 << 20;
-
-    #[test]
-    fn one_connection_cannot_take_the_whole_budget() {
-        let (budget, [greedy, other]) = (ResponseBudget::new(), <[_; 2]>::default());
-        let reserve = |connection| budget.reserve(connection, Unary, MIB).now_or_never();
-        let held: Vec<_> = (0..100).map_while(|_| reserve(&greedy)).collect();
-        assert_eq!(held.len(), 16);
-        assert!(reserve(&other).is_some());
-    }
-
-    #[test]
-    fn a_response_above_the_budget_runs_alone_among_the_large_ones() {
-        let (budget, [one, other]) = (ResponseBudget::new(), <[_; 2]>::default());
-        let reserve = |connection, bytes| budget.reserve(connection, Unary, bytes).now_or_never();
-        let large = reserve(&one, 5 * MIB).unwrap();
-        assert!(reserve(&other, 900 * MIB).is_none());
-        drop(large);
-        let _huge = reserve(&other, 900 * MIB).unwrap();
-        assert!(reserve(&one, 5 * MIB).is_none());
-        assert!(reserve(&other, MIB).is_some());
-    }
-
-    #[test]
-    fn a_client_may_be_slow_only_while_it_delays_no_other_response() {
-        let (budget, [one, other]) = (ResponseBudget::new(), <[_; 2]>::default());
-        let reserve = |class, bytes| budget.reserve(&one, class, bytes).now_or_never().flatten();
-        // Returns the number of the check that closes the connection.
-        let closed_at = |reservation: &Reservation, bytes_per_check: u64| {
-            let mut checks = ProgressChecks::new(reservation);
-            (1..=100).find(|_| {
-                reservation.share().sent_bytes.fetch_add(bytes_per_check, Ordering::Relaxed);
-                checks.is_stalled(reservation)
-            })
-        };
-        for bytes in [MIB, 5 * MIB] {
-            assert_eq!(closed_at(&reserve(Stream, bytes).unwrap(), 0), None);
-        }
-        let huge = reserve(Unary, 900 * MIB).unwrap();
-        assert_eq!((closed_at(&huge, 0), closed_at(&huge, 1)), (Some(MAX_IDLE_CHECKS), None));
-
-        let mut waiting = Box::pin(budget.reserve(&other, Unary, 5 * MIB));
-        assert!((&mut waiting).now_or_never().is_none());
-        assert_eq!(closed_at(&huge, MIN_PROGRESS_BYTES - 1), Some(2), "a trickle");
-        assert_eq!(closed_at(&huge, MIN_PROGRESS_BYTES), None);
-        let (small, mut checks) = (reserve(Unary, MIB).unwrap(), ProgressChecks::new(&huge));
-        checks.is_stalled(&huge);
-        small.share().sent_bytes.fetch_add(MIN_PROGRESS_BYTES, Ordering::Relaxed);
-        assert!(checks.is_stalled(&huge), "the client reads only responses of another class");
     }
 }

@@ -8,7 +8,7 @@ macro_rules! etcd_errors {
     ($($name:ident: $code:ident, $text:literal;)+) => {
         /// The reason why a call has failed.
         #[derive(Debug)]
-        pub(super) enum EtcdError {
+        pub enum EtcdError {
             $($name,)+
             /// An error that etcd does not have.
             Other(Code, String),
@@ -173,19 +173,6 @@ pub(crate) fn lacks_user(status: &Status) -> bool {
 }
 
 /// Converts an error of the library to the status that etcd returns in the same case.
-pub(super) fn status(error: quorate::Error) -> Status {
+pub fn status(error: quorate::Error) -> Status {
     EtcdError::from(error).into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_lost_value_is_reported_with_its_key() {
-        let error = || quorate::Error::new(ErrorKind::Corrupt, "cannot read \"k\"");
-        for status in [error(), error().with_unknown_outcome()].map(status) {
-            assert_eq!((status.code(), status.message()), (Code::DataLoss, "cannot read \"k\""));
-        }
-    }
 }

@@ -25,6 +25,14 @@ pub mod snapshot;
 mod txn;
 mod watch;
 
+/// The parts of the services that the tests use directly.
+pub mod parts {
+    pub use super::auth::passwords::PasswordHasher;
+    pub use super::auth::simple_token::TokenUses;
+    pub use super::budget::{Reservation, ResponseBudget, ResponseClass, ResponseInFlight};
+    pub use super::error::status;
+}
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -106,7 +114,7 @@ pub fn router(node: Arc<Node>, settings: ServiceSettings, auth: &AuthSettings) -
         node: Arc::clone(&node),
         settings,
         auth: Arc::new(Authenticator::start(Arc::clone(&node), auth)),
-        budget: ResponseBudget::new(),
+        budget: ResponseBudget::default(),
         downloads: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
         hashing: Semaphore::new(1),
     });

@@ -80,7 +80,7 @@ pub(crate) struct HttpBudget(ResponseBudget);
 
 impl HttpBudget {
     pub(crate) fn new() -> Self {
-        Self(ResponseBudget::new())
+        Self(ResponseBudget::default())
     }
 
     /// Waits until a response of `bytes` fits into the budget.

@@ -34,7 +34,7 @@ use crate::proto::DESCRIPTORS;
 use crate::request_body::RequestBody;
 
 /// The path of each call after `/v3/`, and its path in gRPC.
-const ROUTES: &[(&str, &str)] = &[
+pub const ROUTES: &[(&str, &str)] = &[
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -224,21 +224,4 @@ async fn within<T>(
     let Some(deadline) = deadline else { return work.await };
     let exceeded = |_| Status::deadline_exceeded("context deadline exceeded");
     timeout_at(deadline, work).await.map_err(exceeded)?
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_call_that_has_a_route_in_etcd_has_one() {
-        let mut missing = Vec::new();
-        for service in DescriptorPool::decode(DESCRIPTORS).unwrap().services() {
-            let paths =
-                service.methods().map(|it| format!("/{}/{}", service.full_name(), it.name()));
-            missing.extend(paths.filter(|path| ROUTES.iter().all(|(_, routed)| routed != path)));
-        }
-        missing.retain(|path| !path.starts_with("/grpc.health."));
-        assert_eq!(missing, ["/etcdserverpb.KV/RangeStream"]);
-    }
 }

@@ -429,18 +429,9 @@ fn a_repeated_url_counts_once_and_an_allowed_name_is_never_split() {
 
 #[test]
 fn each_kind_of_key_signs_tokens() {
-    let dir = tempfile::tempdir().unwrap();
-    let script = "openssl genrsa -out rsa 2048; openssl rsa -in rsa -traditional -out pkcs1
-        openssl ecparam -name prime256v1 -genkey -out sec1; openssl pkey -in sec1 -out pkcs8
-        openssl ecparam -name prime256v1 -genkey -out other
-        openssl ecparam -name secp384r1 -genkey -out p384
-        openssl genpkey -algorithm ed25519 -out ed
-        for key in rsa sec1 other; do openssl pkey -in $key -pubout -out $key.pub; done
-        openssl req -x509 -key rsa -subj /CN=a -out rsa.crt; touch empty";
-    let made = std::process::Command::new("sh").args(["-ec", script]).current_dir(&dir).output();
-    assert!(made.unwrap().status.success());
+    // `tests/fixtures/make.sh` has written the keys. Cargo runs a test in the root of its package.
     let jwt = |options: &str| {
-        let options = options.replace("key=", &format!("key={}/", dir.path().display()));
+        let options = options.replace("key=", "key=tests/fixtures/jwt/");
         settings(&format!("--auth-token jwt,sign-method={options}"))
     };
     for options in [

@@ -8,7 +8,7 @@ use quorate_etcd::proto::etcdserverpb::request_op::Request::{RequestPut, Request
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-use crate::harness::{SETTINGS, TestMember, assert_fails, bytes, put, range, txn, watch};
+use super::harness::{SETTINGS, TestMember, assert_fails, bytes, put, range, txn, watch};
 
 /// Calls any path with any message.
 async fn call(

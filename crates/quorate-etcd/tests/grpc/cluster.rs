@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use futures_util::stream;
+use quorate::Config;
 use quorate::members::MemberRole;
-use quorate::{Config, LocalNetwork};
 use quorate_etcd::grpc;
 use quorate_etcd::proto::etcdserverpb as pb;
 use quorate_etcd::proto::etcdserverpb::request_op::Request::RequestRange;
 use quorate_etcd::proto::v3electionpb::LeaderRequest;
 use tonic::{Code, Status};
 
-use crate::harness::{
+use super::harness::{
     PATIENCE, TestMember, assert_fails, bytes, next, put, range, txn, watch, with_leader,
 };
 
@@ -70,18 +70,18 @@ async fn changes_of_the_members_have_the_errors_of_etcd() {
     let [listed] = &list.into_inner().members[..] else { panic!() };
     assert_eq!(
         (&*listed.name, &listed.client_urls[..], listed.is_learner),
-        ("a", &urls[..], false)
+        ("m0", &urls[..], false)
     );
 }
 
 /// MEM-9, MEM-22, MEM-24, MEM-25.
 #[tokio::test]
 async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
-    let network = LocalNetwork::new();
-    let a = TestMember::start("a", &network, |it| it.found_if_all_empty(true)).await;
+    // The test assumes that only its calls change the leader.
+    let a = TestMember::single_with(|config| config.election_timeout(Duration::from_secs(3))).await;
     let peer_urls = vec!["http://b:1".to_owned()];
     a.cluster().member_add(pb::MemberAddRequest { peer_urls, is_learner: true }).await.unwrap();
-    let b = TestMember::start("b", &network, |config| config.seeds(["http://a:1"])).await;
+    let b = a.start_invited(|config| config).await;
     b.node.wait_ready(PATIENCE).await.unwrap();
     let (id, changes) = (b.node.id(), a.node.members().watch());
     while changes.next().timeout(PATIENCE).await.unwrap().get(id).unwrap().role
@@ -89,9 +89,19 @@ async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
     {}
     assert!(b.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner().is_learner);
 
+    a.local.network().add_address("http://b:1", "http://b:2");
     let (id, peer_urls) = (id.get(), vec!["http://b:2".to_owned()]);
     a.cluster().member_update(pb::MemberUpdateRequest { id, peer_urls }).await.unwrap();
-    let promoted = a.cluster().member_promote(pb::MemberPromoteRequest { id }).await.unwrap();
+    // The learner may not have the entry with its new address yet.
+    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let promoted = loop {
+        match a.cluster().member_promote(pb::MemberPromoteRequest { id }).await {
+            Err(error) if error.message().contains("in sync with leader") => {
+                assert!(tokio::time::Instant::now() < deadline, "{error}");
+            }
+            result => break result.unwrap(),
+        }
+    };
     let promoted = promoted.into_inner().members.into_iter().find(|it| it.id == id).unwrap();
     assert_eq!((&*promoted.peer_urls[0], promoted.is_learner), ("http://b:2", false));
 
@@ -107,36 +117,22 @@ async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
     b.put("k", "v").await;
 }
 
-/// Starts two members with short timeouts. Isolating one of them leaves both without a leader.
-async fn start_pair(network: &LocalNetwork, request_timeout: Duration) -> [TestMember; 2] {
-    let configure = |config: Config| {
-        config
-            .seeds(["http://a:1", "http://b:1"])
-            .voters(2)
-            .found_if_all_empty(true)
-            .heartbeat_interval(Duration::from_millis(30))
-            .election_timeout(Duration::from_millis(300))
-            .request_timeout(request_timeout)
-    };
-    let member = TestMember::start("a", network, configure).await;
-    let other = TestMember::start("b", network, configure).await;
-    member.node.wait_ready(PATIENCE).await.unwrap();
-    other.node.wait_ready(PATIENCE).await.unwrap();
-    [member, other]
+/// Isolating one of two members leaves both without a leader after this timeout.
+fn with_short_elections(config: Config) -> Config {
+    config.election_timeout(Duration::from_millis(300))
 }
 
 /// WAT-33.
 #[tokio::test]
 async fn each_stream_that_requires_a_leader_ends_without_one() {
-    let network = LocalNetwork::new();
-    let [member, _other] = start_pair(&network, PATIENCE).await;
+    let [member, _other] = TestMember::found(with_short_elections).await;
     let mut empty = member.watch_stream_with(true).await.unwrap().responses;
     let renewals = member.lease().lease_keep_alive(with_leader(stream::pending())).await;
     let observer = member.election().observe(with_leader(LeaderRequest { name: bytes("e") })).await;
     let (mut renewals, mut observer) =
         (renewals.unwrap().into_inner(), observer.unwrap().into_inner());
 
-    network.isolate(member.node.id());
+    member.isolate();
     assert_fails(next(&mut empty).await.unwrap(), Code::Unavailable, NO_LEADER);
     assert_fails(next(&mut renewals).await.unwrap(), Code::Unavailable, NO_LEADER);
     assert_fails(next(&mut observer).await.unwrap(), Code::Unavailable, NO_LEADER);
@@ -145,10 +141,9 @@ async fn each_stream_that_requires_a_leader_ends_without_one() {
 /// WAT-33: the end of a stream would end all other watchers of the client too.
 #[tokio::test]
 async fn a_watcher_can_join_a_stream_during_an_election() {
-    let network = LocalNetwork::new();
-    let [member, _other] = start_pair(&network, PATIENCE).await;
+    let [member, _other] = TestMember::found(with_short_elections).await;
     let mut stream = member.watch_stream_with(true).await.unwrap();
-    network.isolate(member.node.id());
+    member.isolate();
     while member.node.status().leader.is_some() {
         let read = member.node.store().get("k").timeout(Duration::from_millis(20));
         read.await.expect_err("an isolated member has no quorum");
@@ -159,12 +154,14 @@ async fn a_watcher_can_join_a_stream_during_an_election() {
 /// KV-16, TXN-16, LIN-8, WAT-33.
 #[tokio::test]
 async fn without_a_leader_only_local_calls_succeed() {
-    let network = LocalNetwork::new();
-    let [member, _other] = start_pair(&network, Duration::from_millis(700)).await;
+    let [member, _other] = TestMember::found(|it| {
+        with_short_elections(it).request_timeout(Duration::from_millis(700))
+    })
+    .await;
     let mut stream = member.watch_stream_with(true).await.unwrap();
     stream.create(watch("k", "")).await;
 
-    network.isolate(member.node.id());
+    member.isolate();
     assert_fails(next(&mut stream.responses).await.unwrap(), Code::Unavailable, NO_LEADER);
     assert_fails(member.watch_stream_with(true).await.map(drop), Code::Unavailable, NO_LEADER);
     let (mut kv, local) = (member.kv(), pb::RangeRequest { serializable: true, ..range("k", "") });

@@ -8,7 +8,7 @@ use quorate_etcd::proto::v3electionpb::{
 use quorate_etcd::proto::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::Code;
 
-use crate::harness::{TestMember, assert_fails, bytes, next, range, watch};
+use super::harness::{TestMember, assert_fails, bytes, next, range, watch};
 
 /// REC-5, REC-8 to REC-10, REC-13.
 #[tokio::test]

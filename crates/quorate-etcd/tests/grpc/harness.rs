@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream};
-use quorate::{Config, LocalNetwork, Node};
+use quorate::{Config, LocalCluster, Node};
 use quorate_etcd::grpc::{self, AuthSettings, ServiceSettings};
 use quorate_etcd::proto::etcdserverpb::{self as pb, request_op, watch_request::RequestUnion};
 use quorate_etcd::proto::{v3electionpb, v3lockpb};
-use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Endpoint, Server};
@@ -32,7 +31,7 @@ pub const AUTH: AuthSettings =
 pub struct TestMember {
     pub node: Arc<Node>,
     pub channel: Channel,
-    _directory: TempDir,
+    pub local: Arc<LocalCluster>,
 }
 
 macro_rules! clients {
@@ -49,34 +48,49 @@ impl TestMember {
         Self::single_with(|config| config).await
     }
 
-    pub async fn single_with(configure: impl FnOnce(Config) -> Config) -> Self {
-        let founder = |config: Config| configure(config.found_if_all_empty(true));
-        let member = Self::start("a", &LocalNetwork::new(), founder).await;
-        member.node.wait_ready(PATIENCE).await.unwrap();
+    pub async fn single_with(configure: fn(Config) -> Config) -> Self {
+        let [member] = Self::found(configure).await;
         member
     }
 
-    pub async fn start(
-        name: &str,
-        network: &LocalNetwork,
-        configure: impl FnOnce(Config) -> Config,
-    ) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let config = Config::new(name, directory.path().join("data"))
-            .address(format!("http://{name}:1"))
-            .autopilot(false)
-            .max_request_bytes(SETTINGS.max_request_bytes + 4096)
-            .max_txn_ops(SETTINGS.max_txn_ops + 2)
-            .request_timeout(PATIENCE)
-            .retain_all(true);
-        let node = Arc::new(Node::open(configure(config), network.endpoint()).await.unwrap());
+    /// Starts the founders of a cluster, and waits until they are ready.
+    pub async fn found<const N: usize>(configure: fn(Config) -> Config) -> [Self; N] {
+        let local = LocalCluster::new(N, move |member, config| {
+            let config = config
+                .address(peer_url(member))
+                .seeds((0..N).map(peer_url))
+                .autopilot(false)
+                .election_timeout(SETTINGS.election_timeout)
+                .max_request_bytes(SETTINGS.max_request_bytes + 4096)
+                .max_txn_ops(SETTINGS.max_txn_ops + 2)
+                .request_timeout(PATIENCE)
+                .retain_all(true);
+            configure(config)
+        });
+        let local = Arc::new(local.unwrap());
+        for member in 0..N {
+            local.start(member).await.unwrap();
+        }
+        local.wait_ready(PATIENCE).await.unwrap();
+        std::array::from_fn(|member| Self::serve(&local, member))
+    }
+
+    /// Starts the second member of this cluster, which must have an invitation for `http://b:1`.
+    pub async fn start_invited(&self, configure: fn(Config) -> Config) -> Self {
+        let config = configure(self.local.config(1).found_if_all_empty(false));
+        self.local.start_with(1, config).await.unwrap();
+        Self::serve(&self.local, 1)
+    }
+
+    fn serve(local: &Arc<LocalCluster>, member: usize) -> Self {
+        let node = local.node(member).unwrap();
         let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let url = format!("http://{}", incoming.local_addr().unwrap());
         let router = grpc::router(Arc::clone(&node), SETTINGS, &AUTH);
         let incoming = incoming.with_nodelay(Some(true));
         tokio::spawn(Server::builder().add_routes(router.into()).serve_with_incoming(incoming));
         let endpoint = Endpoint::from_shared(url).unwrap().initial_stream_window_size(64 << 10);
-        Self { node, channel: endpoint.connect().await.unwrap(), _directory: directory }
+        Self { node, channel: endpoint.connect_lazy(), local: Arc::clone(local) }
     }
 
     clients! {
@@ -87,6 +101,11 @@ impl TestMember {
         maintenance: pb::maintenance_client::MaintenanceClient<Channel>,
         lock: v3lockpb::lock_client::LockClient<Channel>,
         election: v3electionpb::election_client::ElectionClient<Channel>,
+    }
+
+    /// Drops all messages between this member and the others.
+    pub fn isolate(&self) {
+        self.local.network().isolate(self.node.id());
     }
 
     /// Writes a key, and returns the revision.
@@ -116,6 +135,10 @@ impl TestMember {
         let request = if requires_leader { with_leader(stream) } else { Request::new(stream) };
         Ok(WatchClient { requests, responses: self.watch().watch(request).await?.into_inner() })
     }
+}
+
+fn peer_url(member: usize) -> String {
+    format!("http://{}:1", ["a", "b"][member])
 }
 
 pub struct WatchClient {

@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream, to_bytes};
 use axum::http::Request;
@@ -14,7 +13,7 @@ use quorate_etcd::grpc::{self, ClientConnection};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-use crate::harness::{AUTH, PATIENCE, SETTINGS, TestMember, next};
+use super::harness::{AUTH, PATIENCE, SETTINGS, TestMember, next};
 
 /// A member, and one connection to its gateway.
 struct JsonClient {
@@ -217,13 +216,25 @@ async fn unread_json_holds_the_budget_of_its_connection() {
         client.member.put(&key.to_string(), &"v".repeat(60_000)).await;
     }
     // Each response has 4.8 MB, and a connection has 32 MiB for these.
-    let all = || client.send(post("kv/range", r#"{"key":"AA==","range_end":"AA=="}"#));
+    let request = || post("kv/range", r#"{"key":"AA==","range_end":"AA=="}"#);
+    let all = || client.send(request());
     let mut unread = Vec::new();
     for _ in 0..6 {
         unread.push(all().await);
     }
     let mut waiting = Box::pin(all());
-    assert!(tokio::time::timeout(Duration::from_secs(2), &mut waiting).await.is_err());
+    let calls = grpc::router(Arc::clone(&client.member.node), SETTINGS, &AUTH);
+    let other_connection = quorate_etcd::json::router(calls, SETTINGS);
+    let others = async {
+        for _ in 0..2 {
+            assert_eq!(other_connection.clone().oneshot(request()).await.unwrap().status(), 200);
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = &mut waiting => panic!("the share of the connection is used up"),
+        () = others => {}
+    }
     assert_eq!(parse(unread.remove(0)).await.1["kvs"].as_array().unwrap().len(), 80);
     assert_eq!(waiting.await.status(), 200);
 }

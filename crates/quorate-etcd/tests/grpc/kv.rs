@@ -9,7 +9,7 @@ use quorate_etcd::proto::etcdserverpb::request_op::Request::{
 use quorate_etcd::proto::etcdserverpb::{self as pb, response_op::Response};
 use tonic::Code;
 
-use crate::harness::{SETTINGS, TestMember, assert_fails, bytes, delete, put, range, txn};
+use super::harness::{SETTINGS, TestMember, assert_fails, bytes, delete, put, range, txn};
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";

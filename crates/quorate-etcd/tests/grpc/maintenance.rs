@@ -4,7 +4,6 @@ use std::io::{Cursor, ErrorKind};
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use quorate::{Config, LocalNetwork};
 use quorate_etcd::database::DatabaseReader;
 use quorate_etcd::grpc::{self, snapshot};
 use quorate_etcd::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -15,7 +14,7 @@ use quorate_etcd::proto::health::{HealthCheckRequest, health_client::HealthClien
 use quorate_etcd::proto::v3lockpb::LockRequest;
 use tonic::Code;
 
-use crate::harness::{PATIENCE, TestMember, assert_fails, bytes, delete, next, put, txn};
+use super::harness::{PATIENCE, TestMember, assert_fails, bytes, delete, next, put, txn};
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
@@ -29,13 +28,12 @@ async fn alarm(member: &TestMember, action: AlarmAction, member_id: u64) -> Vec<
 /// HSH-9
 #[tokio::test]
 async fn two_members_with_different_states_report_the_alarm_corrupt() {
-    let network = LocalNetwork::new();
-    let often = |config: Config| config.state_check_interval(Duration::from_secs(1));
-    let a = TestMember::start("a", &network, |it| often(it).found_if_all_empty(true)).await;
-    a.node.wait_ready(PATIENCE).await.unwrap();
-    a.node.members().invite("b", "http://b:1").await.unwrap();
-    let joining = |config| often(config).seeds(["http://a:1"]);
-    let b = TestMember::start("b", &network, joining).await;
+    const INTERVAL: Duration = Duration::from_millis(300);
+    let a =
+        TestMember::single_with(|it| it.election_timeout(INTERVAL).state_check_interval(INTERVAL))
+            .await;
+    a.node.members().invite("m1", "http://b:1").await.unwrap();
+    let b = a.start_invited(|config| config).await;
     b.node.store().get("key").await.unwrap();
     let list = async || b.maintenance().alarm(pb::AlarmRequest::default()).await.unwrap();
     assert_eq!(list().await.into_inner().alarms, []);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use parking_lot::Mutex;
 
-use crate::harness::{TestMember, put, watch};
+use super::harness::{TestMember, put, watch};
 
 /// The counters by their name, followed by the values of their labels.
 #[derive(Default)]

@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::http::Request;
 use futures_util::future::{join, join_all};
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
-use quorate::{Config, KeyRange, LocalNetwork};
+use quorate::{Config, KeyRange};
 use quorate_etcd::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_etcd::proto::etcdserverpb::{self as pb, kv_client::KvClient};
@@ -15,8 +15,8 @@ use quorate_etcd::v2::{self, V2Settings};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-use crate::harness::{AUTH, PATIENCE, SETTINGS, TestMember, next, range};
-use crate::users::{
+use super::harness::{AUTH, PATIENCE, SETTINGS, TestMember, next, range};
+use super::users::{
     AuthSession, BAD_TOKEN, DENIED, NO_USER, base64, key, keys, next_message, with,
 };
 
@@ -32,15 +32,10 @@ async fn root_and_user(member: &TestMember) -> (AuthSession, AuthSession) {
 }
 
 /// Returns a leader and its learner.
-async fn two_members(
-    network: &LocalNetwork,
-    configure_learner: impl FnOnce(Config) -> Config,
-) -> (TestMember, TestMember) {
-    let leader = TestMember::start("a", network, |it| it.found_if_all_empty(true)).await;
-    leader.node.wait_ready(PATIENCE).await.unwrap();
+async fn two_members(configure_learner: fn(Config) -> Config) -> (TestMember, TestMember) {
+    let leader = TestMember::single().await;
     leader.node.members().invite_learner("", "http://b:1").await.unwrap();
-    let configure = |config: Config| configure_learner(config.seeds(["http://a:1"]));
-    let learner = TestMember::start("b", network, configure).await;
+    let learner = leader.start_invited(configure_learner).await;
     learner.node.wait_ready(PATIENCE).await.unwrap();
     (leader, learner)
 }
@@ -270,15 +265,14 @@ async fn a_watcher_ends_with_its_token_when_authentication_is_turned_on_again() 
 
 #[tokio::test]
 async fn a_refused_watcher_leaves_its_stream_open_if_the_member_cannot_catch_up() {
-    let network = LocalNetwork::new();
     let impatient = |config: Config| config.request_timeout(Duration::from_millis(100));
-    let (leader, learner) = two_members(&network, impatient).await;
+    let (leader, learner) = two_members(impatient).await;
     AuthSession::of(&leader, &AUTH).enable().await;
     learner.node.wait_ready(PATIENCE).await.unwrap();
     let mut stream = learner.watch_stream().await;
-    network.isolate(learner.node.id());
+    learner.isolate();
     for _ in 0..2 {
-        let response = stream.create(crate::harness::watch("a", "")).await;
+        let response = stream.create(super::harness::watch("a", "")).await;
         assert_eq!(response.cancel_reason, refusal("InvalidArgument", NO_USER));
     }
 }
@@ -330,8 +324,7 @@ async fn enabling_ends_the_v2_api_and_the_watchers_without_a_user() {
 /// before it has caught up.
 #[tokio::test]
 async fn a_member_that_lags_follows_the_policy_of_the_log() {
-    let network = LocalNetwork::new();
-    let (leader, learner) = two_members(&network, |config| config).await;
+    let (leader, learner) = two_members(|config| config).await;
     let late = AuthSession::of(&learner, &AUTH);
     late.ok("kv/put", key("r/")).await;
     let heal_during = async |session: AuthSession, calls: [(&str, Value); 2]| {
@@ -339,17 +332,17 @@ async fn a_member_that_lags_follows_the_policy_of_the_log() {
         let mut calls = std::pin::pin!(join_all(calls));
         let early = (&mut calls).now_or_never();
         let had_leader = learner.node.status().leader.is_some();
-        network.heal_all();
+        learner.local.network().heal_all();
         (if let Some(results) = early { results } else { calls.await }, had_leader)
     };
 
-    network.isolate(learner.node.id());
+    learner.isolate();
     let (root, user) = root_and_user(&leader).await;
     let calls = [("kv/put", key("w/")), ("kv/range", key("r/"))];
     let refused = |text: &str| [Err(text.to_owned()), Err(text.to_owned())];
     assert_eq!(heal_during(late.clone(), calls.clone()).await.0, refused(NO_USER));
 
-    network.isolate(learner.node.id());
+    learner.isolate();
     root.forbid("a", "w/", "w0").await;
     root.forbid("a", "r/", "r0").await;
     assert_eq!(heal_during(late.with_token(&user.token), calls.clone()).await.0, refused(DENIED));
@@ -358,7 +351,7 @@ async fn a_member_that_lags_follows_the_policy_of_the_log() {
     // A member without a leader refuses at once, and a slow machine can make it lose the leader.
     loop {
         learner.node.wait_ready(PATIENCE).await.unwrap();
-        network.isolate(learner.node.id());
+        learner.isolate();
         root.permit("a", "READWRITE", "r/", "x").await;
         let (results, had_leader) = heal_during(late.with_token(&user.token), calls.clone()).await;
         if had_leader {

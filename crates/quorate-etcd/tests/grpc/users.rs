@@ -14,7 +14,7 @@ use quorate_etcd::grpc::{self, AuthSettings, CertificateUser, JwtKeys};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-use crate::harness::{AUTH, PATIENCE, SETTINGS, TestMember};
+use super::harness::{AUTH, PATIENCE, SETTINGS, TestMember};
 
 pub const DENIED: &str = "etcdserver: permission denied";
 pub const NO_USER: &str = "etcdserver: user name is empty";
@@ -99,7 +99,7 @@ impl AuthSession {
 }
 
 pub async fn next_message(chunks: &mut BodyDataStream) -> Result<Value, String> {
-    let chunk = crate::harness::next(chunks).await.unwrap().unwrap();
+    let chunk = super::harness::next(chunks).await.unwrap().unwrap();
     let mut value: Value = serde_json::from_slice(&chunk).unwrap();
     if let Some(error) = value.get("error") {
         return Err(error.get("message").unwrap_or(error).as_str().unwrap().to_owned());

@@ -9,14 +9,13 @@ use axum::http::{Request, header};
 use axum::response::Response;
 use futures_util::future::join_all;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
-use quorate::LocalNetwork;
 use quorate_etcd::proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 use quorate_etcd::v2::V2Settings;
 use quorate_etcd::{grpc, v2};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-use crate::harness::{self, AUTH, PATIENCE, SETTINGS, TestMember, next};
+use super::harness::{self, AUTH, PATIENCE, SETTINGS, TestMember, next};
 
 struct V2Client(Router);
 
@@ -171,14 +170,14 @@ async fn a_directory_expires_with_its_contents_and_leaves_nothing() {
 
 #[tokio::test]
 async fn a_follower_deletes_expired_keys_if_the_leader_does_not() {
-    let network = LocalNetwork::new();
-    let leader = TestMember::start("a", &network, |it| it.found_if_all_empty(true)).await;
-    leader.node.wait_ready(PATIENCE).await.unwrap();
-    leader.node.members().invite_learner("b", "http://b:1").await.unwrap();
-    let follower = TestMember::start("b", &network, |it| it.seeds(["http://a:1"])).await;
+    let leader = TestMember::single().await;
+    leader.node.members().invite_learner("m1", "http://b:1").await.unwrap();
+    let follower = leader.start_invited(|config| config).await;
     follower.node.wait_ready(PATIENCE).await.unwrap();
+    V2Client::of(&follower).node("PUT /a ttl=900").await;
+    // A follower deletes only what is long overdue. A new instance of the API checks at once.
+    follower.put("/p/deadlines/a/", &format!("{:020}", 1)).await;
     let client = V2Client::of(&follower);
-    client.node("PUT /a ttl=0").await;
     assert_eq!(client.call("GET /a?wait=true&waitIndex=3").await["action"], "expire");
     assert_eq!(client.send("GET", "/v2/stats/leader", "", "").await.status(), 403);
 }
@@ -387,7 +386,7 @@ async fn members_are_listed_added_and_removed() {
     let send =
         async |method, uri: &str, body| client.send(method, uri, "application/json", body).await;
     let own =
-        json!({ "id": id, "name": "a", "peerURLs": ["http://a:1"], "clientURLs": ["http://a:2"] });
+        json!({ "id": id, "name": "m0", "peerURLs": ["http://a:1"], "clientURLs": ["http://a:2"] });
     assert_eq!(json_of(send("GET", "/v2/members", "").await).await, json!({ "members": [own] }));
     assert_eq!(json_of(send("GET", "/v2/members/leader", "").await).await, own);
     assert_eq!(json_of(send("GET", "/v2/stats/self", "").await).await["leaderInfo"]["leader"], id);

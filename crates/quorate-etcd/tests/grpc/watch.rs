@@ -7,7 +7,7 @@ use quorate_etcd::proto::etcdserverpb::{self as pb, WatchCreateRequest};
 use quorate_etcd::proto::mvccpb::event::EventType;
 use tonic::Code;
 
-use crate::harness::{PATIENCE, TestMember, assert_fails, delete, next, put, txn, watch};
+use super::harness::{PATIENCE, TestMember, assert_fails, delete, next, put, txn, watch};
 
 /// WAT-1, WAT-3, WAT-8, WAT-13, WAT-16, WAT-19, WAT-20.
 #[tokio::test]

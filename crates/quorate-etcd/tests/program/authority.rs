@@ -2,15 +2,12 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::sync::Arc;
 
-use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
-use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use quorate_tcp::internals::reserve_address;
+use tokio_rustls::rustls::crypto::aws_lc_rs::ALL_CIPHER_SUITES;
 
-use crate::process::{MemberAddresses, PATIENCE, READY, free_address};
-use crate::single::{make_certificates, tls_flags};
+use super::harness::{MemberAddresses, PATIENCE, READY};
+use super::tls::{client_config, make_certificates, open_stream};
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -42,26 +39,15 @@ fn assert_served(mut connection: impl Read + Write) {
 
 #[test]
 fn every_authority_is_served_with_and_without_tls() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "https"));
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("https"));
     make_certificates(dir.path(), &[&member]);
-    let plain = free_address();
-    let flags = "--trusted-ca-file= --client-cert-auth=false --listen-metrics-urls";
-    let mut program =
-        member.start(dir.path(), &format!("{} {flags} http://{plain}", tls_flags("a")));
+    let plain = reserve_address();
+    let flags = "--cert-file tls/a.pem --key-file tls/a.key --listen-metrics-urls";
+    let mut program = member.start(dir.path(), &format!("{flags} http://{plain}"));
     program.wait_for(READY);
-    let connect = |address: &str| {
-        let socket = TcpStream::connect(address).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
-        socket
-    };
-    assert_served(connect(&plain));
-
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(dir.path().join("tls/ca.pem")).unwrap()).unwrap();
-    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().unwrap();
-    let config = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
-    let socket = connect(&member.client);
-    let tls = ClientConnection::new(config, socket.peer_addr().unwrap().ip().into()).unwrap();
-    assert_served(StreamOwned::new(tls, socket));
+    let socket = TcpStream::connect(plain).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    assert_served(socket);
+    let config = client_config(dir.path(), "tls/ca", None, ALL_CIPHER_SUITES);
+    assert_served(open_stream(&config, &member.client));
 }

@@ -1,42 +1,28 @@
 //! Members that start, lose their peers or stop, as probes and clients see them.
 
-use std::path::Path;
-use std::time::{Duration, Instant};
-
-use quorate_etcd::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_etcd::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_etcd::proto::etcdserverpb::{self as pb, kv_client::KvClient};
 use quorate_etcd::proto::health::health_check_response::ServingStatus;
 use quorate_etcd::proto::health::{HealthCheckRequest, health_client::HealthClient};
 use quorate_etcd::proto::v3lockpb::{LockRequest, lock_client::LockClient};
-use rustix::process::Signal;
+use quorate_tcp::internals::ProcessSignal;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::cluster::own_and_leader;
-use crate::process::{
-    MemberAddresses, PATIENCE, Program, READY, assert_contains, connect, http_get, initial_cluster,
-    keys, put, range,
+use super::harness::{
+    MemberAddresses, READY, assert_contains, connect, http_get, initial_cluster, is_skipped, keys,
+    list_members, own_and_leader, put, range, start_cluster, wait_until,
 };
 
-pub fn start_cluster<const N: usize>(
-    dir: &Path,
-    names: [&'static str; N],
-    flags: &str,
-) -> ([MemberAddresses; N], Vec<Program>) {
-    let members = names.map(|name| MemberAddresses::new(name, "http"));
-    let flags = format!("{} {flags}", initial_cluster(&members));
-    let mut programs = Vec::from_iter(members.iter().map(|it| it.start(dir, &flags)));
-    programs.iter_mut().for_each(|program| drop(program.wait_for(READY)));
-    (members, programs)
-}
-
-pub async fn wait_until(mut is_reached: impl AsyncFnMut() -> bool) {
-    let (start, mut ticks) = (Instant::now(), tokio::time::interval(Duration::from_millis(10)));
-    while !is_reached().await {
-        assert!(start.elapsed() < PATIENCE);
-        ticks.tick().await;
-    }
+#[test]
+fn members_start_lose_their_peers_and_stop() {
+    run_concurrently!(
+        a_rolling_update_without_volumes_keeps_the_quorum,
+        clients_skip_a_member_that_has_lost_its_peers_or_starts_without_them,
+        a_follower_completes_its_writes_at_sigterm,
+        a_leader_completes_its_writes_at_sigint,
+        a_member_that_stops_withdraws_its_waiting_clients,
+    );
 }
 
 async fn health(channel: &Channel) -> ServingStatus {
@@ -49,20 +35,13 @@ async fn try_put(channel: Channel, key: String) -> Result<(), Status> {
     KvClient::new(channel).put(request).await.map(drop)
 }
 
-/// Returns whether etcd's client repeats a call with this result, even if it is a write.
-fn is_skipped<T>(result: Result<T, Status>) -> bool {
-    result.is_err_and(|status| {
-        (status.code(), status.message()) == (Code::Unavailable, "there is no connection available")
-    })
-}
-
 /// Checks that clients and probes skip a member that is alive.
 pub async fn assert_skipped(member: &MemberAddresses) {
     let channel = connect(&member.client);
-    assert!(is_skipped(try_put(channel.clone(), "refused".to_owned()).await));
-    assert!(is_skipped(range(&channel, 0).await));
+    assert!(is_skipped(&try_put(channel.clone(), "refused".to_owned()).await));
+    assert!(is_skipped(&range(&channel, 0).await));
     let grant = pb::LeaseGrantRequest { ttl: 60, id: 0 };
-    assert!(is_skipped(LeaseClient::new(channel.clone()).lease_grant(grant).await));
+    assert!(is_skipped(&LeaseClient::new(channel.clone()).lease_grant(grant).await));
     assert_eq!(health(&channel).await, ServingStatus::NotServing);
     assert_contains(&http_get(&member.client, "/readyz"), &["503"]);
     assert_contains(&http_get(&member.client, "/health"), &["503", "RAFT NO LEADER"]);
@@ -71,15 +50,13 @@ pub async fn assert_skipped(member: &MemberAddresses) {
 }
 
 /// Each member is awaited with another probe.
-#[tokio::test]
 async fn a_rolling_update_without_volumes_keeps_the_quorum() {
-    let dir = tempfile::tempdir().unwrap();
-    let (members, mut programs) = start_cluster(dir.path(), ["a", "b", "c"], "");
+    let (members, mut cluster) = start_cluster(["a", "b", "c"], "");
     put(&connect(&members[0].client), "a", 0).await;
     for (member, probe) in members.iter().zip(["/readyz", "/health", "gRPC"]) {
-        programs.remove(0).stop(Signal::TERM);
-        std::fs::remove_dir_all(dir.path().join(format!("{}.etcd", member.name))).unwrap();
-        let mut program = member.start(dir.path(), &initial_cluster(&members));
+        cluster.stop_with(member.name, ProcessSignal::Terminate);
+        member.wipe(cluster.root());
+        let program = member.start_in(&mut cluster, &initial_cluster(&members));
         program.wait_for("listening for clients");
         let channel = connect(&member.client);
         wait_until(async || match probe {
@@ -89,60 +66,55 @@ async fn a_rolling_update_without_volumes_keeps_the_quorum() {
         .await;
         // Another member answers at once, so a probe that passes too early is detected.
         let other = members.iter().find(|other| other.name != member.name).unwrap();
-        let request = pb::MemberListRequest { linearizable: true };
-        let list = ClusterClient::new(connect(&other.client)).member_list(request).await.unwrap();
-        let learners = Vec::from_iter(list.get_ref().members.iter().map(|it| it.is_learner));
+        let list = list_members(&connect(&other.client)).await;
+        let learners = Vec::from_iter(list.iter().map(|it| it.is_learner));
         assert_eq!(learners, [false; 3], "{probe}");
         program.wait_for(READY);
         assert_eq!(keys(&channel).await, ["a"]);
-        programs.push(program);
     }
 }
 
-#[tokio::test]
 async fn clients_skip_a_member_that_has_lost_its_peers_or_starts_without_them() {
-    let dir = tempfile::tempdir().unwrap();
-    let ([a, b], mut programs) = start_cluster(dir.path(), ["a", "b"], "");
+    let ([a, b], mut cluster) = start_cluster(["a", "b"], "");
     let channel = connect(&a.client);
     put(&channel, "a", 0).await;
     let read = pb::RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
 
-    drop(programs.pop());
-    wait_until(async || is_skipped(range(&channel, 0).await)).await;
+    cluster.kill("b");
+    wait_until(async || is_skipped(&range(&channel, 0).await)).await;
     assert_skipped(&a).await;
     let mut kv = KvClient::new(channel);
     assert_eq!(kv.range(read.clone()).await.unwrap().into_inner().count, 1);
     let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(read.clone())) };
     kv.txn(pb::TxnRequest { success: vec![op], ..Default::default() }).await.unwrap();
 
-    drop(programs.pop());
-    let mut first = a.start(dir.path(), "");
+    cluster.kill("a");
+    let mut first = a.start(cluster.root(), "");
     first.wait_for("listening for clients");
     let channel = connect(&a.client);
     assert_skipped(&a).await;
-    assert!(is_skipped(KvClient::new(channel.clone()).range(read).await));
+    assert!(is_skipped(&KvClient::new(channel.clone()).range(read).await));
 
     let mut health = HealthClient::new(channel.clone());
     let mut changes = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
     assert_eq!(changes.message().await.unwrap().unwrap().status(), ServingStatus::NotServing);
-    let _second = b.start(dir.path(), "");
+    let _second = b.start(cluster.root(), "");
     assert_eq!(changes.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
     first.wait_for(READY);
     assert_eq!(keys(&channel).await, ["a"]);
 }
 
 /// The other member is suspended, so the writes are pending when the signal arrives.
-async fn stop_with_pending_writes(stops_leader: bool, signal: Signal) {
-    let dir = tempfile::tempdir().unwrap();
-    let (members, mut programs) = start_cluster(dir.path(), ["a", "b"], "--election-timeout 2500");
+async fn stop_with_pending_writes(stops_leader: bool, signal: ProcessSignal) {
+    let (members, mut cluster) = start_cluster(["a", "b"], "--election-timeout 2500");
     let (own, leader) = own_and_leader(&connect(&members[0].client)).await;
     let index = usize::from((own == leader) != stops_leader);
-    let (mut stopped, other, member) =
-        (programs.remove(index), programs.remove(0), &members[index]);
+    let member = &members[index];
+    let (mut stopped, other) = (cluster.take(member.name), cluster.take(members[1 - index].name));
     let channel = connect(&member.client);
     put(&channel, "a", 0).await;
 
-    other.signal(Signal::STOP);
+    other.signal(ProcessSignal::Suspend);
     let puts =
         Vec::from_iter((0..8).map(|n| tokio::spawn(try_put(channel.clone(), n.to_string()))));
     let is_pending = |line: &str| line.starts_with("etcd_server_proposals_pending 8");
@@ -150,27 +122,23 @@ async fn stop_with_pending_writes(stops_leader: bool, signal: Signal) {
     stopped.signal(signal);
     stopped.wait_for("waiting for the calls in progress");
     assert!(std::net::TcpStream::connect(&member.client).is_err());
-    other.signal(Signal::CONT);
+    other.signal(ProcessSignal::Resume);
     for put in puts {
         put.await.unwrap().unwrap();
     }
     stopped.succeeds();
 }
 
-#[tokio::test]
 async fn a_follower_completes_its_writes_at_sigterm() {
-    stop_with_pending_writes(false, Signal::TERM).await;
+    stop_with_pending_writes(false, ProcessSignal::Terminate).await;
 }
 
-#[tokio::test]
 async fn a_leader_completes_its_writes_at_sigint() {
-    stop_with_pending_writes(true, Signal::INT).await;
+    stop_with_pending_writes(true, ProcessSignal::Interrupt).await;
 }
 
-#[tokio::test]
 async fn a_member_that_stops_withdraws_its_waiting_clients() {
-    let dir = tempfile::tempdir().unwrap();
-    let (members, mut programs) = start_cluster(dir.path(), ["a", "b", "c"], "");
+    let (members, mut cluster) = start_cluster(["a", "b", "c"], "");
     let (staying, stopping) = (connect(&members[0].client), connect(&members[2].client));
     let lock = async |channel: Channel| {
         let grant = pb::LeaseGrantRequest { ttl: 3600, id: 0 };
@@ -180,8 +148,7 @@ async fn a_member_that_stops_withdraws_its_waiting_clients() {
     let held = lock(staying.clone()).await.unwrap().into_inner().key;
     let waiter = tokio::spawn(lock(stopping));
     wait_until(async || keys(&staying).await.len() == 2).await;
-    let stopped = programs.pop().unwrap();
-    tokio::task::spawn_blocking(|| stopped.stop(Signal::TERM)).await.unwrap();
+    cluster.stop_with("c", ProcessSignal::Terminate);
     assert_eq!(waiter.await.unwrap().unwrap_err().code(), Code::Unavailable);
     assert_eq!(keys(&staying).await, [held]);
 }

@@ -4,26 +4,25 @@ use std::io::ErrorKind;
 use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};
 
-use quorate_etcd::proto::etcdserverpb as pb;
-use quorate_etcd::proto::etcdserverpb::cluster_client::ClusterClient;
-use quorate_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use rustix::process::Signal;
-use tonic::transport::Channel;
+use quorate_tcp::internals::{ProcessSignal, reserve_address};
 
-use crate::process::{
-    MemberAddresses, PATIENCE, READY, assert_contains, connect, free_address, http_get,
-    initial_cluster, keys, put,
+use super::harness::{
+    MemberAddresses, PATIENCE, READY, add_member, assert_contains, connect, http_get,
+    initial_cluster, keys, list_members, own_and_leader, put, remove_member, start_cluster,
+    wait_until,
 };
-use crate::single::{connect_tls, make_certificates, tls_flags};
+use super::tls::{connect_tls, make_certificates, tls_flags};
 
-/// Returns the ids of a member and of its leader.
-pub async fn own_and_leader(channel: &Channel) -> (u64, u64) {
-    let status = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await;
-    let status = status.unwrap().into_inner();
-    (status.header.unwrap().member_id, status.leader)
+#[test]
+fn clusters_begin_change_and_report() {
+    run_concurrently!(
+        systemd_is_notified_once_and_only_with_a_quorum_of_the_same_cluster,
+        a_leader_hands_over_at_sigterm_and_comes_back_without_its_data,
+        a_member_joins_over_tls_and_exits_with_0_when_it_is_removed,
+        the_metrics_of_the_disk_and_of_each_peer_have_the_names_and_labels_of_etcd,
+    );
 }
 
-#[tokio::test]
 async fn systemd_is_notified_once_and_only_with_a_quorum_of_the_same_cluster() {
     let [dir, other_dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let socket = UnixDatagram::bind(dir.path().join("notify")).unwrap();
@@ -36,7 +35,7 @@ async fn systemd_is_notified_once_and_only_with_a_quorum_of_the_same_cluster() {
     // A founder can restart before the cluster has begun.
     let mut first = a.start(dir.path(), &list);
     first.wait_for("listening for clients");
-    first.stop(Signal::TERM);
+    first.stop_with(ProcessSignal::Terminate);
     let mut first = a.start(dir.path(), &list);
     let foreign = format!("{list} --initial-cluster-token other --data-dir foreign");
     let foreign = b.start(other_dir.path(), &foreign);
@@ -44,49 +43,48 @@ async fn systemd_is_notified_once_and_only_with_a_quorum_of_the_same_cluster() {
     assert_contains(&http_get(&a.client, "/health"), &["503", "RAFT NO LEADER"]);
     assert_contains(&http_get(&a.client, "/livez"), &["200 OK"]);
     assert_eq!(receive().unwrap_err().kind(), ErrorKind::WouldBlock);
-    foreign.stop(Signal::TERM);
+    foreign.stop_with(ProcessSignal::Terminate);
 
     // The other members reach this one at the second of its URLs.
-    let urls = format!("--listen-peer-urls http://{},{}", free_address(), b.peer_url());
+    let urls = format!("--listen-peer-urls http://{},{}", reserve_address(), b.peer_url());
     let _second = b.start(other_dir.path(), &format!("{list} {urls}"));
     first.wait_for(READY);
     put(&connect(&a.client), "a", 0).await;
-    first.stop(Signal::TERM);
+    first.stop_with(ProcessSignal::Terminate);
     assert_eq!(receive().unwrap(), b"READY=1");
     assert_eq!(receive().unwrap_err().kind(), ErrorKind::WouldBlock);
 }
 
-#[tokio::test]
 async fn a_leader_hands_over_at_sigterm_and_comes_back_without_its_data() {
-    let dir = tempfile::tempdir().unwrap();
-    let members = ["a", "b", "c"].map(|name| MemberAddresses::new(name, "http"));
-    let list = initial_cluster(&members);
-    let mut programs = Vec::from(members.each_ref().map(|it| it.start(dir.path(), &list)));
+    // A handover that takes an election timeout is cancelled.
+    let (members, mut cluster) = start_cluster(["a", "b", "c"], "--election-timeout 1000");
     let mut leader = None;
-    for (index, program) in programs.iter_mut().enumerate() {
-        program.wait_for(READY);
-        let (own, known) = own_and_leader(&connect(&members[index].client)).await;
-        leader = leader.or((own == known).then_some((index, own)));
-    }
+    wait_until(async || {
+        for (index, member) in members.iter().enumerate() {
+            let (own, known) = own_and_leader(&connect(&member.client)).await;
+            leader = leader.or((own == known).then_some((index, own)));
+        }
+        leader.is_some()
+    })
+    .await;
     let (index, old_id) = leader.unwrap();
     let leader = &members[index];
     let others = [1, 2].map(|offset| connect(&members[(index + offset) % 3].client));
-    programs.remove(index).stop(Signal::TERM);
+    cluster.stop_with(leader.name, ProcessSignal::Terminate);
     // Without the handover, the others would follow the old leader for an election timeout.
     let known = [own_and_leader(&others[0]).await.1, own_and_leader(&others[1]).await.1];
     assert_ne!(known, [old_id; 2]);
     put(&others[0], "a", 0).await;
 
-    std::fs::remove_dir_all(dir.path().join(format!("{}.etcd", leader.name))).unwrap();
-    let flags = format!("{list} --initial-cluster-state existing");
-    let (program, channel) = leader.start_ready(dir.path(), &flags);
+    leader.wipe(cluster.root());
+    let flags = format!("{} --initial-cluster-state existing", initial_cluster(&members));
+    let (program, channel) = leader.start_ready(cluster.root(), &flags);
     assert_eq!(keys(&channel).await, ["a"]);
-    program.stop(Signal::TERM);
-    let (_program, channel) = leader.start_ready(dir.path(), &flags);
+    program.stop_with(ProcessSignal::Terminate);
+    let (_program, channel) = leader.start_ready(cluster.root(), &flags);
     assert_eq!(keys(&channel).await, ["a"]);
 }
 
-#[tokio::test]
 async fn a_member_joins_over_tls_and_exits_with_0_when_it_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "https"));
@@ -99,22 +97,19 @@ async fn a_member_joins_over_tls_and_exits_with_0_when_it_is_removed() {
     put(&client(&a), "a", 0).await;
 
     let existing = format!("{} --initial-cluster-state existing", initial_cluster([&a, &b]));
-    let probes = free_address();
+    let probes = reserve_address();
     let flags = format!("{existing} {} --listen-metrics-urls http://{probes}", tls_flags("b"));
     let mut second = b.start(dir.path(), &flags);
     second.wait_for("cannot join the cluster yet");
-    let mut cluster = ClusterClient::new(client(&a));
-    let request = pb::MemberAddRequest { peer_urls: vec![b.peer_url()], is_learner: true };
-    let id = cluster.member_add(request).await.unwrap().into_inner().member.unwrap().id;
+    let id = add_member(&client(&a), b.peer_url(), true).await;
     second.wait_for(READY);
     assert_eq!(keys(&client(&b)).await, ["a"]);
     assert_contains(&http_get(&probes, "/readyz"), &["503", "[-]non_learner failed"]);
     assert_contains(&http_get(&probes, "/readyz?exclude=non_learner"), &["200 OK"]);
-    let list = cluster.member_list(pb::MemberListRequest { linearizable: true }).await.unwrap();
-    let added = list.into_inner().members.into_iter().find(|it| it.id == id).unwrap();
+    let added = list_members(&client(&a)).await.into_iter().find(|it| it.id == id).unwrap();
     assert_eq!((added.name, added.client_urls), ("b".into(), vec![b.client_url()]));
 
-    cluster.member_remove(pb::MemberRemoveRequest { id }).await.unwrap();
+    remove_member(&client(&a), id).await;
     second.wait_for("the member was removed");
     second.succeeds();
 }
@@ -132,7 +127,6 @@ async fn wait_for_metric(member: &MemberAddresses, series: &str) {
     }
 }
 
-#[tokio::test]
 async fn the_metrics_of_the_disk_and_of_each_peer_have_the_names_and_labels_of_etcd() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use rustix::process::Signal;
+use quorate_tcp::internals::ProcessSignal;
 
-use crate::process::{MemberAddresses, keys, put};
+use super::harness::{MemberAddresses, READY, keys, put};
 
 pub fn names_in(dir: &Path) -> Vec<String> {
     let names = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name());
@@ -16,7 +16,7 @@ pub fn names_in(dir: &Path) -> Vec<String> {
 
 #[tokio::test]
 async fn only_the_directory_member_counts() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
     let data = dir.path().join("a.etcd");
     fs::create_dir(&data).unwrap();
     for name in ["config", "identity", "join.tmp"] {
@@ -24,7 +24,7 @@ async fn only_the_directory_member_counts() {
     }
     let (program, channel) = member.start_ready(dir.path(), "");
     put(&channel, "a", 0).await;
-    program.stop(Signal::TERM);
+    program.stop_with(ProcessSignal::Terminate);
     assert_eq!(names_in(&data), ["config", "identity", "join.tmp", "member"]);
     for name in ["snap", "wal"] {
         assert!(names_in(&data.join("member").join(name)).iter().any(|file| file.contains(name)));
@@ -33,7 +33,7 @@ async fn only_the_directory_member_counts() {
     fs::rename(data.join("member"), data.join("member.old")).unwrap();
     let (program, channel) = member.start_ready(dir.path(), "");
     assert!(keys(&channel).await.is_empty());
-    program.stop(Signal::TERM);
+    program.stop_with(ProcessSignal::Terminate);
 
     fs::remove_dir_all(data.join("member")).unwrap();
     fs::rename(data.join("member.old"), data.join("member")).unwrap();
@@ -43,18 +43,18 @@ async fn only_the_directory_member_counts() {
 
 #[test]
 fn a_separate_log_without_its_member_is_refused() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
     let mut program = member.start(dir.path(), "--wal-dir log");
-    program.wait_for(crate::process::READY);
-    program.stop(Signal::TERM);
+    program.wait_for(READY);
+    program.stop_with(ProcessSignal::Terminate);
     fs::remove_dir_all(dir.path().join("a.etcd/member")).unwrap();
     member.start(dir.path(), "--wal-dir log").fails_with("identity is missing, but");
 }
 
 #[tokio::test]
 async fn a_member_directly_in_the_data_directory_is_refused() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
-    member.start_ready(dir.path(), "").0.stop(Signal::TERM);
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    member.start_ready(dir.path(), "").0.stop_with(ProcessSignal::Terminate);
     let (inner, flags) = (dir.path().join("a.etcd/member"), "--data-dir a.etcd/member");
     member.start(dir.path(), flags).fails_with("contains the snapshots of a member");
     fs::rename(inner.join("snap"), inner.join("snapshots")).unwrap();

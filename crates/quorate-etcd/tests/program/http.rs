@@ -1,16 +1,27 @@
 //! What the ports serve over HTTP, and to whom.
 
 use std::net::TcpStream;
+use std::process::Command;
 
-use crate::process::{
-    MemberAddresses, Program, READY, assert_contains, free_address, http_get, http_request,
+use quorate_tcp::internals::{TestProcess, reserve_address};
+
+use super::harness::{
+    MemberAddresses, PROGRAM, READY, TIMERS, assert_contains, command_in, http_get, http_request,
 };
 
 const STATUS: &str = "POST /v3/maintenance/status";
 
+#[test]
+fn a_member_without_a_quorum_answers_over_http() {
+    run_concurrently!(
+        each_check_of_a_probe_has_a_name,
+        a_member_without_a_quorum_breaks_the_connections_of_v2_clients,
+    );
+}
+
 #[tokio::test]
 async fn by_default_every_page_may_use_the_gateway() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
     let _program = member.start_ready(dir.path(), "");
     let allowed = "access-control-allow-origin: *";
     let response = http_request(&member.client, STATUS, "Host: any");
@@ -22,8 +33,8 @@ async fn by_default_every_page_may_use_the_gateway() {
 
 #[tokio::test]
 async fn only_the_listed_origins_and_hosts_are_allowed() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
-    let metrics = free_address();
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let metrics = reserve_address();
     let flags = format!(
         "--cors http://page:1 --host-whitelist good,::1 --listen-metrics-urls http://{metrics}"
     );
@@ -45,8 +56,8 @@ async fn only_the_listed_origins_and_hosts_are_allowed() {
 
 #[tokio::test]
 async fn the_gateway_moves_to_its_own_port_or_is_turned_off() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
-    let http = free_address();
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let http = reserve_address();
     let program =
         member.start_ready(dir.path(), &format!("--listen-client-http-urls http://{http}"));
     assert_contains(&http_request(&http, STATUS, "Host: a"), &["200 OK"]);
@@ -56,10 +67,9 @@ async fn the_gateway_moves_to_its_own_port_or_is_turned_off() {
     assert_contains(&http_request(&member.client, STATUS, "Host: a"), &["404 Not Found"]);
 }
 
-#[tokio::test]
 async fn each_check_of_a_probe_has_a_name() {
     let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
-    let list = format!("--initial-cluster a={},b=http://{}", member.peer_url(), free_address());
+    let list = format!("--initial-cluster a={},b=http://{}", member.peer_url(), reserve_address());
     let mut program = member.start(dir.path(), &list);
     program.wait_for("listening for clients");
     let get = |path| http_get(&member.client, path);
@@ -72,10 +82,9 @@ async fn each_check_of_a_probe_has_a_name() {
     assert_contains(&get("/version"), &[r#""etcdcluster":"3.6.0","storage":"3.6.0"}"#]);
 }
 
-#[test]
-fn a_member_without_a_quorum_breaks_the_connections_of_v2_clients() {
+async fn a_member_without_a_quorum_breaks_the_connections_of_v2_clients() {
     let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
-    let list = format!("--initial-cluster a={},b=http://{}", member.peer_url(), free_address());
+    let list = format!("--initial-cluster a={},b=http://{}", member.peer_url(), reserve_address());
     let mut program = member.start(dir.path(), &format!("{list} --enable-v2"));
     program.wait_for("listening for clients");
     for line in ["PUT /v2/keys/a", "GET /v2/keys/a?wait=true", "GET /v2/members"] {
@@ -89,13 +98,15 @@ fn a_member_without_a_quorum_breaks_the_connections_of_v2_clients() {
 #[test]
 fn idle_clients_cannot_take_all_open_files() {
     let (dir, [clients, metrics]) =
-        (tempfile::tempdir().unwrap(), [(); 2].map(|()| free_address()));
+        (tempfile::tempdir().unwrap(), [(); 2].map(|()| reserve_address()));
     let flags = format!(
         "--listen-client-urls http://{clients} --advertise-client-urls http://{clients} \
-         --listen-metrics-urls http://{metrics} --listen-peer-urls http://{}",
-        free_address()
+         --listen-metrics-urls http://{metrics} {TIMERS}"
     );
-    let mut program = Program::start_limited(dir.path(), &flags, 128);
+    // The program cannot raise this limit.
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", r#"ulimit -n 128 && exec "$0" "$@""#, PROGRAM]);
+    let mut program = TestProcess::start("a", &mut command_in(dir.path(), shell, &flags));
     program.wait_for(READY);
     let idle = Vec::from_iter((0..150).map(|_| TcpStream::connect(&clients).unwrap()));
     program.wait_for("new connections wait");

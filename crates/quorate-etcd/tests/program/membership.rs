@@ -6,18 +6,35 @@ use std::net::{Shutdown, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
-use quorate_etcd::proto::etcdserverpb::{self as pb, cluster_client::ClusterClient};
-use rustix::process::Signal;
+use quorate_etcd::proto::etcdserverpb as pb;
+use quorate_tcp::internals::{ProcessSignal, TestProcess, reserve_address};
 
-use crate::availability::{assert_skipped, start_cluster};
-use crate::cluster::own_and_leader;
-use crate::process::{
-    MemberAddresses, Program, READY, connect, free_address, http_get, initial_cluster, keys, put,
+use super::availability::assert_skipped;
+use super::harness::{
+    MemberAddresses, READY, add_member, connect, http_get, initial_cluster, keys, list_members,
+    own_and_leader, put, remove_member, start_cluster,
 };
-use crate::single::{connect_tls, make_certificates, tls_flags};
+use super::tls::{connect_tls, make_certificates, tls_flags};
 
 const EXISTING: &str = "--initial-cluster-state existing";
 const REMEDY: &str = "set initial-cluster-state to existing and list the running members";
+
+#[test]
+fn members_found_join_and_return() {
+    run_concurrently!(
+        a_new_cluster_waits_for_all_members_unless_a_flag_lets_a_majority_begin,
+        a_wiped_member_returns_with_unchanged_flags_and_a_new_id,
+        the_wiped_first_member_of_a_grown_cluster_founds_nothing_in_the_state_existing,
+        the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new,
+        a_member_with_a_certificate_stops_a_sole_founder,
+        health_checks_and_stray_connections_do_not_stop_a_sole_founder,
+        a_member_that_a_cluster_refuses_is_not_advised_to_found_one,
+        a_cluster_shrinks_below_the_number_of_its_founders,
+        a_member_that_was_never_added_fails,
+        a_member_that_has_lost_its_log_returns_with_unchanged_flags,
+        an_old_copy_heals_once_and_then_ends_the_process_with_its_cause,
+    );
+}
 
 /// Checks that the cluster has exactly these members, as voters with their current ids and URLs.
 pub async fn assert_members<'a>(members: impl IntoIterator<Item = &'a MemberAddresses>) {
@@ -31,28 +48,20 @@ pub async fn assert_members<'a>(members: impl IntoIterator<Item = &'a MemberAddr
             client_urls: vec![member.client_url()],
             is_learner: false,
         });
-        let request = pb::MemberListRequest { linearizable: true };
-        listed =
-            ClusterClient::new(channel).member_list(request).await.unwrap().into_inner().members;
+        listed = list_members(&channel).await;
     }
     expected.sort_by_key(|member| member.id);
     assert_eq!(listed, expected);
 }
 
-pub fn wipe(dir: &Path, member: &MemberAddresses) {
-    fs::remove_dir_all(dir.join(format!("{}.etcd", member.name))).unwrap();
-}
-
 /// Adds the last of `members`, and starts it as `etcdctl member add` says.
-async fn add(dir: &Path, members: &[MemberAddresses], through: &MemberAddresses) -> Program {
+async fn add(dir: &Path, members: &[MemberAddresses], through: &MemberAddresses) -> TestProcess {
     let new = members.last().unwrap();
-    let request = pb::MemberAddRequest { peer_urls: vec![new.peer_url()], is_learner: false };
-    ClusterClient::new(connect(&through.client)).member_add(request).await.unwrap();
+    add_member(&connect(&through.client), new.peer_url(), false).await;
     new.start_ready(dir, &format!("{} {EXISTING}", initial_cluster(members))).0
 }
 
 /// BST-19, BST-20, BST-21.
-#[tokio::test]
 async fn a_new_cluster_waits_for_all_members_unless_a_flag_lets_a_majority_begin() {
     let dir = tempfile::tempdir().unwrap();
     let members @ [a, b, c] = &["a", "b", "c"].map(|name| MemberAddresses::new(name, "http"));
@@ -62,30 +71,29 @@ async fn a_new_cluster_waits_for_all_members_unless_a_flag_lets_a_majority_begin
     second.wait_for("--found-with-majority");
     assert_skipped(a).await;
 
-    second.stop(Signal::TERM);
+    second.stop_with(ProcessSignal::Terminate);
     let flags = format!("{list} --found-with-majority");
     let (_second, channel) = b.start_ready(dir.path(), &flags);
     put(&channel, "a", 0).await;
     first.wait_for(READY);
     // The flag founds nothing beside a cluster that responds.
-    let (third, channel) = c.start_ready(dir.path(), &flags);
+    let (mut third, channel) = c.start_ready(dir.path(), &flags);
     assert_eq!((keys(&channel).await, third.count_lines("founded")), (vec!["a".into()], 0));
     assert_members(members).await;
 }
 
 /// MEM-38, MEM-43.
-#[tokio::test]
 async fn a_wiped_member_returns_with_unchanged_flags_and_a_new_id() {
-    let (dir, token) = (tempfile::tempdir().unwrap(), "--initial-cluster-token t");
-    let (members, mut programs) = start_cluster(dir.path(), ["a", "b", "c"], token);
+    let token = "--initial-cluster-token t";
+    let (members, mut cluster) = start_cluster(["a", "b", "c"], token);
     let channel = connect(&members[0].client);
     put(&channel, "a", 0).await;
     let (old_id, _) = own_and_leader(&channel).await;
-    drop(programs.remove(0));
-    wipe(dir.path(), &members[0]);
+    cluster.kill("a");
+    members[0].wipe(cluster.root());
 
     let flags = format!("{} {token}", initial_cluster(&members));
-    let (_program, channel) = members[0].start_ready(dir.path(), &flags);
+    let (_program, channel) = members[0].start_ready(cluster.root(), &flags);
     assert_eq!(keys(&channel).await, ["a"]);
     assert_members(&members).await;
     let (id, _) = own_and_leader(&channel).await;
@@ -96,7 +104,6 @@ async fn a_wiped_member_returns_with_unchanged_flags_and_a_new_id() {
 }
 
 /// MEM-43, CFG-13. The added members do not know the token.
-#[tokio::test]
 async fn the_wiped_first_member_of_a_grown_cluster_founds_nothing_in_the_state_existing() {
     let (dir, token) = (tempfile::tempdir().unwrap(), "--initial-cluster-token t");
     let members @ [a, b, c] = &["a", "b", "c"].map(|name| MemberAddresses::new(name, "http"));
@@ -105,15 +112,15 @@ async fn the_wiped_first_member_of_a_grown_cluster_founds_nothing_in_the_state_e
     let others = [add(dir.path(), &members[..2], a).await, add(dir.path(), members, b).await];
     assert_members(members).await;
     drop(first);
-    wipe(dir.path(), a);
+    a.wipe(dir.path());
     a.start(dir.path(), &format!("{token} {EXISTING}")).fails_with("list the running members");
 
-    others.iter().for_each(|program| program.signal(Signal::STOP));
+    others.iter().for_each(|program| program.signal(ProcessSignal::Suspend));
     let flags = format!("{token} {EXISTING} {} --found-with-majority", initial_cluster(members));
     let mut first = a.start(dir.path(), &flags);
     first.wait_for("cannot join the cluster yet");
     assert_skipped(a).await;
-    others.iter().for_each(|program| program.signal(Signal::CONT));
+    others.iter().for_each(|program| program.signal(ProcessSignal::Resume));
     first.wait_for(READY);
     assert_eq!(
         (keys(&connect(&a.client)).await, first.count_lines("founded")),
@@ -123,7 +130,6 @@ async fn the_wiped_first_member_of_a_grown_cluster_founds_nothing_in_the_state_e
 }
 
 /// BST-21.
-#[tokio::test]
 async fn the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new() {
     let dir = tempfile::tempdir().unwrap();
     let members @ [a, b, _] = &["a", "b", "c"].map(|name| MemberAddresses::new(name, "http"));
@@ -133,10 +139,10 @@ async fn the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new() {
     let _others = [add(dir.path(), &members[..2], a).await, add(dir.path(), members, b).await];
     assert_members(members).await;
     drop(first);
-    wipe(dir.path(), a);
+    a.wipe(dir.path());
     a.start(dir.path(), &list).fails_with(REMEDY);
     // A supervisor starts it again. The others now reach it at the second of its URLs.
-    let urls = format!("--listen-peer-urls http://{},{}", free_address(), a.peer_url());
+    let urls = format!("--listen-peer-urls http://{},{}", reserve_address(), a.peer_url());
     a.start(dir.path(), &format!("{list} {urls}")).fails_with(REMEDY);
 
     let flags = format!("{EXISTING} {}", initial_cluster(members));
@@ -145,7 +151,6 @@ async fn the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new() {
     assert_members(members).await;
 }
 
-#[tokio::test]
 async fn a_member_with_a_certificate_stops_a_sole_founder() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "https"));
@@ -153,18 +158,16 @@ async fn a_member_with_a_certificate_stops_a_sole_founder() {
     let mut first = a.start(dir.path(), &tls_flags("a"));
     first.wait_for(READY);
     let channel = connect_tls(dir.path(), a.client_url(), "tls/ca", Some("tls/client"));
-    let request = pb::MemberAddRequest { peer_urls: vec![b.peer_url()], is_learner: false };
-    ClusterClient::new(channel).member_add(request).await.unwrap();
+    add_member(&channel, b.peer_url(), false).await;
     let flags = format!("{} {EXISTING} {}", initial_cluster([&a, &b]), tls_flags("b"));
     let mut second = b.start(dir.path(), &flags);
     second.wait_for(READY);
     drop(first);
-    wipe(dir.path(), &a);
+    a.wipe(dir.path());
     a.start(dir.path(), &tls_flags("a")).fails_with(REMEDY);
 }
 
-#[test]
-fn health_checks_and_stray_connections_do_not_stop_a_sole_founder() {
+async fn health_checks_and_stray_connections_do_not_stop_a_sole_founder() {
     let dir = tempfile::tempdir().unwrap();
     let start_and_send = |member: &MemberAddresses, flags: &str, messages: &[&[u8]]| {
         let mut program = member.start(dir.path(), flags);
@@ -185,90 +188,80 @@ fn health_checks_and_stray_connections_do_not_stop_a_sole_founder() {
 }
 
 /// MEM-43.
-#[test]
-fn a_member_that_a_cluster_refuses_is_not_advised_to_found_one() {
+async fn a_member_that_a_cluster_refuses_is_not_advised_to_found_one() {
     let dir = tempfile::tempdir().unwrap();
     let members @ [a, b, _] = &["a", "b", "c"].map(|name| MemberAddresses::new(name, "http"));
     let mut first = a.start(dir.path(), "");
     first.wait_for(READY);
     let mut second = b.start(dir.path(), &initial_cluster(members));
     second.wait_for("was this member added with");
-    second.signal(Signal::TERM);
-    let (_, log) = second.wait();
+    let log = second.stop_with(ProcessSignal::Terminate);
     assert!(!log.contains("--found-with-majority"), "{log}");
 }
 
-#[tokio::test]
 async fn a_cluster_shrinks_below_the_number_of_its_founders() {
-    let dir = tempfile::tempdir().unwrap();
-    let (members, mut programs) = start_cluster(dir.path(), ["a", "b", "c"], "");
+    let (members, mut cluster) = start_cluster(["a", "b", "c"], "");
     let channel = connect(&members[0].client);
     for member in [&members[2], &members[1]] {
         let (id, _) = own_and_leader(&connect(&member.client)).await;
-        let request = pb::MemberRemoveRequest { id };
-        ClusterClient::new(channel.clone()).member_remove(request).await.unwrap();
-        programs.pop().unwrap().succeeds();
+        remove_member(&channel, id).await;
+        cluster.take(member.name).succeeds();
     }
-    programs.pop().unwrap().stop(Signal::TERM);
-    let (_program, channel) = members[0].start_ready(dir.path(), &initial_cluster(&members));
+    cluster.stop_with("a", ProcessSignal::Terminate);
+    let (_program, channel) = members[0].start_ready(cluster.root(), &initial_cluster(&members));
     put(&channel, "a", 0).await;
     assert_members(&members[..1]).await;
 }
 
 /// MEM-43.
-#[tokio::test]
 async fn a_member_that_was_never_added_fails() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
     let _first = a.start_ready(dir.path(), "");
-    let timers = "--heartbeat-interval 20 --election-timeout 100";
+    let timers = "--heartbeat-interval 10 --election-timeout 50";
     let flags = format!("{} {EXISTING} {timers}", initial_cluster([&a, &b]));
     b.start(dir.path(), &flags).fails_with(&format!("was {} added with", b.peer_url()));
     assert_members([&a]).await;
 }
 
 /// BST-22.
-#[tokio::test]
 async fn a_member_that_has_lost_its_log_returns_with_unchanged_flags() {
-    let dir = tempfile::tempdir().unwrap();
-    let (members, mut programs) = start_cluster(dir.path(), ["a", "b", "c"], "");
+    let (members, mut cluster) = start_cluster(["a", "b", "c"], "");
     put(&connect(&members[0].client), "a", 0).await;
-    programs.pop().unwrap().stop(Signal::TERM);
-    fs::remove_dir_all(dir.path().join("c.etcd/member/wal")).unwrap();
-    let (mut program, channel) = members[2].start_ready(dir.path(), &initial_cluster(&members));
+    cluster.stop_with("c", ProcessSignal::Terminate);
+    fs::remove_dir_all(cluster.root().join("c.etcd/member/wal")).unwrap();
+    let (mut program, channel) = members[2].start_ready(cluster.root(), &initial_cluster(&members));
     assert!(program.wait_for("healed").contains("damaged"));
     assert_eq!(keys(&channel).await, ["a"]);
     assert_members(&members).await;
 }
 
 /// BST-22, BST-23.
-#[tokio::test]
 async fn an_old_copy_heals_once_and_then_ends_the_process_with_its_cause() {
-    let dir = tempfile::tempdir().unwrap();
-    let (members, mut programs) = start_cluster(dir.path(), ["a", "b", "c"], "");
-    let c = &members[2];
-    let roll_back = |program: Program| {
-        program.stop(Signal::TERM);
-        let copy = Command::new("cp").args(["-R", "c.etcd", "copy"]).current_dir(&dir).status();
+    let (members, mut cluster) = start_cluster(["a", "b", "c"], "");
+    let (c, dir) = (&members[2], &cluster.root().to_owned());
+    let roll_back = |program: TestProcess| {
+        program.stop_with(ProcessSignal::Terminate);
+        let copy = Command::new("cp").args(["-R", "c.etcd", "copy"]).current_dir(dir).status();
         assert!(copy.unwrap().success());
-        c.start_ready(dir.path(), "").0.stop(Signal::TERM);
-        wipe(dir.path(), c);
-        fs::rename(dir.path().join("copy"), dir.path().join("c.etcd")).unwrap();
+        c.start_ready(dir, "").0.stop_with(ProcessSignal::Terminate);
+        c.wipe(dir);
+        fs::rename(dir.join("copy"), dir.join("c.etcd")).unwrap();
     };
-    roll_back(programs.pop().unwrap());
+    roll_back(cluster.take("c"));
     put(&connect(&members[0].client), "a", 0).await;
 
     // One other member reveals the old copy, but only both can give it a new id.
-    programs.pop().unwrap().stop(Signal::TERM);
-    let mut healing = c.start(dir.path(), "");
+    cluster.stop_with("b", ProcessSignal::Terminate);
+    let mut healing = c.start(dir, "");
     healing.wait_for("cannot use its data");
     healing.wait_for("listening for clients");
     assert_skipped(c).await;
-    let _second = members[1].start_ready(dir.path(), "");
+    let _second = members[1].start_ready(dir, "");
     healing.wait_for(READY);
     assert_eq!(keys(&connect(&c.client)).await, ["a"]);
     assert_members(&members).await;
 
     roll_back(healing);
-    c.start(dir.path(), "").fails_with("quorate-etcd: the node has halted");
+    c.start(dir, "").fails_with("quorate-etcd: the node has halted");
 }

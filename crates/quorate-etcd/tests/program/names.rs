@@ -1,19 +1,28 @@
 //! Members whose names lead to the wrong address, or are resolved slowly or not at all.
 
 use std::fs;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::process::Command;
 
-use quorate_etcd::proto::etcdserverpb::{self as pb, cluster_client::ClusterClient};
+use quorate::internals::repetitions;
+use quorate_tcp::internals::{TestProcess, reserve_address, reserve_port};
 use tempfile::TempDir;
 
-use crate::certificates::{AUTHORITY, LEAF, create};
-use crate::process::{Program, READY, connect, free_address, keys, put};
+use super::harness::{READY, TIMERS, add_member, connect, keys, put, start_with};
+use super::tls::{authority, create, leaf};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// A dead first name server delays each lookup by five seconds.
-const SLOW_SECONDS: u32 = 6;
+#[test]
+fn members_survive_bad_name_servers() {
+    run_concurrently!(
+        members_recover_after_a_restart_at_the_addresses_of_each_other,
+        members_with_a_wildcard_certificate_recover_at_the_addresses_of_each_other,
+        a_restarted_member_uses_slow_lookups_and_logs_them_once,
+        a_member_restarts_while_all_name_servers_are_dead,
+        the_gateway_and_a_new_member_use_slow_lookups,
+    );
+}
 
 /// A directory for programs whose names are resolved by `name_server.c`.
 struct NamedHosts {
@@ -32,7 +41,7 @@ impl NamedHosts {
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/program/name_server.c");
         let arguments = ["-shared", "-fPIC", "-o", "name_server.so", source, "-ldl"];
         assert!(Command::new("cc").args(arguments).current_dir(&dir).status().unwrap().success());
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let port = reserve_port();
         let mut hosts = Self { dir, scheme, port, flags: String::new() };
         hosts.flags = hosts.initial_cluster(size);
         hosts
@@ -57,16 +66,16 @@ impl NamedHosts {
         fs::remove_file(self.dir.path().join(format!("{name}.cluster.test"))).unwrap();
     }
 
-    fn run(&self, args: &str) -> Program {
-        Program::start_with(self.dir.path(), args, &[("LD_PRELOAD", "./name_server.so")])
+    fn run(&self, args: &str) -> TestProcess {
+        start_with(self.dir.path(), args, &[("LD_PRELOAD", "./name_server.so")])
     }
 
     /// Starts a member at an IP address. Returns its address for clients too.
-    fn start(&self, name: &str, ip: &str) -> (Program, String) {
+    fn start(&self, name: &str, ip: &str) -> (TestProcess, String) {
         let Self { scheme, port, flags, .. } = self;
-        let (url, client) = (self.url(name), free_address());
+        let (url, client) = (self.url(name), reserve_address());
         let program = self.run(&format!(
-            "--name {name} --initial-advertise-peer-urls {url} --heartbeat-interval 50 \
+            "--name {name} --initial-advertise-peer-urls {url} {TIMERS} \
              --listen-peer-urls {scheme}://{ip}:{port} --listen-client-urls http://{client} \
              --advertise-client-urls http://{client} {flags}"
         ));
@@ -74,7 +83,7 @@ impl NamedHosts {
     }
 
     /// Starts the first members of `NAMES` at these addresses, and waits until they are ready.
-    fn found(&self, ips: &[String]) -> Vec<(Program, String)> {
+    fn found(&self, ips: &[String]) -> Vec<(TestProcess, String)> {
         NAMES.iter().zip(ips).for_each(|(name, ip)| self.set_name(name, ip, 0));
         let mut members: Vec<_> =
             NAMES.iter().zip(ips).map(|(it, ip)| self.start(it, ip)).collect();
@@ -85,8 +94,15 @@ impl NamedHosts {
     }
 }
 
+/// Returns the duration of a slow lookup. A dead first name server delays each by five seconds.
+///
+/// A small effort shortens it, but not below the time for which a member waits for a lookup.
+fn slow_seconds() -> u32 {
+    repetitions(6).max(2)
+}
+
 fn free_ip() -> String {
-    free_address().parse::<SocketAddr>().unwrap().ip().to_string()
+    reserve_address().parse::<SocketAddr>().unwrap().ip().to_string()
 }
 
 async fn assert_recovers_from_exchanged_addresses(hosts: &NamedHosts) {
@@ -105,28 +121,24 @@ async fn assert_recovers_from_exchanged_addresses(hosts: &NamedHosts) {
     }
 }
 
-#[tokio::test]
 async fn members_recover_after_a_restart_at_the_addresses_of_each_other() {
     assert_recovers_from_exchanged_addresses(&NamedHosts::new(3, "http")).await;
 }
 
-#[tokio::test]
 async fn members_with_a_wildcard_certificate_recover_at_the_addresses_of_each_other() {
     let mut hosts = NamedHosts::new(3, "https");
-    create(hosts.dir.path(), "ca", AUTHORITY);
-    let options = "-CA ca.pem -CAkey ca.key -addext subjectAltName=DNS:*.cluster.test";
-    create(hosts.dir.path(), "all", &format!("{LEAF} {options}"));
+    create(hosts.dir.path(), "ca", "ca", authority(&[]));
+    create(hosts.dir.path(), "all", "ca", leaf(&["*.cluster.test"]));
     hosts.flags +=
         " --peer-cert-file all.pem --peer-key-file all.key --peer-trusted-ca-file ca.pem";
     assert_recovers_from_exchanged_addresses(&hosts).await;
 }
 
-#[tokio::test]
 async fn a_restarted_member_uses_slow_lookups_and_logs_them_once() {
     let (hosts, ips) = (NamedHosts::new(2, "http"), [free_ip(), free_ip()]);
     let mut members = hosts.found(&ips);
     drop(members.pop());
-    hosts.set_name("a", &ips[0], SLOW_SECONDS);
+    hosts.set_name("a", &ips[0], slow_seconds());
     let (mut restarted, client) = hosts.start("b", &ips[1]);
     restarted.wait_for(READY);
     put(&connect(&client), "key", 0).await;
@@ -135,7 +147,6 @@ async fn a_restarted_member_uses_slow_lookups_and_logs_them_once() {
     assert_eq!(restarted.count_lines("cannot resolve a name"), 1);
 }
 
-#[tokio::test]
 async fn a_member_restarts_while_all_name_servers_are_dead() {
     // Connections between local addresses come from 127.0.0.1. So `b` sees where `a` is, and `a`
     // has only the last known address of `b`.
@@ -152,22 +163,22 @@ async fn a_member_restarts_while_all_name_servers_are_dead() {
     assert_eq!(restarted.count_lines("Temporary failure in name resolution"), 1);
 }
 
-#[tokio::test]
 async fn the_gateway_and_a_new_member_use_slow_lookups() {
     let (mut hosts, ips) = (NamedHosts::new(1, "http"), [free_ip(), free_ip()]);
     let (_first, client) = hosts.found(&ips[..1]).remove(0);
     put(&connect(&client), "key", 0).await;
-    let request = pb::MemberAddRequest { peer_urls: vec![hosts.url("b")], is_learner: true };
-    ClusterClient::new(connect(&client)).member_add(request).await.unwrap();
+    add_member(&connect(&client), hosts.url("b"), true).await;
     let (client_ip, client_port) = client.split_once(':').unwrap();
-    hosts.set_name("client", client_ip, SLOW_SECONDS);
-    hosts.set_name("a", &ips[0], SLOW_SECONDS);
+    hosts.set_name("client", client_ip, slow_seconds());
+    hosts.set_name("a", &ips[0], slow_seconds());
     hosts.set_name("b", &ips[1], 0);
 
     let (endpoints, address) =
-        (format!("--endpoints client.cluster.test:{client_port}"), free_address());
+        (format!("--endpoints client.cluster.test:{client_port}"), reserve_address());
     let mut gateway = hosts.run(&format!("gateway start {endpoints} --listen-addr {address}"));
-    hosts.flags = format!("{} --initial-cluster-state existing", hosts.initial_cluster(2));
+    // A member that cannot join fails after a number of election timeouts.
+    let flags = "--initial-cluster-state existing --election-timeout 1000";
+    hosts.flags = format!("{} {flags}", hosts.initial_cluster(2));
     let (mut second, _) = hosts.start("b", &ips[1]);
     gateway.wait_for("ready to proxy");
     assert_eq!(keys(&connect(&address)).await, ["key"]);

@@ -2,57 +2,61 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
-use tempfile::TempDir;
+use quorate_tcp::internals::ProcessCluster;
+use rcgen::CertificateParams;
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use tokio_rustls::rustls::crypto::aws_lc_rs::cipher_suite;
+use tokio_rustls::rustls::pki_types::CertificateRevocationListDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 
-use crate::certificates::{
-    AUTHORITY, GuardedMember, LEAF, concatenate, create, overwrite, run, signed_by,
+use super::certificates::{GuardedMember, concatenate, overwrite};
+use super::harness::{
+    MemberAddresses, READY, assert_contains, initial_cluster, put, range, wait_ready,
 };
-use crate::process::{
-    MemberAddresses, Program, READY, assert_contains, initial_cluster, put, range,
+use super::tls::{
+    authority, client_config, connect_tls, copy_fixtures, create, leaf, leaf_for, open_stream,
 };
-use crate::single::connect_tls;
 
-/// Writes `NAME.crl`, with version 1 unless `settings` asks for extensions.
-fn revoke(dir: &Path, name: &str, certificates: &[&str], settings: &str) {
-    let settings =
-        format!("[ca]\ndefault_ca=it\n[it]\ndatabase=index\ndefault_md=sha256\n{settings}");
-    for (file, content) in [("ca.cnf", &*settings), ("index", ""), ("number", "01")] {
-        fs::write(dir.join(file), content).unwrap();
-    }
-    let command = "openssl ca -config ca.cnf -cert ca.pem -keyfile ca.key";
-    for certificate in certificates {
-        run(dir, &format!("{command} -revoke {certificate}.pem"));
-    }
-    run(dir, &format!("{command} -gencrl -crldays 1 -out {name}.crl"));
-}
-
-fn create_leaf(dir: &Path, name: &str, alternative_names: &str) {
-    let names = format!("-addext subjectAltName={alternative_names}");
-    let names = if alternative_names.is_empty() { "" } else { &names };
-    create(dir, name, &format!("{LEAF} {} {names}", signed_by("ca")));
-}
-
-/// Returns whether OpenSSL completes a handshake with these options.
-fn completes_handshake(dir: &Path, address: &str, options: &str) -> bool {
-    let arguments = format!("s_client -connect {address} -cert ca-client.pem -key ca-client.key");
-    let mut command = Command::new("openssl");
-    command.args(arguments.split_whitespace().chain(options.split_whitespace()));
-    command.current_dir(dir).stdin(Stdio::null()).output().unwrap().status.success()
-}
+/// The serial numbers in `v1.crl` and `v2.crl`. The encoding of the first one begins with a zero.
+const REVOKED_SERIALS: [u64; 2] = [0x80, 0x02];
 
 #[test]
-fn versions_and_cipher_suites_are_enforced_on_both_ports() {
+fn restrictions_hold_for_members_and_open_connections() {
+    run_concurrently!(
+        versions_and_cipher_suites_are_enforced_on_both_ports,
+        a_revocation_ends_the_open_connections_of_a_client,
+        a_member_needs_one_of_the_allowed_names,
+        members_need_a_common_version_of_tls,
+        a_revocation_ends_the_open_connections_of_a_member,
+        a_member_connects_with_its_separate_certificate,
+        members_without_an_authority_only_encrypt,
+    );
+}
+
+/// Gives a certificate one of the [`REVOKED_SERIALS`].
+fn revoked(index: usize, mut params: CertificateParams) -> CertificateParams {
+    params.serial_number = Some(REVOKED_SERIALS[index].into());
+    params
+}
+
+/// Writes these revocation lists to the file `list`.
+fn install_lists(dir: &Path, files: &[&str]) {
+    overwrite(&dir.join("list"), &concatenate(dir, files));
+}
+
+async fn versions_and_cipher_suites_are_enforced_on_both_ports() {
     let offers = [
-        "-tls1_2 -cipher ECDHE-ECDSA-AES128-GCM-SHA256",
-        "-tls1_2 -cipher ECDHE-ECDSA-CHACHA20-POLY1305",
-        "-tls1_3 -ciphersuites TLS_AES_128_GCM_SHA256",
-        "-tls1_3 -ciphersuites TLS_AES_256_GCM_SHA384",
+        cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+        cipher_suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+        cipher_suite::TLS13_AES_128_GCM_SHA256,
+        cipher_suite::TLS13_AES_256_GCM_SHA384,
     ];
     let old = "--cipher-suites TLS_RSA_WITH_AES_128_CBC_SHA,TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305";
     let both = "--cipher-suites TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,TLS_AES_256_GCM_SHA384";
-    let guarded = GuardedMember::new();
+    let guarded = GuardedMember::with_addresses(MemberAddresses::new("a", "https"));
+    let ports =
+        [(&guarded.member.client, "ca"), (&guarded.member.peer, "a.etcd/fixtures/peer/cert")];
     for (flags, expected) in [
         ("", [true, true, true, true]),
         ("--tls-min-version TLS1.3", [false, false, true, true]),
@@ -61,8 +65,12 @@ fn versions_and_cipher_suites_are_enforced_on_both_ports() {
         (both, [true, false, false, true]),
     ] {
         let _program = guarded.start(flags);
-        for address in [&guarded.member.client, &guarded.member.peer] {
-            let seen = offers.map(|offer| completes_handshake(guarded.path(), address, offer));
+        for (address, trusted) in ports {
+            let seen = offers.map(|offer| {
+                let config = client_config(guarded.path(), trusted, Some("ca-client"), &[offer]);
+                let mut stream = open_stream(&config, address);
+                stream.conn.complete_io(&mut stream.sock).is_ok()
+            });
             assert_eq!(seen, expected, "{flags} at {address}");
         }
     }
@@ -71,9 +79,14 @@ fn versions_and_cipher_suites_are_enforced_on_both_ports() {
 #[test]
 fn a_client_needs_one_of_the_allowed_names() {
     let guarded = GuardedMember::new();
-    let clients = [("dns", "DNS:A.test"), ("wild", "DNS:*.b.test"), ("ip", "IP:10.0.0.1")];
-    let clients = [&clients[..], &[("a.test", ""), ("other", "DNS:dns")]].concat();
-    clients.iter().for_each(|(name, names)| create_leaf(guarded.path(), name, names));
+    let clients: [(_, &[_]); 5] = [
+        ("dns", &["A.test"]),
+        ("wild", &["*.b.test"]),
+        ("ip", &["10.0.0.1"]),
+        ("a.test", &[]),
+        ("other", &["dns"]),
+    ];
+    clients.iter().for_each(|(name, names)| create(guarded.path(), name, "ca", leaf(names)));
     for (flags, expected) in [
         ("--client-cert-allowed-hostname a.test,x.b.test,10.0.0.1", &["dns", "wild", "ip"][..]),
         ("--client-cert-allowed-hostname *.b.test,*.test", &["wild"]),
@@ -81,7 +94,7 @@ fn a_client_needs_one_of_the_allowed_names() {
     ] {
         let mut program = guarded.start(flags);
         let names = clients.iter().map(|(name, _)| *name);
-        let accepted: Vec<_> = names.filter(|it| guarded.request("ca", it, "").is_ok()).collect();
+        let accepted: Vec<_> = names.filter(|it| guarded.request("ca", it).is_ok()).collect();
         assert_eq!(accepted, expected, "{flags}");
         program.wait_for("is allowed: allow the name");
     }
@@ -91,137 +104,116 @@ fn a_client_needs_one_of_the_allowed_names() {
 fn a_revoked_client_is_rejected_with_each_form_of_the_list() {
     let guarded = GuardedMember::new();
     let dir = guarded.path();
-    // The encoding of this number begins with a zero.
-    create(dir, "bad", &format!("{LEAF} {} -set_serial 0x80", signed_by("ca")));
-    create(dir, "middle", &format!("{AUTHORITY} {}", signed_by("ca")));
-    create(dir, "child", &format!("{LEAF} {}", signed_by("middle")));
-    revoke(dir, "empty", &[], "");
-    revoke(dir, "v1", &["bad", "middle"], "");
-    revoke(dir, "v2", &["bad", "middle"], "crlnumber=number");
-    run(dir, "openssl crl -in v2.crl -outform DER -out binary.crl");
+    create(dir, "bad", "ca", revoked(0, leaf(&[])));
+    create(dir, "middle", "ca", revoked(1, authority(&[])));
+    create(dir, "child", "middle", leaf(&[]));
+    fs::write(dir.join("child.pem"), concatenate(dir, &["child.pem", "middle.pem"])).unwrap();
+    let binary = CertificateRevocationListDer::from_pem_file(dir.join("v2.crl")).unwrap();
+    fs::write(dir.join("binary.crl"), binary).unwrap();
     guarded.spawn("--client-crl-file ca.pem").fails_with("ca.pem is no complete revocation list");
-    overwrite(&dir.join("list"), &concatenate(dir, &["empty.crl"]));
+    install_lists(dir, &["empty.crl"]);
     let mut program = guarded.start("--client-crl-file list");
-    let request = |client| guarded.request("ca", client, "-cert_chain middle.pem");
+    let request = |client| guarded.request("ca", client);
     for files in [&["v1.crl"][..], &["v2.crl"], &["empty.crl", "v1.crl"], &["binary.crl"]] {
-        overwrite(&dir.join("list"), &concatenate(dir, &["empty.crl"]));
+        install_lists(dir, &["empty.crl"]);
         assert_eq!([request("bad"), request("child")], [Ok(()), Ok(())]);
-        overwrite(&dir.join("list"), &concatenate(dir, files));
+        install_lists(dir, files);
         for client in ["bad", "child"] {
-            assert_contains(&request(client).unwrap_err(), &["alert certificate revoked"]);
+            assert_contains(&request(client).unwrap_err(), &["AlertReceived(CertificateRevoked)"]);
         }
-        guarded.request("ca", "ca-client", "").unwrap();
+        guarded.request("ca", "ca-client").unwrap();
     }
     // Neither half a list nor a new file of authorities lifts a revocation.
     overwrite(&dir.join("list"), &concatenate(dir, &["binary.crl"])[..100]);
     overwrite(&dir.join("tls/ca.pem"), &concatenate(dir, &["ca.pem"]));
-    guarded.request("ca", "bad", "").unwrap_err();
+    guarded.request("ca", "bad").unwrap_err();
     program.wait_for("list is no complete revocation list");
 }
 
-#[tokio::test]
 async fn a_revocation_ends_the_open_connections_of_a_client() {
     let guarded = GuardedMember::new();
     let dir = guarded.path();
-    create_leaf(dir, "bad", "");
-    revoke(dir, "list", &[], "");
-    let mut program = guarded.start("--client-crl-file list.crl");
+    create(dir, "bad", "ca", revoked(0, leaf(&[])));
+    install_lists(dir, &["empty.crl"]);
+    let mut program = guarded.start("--client-crl-file list");
     let [revoked, kept] = ["bad", "ca-client"]
         .map(|client| connect_tls(dir, guarded.member.client_url(), "ca", Some(client)));
     put(&revoked, "key", 0).await;
-    revoke(dir, "list", &["bad"], "");
-    assert_contains(&program.wait_for("is revoked by list.crl"), &["CN=bad"]);
+    install_lists(dir, &["v1.crl"]);
+    assert_contains(&program.wait_for("is revoked by list"), &["CN=bad"]);
     assert!(range(&revoked, 0).await.is_err());
     put(&kept, "key", 0).await;
 }
 
-/// The members `a` and `b`, and certificates with their names.
-struct MemberPair {
-    dir: TempDir,
-    members: [MemberAddresses; 2],
+/// Starts the members `a` and `b` with certificates of their names, and each with its own flags.
+///
+/// `prepare` writes more files to their directory first.
+fn start_pair(prepare: fn(&Path), flags: [&str; 2]) -> ProcessCluster {
+    let mut cluster = ProcessCluster::new();
+    let dir = cluster.root();
+    create(dir, "ca", "ca", authority(&[]));
+    create(dir, "a", "ca", leaf(&["a"]));
+    create(dir, "b", "ca", revoked(0, leaf(&["b"])));
+    prepare(dir);
+    let members = ["a", "b"].map(|name| MemberAddresses::new(name, "https"));
+    for (member, flags) in members.iter().zip(flags) {
+        let (name, list) = (member.name, initial_cluster(&members));
+        let files = format!("--peer-cert-file {name}.pem --peer-key-file {name}.key");
+        let all = format!("{list} {files} --peer-trusted-ca-file ca.pem --auto-tls {flags}");
+        member.start_in(&mut cluster, &all);
+    }
+    cluster
 }
 
-impl MemberPair {
-    fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        create(dir.path(), "ca", AUTHORITY);
-        ["a", "b"].iter().for_each(|name| create_leaf(dir.path(), name, &format!("DNS:{name}")));
-        Self { dir, members: ["a", "b"].map(|name| MemberAddresses::new(name, "https")) }
-    }
-
-    /// Starts both members with empty directories, and each with its own additional flags.
-    fn start(&self, flags: [&str; 2]) -> [Program; 2] {
-        [0, 1].map(|index| {
-            let (member, cluster) = (&self.members[index], initial_cluster(&self.members));
-            let name = member.name;
-            let _ = fs::remove_dir_all(self.dir.path().join(format!("{name}.etcd")));
-            let files = format!("--peer-cert-file {name}.pem --peer-key-file {name}.key");
-            let all = format!("{cluster} {files} --peer-trusted-ca-file ca.pem --auto-tls");
-            member.start(self.dir.path(), &format!("{all} {}", flags[index]))
-        })
-    }
-
-    fn start_ready(&self, flags: [&str; 2]) -> [Program; 2] {
-        self.start(flags).map(|mut program| {
-            program.wait_for(READY);
-            program
-        })
-    }
-
-    /// Checks that `a` rejects the connections of `b` for this reason.
-    fn assert_rejects(&self, flags: [&str; 2], reason: &str) {
-        let [mut a, _b] = self.start(flags);
-        assert_contains(&a.wait_for("rejected a connection"), &[reason]);
-        assert_eq!(a.count_lines(READY), 0);
-    }
+/// Checks that `a` rejects the connections of `b` for this reason.
+fn assert_rejects(mut pair: ProcessCluster, reason: &str) {
+    assert_contains(&pair.process("a").wait_for("rejected a connection"), &[reason]);
+    assert_eq!(pair.process("a").count_lines(READY), 0);
 }
 
-#[test]
-fn a_member_needs_one_of_the_allowed_names() {
-    let pair = MemberPair::new();
-    pair.start_ready(["--peer-cert-allowed-cn x,b", "--peer-cert-allowed-hostname x,a"]);
-    pair.assert_rejects(["--peer-cert-allowed-cn a", ""], "has the common name");
-    pair.assert_rejects(["--peer-cert-allowed-hostname a", ""], "is allowed: allow the name");
+async fn a_member_needs_one_of_the_allowed_names() {
+    let pair = |flags| start_pair(|_| {}, flags);
+    wait_ready(&mut pair(["--peer-cert-allowed-cn x,b", "--peer-cert-allowed-hostname x,a"]));
+    assert_rejects(pair(["--peer-cert-allowed-cn a", ""]), "has the common name");
+    assert_rejects(pair(["--peer-cert-allowed-hostname a", ""]), "is allowed: allow the name");
 }
 
-#[test]
-fn members_need_a_common_version_of_tls() {
-    let pair = MemberPair::new();
-    pair.start_ready(["--tls-max-version TLS1.2", ""]);
+async fn members_need_a_common_version_of_tls() {
+    wait_ready(&mut start_pair(|_| {}, ["--tls-max-version TLS1.2", ""]));
     let flags = ["--tls-max-version TLS1.2", "--tls-min-version TLS1.3"];
-    pair.assert_rejects(flags, "allow the same versions of TLS");
+    assert_rejects(start_pair(|_| {}, flags), "allow the same versions of TLS");
 }
 
-#[test]
-fn a_revocation_ends_the_open_connections_of_a_member() {
-    let pair = MemberPair::new();
-    revoke(pair.dir.path(), "list", &[], "");
-    let [mut a, mut b] = pair.start_ready(["--peer-crl-file list.crl", ""]);
-    revoke(pair.dir.path(), "list", &["b"], "");
-    assert_contains(&a.wait_for("is revoked by list.crl"), &["CN=b"]);
-    b.wait_for("b.pem: it is revoked");
+async fn a_revocation_ends_the_open_connections_of_a_member() {
+    let prepare = |dir: &Path| {
+        copy_fixtures(dir);
+        install_lists(dir, &["empty.crl"]);
+    };
+    let mut pair = start_pair(prepare, ["--peer-crl-file list", ""]);
+    wait_ready(&mut pair);
+    install_lists(pair.root(), &["v1.crl"]);
+    assert_contains(&pair.process("a").wait_for("is revoked by list"), &["CN=b"]);
+    pair.process("b").wait_for("b.pem: it is revoked");
 }
 
-#[test]
-fn a_member_connects_with_its_separate_certificate() {
-    let pair = MemberPair::new();
-    let dir = pair.dir.path();
-    // Neither certificate is valid in the role of the other one.
-    let leaf = |purpose| format!("{LEAF} {} -addext extendedKeyUsage={purpose}", signed_by("ca"));
-    create(dir, "b", &format!("{} -addext subjectAltName=DNS:b", leaf("serverAuth")));
-    create(dir, "nameless", &leaf("clientAuth"));
-    create_leaf(dir, "other", "DNS:other");
+async fn a_member_connects_with_its_separate_certificate() {
+    let prepare = |dir: &Path| {
+        // Neither certificate is valid in the role of the other one.
+        create(dir, "b", "ca", leaf_for(&[ServerAuth], &["b"]));
+        create(dir, "nameless", "ca", leaf_for(&[ClientAuth], &[]));
+        create(dir, "other", "ca", leaf(&["other"]));
+    };
     let [nameless, other] = ["nameless", "other"]
         .map(|it| format!("--peer-client-cert-file {it}.pem --peer-client-key-file {it}.key"));
-    pair.start_ready([&nameless, &nameless]);
-    pair.assert_rejects(["", ""], "without clientAuth");
-    pair.assert_rejects(["", &nameless], "contains neither the name");
-    pair.assert_rejects([&nameless, &other], "contains neither the name");
-    pair.start_ready(["--peer-skip-client-san-verification", &other]);
+    wait_ready(&mut start_pair(prepare, [&nameless, &nameless]));
+    assert_rejects(start_pair(prepare, ["", ""]), "without clientAuth");
+    assert_rejects(start_pair(prepare, ["", &nameless]), "contains neither the name");
+    assert_rejects(start_pair(prepare, [&nameless, &other]), "contains neither the name");
+    wait_ready(&mut start_pair(prepare, ["--peer-skip-client-san-verification", &other]));
 }
 
-#[test]
-fn members_without_an_authority_only_encrypt() {
-    let [mut a, _b] = MemberPair::new().start_ready(["--peer-trusted-ca-file="; 2]);
-    a.wait_for("every program can act as a member");
+async fn members_without_an_authority_only_encrypt() {
+    let mut pair = start_pair(|_| {}, ["--peer-trusted-ca-file="; 2]);
+    wait_ready(&mut pair);
+    pair.process("a").wait_for("every program can act as a member");
 }

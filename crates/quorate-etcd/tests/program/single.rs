@@ -3,26 +3,32 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::Command;
 
 use futures_util::{StreamExt, stream};
 use quorate_etcd::proto::etcdserverpb::{self as pb, watch_client::WatchClient};
-use rustix::process::Signal;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use quorate_tcp::internals::{ProcessSignal, reserve_address};
 
-use crate::process::{
-    MemberAddresses, Program, READY, assert_contains, connect, free_address, http_get, keys, put,
-    range,
+use super::harness::{
+    MemberAddresses, READY, assert_contains, connect, http_get, keys, put, range, start,
 };
+use super::tls::{connect_tls, make_certificates, tls_flags};
 
-#[tokio::test]
+#[test]
+fn a_member_serves_tls_and_stops() {
+    run_concurrently!(
+        three_settings_start_a_member_that_stops_despite_a_watch_and_keeps_its_data,
+        a_client_needs_a_certificate_of_the_authority,
+        auto_tls_generates_the_certificates,
+    );
+}
+
 async fn three_settings_start_a_member_that_stops_despite_a_watch_and_keeps_its_data() {
-    let (dir, address) = (tempfile::tempdir().unwrap(), free_address());
+    let (dir, address) = (tempfile::tempdir().unwrap(), reserve_address());
     let data = dir.path().join("data");
     fs::create_dir(&data).unwrap();
     fs::set_permissions(&data, Permissions::from_mode(0o755)).unwrap();
     let urls = format!("--listen-client-urls http://{address} --advertise-client-urls http://a:1");
-    let mut program = Program::start(dir.path(), &format!("--data-dir data {urls}"));
+    let mut program = start(dir.path(), &format!("--data-dir data {urls}"));
     program.wait_for(READY);
     let mode = |dir: &Path| fs::metadata(dir).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&data), mode(&data.join("member"))), (0o755, 0o700));
@@ -34,21 +40,21 @@ async fn three_settings_start_a_member_that_stops_despite_a_watch_and_keeps_its_
     let requests = stream::iter([pb::WatchRequest { request_union }]).chain(stream::pending());
     let mut watch = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
     assert!(watch.message().await.unwrap().unwrap().created);
-    program.stop(Signal::TERM);
+    program.stop_with(ProcessSignal::Terminate);
 
     // With data, the initial settings do not count.
     let initial = "--initial-cluster b=http://b:1 --initial-cluster-token other";
-    let urls = format!("{urls} --listen-peer-urls http://{}", free_address());
-    let mut program = Program::start(dir.path(), &format!("--data-dir data {urls} {initial}"));
+    let urls = format!("{urls} --listen-peer-urls http://{}", reserve_address());
+    let mut program = start(dir.path(), &format!("--data-dir data {urls} {initial}"));
     program.wait_for(READY);
     assert_eq!(keys(&connect(&address)).await, ["a"]);
-    program.stop(Signal::INT);
+    program.stop_with(ProcessSignal::Interrupt);
 }
 
 #[tokio::test]
 async fn health_version_and_metrics_share_the_port_and_have_their_own() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
-    let metrics = free_address();
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let metrics = reserve_address();
     let flags = format!("--listen-metrics-urls http://{metrics} --log-outputs stderr,log");
     let flags = format!("{flags} --metrics extensive");
     let (program, channel) = member.start_ready(dir.path(), &flags);
@@ -68,14 +74,14 @@ async fn health_version_and_metrics_share_the_port_and_have_their_own() {
         assert_contains(&http_get(address, "/metrics"), &expected);
     }
     assert!(range(&connect(&metrics), 0).await.is_err());
-    program.stop(Signal::TERM);
+    program.stop_with(ProcessSignal::Terminate);
     assert_contains(&fs::read_to_string(dir.path().join("log")).unwrap(), &[READY]);
 }
 
 #[tokio::test]
 async fn the_v2_api_is_on_the_client_port_and_uses_its_prefix() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
-    let metrics = free_address();
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let metrics = reserve_address();
     let flags = "--enable-v2 --experimental-enable-v2v3 /old";
     let later = member.start(dir.path(), &format!("{flags} --v2-deprecation write-only"));
     later.fails_with("enable-v2 is true, but v2-deprecation is write-only");
@@ -86,22 +92,22 @@ async fn the_v2_api_is_on_the_client_port_and_uses_its_prefix() {
     assert_contains(&http_get(&metrics, "/v2/keys"), &["404 Not Found"]);
     let counter = "\netcd_http_received_total{method=\"GET\"} 1\n";
     assert_contains(&http_get(&metrics, "/metrics"), &[counter]);
-    program.stop(Signal::TERM);
+    program.stop_with(ProcessSignal::Terminate);
 }
 
 #[tokio::test]
 async fn a_yaml_file_sets_the_directory_of_the_log_and_requires_certificates() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "https"));
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("https"));
     make_certificates(dir.path(), &[&member]);
-    let (url, peer) = (member.client_url(), &member.peer);
+    let url = member.client_url();
     let yaml = format!(
         "{{wal-dir: log, listen-client-urls: '{url}', advertise-client-urls: '{url}', \
-         listen-peer-urls: 'http://{peer}', client-transport-security: {{auto-tls: true, \
+         client-transport-security: {{auto-tls: true, \
          cert-file: tls/a.pem, key-file: tls/a.key, trusted-ca-file: tls/ca.pem, \
          client-cert-auth: true}}}}"
     );
     fs::write(dir.path().join("etcd.yml"), yaml).unwrap();
-    let mut program = Program::start(dir.path(), "--config-file etcd.yml");
+    let mut program = start(dir.path(), "--config-file etcd.yml");
     program.wait_for(READY);
     let client = |identity| connect_tls(dir.path(), member.client_url(), "tls/ca", identity);
     assert!(range(&client(None), 0).await.is_err());
@@ -115,22 +121,22 @@ async fn a_yaml_file_sets_the_directory_of_the_log_and_requires_certificates() {
 fn each_command_has_a_help_text_and_rejects_the_flags_of_the_others() {
     let dir = tempfile::tempdir().unwrap();
     for command in ["", "restore", "gateway start"] {
-        Program::start(dir.path(), &format!("{command} -help")).succeeds();
+        start(dir.path(), &format!("{command} -help")).succeeds();
     }
     for args in
         ["restore", "gateway", "restore a --debug", "--discard-auth", "--name a restore a", "a"]
     {
-        assert_eq!(Program::start(dir.path(), args).wait().0, Some(2), "{args}");
+        assert_eq!(start(dir.path(), args).wait().0, Some(2), "{args}");
     }
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
 }
 
 #[tokio::test]
 async fn required_certificates_without_https_are_refused() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
     let flags = "--trusted-ca-file a --client-cert-auth";
     member.start(dir.path(), flags).fails_with("no client URL is https");
-    let with_metrics = format!("{flags} --listen-metrics-urls https://{}", free_address());
+    let with_metrics = format!("{flags} --listen-metrics-urls https://{}", reserve_address());
     member.start(dir.path(), &with_metrics).fails_with("no client URL is https");
     let mut program = member.start_ready(dir.path(), "--trusted-ca-file a").0;
     program.wait_for("clients need no certificate, because the URL is not https");
@@ -140,36 +146,6 @@ async fn required_certificates_without_https_are_refused() {
         .fails_with("TLS between members is incomplete");
 }
 
-/// Runs the script in `contrib/`, which writes to the directory `tls`.
-pub fn make_certificates(dir: &Path, members: &[&MemberAddresses]) {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/make-certificates.sh");
-    let host = |address: &str| address.split(':').next().unwrap().to_owned();
-    let hosts =
-        members.iter().map(|it| format!("{}={},{}", it.name, host(&it.client), host(&it.peer)));
-    let status = Command::new("sh").arg(script).arg(dir.join("tls")).args(hosts).status();
-    assert!(status.unwrap().success());
-}
-
-/// Returns the flags with which a member requires certificates from clients and members.
-pub fn tls_flags(name: &str) -> String {
-    format!(
-        "--cert-file tls/{name}.pem --key-file tls/{name}.key --trusted-ca-file tls/ca.pem \
-         --client-cert-auth --peer-cert-file tls/{name}-peer.pem --peer-client-cert-auth \
-         --peer-key-file tls/{name}-peer.key --peer-trusted-ca-file tls/peer-ca.pem"
-    )
-}
-
-pub fn connect_tls(dir: &Path, url: String, authority: &str, identity: Option<&str>) -> Channel {
-    let read = |name: &str, end: &str| fs::read(dir.join(format!("{name}.{end}"))).unwrap();
-    let mut tls =
-        ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(authority, "pem")));
-    if let Some(name) = identity {
-        tls = tls.identity(Identity::from_pem(read(name, "pem"), read(name, "key")));
-    }
-    Endpoint::from_shared(url).unwrap().tls_config(tls).unwrap().connect_lazy()
-}
-
-#[tokio::test]
 async fn a_client_needs_a_certificate_of_the_authority() {
     let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "https"));
     make_certificates(dir.path(), &[&member]);
@@ -189,7 +165,6 @@ async fn a_client_needs_a_certificate_of_the_authority() {
     assert!(range(&client(Some("old/client")), 0).await.is_err());
 }
 
-#[tokio::test]
 async fn auto_tls_generates_the_certificates() {
     let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "https"));
     member.start(dir.path(), "--peer-auto-tls").fails_with("set cert-file and key-file");
@@ -204,16 +179,17 @@ async fn auto_tls_generates_the_certificates() {
 
 #[tokio::test]
 async fn the_gateway_skips_an_endpoint_that_is_down() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
+    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
     let (_program, direct) = member.start_ready(dir.path(), "");
-    let (address, endpoints) = (free_address(), [free_address(), member.client_url()].join(","));
-    let endpoints = format!("{endpoints} --endpoints {}", free_address());
+    let (address, endpoints) =
+        (reserve_address(), [reserve_address(), member.client_url()].join(","));
+    let endpoints = format!("{endpoints} --endpoints {}", reserve_address());
     let flags = format!("gateway start --endpoints={endpoints} --listen-addr {address}");
-    let mut gateway = Program::start(dir.path(), &flags);
+    let mut gateway = start(dir.path(), &flags);
     gateway.wait_for("ready to proxy");
     for key in ["a", "b", "c"] {
         put(&connect(&address), key, 0).await;
     }
     assert_eq!(keys(&direct).await, ["a", "b", "c"]);
-    gateway.stop(Signal::TERM);
+    gateway.stop_with(ProcessSignal::Terminate);
 }

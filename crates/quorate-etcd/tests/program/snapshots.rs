@@ -11,14 +11,26 @@ use quorate::{Backup, Bytes, Index, LeaseId, Revision};
 use quorate_etcd::database::{DatabaseContent, DatabaseReader};
 use quorate_etcd::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_etcd::proto::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
-use rustix::process::Signal;
+use quorate_tcp::internals::ProcessSignal;
 use tonic::transport::Channel;
 
-use crate::directories::names_in;
-use crate::membership::assert_members;
-use crate::process::{MemberAddresses, Program, READY, connect, initial_cluster, keys, put, range};
+use super::backups::download;
+use super::directories::names_in;
+use super::harness::{MemberAddresses, READY, connect, initial_cluster, keys, put, range, start};
+use super::membership::assert_members;
 
 const SEGMENT: &str = "0000000000000000-0000000000000000.wal";
+
+#[test]
+fn the_files_of_etcd_become_members() {
+    run_concurrently!(
+        the_snapshots_of_etcd_keep_their_revisions_versions_and_leases,
+        a_backup_of_the_library_and_an_alarm_are_restored,
+        three_directories_of_the_restore_of_etcd_start_as_one_cluster_without_a_list,
+        a_member_that_etcd_has_restored_alone_ignores_a_list_with_others,
+        an_interrupted_conversion_starts_again_and_a_complete_one_does_not,
+    );
+}
 
 /// Returns a file that a real etcd has written. `interop/snapshots.py --corpus` creates them.
 pub fn sample(name: &str) -> Vec<u8> {
@@ -125,7 +137,6 @@ async fn assert_sample(channel: &Channel, skipped: i64) {
     assert!(range(channel, 7).await.unwrap_err().message().contains("compacted"));
 }
 
-#[tokio::test]
 async fn the_snapshots_of_etcd_keep_their_revisions_versions_and_leases() {
     for (name, flags, skipped) in [
         ("3.4", "", 0),
@@ -137,27 +148,26 @@ async fn the_snapshots_of_etcd_keep_their_revisions_versions_and_leases() {
         fs::write(dir.path().join("snapshot"), sample(name)).unwrap();
         let restore = format!("restore snapshot {}", member.member_flags());
         if flags == "--skip-hash-check" {
-            Program::start(dir.path(), &restore).fails_with(flags);
+            start(dir.path(), &restore).fails_with(flags);
         }
-        Program::start(dir.path(), &format!("{restore} {flags}")).succeeds();
+        start(dir.path(), &format!("{restore} {flags}")).succeeds();
         let (_program, channel) = member.start_ready(dir.path(), "");
         assert_sample(&channel, skipped).await;
     }
 }
 
-#[tokio::test]
 async fn a_backup_of_the_library_and_an_alarm_are_restored() {
     let (dir, [a, b]) = (tempfile::tempdir().unwrap(), ["a", "b"]);
     let [a, b] = [a, b].map(|name| MemberAddresses::new(name, "http"));
     let (mut head, versions) = content([1].into_iter());
     head.attributes.extend([quorate_etcd::grpc::alarm_attribute(quorate::NodeId::new(7))]);
     Backup::write(dir.path().join("backup"), &head, versions.into_iter().map(Ok)).unwrap();
-    Program::start(dir.path(), &format!("restore backup {}", a.member_flags())).succeeds();
+    start(dir.path(), &format!("restore backup {}", a.member_flags())).succeeds();
     let (_first, channel) = a.start_ready(dir.path(), "");
-    let file = crate::backups::download(channel).await;
+    let file = download(channel).await;
     assert_eq!(DatabaseReader::open(Cursor::new(&file)).unwrap().alarms, [7]);
     fs::write(dir.path().join("snapshot"), file).unwrap();
-    Program::start(dir.path(), &format!("restore snapshot {}", b.member_flags())).succeeds();
+    start(dir.path(), &format!("restore snapshot {}", b.member_flags())).succeeds();
     let (_second, channel) = b.start_ready(dir.path(), "");
     assert_eq!(keys(&channel).await, ["k2"]);
     let alarms = MaintenanceClient::new(channel).alarm(pb::AlarmRequest::default()).await;
@@ -177,12 +187,12 @@ fn a_failed_restore_leaves_nothing_behind() {
     ] {
         fs::write(dir.path().join("snapshot"), bytes).unwrap();
         let flags = format!("restore snapshot --data-dir new/data --wal-dir log {flags}");
-        Program::start(dir.path(), &flags).fails_with(text);
+        start(dir.path(), &flags).fails_with(text);
         assert_eq!(names_in(dir.path()), ["snapshot"]);
     }
     // A restore that was killed.
     fs::create_dir_all(dir.path().join("default.etcd/member/.restore")).unwrap();
-    Program::start(dir.path(), "").fails_with("is incomplete");
+    start(dir.path(), "").fails_with("is incomplete");
 }
 
 /// Encodes a message with a number and bytes.
@@ -224,7 +234,6 @@ fn make_etcd_directory(dir: &Path, name: &str, database: &str, log: &[u8]) {
     }
 }
 
-#[tokio::test]
 async fn three_directories_of_the_restore_of_etcd_start_as_one_cluster_without_a_list() {
     let dir = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| MemberAddresses::new(name, "http"));
@@ -240,17 +249,15 @@ async fn three_directories_of_the_restore_of_etcd_start_as_one_cluster_without_a
     assert_members(&members).await;
 }
 
-#[tokio::test]
 async fn a_member_that_etcd_has_restored_alone_ignores_a_list_with_others() {
     let dir = tempfile::tempdir().unwrap();
     let members = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
     make_etcd_directory(dir.path(), "a", "3.5-empty", &etcd_log(&members[..1], 0, 1));
-    let (program, channel) = members[0].start_ready(dir.path(), &initial_cluster(&members));
+    let (mut program, channel) = members[0].start_ready(dir.path(), &initial_cluster(&members));
     assert_eq!(program.count_lines("ignores initial-cluster"), 1);
     assert_eq!(put(&channel, "a", 0).await, 1_000_000_000_002);
 }
 
-#[tokio::test]
 async fn an_interrupted_conversion_starts_again_and_a_complete_one_does_not() {
     let (dir, members) = (tempfile::tempdir().unwrap(), [MemberAddresses::new("a", "http")]);
     let (member, log) = (&members[0], etcd_log(&members, 0, 1));
@@ -260,7 +267,7 @@ async fn an_interrupted_conversion_starts_again_and_a_complete_one_does_not() {
     fs::create_dir(path(".restore")).unwrap();
     let (program, channel) = member.start_ready(dir.path(), "");
     put(&channel, "marks the first result", 0).await;
-    program.stop(Signal::TERM);
+    program.stop_with(ProcessSignal::Terminate);
     assert_eq!(fs::read(path("snap/db.converted")).unwrap(), sample("3.4"));
 
     fs::rename(path("snap/db.converted"), path("snap/db")).unwrap();
@@ -270,7 +277,7 @@ async fn an_interrupted_conversion_starts_again_and_a_complete_one_does_not() {
     let (program, channel) = member.start_ready(dir.path(), "");
     assert_sample(&channel, 0).await;
     put(&channel, "kept", 0).await;
-    program.stop(Signal::TERM);
+    program.stop_with(ProcessSignal::Terminate);
 
     // The state after a crash in step 4.
     fs::write(path("wal/etcd-log.converting"), &log).unwrap();

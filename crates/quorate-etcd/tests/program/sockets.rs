@@ -7,12 +7,24 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use quorate_etcd::proto::etcdserverpb::{self as pb, cluster_client::ClusterClient};
-use rustix::process::Signal;
+use quorate_tcp::internals::{ProcessSignal, TestProcess, reserve_address};
 use tonic::transport::Endpoint;
 
-use crate::process::{
-    MemberAddresses, Program, READY, assert_contains, free_address, http_get, keys, put,
+use super::harness::{
+    MemberAddresses, READY, TIMERS, assert_contains, connect_endpoint, http_get, keys, put, start,
+    start_with,
 };
+
+#[test]
+fn members_listen_on_each_kind_of_socket() {
+    run_concurrently!(
+        socket_files_are_served_replaced_after_a_crash_and_removed_at_the_exit,
+        each_wildcard_listens_on_both_ip_versions,
+        #[cfg(all(target_os = "linux", target_env = "gnu"))]
+        each_wildcard_works_on_a_machine_without_ipv6,
+        two_members_share_their_ports_only_with_socket_reuse_port,
+    );
+}
 
 fn get_health(file: &Path) -> String {
     let mut socket = UnixStream::connect(file).unwrap();
@@ -23,7 +35,6 @@ fn get_health(file: &Path) -> String {
     String::from_utf8_lossy(&response).into_owned()
 }
 
-#[tokio::test]
 async fn socket_files_are_served_replaced_after_a_crash_and_removed_at_the_exit() {
     let dir = tempfile::tempdir().unwrap();
     let files = ["client.sock", "secure:1", "metrics:2", "peer:3"].map(|it| dir.path().join(it));
@@ -31,10 +42,10 @@ async fn socket_files_are_served_replaced_after_a_crash_and_removed_at_the_exit(
     let flags = format!(
         "--listen-client-urls {client},unixs://secure:1 --advertise-client-urls {client} \
          --listen-metrics-urls unix://metrics:2 --listen-peer-urls unix://peer:3 \
-         --initial-advertise-peer-urls unix://peer:3 --auto-tls"
+         --initial-advertise-peer-urls unix://peer:3 --auto-tls {TIMERS}"
     );
-    let connect = || Endpoint::from_shared(client.clone()).unwrap().connect_lazy();
-    let mut program = Program::start(dir.path(), &flags);
+    let connect = || connect_endpoint(Endpoint::from_shared(client.clone()).unwrap());
+    let mut program = start(dir.path(), &flags);
     program.wait_for(READY);
     put(&connect(), "a", 0).await;
     assert_contains(&get_health(&files[2]), &["200 OK"]);
@@ -44,29 +55,29 @@ async fn socket_files_are_served_replaced_after_a_crash_and_removed_at_the_exit(
     assert_eq!([member.peer_urls, member.client_urls].concat(), ["unix://peer:3", &client]);
 
     // A second process leaves the files of the first one alone.
-    Program::start(dir.path(), &format!("{flags} --data-dir other")).fails_with("already in use");
+    start(dir.path(), &format!("{flags} --data-dir other")).fails_with("already in use");
     drop(program);
     assert!(files.iter().all(|file| file.exists()));
-    let mut program = Program::start(dir.path(), &flags);
+    let mut program = start(dir.path(), &flags);
     program.wait_for(READY);
     assert_eq!(keys(&connect()).await, ["a"]);
-    program.stop(Signal::TERM);
+    program.stop_with(ProcessSignal::Terminate);
     assert!(!files.iter().any(|file| file.exists()));
 
     fs::write(&files[2], "data").unwrap();
-    Program::start(dir.path(), &flags).fails_with("is not a socket");
+    start(dir.path(), &flags).fails_with("is not a socket");
     assert!(files[2].is_file() && !files[0].exists());
 }
 
 /// Starts a member with each form of the wildcard. Returns the ports that the system has chosen.
-fn start_on_wildcards(dir: &Path, variables: &[(&str, &str)]) -> (Program, [u16; 3]) {
+fn start_on_wildcards(dir: &Path, variables: &[(&str, &str)]) -> (TestProcess, [u16; 3]) {
     let urls = ["http://0.0.0.0:0", "http://[::]:0", "http://:0"];
     let flags = format!(
         "--listen-client-urls {} --advertise-client-urls http://a:1 \
-         --listen-peer-urls http://0.0.0.0:0",
+         --listen-peer-urls http://0.0.0.0:0 {TIMERS}",
         urls.join(",")
     );
-    let mut program = Program::start_with(dir, &flags, variables);
+    let mut program = start_with(dir, &flags, variables);
     program.wait_for(READY);
     let ports = urls.map(|url| {
         let line: serde_json::Value =
@@ -76,8 +87,7 @@ fn start_on_wildcards(dir: &Path, variables: &[(&str, &str)]) -> (Program, [u16;
     (program, ports)
 }
 
-#[test]
-fn each_wildcard_listens_on_both_ip_versions() {
+async fn each_wildcard_listens_on_both_ip_versions() {
     let dir = tempfile::tempdir().unwrap();
     let (_program, ports) = start_on_wildcards(dir.path(), &[]);
     let hosts = ["127.0.0.1", "[::1]"].into_iter();
@@ -89,8 +99,7 @@ fn each_wildcard_listens_on_both_ip_versions() {
 }
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-#[test]
-fn each_wildcard_works_on_a_machine_without_ipv6() {
+async fn each_wildcard_works_on_a_machine_without_ipv6() {
     let dir = tempfile::tempdir().unwrap();
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/program/no_ipv6.c");
     let mut compile = std::process::Command::new("cc");
@@ -103,14 +112,13 @@ fn each_wildcard_works_on_a_machine_without_ipv6() {
     }
 }
 
-#[test]
-fn two_members_share_their_ports_only_with_socket_reuse_port() {
+async fn two_members_share_their_ports_only_with_socket_reuse_port() {
     let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
-    let start = |flags: &str| member.start(dir.path(), flags);
-    let mut first = start("--socket-reuse-port");
+    let start_with_flags = |flags: &str| member.start(dir.path(), flags);
+    let mut first = start_with_flags("--socket-reuse-port");
     first.wait_for(READY);
-    start("--socket-reuse-address --data-dir second").fails_with("already in use");
-    let other_client = format!("--listen-client-urls http://{}", free_address());
-    start(&format!("{other_client} --data-dir second")).fails_with(&member.peer);
-    start("--socket-reuse-port --data-dir second").wait_for(READY);
+    start_with_flags("--socket-reuse-address --data-dir second").fails_with("already in use");
+    let other_client = format!("--listen-client-urls http://{}", reserve_address());
+    start_with_flags(&format!("{other_client} --data-dir second")).fails_with(&member.peer);
+    start_with_flags("--socket-reuse-port --data-dir second").wait_for(READY);
 }

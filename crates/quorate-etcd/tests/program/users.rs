@@ -9,14 +9,22 @@ use quorate_etcd::proto::etcdserverpb::auth_client::AuthClient;
 use quorate_etcd::proto::etcdserverpb::kv_client::KvClient;
 use quorate_etcd::proto::etcdserverpb::watch_client::WatchClient;
 use quorate_etcd::proto::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
-use rustix::process::Signal;
+use quorate_tcp::internals::ProcessSignal;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
-use crate::certificates::GuardedMember;
-use crate::process::{MemberAddresses, Program, READY, connect, initial_cluster, put, range};
-use crate::single::connect_tls;
-use crate::snapshots::sample;
+use super::certificates::GuardedMember;
+use super::harness::{MemberAddresses, READY, connect, initial_cluster, put, range, retry, start};
+use super::snapshots::sample;
+use super::tls::connect_tls;
+
+#[test]
+fn users_work_without_a_quorum() {
+    run_concurrently!(
+        a_user_of_etcd_logs_in_and_saves_a_snapshot_without_a_quorum,
+        a_member_that_may_have_missed_auth_enable_requires_root,
+    );
+}
 
 /// Returns a request with a new token of root.
 async fn as_root<T>(channel: &Channel, message: T) -> Request<T> {
@@ -27,13 +35,12 @@ async fn as_root<T>(channel: &Channel, message: T) -> Request<T> {
     request
 }
 
-#[tokio::test]
 async fn a_user_of_etcd_logs_in_and_saves_a_snapshot_without_a_quorum() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
     let (list, original) = (initial_cluster([&a, &b]), sample("3.5-auth"));
     fs::write(dir.path().join("snapshot"), &original).unwrap();
-    Program::start(dir.path(), &format!("restore snapshot {} {list}", a.member_flags())).succeeds();
+    start(dir.path(), &format!("restore snapshot {} {list}", a.member_flags())).succeeds();
     let mut lost = b.start(dir.path(), &list);
     let (survivor, channel) = a.start_ready(dir.path(), &list);
     lost.wait_for(READY);
@@ -42,7 +49,7 @@ async fn a_user_of_etcd_logs_in_and_saves_a_snapshot_without_a_quorum() {
     let read = as_root(&channel, pb::RangeRequest { key: "z".into(), ..Default::default() }).await;
     assert_eq!(KvClient::new(connect(&b.client)).range(read).await.unwrap().get_ref().count, 1);
     drop((lost, channel));
-    survivor.stop(Signal::TERM);
+    survivor.stop_with(ProcessSignal::Terminate);
 
     let mut survivor = a.start(dir.path(), &list);
     survivor.wait_for("listening for clients");
@@ -65,7 +72,6 @@ async fn a_user_of_etcd_logs_in_and_saves_a_snapshot_without_a_quorum() {
 }
 
 /// The member has the state in which a crash before it applies `auth enable` leaves it.
-#[tokio::test]
 async fn a_member_that_may_have_missed_auth_enable_requires_root() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
@@ -74,9 +80,10 @@ async fn a_member_that_may_have_missed_auth_enable_requires_root() {
     let (survivor, channel) = a.start_ready(dir.path(), &flags);
     let mut auth = AuthClient::new(channel.clone());
     let (name, password) = ("root".into(), "root".into());
-    auth.user_add(pb::AuthUserAddRequest { name, password, ..Default::default() }).await.unwrap();
+    let user = pb::AuthUserAddRequest { name, password, ..Default::default() };
+    retry(async || auth.user_add(user.clone()).await).await;
     let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
-    auth.user_grant_role(grant).await.unwrap();
+    retry(async || auth.user_grant_role(grant.clone()).await).await;
     for key in ["a", "b"] {
         put(&channel, key, 0).await;
     }
@@ -116,7 +123,7 @@ async fn the_common_name_is_a_user_only_with_client_cert_auth() {
     }
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
     range(&channel, 0).await.unwrap();
-    program.stop(Signal::TERM);
+    program.stop_with(ProcessSignal::Terminate);
 
     let _program = guarded.start("--client-cert-auth=false");
     let refused = range(&connect(), 0).await.unwrap_err();

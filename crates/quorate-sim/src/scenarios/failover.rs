@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use crate::{Builder, Cluster, Faults, Seed};
 use quorate::election::Leadership;
+use quorate::internals::repetitions;
 use quorate::{Config, Op, Revision, Session};
 
 /// The number of sessions at each member. Their renewals are spread over time.
@@ -96,7 +97,7 @@ impl OpenSessions {
 fn keep_sessions_through_elections(members: usize, heartbeat_ms: u64, election_ms: u64) {
     let ms = Duration::from_millis;
     let delay = ms(heartbeat_ms) / 200..ms(heartbeat_ms) / 10;
-    for seed in 0..8 {
+    for seed in 0..repetitions(8) {
         let config = move |config: Config| {
             config.heartbeat_interval(ms(heartbeat_ms)).election_timeout(ms(election_ms))
         };

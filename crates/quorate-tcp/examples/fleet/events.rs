@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 
-use super::cluster::{MEMBERS, ProcessCluster};
+use super::workload::{FleetWorkload, MEMBERS};
 
 /// The event that can only be the first one of a cluster.
 pub(crate) const LATE: &str = "late";
@@ -36,7 +36,7 @@ type FleetEvent = fn(&mut FleetRound);
 
 /// The life of one cluster.
 pub(crate) struct FleetRound {
-    cluster: ProcessCluster,
+    cluster: FleetWorkload,
     rng: Rng,
     /// The start of the current event, and the Raft term before it.
     began: (Instant, u64),
@@ -52,7 +52,7 @@ enum Loss {
 
 impl FleetRound {
     /// Founds the cluster. If `is_one_late`, the third replica starts after the first writes.
-    pub(crate) fn start(cluster: ProcessCluster, rng: Rng, is_one_late: bool) -> Self {
+    pub(crate) fn start(cluster: FleetWorkload, rng: Rng, is_one_late: bool) -> Self {
         let mut round = Self { cluster, rng, began: (Instant::now(), 0) };
         if is_one_late {
             round.cluster.found_with(MEMBERS - 1);

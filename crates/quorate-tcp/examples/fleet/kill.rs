@@ -2,8 +2,8 @@
 //! (`DUR-9`, `DUR-11`, `LIN-10`, `LIN-15`, `INV-6`).
 //!
 //! The cluster consists of three processes of `examples/replica.rs`. Each of them always has a
-//! few pending writes, and each write has its own key. Fifty times, at a random moment, one, two or
-//! all three processes receive a SIGKILL and are restarted. At the end:
+//! few pending writes, and each write has its own key. Repeatedly, at a random moment, one, two
+//! or all three processes receive a SIGKILL and are restarted. At the end:
 //!
 //! - An acknowledged write exists at the acknowledged revision, with version 1.
 //! - A write that was reported as not applied does not exist.
@@ -17,11 +17,14 @@
 use std::time::Duration;
 
 use fastrand::Rng;
+use quorate::internals::repetitions;
 
 use crate::binary;
-use crate::cluster::{MEMBERS, ProcessCluster, ProcessOptions};
+use crate::workload::{FleetWorkload, MEMBERS, WorkloadOptions};
 
+/// The number of kills at full effort, and the number that contains each kind.
 const KILLS: usize = 50;
+const MIN_KILLS: usize = 4;
 const DEFAULT_SEED: u64 = 0x71_756f_7261_7465;
 
 #[test]
@@ -31,9 +34,9 @@ fn acknowledged_writes_survive_sigkill_once() {
     println!("QUORATE_KILL_SEED={seed}");
     let mut rng = Rng::with_seed(seed);
     let mut cluster = start();
-    for _ in 0..KILLS {
-        wait_randomly(&mut cluster, &mut rng);
-        kill(&mut cluster, &mut rng);
+    for number in 0..repetitions(KILLS).max(MIN_KILLS) {
+        wait_randomly(&mut cluster, number, &mut rng);
+        kill(&mut cluster, number, &mut rng);
     }
     cluster.finish_writes();
     let all: Vec<usize> = (0..MEMBERS).collect();
@@ -47,7 +50,7 @@ fn acknowledged_writes_survive_sigkill_once() {
     println!("{}", cluster.summary());
 }
 
-fn start() -> ProcessCluster {
+fn start() -> FleetWorkload {
     let settings = &[
         "heartbeat_interval=20",
         "election_timeout=200",
@@ -55,12 +58,12 @@ fn start() -> ProcessCluster {
         "snapshot_count=400",
         "segment_bytes=131072",
     ];
-    let mut cluster = ProcessCluster::new(ProcessOptions {
+    let mut cluster = FleetWorkload::new(WorkloadOptions {
         // One seed is enough. With such short timers, more would cause many handshakes.
         arguments: |address, seeds| vec![address.to_owned(), seeds[0].clone()],
         // The size of several log blocks.
         max_value_bytes: 5_000,
-        ..ProcessOptions::for_replica(binary::build("replica"), settings)
+        ..WorkloadOptions::for_replica(binary::find("replica"), settings)
     });
     cluster.found_with(MEMBERS);
     cluster.wait_for_health();
@@ -69,8 +72,9 @@ fn start() -> ProcessCluster {
 
 /// Waits for a random time. Usually, this first waits until some writes are acknowledged.
 /// Otherwise, the time is so short that a kill can interrupt a recovery or an election.
-fn wait_randomly(cluster: &mut ProcessCluster, rng: &mut Rng) {
-    if rng.u8(..4) == 0 {
+fn wait_randomly(cluster: &mut FleetWorkload, number: usize, rng: &mut Rng) {
+    // The kinds of kills have another period, so that each of them follows both kinds of waits.
+    if number % 5 == 3 {
         cluster.run_for(Duration::from_millis(rng.u64(..60)));
     } else {
         cluster.run_until_acknowledged(5 + rng.u64(..300));
@@ -78,25 +82,27 @@ fn wait_randomly(cluster: &mut ProcessCluster, rng: &mut Rng) {
     }
 }
 
-fn kill(cluster: &mut ProcessCluster, rng: &mut Rng) {
+fn kill(cluster: &mut FleetWorkload, number: usize, rng: &mut Rng) {
     let first = rng.usize(..MEMBERS);
     let victims: Vec<usize> = (first..MEMBERS).chain(0..first).collect();
-    match rng.u64(..6) {
-        0 => {
+    match number % 6 {
+        0 | 4 => {
+            cluster.kill(&victims[..1]);
+            // The other members continue alone.
+            cluster.run_until_acknowledged(1 + rng.u64(..80));
+            cluster.restart(&victims[..1]);
+        }
+        1 => {
             cluster.kill(&victims);
             cluster.restart(&victims);
             cluster.check_everything_at(first);
         }
-        1 => {
+        2 => {
             cluster.kill(&victims[..2]);
             cluster.restart(&victims[..2]);
         }
         _ => {
             cluster.kill(&victims[..1]);
-            // Let the other members continue alone, in half of the cases.
-            if rng.bool() {
-                cluster.run_until_acknowledged(1 + rng.u64(..80));
-            }
             cluster.restart(&victims[..1]);
         }
     }

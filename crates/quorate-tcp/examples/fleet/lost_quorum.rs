@@ -1,16 +1,16 @@
 //! Loses the quorum of a cluster of processes, and follows the remedy that the replicas name.
 
 use crate::binary;
-use crate::cluster::{MEMBERS, ProcessCluster, ProcessOptions};
+use crate::workload::{FleetWorkload, MEMBERS, WorkloadOptions};
 
 const REMEDY: &str = "found a new cluster from the backup";
 
 /// `BST-25`
 #[test]
 fn two_wiped_replicas_accept_no_write_until_an_operator_founds_from_the_third() {
-    let settings = &["request_timeout=1000"];
-    let options = ProcessOptions::for_replica(binary::build("replica"), settings);
-    let mut cluster = ProcessCluster::new(options);
+    let settings = &["heartbeat_interval=20", "election_timeout=200", "request_timeout=1000"];
+    let options = WorkloadOptions::for_replica(binary::find("replica"), settings);
+    let mut cluster = FleetWorkload::new(options);
     cluster.found_with(MEMBERS);
     cluster.wait_for_health();
     cluster.run_until_acknowledged(200);
@@ -55,9 +55,9 @@ fn two_wiped_replicas_accept_no_write_until_an_operator_founds_from_the_third() 
     cluster.check_leaders();
 }
 
-fn assert_all_refuse_writes(cluster: &mut ProcessCluster) {
-    for member in cluster.running() {
-        cluster.try_command(member, "put refused x").unwrap_err();
-        cluster.try_command(member, "ready").unwrap_err();
-    }
+fn assert_all_refuse_writes(cluster: &mut FleetWorkload) {
+    let commands =
+        cluster.running().into_iter().flat_map(|it| [(it, "put refused x"), (it, "ready")]);
+    let results = cluster.try_commands(&commands.collect::<Vec<_>>());
+    assert!(results.iter().all(Result::is_err), "{results:#?}");
 }

@@ -41,10 +41,8 @@
     reason = "a program that uses processes, files and the terminal; a failed check is a panic"
 )]
 
-mod addresses;
 #[cfg(test)]
 mod binary;
-mod cluster;
 mod events;
 #[cfg(test)]
 mod kill;
@@ -52,12 +50,14 @@ mod ledger;
 #[cfg(test)]
 mod lost_quorum;
 mod members;
-mod process;
 #[cfg(test)]
 mod prompt;
 // The program of a replica, which is an example of its own.
 #[path = "../replica.rs"]
 mod replica;
+#[cfg(test)]
+mod upgrade;
+mod workload;
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
@@ -67,8 +67,8 @@ use std::{env, fs};
 
 use fastrand::Rng;
 
-use cluster::{ProcessCluster, ProcessOptions};
 use events::{EVENTS, FleetRound, LATE, TABLE_HEAD};
+use workload::{FleetWorkload, WorkloadOptions};
 
 const USAGE: &str = "\
 usage: fleet [OPTION]..
@@ -146,10 +146,10 @@ fn run_round(options: &FleetOptions, number: u64) {
     let binary = env::current_exe().expect("the path of this program is unknown");
     let log_dir = options.log_dir.as_ref().map(|dir| dir.join(seed.to_string()));
     log_dir.iter().for_each(|dir| fs::create_dir_all(dir).expect("cannot create the directory"));
-    let cluster = ProcessCluster::new(ProcessOptions {
+    let cluster = FleetWorkload::new(WorkloadOptions {
         write_interval: WRITE_INTERVAL,
         log_dir,
-        ..ProcessOptions::for_replica(binary, options.settings)
+        ..WorkloadOptions::for_replica(binary, options.settings)
     });
     let mut round = FleetRound::start(cluster, rng, is_selected(LATE));
     for (_, event) in events.into_iter().filter(|(name, _)| is_selected(name)) {

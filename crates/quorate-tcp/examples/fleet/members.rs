@@ -1,6 +1,6 @@
 //! Compares the members of a cluster with its running replicas.
 
-use super::cluster::ProcessCluster;
+use super::workload::FleetWorkload;
 
 /// A line of the response to the command `members`.
 #[derive(Clone, Debug)]
@@ -11,7 +11,7 @@ pub(crate) struct PrintedMember {
     pub(crate) role: String,
 }
 
-impl ProcessCluster {
+impl FleetWorkload {
     /// Waits for full health.
     ///
     /// The members are then exactly the running replicas, as voters at their current addresses.

@@ -1,20 +1,20 @@
 //! Changes the members of a cluster through the prompt of `examples/tcp_cluster.rs`.
 
 use crate::binary;
-use crate::cluster::{MEMBERS, ProcessCluster, ProcessOptions};
+use crate::workload::{FleetWorkload, MEMBERS, WorkloadOptions};
 
 #[test]
 fn the_prompt_changes_the_members() {
     let settings = &[
         "data_dir=data",
         "found_if_all_empty=false",
-        "heartbeat_interval=50ms",
-        "election_timeout=500ms",
+        "heartbeat_interval=30ms",
+        "election_timeout=250ms",
         "promotion_delay=100ms",
     ];
-    let mut cluster = ProcessCluster::new(ProcessOptions {
+    let mut cluster = FleetWorkload::new(WorkloadOptions {
         arguments: |address, seeds| vec![format!("address={address}"), format!("seeds={seeds:?}")],
-        ..ProcessOptions::for_replica(binary::build("tcp_cluster"), settings)
+        ..WorkloadOptions::for_replica(binary::find("tcp_cluster"), settings)
     });
     cluster.found_with(MEMBERS + 1);
     cluster.wait_for_voters();

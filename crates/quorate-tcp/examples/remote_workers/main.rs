@@ -38,13 +38,8 @@
     reason = "a program that uses processes, files and the terminal; a failed check is a panic"
 )]
 
-#[path = "../fleet/addresses.rs"]
-mod addresses;
 mod ledger;
 mod member;
-#[expect(dead_code, reason = "the example `fleet` uses the rest")]
-#[path = "../fleet/process.rs"]
-mod process;
 mod producer;
 mod round;
 mod worker;

@@ -2,22 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
-use std::fs::{self, File};
 use std::ops::Range;
-use std::path::PathBuf;
 use std::process::Command;
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use quorate::watch::Watcher;
 use quorate::{KeyRange, Revision, Store};
-use quorate_tcp::internals::TestAuthority;
-use tempfile::TempDir;
+use quorate_tcp::internals::{
+    ProcessCluster, ProcessSignal, TestAuthority, TestProcess, reserve_address,
+};
 
-use crate::addresses::AddressPool;
 use crate::ledger::{ReportedOutcome, StoredWrite, WorkLedger};
-use crate::process::{Process, ProcessEvent, ProcessEventKind};
 use crate::producer::JobProducer;
 use crate::worker::WORKERS;
 
@@ -30,8 +26,6 @@ const RECOVERY_JOBS: usize = 20;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest time between two checks of the watcher.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How many lines of each log are printed after a failure.
-const PRINTED_LOG_LINES: usize = 15;
 
 /// Disturbs the processes, restores them, and returns the duration of the recovery.
 type WorkerEvent = fn(&mut WorkerRound) -> Duration;
@@ -51,11 +45,7 @@ pub(crate) struct WorkerRound {
     pub(crate) lost_sessions: usize,
     election_timeout: Duration,
     rng: Rng,
-    /// The running processes, by slot.
-    processes: BTreeMap<usize, Process>,
-    process_count: u64,
-    events: Receiver<ProcessEvent>,
-    sender: Sender<ProcessEvent>,
+    processes: ProcessCluster,
     /// The slots of two members, as of the last [`wait_for_members`](Self::wait_for_members).
     leader: usize,
     follower: usize,
@@ -68,25 +58,22 @@ pub(crate) struct WorkerRound {
     stalled: Option<(usize, u64)>,
     client: Option<(Store, Watcher)>,
     producer: Option<JobProducer>,
-    pool: AddressPool,
+    /// The addresses of the members, and of their ports for clients.
+    seeds: Vec<String>,
+    client_addresses: Vec<String>,
     /// The authorities of the members and of the clients.
     authorities: [TestAuthority; 2],
-    root: TempDir,
 }
 
 impl WorkerRound {
     /// Starts all processes, and waits until all workers work.
     pub(crate) fn start(election_timeout: Duration, rng: Rng) -> Self {
-        let (sender, events) = channel();
         let mut round = Self {
             ledger: WorkLedger::default(),
             lost_sessions: 0,
             election_timeout,
             rng,
-            processes: BTreeMap::new(),
-            process_count: 0,
-            events,
-            sender,
+            processes: ProcessCluster::new(),
             leader: 0,
             follower: 0,
             states: BTreeMap::new(),
@@ -95,9 +82,9 @@ impl WorkerRound {
             stalled: None,
             client: None,
             producer: None,
-            pool: AddressPool::reserve(),
+            seeds: MEMBERS.map(|_| reserve_address()).collect(),
+            client_addresses: MEMBERS.map(|_| reserve_address()).collect(),
             authorities: [TestAuthority::new(), TestAuthority::new()],
-            root: tempfile::tempdir().expect("cannot create a temporary directory"),
         };
         let [members, clients] = &round.authorities;
         MEMBERS.for_each(|slot| members.issue(&name_of(slot), 2090));
@@ -106,7 +93,7 @@ impl WorkerRound {
         MEMBERS.for_each(|slot| round.start_process(slot));
         round.wait_for_members();
 
-        let connect = quorate_tcp::connect(round.client_addresses(), tls).timeout(TIMEOUT);
+        let connect = quorate_tcp::connect(&round.client_addresses, tls).timeout(TIMEOUT);
         let store = connect.wait().expect("cannot connect");
         let watch = store.watch(KeyRange::prefix("work/done/")).from_revision(Revision::new(1));
         round.producer = Some(JobProducer::start(&store));
@@ -169,9 +156,9 @@ impl WorkerRound {
     }
 
     fn pause_member(&mut self, slot: usize) -> Duration {
-        self.process(slot).signal("STOP");
+        self.process(slot).signal(ProcessSignal::Suspend);
         let recovery = self.recover();
-        self.process(slot).signal("CONT");
+        self.process(slot).signal(ProcessSignal::Resume);
         recovery
     }
 
@@ -190,13 +177,13 @@ impl WorkerRound {
 
     fn pause_holder(&mut self) -> Duration {
         let ((slot, token), begun) = (self.stall_holder(), Instant::now());
-        self.process(slot).signal("STOP");
+        self.process(slot).signal(ProcessSignal::Suspend);
         self.run_until("the next holder of the lock", |round| {
             let mut later = round.ledger.writes.range((0, token + 1)..(1, 0));
             later.any(|(_, outcome)| matches!(outcome, ReportedOutcome::Committed { .. }))
         });
         self.process(slot).send_line("continue");
-        self.process(slot).signal("CONT");
+        self.process(slot).signal(ProcessSignal::Resume);
         self.run_until("the old holder", |round| round.ledger.writes.contains_key(&(1, token)));
         self.recover();
         begun.elapsed()
@@ -237,15 +224,12 @@ impl WorkerRound {
                 self.ledger.watched.extend(results);
             }
         }
-        let Ok(event) = self.events.recv_timeout(POLL_INTERVAL) else { return false };
-        let slot = event.member;
-        let is_running =
-            self.processes.get(&slot).is_some_and(|it| it.process_number == event.process_number);
-        match event.what {
-            ProcessEventKind::Ended => assert!(!is_running, "{} has ended", name_of(slot)),
-            ProcessEventKind::Printed(line) => {
-                self.handle_line(slot, is_running && event.at > self.event_at, &line);
-            }
+        let Some(output) = self.processes.next_output(POLL_INTERVAL) else { return false };
+        let slot = MEMBERS.chain(WORKER_PROCESSES).find(|it| name_of(*it) == output.name).unwrap();
+        let is_running = self.processes.process_number(&output.name) == Some(output.process_number);
+        match &output.line {
+            Some(line) => self.handle_line(slot, is_running && output.at > self.event_at, line),
+            None => assert!(!is_running, "{} has ended", output.name),
         }
         true
     }
@@ -277,47 +261,24 @@ impl WorkerRound {
     }
 
     fn start_process(&mut self, slot: usize) {
-        let log = File::options().create(true).append(true).open(self.log_path(slot));
         let mut command = Command::new(env::current_exe().expect("the program is unknown"));
-        command.current_dir(self.root.path()).stderr(log.expect("cannot open a log"));
         let dirs = self.authorities.each_ref().map(TestAuthority::dir);
         if MEMBERS.contains(&slot) {
-            let (seeds, election_ms) = (&self.pool.addresses[MEMBERS], self.election_timeout);
-            command.args(["member", &name_of(slot), &seeds[slot], &self.client_addresses()[slot]]);
+            let (seeds, election_ms) = (&self.seeds, self.election_timeout);
+            command.args(["member", &name_of(slot), &seeds[slot], &self.client_addresses[slot]]);
             command.arg(seeds.join(",")).args(dirs).arg(election_ms.as_millis().to_string());
         } else {
-            command.args(["workers", &self.client_addresses().join(",")]).args(dirs);
+            command.args(["workers", &self.client_addresses.join(",")]).args(dirs);
         }
-        self.process_count += 1;
-        let id = (slot, self.process_count);
-        self.processes.insert(slot, Process::start(&mut command, id, self.sender.clone()));
+        self.processes.start(&name_of(slot), command);
     }
 
     fn kill(&mut self, slot: usize) {
-        self.processes.remove(&slot).into_iter().for_each(Process::kill);
+        self.processes.kill(&name_of(slot));
     }
 
-    fn process(&mut self, slot: usize) -> &mut Process {
-        self.processes.get_mut(&slot).expect("the process is not running")
-    }
-
-    fn client_addresses(&self) -> &[String] {
-        &self.pool.addresses[MEMBERS.end..][MEMBERS]
-    }
-
-    fn log_path(&self, slot: usize) -> PathBuf {
-        self.root.path().join(format!("{}.log", name_of(slot)))
-    }
-}
-
-impl Drop for WorkerRound {
-    fn drop(&mut self) {
-        std::mem::take(&mut self.processes).into_values().for_each(Process::kill);
-        for slot in MEMBERS.chain(WORKER_PROCESSES).filter(|_| std::thread::panicking()) {
-            let log = fs::read_to_string(self.log_path(slot)).unwrap_or_default();
-            let skipped = log.lines().count().saturating_sub(PRINTED_LOG_LINES);
-            log.lines().skip(skipped).for_each(|line| println!("{}: {line}", name_of(slot)));
-        }
+    fn process(&mut self, slot: usize) -> &mut TestProcess {
+        self.processes.process(&name_of(slot))
     }
 }
 

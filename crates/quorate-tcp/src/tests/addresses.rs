@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 
 use parking_lot::Mutex;
+use quorate::internals::repetitions;
 use quorate::{Lane, NodeId};
 
 use super::connections::listen;
-use super::{TIMEOUT, TestMember, endpoint};
+use super::{CLOSED_PORT, TIMEOUT, TestMember, endpoint};
 use crate::endpoint::Endpoint;
 use crate::resolver::NameLookup;
 
@@ -40,14 +41,15 @@ fn the_urgent_lane_serves_another_receiver_only_until_the_name_leads_to_the_memb
 
 #[test]
 fn all_addresses_are_tried_until_one_leads_to_the_member() {
-    let (right, wrong, (_silent, silent)) = (receiver(2), receiver(3), listen());
-    let list = format!("http://no-port,{silent},{},http://{}", wrong.address(), right.address());
+    let (right, wrong) = (receiver(2), receiver(3));
+    let list =
+        format!("http://no-port,{CLOSED_PORT},{},http://{}", wrong.address(), right.address());
     let member = sender(endpoint(NodeId::new(1)).lookup, &list);
     for lane in [Lane::Urgent, Lane::Bulk] {
         member.send_until_received(2, lane, &right, b"to the last address");
     }
     member.wait_for_event(&["cannot resolve a name", "no-port"]);
-    member.wait_for_event(&[&format!("hello to {silent}: no response within 5s")]);
+    member.wait_for_event(&[&format!("connecting to {CLOSED_PORT}")]);
     member.wait_for_event(&[&format!("hello to {}: member 1 wants to reach", wrong.address())]);
 }
 
@@ -61,7 +63,7 @@ fn failures_that_alternate_are_logged_once_each() {
         Ok(Vec::from_iter(next.lock().next()))
     };
     let member = sender(Arc::new(lookup), "m2.example:7000");
-    (0..12).for_each(|_| attempts.recv_timeout(TIMEOUT).unwrap());
+    member.wait_for_attempts(&attempts, 12);
     let events: Vec<_> = member.log.try_iter().filter(|it| it.contains("cannot connect")).collect();
     assert_eq!(events.len(), 2, "{events:#?}");
     assert!(events.iter().all(|event| event.contains("connecting to 127.0.0.1:")), "{events:#?}");
@@ -80,7 +82,7 @@ fn a_lookup_that_hangs_is_not_repeated_and_does_not_block_the_last_known_address
     let (member, respond) = (sender(Arc::new(lookup), "m2.example:7000"), respond);
     member.wait_for_event(&["WARN cannot resolve a name", "m2.example:7000", "no response"]);
     respond.send(vec![address]).unwrap();
-    (0..6).for_each(|_| drop(listener.accept().unwrap()));
+    (0..repetitions(6).max(4)).for_each(|_| drop(listener.accept().unwrap()));
     assert_eq!(starts.try_iter().count(), 2);
     assert!(!member.log.try_iter().any(|event| event.contains("cannot resolve a name")));
 }

@@ -7,7 +7,7 @@ use quorate::Access;
 
 use super::clients::{ServingMember, seed, wait_until};
 use super::{TIMEOUT, tls};
-use crate::test_authority::TestAuthority;
+use crate::test_kit::TestAuthority;
 use crate::{Tls, connect};
 
 #[test]

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use super::{CLOSED_PORT, Stranger, TIMEOUT, runtime_with_log, tls};
-use crate::test_authority::TestAuthority;
+use crate::test_kit::TestAuthority;
 use crate::{ClientListener, ClientPortTls, TcpTransport, Tls};
 use crate::{connect, connect_without_tls, serve_clients, serve_clients_without_tls};
 

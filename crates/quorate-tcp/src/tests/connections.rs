@@ -10,6 +10,7 @@ use super::{CLUSTER, MAX_MESSAGE_BYTES, Stranger, TIMEOUT, TestMember, endpoint}
 use crate::codec::Hello;
 use crate::endpoint::Endpoint;
 use crate::resolver::NameLookup;
+use crate::test_kit::reserve_address;
 
 /// Accepts the next connection of a member. Returns the lane too.
 fn accept(listener: &TcpListener) -> (Lane, Stranger) {
@@ -31,15 +32,6 @@ pub(super) fn listen() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
-}
-
-/// Returns a free address whose port the system does not give to another test while it is unused.
-///
-/// The ports that systems assign begin at 32,768 or above. Each test needs its own `slot`, 0 or 1.
-fn unassigned_address(slot: u16) -> SocketAddr {
-    let first = 20_000 + u16::try_from(std::process::id() % 5_000).unwrap() * 2 + slot;
-    let bind = |port| TcpListener::bind(("127.0.0.1", port)).ok();
-    (first..32_768).step_by(2).find_map(bind).unwrap().local_addr().unwrap()
 }
 
 #[test]
@@ -106,8 +98,8 @@ fn the_name_of_a_member_is_resolved_for_each_connection() {
 #[test]
 fn a_lost_member_is_logged_once() {
     let member = TestMember::start(1, None);
-    let address = unassigned_address(0);
-    member.set_peers(&[(2, address)]);
+    let address = reserve_address();
+    member.set_peers(&[(2, &address)]);
     member.wait_for_event(&["INFO cannot connect to a member", "peer=\"m2\""]);
     let listener = TcpListener::bind(address).unwrap();
     let _connections = accept_both(&listener);
@@ -128,7 +120,7 @@ fn a_changed_address_closes_the_old_connections() {
 
 #[test]
 fn a_dropped_transport_frees_its_port_at_once() {
-    let address = unassigned_address(1).to_string();
+    let address = reserve_address();
     for _ in 0..100 {
         let member = TestMember::start_at(&address, endpoint(NodeId::new(1)));
         member.set_peers(&[(2, member.address())]);

@@ -15,7 +15,7 @@ use super::{
 use crate::codec::Hello;
 use crate::endpoint::Endpoint;
 use crate::resolver::NameLookup;
-use crate::test_authority::TestAuthority;
+use crate::test_kit::TestAuthority;
 
 const NO_PEERS: &[(u64, SocketAddr)] = &[];
 
@@ -237,7 +237,7 @@ fn the_attempts_to_reach_a_replaced_member_are_logged_once_and_cause_no_warning(
         TestMember::start_at("127.0.0.1:0", Endpoint { lookup, ..endpoint(NodeId::new(1)) });
     other.set_peers(&[(2, "m.example:7000"), (3, "m.example:7000")]);
     // Two attempts are for the new id. The others are rejected, and repeated.
-    (0..12).for_each(|_| attempts.recv_timeout(TIMEOUT).unwrap());
+    other.wait_for_attempts(&attempts, 12);
     other.send_until_received(3, Lane::Bulk, &replacement, b"to the new id");
     other.wait_for_event(&["INFO", "wants to reach member 2, and this is member 3"]);
     for member in [other, replacement] {

@@ -18,13 +18,14 @@ use std::cell::RefCell;
 use std::fmt::Display;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate::{ClusterId, Lane, NodeId, Peer, Transport};
+use quorate::{ClusterId, Config, Lane, NodeId, Peer, Transport};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tracing::Dispatch;
@@ -33,11 +34,11 @@ use tracing::dispatcher::{DefaultGuard, set_default};
 use crate::codec::SearchHello;
 use crate::counters::Counters;
 use crate::endpoint::{Endpoint, NodeInbox};
-use crate::test_authority::TestAuthority;
+use crate::test_kit::TestAuthority;
 use crate::{TcpTransport, Tls};
 
 /// The time limit for every wait.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 const CLUSTER: ClusterId = ClusterId::new(7);
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// No process listens here, and the system does not give the port to another test.
@@ -226,6 +227,19 @@ impl TestMember {
         }
     }
 
+    /// Waits for `count` attempts to connect to member 2, and ends the pauses between them.
+    fn wait_for_attempts(&self, attempts: &Receiver<()>, count: usize) {
+        let peers = &self.transport.endpoint().peers;
+        let known = Arc::clone(&peers.borrow().as_ref().unwrap().known[&NodeId::new(2)]);
+        let start = Instant::now();
+        for _ in 0..count {
+            while attempts.recv_timeout(Duration::from_millis(10)).is_err() {
+                assert!(start.elapsed() < TIMEOUT, "the member has stopped connecting");
+                known.has_connected.send_modify(|_| {});
+            }
+        }
+    }
+
     /// Waits for a log event that contains all these texts, and returns it.
     #[track_caller]
     fn wait_for_event(&self, texts: &[&str]) -> String {
@@ -248,6 +262,16 @@ fn wait_for_event(log: &Receiver<String>, texts: &[&str]) -> String {
             Err(_) => panic!("no event contains {texts:?}: {others:#?}"),
         }
     }
+}
+
+/// Returns the settings of a node at the address of `transport`, with short timers.
+fn config(name: &str, dir: &Path, transport: &TcpTransport) -> Config {
+    Config::new(name, dir.join(name))
+        .address(transport.local_addr().to_string())
+        .heartbeat_interval(Duration::from_millis(20))
+        .election_timeout(Duration::from_millis(150))
+        .promotion_delay(Duration::from_millis(50))
+        .request_timeout(TIMEOUT)
 }
 
 fn bind(address: &str, tls: Option<Tls>) -> TcpTransport {

@@ -3,9 +3,9 @@
 use std::net::TcpStream;
 use std::time::Instant;
 
-use quorate::{Config, Lane, Node, NodeId};
+use quorate::{Lane, Node, NodeId};
 
-use super::{CLOSED_PORT, Stranger, TIMEOUT, bind};
+use super::{CLOSED_PORT, Stranger, TIMEOUT, bind, config};
 use crate::codec::{Hello, SearchHello};
 
 /// This test blocks the only thread of its runtime, so the transports need runtimes of their own.
@@ -15,8 +15,7 @@ async fn nodes_form_a_cluster_although_the_application_blocks_its_runtime() {
     let transports = ["a", "b", "c"].map(|name| (name, bind("127.0.0.1:0", None)));
     let seeds = transports.each_ref().map(|(_, it)| it.local_addr().to_string());
     let nodes = transports.map(|(name, transport)| {
-        let config = Config::new(name, dir.path().join(name)).found_if_all_empty(true);
-        let config = config.address(transport.local_addr().to_string()).seeds(&seeds);
+        let config = config(name, dir.path(), &transport).seeds(&seeds).found_if_all_empty(true);
         Node::open(config, transport).wait().unwrap()
     });
     let [a, _, c] = nodes.each_ref().map(Node::store);
@@ -43,7 +42,7 @@ fn search_hello() -> Vec<u8> {
 fn a_node_rejects_oversized_and_garbage_search_frames_and_continues() {
     let (dir, transport) = (tempfile::tempdir().unwrap(), bind("127.0.0.1:0", None));
     let address = transport.local_addr().to_string();
-    let config = Config::new("a", dir.path()).address(&address).found_if_all_empty(true);
+    let config = config("a", dir.path(), &transport).found_if_all_empty(true);
     let node = Node::open(config, transport).wait().unwrap();
     let valid = search_hello();
     let long = SearchHello { name: "x".into(), address: "x".repeat(1_025) }.encode();
@@ -73,7 +72,7 @@ fn a_node_that_has_halted_closes_its_port_after_an_envelope_or_a_message_of_the_
     let open = |name: &str, seeds: &[&str]| {
         let transport = bind("127.0.0.1:0", None);
         let address = transport.local_addr().to_string();
-        let config = Config::new(name, dir.path().join(name)).address(&address).voters(1);
+        let config = config(name, dir.path(), &transport).voters(1);
         let config = config.seeds(seeds.iter().copied()).found_if_all_empty(seeds.is_empty());
         (Node::open(config, transport).wait().unwrap(), address)
     };

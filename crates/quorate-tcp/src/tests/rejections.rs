@@ -8,7 +8,7 @@ use quorate::{ClusterId, Lane, NodeId};
 
 use super::{CLUSTER, MAX_MESSAGE_BYTES, Stranger, TestMember, tls};
 use crate::codec::Hello;
-use crate::test_authority::TestAuthority;
+use crate::test_kit::TestAuthority;
 
 const HELLO: Hello =
     Hello { cluster: CLUSTER, from: NodeId::new(2), to: NodeId::new(1), lane: Lane::Bulk };

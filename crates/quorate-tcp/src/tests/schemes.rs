@@ -9,7 +9,7 @@ use crate::Tls;
 use crate::codec::{Hello, SearchHello};
 use crate::endpoint::Endpoint;
 use crate::socket::SocketListener;
-use crate::test_authority::TestAuthority;
+use crate::test_kit::TestAuthority;
 use crate::transport::{PeerListener, mixed_transport};
 
 /// Starts a member with two listeners. Returns the addresses for plain text and for TLS.

@@ -12,7 +12,7 @@ use super::connections::listen;
 use super::{CLOSED_PORT, CLUSTER, Stranger, TIMEOUT, TestMember, endpoint, tls};
 use crate::codec::{Hello, MAX_SEARCH_MESSAGE_BYTES, SearchHello};
 use crate::endpoint::Endpoint;
-use crate::test_authority::TestAuthority;
+use crate::test_kit::TestAuthority;
 
 const SEED: &str = "all.example:7000";
 

@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate::members::MemberState;
-use quorate::{Config, Inbox, Lane, Node, NodeId, Peer, Transport};
+use quorate::{Inbox, Lane, Node, NodeId, Peer, Transport};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use super::connections::listen;
-use super::{TIMEOUT, bind, runtime_with_log, tls};
+use super::{TIMEOUT, bind, config, runtime_with_log, tls};
 use crate::endpoint::Endpoint;
 use crate::resolver::NameLookup;
-use crate::test_authority::TestAuthority;
+use crate::test_kit::TestAuthority;
 use crate::{TcpTransport, Tls};
 
 const SEED: &str = "all.example:7000";
@@ -66,7 +66,7 @@ impl SeededSite {
         let (address, records) = (inner.local_addr(), Arc::clone(&self.records));
         records.lock().push(address);
         let lookup = Arc::new(move |_: &str| Ok(records.lock().clone()));
-        let config = Config::new(name, self.dir.path().join(name)).address(address.to_string());
+        let config = config(name, self.dir.path(), &inner);
         let transport = TransportWithLookup { inner, tls, lookup };
         let node = Node::open(config.seeds([SEED]), transport).wait().unwrap();
         SeededReplica { node, address, log, _runtime: runtime }

@@ -1,5 +1,6 @@
 //! A node with a certificate of the members' authority that names no member.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, channel};
@@ -9,14 +10,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate::internals::{Envelope, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, Verdict};
 use quorate::members::MemberState;
-use quorate::{ClusterId, Config, Format, Inbox, Incarnation, Lane, Node, NodeId, Peer, Transport};
-use tempfile::TempDir;
+use quorate::{ClusterId, Format, Inbox, Incarnation, Lane, Node, NodeId, Peer, Transport};
 
 use super::seeds::wait_for_obstacle;
-use super::{MAX_MESSAGE_BYTES, TIMEOUT, TestMember, bind, endpoint, tls};
+use super::{MAX_MESSAGE_BYTES, TIMEOUT, TestMember, bind, config, endpoint, tls};
 use crate::TcpTransport;
 use crate::endpoint::Endpoint;
-use crate::test_authority::TestAuthority;
+use crate::test_kit::TestAuthority;
 
 /// Records a hello, so that the stranger knows the boot of a member, as a removed member does.
 struct RecordingTransport {
@@ -71,60 +71,47 @@ fn open_hello(to: &EnvelopeAddress, from: NodeId, envelope: Bytes) -> Option<Hel
     }
 }
 
-/// The members `m1` and `m2` without the autopilot.
-struct ManualCluster {
-    nodes: [Node; 2],
-    addresses: [String; 2],
-    /// A hello of `m1`.
-    hello: Hello,
-    authority: TestAuthority,
-    dir: TempDir,
-}
-
-impl ManualCluster {
-    fn start() -> Self {
-        let (dir, authority) = (tempfile::tempdir().unwrap(), TestAuthority::new());
-        let transports =
-            ["m1", "m2"].map(|name| (name, bind("127.0.0.1:0", Some(tls(&authority, name)))));
-        let addresses = transports.each_ref().map(|(_, it)| it.local_addr().to_string());
-        let (hellos, recorded) = channel();
-        let [(first, is_recording), (second, _)] = transports.map(|(name, inner)| {
-            let config = Config::new(name, dir.path().join(name)).voters(2).autopilot(false);
-            let config = config.address(inner.local_addr().to_string()).seeds(&addresses);
-            let (inbox, hellos, flag) = (Mutex::default(), hellos.clone(), Arc::default());
-            let transport =
-                RecordingTransport { inner, inbox, is_recording: Arc::clone(&flag), hellos };
-            (Node::open(config.found_if_all_empty(true), transport).wait().unwrap(), flag)
-        });
-        second.wait_ready(TIMEOUT).wait().unwrap();
-        is_recording.store(true, Ordering::SeqCst);
-        let hello = recorded.recv_timeout(TIMEOUT).unwrap();
-        first.wait_ready(TIMEOUT).wait().unwrap();
-        Self { nodes: [first, second], addresses, hello, authority, dir }
-    }
+/// Starts `m1` and `m2` without the autopilot. Returns their addresses and a hello of `m1` too.
+fn start_members(authority: &TestAuthority, dir: &Path) -> ([Node; 2], [String; 2], Hello) {
+    let transports =
+        ["m1", "m2"].map(|name| (name, bind("127.0.0.1:0", Some(tls(authority, name)))));
+    let addresses = transports.each_ref().map(|(_, it)| it.local_addr().to_string());
+    let (hellos, recorded) = channel();
+    let [(first, is_recording), (second, _)] = transports.map(|(name, inner)| {
+        let config = config(name, dir, &inner).seeds(&addresses).voters(2).autopilot(false);
+        let (inbox, hellos, flag) = (Mutex::default(), hellos.clone(), Arc::default());
+        let transport =
+            RecordingTransport { inner, inbox, is_recording: Arc::clone(&flag), hellos };
+        (Node::open(config.found_if_all_empty(true), transport).wait().unwrap(), flag)
+    });
+    second.wait_ready(TIMEOUT).wait().unwrap();
+    is_recording.store(true, Ordering::SeqCst);
+    let hello = recorded.recv_timeout(TIMEOUT).unwrap();
+    first.wait_ready(TIMEOUT).wait().unwrap();
+    ([first, second], addresses, hello)
 }
 
 /// MEM-43.
 #[test]
 fn without_the_autopilot_a_valid_certificate_does_not_make_a_stranger_a_member() {
-    let cluster = ManualCluster::start();
-    let transport = bind("127.0.0.1:0", Some(tls(&cluster.authority, "m9")));
-    let config = Config::new("m9", cluster.dir.path().join("m9")).seeds(&cluster.addresses);
-    let config = config.address(transport.local_addr().to_string());
+    let (authority, dir) = (TestAuthority::new(), tempfile::tempdir().unwrap());
+    let (members, addresses, _) = start_members(&authority, dir.path());
+    let transport = bind("127.0.0.1:0", Some(tls(&authority, "m9")));
+    let config = config("m9", dir.path(), &transport).seeds(&addresses);
     let stranger = Node::open(config, transport).wait().unwrap();
     wait_for_obstacle(&stranger, "the autopilot is off: add this node as a member first");
-    assert_eq!(cluster.nodes[0].members().list().wait().unwrap().members.len(), 2);
+    assert_eq!(members[0].members().list().wait().unwrap().members.len(), 2);
 }
 
 /// MEM-34.
 #[test]
 fn no_verdict_of_a_stranger_with_a_valid_certificate_halts_a_member() {
-    let ManualCluster { nodes: [victim, other], addresses, hello: known, authority, .. } =
-        &ManualCluster::start();
+    let (authority, dir) = (TestAuthority::new(), tempfile::tempdir().unwrap());
+    let ([victim, other], addresses, known) = start_members(&authority, dir.path());
     // Only a removed member receives a reply.
     let id = victim.members().invite("m9", "127.0.0.1:9").wait().unwrap();
     victim.members().remove(id).wait().unwrap();
-    let (status, tls) = (victim.status(), Some(tls(authority, "m9")));
+    let (status, tls) = (victim.status(), Some(tls(&authority, "m9")));
     let name = "m9".to_owned();
     let stranger =
         TestMember::start_at("127.0.0.1:0", Endpoint { name: name.clone(), tls, ..endpoint(id) });

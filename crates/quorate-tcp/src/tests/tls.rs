@@ -4,7 +4,7 @@ use quorate::Lane;
 
 use super::{TestMember, read_tls, tls};
 use crate::Tls;
-use crate::test_authority::TestAuthority;
+use crate::test_kit::TestAuthority;
 
 /// Starts members 1 and 2 with these certificates, and connects member 1 to member 2.
 fn connect(tls: [Tls; 2]) -> [TestMember; 2] {

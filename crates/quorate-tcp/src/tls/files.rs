@@ -26,8 +26,8 @@ use super::revocation::RevokedSerials;
 use crate::codec::invalid_data;
 use crate::logging::log_event;
 
-/// How often the files are read if there is no new connection.
-const READ_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the files are read if there is no new connection. Unit tests wait for it.
+const READ_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1_000 });
 /// How long a connection waits for the files, before it uses their previous content.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const DAY_SECONDS: u64 = 24 * 60 * 60;
@@ -308,7 +308,7 @@ fn due_warning(periods: &[ValidityPeriod], now: u64) -> Option<ExpiryWarning> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_authority::TestAuthority;
+    use crate::test_kit::TestAuthority;
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "replaces certificates")]

@@ -11,7 +11,7 @@ use tokio_rustls::rustls::{ALL_VERSIONS, ClientConfig, RootCertStore, ServerConf
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::{TlsContext, TlsOptions};
-use crate::test_authority::TestAuthority;
+use crate::test_kit::TestAuthority;
 
 /// Returns the certificate of `m1` with the key in another file.
 fn identity(authority: &TestAuthority, key: &str) -> Arc<SingleCertAndKey> {

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::api::Op as TxnOp;
+use crate::test_effort::proptest_cases;
 
 #[derive(Clone, Debug)]
 enum CacheTestOp {
@@ -53,6 +54,8 @@ impl ChangeReplay {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// INV-7, INV-8: the cache equals the model, and so do the maps that callbacks build.
     #[test]
     fn a_cache_and_its_callbacks_match_the_model(

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use crate::api::Call;
 use crate::api::tests::fake::stepping::{notify_and_poll, open_session, responding_node};
 use crate::coordination::LockGuard;
+use crate::test_effort::proptest_cases;
 
 /// A caller that waits for a lock or holds it.
 struct LockCaller {
@@ -14,6 +15,8 @@ struct LockCaller {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// REC-36: With permits, the first callers hold one. Otherwise, a reader holds the lock if no
     /// writer is before it, and a writer holds it if it is first.
     #[test]

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::test_effort::proptest_cases;
 
 fn entry(index: u64) -> Entry {
     entry_of(index, if index.is_multiple_of(9) { Vec::new() } else { index.to_string().into() })
@@ -43,6 +44,8 @@ fn indexes<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<u64> {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     #[test]
     fn matches_a_plain_sequence(
         first in 1..3_000_u64, len in 0..4_000_u64, cuts: [prop::sample::Index; 3],

@@ -7,6 +7,7 @@
 use super::harness::*;
 use super::*;
 use crate::simulated_disk::rng::{Seed, SimRng};
+use crate::test_effort::repetitions;
 
 const SEEDS: u64 = 200;
 const STEPS: u64 = 4_000;
@@ -218,7 +219,9 @@ fn run_seed(seed: u64) -> ConsensusCluster {
 #[test]
 fn random_schedules_keep_all_invariants() {
     let (mut committed, mut terms, mut installs, mut reads, mut joint) = (0, 0, 0, 0, 0);
-    for seed in 1..=SEEDS {
+    // The checks of the progress below are averages, which need enough seeds.
+    let seeds = repetitions(SEEDS).max(20);
+    for seed in 1..=seeds {
         let cluster = run_seed(seed);
         committed += cluster.committed_index();
         // No message of a correct member may be rejected, except for these reasons.
@@ -235,9 +238,9 @@ fn random_schedules_keep_all_invariants() {
     }
 
     // Without enough progress the checks would prove nothing.
-    assert!(committed > 20 * SEEDS, "{committed} entries");
-    assert!(installs > SEEDS as usize, "{installs} installs");
-    assert!(reads > 5 * SEEDS as usize, "{reads} reads");
-    assert!(terms > 3 * SEEDS as usize, "{terms} terms with a leader");
-    assert!(joint > SEEDS as usize / 10, "{joint} joint configurations");
+    assert!(committed > 20 * seeds, "{committed} entries");
+    assert!(installs > seeds as usize, "{installs} installs");
+    assert!(reads > 5 * seeds as usize, "{reads} reads");
+    assert!(terms > 3 * seeds as usize, "{terms} terms with a leader");
+    assert!(joint > seeds as usize / 10, "{joint} joint configurations");
 }

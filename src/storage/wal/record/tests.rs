@@ -2,9 +2,12 @@
 
 use super::super::super::sector::SectorOwner;
 use super::*;
+use crate::test_effort::proptest_cases;
 use proptest::prelude::*;
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     /// The data of the entry fits into one sector, so the bytes of the record are contiguous.
     #[test]
     fn a_record_is_valid_only_after_the_same_record(

@@ -10,6 +10,7 @@ use proptest::prelude::*;
 
 use crate::entry::{ConfState, EntryKind, HardState, SnapshotMetadata};
 use crate::simulated_disk::disk::MemoryDisk;
+use crate::test_effort::proptest_cases;
 
 const OWNER: Identity = Identity {
     cluster: ClusterId::new(1),
@@ -199,6 +200,8 @@ fn names_are_sixteen_digits() {
 }
 
 proptest! {
+    #![proptest_config(proptest_cases(256))]
+
     #[test]
     fn decodes_the_encoded_header(numbers: [u64; 8], previous_chain: u32, reused: Option<u32>) {
         let [cluster, node, incarnation, boot, sequence, index, term, synced_length] = numbers;

@@ -396,12 +396,13 @@ pub(super) fn delivered(data: &[u8]) -> Vec<(u8, Bytes)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate::internals::repetitions;
     use quorate_sim::rng::SimRng;
 
     /// MEM-34: a stranger sends every kind of envelope to members with and without a leader.
     #[test]
     fn a_stranger_changes_no_member() {
-        for seed in 0..16 {
+        for seed in 0..4 * repetitions(4) {
             let (mut rng, mut network) = (SimRng::new(Seed::new(seed)), FuzzedCluster::new(0));
             if seed % 4 > 0 {
                 network.settle();
@@ -436,7 +437,7 @@ mod tests {
     /// Runs cases that send mostly forged messages to leaders, candidates and followers.
     #[test]
     fn forged_messages_never_panic() {
-        for seed in 0..300 {
+        for seed in 0..repetitions(300) {
             let mut rng = SimRng::new(Seed::new(seed));
             let options = if seed % 2 == 0 { WITHOUT_AUTOPILOT } else { 0 };
             let mut case = vec![options | u8::from(rng.below(2) == 0)];

@@ -1,6 +1,7 @@
 //! Shows that forged messages reach every stage, and runs many of them.
 
 use super::*;
+use quorate::internals::repetitions;
 use quorate_sim::Seed;
 use quorate_sim::rng::SimRng;
 
@@ -60,7 +61,7 @@ fn an_accepting_answer_moves_only_a_node_that_may_join_its_cluster() {
 /// Runs cases with many zeros, which stand for the values that the node accepts.
 #[test]
 fn forged_messages_never_panic_in_any_stage() {
-    for seed in 0..1_400 {
+    for seed in 0..repetitions(1_400) {
         let mut rng = SimRng::new(Seed::new(seed));
         let mut node = LoneNode::open(FIRST_STAGES[rng.position(7)], seed % 2 == 0);
         for _ in 0..40 {

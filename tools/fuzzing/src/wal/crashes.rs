@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::history::{LogHistory, header, operation, sections};
 use super::*;
 use quorate::ClusterId;
+use quorate::internals::repetitions;
 use quorate::internals::{
     Bootstrap, InitialSnapshot, SnapshotHeader, StorageOptions, has_data, open_storage,
 };
@@ -104,7 +105,7 @@ fn check_recovery(seed: u64, first: Plan, rng: &mut SimRng) {
 
 #[test]
 fn power_failures_lose_nothing_that_was_synced() {
-    for seed in 0..40 {
+    for seed in 0..repetitions(40) {
         for stop in 0..=file_operations(seed) {
             let mut rng = SimRng::new(Seed::new(seed << 32 | stop));
             check_recovery(seed, Plan::StopAt(stop), &mut rng);
@@ -114,7 +115,7 @@ fn power_failures_lose_nothing_that_was_synced() {
 
 #[test]
 fn a_failed_operation_stops_the_log_and_loses_nothing_that_was_synced() {
-    for seed in 0..40 {
+    for seed in 0..repetitions(40) {
         for fail in 0..file_operations(seed) {
             let mut rng = SimRng::new(Seed::new(seed << 32 | fail));
             check_recovery(seed, Plan::FailAt(fail), &mut rng);
@@ -146,7 +147,7 @@ fn an_interrupted_creation_never_loses_the_initial_snapshot() {
     let complete_disk = MemoryDisk::new();
     create(&complete_disk).unwrap();
     for stop in 0..=complete_disk.counters().operations {
-        for seed in 0..20 {
+        for seed in 0..repetitions(20) {
             let disk = MemoryDisk::new();
             disk.plan(Plan::StopAt(stop));
             assert_eq!(create(&disk).is_ok(), stop == complete_disk.counters().operations);

@@ -8,7 +8,7 @@
 //!
 //! The library therefore needs no feature and no `cfg` for these tests, and they run the released
 //! code. Each function in [`scenario`] is a short test of one interaction between threads, with one
-//! or two nodes. Each test runs with thousands of schedules from a fixed seed.
+//! or two nodes. Each test runs with many schedules from a fixed seed.
 //!
 //! `docs/testing.md` describes what the tests cover, and how to replay a failure.
 #![allow(
@@ -24,5 +24,8 @@ mod clock;
 mod scenario;
 mod schedules;
 mod sync;
+mod test_effort {
+    include!(concat!(env!("OUT_DIR"), "/threads/src/test_effort.rs"));
+}
 
 include!(concat!(env!("OUT_DIR"), "/threads/src/lib.rs"));

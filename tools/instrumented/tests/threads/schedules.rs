@@ -9,6 +9,8 @@ use std::path::Path;
 use shuttle::scheduler::{PctScheduler, RandomScheduler, ReplayScheduler, Scheduler};
 use shuttle::{Config, FailurePersistence, MaxSteps, Runner};
 
+use crate::test_effort::repetitions;
+
 const SEED: u64 = 7;
 
 /// The bug depth for PCT (probabilistic concurrency testing). It limits the forced thread switches.
@@ -24,9 +26,7 @@ fn run(scenario: fn(), schedules: usize) {
             scenario,
         );
     }
-    let given = var("SHUTTLE_SCHEDULES")
-        .map(|text| text.parse().expect("SHUTTLE_SCHEDULES must be a number"));
-    let schedules = given.unwrap_or(schedules);
+    let schedules = repetitions(schedules);
     // At each step, run a random thread that is not blocked.
     run_with(RandomScheduler::new_from_seed(SEED, schedules), scenario);
     // Run each thread until it blocks, but force a thread switch at a few random steps (PCT).
@@ -50,7 +50,7 @@ fn config() -> Config {
 
 /// Defines a test for each scenario of a module.
 ///
-/// `$schedules` is the number of schedules for each scheduler. Short scenarios use more schedules.
+/// `$schedules` is the number of schedules for each scheduler at full effort.
 macro_rules! scenario_tests {
     ($module:ident, $schedules:literal: $($scenario:ident),+ $(,)?) => {
         mod $module {

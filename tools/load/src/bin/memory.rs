@@ -12,6 +12,8 @@
 //! - `deleted` writes all keys, deletes nine tenths of them, and compacts the store. It should need
 //!   little more memory than `tenth`. A test in `tests/memory.rs` allows 25 % more.
 //!
+//! The arguments `CASE KEYS` run one case with another number of keys, a multiple of 100.
+//!
 //! `resident_bytes` is the resident memory, measured after the allocator has returned its free
 //! memory to the system. `used_bytes` is the memory that the allocator has handed out.
 //! `beyond_bytes` is the used memory per live key, minus the size of the key and its value. The
@@ -53,7 +55,7 @@ fn put(store: &mut Mvcc, number: u64) {
 
 fn main() -> Result<(), Box<dyn Error>> {
     if let Some(case) = std::env::args().nth(1) {
-        return run(&case);
+        return run(&case, std::env::args().nth(2).map_or(Ok(KEYS), |keys| keys.parse())?);
     }
     for case in ["full", "tenth", "deleted"] {
         let status = Command::new(std::env::current_exe()?).arg(case).status()?;
@@ -64,15 +66,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn run(case: &str) -> Result<(), Box<dyn Error>> {
+fn run(case: &str, count: u64) -> Result<(), Box<dyn Error>> {
     let (resident, used) = resident_and_allocated_bytes()?;
     let mut store = Mvcc::new();
     let all = case != "tenth";
-    for number in (0..KEYS).filter(|number| all || is_kept(*number)) {
+    for number in (0..count).filter(|number| all || is_kept(*number)) {
         put(&mut store, number);
     }
     if case == "deleted" {
-        for number in (0..KEYS).filter(|number| !is_kept(*number)) {
+        for number in (0..count).filter(|number| !is_kept(*number)) {
             store.begin().delete(&KeyRange::key(key(number)));
             store.publish();
         }
@@ -82,10 +84,10 @@ fn run(case: &str) -> Result<(), Box<dyn Error>> {
         let step = GcLimits { work: 256, max_pinned_revisions: 0, oldest_watched: None };
         while store.collect_garbage(step) {}
     }
-    let keys = if case == "full" { KEYS } else { KEYS / 10 };
+    let keys = if case == "full" { count } else { count / 10 };
     let (resident_after, used_after) = resident_and_allocated_bytes()?;
     let (resident, used) = (resident_after - resident, used_after - used);
-    let overhead = used / keys - KEY_BYTES - VALUE.len() as u64;
+    let overhead = used / keys.max(1) - KEY_BYTES - VALUE.len() as u64;
     println!(
         "{{\"case\":\"{case}\",\"keys\":{keys},\"resident_bytes\":{resident},\
          \"used_bytes\":{used},\"beyond_bytes\":{overhead}}}"

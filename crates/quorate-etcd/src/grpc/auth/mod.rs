@@ -8,9 +8,9 @@ mod authenticator;
 mod caller;
 mod changes;
 mod jwt;
-mod passwords;
+pub(super) mod passwords;
 mod policy;
-mod simple_token;
+pub(super) mod simple_token;
 
 use std::sync::Arc;
 

@@ -19,7 +19,9 @@ pub(super) const MAX_PASSWORD_BYTES: usize = 72;
 /// The number of logins that are in progress at a time. Further ones fail.
 const MAX_PENDING_LOGINS: usize = 1_024;
 
-pub(super) struct PasswordHasher {
+/// The threads for the passwords of a member, and the limit of its logins.
+#[derive(Debug)]
+pub struct PasswordHasher {
     cost: u32,
     permits: Semaphore,
     /// Half of the processors, so that a flood of logins leaves the others to the remaining calls.
@@ -29,13 +31,15 @@ pub(super) struct PasswordHasher {
 }
 
 /// Counts a login against the limits of its connection and of the member.
-pub(super) struct HashingPermit<'a> {
+#[derive(Debug)]
+pub struct HashingPermit<'a> {
     hasher: &'a PasswordHasher,
     _permits: [SemaphorePermit<'a>; 2],
 }
 
 impl PasswordHasher {
-    pub(super) fn new(cost: u32) -> Self {
+    /// Creates a hasher with this cost of bcrypt.
+    pub fn new(cost: u32) -> Self {
         let processors = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
         Self {
             cost,
@@ -45,7 +49,12 @@ impl PasswordHasher {
         }
     }
 
-    pub(super) fn admit_login<'a>(
+    /// Counts a new login.
+    ///
+    /// # Errors
+    ///
+    /// If the connection or the member has too many logins in progress.
+    pub fn admit_login<'a>(
         &'a self,
         connection: &'a ClientConnection,
     ) -> Result<HashingPermit<'a>, EtcdError> {
@@ -55,7 +64,11 @@ impl PasswordHasher {
     }
 
     /// Returns the hash to store: that of `password`, or else the one that a client sent in Base64.
-    pub(super) async fn hash(&self, password: &str, hashed: &str) -> Result<Bytes, EtcdError> {
+    ///
+    /// # Errors
+    ///
+    /// If the password is empty or too long, or the hash is invalid.
+    pub async fn hash(&self, password: &str, hashed: &str) -> Result<Bytes, EtcdError> {
         let invalid = |text: String| EtcdError::Other(Code::InvalidArgument, text);
         if password.is_empty() && !hashed.is_empty() {
             let hash = BASE64_STANDARD.decode(hashed).ok().filter(|hash| parse(hash).is_some());
@@ -79,7 +92,11 @@ impl PasswordHasher {
 
 impl HashingPermit<'_> {
     /// Returns whether a password matches. Without a valid hash, this takes as long as with one.
-    pub(super) async fn verify(&self, password: &[u8], hash: &[u8]) -> Result<bool, EtcdError> {
+    ///
+    /// # Errors
+    ///
+    /// If the runtime shuts down.
+    pub async fn verify(&self, password: &[u8], hash: &[u8]) -> Result<bool, EtcdError> {
         let (password, hash) = (password.to_vec(), parse(hash).map(str::to_owned));
         let cost = self.hasher.cost;
         self.run(move || match hash {
@@ -93,7 +110,11 @@ impl HashingPermit<'_> {
     }
 
     /// Runs the slow work of a login on another thread.
-    pub(super) async fn run<T: Send + 'static>(
+    ///
+    /// # Errors
+    ///
+    /// If the work panics, or the runtime shuts down.
+    pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, EtcdError> {
@@ -118,38 +139,4 @@ async fn run_on<T: Send + 'static>(
 fn parse(hash: &[u8]) -> Option<&str> {
     let is_valid = |it: HashParts| (4..=31).contains(&it.get_cost());
     str::from_utf8(hash).ok().filter(|text| text.parse().is_ok_and(is_valid))
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn logins_are_limited_for_each_connection_and_delay_no_new_password() {
-        let hasher = PasswordHasher::new(4);
-        let connections: [ClientConnection; 9] = Default::default();
-        let fill = |it| std::iter::from_fn(|| hasher.admit_login(it).ok()).collect::<Vec<_>>();
-        let permits = connections.each_ref().map(fill);
-        assert_eq!(permits.each_ref().map(Vec::len), [128, 128, 128, 128, 128, 128, 128, 128, 0]);
-        hasher.login_threads.forget_permits(usize::MAX);
-        assert!(hasher.hash("a", "").await.unwrap().starts_with(b"$2a$04$"));
-        drop(permits);
-        assert_eq!(fill(&connections[8]).len(), 128);
-    }
-
-    /// The runtime of this test has one thread, which the work must not block.
-    #[tokio::test]
-    async fn a_cancelled_call_keeps_its_thread_until_the_work_ends() {
-        let login_threads = Arc::new(Semaphore::new(1));
-        let hasher = PasswordHasher { login_threads, ..PasswordHasher::new(4) };
-        let (connection, (finish, finished)) =
-            (ClientConnection::default(), std::sync::mpsc::channel());
-        let permit = hasher.admit_login(&connection).unwrap();
-        assert!(permit.run(move || finished.recv()).now_or_never().is_none());
-        assert_eq!(hasher.login_threads.available_permits(), 0);
-        finish.send(()).unwrap();
-        assert!(!permit.verify(b"", b"").await.unwrap());
-    }
 }

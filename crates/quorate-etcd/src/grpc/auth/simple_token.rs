@@ -60,8 +60,8 @@ impl SimpleTokens {
 }
 
 /// When this member has last seen each token. A forgotten token counts from its login.
-#[derive(Default)]
-struct TokenUses {
+#[derive(Debug, Default)]
+pub struct TokenUses {
     recent: HashMap<TokenSignature, u64>,
     /// The former content of `recent`, which moves here after one TTL, or when it is full.
     older: HashMap<TokenSignature, u64>,
@@ -70,7 +70,13 @@ struct TokenUses {
 
 impl TokenUses {
     /// Records the use of a token. Returns `false` instead if it has expired.
-    fn extend(&mut self, now_ms: u64, token: TokenSignature, issued_ms: u64, ttl_ms: u64) -> bool {
+    pub fn extend(
+        &mut self,
+        now_ms: u64,
+        token: TokenSignature,
+        issued_ms: u64,
+        ttl_ms: u64,
+    ) -> bool {
         let used_ms = self.recent.get(&token).or_else(|| self.older.get(&token)).copied();
         if now_ms.saturating_sub(issued_ms.max(used_ms.unwrap_or(0))) >= ttl_ms {
             return false;
@@ -80,36 +86,5 @@ impl TokenUses {
         }
         self.recent.insert(token, now_ms);
         true
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_use_extends_a_token() {
-        let mut uses = TokenUses::default();
-        for now_ms in (99..1_000).step_by(99) {
-            assert!(uses.extend(now_ms - 1, [2; 32], now_ms - 1, 100));
-            assert!(uses.extend(now_ms, [1; 32], 0, 100), "at {now_ms}");
-        }
-        assert!(!uses.extend(990, [3; 32], 0, 100), "never used");
-        assert!(!uses.extend(1_090, [1; 32], 0, 100));
-        assert!(!uses.extend(1_091, [1; 32], 0, 100), "a failed use extends nothing");
-    }
-
-    #[test]
-    fn a_full_table_forgets_the_oldest_uses() {
-        let mut uses = TokenUses::default();
-        assert!(uses.extend(1, [0xff; 32], 0, 100));
-        uses.older = std::mem::take(&mut uses.recent);
-        for number in 0..=MAX_TOKENS {
-            let mut token = [0; 32];
-            token[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
-            assert!(uses.extend(2, token, 0, 100));
-        }
-        assert_eq!((uses.recent.len(), uses.older.len()), (1, MAX_TOKENS));
-        assert!(!uses.extend(100, [0xff; 32], 0, 100));
     }
 }

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use fastrand::Rng;
 use futures_util::FutureExt;
+use quorate::internals::repetitions;
 use tokio::io::{AsyncReadExt, join, sink};
 use tokio::task::unconstrained;
 
@@ -151,7 +152,7 @@ async fn repaired(sent: &[u8], rng: &mut Rng) -> Vec<u8> {
 
 #[tokio::test]
 async fn h2_accepts_every_authority_and_receives_the_valid_ones() {
-    for seed in 0..100 {
+    for seed in 0..repetitions(100) {
         let (mut client, mut expected) = (RandomClient::new(seed), Vec::new());
         for stream in (1..120).step_by(2) {
             let (valid, long) =
@@ -181,7 +182,7 @@ async fn h2_accepts_every_authority_and_receives_the_valid_ones() {
 
 #[tokio::test]
 async fn a_connection_with_valid_authorities_is_not_changed() {
-    for seed in 0..50 {
+    for seed in 0..repetitions(50) {
         let mut client = RandomClient::new(seed);
         for stream in (1..60).step_by(2) {
             let authority = VALID[client.rng.usize(..4)];
@@ -203,7 +204,7 @@ async fn http_1_is_not_changed() {
 
 #[tokio::test]
 async fn damaged_frames_cause_no_panic() {
-    for seed in 0..2_000 {
+    for seed in 0..repetitions(2_000) {
         let mut client = RandomClient::new(seed);
         for (stream, authority) in (1..).step_by(2).zip(&INVALID[..3]) {
             client.request(stream, authority);

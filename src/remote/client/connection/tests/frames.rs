@@ -237,7 +237,7 @@ fn responses() -> Vec<Response> {
         Response::Keys(txn_response()),
         Response::Chunk(ChunkPage { revision, kvs: vec![kv().without_value()], more: true }),
         Response::Hash(KeyHash { current: revision, value: 1, revision: EARLIER, compacted }),
-        Response::MemberNames([(MEMBER, "name".to_owned())].into()),
+        Response::MemberNames([(MEMBER, "name".to_owned())].into_iter().collect()),
         Response::Item("key".into()),
     ];
     responses.extend(errors().into_iter().map(Response::Failed));

@@ -1,0 +1,34 @@
+# The settings and functions that `.ci/run` and `.ci/full` share.
+
+if [[ "${CI:-}" == "true" ]]; then
+  export CARGO_INCREMENTAL=0
+fi
+export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-auto}"
+# Many tests wait for processes and timers, so the cores have room for more of them.
+export RUST_TEST_THREADS="${RUST_TEST_THREADS:-$((2 * $(nproc)))}"
+# Nothing may need `protoc`.
+export PROTOC=/bin/false
+
+# All features but `jemalloc`, whose build takes minutes.
+features=quorate-examples/metrics,quorate-examples/serde,quorate-examples/tokio,quorate-load/tcp
+features+=,quorate-instrumented/bugs,quorate-instrumented/threads
+interop=crates/quorate-etcd/interop
+
+checks=0
+
+# step NAME COMMAND...: runs a check and prints its duration. Exits if the check fails.
+step() {
+  local name=$1 from=$SECONDS
+  shift
+  echo "== $name: $*"
+  if ! "$@"; then
+    echo "== $name: FAILED after $((SECONDS - from)) s" >&2
+    exit 1
+  fi
+  checks=$((checks + 1))
+  echo "== $name: passed in $((SECONDS - from)) s"
+}
+
+finish() {
+  echo "== all $checks checks passed in $SECONDS s"
+}

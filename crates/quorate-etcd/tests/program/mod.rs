@@ -1,0 +1,34 @@
+//! Tests of the program, with real processes.
+
+/// Runs scenarios that mostly wait, all at the same time. A scenario is an `async fn()`.
+///
+/// As separate tests, only as many would run at a time as the machine has cores.
+macro_rules! run_concurrently {
+    ($($(#[$condition:meta])* $scenario:ident),+ $(,)?) => {
+        super::harness::run_scenarios(&[
+            $($(#[$condition])* (stringify!($scenario), || Box::pin($scenario()))),+
+        ])
+    };
+}
+
+mod authority;
+mod availability;
+mod backups;
+mod certificates;
+mod cluster;
+mod directories;
+mod harness;
+mod http;
+mod membership;
+#[cfg(target_os = "linux")]
+mod memory;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod names;
+mod openssl;
+mod peer_urls;
+mod restrictions;
+mod single;
+mod snapshots;
+mod sockets;
+mod tls;
+mod users;

@@ -1,0 +1,5 @@
+//! Tests of the simulator through its public API.
+
+mod log_events;
+mod runs;
+mod scheduler;

@@ -1,0 +1,180 @@
+//! Simulations of whole clusters, and tests that a run depends only on its seed.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::print_stdout,
+    clippy::unwrap_used,
+    reason = "a test may panic, and starts a process whose output it reads"
+)]
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::process::Command;
+
+use quorate::internals::repetitions;
+use quorate_sim::selftest::{RarePath, Run};
+use quorate_sim::{Profile, Seed};
+
+/// The number of seeds for each profile at full effort, like the other numbers of seeds below.
+const SEEDS: u64 = 90;
+
+/// The number of client calls in each run.
+const CALLS: u64 = 400;
+
+/// The number of seeds for each profile in which clients use leases and locks.
+const HOLDER_SEEDS: u64 = 40;
+
+/// The number of seeds for each profile and workload with clients that are no members.
+const CLIENT_SEEDS: u64 = 5;
+
+/// The number of seeds for each profile in which the members are upgraded.
+const UPGRADE_SEEDS: u64 = 5;
+
+/// INV-1 to INV-11, WAT-1 to WAT-36, LIN-1 to LIN-15, DUR-8 to DUR-11, SEL-10 to SEL-12: no fault
+/// violates these rules.
+fn run_seeds(profile: Profile) {
+    for seed in 0..repetitions(SEEDS) {
+        Run::new(Seed::new(seed)).profile(profile).calls(CALLS).run().unwrap();
+    }
+}
+
+macro_rules! profile_tests {
+    ($($name:ident: $profile:ident;)+) => {
+        $(
+            #[test]
+            fn $name() {
+                run_seeds(Profile::$profile);
+            }
+        )+
+
+        #[test]
+        fn every_profile_has_a_test() {
+            assert_eq!(Profile::ALL, [$(Profile::$profile),+]);
+        }
+    };
+}
+
+profile_tests! {
+    swarm: Swarm;
+    calm: Calm;
+    network: Network;
+    crash: Crash;
+    disk: Disk;
+    clock: Clock;
+    bit_rot: BitRot;
+    members: Members;
+}
+
+/// LSE-8 to LSE-20, REC-1 to REC-25, REC-36 to REC-42: no fault violates these rules for leases,
+/// locks, elections and queues.
+#[test]
+fn leases_and_locks_with_every_profile() {
+    for profile in Profile::ALL {
+        for seed in 0..repetitions(HOLDER_SEEDS) {
+            Run::new(Seed::new(seed)).profile(profile).holders().run().unwrap();
+        }
+    }
+}
+
+/// The same rules hold for clients that are no members, and so do the invariants at the top of
+/// `src/check/replay/clients.rs`.
+#[test]
+fn clients_with_every_profile() {
+    for profile in Profile::ALL {
+        for seed in 0..repetitions(CLIENT_SEEDS) {
+            let run = Run::new(Seed::new(seed)).profile(profile).clients();
+            run.clone().calls(CALLS).run().unwrap();
+            run.holders().run().unwrap();
+        }
+    }
+}
+
+/// BST-12, BST-26, BST-27: all these rules also hold during upgrades and rollbacks.
+#[test]
+fn upgrades_with_every_profile() {
+    let mut paths = BTreeMap::new();
+    for (profile, first) in Profile::ALL.into_iter().zip((0..).map(|nth| nth * UPGRADE_SEEDS)) {
+        // The first seed has holders of locks, and the others do not.
+        for seed in first..first + repetitions(UPGRADE_SEEDS).max(2) {
+            let run = Run::new(Seed::new(seed)).profile(profile).calls(CALLS).clients().upgrades();
+            let run = if seed == first { run.holders() } else { run };
+            paths.extend(run.run().unwrap().paths);
+        }
+    }
+    for path in [RarePath::RolledBack, RarePath::FormatRisen, RarePath::FormatRefused] {
+        assert!(paths.contains_key(&path), "in no run {path}");
+    }
+}
+
+/// Returns one line for each of a few runs, with hashes of the run's events and client results.
+fn describe_runs() -> String {
+    let mut text = String::new();
+    for seed in 0..5 {
+        let run = Run::new(Seed::new(seed)).calls(300).history();
+        let report = if seed < 3 { run } else { run.clients() }.run().unwrap();
+        let (hash, events) = (report.trace_hash, report.events);
+        let mut results = DefaultHasher::new();
+        report.history.hash(&mut results);
+        (report.watchers, report.watch_events).hash(&mut results);
+        let results = results.finish();
+        writeln!(text, "trace {seed} {hash:016x} {events} {results:016x}").unwrap();
+    }
+    text
+}
+
+#[test]
+fn a_run_is_the_same_each_time() {
+    assert_eq!(describe_runs(), describe_runs());
+    let hash = |seed| Run::new(Seed::new(seed)).calls(300).run().unwrap().trace_hash;
+    assert_ne!(hash(0), hash(1));
+}
+
+/// A run must not depend on the memory addresses, hash keys or environment of its process.
+#[test]
+fn a_run_is_the_same_in_another_process() {
+    let tests = std::env::current_exe().unwrap();
+    let mut other = Command::new(tests);
+    other
+        .args(["--exact", "runs::print_traces", "--nocapture"])
+        .env("QUORATE_SIM_PRINT_TRACES", "1");
+    let output = other.output().unwrap();
+    let output = String::from_utf8(output.stdout).unwrap();
+    let seen = output.lines().filter_map(|line| line.find("trace ").and_then(|at| line.get(at..)));
+    assert_eq!(seen.collect::<Vec<_>>(), describe_runs().lines().collect::<Vec<_>>());
+}
+
+/// Prints the traces if `a_run_is_the_same_in_another_process` has started this process.
+#[test]
+fn print_traces() {
+    if std::env::var_os("QUORATE_SIM_PRINT_TRACES").is_some() {
+        print!("\n{}", describe_runs());
+    }
+}
+
+/// External checkers require that each process in a history has one pending call at a time, and
+/// does not continue after an unknown outcome.
+#[test]
+fn a_process_has_one_pending_call() {
+    for seed in 0..5 {
+        let report = Run::new(Seed::new(seed)).calls(300).history().run().unwrap();
+        let (mut pending, mut last) = (BTreeMap::new(), 0_u64);
+        for (index, line) in report.history.lines().enumerate() {
+            let field = |name: &str| {
+                let rest = line.split_once(name).unwrap().1;
+                rest.split([',', ' ', '}']).next().unwrap().to_owned()
+            };
+            assert_eq!(field(":index "), index.to_string());
+            let time = field(":time ").parse().unwrap();
+            assert!(last <= time, "seed {seed}: {line}");
+            last = time;
+            let (process, kind) = (field(":process "), field(":type :"));
+            let is_allowed = match kind.as_str() {
+                "invoke" => pending.insert(process, ()).is_none(),
+                "info" => pending.contains_key(&process),
+                _ => pending.remove(&process).is_some(),
+            };
+            assert!(is_allowed, "seed {seed}: {line}");
+        }
+    }
+}

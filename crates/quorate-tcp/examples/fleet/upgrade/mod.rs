@@ -1,0 +1,105 @@
+//! Upgrades a cluster of real processes to the format that only tests have, while clients use it.
+//!
+//! The test program runs itself as each member (`member.rs`). The clients have the previous release
+//! all the time, and check each result (`load.rs`).
+
+mod load;
+mod member;
+mod scenario;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use quorate::FormatRange;
+use quorate::internals::TRIAL_FORMAT;
+
+use self::load::CheckedLoad;
+use self::member::Release;
+use self::scenario::{NEWCOMER, UpgradeScenario};
+
+/// Longer than any step takes on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The test below, which each member process runs too.
+const TEST_NAME: &str = "upgrade::clients_notice_no_upgrade_rollback_or_rise_of_the_format";
+
+#[test]
+fn clients_notice_no_upgrade_rollback_or_rise_of_the_format() {
+    if let Ok(settings) = std::env::var(member::SETTINGS_VARIABLE) {
+        return member::run(&settings);
+    }
+    let (old, new) = (FormatRange::SUPPORTED.newest().to_string(), TRIAL_FORMAT.to_string());
+    let mut scenario = UpgradeScenario::found();
+    let load = CheckedLoad::start(&scenario);
+
+    let steps = [
+        // One member holds the format back.
+        ("a", Release::NextHeldBack),
+        ("b", Release::Next),
+        ("c", Release::Next),
+        // The rollback.
+        ("a", Release::Previous),
+        ("b", Release::Previous),
+        ("c", Release::Previous),
+        // The format rises too early here, unless the rollback has withdrawn the agreements.
+        ("a", Release::Next),
+        ("b", Release::Next),
+    ];
+    for (member, release) in steps {
+        scenario.install(member, release);
+        load.wait_for_progress();
+        assert_eq!(scenario.ask_all("format"), [old.as_str(); 3], "{member}: {release:?}");
+    }
+    scenario.install("c", Release::Next);
+    assert_eq!(scenario.ask_all("raised"), [new.as_str(); 3]);
+    load.wait_for_progress();
+
+    scenario.processes.stop("a");
+    let before = read_files(&scenario.processes.dir("a"));
+    assert_eq!(scenario.start("a", Release::Previous), "unsupported");
+    scenario.processes.stop("a");
+    assert!(
+        read_files(&scenario.processes.dir("a")) == before,
+        "the refused directory has changed"
+    );
+    scenario.resume("a", Release::Next);
+    load.wait_for_progress();
+
+    assert_eq!(scenario.start(NEWCOMER, Release::Next), "open");
+    scenario.ask(NEWCOMER, "announced");
+    assert_eq!(scenario.ask_all("format"), [new.as_str(); 4]);
+    let client = scenario.connect(&[NEWCOMER]);
+    client.put("through the new member", "").wait().unwrap();
+    client.disconnect().wait().unwrap();
+    load.wait_for_progress();
+
+    load.finish();
+    let hashes = scenario.ask_all("hash");
+    assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
+}
+
+/// Returns the content of all files in a directory and below it.
+fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            files.extend(read_files(&path));
+        } else {
+            let bytes = fs::read(&path).unwrap();
+            files.insert(path, bytes);
+        }
+    }
+    files
+}
+
+/// Waits for a state that no event announces.
+#[track_caller]
+fn wait_until(mut is_reached: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !is_reached() {
+        assert!(start.elapsed() < TIMEOUT, "the state is not reached");
+        std::thread::park_timeout(Duration::from_millis(10));
+    }
+}

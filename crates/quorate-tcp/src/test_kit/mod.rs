@@ -1,0 +1,20 @@
+//! Certificates, addresses and processes for tests, examples and the load benchmark.
+//!
+//! All functions panic if they fail.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::new_without_default,
+    clippy::print_stderr,
+    clippy::unwrap_used,
+    reason = "test code, which uses files, threads, clocks and the terminal, and may panic"
+)]
+
+mod addresses;
+mod authority;
+mod cluster;
+mod process;
+
+pub use addresses::{reserve_address, reserve_port};
+pub use authority::TestAuthority;
+pub use cluster::{ProcessCluster, ProcessOutput};
+pub use process::{ProcessSignal, TestProcess};

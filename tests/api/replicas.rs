@@ -1,0 +1,106 @@
+//! Settings and waits for clusters whose members come, go and move.
+//!
+//! Their addresses differ from their names, and only a call founds them.
+
+use quorate::members::{MemberInfo, MemberList};
+use quorate::{Config, Error, LocalCluster, Node, NodeId};
+use tracing::Level;
+
+use super::cluster::{ClusterChecks, TIMEOUT, prepare, quick, start_all};
+use super::log_events;
+
+pub(crate) fn name(member: usize) -> String {
+    format!("m{member}")
+}
+
+/// Returns the usual address of a member.
+pub(crate) fn address(member: usize) -> String {
+    format!("m{member}:1")
+}
+
+/// Creates a cluster without starting a node. The founders are the seeds of all replicas.
+pub(crate) fn unfounded(founders: usize) -> LocalCluster {
+    unfounded_with(founders, |config| config)
+}
+
+fn unfounded_with(founders: usize, change: fn(Config) -> Config) -> LocalCluster {
+    log_events::record();
+    prepare(founders, move |member, config| {
+        let config = config.address(address(member)).seeds((0..founders).map(address));
+        change(config.found_if_all_empty(false))
+    })
+}
+
+/// Founds a cluster on member 0, and waits until all founders have announced their boots.
+pub(crate) fn found(founders: usize) -> LocalCluster {
+    found_with(founders, |config| config)
+}
+
+pub(crate) fn found_with(founders: usize, change: fn(Config) -> Config) -> LocalCluster {
+    let cluster = unfounded_with(founders, change);
+    start_all(&cluster, founders);
+    cluster.at(0).found().wait().unwrap();
+    cluster.settle(founders);
+    cluster
+}
+
+/// Returns settings without an address and seeds.
+pub(crate) fn bare_config(cluster: &LocalCluster, member: usize) -> Config {
+    quick(Config::new(name(member), cluster.dir(member)))
+}
+
+/// Starts another replica, waits until it votes, and returns its id.
+pub(crate) fn add_voter(cluster: &LocalCluster) -> NodeId {
+    let member = cluster.add().wait().unwrap();
+    cluster.settle(cluster.running().len());
+    cluster.id(member)
+}
+
+/// Waits until the obstacle in the status of a member contains a text, and returns the obstacle.
+#[track_caller]
+pub(crate) fn wait_for_obstacle(cluster: &LocalCluster, member: usize, text: &str) -> String {
+    let mut obstacle = String::new();
+    cluster.wait_until(&format!("member {member} reports {text:?}"), || {
+        obstacle = cluster.at(member).status().obstacle.unwrap_or_default();
+        obstacle.contains(text)
+    });
+    obstacle
+}
+
+/// Waits until a member has logged a warning that contains a text.
+#[track_caller]
+pub(crate) fn wait_for_warning(cluster: &LocalCluster, member: usize, text: &str) {
+    let goal = format!("member {member} logs {text:?}");
+    cluster.wait_until(&goal, || warnings(cluster, member, text) > 0);
+}
+
+/// Returns how many warnings of a member contain a text.
+///
+/// Nodes that know no cluster share their events with their namesakes in other tests.
+pub(crate) fn warnings(cluster: &LocalCluster, member: usize, text: &str) -> usize {
+    let events = log_events::logged(&cluster.at(member), Level::WARN);
+    events.iter().filter(|event| event.contains(text)).count()
+}
+
+/// Waits until a node halts, and returns the error of its calls.
+#[track_caller]
+pub(crate) fn wait_for_halt(node: &Node) -> Error {
+    let changes = node.members().watch();
+    loop {
+        if let Err(error) = changes.next().wait_timeout(TIMEOUT) {
+            assert!(error.is_halted(), "{error}: {:#?}", node.status());
+            return error;
+        }
+    }
+}
+
+/// Returns the replicated part of a list, without the measurements of the leader.
+pub(crate) fn summary(list: &MemberList) -> String {
+    let line = |it: &MemberInfo| {
+        format!(
+            "{} {} at {}: {}, replaces {:?}\n",
+            it.id, it.name, it.address, it.role, it.replaces
+        )
+    };
+    format!("{}version {}", list.members.iter().map(line).collect::<String>(), list.version)
+}

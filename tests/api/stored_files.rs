@@ -1,0 +1,209 @@
+//! Opens a data directory and a backup that an earlier build has written.
+//!
+//! `UPDATE_GOLDENFILES=1` makes them anew. The files of a released format must never change.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Once;
+use std::time::Duration;
+
+use quorate::inspect::{Inspector, StoredStatus};
+use quorate::{
+    Bytes, Config, Format, LeaseId, LocalCluster, LocalNetwork, Node, Op, Revision, Store,
+};
+use tempfile::TempDir;
+
+use super::cluster::{ClusterChecks, TIMEOUT};
+
+const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/format-1/stored");
+
+const TTL: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The lease in the snapshot, and the one in the log after it.
+const LEASES: [LeaseId; 2] = [LeaseId::new(7), LeaseId::new(8)];
+
+/// More than all other writes together have, so only a write of this size causes a snapshot.
+const SNAPSHOT_LOG_BYTES: u16 = 8 << 10;
+
+fn config(dir: &Path) -> Config {
+    Config::new("a", dir)
+        .segment_bytes(64 << 10)
+        .snapshot_log_bytes(SNAPSHOT_LOG_BYTES.into())
+        .value_memory_bytes(0)
+        .retain_all(true)
+        .request_timeout(TIMEOUT)
+}
+
+fn open(config: Config) -> Node {
+    Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap()
+}
+
+/// Returns a value that is too large to stay in memory.
+fn large(word: &str) -> String {
+    word.repeat(60)
+}
+
+fn write_before_the_snapshot(store: &Store) {
+    store.put("compacted", "2").wait().unwrap();
+    store.delete("compacted").wait().unwrap();
+    let green = store.put("color", "green").wait().unwrap().header.revision;
+    store.put("color", "blue").wait().unwrap();
+    store.compact(green).wait().unwrap();
+    store.put("deleted", "6").wait().unwrap();
+    store.put("large/early", large("early")).wait().unwrap();
+    store.grant(TTL).id(LEASES[0]).wait().unwrap();
+    store.lock("lock").acquire_with_lease(LEASES[0]).wait().unwrap();
+    store.queue("queue").enqueue("early").wait().unwrap();
+    store.attributes().put("early", "1").wait().unwrap();
+}
+
+fn take_snapshot(cluster: &LocalCluster) {
+    let node = cluster.at(0);
+    let (applied, attributes) = (node.status().applied, node.store().attributes());
+    attributes.put("padding", vec![0_u8; SNAPSHOT_LOG_BYTES.into()]).wait().unwrap();
+    cluster.wait_until("a snapshot", || node.status().snapshot_index > applied);
+    attributes.delete("padding").wait().unwrap();
+}
+
+fn write_after_the_snapshot(store: &Store) {
+    store.put("color", "red").wait().unwrap();
+    let txn = store.txn().then(Op::put("large/late", large("late")));
+    txn.then(Op::delete("deleted")).wait().unwrap();
+    store.grant(TTL).id(LEASES[1]).wait().unwrap();
+    store.put("leased", "").lease(LEASES[1]).wait().unwrap();
+    store.queue("queue").enqueue("late").wait().unwrap();
+    store.attributes().put("late", "2").wait().unwrap();
+}
+
+fn hash_text(store: &Store) -> String {
+    let hash = store.hash().wait().unwrap();
+    format!("{:08x} at revision {}", hash.hash, hash.revision)
+}
+
+fn make_fixture() {
+    let root = tempfile::tempdir().unwrap();
+    let config = config(&root.path().join("directory")).found_if_all_empty(true);
+    let cluster = LocalCluster::open_with(1, move |_| config.clone()).wait().unwrap();
+    let node = cluster.at(0);
+    write_before_the_snapshot(&node.store());
+    take_snapshot(&cluster);
+    write_after_the_snapshot(&node.store());
+    fs::write(root.path().join("hash"), hash_text(&node.store())).unwrap();
+    node.backup(root.path().join("backup")).wait().unwrap();
+    node.close(TIMEOUT).wait().unwrap();
+    if Path::new(FIXTURE).exists() {
+        fs::remove_dir_all(FIXTURE).unwrap();
+    }
+    copy_dir(root.path(), Path::new(FIXTURE));
+}
+
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let target = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            copy_dir(&entry.path(), &target);
+        } else {
+            fs::copy(entry.path(), target).unwrap();
+        }
+    }
+}
+
+/// A copy of the fixture, because a node changes its directory.
+struct FixtureCopy(TempDir);
+
+impl FixtureCopy {
+    /// Returns `None` in the published package, which has no fixtures.
+    fn new() -> Option<Self> {
+        static UPDATE: Once = Once::new();
+        if Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml.orig").exists() {
+            return None;
+        }
+        if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
+            UPDATE.call_once(make_fixture);
+        }
+        let copy = Self(tempfile::tempdir().unwrap());
+        copy_dir(Path::new(FIXTURE), copy.0.path());
+        Some(copy)
+    }
+}
+
+impl Drop for FixtureCopy {
+    #[expect(clippy::print_stderr, reason = "explains any failure of a test")]
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!(
+                "if an encoding has changed: raise the format, or before the first release make \
+                 the fixture anew with UPDATE_GOLDENFILES=1"
+            );
+        }
+    }
+}
+
+fn verify(path: &Path) -> StoredStatus {
+    let inspector = Inspector::open(path).unwrap();
+    let unchecked = inspector.verify(|damage| panic!("{damage}")).unwrap();
+    assert!(unchecked.is_empty(), "{unchecked:?}");
+    let status = inspector.status().unwrap();
+    assert!(status.damage.is_empty(), "{status:?}");
+    assert_eq!(status.state.as_ref().unwrap().format, Format::FIRST);
+    status
+}
+
+/// Checks what both the directory and the backup contain. Empties the queue.
+fn check_live_data(store: &Store) {
+    let get = |key: &str| store.get(key).wait().unwrap().kv;
+    let color = get("color").unwrap();
+    assert_eq!(color.value(), b"red");
+    assert_eq!((color.version(), color.create_revision().get()), (3, 4));
+    assert_eq!((get("compacted"), get("deleted")), (None, None));
+    assert_eq!(get("large/early").unwrap().value(), large("early").as_bytes());
+    assert_eq!(get("large/late").unwrap().value(), large("late").as_bytes());
+
+    let mut leases = store.leases().wait().unwrap().leases;
+    leases.sort_unstable();
+    assert_eq!(leases, LEASES);
+    let lease = store.time_to_live(LEASES[1]).keys().wait().unwrap();
+    assert_eq!((lease.granted, lease.keys), (Some(TTL), vec![Bytes::from("leased")]));
+    let holders = store.lock("lock").contenders().wait().unwrap().holders;
+    assert_eq!(holders.iter().map(|holder| holder.lease).collect::<Vec<_>>(), [LEASES[0]]);
+
+    let attributes = [("early", "1"), ("late", "2")].map(|(a, b)| (Bytes::from(a), Bytes::from(b)));
+    assert_eq!(store.attributes().list("").wait().unwrap(), attributes);
+    let items = [(); 3].map(|()| store.queue("queue").try_dequeue().wait().unwrap());
+    let values = items.map(|item| item.map(|item| item.value));
+    assert_eq!(values, [Some(Bytes::from("early")), Some(Bytes::from("late")), None]);
+}
+
+#[test]
+fn the_stored_directory_opens_with_all_its_data() {
+    let Some(copy) = FixtureCopy::new() else { return };
+    let dir = copy.0.path().join("directory");
+    let files = verify(&dir).directory.unwrap();
+    let snapshot = files.snapshots.iter().max().unwrap().get();
+    assert!(files.history_file_bytes > 0 && files.committed.get() > snapshot + 6, "{files:?}");
+
+    let node = open(config(&dir));
+    node.wait_ready(TIMEOUT).wait().unwrap();
+    let store = node.store();
+    assert_eq!(hash_text(&store), fs::read_to_string(copy.0.path().join("hash")).unwrap());
+    let at = |key: &str, revision| store.get(key).at(Revision::new(revision)).wait();
+    assert!(at("color", 3).unwrap_err().is_compacted());
+    assert_eq!(at("color", 4).unwrap().kv.unwrap().value(), b"green");
+    assert_eq!(at("color", 5).unwrap().kv.unwrap().value(), b"blue");
+    assert_eq!(at("deleted", 6).unwrap().kv.unwrap().value(), b"6");
+    check_live_data(&store);
+    node.close(TIMEOUT).wait().unwrap();
+}
+
+#[test]
+fn a_cluster_starts_from_the_stored_backup() {
+    let Some(copy) = FixtureCopy::new() else { return };
+    let backup = copy.0.path().join("backup");
+    verify(&backup);
+    let node = open(config(&copy.0.path().join("new")));
+    node.found_from(&backup).wait().unwrap();
+    node.wait_ready(TIMEOUT).wait().unwrap();
+    check_live_data(&node.store());
+    node.close(TIMEOUT).wait().unwrap();
+}

@@ -15,7 +15,6 @@ use crate::storage::{
     CatchUp, IncomingSnapshot, LockedDirs, SnapshotFileId, SnapshotStore, encode_records,
     skip_lists,
 };
-use crate::vec_map::VecMap;
 
 /// Older snapshots are never removed early to free less than this.
 const MIN_OLD_BYTES: u64 = 1 << 20;
@@ -142,7 +141,7 @@ impl SnapshotWorker {
     #[cfg(any(test, feature = "internals"))]
     pub fn listed_files(&self) -> Option<Vec<u64>> {
         let listed = self.snapshots.listed_files().ok().filter(|_| self.catch_up.is_none())?;
-        Some(listed.iter().flat_map(VecMap::keys).copied().collect())
+        Some(listed.iter().flat_map(crate::vec_map::VecMap::keys).copied().collect())
     }
 
     fn create_member(&mut self, plan: &MemberPlan) -> Result<Input> {

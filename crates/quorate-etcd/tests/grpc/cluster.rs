@@ -89,9 +89,11 @@ async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
     {}
     assert!(b.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner().is_learner);
 
-    a.local.network().add_address("http://b:1", "http://b:2");
     let (id, peer_urls) = (id.get(), vec!["http://b:2".to_owned()]);
     a.cluster().member_update(pb::MemberUpdateRequest { id, peer_urls }).await.unwrap();
+    // The address of an updated member contains its former URLs too.
+    let list = a.node.members().list().await.unwrap();
+    a.local.network().add_address("http://b:1", &list.get(b.node.id()).unwrap().address);
     // The learner may not have the entry with its new address yet.
     let deadline = tokio::time::Instant::now() + PATIENCE;
     let promoted = loop {

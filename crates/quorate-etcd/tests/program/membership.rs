@@ -26,7 +26,6 @@ fn members_found_join_and_return() {
         a_wiped_member_returns_with_unchanged_flags_and_a_new_id,
         the_wiped_first_member_of_a_grown_cluster_founds_nothing_in_the_state_existing,
         the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new,
-        a_member_with_a_certificate_stops_a_sole_founder,
         health_checks_and_stray_connections_do_not_stop_a_sole_founder,
         a_member_that_a_cluster_refuses_is_not_advised_to_found_one,
         a_cluster_shrinks_below_the_number_of_its_founders,
@@ -151,6 +150,8 @@ async fn the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new() {
     assert_members(members).await;
 }
 
+/// The handshake must end before the founder stops waiting, so no other scenario runs beside it.
+#[tokio::test]
 async fn a_member_with_a_certificate_stops_a_sole_founder() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "https"));

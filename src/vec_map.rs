@@ -74,15 +74,18 @@ impl<K: Ord, V> VecMap<K, V> {
         &mut self.0[at].1
     }
 
+    pub fn get_or_default(&mut self, key: K) -> &mut V
+    where
+        V: Default,
+    {
+        self.get_or_insert_with(key, V::default)
+    }
+
     pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
     {
         self.search(key).ok().map(|at| self.0.remove(at).1)
-    }
-
-    pub fn remove_entry(&mut self, key: &K) -> Option<(K, V)> {
-        self.search(key).ok().map(|at| self.0.remove(at))
     }
 
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {

@@ -1,8 +1,8 @@
 //! Benchmarks of the parts of a member, without threads and without a network.
 //!
 //! ```text
-//! cargo bench             # all
-//! cargo bench -- watch    # only one of index, log, apply and watch
+//! cargo bench -p quorate-benches             # all
+//! cargo bench -p quorate-benches -- watch    # only one of index, log, apply and watch
 //! ```
 //!
 //! `tools/load` measures whole clusters.

@@ -1,6 +1,5 @@
 //! A throwaway cluster for the tests of an application.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +17,7 @@ use crate::remote::ClientServer;
 use crate::storage::vfs::{Disk, Vfs};
 use crate::sync::atomic::{AtomicUsize, Ordering};
 use crate::sync::{Mutex, thread};
+use crate::vec_map::{VecMap, VecSet};
 
 /// How long a member may take to become ready, or to stop.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -74,7 +74,7 @@ struct LocalClusterShared {
 }
 
 /// All members that were started, by their numbers.
-type LocalMembers = Mutex<BTreeMap<usize, LocalMember>>;
+type LocalMembers = Mutex<VecMap<usize, LocalMember>>;
 
 /// The last node of a member.
 struct LocalMember {
@@ -522,8 +522,8 @@ impl LocalClusterShared {
 
     fn config(&self, member: usize) -> Config {
         // With only the founders as seeds, a wiped founder of a grown cluster could found another.
-        let mut seeds: BTreeSet<usize> = self.members.lock().keys().copied().collect();
-        seeds.extend((0..self.founders).chain([member]));
+        let started: Vec<usize> = self.members.lock().keys().copied().collect();
+        let seeds: VecSet<usize> = (0..self.founders).chain(started).chain([member]).collect();
         let config = Config::new(member_name(member), self.dir(member))
             .seeds(seeds.into_iter().map(member_name))
             .voters(self.founders)
@@ -553,7 +553,7 @@ fn member_name(member: usize) -> String {
     format!("m{member}")
 }
 
-fn check_stopped(members: &BTreeMap<usize, LocalMember>, member: usize) -> Result<()> {
+fn check_stopped(members: &VecMap<usize, LocalMember>, member: usize) -> Result<()> {
     if members.get(&member).is_some_and(|member| member.is_running) {
         return Err(Error::invalid(format!("member {member} is running: stop it first")));
     }

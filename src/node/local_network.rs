@@ -15,7 +15,7 @@ mod tests;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, OnceLock};
@@ -26,6 +26,7 @@ use super::clock::NodeClock;
 use crate::ids::NodeId;
 use crate::time::Instant;
 use crate::transport::{Inbox, Lane, Peer, Transport};
+use crate::vec_map::{VecMap, VecSet};
 
 /// The maximum size of all delayed envelopes of a network in bytes.
 ///
@@ -134,16 +135,16 @@ pub struct LinkCounts {
 #[derive(Default)]
 struct RouteTable {
     /// The ids of all nodes that were opened in this network.
-    ids: BTreeSet<NodeId>,
+    ids: VecSet<NodeId>,
     /// The index of each address in `listeners`, so that sending an envelope compares no texts.
-    addresses: BTreeMap<String, usize>,
+    addresses: VecMap<String, usize>,
     /// They are never removed, so their indexes stay valid.
     listeners: Vec<LocalListener>,
     /// The seeds that lead to several addresses.
-    groups: BTreeMap<String, Vec<String>>,
+    groups: VecMap<String, Vec<String>>,
     /// All links by sender and receiver. They are never removed, so a node that is opened again
     /// keeps its links.
-    links: BTreeMap<(NodeId, NodeId), LocalLink>,
+    links: VecMap<(NodeId, NodeId), LocalLink>,
     /// The size of all delayed envelopes. It never exceeds [`MAX_DELAYED_BYTES`].
     delayed_bytes: usize,
 }
@@ -216,7 +217,7 @@ impl LocalNetwork {
 
     /// Sets the faults of the link from `from` to `to`. Those of the opposite link do not change.
     pub fn set_faults(&self, from: NodeId, to: NodeId, faults: LinkFaults) {
-        self.routes.lock().links.entry((from, to)).or_default().set_faults(faults);
+        self.routes.lock().links.get_or_default((from, to)).set_faults(faults);
     }
 
     /// Cuts all links from and to `id`, for all nodes that were opened so far.
@@ -225,7 +226,7 @@ impl LocalNetwork {
         let opened: Vec<NodeId> = routes.ids.iter().copied().collect();
         for other in opened.into_iter().filter(|&other| other != id) {
             for link in [(id, other), (other, id)] {
-                routes.links.entry(link).or_default().faults.is_cut = true;
+                routes.links.get_or_default(link).faults.is_cut = true;
             }
         }
     }
@@ -252,7 +253,7 @@ impl LocalNetwork {
         if total <= MAX_DELAYED_BYTES && queue.send(delayed).is_ok() {
             routes.delayed_bytes = total;
         } else {
-            routes.links.entry(link).or_default().counts.dropped += copies;
+            routes.links.get_or_default(link).counts.dropped += copies;
         }
     }
 }
@@ -304,7 +305,7 @@ impl Transport for LocalEndpoint {
         let fits = |inbox: &Inbox| envelope.len() <= inbox.max_message_bytes();
         let can_pass =
             fits(sender) && receiver.is_none_or(fits) && routes.listeners[own].can_send();
-        let link = routes.links.entry((from, to)).or_default();
+        let link = routes.links.get_or_default((from, to));
         link.total += 1;
         let is_lost = !can_pass || link.faults.is_cut || is_nth(link.total, link.faults.drop_every);
         let Some(listener) = listener.filter(|_| !is_lost) else {
@@ -376,7 +377,7 @@ impl Drop for LocalEndpoint {
 impl RouteTable {
     /// Returns the index of an address in `listeners`, and adds the address if it is new.
     fn index(&mut self, address: &str) -> usize {
-        *self.addresses.entry(address.to_owned()).or_insert_with(|| {
+        *self.addresses.get_or_insert_with(address.to_owned(), || {
             self.listeners.push(LocalListener::default());
             self.listeners.len() - 1
         })
@@ -420,7 +421,7 @@ impl DelayedEnvelope {
     fn deliver(self, mut routes: MutexGuard<'_, RouteTable>) {
         let Self { from, to, listener, envelope, copies, .. } = self;
         let inbox = routes.listeners[listener].receiver(Outage::Envelopes);
-        let link = routes.links.entry((from, to)).or_default();
+        let link = routes.links.get_or_default((from, to));
         let Some(inbox) = inbox.filter(|_| !link.faults.is_cut) else {
             link.counts.dropped += copies;
             return;

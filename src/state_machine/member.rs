@@ -21,8 +21,6 @@
 mod apply;
 mod change;
 
-use std::collections::BTreeMap;
-
 pub use self::change::{InviteCommand, MemberChange, MemberRejection, PendingChange};
 use super::Genesis;
 use super::command_response::Rejection;
@@ -87,7 +85,7 @@ pub struct Membership {
     /// Whether the cluster accepts requests.
     is_open: bool,
     /// The ids of all removed members, and whether each one may return as a new member by itself.
-    removed: BTreeMap<NodeId, bool>,
+    removed: VecMap<NodeId, bool>,
     /// See [`ClusterView::secrets`].
     secrets: Vec<u64>,
     /// The change that is in progress. There is at most one.

@@ -59,7 +59,6 @@ mod startup;
 mod stored_files;
 mod supervision;
 mod transactions;
-#[cfg(feature = "serde")]
 mod typed_values;
 mod unnamed_members;
 mod values_on_disk;

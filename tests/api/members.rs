@@ -378,7 +378,6 @@ fn a_joined_member_needs_only_its_name_and_directory() {
 }
 
 /// `CFG-43`
-#[cfg(feature = "serde")]
 #[test]
 fn the_settings_of_members_are_read_from_a_file() {
     let cluster = unfounded(1);

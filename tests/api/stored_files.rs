@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use super::cluster::{ClusterChecks, TIMEOUT};
 
-const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/format-1/stored");
+const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/format-1/stored");
 
 const TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -113,18 +113,14 @@ fn copy_dir(from: &Path, to: &Path) {
 struct FixtureCopy(TempDir);
 
 impl FixtureCopy {
-    /// Returns `None` in the published package, which has no fixtures.
-    fn new() -> Option<Self> {
+    fn new() -> Self {
         static UPDATE: Once = Once::new();
-        if Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml.orig").exists() {
-            return None;
-        }
         if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
             UPDATE.call_once(make_fixture);
         }
         let copy = Self(tempfile::tempdir().unwrap());
         copy_dir(Path::new(FIXTURE), copy.0.path());
-        Some(copy)
+        copy
     }
 }
 
@@ -177,7 +173,7 @@ fn check_live_data(store: &Store) {
 
 #[test]
 fn the_stored_directory_opens_with_all_its_data() {
-    let Some(copy) = FixtureCopy::new() else { return };
+    let copy = FixtureCopy::new();
     let dir = copy.0.path().join("directory");
     let files = verify(&dir).directory.unwrap();
     let snapshot = files.snapshots.iter().max().unwrap().get();
@@ -198,7 +194,7 @@ fn the_stored_directory_opens_with_all_its_data() {
 
 #[test]
 fn a_cluster_starts_from_the_stored_backup() {
-    let Some(copy) = FixtureCopy::new() else { return };
+    let copy = FixtureCopy::new();
     let backup = copy.0.path().join("backup");
     verify(&backup);
     let node = open(config(&copy.0.path().join("new")));

@@ -50,7 +50,6 @@ fn halted_also_ends_with_a_dropped_node() {
     assert!(halted.wait().is_closed());
 }
 
-#[cfg(feature = "serde")]
 #[test]
 fn the_status_and_the_members_can_be_serialized() {
     let cluster = open(1);

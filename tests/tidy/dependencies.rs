@@ -294,12 +294,12 @@ fn check_restricted_items(tree: &SourceTree) -> Vec<String> {
 
 #[test]
 fn modules_use_only_allowed_modules() {
-    assert_no_errors(&check_dependencies(&SourceTree::load()));
+    assert_no_errors(&check_dependencies(SourceTree::load()));
 }
 
 #[test]
 fn restricted_items_are_used_only_where_allowed() {
-    assert_no_errors(&check_restricted_items(&SourceTree::load()));
+    assert_no_errors(&check_restricted_items(SourceTree::load()));
 }
 
 #[test]

@@ -66,7 +66,7 @@ fn the_page_lists_every_log_event() {
     let tree = SourceTree::load();
     let count = tree.rust().map(|file| logged_events(file).len()).sum::<usize>();
     assert!(count >= 10, "found only {count} events");
-    assert_no_errors(&check_log_events(&tree));
+    assert_no_errors(&check_log_events(tree));
 }
 
 #[test]

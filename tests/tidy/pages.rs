@@ -250,14 +250,14 @@ fn check_omitted_rules(page: &str, differences: &str, omitted: &[(&str, &str)]) 
 #[test]
 fn every_omitted_rule_has_a_reason() {
     let tree = SourceTree::load();
-    let [page, differences] = [RULES, DIFFERENCES].map(|path| &tree.get(path).unwrap().text);
+    let [page, differences] = [RULES, DIFFERENCES].map(|path| tree.get(path).unwrap().text);
     assert_no_errors(&check_omitted_rules(page, differences, OMITTED_RULES));
 }
 
 #[test]
 fn an_omitted_rule_without_a_reason_is_detected() {
     let tree = SourceTree::load();
-    let [page, differences] = [RULES, DIFFERENCES].map(|path| &tree.get(path).unwrap().text);
+    let [page, differences] = [RULES, DIFFERENCES].map(|path| tree.get(path).unwrap().text);
     let without = page.replace("**KV-5**", "KV-5");
     assert_error(&check_omitted_rules(&without, differences, OMITTED_RULES), "KV-5 is missing");
     let without = differences.replace("| MEM-18 |", "| x | MEM-18 |");
@@ -269,7 +269,7 @@ fn an_omitted_rule_without_a_reason_is_detected() {
 
 #[test]
 fn every_path_that_a_page_names_exists() {
-    assert_no_errors(&check_paths(&SourceTree::load()));
+    assert_no_errors(&check_paths(SourceTree::load()));
 }
 
 #[test]
@@ -286,17 +286,17 @@ fn the_readme_is_short_and_shows_the_commands_that_ci_runs() {
 
 #[test]
 fn files_contain_no_machine_paths() {
-    assert_no_errors(&check_machine_paths(&SourceTree::load()));
+    assert_no_errors(&check_machine_paths(SourceTree::load()));
 }
 
 #[test]
 fn every_rule_has_a_test_or_a_reason() {
-    assert_no_errors(&check_rules(&SourceTree::load(), UNTESTED_RULES));
+    assert_no_errors(&check_rules(SourceTree::load(), UNTESTED_RULES));
 }
 
 #[test]
 fn no_test_name_begins_with_a_rule_id() {
-    assert_no_errors(&check_test_names(&SourceTree::load()));
+    assert_no_errors(&check_test_names(SourceTree::load()));
 }
 
 #[test]

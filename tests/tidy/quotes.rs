@@ -103,12 +103,12 @@ fn check_names(tree: &SourceTree) -> Vec<String> {
 
 #[test]
 fn quotes_match_their_scripts() {
-    assert_no_errors(&check_quotes(&SourceTree::load()));
+    assert_no_errors(&check_quotes(SourceTree::load()));
 }
 
 #[test]
 fn every_item_that_a_page_names_exists() {
-    assert_no_errors(&check_names(&SourceTree::load()));
+    assert_no_errors(&check_names(SourceTree::load()));
 }
 
 #[test]

@@ -170,12 +170,12 @@ fn check_comments(tree: &SourceTree) -> Vec<String> {
 
 #[test]
 fn the_guides_are_in_rustdoc_and_their_links_work() {
-    assert_no_errors(&check_guides(&SourceTree::load(), REPORTS));
+    assert_no_errors(&check_guides(SourceTree::load(), REPORTS));
 }
 
 #[test]
 fn public_documentation_names_no_path_in_the_repository() {
-    assert_no_errors(&check_comments(&SourceTree::load()));
+    assert_no_errors(&check_comments(SourceTree::load()));
 }
 
 #[test]

@@ -72,7 +72,7 @@ fn check_layers(tree: &SourceTree) -> Vec<String> {
 
 #[test]
 fn modules_of_the_simulator_use_only_lower_layers() {
-    assert_no_errors(&check_layers(&SourceTree::load()));
+    assert_no_errors(&check_layers(SourceTree::load()));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::path::Path;
+use std::sync::OnceLock;
 
 /// Folders with build results, which git ignores, or with generated code.
 const IGNORED_FOLDERS: &[&str] = &[
@@ -51,12 +52,15 @@ impl SourceFile {
 pub(crate) struct SourceTree(pub(crate) Vec<SourceFile>);
 
 impl SourceTree {
-    /// Reads this repository.
-    pub(crate) fn load() -> Self {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-        let mut found = Vec::new();
-        walk(root, "", &mut found);
-        Self::new(found)
+    /// Returns this repository, which is read once for all tests.
+    pub(crate) fn load() -> &'static Self {
+        static TREE: OnceLock<SourceTree> = OnceLock::new();
+        TREE.get_or_init(|| {
+            let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+            let mut found = Vec::new();
+            walk(root, "", &mut found);
+            Self::new(found)
+        })
     }
 
     /// Creates an example repository, to test a check.

@@ -188,32 +188,32 @@ fn check_declared(tree: &SourceTree) -> Vec<String> {
 
 #[test]
 fn lines_and_files_are_short() {
-    assert_no_errors(&check_lengths(&SourceTree::load()));
+    assert_no_errors(&check_lengths(SourceTree::load()));
 }
 
 #[test]
 fn there_are_no_leftover_markers() {
-    assert_no_errors(&check_leftovers(&SourceTree::load()));
+    assert_no_errors(&check_leftovers(SourceTree::load()));
 }
 
 #[test]
 fn nothing_sleeps() {
-    assert_no_errors(&check_sleeps(&SourceTree::load(), MAY_SLEEP));
+    assert_no_errors(&check_sleeps(SourceTree::load(), MAY_SLEEP));
 }
 
 #[test]
 fn every_module_has_documentation() {
-    assert_no_errors(&check_module_docs(&SourceTree::load()));
+    assert_no_errors(&check_module_docs(SourceTree::load()));
 }
 
 #[test]
 fn every_public_type_has_an_example() {
-    assert_no_errors(&check_examples(&SourceTree::load()));
+    assert_no_errors(&check_examples(SourceTree::load()));
 }
 
 #[test]
 fn every_file_is_declared() {
-    assert_no_errors(&check_declared(&SourceTree::load()));
+    assert_no_errors(&check_declared(SourceTree::load()));
 }
 
 #[test]

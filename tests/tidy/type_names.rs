@@ -38,7 +38,7 @@ fn check_type_names(tree: &SourceTree) -> Vec<String> {
 
 #[test]
 fn type_names_are_unique() {
-    assert_no_errors(&check_type_names(&SourceTree::load()));
+    assert_no_errors(&check_type_names(SourceTree::load()));
 }
 
 #[test]

@@ -18,6 +18,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::{Builder, Cluster, Faults, Profile, Seed};
+use quorate::internals::repetitions;
 use quorate::lock::LockGuard;
 use quorate::members::MemberState;
 use quorate::watch::WatchEnd;
@@ -282,7 +283,7 @@ fn a_cluster_starts_from_a_backup_despite_faults() {
     let old = Cluster::new(Seed::new(7)).unwrap();
     old.store("a").unwrap().put("before", "1").wait().unwrap();
     let backup = old.backup("a").unwrap();
-    for seed in (0..16).map(Seed::new) {
+    for seed in (0..repetitions(16)).map(Seed::new) {
         for profile in [Profile::Crash, Profile::Network] {
             let cluster = Builder::new(seed).backup(backup.clone()).faults(profile.faults(seed));
             let cluster = cluster.unfounded().build().unwrap();

@@ -47,7 +47,7 @@ pub struct Driver {
     lookups: VecDeque<PendingRequest>,
     timers: Timers<Instant>,
     /// Timers that expire at a version of the members instead of a time.
-    member_watchers: Timers<Index>,
+    member_watchers: Timers<u64>,
     /// Timers that expire at a version of the attributes.
     attribute_watchers: Timers<u64>,
     /// To send after the driver lock is released: waking a caller can run its code.
@@ -135,7 +135,7 @@ impl Driver {
         while let Some(timer) = self
             .timers
             .take_expired(now)
-            .or_else(|| self.member_watchers.take_expired(version))
+            .or_else(|| self.member_watchers.take_expired(version.get()))
             .or_else(|| self.attribute_watchers.take_expired(attributes_version))
         {
             self.responses.push(PendingRequest::timer(timer), Response::Done);
@@ -284,7 +284,7 @@ impl Driver {
             Request::MembersChanged(after) => {
                 // The caller chooses `after`. No list ever has the highest version.
                 let version = Index::new(after.get().saturating_add(1));
-                self.member_watchers.add(version, pending.response, limit)
+                self.member_watchers.add(version.get(), pending.response, limit)
             }
             Request::AttributesChanged(after) => {
                 self.attribute_watchers.add(after.saturating_add(1), pending.response, limit)

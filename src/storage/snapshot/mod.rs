@@ -402,7 +402,7 @@ impl SnapshotDir {
                 let count = state.infos.keys().filter(counted).count();
                 let oldest = state.infos.keys().find(counted).copied();
                 let Some(oldest) = oldest.filter(|_| count > max) else { return };
-                state.infos.remove_entry(&oldest).expect("the key is from this map")
+                (oldest, state.infos.remove(&oldest).expect("the key is from this map"))
             };
             // A concurrent `read_at` of this snapshot may return fewer bytes. Later calls fail.
             let path = self.path(key);

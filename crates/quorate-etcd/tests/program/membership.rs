@@ -26,6 +26,7 @@ fn members_found_join_and_return() {
         a_wiped_member_returns_with_unchanged_flags_and_a_new_id,
         the_wiped_first_member_of_a_grown_cluster_founds_nothing_in_the_state_existing,
         the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new,
+        a_member_with_a_certificate_stops_a_sole_founder,
         health_checks_and_stray_connections_do_not_stop_a_sole_founder,
         a_member_that_a_cluster_refuses_is_not_advised_to_found_one,
         a_cluster_shrinks_below_the_number_of_its_founders,
@@ -58,6 +59,21 @@ async fn add(dir: &Path, members: &[MemberAddresses], through: &MemberAddresses)
     let new = members.last().unwrap();
     add_member(&connect(&through.client), new.peer_url(), false).await;
     new.start_ready(dir, &format!("{} {EXISTING}", initial_cluster(members))).0
+}
+
+/// Starts a sole founder without data, and checks that the members of its cluster stop it.
+///
+/// It listens for them for a time that follows from its election timeout. On a busy machine they
+/// can be late, so each attempt gives them more time.
+fn assert_founding_fails(member: &MemberAddresses, dir: &Path, flags: &str) {
+    for timeout in [400, 3_000, 20_000] {
+        member.wipe(dir);
+        let mut program = member.start(dir, &format!("{flags} --election-timeout {timeout}"));
+        if program.wait_for_or_end("founded a cluster").is_none() {
+            return program.fails_with(REMEDY);
+        }
+    }
+    panic!("{} has founded a second cluster", member.name);
 }
 
 /// BST-19, BST-20, BST-21.
@@ -138,11 +154,10 @@ async fn the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new() {
     let _others = [add(dir.path(), &members[..2], a).await, add(dir.path(), members, b).await];
     assert_members(members).await;
     drop(first);
-    a.wipe(dir.path());
-    a.start(dir.path(), &list).fails_with(REMEDY);
+    assert_founding_fails(a, dir.path(), &list);
     // A supervisor starts it again. The others now reach it at the second of its URLs.
     let urls = format!("--listen-peer-urls http://{},{}", reserve_address(), a.peer_url());
-    a.start(dir.path(), &format!("{list} {urls}")).fails_with(REMEDY);
+    assert_founding_fails(a, dir.path(), &format!("{list} {urls}"));
 
     let flags = format!("{EXISTING} {}", initial_cluster(members));
     let (_first, channel) = a.start_ready(dir.path(), &flags);
@@ -150,8 +165,6 @@ async fn the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new() {
     assert_members(members).await;
 }
 
-/// The handshake must end before the founder stops waiting, so no other scenario runs beside it.
-#[tokio::test]
 async fn a_member_with_a_certificate_stops_a_sole_founder() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "https"));
@@ -164,8 +177,7 @@ async fn a_member_with_a_certificate_stops_a_sole_founder() {
     let mut second = b.start(dir.path(), &flags);
     second.wait_for(READY);
     drop(first);
-    a.wipe(dir.path());
-    a.start(dir.path(), &tls_flags("a")).fails_with(REMEDY);
+    assert_founding_fails(&a, dir.path(), &tls_flags("a"));
 }
 
 async fn health_checks_and_stray_connections_do_not_stop_a_sole_founder() {

@@ -157,4 +157,16 @@ mod tests {
         let (replay, profiles) = (Some(7), vec![Profile::Disk]);
         assert_eq!(parsed.unwrap(), Options { replay, profiles, trace: true, ..options });
     }
+
+    /// Each line has a name, a seed and options. Most of these runs detect an injected bug.
+    #[test]
+    fn the_recorded_seeds_pass() {
+        let runs = include_str!("seeds.txt").lines().map(|line| line.split_once(' ').unwrap().1);
+        // A line without options belongs to a run with faults that only its own test can set.
+        for run in std::collections::BTreeSet::from_iter(runs.filter(|run| run.contains(' '))) {
+            let arguments = ["--replay"].into_iter().chain(run.split(' ')).map(str::to_owned);
+            let options = args::parse(arguments).unwrap();
+            assert_eq!(replay(options.replay.unwrap(), &options), ExitCode::SUCCESS, "{run}");
+        }
+    }
 }

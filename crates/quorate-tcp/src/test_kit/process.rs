@@ -83,14 +83,25 @@ impl TestProcess {
     /// Waits until a line of the log contains `text`, and returns the first such line.
     #[track_caller]
     pub fn wait_for(&mut self, text: &str) -> String {
+        let Some(line) = self.wait_for_or_end(text) else {
+            panic!("{} has ended without {text:?}", self.name);
+        };
+        line
+    }
+
+    /// Like [`wait_for`](Self::wait_for), but returns `None` if the process ends without the line.
+    #[track_caller]
+    pub fn wait_for_or_end(&mut self, text: &str) -> Option<String> {
         let (deadline, mut searched) = (Instant::now() + TIMEOUT, 0);
         loop {
             let mut lines = self.log.split_at(searched).1.lines();
             if let Some(line) = lines.find(|line| line.contains(text)) {
-                return line.to_owned();
+                return Some(line.to_owned());
             }
             searched = self.log.len();
-            assert!(self.read_line(deadline, text), "{} has ended without {text:?}", self.name);
+            if !self.read_line(deadline, text) {
+                return None;
+            }
         }
     }
 

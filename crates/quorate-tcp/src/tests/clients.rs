@@ -35,6 +35,10 @@ pub(super) struct ServingMember {
 
 impl ServingMember {
     pub(super) fn start() -> Self {
+        Self::start_with(|config| config)
+    }
+
+    fn start_with(change: fn(Config) -> Config) -> Self {
         let (members, clients) = (TestAuthority::new(), TestAuthority::new());
         let (dir, tls) = (tempfile::tempdir().unwrap(), tls(&members, "a"));
         let (events, log) = channel();
@@ -44,7 +48,7 @@ impl ServingMember {
         drop(context);
         let member_address = transport.local_addr().to_string();
         let config = Config::new("a", dir.path()).address(&member_address).found_if_all_empty(true);
-        let node = Node::open(config, transport).wait().unwrap();
+        let node = Node::open(change(config), transport).wait().unwrap();
         node.wait_ready(TIMEOUT).wait().unwrap();
         Self { node, member_address, tls, members, clients, log, runtime, _dir: dir }
     }
@@ -253,7 +257,9 @@ fn send_output(link: &mut Link, socket: &mut TcpStream) {
 
 #[test]
 fn a_client_that_never_reads_delays_no_other_and_is_closed() {
-    let member = ServingMember::start();
+    // The member closes the connection after ten election timeouts.
+    let member =
+        ServingMember::start_with(|config| config.election_timeout(Duration::from_millis(500)));
     member.node.store().put("large", vec![7; 900_000]).wait().unwrap();
     let listener = serve_clients_without_tls(&member.node, "127.0.0.1:0", Access::all()).unwrap();
     let (sender, links) = channel();

@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_instrumented::with_bug;
 
 use super::fuzzing::store::store_model;
+use super::seeds::SeedLine;
 use super::simulator::script::{ClusterScript, SCRIPTS};
 use super::simulator::selftest::Run;
 use super::simulator::{Fault, Faults, Profile, Seed};
@@ -88,9 +89,11 @@ impl Bug {
 
     fn assert_detected(&self, seeds: u64, texts: &[&str], configure: impl Fn(Run) -> Run) {
         let run = |seed| configure(Run::new(seed)).run();
+        let line = SeedLine::new(self.0, &configure(Run::new(Seed::new(0))));
+        let recorded = line.seed();
         // Other checkers may detect the bug first, but an expected checker must detect it too.
         let mut first = None;
-        let mut failures = (0..seeds)
+        let mut failures = (recorded.into_iter().chain(0..seeds))
             .filter_map(|seed| with_bug(self.0, || run(Seed::new(seed))).expect("a panic").err());
         let failure = failures.find(|failure| {
             first.get_or_insert_with(|| format!("{failure:?}"));
@@ -103,6 +106,9 @@ impl Bug {
         };
         let healthy = run(failure.seed);
         assert!(healthy.is_ok(), "seed {} also fails without the bug: {healthy:?}", failure.seed);
+        if recorded != Some(failure.seed.get()) {
+            line.replace(failure.seed.get());
+        }
     }
 
     /// Asserts that the bug changes the output of a script in `tests/scripts/cluster/`.

@@ -24,6 +24,7 @@ mod fuzzing {
 }
 
 mod detect;
+mod seeds;
 
 /// One test for each bug.
 mod bugs {

@@ -456,7 +456,9 @@ impl LocalClusterShared {
     }
 
     fn crash(&self, member: usize) -> Result<()> {
-        self.mark_stopped(member)?.map_or(Ok(()), |node| shut_down(&node))
+        // A member that is marked as stopped can still be closing, or its close has timed out.
+        self.mark_stopped(member)?;
+        shut_down(&*self.node(member)?)
     }
 
     /// Marks a member as stopped. Returns its node if it was running.
@@ -470,13 +472,16 @@ impl LocalClusterShared {
         let clock = NodeClock::start();
         let deadline = clock.now().after(timeout);
         let leads = |node: &Node| node.status().role == Role::Leader;
+        let mut patience = ELECTION_TIMEOUT;
         loop {
-            for (member, node) in self.running() {
+            for (member, node) in self.running().into_iter().filter(|(_, node)| leads(node)) {
                 // A leader that is cut off keeps its role for a while, but cannot confirm a read.
-                let limit = ELECTION_TIMEOUT.min(deadline.since(clock.now()));
-                if leads(&node) && node.wait_ready(limit).wait().is_ok() && leads(&node) {
+                let limit = patience.min(deadline.since(clock.now()));
+                if node.wait_ready(limit).wait().is_ok() && leads(&node) {
                     return Ok(member);
                 }
+                // The links can also be slow.
+                patience = patience.saturating_mul(2);
             }
             if clock.now() >= deadline {
                 let text = format!("no member has become the leader within {timeout:?}");
@@ -486,7 +491,7 @@ impl LocalClusterShared {
         }
     }
 
-    /// Returns a connector to the `chosen` members or to all, which skips the `first` of them.
+    /// Returns a connector to the `chosen` members or to all, which begins at position `first`.
     fn connector(
         &self,
         chosen: Option<Vec<usize>>,
@@ -542,7 +547,8 @@ impl LocalClusterShared {
 /// Stops the nodes before their directories are deleted, even if the caller still has some.
 impl Drop for LocalClusterShared {
     fn drop(&mut self) {
-        for (_, node) in self.running() {
+        let nodes = Vec::from_iter(self.members.lock().values().map(|it| Arc::clone(&it.node)));
+        for node in nodes {
             // A thread that is blocked for this long ends later by itself.
             drop(shut_down(&node));
         }
@@ -569,7 +575,7 @@ fn shut_down(node: &Node) -> Result<()> {
     node.shared.shut_down(node.shared.clock.now().after(TIMEOUT))
 }
 
-/// Removes all files below a directory. A file system cannot remove the directories themselves.
+/// Removes all files below a directory. `Vfs` has no method that removes a directory.
 fn remove_files(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
     let names = match vfs.list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

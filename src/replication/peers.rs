@@ -13,7 +13,7 @@
 //! repeats it like any other message. The receiver keeps the pieces of the first attempt, and
 //! needs only the missing ones.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -359,7 +359,7 @@ fn cut(
 /// A message of which some pieces have arrived.
 #[derive(Debug)]
 pub struct IncomingMessage {
-    pieces: VecMap<u32, MessagePiece>,
+    pieces: BTreeMap<u32, MessagePiece>,
     /// When the newest piece arrived.
     last_heard: Instant,
 }
@@ -384,7 +384,7 @@ impl IncomingMessages {
         };
         let known = self.0.iter().position(is_same).and_then(|at| self.0.remove(at));
         let mut message =
-            known.unwrap_or_else(|| IncomingMessage { pieces: VecMap::new(), last_heard: now });
+            known.unwrap_or_else(|| IncomingMessage { pieces: BTreeMap::new(), last_heard: now });
         let (kind, count, total_bytes) = (piece.kind, piece.count(), piece.total_bytes);
         message.last_heard = now;
         message.pieces.insert(piece.number, piece);

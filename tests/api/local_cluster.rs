@@ -5,15 +5,13 @@ use std::time::Duration;
 
 use quorate::client::connect;
 use quorate::internals::disk::MemoryDisk;
-use quorate::{Access, LocalCluster, Node};
+use quorate::{Access, LinkFaults, LocalCluster, Node};
 
-use super::cluster::{SOON, TIMEOUT, hasty, value};
+use super::cluster::{SOON, TIMEOUT, value};
 use super::directories::contents;
 
 fn open_synced(members: usize) -> LocalCluster {
-    LocalCluster::open_with(members, |config| hasty(config).request_timeout(TIMEOUT))
-        .wait()
-        .unwrap()
+    LocalCluster::open_with(members, |config| config.request_timeout(TIMEOUT)).wait().unwrap()
 }
 
 #[test]
@@ -113,5 +111,17 @@ fn misuse_is_an_error() -> anyhow::Result<()> {
     for call in [cluster.stop(0), cluster.stop(0), cluster.crash(0)] {
         call.wait()?;
     }
+    Ok(())
+}
+
+#[test]
+fn a_leader_with_slow_links_is_found() -> anyhow::Result<()> {
+    let slow = |config: quorate::Config| config.election_timeout(Duration::from_secs(1));
+    let cluster = LocalCluster::open_with(2, slow).wait()?;
+    let (a, b) = (cluster.node(0)?.id(), cluster.node(1)?.id());
+    let faults = LinkFaults { delay: Duration::from_millis(160), ..LinkFaults::default() };
+    cluster.network().set_faults(a, b, faults);
+    cluster.network().set_faults(b, a, faults);
+    cluster.wait_leader(TIMEOUT).wait()?;
     Ok(())
 }

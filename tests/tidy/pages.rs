@@ -250,14 +250,14 @@ fn check_omitted_rules(page: &str, differences: &str, omitted: &[(&str, &str)]) 
 #[test]
 fn every_omitted_rule_has_a_reason() {
     let tree = SourceTree::load();
-    let [page, differences] = [RULES, DIFFERENCES].map(|path| tree.get(path).unwrap().text);
+    let [page, differences] = [RULES, DIFFERENCES].map(|path| &tree.get(path).unwrap().text);
     assert_no_errors(&check_omitted_rules(page, differences, OMITTED_RULES));
 }
 
 #[test]
 fn an_omitted_rule_without_a_reason_is_detected() {
     let tree = SourceTree::load();
-    let [page, differences] = [RULES, DIFFERENCES].map(|path| tree.get(path).unwrap().text);
+    let [page, differences] = [RULES, DIFFERENCES].map(|path| &tree.get(path).unwrap().text);
     let without = page.replace("**KV-5**", "KV-5");
     assert_error(&check_omitted_rules(&without, differences, OMITTED_RULES), "KV-5 is missing");
     let without = differences.replace("| MEM-18 |", "| x | MEM-18 |");

@@ -10,7 +10,7 @@ use crate::agent::Timers;
 use crate::application_code::contain_panics;
 use crate::backend::{Lookup, Request};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{Index, Revision};
+use crate::ids::Revision;
 use crate::managed_lease::{LeaseState, ManagedLease};
 use crate::mvcc::MissingValues;
 use crate::replication::Replica;
@@ -283,8 +283,7 @@ impl Driver {
             Request::Timer => self.timers.add(pending.deadline(), pending.response, limit),
             Request::MembersChanged(after) => {
                 // The caller chooses `after`. No list ever has the highest version.
-                let version = Index::new(after.get().saturating_add(1));
-                self.member_watchers.add(version.get(), pending.response, limit)
+                self.member_watchers.add(after.get().saturating_add(1), pending.response, limit)
             }
             Request::AttributesChanged(after) => {
                 self.attribute_watchers.add(after.saturating_add(1), pending.response, limit)

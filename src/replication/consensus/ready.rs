@@ -16,7 +16,7 @@
 //! response to a repeated append. That response acknowledges the commit index, and the entries up
 //! to there may still be part of write 3.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use raft::eraftpb::{self, EntryType, MessageType};
 use raft::{Ready, StateRole};
@@ -28,7 +28,6 @@ use crate::entry::{ConfState, Entry, HardState, SnapshotMetadata};
 use crate::error::{Error, ErrorKind};
 use crate::ids::{Index, NodeId, Term};
 use crate::replication::io::LogWrite;
-use crate::vec_map::VecMap;
 
 impl Consensus {
     /// Appends all effects of the inputs so far to `out`. Call this after every batch of inputs.
@@ -295,7 +294,7 @@ pub(super) struct DurabilityTracker {
     /// Writes that the log has not reported as durable, in ascending order.
     pending_writes: VecDeque<PendingLogWrite>,
     /// Held messages by the number of the `Ready` that must be durable before they are sent.
-    held: VecMap<u64, Vec<eraftpb::Message>>,
+    held: BTreeMap<u64, Vec<eraftpb::Message>>,
     /// The number of held messages.
     held_count: usize,
     /// Every `Ready` up to this number is durable.
@@ -350,12 +349,9 @@ impl DurabilityTracker {
     /// Removes and returns the messages that can be sent now, oldest first.
     pub(super) fn take_released(&mut self) -> Vec<eraftpb::Message> {
         let mut released = Vec::new();
-        self.held.retain(|number, messages| {
-            if *number <= self.durable {
-                released.append(messages);
-            }
-            !messages.is_empty()
-        });
+        while let Some(first) = self.held.first_entry().filter(|it| *it.key() <= self.durable) {
+            released.append(&mut first.remove());
+        }
         self.held_count =
             self.held_count.checked_sub(released.len()).expect("each held message is counted");
         released
@@ -367,7 +363,7 @@ impl DurabilityTracker {
             return;
         }
         self.held_count += 1;
-        self.held.get_or_default(number).push(message);
+        self.held.entry(number).or_default().push(message);
     }
 
     pub(super) fn is_durable(&self, number: u64) -> bool {

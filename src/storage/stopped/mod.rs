@@ -7,6 +7,7 @@
 mod damage;
 mod view;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -244,7 +245,7 @@ impl StoppedDirs {
     /// Checks the sectors, and then the records. Returns the log if it is intact.
     fn verify_log(&self, sink: &mut DamageSink<'_>) -> Result<Option<LogRun>> {
         // Both checks can find the same sector.
-        let mut sectors = VecSet::new();
+        let mut sectors = BTreeSet::new();
         let mut found = |damage: Damage| {
             let sector = damage.offset.map(|at| (damage.path.clone(), sector::start_of(at)));
             if sector.is_none_or(|sector| sectors.insert(sector)) {

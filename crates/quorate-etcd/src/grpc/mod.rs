@@ -26,6 +26,7 @@ mod txn;
 mod watch;
 
 /// The parts of the services that the tests use directly.
+#[doc(hidden)]
 pub mod parts {
     pub use super::auth::passwords::PasswordHasher;
     pub use super::auth::simple_token::TokenUses;

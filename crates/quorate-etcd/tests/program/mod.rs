@@ -2,7 +2,7 @@
 
 /// Runs scenarios that mostly wait, all at the same time. A scenario is an `async fn()`.
 ///
-/// As separate tests, only as many would run at a time as the machine has cores.
+/// As separate tests, only a few would run at a time.
 macro_rules! run_concurrently {
     ($($(#[$condition:meta])* $scenario:ident),+ $(,)?) => {
         super::harness::run_scenarios(&[

@@ -163,7 +163,9 @@ mod tests {
     fn the_recorded_seeds_pass() {
         let runs = include_str!("seeds.txt").lines().map(|line| line.split_once(' ').unwrap().1);
         // A line without options belongs to a run with faults that only its own test can set.
-        for run in std::collections::BTreeSet::from_iter(runs.filter(|run| run.contains(' '))) {
+        let runs = std::collections::BTreeSet::from_iter(runs.filter(|run| run.contains(' ')));
+        assert!(!runs.is_empty());
+        for run in runs {
             let arguments = ["--replay"].into_iter().chain(run.split(' ')).map(str::to_owned);
             let options = args::parse(arguments).unwrap();
             assert_eq!(replay(options.replay.unwrap(), &options), ExitCode::SUCCESS, "{run}");

@@ -65,7 +65,7 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) upgrades: bool,
     /// The number of calls of all clients together [default: 2000]
-    #[arg(long, value_parser = value_parser!(u64).range(1..))]
+    #[arg(long)]
     pub(crate) calls: Option<u64>,
     /// The length of the phase with faults, in ticks (half a heartbeat interval) [default: random]
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
@@ -147,7 +147,7 @@ mod tests {
             ("--seeds", "--seeds", "A..B"),
             ("--seeds 9..9", "--seeds", "A < B"),
             ("--profile dark", "--profile", "one of swarm, calm,"),
-            ("--calls 0", "--calls", "not in 1.."),
+            ("--calls x", "--calls", "invalid digit"),
             ("--jobs 9999", "--jobs", "not in 1..=1024"),
             ("--json=yes", "--json", "unexpected value"),
             ("7", "7", "unexpected argument"),

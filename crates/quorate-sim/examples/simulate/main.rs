@@ -139,6 +139,8 @@ fn print(text: &str) {
 mod tests {
     use super::*;
 
+    const THREADS: usize = 4;
+
     /// The command in a failure message repeats the run that failed.
     #[test]
     fn a_failure_names_the_command_that_shows_it_again() {
@@ -165,10 +167,17 @@ mod tests {
         // A line without options belongs to a run with faults that only its own test can set.
         let runs = std::collections::BTreeSet::from_iter(runs.filter(|run| run.contains(' ')));
         assert!(!runs.is_empty());
-        for run in runs {
+        let replay = |run: &str| {
             let arguments = ["--replay"].into_iter().chain(run.split(' ')).map(str::to_owned);
             let options = args::parse(arguments).unwrap();
-            assert_eq!(replay(options.replay.unwrap(), &options), ExitCode::SUCCESS, "{run}");
-        }
+            let job = SeedRun { seed: options.replay.unwrap(), profile: options.profiles[0] };
+            batch::new_run(job, &options).run().unwrap();
+        };
+        std::thread::scope(|scope| {
+            for first in 0..THREADS {
+                let runs = runs.iter().copied().skip(first).step_by(THREADS);
+                scope.spawn(move || runs.for_each(replay));
+            }
+        });
     }
 }

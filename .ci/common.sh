@@ -4,8 +4,6 @@ if [[ "${CI:-}" == "true" ]]; then
   export CARGO_INCREMENTAL=0
 fi
 export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-auto}"
-# Two tests for each core, as `.cargo/config.toml` sets for two cores.
-export RUST_TEST_THREADS="${RUST_TEST_THREADS:-$((2 * $(nproc)))}"
 # Nothing may need `protoc`.
 export PROTOC=/bin/false
 

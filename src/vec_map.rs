@@ -1,6 +1,6 @@
 //! An ordered map and an ordered set for few items, such as one for each member or file.
 //!
-//! They have the methods of `BTreeMap` and `BTreeSet`, but take a fraction of the time to compile
+//! They iterate like `BTreeMap` and `BTreeSet`, but take a fraction of the time to compile
 //! (`docs/decisions/0049-small-maps-are-sorted-vectors.md`). An insertion or a removal moves all
 //! later items, so a collection that grows with keys, leases, clients or requests is a B-tree.
 

@@ -452,20 +452,20 @@ impl LocalClusterShared {
     }
 
     fn stop(&self, member: usize) -> Result<()> {
-        self.mark_stopped(member)?.map_or(Ok(()), |node| node.close(TIMEOUT).wait())
+        let (node, was_running) = self.mark_stopped(member)?;
+        if was_running { node.close(TIMEOUT).wait() } else { Ok(()) }
     }
 
     fn crash(&self, member: usize) -> Result<()> {
         // A member that is marked as stopped can still be closing, or its close has timed out.
-        self.mark_stopped(member)?;
-        shut_down(&*self.node(member)?)
+        shut_down(&self.mark_stopped(member)?.0)
     }
 
-    /// Marks a member as stopped. Returns its node if it was running.
-    fn mark_stopped(&self, member: usize) -> Result<Option<Arc<Node>>> {
+    /// Marks a member as stopped. Returns its node, and whether it was running.
+    fn mark_stopped(&self, member: usize) -> Result<(Arc<Node>, bool)> {
         let mut members = self.members.lock();
         let member = members.get_mut(&member).ok_or_else(|| never_started(member))?;
-        Ok(std::mem::take(&mut member.is_running).then(|| Arc::clone(&member.node)))
+        Ok((Arc::clone(&member.node), std::mem::take(&mut member.is_running)))
     }
 
     fn wait_leader(&self, timeout: Duration) -> Result<usize> {
@@ -582,6 +582,7 @@ fn remove_files(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
         names => names?,
     };
     names.into_iter().map(|name| dir.join(name)).try_for_each(|path| {
-        vfs.remove(&path).or_else(|error| remove_files(vfs, &path).map_err(|_| error))
+        let is_dir = || vfs.list(&path).is_ok();
+        vfs.remove(&path).or_else(|it| if is_dir() { remove_files(vfs, &path) } else { Err(it) })
     })
 }

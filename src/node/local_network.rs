@@ -333,8 +333,9 @@ impl Transport for LocalEndpoint {
             sender.report_nodes(address, group.len());
         }
         for address in group.unwrap_or_else(|| vec![address.to_owned()]) {
-            let mut routes = self.network.routes.lock();
-            let Some(receiver) = routes.listener(&address).receiver(Outage::Incoming) else {
+            let routes = self.network.routes.lock();
+            let listener = routes.addresses.get(&address).map(|index| &routes.listeners[*index]);
+            let Some(receiver) = listener.and_then(|it| it.receiver(Outage::Incoming)) else {
                 continue;
             };
             let link = routes.links.get(&(sender.id(), receiver.id()));

@@ -7,8 +7,10 @@ use quorate::client::connect;
 use quorate::internals::disk::MemoryDisk;
 use quorate::{Access, LinkFaults, LocalCluster, Node};
 
-use super::cluster::{SOON, TIMEOUT, value};
+use super::closing::begin;
+use super::cluster::{ClusterChecks, SOON, TIMEOUT, open_with, value};
 use super::directories::contents;
+use super::faults::FaultyDisk;
 
 fn open_synced(members: usize) -> LocalCluster {
     LocalCluster::open_with(members, |config| config.request_timeout(TIMEOUT)).wait().unwrap()
@@ -38,6 +40,25 @@ async fn a_stop_ends_the_sessions_of_a_member_and_a_crash_does_not() -> anyhow::
     cluster.restart(0).await?;
     assert_eq!(cluster.store(0)?.leases().await?.leases, [session.lease()]);
     Ok(())
+}
+
+#[test]
+fn a_crash_ends_a_member_that_is_still_closing() {
+    let (disk, faults) = FaultyDisk::new();
+    let cluster = open_with(1, move |_, config| config.vfs(disk.clone()));
+    faults.block_syncs();
+    // The stop waits for this put.
+    let put = begin(cluster.store_at(0).put("k", "v").timeout(TIMEOUT / 2));
+    faults.wait_for_a_sync();
+    let result = std::thread::scope(|scope| {
+        scope.spawn(|| cluster.stop(0).wait());
+        cluster.wait_until("the stop has begun", || cluster.running().is_empty());
+        scope.spawn(|| cluster.crash(0).wait().unwrap());
+        let result = futures_executor::block_on(put);
+        faults.unblock_syncs();
+        result
+    });
+    assert!(result.unwrap_err().is_closed());
 }
 
 #[tokio::test]

@@ -312,3 +312,14 @@ fn the_delay_thread_ends_with_the_network() {
         std::thread::yield_now();
     }
 }
+
+#[test]
+fn a_message_to_an_unknown_address_leaves_nothing_behind() {
+    let network = LocalNetwork::new();
+    let endpoint = network.endpoint();
+    let _node = start(&endpoint, A, |_, _| {});
+    let addresses = || network.routes.lock().addresses.len();
+    let before = addresses();
+    endpoint.send_to("nowhere", Bytes::new());
+    assert_eq!(addresses(), before);
+}

@@ -34,6 +34,7 @@ use crate::proto::DESCRIPTORS;
 use crate::request_body::RequestBody;
 
 /// The path of each call after `/v3/`, and its path in gRPC.
+#[doc(hidden)]
 pub const ROUTES: &[(&str, &str)] = &[
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),

@@ -80,7 +80,7 @@ fn wait_for_limit(cluster: &LocalCluster) {
 fn no_member_keeps_large_entries_that_all_have() {
     let _exclusive = EXCLUSIVE.lock();
     let (cluster, store) = open(3, |config| config);
-    overwrite_and_compact(&store, repetitions(240).max(60));
+    overwrite_and_compact(&store, repetitions(240).max(130));
     cluster.wait_ready(MINUTE).wait().unwrap();
     wait_for_limit(&cluster);
 }
@@ -95,7 +95,7 @@ fn entries_for_a_member_that_is_down_are_released() {
             .heartbeat_interval(Duration::from_millis(8))
             .election_timeout(Duration::from_millis(40))
     });
-    let puts = repetitions(100).max(60);
+    let puts = repetitions(100).max(90);
     put(&store, "first", 1);
     cluster.stop(2).wait().unwrap();
     overwrite_and_compact(&store, puts);

@@ -77,7 +77,7 @@ async fn a_session_outlives_its_ttl_and_ends_with_its_lease(via: Via) -> anyhow:
     let session = loop {
         assert!(begun.elapsed() < TIMEOUT, "no session outlives its TTL");
         let session = store.session(begun.elapsed()).await?;
-        if tokio::time::timeout(session.ttl(), session.lost()).await.is_err() {
+        if tokio::time::timeout(session.ttl() * 2, session.lost()).await.is_err() {
             break session;
         }
     };

@@ -9,6 +9,7 @@ use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
 /// The `.proto` files as an encoded `FileDescriptorSet`.
+#[doc(hidden)]
 pub const DESCRIPTORS: &[u8] = include_bytes!("proto/descriptors.bin");
 
 macro_rules! generated_module {

@@ -174,10 +174,8 @@ async fn a_follower_deletes_expired_keys_if_the_leader_does_not() {
     leader.node.members().invite_learner("m1", "http://b:1").await.unwrap();
     let follower = leader.start_invited(|config| config).await;
     follower.node.wait_ready(PATIENCE).await.unwrap();
-    V2Client::of(&follower).node("PUT /a ttl=900").await;
-    // A follower deletes only what is long overdue. A new instance of the API checks at once.
-    follower.put("/p/deadlines/a/", &format!("{:020}", 1)).await;
     let client = V2Client::of(&follower);
+    client.node("PUT /a ttl=0").await;
     assert_eq!(client.call("GET /a?wait=true&waitIndex=3").await["action"], "expire");
     assert_eq!(client.send("GET", "/v2/stats/leader", "", "").await.status(), 403);
 }

@@ -67,11 +67,12 @@ async fn add(dir: &Path, members: &[MemberAddresses], through: &MemberAddresses)
 /// can be late, so each attempt gives them more time.
 fn assert_founding_fails(member: &MemberAddresses, dir: &Path, flags: &str) {
     for timeout in [400, 3_000, 20_000] {
-        member.wipe(dir);
         let mut program = member.start(dir, &format!("{flags} --election-timeout {timeout}"));
         if program.wait_for_or_end("founded a cluster").is_none() {
             return program.fails_with(REMEDY);
         }
+        drop(program);
+        member.wipe(dir);
     }
     panic!("{} has founded a second cluster", member.name);
 }
@@ -154,6 +155,7 @@ async fn the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new() {
     let _others = [add(dir.path(), &members[..2], a).await, add(dir.path(), members, b).await];
     assert_members(members).await;
     drop(first);
+    a.wipe(dir.path());
     assert_founding_fails(a, dir.path(), &list);
     // A supervisor starts it again. The others now reach it at the second of its URLs.
     let urls = format!("--listen-peer-urls http://{},{}", reserve_address(), a.peer_url());
@@ -177,6 +179,7 @@ async fn a_member_with_a_certificate_stops_a_sole_founder() {
     let mut second = b.start(dir.path(), &flags);
     second.wait_for(READY);
     drop(first);
+    a.wipe(dir.path());
     assert_founding_fails(&a, dir.path(), &tls_flags("a"));
 }
 

@@ -10,19 +10,17 @@ pub(crate) fn find(name: &str) -> PathBuf {
     let test = env::current_exe().expect("the path of this test is unknown");
     let example = test.with_file_name(format!("{name}{}", env::consts::EXE_SUFFIX));
     assert!(
-        example.is_file() && !is_outdated(&example, &test),
-        "{} is missing or outdated: run `cargo build --example {name}` with the same options",
+        example.is_file() && !is_outdated(&example),
+        "{} is missing or outdated: run `cargo build --workspace --examples`",
         example.display()
     );
     example
 }
 
-/// Returns whether a source has changed after the build of the example and before that of the test.
-fn is_outdated(example: &Path, test: &Path) -> bool {
+/// Returns whether a source has changed since the example was built.
+fn is_outdated(example: &Path) -> bool {
     let changed = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
-    let (example_built, test_built) = (changed(example), changed(test));
     // Cargo lists the sources in this file.
     let list = fs::read_to_string(example.with_extension("d")).unwrap_or_default();
-    let mut sources = list.split_whitespace().skip(1).map(|path| changed(path.as_ref()));
-    sources.any(|at| example_built < at && at < test_built)
+    list.split_whitespace().skip(1).any(|source| changed(example) < changed(source.as_ref()))
 }

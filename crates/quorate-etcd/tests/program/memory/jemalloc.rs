@@ -8,17 +8,14 @@ use quorate_etcd::proto::etcdserverpb::watch_client::WatchClient;
 use quorate_etcd::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_etcd::proto::etcdserverpb::{self as pb, request_op};
 use tonic::Streaming;
-use tonic::client::Grpc;
-use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
-use tonic_prost::ProstCodec;
 
 use super::{MIB, MeasuredMember, all_keys, kv_client};
 use crate::program::harness::{PATIENCE, connect};
 
 impl MeasuredMember {
     /// Fails unless the memory falls to the limit for `data` MiB within a minute.
-    async fn wait_for_limit(&self, data: usize) {
+    pub(super) async fn wait_for_limit(&self, data: usize) {
         self.wait_for_resident(data * 3 / 2 + 32).await;
     }
 
@@ -44,16 +41,6 @@ async fn watch_key(channel: Channel) -> Streaming<pb::WatchResponse> {
     let mut responses = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
     assert!(responses.message().await.unwrap().unwrap().created);
     responses
-}
-
-/// Requests all keys on a new connection, and reads only the headers of the response.
-async fn start_range(address: &str) -> Streaming<pb::RangeResponse> {
-    let mut client = Grpc::new(connect(address)).max_decoding_message_size(usize::MAX);
-    client.ready().await.unwrap();
-    let path = PathAndQuery::from_static("/etcdserverpb.KV/Range");
-    let call =
-        client.server_streaming(tonic::Request::new(all_keys()), path, ProstCodec::default());
-    call.await.unwrap().into_inner()
 }
 
 #[tokio::test]
@@ -96,22 +83,6 @@ async fn concurrent_ranges_and_transactions_share_a_budget() {
     let peak = member.mebibytes("VmHWM");
     assert!(peak < 4 * DATA, "{peak} MiB were resident");
     member.wait_for_limit(DATA).await;
-}
-
-#[tokio::test]
-async fn a_connection_that_does_not_read_its_response_is_closed() {
-    const DATA: usize = 140;
-    let member = MeasuredMember::start();
-    member.put_all(0..DATA).await;
-    let mut delaying = start_range(&member.address).await;
-    let mut client = kv_client(member.channel.clone());
-    let one_key = pb::RangeRequest { limit: 1, ..all_keys() };
-    assert_eq!(client.range(one_key).await.unwrap().get_ref().kvs.len(), 1);
-    // This response gets the budget when the first connection is closed.
-    let mut alone = start_range(&member.address).await;
-    assert!(delaying.message().await.is_err());
-    member.wait_for_limit(DATA).await;
-    assert!(alone.message().await.is_err());
 }
 
 /// With small values, the memory depends on the overhead of each version, and on fragmentation.

@@ -6,16 +6,19 @@ mod jemalloc;
 use quorate_etcd::proto::etcdserverpb::{self as pb, kv_client::KvClient, request_op};
 use quorate_tcp::internals::TestProcess;
 use tempfile::TempDir;
+use tonic::Streaming;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
+use tonic_prost::ProstCodec;
 
-use crate::program::harness::MemberAddresses;
+use crate::program::harness::{MemberAddresses, connect};
 
 const MIB: usize = 1 << 20;
 
 struct MeasuredMember {
     program: TestProcess,
     channel: Channel,
-    #[cfg(feature = "jemalloc")]
     address: String,
     _dir: TempDir,
 }
@@ -24,13 +27,7 @@ impl MeasuredMember {
     fn start() -> Self {
         let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
         let (program, channel) = member.start_ready(dir.path(), "");
-        Self {
-            program,
-            channel,
-            #[cfg(feature = "jemalloc")]
-            address: member.client,
-            _dir: dir,
-        }
+        Self { program, channel, address: member.client, _dir: dir }
     }
 
     /// Writes a value of 1 MiB to each key, and returns the last revision.
@@ -60,6 +57,33 @@ fn all_keys() -> pb::RangeRequest {
 
 fn kv_client(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(usize::MAX)
+}
+
+/// Requests all keys on a new connection, and reads only the headers of the response.
+async fn start_range(address: &str) -> Streaming<pb::RangeResponse> {
+    let mut client = Grpc::new(connect(address)).max_decoding_message_size(usize::MAX);
+    client.ready().await.unwrap();
+    let path = PathAndQuery::from_static("/etcdserverpb.KV/Range");
+    let call =
+        client.server_streaming(tonic::Request::new(all_keys()), path, ProstCodec::default());
+    call.await.unwrap().into_inner()
+}
+
+#[tokio::test]
+async fn a_connection_that_does_not_read_its_response_is_closed() {
+    const DATA: usize = 140;
+    let member = MeasuredMember::start();
+    member.put_all(0..DATA).await;
+    let mut delaying = start_range(&member.address).await;
+    let mut client = kv_client(member.channel.clone());
+    let one_key = pb::RangeRequest { limit: 1, ..all_keys() };
+    assert_eq!(client.range(one_key).await.unwrap().get_ref().kvs.len(), 1);
+    // This response gets the budget when the first connection is closed.
+    let mut alone = start_range(&member.address).await;
+    assert!(delaying.message().await.is_err());
+    #[cfg(feature = "jemalloc")]
+    member.wait_for_limit(DATA).await;
+    assert!(alone.message().await.is_err());
 }
 
 #[tokio::test]

@@ -177,8 +177,7 @@ fn a_missing_permission_is_an_io_error() {
     }
     let error = open(vfs, options.clone(), test_bootstrap()).err().unwrap();
     assert!(error.is_io(), "{error}");
-    let cause = std::error::Error::source(&error).unwrap().to_string();
-    assert!(cause.contains("denied"), "{cause}");
+    assert_eq!(error.io_error().unwrap().kind(), std::io::ErrorKind::PermissionDenied);
     std::fs::set_permissions(&options.data_dir, std::fs::Permissions::from_mode(0o700)).unwrap();
 }
 

@@ -126,7 +126,7 @@ fn walk(folder: &Path, prefix: &str, found: &mut Vec<(String, String)>) {
         let name = entry.file_name().into_string().unwrap();
         let path = format!("{prefix}{name}");
         if entry.file_type().unwrap().is_dir() {
-            let ours = !name.starts_with('.') || name == ".ci";
+            let ours = !name.starts_with('.') || name == ".ci" || name == ".cargo";
             if ours && !IGNORED_FOLDERS.contains(&path.as_str()) {
                 walk(&entry.path(), &format!("{path}/"), found);
             }

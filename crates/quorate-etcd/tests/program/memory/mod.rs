@@ -79,11 +79,16 @@ async fn a_connection_that_does_not_read_its_response_is_closed() {
     let one_key = pb::RangeRequest { limit: 1, ..all_keys() };
     assert_eq!(client.range(one_key).await.unwrap().get_ref().kvs.len(), 1);
     // This response gets the budget when the first connection is closed.
-    let mut alone = start_range(&member.address).await;
+    let alone = start_range(&member.address).await;
     assert!(delaying.message().await.is_err());
+    // Only the memory shows when a connection that delays no other one is closed.
     #[cfg(feature = "jemalloc")]
-    member.wait_for_limit(DATA).await;
-    assert!(alone.message().await.is_err());
+    {
+        member.wait_for_limit(DATA).await;
+        assert!({ alone }.message().await.is_err());
+    }
+    #[cfg(not(feature = "jemalloc"))]
+    drop(alone);
 }
 
 #[tokio::test]

@@ -348,6 +348,7 @@ pub mod barrier {
 /// # }
 /// ```
 pub mod client {
+    pub use crate::backend::ConnectionState;
     pub use crate::node::{LocalConnector, connect};
     pub use crate::remote::{ClientServer, Connector, Link};
 }

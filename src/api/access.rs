@@ -27,9 +27,19 @@ use crate::state_machine::{Command, Restriction};
 /// | an enqueue | to write the prefix `name/` |
 /// | a compaction, a hash, attributes | [`maintenance`](Self::maintenance) |
 ///
-/// Every handle may grant leases. A client sees only the leases that were granted to clients with
-/// its name, unless it may write all keys. A restricted handle may attach keys to a lease, renew it
-/// and revoke it if it may write all keys of that lease.
+/// # Leases
+///
+/// A party that attaches a key to a lease accepts that the key ends with that lease.
+///
+/// - A lease that a client has granted belongs to the client's name. Only clients with that name,
+///   and those that may write all keys, see it.
+/// - The owner may always revoke its lease, and release the locks and claims that the
+///   lease holds, even after it has lost the access to these keys. In any other way, it can read or
+///   change a key of its lease only within its access.
+/// - Only a client that may write all keys can choose the id of a lease. Otherwise it could own a
+///   lease that another party takes for its own.
+/// - A restricted handle has no name, and owns no lease. As in etcd, it may attach keys to a lease,
+///   renew it and revoke it if it may write all keys of that lease.
 ///
 /// ```
 /// use quorate::{Access, KeyRange};
@@ -95,9 +105,9 @@ impl Access {
     /// `None` means that the attribute does not exist. The cluster checks this together with each
     /// write, which otherwise fails with [`is_conflict`](Error::is_conflict). So if permissions are
     /// stored with a version, no write uses them after they have changed. Every log entry contains
-    /// the key and the value. Reads do not check the condition. Background writes for sessions
-    /// and guards check it on a client, but not on a node. When the attribute changes, end the
-    /// links of the clients that have the old value.
+    /// the key and the value. Reads do not check the condition. Neither does a client that gives up
+    /// its own lease, lock or claim, nor a background write of a node for a session or a guard.
+    /// When the attribute changes, end the links of the clients that have the old value.
     pub fn only_while(mut self, key: impl IntoBytes, value: Option<Bytes>) -> Self {
         self.conditions.push((key.into_bytes(), value));
         self
@@ -116,6 +126,11 @@ impl Access {
     /// Returns the access with which a member serves the client `name`.
     pub(crate) fn of_client(self, name: Bytes) -> Self {
         Self { client: Some(name), ..self }
+    }
+
+    /// Returns the name of the client that a member serves with this access.
+    pub(super) fn client(&self) -> Option<&Bytes> {
+        self.client.as_ref()
     }
 
     /// Adds the prefix of a scope to all keys.
@@ -161,6 +176,13 @@ impl Access {
     pub(super) fn check_command(&self, command: &Command) -> Result<()> {
         let directory = |queue: &Bytes| KeyRange::prefix(queue);
         match command {
+            // The state machine checks that the client owns the lease.
+            _ if self.client.is_some() && command.released_lease().is_some() => Ok(()),
+            Command::Grant { lease, .. }
+                if lease.get() != 0 && self.client.is_some() && !self.owns_all_leases() =>
+            {
+                Err(self.denied("choose the id of a lease"))
+            }
             Command::Put(put) => self.check_put(put),
             Command::Delete(DeleteCommand { range, prev }) => self.check_write(range, *prev),
             Command::Txn(txn) => self.check_txn(txn),

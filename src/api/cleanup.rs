@@ -10,43 +10,46 @@ use super::txn::{BranchOps, Compare, Op, Txn, TxnOps, TxnResponse};
 use super::{Delete, Store};
 use crate::backend::Request;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
+use crate::ids::{LeaseId, Revision};
 use crate::managed_lease::PendingDeletion;
 use crate::state_machine::{Command, CommandResponse};
 
 /// The deletion of a key that its caller no longer needs.
 ///
-/// Its condition makes it safe to repeat: it never deletes a key that was created again.
+/// Its conditions make it safe to repeat: it never deletes a key that was created again, or that is
+/// attached to another lease. For an entry or a claim, a client therefore needs no access.
 #[derive(Clone)]
 pub(crate) struct KeyDeletion {
     store: Store,
     key: Bytes,
-    condition: Compare,
-    /// See [`PendingDeletion::key_exists`].
-    key_exists: bool,
+    lease: LeaseId,
+    age: KeyAge,
+}
+
+/// The version of a key that a [`KeyDeletion`] concerns.
+#[derive(Clone, Copy)]
+pub(crate) enum KeyAge {
+    CreatedAt(Revision),
+    /// The last write of the key has this revision.
+    WrittenAt(Revision),
+    /// A write with an unknown outcome may have created the key after this revision.
+    CreatedAfter(Revision),
 }
 
 impl KeyDeletion {
-    /// Deletes the key if it was created at `revision`.
-    pub(crate) fn created_at(store: &Store, key: Bytes, revision: Revision) -> Self {
-        let condition = Compare::create_revision(key.clone()).equals(revision);
-        Self { store: store.clone(), key, condition, key_exists: true }
-    }
-
-    /// Deletes the key if its last write is the one at `revision`.
-    pub(crate) fn written_at(store: &Store, key: Bytes, revision: Revision) -> Self {
-        let condition = Compare::mod_revision(key.clone()).equals(revision);
-        Self { store: store.clone(), key, condition, key_exists: true }
-    }
-
-    /// Deletes the key if it was created after `revision`, by a write with an unknown outcome.
-    pub(crate) fn created_after(store: &Store, key: Bytes, revision: Revision) -> Self {
-        let condition = Compare::create_revision(key.clone()).greater_than(revision);
-        Self { store: store.clone(), key, condition, key_exists: false }
+    pub(crate) fn new(store: &Store, key: Bytes, lease: LeaseId, age: KeyAge) -> Self {
+        Self { store: store.clone(), key, lease, age }
     }
 
     pub(crate) fn txn(&self) -> Txn<Delete<()>> {
-        self.store.txn().when(self.condition.clone()).then(Op::delete(self.key.clone()))
+        let key = || self.key.clone();
+        let age = match self.age {
+            KeyAge::CreatedAt(at) => Compare::create_revision(key()).equals(at),
+            KeyAge::WrittenAt(at) => Compare::mod_revision(key()).equals(at),
+            KeyAge::CreatedAfter(at) => Compare::create_revision(key()).greater_than(at),
+        };
+        let attached = Compare::lease(key()).equals(self.lease);
+        self.store.txn().when(attached).when(age).then(Op::delete(key()))
     }
 
     /// Leaves the deletion to the backend, which retries until it is applied.
@@ -55,7 +58,8 @@ impl KeyDeletion {
     pub(crate) fn run_later(&self) {
         // This fails only for an empty key, which cannot exist.
         let Ok(txn) = self.txn().call.to_command() else { return };
-        let pending = PendingDeletion { command: Command::Txn(txn), key_exists: self.key_exists };
+        let key_exists = !matches!(self.age, KeyAge::CreatedAfter(_));
+        let pending = PendingDeletion { command: Command::Txn(txn), key_exists };
         self.store.backend().lease_releases().delete_later(pending);
     }
 

@@ -169,7 +169,7 @@ impl OpMethod for PutMethod {
 /// Reads and renewals of leases continue meanwhile, and do not see the deletion before it is
 /// complete. **All other writes wait for it.** Set a longer [`timeout`](Operation::timeout) for
 /// them and for the delete. The same applies to a transaction with that many changes, and to the
-/// end of a lease with that many keys.
+/// end of a lease with that many keys. The next such request waits as long again, up to 3 s.
 ///
 /// If the keys need not disappear at the same revision, delete them in parts. Other writes then
 /// wait only for one part:

@@ -68,7 +68,7 @@ pub use cache::{Cache, CacheBuilder, CacheChange, CacheQuery};
 pub(crate) use call::block_on;
 pub use call::{Call, Notice};
 pub use chunks::{ChunkIter, ChunkedRead, ChunksQuery, NextChunk, RangeChunks};
-pub(crate) use cleanup::{KeyDeletion, TrackedTxn};
+pub(crate) use cleanup::{KeyAge, KeyDeletion, TrackedTxn};
 pub(crate) use cluster::{found, transfer_leader, wait_ready};
 pub use kv::{Delete, DeleteMethod, Put, PutMethod};
 pub use lease::{Grant, GrantMethod, TimeToLive, TimeToLiveMethod};
@@ -101,3 +101,5 @@ pub use watch::{
     ListAndWatch, Listing, Next, Watch, WatchBatch, WatchCanceller, WatchCompacted, WatchEnd,
     WatchIter, WatchSet, WatchUpdate, Watcher,
 };
+
+pub(crate) use crate::state_machine::is_entry_name;

@@ -5,49 +5,65 @@
 //! times. So if they checked while applying, one member could reject a write that the others apply,
 //! and its data would then differ.
 //!
-//! Operations that add no data are never rejected. To free space, a client may first need a lock
-//! or a claim on a queue item. Leases and keys that are attached to a lease may therefore exceed
-//! the quota by an eighth.
+//! A full store must let its users free space:
+//!
+//! | write | limit of the live data |
+//! |---|---|
+//! | adds nothing | none |
+//! | a lease, a lock or a claim, which a client may need before it can delete | an eighth more |
+//! | replaces or deletes at least as much as it adds | a sixteenth more |
+//! | any other | the quota |
+//!
+//! The third kind is an estimate: concurrent writes can all count the same deleted key. Its limit
+//! keeps them from taking the reserve of the second kind.
 
 #[cfg(test)]
 mod tests;
 
 use crate::backend::Limits;
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::MvccReader;
+use crate::mvcc::{KeyValue, MvccReader};
 use crate::state_machine::queue::EnqueueCommand;
-use crate::state_machine::{Command, txn};
+use crate::state_machine::{Command, is_holder_key, txn};
 
 /// The space that a version needs in addition to its key and value, as etcd estimates it.
 const VERSION_BYTES: usize = 256;
 const LEASE_BYTES: usize = 64;
 
+/// The largest key and value of a lock or an election that may use the reserve.
+const MAX_HOLDER_BYTES: usize = 4 << 10;
+
+/// The number of keys of a deleted range that count as freed.
+const MAX_FREED_KEYS: usize = 16;
+
 /// The space that a command needs.
 #[derive(Clone, Copy, Default)]
 struct WriteCost {
     bytes: usize,
-    /// Whether the command writes a key without a lease.
-    is_permanent: bool,
+    /// Whether the command writes anything but leases, locks and claims.
+    has_data: bool,
 }
 
 /// Fails if the data that `command` adds does not fit into the quota.
 pub(super) fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<()> {
-    let WriteCost { bytes: cost, is_permanent } = match command {
+    let WriteCost { bytes: cost, has_data } = match command {
         Command::Put(put) => put_cost(reader, put),
         Command::Txn(txn) => txn_cost(reader, txn),
         Command::Enqueue(enqueue) => enqueue_cost(enqueue),
-        // A claim is a small key with a lease.
         Command::Take(take) if take.claim.is_some() => {
-            WriteCost { bytes: VERSION_BYTES + take.hint.len(), is_permanent: false }
+            WriteCost { bytes: VERSION_BYTES + take.hint.len(), has_data: false }
         }
-        Command::Grant { .. } => WriteCost { bytes: LEASE_BYTES, is_permanent: false },
+        Command::Grant { .. } => WriteCost { bytes: LEASE_BYTES, has_data: false },
         _ => return Ok(()),
     };
 
     let (quota, with_history) = (limits.quota_bytes, limits.quota_includes_history);
     let bytes = used_bytes(limits, reader);
-    let limit = if is_permanent { quota } else { quota.saturating_add(quota / 8) };
-    if cost == 0 || (bytes as u64 + cost as u64) < limit {
+    let fits = |reserve: u64| (bytes as u64 + cost as u64) < quota.saturating_add(reserve);
+    if cost == 0
+        || fits(if has_data { 0 } else { quota / 8 })
+        || (!with_history && fits(quota / 16) && frees_space(reader, command))
+    {
         return Ok(());
     }
     let (data, remedy) = if with_history {
@@ -75,16 +91,54 @@ fn put_cost(reader: &MvccReader, put: &txn::PutCommand) -> WriteCost {
     let mut value = put.value.len();
     if put.ignore_value {
         // The new version contains a copy of the current value.
-        let current = reader.get(&put.key, None).ok().and_then(|(_, kv)| kv);
-        value = current.map_or(0, |kv| kv.value_len());
+        value = current(reader, &put.key).map_or(0, |kv| kv.value_len());
     }
-    let bytes = VERSION_BYTES + put.key.len() + value;
-    WriteCost { bytes, is_permanent: put.lease.get() == 0 }
+    let bytes = put.key.len() + value;
+    let is_holder = bytes <= MAX_HOLDER_BYTES && is_holder_key(&put.key, put.lease);
+    WriteCost { bytes: VERSION_BYTES + bytes, has_data: !is_holder }
 }
 
 fn enqueue_cost(enqueue: &EnqueueCommand) -> WriteCost {
-    let bytes = VERSION_BYTES + enqueue.queue.len() + enqueue.value.len();
-    WriteCost { bytes, is_permanent: enqueue.lease.get() == 0 }
+    WriteCost { bytes: VERSION_BYTES + enqueue.queue.len() + enqueue.value.len(), has_data: true }
+}
+
+fn current(reader: &MvccReader, key: &[u8]) -> Option<KeyValue> {
+    reader.get(key, None).ok().and_then(|(_, kv)| kv)
+}
+
+/// Returns whether a command would replace or delete at least as much as it adds, if it ran now.
+fn frees_space(reader: &MvccReader, command: &Command) -> bool {
+    match command {
+        Command::Put(put) => put_growth(reader, put) <= 0,
+        Command::Txn(txn) => txn_growth(reader, txn) <= 0,
+        _ => false,
+    }
+}
+
+fn version_bytes(kv: &KeyValue) -> usize {
+    VERSION_BYTES + kv.key().len() + kv.value_len()
+}
+
+fn put_growth(reader: &MvccReader, put: &txn::PutCommand) -> i128 {
+    let replaced = current(reader, &put.key).as_ref().map_or(0, version_bytes);
+    put_cost(reader, put).bytes as i128 - replaced as i128
+}
+
+/// Returns by how many bytes the live data grows, with the branch that lets it grow more.
+fn txn_growth(reader: &MvccReader, txn: &txn::TxnCommand) -> i128 {
+    let op_growth = |op: &txn::OpCommand| match op {
+        txn::OpCommand::Put(put) => put_growth(reader, put),
+        txn::OpCommand::Txn(txn) => txn_growth(reader, txn),
+        txn::OpCommand::Enqueue(enqueue) => enqueue_cost(enqueue).bytes as i128,
+        txn::OpCommand::Delete(delete) => {
+            let first =
+                reader.pin(None).and_then(|at| at.chunk(&delete.range, None, MAX_FREED_KEYS));
+            -(first.iter().flatten().map(version_bytes).sum::<usize>() as i128)
+        }
+        txn::OpCommand::Range(_) => 0,
+    };
+    let branch_growth = |ops: &[txn::OpCommand]| ops.iter().map(op_growth).sum::<i128>();
+    branch_growth(&txn.success).max(branch_growth(&txn.failure))
 }
 
 /// Returns the cost of the more expensive branch.
@@ -98,12 +152,12 @@ fn txn_cost(reader: &MvccReader, txn: &txn::TxnCommand) -> WriteCost {
     let branch_cost = |ops: &[txn::OpCommand]| {
         ops.iter().map(op_cost).fold(WriteCost::default(), |sum, cost| WriteCost {
             bytes: sum.bytes + cost.bytes,
-            is_permanent: sum.is_permanent || cost.is_permanent,
+            has_data: sum.has_data || cost.has_data,
         })
     };
     let (success, failure) = (branch_cost(&txn.success), branch_cost(&txn.failure));
     WriteCost {
         bytes: success.bytes.max(failure.bytes),
-        is_permanent: success.is_permanent || failure.is_permanent,
+        has_data: success.has_data || failure.has_data,
     }
 }

@@ -12,7 +12,7 @@ use crate::api::{
     RangeRead, RevokeResponse, Scope, TimeToLive, TimeToLiveMethod, Transact, Transaction, Txn,
     Watch, WatchSet, keep_alive, leases, revoke,
 };
-use crate::backend::{Backend, Request};
+use crate::backend::{Backend, ConnectionState, Request};
 use crate::coordination::{
     Barrier, DoubleBarrier, Election, Lock, PriorityQueue, Queue, RwLock, Semaphore,
 };
@@ -338,6 +338,24 @@ impl Store {
             self.check_open()?;
         }
         Ok(Header::new(self, self.info().revision))
+    }
+
+    /// Returns whether this node or [client](crate::client) is in contact with its cluster.
+    ///
+    /// A loss of contact shows after one or two election timeouts. The result of a closed handle
+    /// has no meaning.
+    ///
+    /// ```no_run
+    /// # fn example(store: quorate::Store) {
+    /// use quorate::client::ConnectionState;
+    ///
+    /// if let ConnectionState::Reconnecting { since, reason } = store.connection_state() {
+    ///     println!("no contact for {:?}: {reason}", since.elapsed());
+    /// }
+    /// # }
+    /// ```
+    pub fn connection_state(&self) -> ConnectionState {
+        self.backend.connection_state()
     }
 
     /// Ends the sessions of a [client](crate::client), and closes it for all its handles.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::call::{FromResponse, PendingResponse, Steps};
 use crate::api::Store;
-use crate::backend::{Backend, Request, Submission, SubmitMode};
+use crate::backend::{Backend, Request, Submission, SubmitMode, check_response_size};
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::{KeyValue, KeyValues, MissingValues, MvccReader, NeedsValues};
@@ -33,8 +33,26 @@ impl Store {
         submit(&**self.backend(), Request::Values { missing, is_limited: true }, timeout)
     }
 
-    /// Returns `result` with the values that are `missing` in it.
+    /// Fails if the handle serves a client, and a response of `bytes` is too large for it.
+    pub(crate) fn check_response_size(&self, bytes: impl FnOnce() -> usize) -> Result<()> {
+        if self.scope().access().is_some_and(|access| access.client().is_some()) {
+            check_response_size(bytes(), self.limits().max_request_bytes)?;
+        }
+        Ok(())
+    }
+
+    /// Returns a response with the values that are `missing` in it, unless it is too large.
     pub(crate) async fn load_values<T: KeyValues>(
+        &self,
+        mut response: T,
+        missing: Option<MissingValues>,
+        deadline: Option<Instant>,
+    ) -> Result<T> {
+        self.check_response_size(|| response.whole_bytes())?;
+        self.fill_stubs(response, missing, deadline).await
+    }
+
+    async fn fill_stubs<T: KeyValues>(
         &self,
         mut result: T,
         missing: Option<MissingValues>,
@@ -77,7 +95,7 @@ impl Store {
         if !stubs.is_empty()
             && let Ok(missing) = self.response_reader()?.fill_cached(oldest, &mut stubs)
         {
-            read.provide(self.load_values(stubs, missing, deadline).await?);
+            read.provide(self.fill_stubs(stubs, missing, deadline).await?);
         }
         Ok(())
     }

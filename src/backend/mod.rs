@@ -8,11 +8,13 @@ mod request;
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
 pub use self::request::{
     ChunkPage, ChunkQuery, Freshness, KeyHash, KeyIdentity, Lookup, Request, Response,
 };
 use crate::codec::impl_encode;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::format::{Format, FormatRange};
 use crate::ids::{ClusterId, NodeId, Revision, Term};
 use crate::managed_lease::LeaseReleases;
@@ -40,6 +42,38 @@ pub trait Backend: Scheduler {
 
     /// Fails after the backend has shut down, with the error for all further requests.
     fn check_open(&self) -> Result<()>;
+
+    /// Returns whether the backend learns of new writes.
+    fn connection_state(&self) -> ConnectionState {
+        ConnectionState::Connected
+    }
+}
+
+/// Whether a handle is in contact with its cluster: see
+/// [`Store::connection_state`](crate::Store::connection_state).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ConnectionState {
+    /// The node, or the member that serves the client, knows a leader.
+    Connected,
+    /// The node waits for a leader, or the client for a member that has one. Calls wait meanwhile.
+    Reconnecting {
+        /// When the contact ended.
+        since: std::time::Instant,
+        /// Why the last attempts have failed.
+        reason: String,
+    },
+    /// Most members have refused the client for several election timeouts, and none accepts it.
+    ///
+    /// Its name or its certificate is no longer allowed, its format is unsupported, or the cluster
+    /// was replaced. All calls and watchers fail with [`is_refused`](Error::is_refused). The client
+    /// keeps trying, and is connected again when the cause is gone.
+    Refused {
+        /// When the contact ended.
+        since: std::time::Instant,
+        /// The last refusal.
+        reason: String,
+    },
 }
 
 /// The clock of a backend, and the work that a caller's thread can do for it.
@@ -113,6 +147,8 @@ pub struct Submission {
     pub request: Request,
     /// After this time, a request that waits for other members fails.
     pub timeout: Duration,
+    /// On a node, the name of the client for which the request is made.
+    pub client: Option<Bytes>,
     pub response: ResponseSender,
 }
 
@@ -120,7 +156,7 @@ impl Submission {
     /// Returns a submission, and the receiver of its response.
     pub fn new(request: Request, timeout: Duration) -> (Self, oneshot::Receiver<Result<Response>>) {
         let (response, receiver) = oneshot::channel();
-        (Self { request, timeout, response }, receiver)
+        (Self { request, timeout, client: None, response }, receiver)
     }
 }
 
@@ -183,4 +219,26 @@ impl_encode!(struct Limits {
 /// Returns why a backend has shut down, for a call that has ended without a response.
 pub fn shutdown_error(backend: &dyn Backend) -> Error {
     backend.check_open().err().unwrap_or_else(Error::closed)
+}
+
+/// The size of the largest response to a client, unless a single value needs more.
+pub const MAX_RESPONSE_BYTES: usize = 4 << 20;
+
+/// Fails if a response is too large for a client of a member with this limit for requests.
+pub fn check_response_size(bytes: usize, max_request_bytes: usize) -> Result<()> {
+    let limit = MAX_RESPONSE_BYTES.max(2 * max_request_bytes);
+    if bytes <= limit {
+        return Ok(());
+    }
+    let text = format!(
+        "the response is too large for a client: {bytes} bytes (limit {limit}): set a limit, or \
+         read the range in chunks"
+    );
+    Err(Error::new(ErrorKind::TooLarge, text))
+}
+
+/// Reports an unknown outcome, because the kind of `cause` would imply that nothing was written.
+pub fn response_lost(cause: Error) -> Error {
+    let text = "the write was applied, but its response cannot be sent";
+    Error::new(ErrorKind::Unavailable, text).because(cause).with_unknown_outcome()
 }

@@ -413,9 +413,9 @@ define_config! {
     /// Sets the quota: the size of the live data at which writes that add data are rejected.
     ///
     /// Such writes fail with [`is_no_space`](crate::Error::is_no_space). Reads, deletions and
-    /// compactions still work, and a deletion frees space at once. Leases, and keys that are
-    /// attached to a lease, may exceed the quota by an eighth, so that a process can hold a lock
-    /// while it frees space.
+    /// compactions still work, and a deletion frees space at once. A write that replaces or
+    /// deletes as much as it adds may exceed the quota by a sixteenth. Leases, locks and claims may
+    /// exceed it by an eighth, so that a process can hold a lock while it frees space.
     ///
     /// The live data are the current versions of all live keys:
     /// [`Status::live_bytes`](crate::Status::live_bytes). The history does not count, because it is

@@ -9,7 +9,7 @@ use super::wait_queue::{WaitQueueEntry, leave};
 use crate::api::call::{Call, CallContext, Notice};
 use crate::api::txn::Txn;
 use crate::api::{
-    KeyDeletion, SessionRef, Store, Transact, TransactResponse, Transaction, transact,
+    KeyAge, KeyDeletion, SessionRef, Store, Transact, TransactResponse, Transaction, transact,
 };
 use crate::error::{Error, Result};
 use crate::ids::Revision;
@@ -59,9 +59,10 @@ impl LockGuard {
         key: Bytes,
         revision: Revision,
     ) -> Result<Self> {
+        let (lease, age) = (session_ref.lease(), KeyAge::CreatedAt(revision));
         WaitQueueEntry::new(store, session_ref, key.clone(), revision)
             .map(Self::new)
-            .inspect_err(|_| KeyDeletion::created_at(store, key, revision).run_in_background())
+            .inspect_err(|_| KeyDeletion::new(store, key, lease, age).run_in_background())
     }
 
     pub(super) fn entry(&self) -> &Arc<WaitQueueEntry> {

@@ -57,6 +57,8 @@ pub enum ErrorKind {
     Lost,
     /// The request is outside the [`Access`](crate::Access) of the handle or the client.
     PermissionDenied,
+    /// The members no longer accept this client.
+    Refused,
     /// The live data has reached the quota.
     NoSpace,
     /// A bounded queue is full.
@@ -339,6 +341,14 @@ impl Error {
         self.0.kind == ErrorKind::PermissionDenied
     }
 
+    /// Returns whether the members [refuse](crate::client::ConnectionState::Refused) this client.
+    ///
+    /// Calls work again when the cause in the text is gone. If the cluster was restored from a
+    /// backup, only a new client can use it.
+    pub fn is_refused(&self) -> bool {
+        self.0.kind == ErrorKind::Refused
+    }
+
     /// Returns whether a bounded queue is full. The call changed nothing: retry after a pause.
     pub fn is_overloaded(&self) -> bool {
         self.0.kind == ErrorKind::Overloaded
@@ -394,6 +404,11 @@ impl Error {
     pub(crate) fn is_exhausted(&self) -> bool {
         self.io_error().is_some_and(crate::storage::vfs::disk::is_exhausted)
             || self.inner_error().is_some_and(Self::is_exhausted)
+    }
+
+    /// Returns whether a full disk is among the causes.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.find_cause().is_some_and(crate::storage::vfs::disk::is_full)
     }
 
     /// Returns the first of the causes that has this type.
@@ -520,5 +535,5 @@ impl_encode!(enum ErrorKind {
     12: PermissionDenied, 13: NoSpace, 14: Overloaded, 15: Timeout, 16: Unavailable,
     17: MemberNotFound, 18: MemberExists, 19: ClusterExists, 20: NoQuorum, 21: Removed,
     22: DataLost, 23: Closed, 24: Halted, 25: Locked, 26: Foreign, 27: UnsupportedFormat,
-    28: Corrupt, 29: Undecodable, 30: Io,
+    28: Corrupt, 29: Undecodable, 30: Io, 31: Refused,
 });

@@ -253,6 +253,15 @@ impl Mvcc {
         MvccView::new(&self.index, self.revision, self.compacted())
     }
 
+    /// Returns the number of live keys in a range, with the changes of a suspended transaction.
+    ///
+    /// This takes logarithmic time, because the counts in the tree are all for that state.
+    pub fn count_newest(&self, range: &KeyRange) -> usize {
+        let view = MvccView::new(&self.index, self.revision.next(), self.compacted());
+        let page = view.query(&Query { count_only: true, ..Query::new(range.clone()) });
+        page.map_or(0, |page| usize::try_from(page.count).unwrap_or(usize::MAX))
+    }
+
     /// Begins a write transaction, or continues the one that was suspended.
     pub fn begin(&mut self) -> WriteTxn<'_> {
         WriteTxn::new(self)

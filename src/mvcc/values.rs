@@ -88,6 +88,13 @@ pub trait KeyValues {
         has_stubs
     }
 
+    /// Returns the encoded size that they have with their values.
+    fn whole_bytes(&mut self) -> usize {
+        let mut bytes = 0;
+        self.for_each_kv(&mut |kv| bytes += kv.encoded_bytes());
+        bytes
+    }
+
     /// Replaces those that lack their values by the same keys with them.
     fn replace_stubs(&mut self, whole: Vec<KeyValue>) {
         let mut whole = whole.into_iter();

@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use super::shared::NodeShared;
-use crate::backend::{Backend, BackendInfo, Limits, LocalData, Scheduler, Submission, SubmitMode};
+use crate::backend::{
+    Backend, BackendInfo, ConnectionState, Limits, LocalData, Scheduler, Submission, SubmitMode,
+};
 use crate::error::Result;
 use crate::format::Format;
 use crate::ids::{NodeId, Term};
 use crate::managed_lease::LeaseReleases;
 use crate::mvcc::MvccReader;
+use crate::replication::Replica;
 use crate::sync::atomic::Ordering;
 use crate::sync::thread;
 use crate::time::Instant;
@@ -65,6 +68,14 @@ impl Backend for NodeShared {
 
     fn check_open(&self) -> Result<()> {
         if self.has_ended() { Err(self.shutdown_error()) } else { Ok(()) }
+    }
+
+    fn connection_state(&self) -> ConnectionState {
+        if self.watch_hub.has_leader() {
+            return ConnectionState::Connected;
+        }
+        let (since, reason) = self.with_replica(Replica::outage);
+        ConnectionState::Reconnecting { since: self.clock.system_time(since), reason }
     }
 }
 

@@ -53,6 +53,8 @@ pub fn connect(connector: impl Connector) -> Call<Store> {
 
 impl ClientThread {
     fn run(&self, client: &Arc<Client>, connector: impl Connector, parker: &Parker) {
+        #[cfg(feature = "metrics")]
+        let mut gauge = super::metrics_publisher::ClientGauge::default();
         loop {
             self.deferred_tasks.run();
             let tick = client.tick();
@@ -60,6 +62,8 @@ impl ClientThread {
                 contain_panic(CONNECTOR, || connector.open(link));
             }
             let Some(wake_at) = tick.wake_at else { break };
+            #[cfg(feature = "metrics")]
+            gauge.publish_if_due(self.clock.now(), || client.connection_state());
             parker.park_timeout(wake_at.since(self.clock.now()));
         }
         self.deferred_tasks.close();

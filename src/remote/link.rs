@@ -76,7 +76,20 @@ pub(super) trait LinkEnd: Send {
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>>;
     fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()>;
     fn election_timeout(&self) -> Duration;
-    fn fail(&mut self, reason: String);
+    fn fail(&mut self, failure: LinkFailure);
+}
+
+/// Why a link has ended.
+pub(super) struct LinkFailure {
+    pub(super) reason: String,
+    /// Whether the same member will end the next link for the same reason.
+    pub(super) is_refusal: bool,
+}
+
+impl LinkFailure {
+    pub(super) fn temporary(reason: impl fmt::Display) -> Self {
+        Self { reason: reason.to_string(), is_refusal: false }
+    }
 }
 
 impl Link {
@@ -125,7 +138,14 @@ impl Link {
 
     /// Ends the link. On a client, the timeout errors of calls contain the reason.
     pub fn fail(mut self, reason: impl fmt::Display) {
-        self.call(|end| end.fail(reason.to_string()));
+        self.call(|end| end.fail(LinkFailure::temporary(reason)));
+    }
+
+    /// Like [`fail`](Self::fail), for a reason that recurs, such as a rejected certificate.
+    ///
+    /// If most links end in this way, the client is [refused](crate::client::ConnectionState).
+    pub fn refuse(mut self, reason: impl fmt::Display) {
+        self.call(|end| end.fail(LinkFailure { reason: reason.to_string(), is_refusal: true }));
     }
 
     /// Calls the end of the link. A panic in it only ends the link.

@@ -12,7 +12,7 @@
 //! [`MAX_CHANGES`](crate::state_machine::MAX_CHANGES) changes to the store. Each entry counts as
 //! one additional change. The last entry can exceed the limit, so an iteration makes less than
 //! twice as many changes. An iteration also ends after it has examined as many keys as one entry
-//! may.
+//! may, or copied 20 MB. Garbage is collected between two iterations.
 
 use std::collections::VecDeque;
 
@@ -23,6 +23,7 @@ use super::lease_clock::LeaseTicker;
 use super::log_cache::KEPT_QUEUE_ITEMS;
 use super::snapshots::Snapshots;
 use crate::agent::{LeaseAgent, PendingWrites, WriteOwner};
+use crate::backend::{check_response_size, response_lost};
 use crate::entry::{ConfState, Entry, EntryKind};
 use crate::error::Result;
 use crate::ids::{Revision, Term};
@@ -32,7 +33,7 @@ use crate::state_machine::{
 };
 use crate::time::Instant;
 
-/// Copying this many bytes of a response costs as much as examining one key.
+/// Copying this many bytes of a value or a response costs as much as examining one key.
 const COPIED_BYTES_PER_KEY: usize = 256;
 
 /// The committed entries that are not applied yet, and the progress of this iteration.
@@ -160,8 +161,11 @@ impl ApplyHandler<'_> {
         assert_eq!(entry.kind, EntryKind::Normal, "entry {} has no configuration", entry.index);
         let previous = self.machine.mvcc().revision();
         let version = self.machine.members().version();
+        let value_bytes = self.machine.mvcc().written_value_bytes();
         let mut applied = self.machine.apply(entry)?;
-        self.apply_queue.examined += self.machine.examined_keys();
+        let copied = usize::try_from(self.machine.mvcc().written_value_bytes() - value_bytes);
+        self.apply_queue.examined +=
+            self.machine.examined_keys() + copied.unwrap_or(usize::MAX) / COPIED_BYTES_PER_KEY;
         let has_changed_members = applied.response == CommandResponse::Announced
             || self.machine.members().version() != version;
         self.on_response(entry.term, previous, &applied.response);
@@ -172,10 +176,16 @@ impl ApplyHandler<'_> {
         let completed =
             origin.filter(|origin| self.cx.identity.has_made(origin)).and_then(|origin| {
                 let deadline = self.writes.deadline(origin.sequence)?;
-                Some((
-                    self.writes.on_applied(self.cx.now, origin.sequence, applied.response)?,
-                    deadline,
-                ))
+                let (owner, mut response) =
+                    self.writes.on_applied(self.cx.now, origin.sequence, applied.response)?;
+                // The member would read all values from the disk, and then refuse to send them.
+                let max_bytes = self.cx.settings.max_request_bytes;
+                if applied.client.is_some()
+                    && let Err(cause) = check_response_size(response.whole_bytes(), max_bytes)
+                {
+                    response = Response::Failed(response_lost(cause));
+                }
+                Some(((owner, response), deadline))
             });
         let starts_state_check = Command::encoded_checks_state(&entry.data);
         Ok(ApplyOutcome {

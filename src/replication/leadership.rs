@@ -16,7 +16,7 @@ pub struct LeaderHistory {
     /// How often `last` has changed.
     pub changes: u64,
     /// When this member last knew a leader, or when it started. `None` before the first input.
-    last_known_at: Option<Instant>,
+    pub last_known_at: Option<Instant>,
     /// Whether the last event reported that there is no leader.
     pub is_missing: bool,
 }

@@ -394,6 +394,12 @@ impl Replica {
         self.leader_history.is_missing
     }
 
+    /// Returns since when, and why, a member without a leader has had none.
+    pub fn outage(&self) -> (Instant, String) {
+        let reason = self.obstacle().unwrap_or_else(|| "the member has no leader".to_owned());
+        (self.leader_history.last_known_at.unwrap_or(self.cx.now), reason)
+    }
+
     /// Applies and publishes the committed entries of the recovered log.
     fn replay(&mut self) -> Result<()> {
         self.consensus.drain(&mut self.effects)?;
@@ -404,6 +410,7 @@ impl Replica {
                 break;
             }
             self.apply_committed()?;
+            self.machine.limit_memory(self.cx.settings.value_memory_bytes);
         }
         self.apply_queue.publish(&mut self.machine);
         Ok(())

@@ -147,6 +147,7 @@ impl_encode!(enum Command {
 });
 
 const PUT_TAG: u8 = 1;
+const DELETE_TAG: u8 = 2;
 const TXN_TAG: u8 = 3;
 const GRANT_TAG: u8 = 9;
 const RENEW_TAG: u8 = 11;
@@ -367,6 +368,11 @@ impl Command {
             [PUT_TAG, len @ ..0x80, rest @ ..] => rest.get(..usize::from(*len)),
             _ => None,
         }
+    }
+
+    /// Returns whether a payload from [`encode`](Self::encode) deletes a range.
+    pub(super) fn encoded_is_delete(payload: &[u8]) -> bool {
+        payload.get(COMMAND_HEADER_BYTES) == Some(&DELETE_TAG)
     }
 
     /// Returns whether a payload from [`encode`](Self::encode) renews leases.

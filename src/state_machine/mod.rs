@@ -69,9 +69,11 @@ mod backup;
 mod client_origins;
 mod command;
 mod command_response;
+mod cost;
 mod dedup;
 mod execute;
 mod fingerprint;
+mod holder_keys;
 pub mod lease;
 mod lease_keys;
 mod member;
@@ -100,8 +102,9 @@ pub use command::{
     decode_request, encoded_format, encoded_raise, encoded_sequence, set_header,
 };
 pub use command_response::{CommandResponse, Rejection};
+pub use cost::{STEP_COST, write_cost};
 pub use dedup::MAX_WINDOW;
-
+pub use holder_keys::{is_entry_name, is_holder_key};
 pub use lease_keys::LeaseKeys;
 pub use member::{InviteCommand, Member, MemberChange, MemberRejection, Membership, PendingChange};
 pub use restriction::{ClientStamp, Restriction};

@@ -83,8 +83,22 @@ impl Restriction {
         view: &MvccView<'_>,
         examined: &mut usize,
     ) -> Result<(), Rejection> {
+        let released = self.client.as_ref().and_then(|_| command.released_lease());
+        // The member has not checked the access for a release.
+        if let Some(id) = released
+            && state.leases.get(id).is_some_and(|lease| !self.sees(lease))
+        {
+            return Err(Rejection::LeaseNotFound(id));
+        }
+        let given_up =
+            if let Command::Revoke { lease, .. } = command { Some(*lease) } else { released };
+        let is_own = self.client.as_ref().zip(given_up).is_some_and(|(client, id)| {
+            state.leases.get(id).is_none_or(|lease| lease.is_owned_by(&client.name))
+        });
         *examined += self.attributes.len() * LOOKUP_COST;
-        if self.attributes.iter().any(|(key, value)| state.attributes.get(key) != value.as_ref()) {
+        let has_changed =
+            |(key, value): &(Bytes, Option<Bytes>)| state.attributes.get(key) != value.as_ref();
+        if !is_own && self.attributes.iter().any(has_changed) {
             return Err(Rejection::AttributeChanged);
         }
         if self.lease_keys.is_none() && self.client.as_ref().is_none_or(|it| it.owns_all_leases) {

@@ -10,7 +10,7 @@ use super::unfinished::{KEYS_PER_CHANGE, LargeCommand};
 use super::{Command, CommandResponse, StateMachine, decode_command};
 use crate::entry::Entry;
 use crate::error::{Error, Result};
-use crate::mvcc::{KeyRange, KeyValue, KeyValues, Mvcc, STEP_KEYS, VALUE_BATCH_BYTES};
+use crate::mvcc::{GcLimits, KeyRange, KeyValue, KeyValues, Mvcc, STEP_KEYS, VALUE_BATCH_BYTES};
 
 impl StateMachine {
     /// Returns stubs whose values the next entry needs. If there are none, it can be applied.
@@ -59,6 +59,22 @@ impl StateMachine {
     /// Evicts values, like [`Mvcc::evict`], unless a command may still need those in memory.
     pub fn evict(&mut self, budget: u64, work: usize) -> bool {
         self.unfinished.is_none() && !self.keeps_values && self.mvcc.evict(budget, work)
+    }
+
+    /// Frees garbage and evicts values, if a member that opens has accumulated too many.
+    ///
+    /// Freeing a record takes longer than applying an entry, so the node frees the rest later.
+    pub fn limit_memory(&mut self, value_budget: u64) {
+        const MAX_GARBAGE_BYTES: u64 = 32 << 20;
+        if self.mvcc.garbage_bytes() > MAX_GARBAGE_BYTES {
+            self.publish();
+            let limits =
+                GcLimits { work: STEP_KEYS, max_pinned_revisions: 0, oldest_watched: None };
+            while self.mvcc.garbage_bytes() > MAX_GARBAGE_BYTES / 2 && self.collect_garbage(limits)
+            {
+            }
+        }
+        while self.evict(value_budget.saturating_add(MAX_GARBAGE_BYTES), STEP_KEYS) {}
     }
 
     /// Restores the value of a stub, like [`Mvcc::reload`].

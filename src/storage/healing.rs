@@ -67,6 +67,20 @@ impl LockedDirs {
         self.finish_setting_aside()
     }
 
+    /// Returns a pattern for the files that were set aside in each directory, and their total size.
+    pub fn set_aside_files(&self) -> (Vec<String>, u64) {
+        let (mut patterns, mut bytes) = (Vec::new(), 0);
+        for dir in self.directories() {
+            let mut names = list(&*self.vfs, dir).unwrap_or_default();
+            names.retain(|name| aside_cluster(name).is_some());
+            let size = |name| self.vfs.open(&dir.join(name), OpenMode::Read).ok()?.size().ok();
+            bytes += names.iter().filter_map(size).sum::<u64>();
+            let pattern = dir.join(format!("*{}", aside_suffix("*"))).display().to_string();
+            patterns.extend((!names.is_empty()).then_some(pattern));
+        }
+        (patterns, bytes)
+    }
+
     /// Lets the directories count as empty. Only for a member that has never had a state.
     pub fn discard(&self) -> Result<()> {
         let Some(mut found) = self.identity()? else { return Ok(()) };

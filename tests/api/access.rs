@@ -1,7 +1,10 @@
 //! Every call outside its `Access`, through a restricted handle and through a client.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use quorate::client::{LocalConnector, connect};
 use quorate::watch::WatchUpdate;
 use quorate::{
     Access, Bytes, Compare, KeyRange, LeaseId, LocalCluster, Op, Result, Revision, Session, Store,
@@ -312,4 +315,62 @@ fn a_write_depends_on_an_attribute(via: Via) {
     store.attributes().put("roles", "2").wait().unwrap();
     assert!(restricted.put("k", "new").wait().unwrap_err().is_conflict());
     assert_eq!(value(&restricted, "k").unwrap(), b"old");
+}
+
+/// Connects a client with access to `rw/`, and returns it with a function that changes its access.
+fn client_with_changing_access(cluster: &LocalCluster) -> (Store, impl Fn(Access) + use<>) {
+    let access = Arc::new(Mutex::new(Access::none().read_write(prefix("rw/"))));
+    let (server, current) = (cluster.at(0).client_server(), Arc::clone(&access));
+    let connector = LocalConnector::new(move || server.accept("worker", current.lock().clone()));
+    let client = connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
+    (client, move |changed| {
+        *access.lock() = changed;
+        connector.cut();
+    })
+}
+
+/// LSE-29
+#[test]
+fn a_client_that_has_lost_its_access_can_only_give_up_what_it_holds() {
+    for lost in [Access::none(), Access::none().only_while("roles", Some(Bytes::from("old")))] {
+        let (cluster, _) = open_restricted(Via::Node);
+        let ((client, set_access), whole) =
+            (client_with_changing_access(&cluster), cluster.store_at(0).scoped("rw/"));
+        let count = || whole.range(..).wait().unwrap().count;
+        let (session, before) = (client.session(TTL).wait().unwrap(), count());
+        let data = client.put("rw/data", "").lease(session.lease()).wait().unwrap().header;
+        let guard = client.lock("rw/l").acquire(&session).wait().unwrap();
+        let dropped = client.election("rw/e").campaign(&session, "v").wait().unwrap();
+        let claim = client.queue("rw/q").claim(&session).wait().unwrap();
+        set_access(lost);
+        cluster.wait_until("the new access", || client.get("rw/k").wait().is_err());
+
+        let attached = client.txn().when(Compare::lease("rw/data").equals(session.lease()));
+        let attached = attached.when(Compare::create_revision("rw/data").equals(data.revision));
+        assert_denied(attempts![attached.then(Op::delete("rw/data"))], "not a lock");
+        assert!(guard.release().wait().unwrap());
+        drop((dropped, claim));
+        cluster.wait_until("only the data is left", || count() == before + 1);
+        session.close().wait().unwrap();
+        assert_eq!(count(), before);
+    }
+}
+
+/// LSE-29
+#[test]
+fn a_client_neither_releases_nor_takes_over_the_lease_of_another_party() {
+    let (cluster, client) = open_restricted(Via::Client);
+    let (whole, lease) = (cluster.store_at(0), LeaseId::new(7));
+    whole.grant(TTL).id(lease).wait().unwrap();
+    let held = whole.lock("no/l").acquire_with_lease(lease).wait().unwrap();
+    let release = |lease| {
+        let txn = client.txn().when(Compare::lease(held.key.clone()).equals(lease));
+        let txn = txn.when(Compare::create_revision(held.key.clone()).equals(held.create_revision));
+        txn.then(Op::delete(held.key.clone())).wait().unwrap_err()
+    };
+    assert!(release(lease).is_lease_not_found());
+    assert!(release(client.grant(TTL).wait().unwrap().id).is_permission_denied());
+    assert!(whole.get(held.key.clone()).wait().unwrap().kv.is_some());
+    whole.revoke(lease).wait().unwrap();
+    assert_denied(attempts![client.grant(TTL).id(lease)], "a chosen id");
 }

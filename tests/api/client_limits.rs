@@ -72,8 +72,10 @@ fn the_leases_of_one_name_have_a_limit() {
 fn a_client_repeats_a_cleanup_that_the_cluster_has_rejected() {
     let cluster = open(1);
     let store = cluster.store_at(0);
-    let worker = cluster.connect(&[0], "worker", jobs().only_while("frozen", None));
-    let session = worker.session(TTL).wait().unwrap();
+    let worker = cluster.connect(&[0], "worker", Access::all().only_while("frozen", None));
+    // With a lease of its own, the release would not depend on the attribute.
+    let lease = store.grant(TTL).wait().unwrap().id;
+    let session = worker.session(TTL).lease(lease).wait().unwrap();
     let guard = worker.lock("jobs").acquire(&session).wait().unwrap();
     store.attributes().put("frozen", "").wait().unwrap();
     assert!(guard.release().wait().unwrap_err().is_conflict());

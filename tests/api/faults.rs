@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
+use quorate::internals::disk::MemoryDisk;
 use quorate::{Disk, OpenMode, Vfs, VfsFile, VfsLock};
 
 /// How long a test waits for a sync before it fails.
@@ -39,6 +40,8 @@ struct DiskFaultsState {
     has_no_files: bool,
     /// No file can grow as long as this one exists.
     filler: Option<PathBuf>,
+    /// The file whose first block is damaged on the device, but not in the cache.
+    rotten: Option<PathBuf>,
 }
 
 impl FaultyDisk {
@@ -94,6 +97,11 @@ impl DiskFaults {
         self.state.lock().filler = Some(filler.to_owned());
     }
 
+    /// Changes a byte of a file for all reads that bypass the cache.
+    pub(crate) fn rot(&self, path: &Path) {
+        self.state.lock().rotten = Some(path.to_owned());
+    }
+
     fn check_open(&self) -> io::Result<()> {
         const EMFILE: i32 = 24;
         let state = self.state.lock();
@@ -134,6 +142,18 @@ impl Vfs for FaultyDisk {
     fn open_sealed(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
         self.faults.check_open()?;
         self.disk.open_sealed(path)
+    }
+
+    fn open_direct(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
+        self.faults.check_open()?;
+        if self.faults.state.lock().rotten.as_deref() != Some(path) {
+            return self.disk.open(path, OpenMode::Read);
+        }
+        let (mut bytes, device) = (std::fs::read(path)?, MemoryDisk::new());
+        bytes[100] ^= 1;
+        device.create_dir(path.parent().unwrap())?;
+        device.put(path, &bytes);
+        device.open(path, OpenMode::Read)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
 
+use quorate::internals::disk::MemoryDisk;
 use quorate::members::MemberState;
 use quorate::{Config, Error, LocalCluster, Node, Outage};
 
@@ -174,4 +176,30 @@ fn handles_stay_valid_across_a_healing() {
     assert_eq!(seen, written);
     drop(store.lock("l").acquire(&session).wait().unwrap());
     cluster.assert_equal_hashes();
+}
+
+/// BST-22
+#[test]
+fn a_member_without_room_beside_its_old_files_names_them_and_waits() {
+    let (cluster, disk) = (found_with(3, hasty), MemoryDisk::new());
+    let start = || cluster.start_with(2, cluster.config(2).vfs(Arc::new(disk.clone())));
+    cluster.wipe(2).wait().unwrap();
+    start().wait().unwrap();
+    cluster.settle(3);
+    for key in 0..8 {
+        cluster.store_at(2).put(key.to_string(), vec![7; 500_000]).wait().unwrap();
+    }
+    cluster.stop(2).wait().unwrap();
+    disk.edit(&cluster.dir(2).join("identity"), |bytes| bytes[20] ^= 1).unwrap();
+    disk.set_capacity(Some(disk.used() + 2_000_000));
+    start().wait().unwrap();
+
+    let obstacle = wait_for_obstacle(&cluster, 2, "cannot store its snapshot");
+    for text in [&cluster.dir(2).display().to_string(), "needs about 400", "*.aside-*"] {
+        assert!(obstacle.contains(text), "{obstacle}");
+    }
+    let aside = disk.paths().into_iter().filter(|it| it.to_str().unwrap().contains(".aside-"));
+    aside.for_each(|path| disk.delete(&path));
+    cluster.settle(3);
+    assert!(value(&cluster.store_at(2), "7").is_some());
 }

@@ -105,9 +105,9 @@ fn a_full_store_accepts_writes_after_a_delete(via: Via) {
     let store = via.store(&cluster, 0);
     // The node knows its size after it has applied its log. A linearizable read waits for that.
     store.get("0").wait().unwrap();
-    assert!(put(&store, 0).unwrap_err().is_no_space());
+    assert!(put(&store, QUOTA).unwrap_err().is_no_space());
     store.delete("1").wait().unwrap();
-    put(&store, 0).unwrap();
+    put(&store, QUOTA).unwrap();
 }
 
 /// HSH-4

@@ -18,6 +18,7 @@ mod backup_contents;
 mod backups;
 mod basics;
 mod client_limits;
+mod client_outages;
 mod clients;
 mod closing;
 mod cluster;

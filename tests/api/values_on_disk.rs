@@ -296,6 +296,42 @@ fn many_damages_are_repaired_and_no_wrong_value_is_returned() {
     }
 }
 
+/// `DUR-28`.
+#[test]
+fn damage_below_the_cache_is_found_and_repaired_from_the_cache() {
+    let (disk, faults) = FaultyDisk::new();
+    let cluster = cold_cluster(1, BATCH, move |config| {
+        config.vfs(disk.clone()).scrub_interval(Duration::from_millis(10)).max_snapshots(1)
+    });
+    let files = history_files(&cluster.dir(0));
+    let largest = files.iter().max_by_key(|it| fs::metadata(it).map_or(0, |it| it.len())).unwrap();
+    faults.rot(largest);
+    cluster.wait_until("the rewrite", || !largest.exists());
+    assert!(cluster.at(0).status().damages > 0);
+    let read = cluster.store_at(0).range(KeyRange::prefix("key/")).wait().unwrap();
+    assert_values(&read.kvs, 0..BATCH);
+}
+
+/// The values cannot be read, so any other error shows that the member has tried.
+#[test]
+fn a_response_that_is_too_large_for_a_client_reads_no_value() {
+    let cluster = cold_cluster(1, 0, |config| config);
+    for number in 0..6 {
+        cluster.store_at(0).put(key(number), vec![7; 900_000]).wait().unwrap();
+    }
+    evict(&cluster, &[0]);
+    history_files(&cluster.dir(0)).iter().for_each(|path| drop(fs::remove_file(path)));
+    let (client, all) = (cluster.connect(&[0], "worker", Access::all()), KeyRange::prefix("key/"));
+    let errors = [
+        client.range(all.clone()).wait().unwrap_err(),
+        client.txn().then((Op::put("k", ""), Op::range(all.clone()))).wait().unwrap_err(),
+        client.delete(all).prev_values().wait().unwrap_err(),
+    ];
+    for error in errors {
+        assert!(error.to_string().contains("too large for a client"), "{error}");
+    }
+}
+
 /// `DUR-27`.
 #[test]
 fn a_follower_beyond_the_log_keeps_its_files_and_loses_deleted_keys() {

@@ -181,7 +181,13 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         &["crates/quorate-tcp/src/"],
         "the library opens no sockets and needs no runtime; the user chooses a Transport",
     ),
-    (&["std::process", "std::env"], &[], "the library must not depend on the host process"),
+    (&["std::env"], &[], "the library must not depend on the host process"),
+    (
+        &["std::process"],
+        // It compares process ids, because threads do not survive a fork.
+        &["crates/quorate-tcp/src/runtime.rs"],
+        "the library must not depend on the host process",
+    ),
     (&["fastrand::"], &[], "a simulation uses only the random numbers of its seed: use SimRng"),
     (
         &["rand::", "RandomState"],

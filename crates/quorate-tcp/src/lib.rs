@@ -36,8 +36,8 @@
 //! - **Limits**: if a member is slow or unreachable, up to about 73 MiB are queued for it, or four
 //!   times `max_message_bytes` if that is more. More envelopes are dropped, and the node sends them
 //!   again later. The same holds for more than 256 messages of the search.
-//! - **Runtime**: the transport uses the tokio runtime of the calling thread, or starts its own if
-//!   there is none. See [`TcpTransport::bind`].
+//! - **Runtime**: the transport has its own tokio runtime, so a busy application cannot delay
+//!   heartbeats and renewals. [`with_runtime`] selects another one.
 //! - **Diagnostics**: the transport logs through `tracing` why it cannot reach a member, or rejects
 //!   a connection. With the feature `metrics`, it publishes metrics.
 //!   A [guide](quorate::guides::metrics) lists both.
@@ -100,6 +100,7 @@ pub use clients::{
     ClientListener, Connect, connect, connect_without_tls, serve_clients, serve_clients_without_tls,
 };
 pub use quorate;
+pub use runtime::with_runtime;
 pub use tls::{ClientPortTls, Tls};
 pub use transport::TcpTransport;
 

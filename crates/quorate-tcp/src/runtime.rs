@@ -1,14 +1,60 @@
 //! Chooses the tokio runtime of a transport, a client port or a client.
 
+use std::cell::Cell;
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
+use tokio::runtime::{Builder, Handle, Runtime};
 
 /// The threads of a dedicated runtime. With two, a lane can deliver while the other one is busy.
 const WORKER_THREADS: usize = 2;
+
+thread_local! {
+    /// The runtime that [`with_runtime`] has set.
+    static HOST_RUNTIME: Cell<Option<Handle>> = const { Cell::new(None) };
+}
+
+/// Calls `create`, and runs the transports, ports and clients that it creates on `runtime`.
+///
+/// By default they have threads of their own, so that they renew sessions and send heartbeats
+/// however busy the application is. The runtime of the application saves these threads and some
+/// wake-ups, but it must meet these conditions:
+///
+/// - It has I/O and time enabled, and lasts longer than the node or the client.
+/// - Its tasks never block all its threads, for example with a computation or a `wait` call.
+///   Otherwise, sessions expire and members lose their leadership.
+/// - Some threads for `spawn_blocking` stay free, to resolve names and to read certificates. Until
+///   one is free, the last known addresses and certificates apply.
+///
+/// ```no_run
+/// # async fn example(tls: quorate_tcp::Tls) -> quorate::Result<()> {
+/// let runtime = tokio::runtime::Handle::current();
+/// let connect = || quorate_tcp::connect(["store.internal:7001"], tls);
+/// let store = quorate_tcp::with_runtime(&runtime, connect).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Panics
+///
+/// If time is not enabled in `runtime`. A port that `create` binds also panics without I/O.
+pub fn with_runtime<T>(runtime: &Handle, create: impl FnOnce() -> T) -> T {
+    struct Restore(Option<Handle>);
+
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            HOST_RUNTIME.set(self.0.take());
+        }
+    }
+
+    let context = runtime.enter();
+    // Without timers, this panics. Otherwise, only the tasks would, and go unnoticed.
+    drop((tokio::time::interval(Duration::from_secs(1)), context));
+    let _restore = Restore(HOST_RUNTIME.replace(Some(runtime.clone())));
+    create()
+}
 
 /// The runtime of the application, or a dedicated one that ends with the last clone.
 #[derive(Clone)]
@@ -18,37 +64,48 @@ pub(crate) struct ChosenRuntime {
 }
 
 impl ChosenRuntime {
-    /// Returns the runtime of the calling thread if it has several threads, or starts a new one.
+    /// Returns the runtime that [`with_runtime`] has set, or starts a new one.
     pub(crate) fn new() -> io::Result<Self> {
-        Self::current_or(DedicatedRuntime::start)
+        Self::host_or(DedicatedRuntime::start)
     }
 
     /// Like [`new`](Self::new), but all callers share one dedicated runtime.
     pub(crate) fn shared() -> io::Result<Self> {
-        static SHARED: Mutex<Weak<DedicatedRuntime>> = Mutex::new(Weak::new());
-        Self::current_or(|| {
-            let mut shared = SHARED.lock();
-            let runtime = shared.upgrade().map_or_else(DedicatedRuntime::start, Ok)?;
-            *shared = Arc::downgrade(&runtime);
-            Ok(runtime)
-        })
+        static SHARED: Mutex<SharedRuntime> = Mutex::new(SharedRuntime::NONE);
+        Self::host_or(|| SHARED.lock().get(std::process::id()))
     }
 
-    fn current_or(
-        dedicated: impl FnOnce() -> io::Result<Arc<DedicatedRuntime>>,
-    ) -> io::Result<Self> {
-        match Handle::try_current() {
-            // A runtime with one thread does not run while the application blocks that thread.
-            Ok(handle) if handle.runtime_flavor() == RuntimeFlavor::MultiThread => {
-                // Without timers, this panics. Otherwise, only the tasks would, and go unnoticed.
-                drop(tokio::time::interval(Duration::from_secs(1)));
-                Ok(Self { handle, _dedicated: None })
-            }
-            _ => {
-                let dedicated = dedicated()?;
-                let runtime = dedicated.0.as_ref().expect("only `drop` takes the runtime");
-                Ok(Self { handle: runtime.handle().clone(), _dedicated: Some(dedicated) })
-            }
+    fn host_or(dedicated: impl FnOnce() -> io::Result<Arc<DedicatedRuntime>>) -> io::Result<Self> {
+        if let Some(handle) = HOST_RUNTIME.take() {
+            HOST_RUNTIME.set(Some(handle.clone()));
+            return Ok(Self { handle, _dedicated: None });
+        }
+        let dedicated = dedicated()?;
+        let runtime = dedicated.0.as_ref().expect("only `drop` takes the runtime");
+        Ok(Self { handle: runtime.handle().clone(), _dedicated: Some(dedicated) })
+    }
+}
+
+/// The runtime of all clients, and the id of the process that has its threads.
+struct SharedRuntime {
+    runtime: Weak<DedicatedRuntime>,
+    process: u32,
+}
+
+impl SharedRuntime {
+    const NONE: Self = Self { runtime: Weak::new(), process: 0 };
+
+    fn get(&mut self, process: u32) -> io::Result<Arc<DedicatedRuntime>> {
+        match self.runtime.upgrade() {
+            Some(runtime) if self.process == process => Ok(runtime),
+            // A new runtime would be no safer: the lost threads may hold any lock.
+            Some(_) => Err(io::Error::other(format!(
+                "this process is a fork of process {}, which had clients: fork before the first \
+                 connect, or start the child with exec",
+                self.process
+            ))),
+            None => DedicatedRuntime::start()
+                .inspect(|runtime| *self = Self { runtime: Arc::downgrade(runtime), process }),
         }
     }
 }
@@ -67,5 +124,31 @@ impl Drop for DedicatedRuntime {
     fn drop(&mut self) {
         // `drop` would panic on a thread of a runtime. All tasks have ended already.
         self.0.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn the_runtime_of_the_application_is_used_only_on_request() {
+        let host = Handle::current();
+        let uses_host = || {
+            [ChosenRuntime::new(), ChosenRuntime::shared()]
+                .map(|chosen| chosen.unwrap().handle.id() == host.id())
+        };
+        assert_eq!(with_runtime(&host, uses_host), [true; 2]);
+        assert_eq!(uses_host(), [false; 2]);
+    }
+
+    #[test]
+    fn a_fork_cannot_use_the_runtime_of_its_parent() {
+        let mut shared = SharedRuntime::NONE;
+        let parent = shared.get(1).unwrap();
+        assert!(Arc::ptr_eq(&parent, &shared.get(1).unwrap()));
+        assert!(shared.get(2).err().unwrap().to_string().contains("a fork of process 1"));
+        drop(parent);
+        shared.get(2).unwrap();
     }
 }

@@ -16,7 +16,7 @@ use crate::incoming::Incoming;
 use crate::metrics_publisher::MetricsPublisher;
 use crate::outgoing::Outgoing;
 use crate::queue::{QueueSender, queue};
-use crate::runtime::ChosenRuntime;
+use crate::runtime::{ChosenRuntime, with_runtime};
 use crate::scoped_task::ScopedTask;
 use crate::search::{MAX_SEARCH_MESSAGES, SearchSender};
 use crate::socket::SocketListener;
@@ -71,13 +71,7 @@ impl TcpTransport {
     /// `address` is usually `0.0.0.0` or `[::]` with the port from the address of this member.
     /// Other members can connect as soon as the node is open.
     ///
-    /// If the calling thread belongs to a multi-threaded tokio runtime, the transport uses that
-    /// runtime. Otherwise, it starts a runtime with two threads.
-    ///
-    /// A runtime of the application must last longer than the node, and its threads must not be
-    /// blocked, for example by `wait` calls. Some threads for `spawn_blocking` must be free too,
-    /// because the transport needs them to resolve names and to read certificates. If all of them
-    /// wait for the store, it continues with the last known addresses and certificates.
+    /// The transport starts two threads, unless [`with_runtime`] passes it a runtime.
     ///
     /// ```no_run
     /// use quorate_tcp::{TcpTransport, Tls};
@@ -92,10 +86,6 @@ impl TcpTransport {
     /// # Errors
     ///
     /// If the port cannot be bound, or if the threads cannot be started.
-    ///
-    /// # Panics
-    ///
-    /// If I/O or time is not enabled in the runtime of the calling thread.
     pub fn bind(address: impl ToSocketAddrs, tls: Tls) -> io::Result<Self> {
         Self::new(address, Some(tls))
     }
@@ -116,10 +106,6 @@ impl TcpTransport {
     /// # Errors
     ///
     /// The errors of [`bind`](Self::bind).
-    ///
-    /// # Panics
-    ///
-    /// If I/O or time is not enabled in the runtime of the calling thread.
     pub fn bind_without_tls(address: impl ToSocketAddrs) -> io::Result<Self> {
         Self::new(address, None)
     }
@@ -283,7 +269,7 @@ impl fmt::Debug for TcpTransport {
 /// A socket at which a member accepts the other members.
 #[derive(Debug)]
 pub struct PeerListener {
-    /// It must belong to the runtime of the transport.
+    /// It must belong to the runtime that calls [`mixed_transport`], which the transport then uses.
     pub socket: SocketListener,
     /// Whether all of its connections use TLS, or none.
     pub uses_tls: bool,
@@ -302,7 +288,8 @@ pub fn mixed_transport(listeners: Vec<PeerListener>, tls: Option<Tls>) -> io::Re
     if tls.is_none() && listeners.iter().any(|listener| listener.uses_tls) {
         return Err(io::Error::other("a listener uses TLS, but there is no certificate"));
     }
-    let mut transport = TcpTransport::with_listeners(tls, || Ok(listeners))?;
+    let create = || TcpTransport::with_listeners(tls, || Ok(listeners));
+    let mut transport = with_runtime(&tokio::runtime::Handle::current(), create)?;
     transport.allows_plain = true;
     Ok(transport)
 }

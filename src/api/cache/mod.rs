@@ -36,7 +36,7 @@ use super::operation::{Operation, Read, ReadQuery};
 use super::watch::{ListQuery, Listing, Watch};
 use crate::api::Store;
 use crate::api::call::Steps;
-use crate::backend::{Freshness, Lookup, Response};
+use crate::backend::{ConnectionState, Freshness, Lookup, Response};
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::{KeyRange, KeyValue, MvccReader};
@@ -139,7 +139,8 @@ impl ReadQuery for CacheQuery {
 /// # Errors
 ///
 /// After the node has shut down, calls fail with [`is_closed`](crate::Error::is_closed) or
-/// [`is_halted`](crate::Error::is_halted).
+/// [`is_halted`](crate::Error::is_halted). While the members refuse a client, they fail with
+/// [`is_refused`](crate::Error::is_refused).
 ///
 /// ```no_run
 /// # fn example(store: quorate::Store) -> quorate::Result<()> {
@@ -234,6 +235,18 @@ impl Cache {
         self.read_current(CacheState::revision)
     }
 
+    /// Returns since when the cache has learned of no changes, or `None` if it learns of them.
+    ///
+    /// Without [contact](Store::connection_state) to the cluster, the cache keeps returning the
+    /// last state that it knows. Check this if that state may be too old to use.
+    pub fn stale_since(&self) -> Option<std::time::Instant> {
+        match self.shared.store.connection_state() {
+            ConnectionState::Connected => None,
+            ConnectionState::Reconnecting { since, .. }
+            | ConnectionState::Refused { since, .. } => Some(since),
+        }
+    }
+
     /// Waits until the cache has reached `revision`. Returns its revision, which may be later.
     ///
     /// Use this to see a write whose revision is known. On a member that is cut off from the
@@ -318,7 +331,8 @@ impl Cache {
         let shared = &*self.shared;
         shared.store.check_open()?;
         let published = shared.store.backend().watches().catch_up();
-        {
+        // A client learns of no new revision while it is refused, but its watcher has the error.
+        if !shared.store.is_client() || self.stale_since().is_none() {
             let state = shared.state.lock();
             if state.revision() >= published {
                 return Ok(read(&state));

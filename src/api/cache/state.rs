@@ -42,6 +42,15 @@ pub(super) fn key_bounds(range: &KeyRange) -> Option<KeyBounds<'_>> {
     }
 }
 
+/// Returns whether a new listing can continue a watcher that has ended, now or later.
+fn can_relist(end: &WatchEnd) -> bool {
+    match end {
+        WatchEnd::Compacted(_) => true,
+        WatchEnd::Failed(error) => error.is_refused(),
+        _ => false,
+    }
+}
+
 impl CacheState {
     /// Creates the state from a listing, and lets other tasks run meanwhile.
     pub(super) async fn new(listing: Listing) -> Self {
@@ -99,11 +108,11 @@ impl CacheState {
             match self.watcher.pull_matched(Some(waker)) {
                 Ok(Some(batch)) => batch.into_iter().for_each(|event| self.apply(&event)),
                 Ok(None) => break,
-                Err(WatchEnd::Compacted(_)) => match self.watcher.poll_relist(Some(waker))? {
+                Err(end) if !can_relist(&end) => return Err(end.into()),
+                Err(_) => match self.watcher.poll_relist(Some(waker))? {
                     Poll::Ready((revision, current)) => self.replace(revision, current),
                     Poll::Pending => break,
                 },
-                Err(end) => return Err(end.into()),
             }
         }
         let last = self.watcher.next_revision().get().checked_sub(1);

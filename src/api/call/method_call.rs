@@ -309,7 +309,8 @@ impl SubmitContext<'_> {
     }
 
     pub(crate) fn submit<M: Method>(&self, request: Request) -> Result<Submitted<M>> {
-        let (submission, receiver) = Submission::new(request, self.effective_timeout());
+        let (mut submission, receiver) = Submission::new(request, self.effective_timeout());
+        submission.client = self.store.scope().access().and_then(|access| access.client().cloned());
         self.store.backend().submit(submission, self.mode)?;
         Ok(Submitted::Pending(receiver))
     }

@@ -10,7 +10,7 @@ use super::take::{TakenItem, take_response};
 use crate::api::call::{
     FromResponse, Method, MethodCall, Steps, SubmitContext, Submitted, on_response,
 };
-use crate::api::{KeyDeletion, SessionRef, Store};
+use crate::api::{KeyAge, KeyDeletion, SessionRef, Store};
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::managed_lease::PendingDeletion;
@@ -76,7 +76,8 @@ impl Drop for PendingClaim {
             match response.and_then(|response| method.convert(response)) {
                 Ok(Some(ItemClaim { key, token, .. })) => {
                     let store = &method.counted.queue.store;
-                    KeyDeletion::created_at(store, key, token).run_in_background();
+                    KeyDeletion::new(store, key, method.tag.lease, KeyAge::CreatedAt(token))
+                        .run_in_background();
                 }
                 result => method.unclaim_if_unknown(result.as_ref().err()),
             }

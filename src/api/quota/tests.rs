@@ -57,7 +57,9 @@ fn a_write_must_fit_below_the_quota() {
     assert_eq!(error.to_string(), text);
     assert_eq!(node.take_log(), [""; 0], "ALM-3: no request was sent");
     assert_cost(&node, COST, || store.put("key", "value").wait());
-    // The value is unchanged, but the new version contains it again.
+    // The value is unchanged, but the history contains it again.
+    node.include_history_in_quota();
+    store.compact(node.revision()).wait().unwrap();
     assert_cost(&node, COST, || store.put("key", "").ignore_value().wait());
 }
 
@@ -111,12 +113,12 @@ fn an_accepted_write_is_applied() {
     assert!(accepted.iter_mut().all(|put| poll_once(put).is_none()), "each put alone fits");
     node.respond();
     assert!(accepted.iter_mut().all(|put| poll_once(put).unwrap().is_ok()));
-    assert!(store.put("key", "value").wait().unwrap_err().is_no_space());
+    assert!(store.put("new", "value").wait().unwrap_err().is_no_space());
 }
 
 /// ALM-7
 #[test]
-fn a_full_store_rejects_only_permanent_data() {
+fn a_full_store_rejects_only_data() {
     let (node, store, session) = node();
     node.set_quota(node.live_bytes());
     let rejected = [
@@ -125,6 +127,8 @@ fn a_full_store_rejects_only_permanent_data() {
         store.txn().or_else((Op::put("b", "").lease(LEASE), Op::put("c", ""))).wait().err(),
         store.transact(async |tx| tx.put("b", "")).wait().err(),
         store.queue("q").enqueue("").wait().err(),
+        store.queue("q").enqueue("").lease(LEASE).wait().err(),
+        store.put("b", "").lease(LEASE).wait().err(),
     ];
     assert_no_space(&rejected);
     assert!(!node.take_log().iter().any(|line| line.starts_with("write")), "ALM-3");
@@ -136,6 +140,28 @@ fn a_full_store_rejects_only_permanent_data() {
     guard.txn().then(Op::delete("a1")).wait().unwrap();
     store.compact(store.delete("a2").wait().unwrap().header.revision).wait().unwrap();
     guard.release().wait().unwrap();
+}
+
+/// ALM-8
+#[test]
+fn a_full_store_accepts_a_write_that_frees_space() {
+    let (node, store, session) = node();
+    for _ in 0..60 {
+        store.queue("q").enqueue(vec![0; 100]).wait().unwrap();
+    }
+    node.set_quota(node.live_bytes());
+    let job = store.queue("q").claim(&session).wait().unwrap();
+    job.ack().then(Op::put("done", "ok")).wait().unwrap();
+    let exchange = |old, bytes| store.txn().then((Op::delete(old), Op::put("b0", vec![0; bytes])));
+    node.set_quota(node.live_bytes());
+    assert_no_space(&[exchange("a0", 101).wait().err(), exchange("none", 0).wait().err()]);
+    exchange("a0", 100).wait().unwrap();
+    store.put("a1", "shorter").wait().unwrap();
+
+    // Concurrent writes can count the same deletion, so they must leave the reserve.
+    node.set_quota(node.live_bytes() / 17 * 16);
+    assert_no_space(&[store.put("a2", "").wait().err()]);
+    store.queue("q").claim(&session).wait().unwrap().ack().wait().unwrap();
 }
 
 /// LSE-25

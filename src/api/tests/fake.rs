@@ -304,7 +304,7 @@ impl FakeNode {
 impl FakeNodeState {
     /// Executes a request and queues its response.
     fn respond(&mut self, submission: Submission) {
-        let Submission { request, timeout, response } = submission;
+        let Submission { request, timeout, response, .. } = submission;
         let is_write =
             matches!(request, Request::Write(_) | Request::Compact(_) | Request::KeepAlive(_));
         let result = match self.response.clone() {

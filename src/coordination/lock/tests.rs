@@ -422,7 +422,7 @@ fn a_key_without_its_lease_holds_nothing() {
     assert!(notify_and_poll(&node, &mut late).unwrap().unwrap_err().is_lost());
     let second = store.lock("l").acquire(&sessions[1]).wait_timeout(Duration::ZERO).unwrap();
     assert!(first.is_lost() && !second.is_lost());
-    assert!(first.release().wait().unwrap(), "the key is deleted nevertheless");
+    assert!(!first.release().wait().unwrap(), "the key belongs to its last writer");
 }
 
 /// HLP-1

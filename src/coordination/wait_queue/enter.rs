@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{ReadMode, WaitQueue, WaitQueueEntry};
 use crate::api::call::CallContext;
 use crate::api::{
-    Compare, Delete, KeyDeletion, Op, Put, SessionRef, TrackedTxn, Txn, map_missing_lease,
+    Compare, Delete, KeyAge, KeyDeletion, Op, Put, SessionRef, TrackedTxn, Txn, map_missing_lease,
 };
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result};
@@ -93,12 +93,14 @@ impl WaitQueue {
         let txn = self.build_txn(&key, lease, options);
         let tracked = TrackedTxn::new(txn, move |result| match result {
             Ok(done) if done.succeeded() => {
-                KeyDeletion::created_at(&store, created, done.header.revision).run_in_background();
+                let age = KeyAge::CreatedAt(done.header.revision);
+                KeyDeletion::new(&store, created, lease, age).run_in_background();
             }
             // The write may have created the key, or may still create it. A key that is older than
             // the write stays.
             Err(error) if error.is_unknown() => {
-                KeyDeletion::created_after(&store, created, seen_revision).run_later();
+                KeyDeletion::new(&store, created, lease, KeyAge::CreatedAfter(seen_revision))
+                    .run_later();
             }
             _ => {}
         });

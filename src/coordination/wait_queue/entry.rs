@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::view::{EntryQuery, ReadMode, WaitQueueReader, WaitQueueView};
 use crate::api::call::CallContext;
 use crate::api::txn::Fence;
-use crate::api::{KeyDeletion, SessionRef, Store, TrackedTxn};
+use crate::api::{KeyAge, KeyDeletion, SessionRef, Store, TrackedTxn};
 use crate::coordination::guard::LockGuard;
 use crate::error::Result;
 use crate::ids::Revision;
@@ -70,7 +70,8 @@ impl WaitQueueEntry {
         // Mark the entry as lost first: once the key is deleted, the next client can take its turn.
         self.mark_removed();
         let is_first = !self.deletion_requested.swap(true, Ordering::SeqCst);
-        is_first.then(|| KeyDeletion::created_at(&self.store, self.key.clone(), self.token()))
+        let (lease, age) = (self.session_ref.lease(), KeyAge::CreatedAt(self.token()));
+        is_first.then(|| KeyDeletion::new(&self.store, self.key.clone(), lease, age))
     }
 }
 

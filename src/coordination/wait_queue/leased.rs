@@ -22,7 +22,8 @@ use super::{
 };
 use crate::api::call::{Call, CallContext};
 use crate::api::{
-    Branch, Compare, Event, Header, KeyDeletion, KeyRange, KeyValue, Op, Put, Store, TrackedTxn,
+    Branch, Compare, Event, Header, KeyAge, KeyDeletion, KeyRange, KeyValue, Op, Put, Store,
+    TrackedTxn,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
@@ -114,8 +115,8 @@ impl LeasedEntry {
             {
                 return;
             }
-            KeyDeletion::written_at(&left.store, abandoned, done.header.revision)
-                .run_in_background();
+            let age = KeyAge::WrittenAt(done.header.revision);
+            KeyDeletion::new(&left.store, abandoned, lease, age).run_in_background();
         });
         let done = tracked?.run(context).await?;
         let entered_at = done.header.revision;
@@ -183,8 +184,8 @@ impl LeasedEntry {
 impl Drop for LeasedEntry {
     fn drop(&mut self) {
         if !self.is_settled {
-            KeyDeletion::written_at(&self.queue.store, self.key.clone(), self.entered_at)
-                .run_in_background();
+            let (key, age) = (self.key.clone(), KeyAge::WrittenAt(self.entered_at));
+            KeyDeletion::new(&self.queue.store, key, self.lease, age).run_in_background();
         }
     }
 }
@@ -211,7 +212,8 @@ pub(in crate::coordination) async fn hold_key(
     let txn = txn.or_else(Op::put(key.clone(), "").ignore_value().ignore_lease());
     let tracked = TrackedTxn::new(txn, move |result| {
         if let Some(done) = result.ok().filter(|done| done.succeeded()) {
-            KeyDeletion::written_at(&store, key, done.header.revision).run_in_background();
+            let age = KeyAge::WrittenAt(done.header.revision);
+            KeyDeletion::new(&store, key, lease, age).run_in_background();
         }
     });
     Ok(tracked?.run(context).await?.succeeded())

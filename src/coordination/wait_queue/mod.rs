@@ -65,9 +65,9 @@ pub(super) use self::rule::MAX_WATCHED_KEYS;
 pub(super) use self::rule::{Blockers, LockRule};
 use self::view::WaitQueueReader;
 pub(super) use self::view::{ReadMode, Selection, key_range};
-use crate::api::{KeyRange, KeyValue, Store};
+use crate::api::{KeyRange, KeyValue, Store, is_entry_name};
 use crate::error::{Error, Result};
-use crate::ids::{LeaseId, Revision};
+use crate::ids::Revision;
 
 /// A wait queue: a directory of keys in a store.
 #[derive(Clone, Debug)]
@@ -110,30 +110,8 @@ pub(super) fn directory(name: &Bytes) -> Result<Bytes> {
 }
 
 /// Returns whether a key is an entry of the wait queue in `directory`, and not other data.
-///
-/// The name of an entry begins with the hexadecimal id of its lease. For etcd clients, that is the
-/// whole name. This module appends a member or a client, a number and an optional suffix such as a
-/// priority, separated by "-".
 pub(super) fn is_wait_queue_entry(directory: &[u8], kv: &KeyValue) -> bool {
-    let Some(name) = kv.key().strip_prefix(directory) else { return false };
-    if kv.lease() == LeaseId::new(0) {
-        return false;
-    }
-    let mut parts = name.split(|byte| *byte == b'-');
-    if parts.next() != Some(kv.lease().to_string().as_bytes()) {
-        return false;
-    }
-    let is_hex = |part: &[u8]| {
-        !part.is_empty() && part.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
-    };
-    match (parts.next(), parts.next(), parts.next(), parts.next()) {
-        (None, ..) => true,
-        (Some(member), Some(number), suffix, None) => {
-            let is_plain = |part: &[u8]| part.iter().all(u8::is_ascii_alphanumeric);
-            is_hex(member) && is_hex(number) && suffix.is_none_or(is_plain)
-        }
-        _ => false,
-    }
+    kv.key().strip_prefix(directory).is_some_and(|name| is_entry_name(name, kv.lease()))
 }
 
 /// Returns the suffix in the key of an entry: the last part of its name, if it has one.

@@ -24,6 +24,7 @@ use crate::state_machine::{
 use crate::time::Instant;
 
 use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
+use super::write_queue::WriteQueue;
 
 /// The name of the application code that runs when a response is sent. Logged if it panics.
 const WAKER: &str = "the waker of a call";
@@ -39,6 +40,7 @@ pub struct Driver {
     /// The indexes of unused slots in `pending_requests`.
     free_slots: Vec<usize>,
     batch: MailboxBatch,
+    write_queue: WriteQueue,
     /// Applied compactions that wait for garbage collection.
     pending_compactions: Vec<PendingCompaction>,
     /// Requests to end the sessions, which wait until no other request is pending.
@@ -79,6 +81,7 @@ impl Driver {
             pending_requests: Vec::new(),
             free_slots: Vec::new(),
             batch: MailboxBatch::default(),
+            write_queue: WriteQueue::default(),
             pending_compactions: Vec::new(),
             closers: Vec::new(),
             lookups: VecDeque::new(),
@@ -114,7 +117,11 @@ impl Driver {
             self.replica.handle(now, Input::Deliver(envelope))?;
         }
         self.batch.envelopes.shrink_to(KEPT_ENVELOPES);
-        while let Some(request) = self.batch.requests.pop_front() {
+        for request in self.write_queue.expire(now) {
+            let text = "the write was not applied: its deadline passed while it waited for others";
+            self.responses.push(request, Response::Failed(Error::new(ErrorKind::Timeout, text)));
+        }
+        while let Some(request) = self.next_request(now) {
             if let Some(input) = self.register_request(request, mailbox) {
                 self.replica.handle(now, input)?;
             }
@@ -127,6 +134,7 @@ impl Driver {
                 output => execute(output)?,
             }
         }
+        self.write_queue.observe(now, self.replica.machine());
         self.finish_compactions(now);
         self.finish_lookups();
         self.finish_drain();
@@ -143,10 +151,17 @@ impl Driver {
         Ok(std::mem::take(&mut self.responses))
     }
 
+    /// Returns the next request for the replica. A write may have to wait for its turn.
+    fn next_request(&mut self, now: Instant) -> Option<PendingRequest> {
+        let (queue, machine) = (&mut self.write_queue, self.replica.machine());
+        let mut arrived = std::iter::from_fn(|| self.batch.requests.pop_front());
+        arrived.find_map(|it| queue.admit(it, machine)).or_else(|| queue.pop(now, machine))
+    }
+
     /// Returns the time at which the next iteration must run at the latest.
     pub fn wake_at(&self) -> Instant {
         let at = self.lookups.front().map_or(self.replica.wake_at(), |next| next.received_at);
-        self.timers.next_due().map_or(at, |due| at.min(due))
+        self.timers.next_due().into_iter().fold(at.min(self.write_queue.wake_at()), Instant::min)
     }
 
     /// Collects some garbage. Examines about `record_count` records, in about 2 µs each.
@@ -196,6 +211,7 @@ impl Driver {
         }
         self.free_slots.clear();
         let mut queued = std::mem::take(&mut self.batch).requests;
+        queued.extend(self.write_queue.take_all());
         mailbox.take_all(&mut self.batch);
         queued.append(&mut self.batch.requests);
         self.batch = MailboxBatch::default();
@@ -211,6 +227,7 @@ impl Driver {
         let limit = mailbox.max_requests();
         out.extend([
             BoundedSize::new("registered requests", self.pending_requests.len(), limit),
+            BoundedSize::new("queued writes", self.write_queue.len(), limit),
             BoundedSize::new("compactions waiting for GC", self.pending_compactions.len(), limit),
             BoundedSize::new("waiting lookups", self.lookups.len(), limit),
             BoundedSize::new("pending timers", self.timers.len(), limit),
@@ -278,7 +295,7 @@ impl Driver {
     fn add_timer(&mut self, pending: PendingRequest, mailbox: &Mailbox) {
         // Timers have a limit of their own, because the replica has no work for them.
         mailbox.mark_completed(1, 0);
-        let limit = mailbox.max_requests();
+        let limit = mailbox.max_timers();
         let added = match pending.request {
             Request::Timer => self.timers.add(pending.deadline(), pending.response, limit),
             Request::MembersChanged(after) => {
@@ -302,6 +319,7 @@ impl Driver {
         let index = usize::try_from(request_id.0).expect("a request id is the index of a slot");
         let pending = self.pending_requests[index].take().expect("a request has one response");
         self.free_slots.push(index);
+        self.write_queue.on_response(&pending);
         // Most outputs of a large batch are responses. Growing the list would copy them repeatedly.
         self.responses.responses.reserve(self.replica.output_count() + 1);
         let machine = self.replica.machine();
@@ -349,6 +367,7 @@ impl Driver {
     /// Lets a closing node continue once no request is pending, or none can complete.
     fn finish_drain(&mut self) {
         let is_idle = self.free_slots.len() == self.pending_requests.len()
+            && self.write_queue.len() == 0
             && self.pending_compactions.is_empty()
             && self.lookups.is_empty();
         while let Some(closer) = self.closers.pop_if(|_| is_idle || self.replica.is_leaderless()) {

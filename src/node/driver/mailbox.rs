@@ -9,12 +9,16 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use bytes::Bytes;
+
+use super::write_queue::SMALL_WRITE_BYTES;
 use crate::backend::{Lookup, Request, ResponseSender, Submission};
 use crate::error::{Error, ErrorKind, Result};
 use crate::replication::envelope::Envelope;
 #[cfg(any(test, feature = "internals"))]
 use crate::replication::inspect::BoundedSize;
 use crate::replication::io::Input;
+use crate::state_machine::Command;
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
 use crate::time::Instant;
@@ -34,7 +38,14 @@ pub struct PendingRequest {
     pub received_at: Instant,
     /// The size of the request, which counts toward `max_request_bytes` until the response.
     pub bytes: usize,
+    /// The name of the client that has sent the request, or `None` for a caller on this node.
+    pub client: Option<Bytes>,
+    /// What a write counts in the write queue (`write_queue.rs`), or 0.
+    pub cost: usize,
 }
+
+/// The reserves are the limits divided by this.
+const RESERVE_DIVISOR: usize = 16;
 
 /// While this many reports are queued, new hints (see [`Mailbox::push_hint`]) are dropped.
 const MAX_HINTS: usize = 1024;
@@ -59,8 +70,8 @@ pub struct MailboxBatch {
 impl PendingRequest {
     /// Returns a timer that has expired or was rejected.
     pub fn timer(response: ResponseSender) -> Self {
-        let (timeout, received_at) = Default::default();
-        Self { request: Request::Timer, response, timeout, received_at, bytes: 0 }
+        let (timeout, received_at, bytes, client, cost) = Default::default();
+        Self { request: Request::Timer, response, timeout, received_at, bytes, client, cost }
     }
 
     pub fn is_timer(&self) -> bool {
@@ -129,7 +140,7 @@ impl Mailbox {
 
     /// Queues a request from a caller, or fails if the mailbox is full or closed.
     pub fn push_request(&self, submission: Submission, received_at: Instant) -> Result<()> {
-        let Submission { request, timeout, response } = submission;
+        let Submission { request, timeout, client, response } = submission;
         let bytes = request.payload_bytes();
         let MailboxLimits { max_requests, max_request_bytes, .. } = self.limits;
         let mut queues = self.queues.lock();
@@ -144,14 +155,17 @@ impl Mailbox {
             request,
             Request::EndSessions | Request::Leave | Request::Values { is_limited: false, .. }
         );
-        if pending >= max_requests && is_limited {
+        let is_renewal = matches!(&request, Request::Write(it) if Command::encoded_is_renewal(it));
+        let limit = if is_renewal { self.max_requests() } else { max_requests };
+        if pending >= limit && is_limited {
             let text = format!(
                 "too many pending requests: {pending} (max_pending_requests is {max_requests})"
             );
             return Err(Error::new(ErrorKind::Overloaded, text));
         }
         let total = self.pending_bytes.load(Ordering::Relaxed) + bytes;
-        if total > max_request_bytes && pending > 0 {
+        let limit = if bytes <= SMALL_WRITE_BYTES { self.max_bytes() } else { max_request_bytes };
+        if total > limit && pending > 0 {
             let text = format!(
                 "pending requests too large: {total} bytes (max_pending_bytes is \
                  {max_request_bytes})"
@@ -166,6 +180,8 @@ impl Mailbox {
             timeout,
             received_at,
             bytes,
+            client,
+            cost: 0,
         });
         self.has_input.store(true, Ordering::Release);
         Ok(())
@@ -269,14 +285,25 @@ impl Mailbox {
         fence(Ordering::SeqCst);
     }
 
-    pub(super) fn max_requests(&self) -> usize {
+    pub(super) fn max_timers(&self) -> usize {
         self.limits.max_requests
+    }
+
+    /// Returns the limit of the pending requests, with the reserve for the renewals of clients.
+    pub(super) fn max_requests(&self) -> usize {
+        self.limits.max_requests + self.limits.max_requests / RESERVE_DIVISOR
+    }
+
+    /// Returns the limit of their size, with the reserve for small requests.
+    fn max_bytes(&self) -> usize {
+        self.limits.max_request_bytes + self.limits.max_request_bytes / RESERVE_DIVISOR
     }
 
     /// Appends the size and the limit of each queue.
     #[cfg(any(test, feature = "internals"))]
     pub fn sizes(&self, out: &mut Vec<BoundedSize>) {
-        let MailboxLimits { max_requests, max_request_bytes, max_envelope_bytes } = self.limits;
+        let (max_requests, max_request_bytes) = (self.max_requests(), self.max_bytes());
+        let max_envelope_bytes = self.limits.max_envelope_bytes;
         let pending = self.pending.load(Ordering::Relaxed);
         out.push(BoundedSize {
             name: "pending requests",

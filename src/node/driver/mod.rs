@@ -29,6 +29,7 @@ mod mailbox;
 mod open;
 mod recovery;
 mod worker;
+mod write_queue;
 
 pub use self::directory::read_backup;
 pub use self::disk_io::{LogStorage, MAX_SNAPSHOT_JOBS, snapshot_head, stuck_worker_error};

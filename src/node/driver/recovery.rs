@@ -5,17 +5,8 @@ use std::collections::VecDeque;
 use crate::entry::{Entry, EntryKind};
 use crate::error::Result;
 use crate::ids::{BootId, ClusterId, NodeId};
-use crate::mvcc::GcLimits;
 use crate::state_machine::{Genesis, MachineLimits, StateMachine, encoded_raise};
 use crate::storage::{HistoryStore, SnapshotHeader, SnapshotReader, StateReceiver};
-
-/// Garbage is collected while the log is applied only if there is more of it than this, in bytes.
-///
-/// Freeing a record takes longer than applying an entry, so the node frees the rest later.
-const MAX_GARBAGE_BYTES: u64 = 128 << 20;
-
-/// The number of records that a garbage collection step examines.
-const GC_RECORDS: usize = 4096;
 
 /// Applies the committed entries of the log, except the newest ones.
 ///
@@ -94,15 +85,12 @@ impl StateReceiver for StateRecovery {
             }
             let entry = self.newest.pop_front().expect("the entry was just found");
             self.machine.apply(&entry)?;
+            self.machine.limit_memory(self.value_budget);
             self.newest_bytes =
                 self.newest_bytes.checked_sub(entry.log_bytes()).expect("the entry was counted");
             self.applied_bytes += entry.log_bytes();
         }
         self.machine.publish();
-        let limits = GcLimits { work: GC_RECORDS, max_pinned_revisions: 0, oldest_watched: None };
-        while self.machine.mvcc().garbage_bytes() > MAX_GARBAGE_BYTES
-            && self.machine.collect_garbage(limits)
-        {}
         Ok(())
     }
 }

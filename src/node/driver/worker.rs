@@ -32,6 +32,8 @@ pub struct SnapshotWorker {
     max_old_bytes: u64,
     /// The records of the staged snapshot, or of an interrupted transfer.
     catch_up: Option<CatchUp>,
+    /// The size of the snapshot that is being received, as far as it is known.
+    received_bytes: u64,
     /// Whether the records of this member were unreadable, or did not fit a received snapshot.
     distrusts_own_records: bool,
 }
@@ -50,6 +52,7 @@ impl SnapshotWorker {
             value_budget: config.value_memory_bytes,
             max_old_bytes: max_old_bytes.max(MIN_OLD_BYTES),
             catch_up: None,
+            received_bytes: 0,
             distrusts_own_records: false,
         };
         // The files of a member that cannot use its data stay as they are.
@@ -179,12 +182,13 @@ impl SnapshotWorker {
                 oldest_retained: self.snapshots.oldest_index().unwrap_or_default(),
             }),
             Err(error) if error.is_closed() => None,
-            Err(error) => Some(snapshot_failed(&error, None)),
+            Err(error) => Some(Input::SnapshotFailed { received: None, reason: error.to_string() }),
         }
     }
 
-    fn stage(&self, file: SnapshotFile) -> Input {
+    fn stage(&mut self, file: SnapshotFile) -> Input {
         let SnapshotFile { metadata, file_bytes, hash, .. } = file;
+        self.received_bytes = self.received_bytes.max(file_bytes);
         let key = SnapshotFileId { index: metadata.index, term: metadata.term, file_bytes, hash };
         let mut slot = self.staging.lock();
         // Drop the previous transfer first, so that a new transfer of the same file can resume
@@ -196,7 +200,7 @@ impl SnapshotWorker {
                 *slot = Some(stage);
                 Input::Staged { hash, stored_bytes }
             }
-            Err(error) => snapshot_failed(&error, Some(hash)),
+            Err(error) => self.receive_failed(&error, hash),
         }
     }
 
@@ -210,7 +214,7 @@ impl SnapshotWorker {
         {
             // Remove the incomplete file, because the log may need its space on the disk.
             slot.take().into_iter().for_each(IncomingSnapshot::discard);
-            return Some(snapshot_failed(&error, Some(hash)));
+            return Some(self.receive_failed(&error, hash));
         }
         Some(Input::Staged { hash, stored_bytes: stage.received_bytes() })
     }
@@ -250,6 +254,7 @@ impl SnapshotWorker {
         let stage = slot.as_mut().filter(|stage| stage.id().hash == hash).ok_or_else(stage_missing);
         let report = stage.and_then(|stage| {
             let catch_up = step(self, stage)?;
+            self.received_bytes = catch_up.sender_bytes.saturating_add(stage.id().file_bytes);
             let positions = catch_up.wanted(MAX_FETCHED_RECORDS);
             if positions.is_empty() {
                 return self.decode(stage, catch_up);
@@ -262,10 +267,28 @@ impl SnapshotWorker {
             slot.take().into_iter().for_each(IncomingSnapshot::discard);
             self.snapshots.remove_unused(u64::MAX);
             if error.is_io() {
-                return snapshot_failed(&error, Some(hash));
+                return self.receive_failed(&error, hash);
             }
             Input::StageFailed { hash, reason: error.to_string() }
         })
+    }
+
+    /// Returns the report that a received snapshot could not be stored, and how to make room.
+    fn receive_failed(&self, error: &Error, hash: u64) -> Input {
+        let mut reason = error.to_string();
+        if error.is_disk_full() {
+            let (needed, (files, bytes)) = (self.received_bytes, self.dirs.set_aside_files());
+            reason += &format!(": the snapshot needs about {needed} bytes on this disk");
+            if !files.is_empty() {
+                // The node never deletes them, because they may be the last good copy.
+                reason += &format!(
+                    "; the files of a former member take {bytes} bytes: if the cluster has all its \
+                     data, delete {}",
+                    files.join(" and ")
+                );
+            }
+        }
+        Input::SnapshotFailed { received: Some(hash), reason }
     }
 
     /// Restores the received state, and replaces the staged file by one that lists the own files.
@@ -291,11 +314,4 @@ fn read_records(read: RecordsRead) -> Input {
 
 fn stage_missing() -> Error {
     Error::corrupt("the staged snapshot is missing")
-}
-
-/// Returns the report that a snapshot could not be written.
-///
-/// `received` is the hash of the snapshot if another member sent it.
-fn snapshot_failed(error: &Error, received: Option<u64>) -> Input {
-    Input::SnapshotFailed { received, reason: error.to_string() }
 }

@@ -124,6 +124,25 @@ fn the_metrics_have_the_label_of_the_cluster_after_a_join() {
     }
 }
 
+#[test]
+fn a_client_counts_in_the_gauge_of_its_state() {
+    let recorder = TextRecorder::default();
+    let counts = || {
+        let series = ["connected", "refused"].map(|it| format!("{CLIENTS}{{state=\"{it}\"}}"));
+        series.map(|name| value(&recorder.render(), &name).to_owned())
+    };
+    metrics::with_local_recorder(&recorder, || {
+        let (mut gauge, start) = (ClientGauge::default(), Instant::default());
+        let since = crate::node::clock::NodeClock::start().system_time(start);
+        let refused = ConnectionState::Refused { since, reason: String::new() };
+        gauge.publish_if_due(start, || ConnectionState::Connected);
+        gauge.publish_if_due(start.after(INTERVAL), || refused);
+        assert_eq!(counts(), ["0", "1"]);
+        drop(gauge);
+        assert_eq!(counts(), ["0", "0"]);
+    });
+}
+
 /// A recorder with a bug.
 struct PanickingRecorder;
 
@@ -160,7 +179,8 @@ fn documented_rows() -> Vec<String> {
     });
     let histograms =
         HISTOGRAMS.iter().map(|(name, text)| format!("| `{name}` | histogram | {text} |"));
-    gauges.chain(counters).chain(histograms).collect()
+    let clients = format!("| `{CLIENTS}{{state}}` | gauge | {CLIENTS_DESCRIPTION} |");
+    gauges.chain(counters).chain(histograms).chain([clients]).collect()
 }
 
 #[test]

@@ -3,15 +3,19 @@
 //! A client pings twice in an election timeout. It moves to another member after one timeout of
 //! silence, or after two in which no quorum has confirmed the state of its member. The second rule
 //! covers a member that is cut off or whose disk hangs, but waits for an ordinary election. So a
-//! client has moved after about three timeouts, and its sessions have four to renew.
+//! client has moved after about three timeouts, and its sessions have four to renew. The next
+//! members may be cut off too, so for a while the client leaves them at the first sign of that.
 
 use std::collections::VecDeque;
 use std::task::Waker;
 use std::time::Duration;
 
+use super::outage::ClientOutage;
 use super::state::ClientContext;
+use crate::error::Error;
 use crate::format::FormatRange;
 use crate::remote::frame::ClientFrame;
+use crate::remote::link::LinkFailure;
 use crate::time::Instant;
 
 /// The number of links in a row that are opened without a pause: one for each of three members.
@@ -23,6 +27,9 @@ const FIRST_PAUSE_DIVISOR: u32 = 32;
 /// The number of election timeouts without a confirmed member after which there is no leader.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
+/// For this many election timeouts after leaving a member without a quorum, a client hurries.
+const HURRY_TIMEOUTS: u32 = 3;
+
 pub(super) struct ClientConnection {
     link: Option<CurrentLink>,
     last_number: u64,
@@ -32,7 +39,10 @@ pub(super) struct ClientConnection {
     open_at: Instant,
     /// When a member was last known to be current.
     confirmed_at: Instant,
+    /// Until then, the client leaves a member that is not current by its second ping.
+    hurries_until: Instant,
     failures: RecentFailures,
+    pub(super) outage: Option<ClientOutage>,
 }
 
 /// Why the last links have ended, since a member last welcomed the client.
@@ -75,7 +85,9 @@ impl ClientConnection {
             attempts: 0,
             open_at: now,
             confirmed_at: now,
+            hurries_until: now,
             failures: RecentFailures::default(),
+            outage: Some(ClientOutage::new(now)),
         }
     }
 
@@ -83,8 +95,10 @@ impl ClientConnection {
     pub(super) fn tick(&mut self, cx: &mut ClientContext) -> Option<u64> {
         if let Some(link) = self.link.as_ref().filter(|link| link.silent_at(cx) <= cx.now) {
             let (number, span) = (link.number, cx.now.since(link.heard_at));
-            self.fail(cx, number, format!("the member has not responded for {span:.1?}"));
+            let reason = format!("the member has not responded for {span:.1?}");
+            self.fail(cx, number, LinkFailure::temporary(reason));
         }
+        self.outage.iter_mut().for_each(|outage| outage.tick(cx));
         if self.link.is_some() || cx.now < self.open_at {
             return None;
         }
@@ -109,16 +123,17 @@ impl ClientConnection {
     }
 
     /// Ends a link, unless the client has given it up already.
-    pub(super) fn fail(&mut self, cx: &mut ClientContext, number: u64, reason: String) {
+    pub(super) fn fail(&mut self, cx: &mut ClientContext, number: u64, failure: LinkFailure) {
         let Some(link) = self.link.take_if(|link| link.number == number) else { return };
         cx.wakeups.wakers.extend(link.waker);
         if cx.route.take().is_some() && self.attempts == 0 {
-            let (id, reason) = (cx.info.member, reason.clone());
+            let (id, reason) = (cx.info.member, failure.reason.clone());
             cx.log(move |cluster| {
                 tracing::info!(%cluster, %id, reason, "the client has left its member");
             });
         }
-        cx.obstacle = Some(self.failures.add(reason));
+        self.outage.get_or_insert(ClientOutage::new(link.heard_at)).on_failure(cx, &failure);
+        cx.obstacle = Some(self.failures.add(failure.reason));
         self.open_at = cx.now.after(self.pause(cx));
     }
 
@@ -144,6 +159,7 @@ impl ClientConnection {
         (link.trusted_at, link.has_leader) = (cx.now, true);
         (cx.route, cx.obstacle) = (Some(link.number), None);
         self.failures.0.clear();
+        self.outage.iter_mut().for_each(ClientOutage::on_welcome);
         if self.attempts == 1 {
             self.confirmed_at = cx.now;
         }
@@ -162,10 +178,30 @@ impl ClientConnection {
         cx.obstacle = (!has_leader).then(|| "the member has no leader".to_owned());
         if is_current {
             (link.trusted_at, self.confirmed_at, self.attempts) = (cx.now, cx.now, 0);
-        } else if cx.now.since(link.trusted_at) >= cx.limits.election_timeout.saturating_mul(2) {
-            let number = link.number;
-            self.fail(cx, number, "no quorum has confirmed the state of the member".to_owned());
+            self.hurries_until = cx.now;
+            self.outage.take().into_iter().for_each(|outage| outage.end(cx));
         }
+        if !has_leader {
+            self.outage.get_or_insert(ClientOutage::new(link.trusted_at));
+        }
+        let timeout = cx.limits.election_timeout;
+        let must_leave = if cx.now < self.hurries_until {
+            !has_leader || cx.now.since(link.trusted_at) >= timeout / 2
+        } else {
+            cx.now.since(link.trusted_at) >= timeout.saturating_mul(2)
+        };
+        if must_leave {
+            if self.attempts == 0 {
+                self.hurries_until = cx.now.after(timeout.saturating_mul(HURRY_TIMEOUTS));
+            }
+            let (number, reason) = (link.number, "no quorum has confirmed the state of the member");
+            self.fail(cx, number, LinkFailure::temporary(reason));
+        }
+    }
+
+    /// Fails while the members refuse the client.
+    pub(super) fn check_not_refused(&self) -> Result<(), Error> {
+        self.outage.as_ref().and_then(ClientOutage::refusal_error).map_or(Ok(()), Err)
     }
 
     /// Returns the hello if the link has not sent it yet.

@@ -27,6 +27,7 @@ impl WatchSource for Arc<Client> {
         let key_bytes = start.len() + end.len();
         let added = self.update(|state| {
             state.cx.check_frame_size(key_bytes)?;
+            state.connection.check_not_refused()?;
             state.check_wait_room()?;
             let revision = state.cx.info.revision;
             let watcher = RemoteWatcher::new(state.cx.now, spec, notifier, revision);

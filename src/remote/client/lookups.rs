@@ -136,9 +136,9 @@ impl ClientLookups {
         }
     }
 
-    pub(super) fn shut_down(&mut self, cx: &mut ClientContext, end: &Error) {
+    pub(super) fn fail_all(&mut self, cx: &mut ClientContext, error: &Error) {
         for pending in std::mem::take(self).pending.into_values() {
-            cx.fail(pending.response, end.duplicate());
+            cx.fail(pending.response, error.duplicate());
         }
     }
 

@@ -7,6 +7,7 @@
 mod connection;
 mod cursor;
 mod lookups;
+mod outage;
 mod state;
 mod watchers;
 mod writes;
@@ -21,11 +22,12 @@ use bytes::Bytes;
 use self::state::{ClientState, ClientWakeups};
 use super::Link;
 use super::frame::{FrameReader, MAX_MEMBER_FRAME_BYTES, MemberFrame};
-use super::link::LinkEnd;
+use super::link::{LinkEnd, LinkFailure};
 use crate::api::{Call, Store};
 use crate::application_code::panic_text;
 use crate::backend::{
-    Backend, BackendInfo, Limits, LocalData, Request, Scheduler, Submission, SubmitMode,
+    Backend, BackendInfo, ConnectionState, Limits, LocalData, Request, Scheduler, Submission,
+    SubmitMode,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::managed_lease::LeaseReleases;
@@ -137,6 +139,20 @@ impl Client {
         self.end.get().map_or(Ok(()), |end| Err(end.duplicate()))
     }
 
+    pub fn connection_state(&self) -> ConnectionState {
+        let state = self.state.lock();
+        let Some((outage, obstacle)) =
+            state.connection.outage.as_ref().zip(state.cx.obstacle.as_ref())
+        else {
+            return ConnectionState::Connected;
+        };
+        let since = self.host.system_time(outage.since);
+        match outage.refusal.clone() {
+            Some(reason) => ConnectionState::Refused { since, reason },
+            None => ConnectionState::Reconnecting { since, reason: obstacle.clone() },
+        }
+    }
+
     /// Returns the error for a change that [`update`](Self::update) has not made.
     fn end_error(&self) -> Error {
         self.check_open().expect_err("the client has ended")
@@ -174,6 +190,10 @@ impl Backend for ClientHandle {
 
     fn check_open(&self) -> Result<()> {
         self.0.check_open()
+    }
+
+    fn connection_state(&self) -> ConnectionState {
+        self.0.connection_state()
     }
 }
 
@@ -222,9 +242,9 @@ impl LinkEnd for ClientLink {
         self.client.update(|state| state.receive(self.number, frames));
         if let Err(cause) = result {
             self.input = FrameReader::default();
-            self.fail(format!(
+            self.fail(LinkFailure::temporary(format!(
                 "the peer is not a member, or uses another protocol version: {cause}"
-            ));
+            )));
         }
     }
 
@@ -249,13 +269,13 @@ impl LinkEnd for ClientLink {
         self.client.state.lock().cx.limits.election_timeout
     }
 
-    fn fail(&mut self, reason: String) {
-        self.client.update(|state| state.connection.fail(&mut state.cx, self.number, reason));
+    fn fail(&mut self, failure: LinkFailure) {
+        self.client.update(|state| state.fail_link(self.number, failure));
     }
 }
 
 impl Drop for ClientLink {
     fn drop(&mut self) {
-        self.fail("the connection was closed".to_owned());
+        self.fail(LinkFailure::temporary("the connection was closed"));
     }
 }

@@ -20,9 +20,11 @@ use crate::managed_lease::ManagedLease;
 use crate::remote::frame::{
     ClientFrame, FRAME_OVERHEAD_BYTES, MAX_WAIT_BYTES, MemberFrame, MemberMessage,
 };
+use crate::remote::link::LinkFailure;
 use crate::state_machine::Origin;
 use crate::time::Instant;
 use crate::waker_set::WakerSet;
+use crate::watch_hub::RemoteEnd;
 
 /// The maximum number of requests without a response, and also of timers.
 const MAX_PENDING_REQUESTS: usize = 16_384;
@@ -119,7 +121,8 @@ impl ClientState {
     pub(super) fn submit(&mut self, submission: &mut Option<Submission>) -> Result<()> {
         let checked = submission.as_ref().expect("a submission is taken once");
         let lookup = self.admit(&checked.request)?;
-        let Submission { request, timeout, response } = submission.take().expect("it was checked");
+        let Submission { request, timeout, response, .. } =
+            submission.take().expect("it was checked");
         let (deadline, cx) = (self.cx.now.after(timeout), &mut self.cx);
         match request {
             Request::Timer => {
@@ -148,6 +151,7 @@ impl ClientState {
             write if write.is_write() => None,
             _ => return Err(Error::invalid("only a node accepts this request")),
         };
+        self.connection.check_not_refused()?;
         let bytes = lookup.as_ref().map_or(request.payload_bytes(), Bytes::len);
         if lookup.is_some() {
             self.cx.check_frame_size(bytes)?;
@@ -214,7 +218,7 @@ impl ClientState {
             self.lookups.cancel_dropped(cx);
             self.writes.resume_cleanup(cx);
             if self.connection.is_leaderless(cx) {
-                self.watchers.on_leaderless(cx);
+                self.watchers.end_where(cx, &RemoteEnd::NoLeader, |spec| spec.needs_leader);
             }
         }
         self.settle();
@@ -289,12 +293,13 @@ impl ClientState {
         match message {
             MemberMessage::Refused(error) => {
                 // A client that was never served is configured wrongly, and says so at once.
-                if cx.info.cluster.get() == 0
-                    && (error.is_permission_denied() || error.is_unsupported_format())
-                {
+                let is_refusal = error.is_permission_denied()
+                    || error.is_unsupported_format()
+                    || error.is_foreign();
+                if is_refusal && !cx.was_served() {
                     return cx.end = Some(error);
                 }
-                return self.connection.fail(cx, link, error.to_string());
+                return self.fail_link(link, LinkFailure { reason: error.to_string(), is_refusal });
             }
             MemberMessage::Welcome { format, cluster, member, limits }
                 if !is_welcomed
@@ -306,11 +311,8 @@ impl ClientState {
                 self.on_welcome(cluster, member, limits);
             }
             _ if !is_welcomed || revision < cx.info.revision => {
-                return self.connection.fail(
-                    cx,
-                    link,
-                    "the member has sent an invalid frame".to_owned(),
-                );
+                let reason = "the member has sent an invalid frame";
+                return self.fail_link(link, LinkFailure::temporary(reason));
             }
             MemberMessage::Welcome { .. } => {}
             MemberMessage::Pong { number, is_current, has_leader, watched } => {
@@ -331,6 +333,17 @@ impl ClientState {
         }
         // Callers receive their responses after the lock is released, so they see this revision.
         (self.cx.info.term, self.cx.info.revision) = (term, revision.max(self.cx.info.revision));
+    }
+
+    /// Ends a link. If the client then counts as refused, this fails all calls and watchers.
+    pub(super) fn fail_link(&mut self, link: u64, failure: LinkFailure) {
+        let cx = &mut self.cx;
+        self.connection.fail(cx, link, failure);
+        if let Err(refusal) = self.connection.check_not_refused() {
+            self.writes.fail_callers(cx, &refusal);
+            self.lookups.fail_all(cx, &refusal);
+            self.watchers.end_where(cx, &RemoteEnd::Failed(Arc::new(refusal)), |_| true);
+        }
     }
 
     fn on_welcome(&mut self, cluster: ClusterId, member: NodeId, limits: Limits) {
@@ -381,7 +394,7 @@ impl ClientState {
     pub(super) fn shut_down(&mut self, end: &Error) {
         let cx = &mut self.cx;
         self.writes.shut_down(cx, end);
-        self.lookups.shut_down(cx, end);
+        self.lookups.fail_all(cx, end);
         self.watchers.shut_down(cx);
         let closers = self.closing.take().into_iter().flat_map(|closing| closing.responses);
         self.timers.take_all().chain(closers).for_each(|it| cx.fail(it, end.duplicate()));
@@ -402,6 +415,11 @@ fn disconnected_error() -> Error {
 }
 
 impl ClientContext {
+    /// Returns whether a member has ever welcomed the client.
+    pub(super) fn was_served(&self) -> bool {
+        self.info.cluster.get() != 0
+    }
+
     /// Returns a new id for a request or a watcher.
     pub(super) fn next_id(&mut self) -> u64 {
         self.last_id += 1;

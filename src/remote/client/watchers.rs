@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::ids::Revision;
 use crate::mvcc::{Event, Position};
 use crate::remote::frame::{ClientFrame, WAIT_OVERHEAD_BYTES};
-use crate::watch_hub::{NotifierQueue, RemoteEnd, RemoteWatcher};
+use crate::watch_hub::{NotifierQueue, RemoteEnd, RemoteWatcher, WatchSpec};
 
 #[derive(Default)]
 pub(super) struct ClientWatchers {
@@ -176,13 +176,17 @@ impl ClientWatchers {
         cx.wakeups.wakers.extend(waker);
     }
 
-    /// Ends the watchers that require a leader.
-    pub(super) fn on_leaderless(&mut self, cx: &mut ClientContext) {
-        let needs_leader =
-            |watcher: &RemoteWatcher| watcher.spec().needs_leader && !watcher.has_ended();
-        let ids = self.watchers.iter().filter(|(_, entry)| needs_leader(&entry.watcher));
+    /// Ends the watchers whose options `must_end` selects.
+    pub(super) fn end_where(
+        &mut self,
+        cx: &mut ClientContext,
+        end: &RemoteEnd,
+        must_end: impl Fn(&WatchSpec) -> bool,
+    ) {
+        let selects = |watcher: &RemoteWatcher| must_end(watcher.spec()) && !watcher.has_ended();
+        let ids = self.watchers.iter().filter(|(_, entry)| selects(&entry.watcher));
         for id in ids.map(|(id, _)| *id).collect::<Vec<_>>() {
-            let waker = self.change(cx, id, |watcher| watcher.end(RemoteEnd::NoLeader));
+            let waker = self.change(cx, id, |watcher| watcher.end(end.clone()));
             cx.wakeups.wakers.extend(waker);
         }
     }

@@ -289,6 +289,15 @@ impl ClientWrites {
         });
     }
 
+    /// Fails the writes of all callers. The agent keeps its own, for the next link.
+    pub(super) fn fail_callers(&mut self, cx: &mut ClientContext, error: &Error) {
+        self.fail_where(cx, |write| write.owner.is_caller().then(|| error.duplicate()));
+        self.backlog_bytes = 0;
+        for (id, ..) in self.backlog.drain(..) {
+            cx.respond(id, Response::Failed(error.duplicate()));
+        }
+    }
+
     fn fail_where(
         &mut self,
         cx: &mut ClientContext,

@@ -19,7 +19,7 @@ use crate::remote::frame::{
     ClientFrame, FRAME_OVERHEAD_BYTES, FrameReader, MAX_FLIGHT_BYTES, MAX_READS, MAX_WAIT_BYTES,
     MemberFrame, MemberMessage, WAIT_OVERHEAD_BYTES,
 };
-use crate::remote::link::LinkEnd;
+use crate::remote::link::{LinkEnd, LinkFailure};
 use crate::state_machine::txn::{MAX_DEPTH, MAX_ITEMS};
 use crate::sync::atomic::Ordering;
 use crate::time::Instant;
@@ -448,7 +448,7 @@ impl LinkEnd for MemberLink {
         self.limits.election_timeout
     }
 
-    fn fail(&mut self, _: String) {}
+    fn fail(&mut self, _: LinkFailure) {}
 }
 
 impl Drop for MemberLink {
@@ -496,5 +496,5 @@ impl LinkEnd for RefusedLink {
         Duration::from_secs(1)
     }
 
-    fn fail(&mut self, _: String) {}
+    fn fail(&mut self, _: LinkFailure) {}
 }

@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{MAX_RESPONSE_BYTES, ServedClient, check_response_size};
+use super::ServedClient;
 use crate::api::await_revision;
 use crate::api::call::{FromResponse, MethodCall, PlainMethod};
 use crate::api::chunks::read_chunk;
 use crate::api::kv::MIN_RELAYED_TXN_OPS;
 use crate::api::operation::{ReadQuery, is_fresh};
 use crate::backend::{
-    ChunkPage, ChunkQuery, Freshness, KeyHash, KeyIdentity, Lookup, Request, Response,
+    ChunkPage, ChunkQuery, Freshness, KeyHash, KeyIdentity, Lookup, MAX_RESPONSE_BYTES, Request,
+    Response,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::LeaseId;
@@ -134,7 +135,7 @@ impl ServedClient {
         let steps = txn.run(store, self.fresh_reader(freshness, timeout).await?, None)?;
         let response = self.scan_turn.complete(steps).await?;
         check_pages(&response, max_keys)?;
-        check_response_size(response.data_bytes(), &limits)?;
+        store.check_response_size(|| response.data_bytes())?;
         Ok(response)
     }
 
@@ -166,7 +167,7 @@ impl ServedClient {
         let request = self.store.scoped(&scope).time_to_live(lease).timeout(timeout);
         let found = if with_keys { request.keys() } else { request }.await?;
         let bytes = found.keys.iter().map(|key| scope.len() + key.len() + size_of::<u32>()).sum();
-        check_response_size(bytes, &self.store.limits())?;
+        self.store.check_response_size(|| bytes)?;
         let keys = found.keys.iter().map(|key| [&scope[..], key].concat().into()).collect();
         let info = found.granted.zip(found.remaining);
         let info =

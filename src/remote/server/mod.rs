@@ -16,13 +16,10 @@ use self::link::{MemberLink, RefusedLink};
 use self::reservations::Reservations;
 use super::Link;
 use crate::api::{Access, Store};
-use crate::backend::{Backend, Limits};
-use crate::error::{Error, ErrorKind, Result};
+use crate::backend::Backend;
+use crate::error::Error;
 use crate::membership::MAX_NAME_BYTES;
 use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-
-/// The size of the largest response, unless a single value needs more.
-const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// Serves the [clients](crate::client) of a node. Created by
 /// [`Node::client_server`](crate::Node::client_server).
@@ -124,21 +121,4 @@ struct ServedClient {
     store: Store,
     server: Arc<ClientServerShared>,
     scan_turn: tasks::ScanTurn,
-}
-
-fn max_response_bytes(limits: &Limits) -> usize {
-    MAX_RESPONSE_BYTES.max(2 * limits.max_request_bytes)
-}
-
-/// Fails if a response is too large for a link.
-fn check_response_size(bytes: usize, limits: &Limits) -> Result<()> {
-    let limit = max_response_bytes(limits);
-    if bytes <= limit {
-        return Ok(());
-    }
-    let text = format!(
-        "the response is too large for a client: {bytes} bytes (limit {limit}): set a limit, or \
-         read the range in chunks"
-    );
-    Err(Error::new(ErrorKind::TooLarge, text))
 }

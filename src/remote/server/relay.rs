@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
+use super::ServedClient;
 use super::lookups::{check_pages, limit_pages};
-use super::{ServedClient, check_response_size};
 use crate::api::Store;
 use crate::api::call::{MethodCall, PlainMethod};
 use crate::api::kv::encode_relayed;
 use crate::api::txn::complete_reads;
-use crate::backend::Request;
+use crate::backend::{Request, response_lost};
 use crate::error::{Error, ErrorKind, Result};
 use crate::remote::frame::RelayedWrite;
 use crate::state_machine::{ClientStamp, Command, CommandResponse, Rejection, decode_request};
@@ -69,7 +69,7 @@ impl ServedClient {
             }
             response => response,
         };
-        check_response_size(response.data_bytes(), &limits).map_err(response_lost)?;
+        self.store.check_response_size(|| response.data_bytes()).map_err(response_lost)?;
         Ok(response)
     }
 }
@@ -94,12 +94,6 @@ fn check_proposer(response: CommandResponse) -> Result<CommandResponse> {
         CommandResponse::Rejected(full @ Rejection::WindowFull(_)) => Err(full.into()),
         response => Ok(response),
     }
-}
-
-/// Reports an unknown outcome, because the kind of `cause` would imply that nothing was written.
-fn response_lost(cause: Error) -> Error {
-    let text = "the write was applied, but its response cannot be sent";
-    Error::new(ErrorKind::Unavailable, text).because(cause).with_unknown_outcome()
 }
 
 #[cfg(test)]

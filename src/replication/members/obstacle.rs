@@ -69,12 +69,15 @@ impl Replica {
         }
     }
 
-    /// Returns whether the first snapshot of this member has not begun to arrive.
+    /// Returns whether the first snapshot of this member has not begun to arrive, or has failed.
     fn waits_for_state(&self) -> bool {
-        !self.has_state() && self.snapshots.incoming.is_none()
+        !self.has_state() && (self.snapshots.incoming.is_none() || self.snapshots.failure.is_some())
     }
 
     fn joining_obstacle(&self) -> String {
+        if let Some(failure) = &self.snapshots.failure {
+            return format!("this node has joined, but cannot store its snapshot: {failure}");
+        }
         let others = self.cx.peers.view.members.iter().filter(|it| it.id != self.cx.identity.node);
         let addresses: VecSet<_> = others.map(|member| &member.address).collect();
         format!(

@@ -84,6 +84,8 @@ pub struct Snapshots {
     pub retry_at: Instant,
     /// The delay between the last failed snapshot and the next one.
     retry_delay: Duration,
+    /// Why the last snapshot could not be stored, until one is.
+    pub failure: Option<String>,
     /// The number of the last outgoing transfer.
     last_transfer: u64,
     /// The number of the last request for the records of an incoming snapshot.
@@ -122,6 +124,7 @@ impl Snapshots {
             log_bytes: 0,
             retry_at: Instant::default(),
             retry_delay: Duration::ZERO,
+            failure: None,
             last_transfer: u64::from(boot.count) << 40,
             last_request: u64::from(boot.count) << 31,
             reading: VecSet::new(),
@@ -234,12 +237,13 @@ impl Snapshots {
     pub fn set_saved(&mut self, consensus: &mut Consensus, file: SnapshotFile) {
         consensus.snapshot_saved(file.metadata.clone());
         self.saved = Some(file);
-        self.retry_delay = Duration::ZERO;
+        (self.retry_delay, self.failure) = (Duration::ZERO, None);
     }
 
     /// Handles a snapshot that could not be stored: one of this member, or the received one with
     /// the hash `received`.
     pub fn on_failed(&mut self, cx: &Context, received: Option<u64>, reason: String) {
+        self.failure = Some(reason.clone());
         cx.report(move |cluster, member| {
             tracing::warn!(%cluster, member, reason, "cannot write a snapshot: retrying later");
         });

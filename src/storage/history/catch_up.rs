@@ -23,6 +23,8 @@ use crate::mvcc::{
 ///
 /// After an interruption, it can continue with the same snapshot or any later one.
 pub struct CatchUp {
+    /// The size of the records in the files of the sender. This member needs at most as much room.
+    pub sender_bytes: u64,
     dir: Arc<HistoryDir>,
     header: SnapshotHeader,
     list: RecordList,
@@ -63,6 +65,7 @@ impl CatchUp {
         let appended = base.map(|base| save::append(dir, base, &|| Ok(()))).transpose()?;
         let own = base.into_iter().flat_map(PinnedHistory::all_records).map(Record::position);
         Ok(Self {
+            sender_bytes: 0,
             dir: Arc::clone(dir),
             header,
             list,

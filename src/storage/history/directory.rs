@@ -120,6 +120,11 @@ impl FileClaim {
         self.opened(self.dir.vfs.open(&self.path, OpenMode::Read))
     }
 
+    /// Opens the file for reads from the device. A missing file is damage.
+    pub(super) fn open_direct(&self) -> Result<Arc<dyn VfsFile>> {
+        self.opened(self.dir.vfs.open_direct(&self.path))
+    }
+
     /// Returns the handle for random reads, and opens it if necessary.
     pub(super) fn open_sealed(self: &Arc<Self>) -> Result<Arc<dyn VfsFile>> {
         if let Some(handle) = self.open_handle() {

@@ -171,11 +171,11 @@ impl HistoryFile {
         Err(error)
     }
 
-    /// Checks the blocks and the stubs of a group, and records each damage.
+    /// Checks the blocks and the stubs of a group on the device, and records each damage.
     pub(super) fn scrub(&self, group: usize) {
         let GroupSpan { blocks, stubs } = &self.groups[group];
         let first_at = |offset| self.blocks.partition_point(|it| u64::from(it.offset) < offset);
-        let file = match self.claim.open() {
+        let file = match self.claim.open_direct() {
             Ok(file) => file,
             Err(error) => return self.note_blocks(0..self.blocks.len(), &error),
         };
@@ -186,6 +186,12 @@ impl HistoryFile {
             if bytes.and_then(|bytes| self.check_block(bytes, block)).is_ok() {
                 // The last failure was temporary.
                 self.damage.lock().offsets.remove(&span.start);
+            } else if self.is_intact_in_cache(block) {
+                // No value is lost yet. The damaged file is rewritten, with reads from the cache.
+                let mut damage = self.damage.lock();
+                damage.offsets.remove(&span.start);
+                damage.unreported.remove(&block);
+                damage.offsets.insert(stubs.start);
             }
         }
         // No read needs the header or the padding, but a disk that has changed them is suspect.
@@ -203,6 +209,11 @@ impl HistoryFile {
         if let Some(error) = checks.into_iter().find_map(Result::err) {
             self.note(stubs.start, &error);
         }
+    }
+
+    fn is_intact_in_cache(&self, block: usize) -> bool {
+        let bytes = self.claim.open().and_then(|file| self.claim.read(&*file, &self.span(block)));
+        bytes.and_then(|bytes| self.check_block(&bytes, block)).is_ok()
     }
 
     fn check_constant(

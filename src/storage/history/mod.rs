@@ -117,8 +117,14 @@ impl HistoryStore {
         base: Option<&PinnedHistory>,
     ) -> Result<CatchUp> {
         self.format().raise(header.format);
-        list::read_entries(sections)?;
-        CatchUp::start(&self.dir, (header, list::read_records(sections)?), earlier, base)
+        let sender_bytes = list::read_entries(sections)?
+            .iter()
+            .map(|it| it.record_bytes)
+            .fold(0, u64::saturating_add);
+        let listed = (header, list::read_records(sections)?);
+        let mut catch_up = CatchUp::start(&self.dir, listed, earlier, base)?;
+        catch_up.sender_bytes = sender_bytes;
+        Ok(catch_up)
     }
 
     /// Closes the files that are open for random reads.

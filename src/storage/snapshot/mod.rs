@@ -146,10 +146,12 @@ impl SnapshotStore {
         self.inner.path(key)
     }
 
-    /// Checks the whole content of the newest snapshot file.
+    /// Checks the whole content of the newest snapshot file on the device.
     pub(super) fn verify_newest(&self) -> Result<()> {
         let newest = self.inner.state.lock().infos.keys().next_back().copied();
-        newest.map_or(Ok(()), |key| self.inner.open(key)?.1.verify().map(drop))
+        let Some(path) = newest.map(|key| self.path(key)) else { return Ok(()) };
+        let file = self.inner.vfs.open_direct(&path).map_err(io_context("open", &path))?;
+        file::open(file, &path)?.1.verify().map(drop)
     }
 
     /// Removes the oldest snapshots if more than `max` count.

@@ -50,6 +50,11 @@ impl Vfs for ContainedVfs {
         Ok(Box::new(ContainedFile(file)))
     }
 
+    fn open_direct(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
+        let file = contain(|| self.0.open_direct(path))?;
+        Ok(Box::new(ContainedFile(file)))
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         contain(|| self.0.rename(from, to))
     }

@@ -106,6 +106,17 @@ impl Vfs for Disk {
         Ok(Box::new(DiskFile(file)))
     }
 
+    /// Opens the file with `O_DIRECT`, if its file system supports that.
+    #[cfg(target_os = "linux")]
+    fn open_direct(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
+        match super::direct::DirectFile::open(path) {
+            Err(error) if error.kind() == ErrorKind::InvalidInput => {
+                self.open(path, OpenMode::Read)
+            }
+            file => Ok(Box::new(file?)),
+        }
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         fs::rename(from, to)
     }
@@ -173,8 +184,11 @@ impl Drop for LockedFile {
 
 /// Returns whether a call failed only because the disk is full or no file descriptor is free.
 pub(crate) fn is_exhausted(error: &io::Error) -> bool {
-    let is_full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
-    is_full || error.raw_os_error().is_some_and(|code| NO_HANDLE_ERRORS.contains(&code))
+    is_full(error) || error.raw_os_error().is_some_and(|code| NO_HANDLE_ERRORS.contains(&code))
+}
+
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
 /// `EMFILE` and `ENFILE`, which have the same numbers on all Unix systems, or

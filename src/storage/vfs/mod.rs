@@ -4,6 +4,8 @@
 //! in memory, and in tests on a simulated disk that fails or loses power at a chosen operation.
 
 mod contained;
+#[cfg(target_os = "linux")]
+mod direct;
 pub(crate) mod disk;
 mod mapped;
 #[cfg(test)]
@@ -139,13 +141,24 @@ pub trait Vfs: Send + Sync + 'static {
     ///
     /// Storage never writes, truncates or [discards](Self::discard) such a file: it only
     /// [removes](Self::remove) it. An implementation can therefore cache the content, and should
-    /// not read ahead. To check the bytes on the device, storage uses [`open`](Self::open) instead.
-    /// By default, this calls `open` with [`OpenMode::Read`].
+    /// not read ahead. By default, this calls [`open`](Self::open) with [`OpenMode::Read`].
     ///
     /// # Errors
     ///
     /// Fails with [`NotFound`](io::ErrorKind::NotFound) if the file does not exist.
     fn open_sealed(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
+        self.open(path, OpenMode::Read)
+    }
+
+    /// Opens a file for reads that come from the device, and neither use nor change a cache.
+    ///
+    /// The scrub uses this, because a cache hides damage until the machine restarts. The reads have
+    /// any offset and length. By default, this calls [`open`](Self::open) with [`OpenMode::Read`].
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`NotFound`](io::ErrorKind::NotFound) if the file does not exist.
+    fn open_direct(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
         self.open(path, OpenMode::Read)
     }
 

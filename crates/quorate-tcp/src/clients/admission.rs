@@ -7,8 +7,10 @@ use tokio::sync::watch;
 
 /// The default limit of the connections: a cluster has at most this number of clients that write.
 const MAX_CONNECTIONS: usize = 4_096;
-/// The default limit for one name, which leaves room for the other names.
-const MAX_CONNECTIONS_PER_NAME: usize = 2_048;
+/// A name gets a connection only while it has at most this many for each one that would stay
+/// free. So it leaves an eighth of the room to the next name (Choudhury and Hahne, "Dynamic queue
+/// length thresholds for shared-memory packet switches").
+const CONNECTIONS_PER_FREE: usize = 7;
 /// The maximum number of connections whose client is not accepted yet.
 const MAX_HANDSHAKES: usize = 2_048;
 
@@ -23,7 +25,6 @@ pub(super) struct ClientAdmission {
 #[derive(Debug)]
 struct AdmissionTable {
     max_connections: usize,
-    max_per_name: usize,
     count: usize,
     /// The number of connections of each name, which is never 0, and a sender that closes them.
     names: BTreeMap<String, (usize, watch::Sender<()>)>,
@@ -33,35 +34,30 @@ impl ClientAdmission {
     pub(super) fn new(open_files: usize) -> Self {
         let table = Mutex::new(AdmissionTable {
             max_connections: MAX_CONNECTIONS,
-            max_per_name: MAX_CONNECTIONS_PER_NAME,
             count: 0,
             names: BTreeMap::new(),
         });
         Self { open_files, table }
     }
 
-    pub(super) fn set_limits(&self, max_connections: usize, max_per_name: usize) {
-        let mut table = self.table.lock();
-        (table.max_connections, table.max_per_name) = (max_connections, max_per_name);
+    pub(super) fn set_max_connections(&self, max_connections: usize) {
+        self.table.lock().max_connections = max_connections;
     }
 
     /// Counts a connection until the result is dropped. Fails with the reason if there is no room.
     pub(super) fn admit<'a>(&'a self, name: &'a str) -> Result<AdmittedClient<'a>, String> {
         let mut table = self.table.lock();
-        let AdmissionTable { max_connections, max_per_name, count, .. } = *table;
         // With the handshakes, this leaves a quarter for the log, the members and the application.
-        if count >= self.open_files / 2 {
+        let limit = table.max_connections.min(self.open_files / 2);
+        let (free, own) =
+            (limit.saturating_sub(table.count), table.names.get(name).map_or(0, |it| it.0));
+        if free == 0 || own > (free - 1).saturating_mul(CONNECTIONS_PER_FREE) {
+            let whose = if free == 0 { "clients".to_owned() } else { format!("{name:?}") };
+            let remedy =
+                if limit < table.max_connections { "`ulimit -n`" } else { "set_max_connections" };
             return Err(format!(
-                "too many connections of clients: the limit is half of the {} files that the \
-                 process may open: raise `ulimit -n`",
-                self.open_files
+                "too many connections of {whose} (limit {limit} for all names): raise {remedy}"
             ));
-        }
-        if count >= max_connections {
-            return Err(format!("too many connections of clients (limit {max_connections})"));
-        }
-        if table.names.get(name).map_or(0, |(count, _)| *count) >= max_per_name {
-            return Err(format!("too many connections of {name:?} (limit {max_per_name})"));
         }
         table.count += 1;
         let (count, closing) = table.names.entry(name.to_owned()).or_default();
@@ -130,21 +126,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_limit_applies_until_a_connection_ends() {
-        let admission = ClientAdmission::new(8);
-        admission.set_limits(3, 2);
-        let admit = |name| admission.admit(name);
-        let mut open = vec![admit("a").unwrap(), admit("a").unwrap()];
-        assert!(admit("a").unwrap_err().contains("of \"a\" (limit 2)"));
-        open.push(admit("b").unwrap());
-        assert!(admit("c").unwrap_err().contains("of clients (limit 3)"));
-        admission.set_limits(9, 2);
-        open.push(admit("c").unwrap());
-        assert!(admit("d").unwrap_err().contains("half of the 8 files"));
-        drop(open.remove(0));
-        open.push(admit("a").unwrap());
-        drop(open);
-        assert!(admission.count() == 0 && admission.table.lock().names.is_empty());
+    fn each_name_leaves_room_for_the_next_one() {
+        for (open_files, max_connections, remedy) in [(128, 999, "ulimit"), (999, 64, "set_max")] {
+            let admission = ClientAdmission::new(open_files);
+            admission.set_max_connections(max_connections);
+            let fill = |name| std::iter::from_fn(|| admission.admit(name).ok()).collect::<Vec<_>>();
+            let open = ["a", "b", "c", "d"].map(fill);
+            assert_eq!(open.each_ref().map(Vec::len), [56, 7, 1, 0]);
+            assert!(admission.admit("d").unwrap_err().contains(remedy));
+            drop(open);
+            assert!(admission.count() == 0 && admission.table.lock().names.is_empty());
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use quorate::client::{Connector, Link};
 use quorate::{Call, Error, ErrorKind, Store};
 use tokio::runtime::{self, Handle};
 
-use super::pump::run_link;
+use super::pump::{fail_link, run_link};
 use crate::address::{AddressPart, parts};
 use crate::dial::{connect_socket, run_step};
 use crate::frames::Connection;
@@ -36,10 +36,9 @@ use crate::tls::{PeerCertificate, Tls, wait_for_distrust};
 /// client. The client accepts every certificate of these authorities, so no certificate has to
 /// contain the name of a seed.
 ///
-/// If the calling thread belongs to a multi-threaded tokio runtime, the client uses that runtime,
-/// on the terms of [`TcpTransport::bind`](crate::TcpTransport::bind). All other clients of the
-/// process share a runtime with two threads. Give clients with the same files clones of one `Tls`,
-/// so that they also share the reading of the files.
+/// All clients of a process share two threads, unless [`with_runtime`](crate::with_runtime) passes
+/// them a runtime. Give clients with the same files clones of one `Tls`, so that they also share
+/// the reading of the files.
 ///
 /// ```no_run
 /// use quorate_tcp::Tls;
@@ -61,11 +60,8 @@ use crate::tls::{PeerCertificate, Tls, wait_for_distrust};
 /// - [`is_timeout`](Error::is_timeout) if no member accepts the connection in time. The message
 ///   contains the last reason, such as a rejected certificate, or a cluster that has no leader or
 ///   is not founded yet.
-/// - [`is_io`](Error::is_io) if the threads cannot be started.
-///
-/// # Panics
-///
-/// If time is not enabled in the runtime of the calling thread.
+/// - [`is_io`](Error::is_io) if the threads cannot be started, or if the process is a fork of one
+///   that had clients.
 pub fn connect(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Tls) -> Connect {
     Connect(TcpConnector::new(seeds, Some(tls)).map(quorate::client::connect))
 }
@@ -210,7 +206,7 @@ impl ClientDialer {
         };
         let (address, mut connection, certificate) = match dialed {
             Ok(dialed) => dialed,
-            Err(error) => return link.fail(error),
+            Err(error) => return fail_link(link, error, |error| error.to_string()),
         };
         let describe = |error: io::Error| match &self.tls {
             Some(tls) => format!("connection to {address}: {}", tls.0.explain(error)),

@@ -28,8 +28,8 @@ const BACKLOG: u32 = 4_096;
 /// client, or else its first DNS name or IP address. Several clients can have the same name. They
 /// can then end each other's sessions.
 ///
-/// The port chooses its runtime like [`TcpTransport::bind`](crate::TcpTransport::bind), and closes
-/// when the node stops.
+/// The port starts two threads, unless [`with_runtime`](crate::with_runtime) passes it a runtime.
+/// It closes when the node stops.
 ///
 /// ```no_run
 /// use quorate::{Access, KeyRange};
@@ -48,10 +48,6 @@ const BACKLOG: u32 = 4_096;
 /// # Errors
 ///
 /// If the port cannot be bound, or if the threads cannot be started.
-///
-/// # Panics
-///
-/// If I/O or time is not enabled in the runtime of the calling thread.
 pub fn serve_clients(
     node: &Node,
     address: impl ToSocketAddrs,
@@ -77,10 +73,6 @@ pub fn serve_clients(
 /// # Errors
 ///
 /// The errors of [`serve_clients`].
-///
-/// # Panics
-///
-/// If I/O or time is not enabled in the runtime of the calling thread.
 pub fn serve_clients_without_tls(
     node: &Node,
     address: impl ToSocketAddrs,
@@ -142,13 +134,14 @@ impl ClientListener {
         self.port.admission.close(is_selected);
     }
 
-    /// Limits the connections of all clients, and of each name. The defaults are 4,096 and 2,048.
+    /// Limits the connections of all clients together. The default is 4,096.
     ///
     /// Clients also never get more than half of the files that the process could open when the port
-    /// was bound (`ulimit -n`). The member closes a further connection and logs why, and its client
-    /// tries the next member. A lower limit closes no open connection.
-    pub fn set_limits(&self, max_connections: usize, max_per_name: usize) {
-        self.port.admission.set_limits(max_connections, max_per_name);
+    /// was bound (`ulimit -n`). One name gets at most seven eighths of what the others leave. The
+    /// member closes a further connection and logs why, and its client tries the next member. A
+    /// lower limit closes no open connection.
+    pub fn set_max_connections(&self, max_connections: usize) {
+        self.port.admission.set_max_connections(max_connections);
     }
 
     /// Returns the number of connected clients.

@@ -47,7 +47,16 @@ pub(super) async fn run_link(
             close(connection).await;
         }
         Ok(PumpEnd::Abandoned) => {}
-        Err(error) => link.fail(describe(error)),
+        Err(error) => fail_link(link, error, describe),
+    }
+}
+
+/// Ends a link with the text of `describe`. An error of TLS counts as a refusal, because it recurs.
+pub(super) fn fail_link(link: Link, error: io::Error, describe: impl FnOnce(io::Error) -> String) {
+    if error.kind() == io::ErrorKind::InvalidData {
+        link.refuse(describe(error));
+    } else {
+        link.fail(describe(error));
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::runtime::Runtime;
 use super::{CLOSED_PORT, Stranger, TIMEOUT, runtime_with_log, tls};
 use crate::test_kit::TestAuthority;
 use crate::{ClientListener, ClientPortTls, TcpTransport, Tls};
-use crate::{connect, connect_without_tls, serve_clients, serve_clients_without_tls};
+use crate::{connect, connect_without_tls, serve_clients, serve_clients_without_tls, with_runtime};
 
 /// A cluster of one member, and an authority for its clients.
 pub(super) struct ServingMember {
@@ -43,9 +43,8 @@ impl ServingMember {
         let (dir, tls) = (tempfile::tempdir().unwrap(), tls(&members, "a"));
         let (events, log) = channel();
         let runtime = runtime_with_log(events);
-        let context = runtime.enter();
-        let transport = TcpTransport::bind("127.0.0.1:0", tls.clone()).unwrap();
-        drop(context);
+        let bind = || TcpTransport::bind("127.0.0.1:0", tls.clone()).unwrap();
+        let transport = with_runtime(runtime.handle(), bind);
         let member_address = transport.local_addr().to_string();
         let config = Config::new("a", dir.path()).address(&member_address).found_if_all_empty(true);
         let node = Node::open(change(config), transport).wait().unwrap();
@@ -62,8 +61,8 @@ impl ServingMember {
         tls: ClientPortTls,
         access: impl Fn(&str) -> Option<Access> + Send + Sync + 'static,
     ) -> ClientListener {
-        let _context = self.runtime.enter();
-        serve_clients(&self.node, "127.0.0.1:0", tls, access).unwrap()
+        let serve = || serve_clients(&self.node, "127.0.0.1:0", tls, access).unwrap();
+        with_runtime(self.runtime.handle(), serve)
     }
 
     pub(super) fn serve_all(&self) -> ClientListener {
@@ -191,11 +190,11 @@ fn a_closed_connection_returns_with_the_new_access() {
 fn a_client_above_the_limit_of_its_name_waits_for_room() {
     let member = ServingMember::start();
     let listener = member.serve_all();
-    listener.set_limits(10, 1);
+    listener.set_max_connections(2);
     let first = member.connect(&listener, "worker").unwrap();
     let second = connect(seed(&listener), member.client_tls("worker")).timeout(TIMEOUT);
     let second = member.runtime.spawn(second);
-    member.wait_for_event(&["WARN rejected a client", "connections of \"worker\" (limit 1)"]);
+    member.wait_for_event(&["WARN rejected a client", "connections of \"worker\" (limit 2 "]);
     member.connect(&listener, "other").unwrap();
     drop(first);
     member.runtime.block_on(second).unwrap().unwrap();
@@ -223,11 +222,11 @@ fn a_burst_of_clients_connects_beside_stalled_handshakes() {
 #[test]
 fn a_new_handshake_displaces_the_oldest_one() {
     let member = ServingMember::start();
-    let (tls, context) = (Some(member.port_tls().context), member.runtime.enter());
+    let tls = Some(member.port_tls().context);
     // Eight files leave room for two handshakes.
     let access = Box::new(|_: &str| Some(Access::all()));
-    let listener = ClientListener::new(&member.node, "127.0.0.1:0", tls, access, 8).unwrap();
-    drop(context);
+    let listen = || ClientListener::new(&member.node, "127.0.0.1:0", tls, access, 8).unwrap();
+    let listener = with_runtime(member.runtime.handle(), listen);
     let [oldest, _second, _third] =
         [(); 3].map(|()| TcpStream::connect(listener.local_addr()).unwrap());
     let remote = format!("remote={} ", oldest.local_addr().unwrap());

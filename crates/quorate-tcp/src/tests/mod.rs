@@ -169,7 +169,7 @@ impl TestMember {
         let (events, log) = channel();
         let runtime = runtime_with_log(events);
         let context = runtime.enter();
-        let transport = Arc::new(bind());
+        let transport = Arc::new(crate::with_runtime(runtime.handle(), bind));
         let node = TestNode::new(endpoint.inbox.id());
         *node.address.lock() = transport.local_addr().to_string();
         let (deliver, received) = channel();

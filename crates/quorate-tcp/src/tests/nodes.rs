@@ -9,8 +9,12 @@ use super::{CLOSED_PORT, Stranger, TIMEOUT, bind, config};
 use crate::codec::{Hello, SearchHello};
 
 /// This test blocks the only thread of its runtime, so the transports need runtimes of their own.
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn nodes_form_a_cluster_although_the_application_blocks_its_runtime() {
+    tokio::spawn(async { form_cluster() }).await.unwrap();
+}
+
+fn form_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let transports = ["a", "b", "c"].map(|name| (name, bind("127.0.0.1:0", None)));
     let seeds = transports.each_ref().map(|(_, it)| it.local_addr().to_string());

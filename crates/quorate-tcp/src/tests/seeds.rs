@@ -60,9 +60,7 @@ impl SeededSite {
     fn start_with(&self, name: &str, address: &str, tls: Tls) -> SeededReplica {
         let (events, log) = channel();
         let runtime = runtime_with_log(events);
-        let context = runtime.enter();
-        let inner = bind(address, Some(tls.clone()));
-        drop(context);
+        let inner = crate::with_runtime(runtime.handle(), || bind(address, Some(tls.clone())));
         let (address, records) = (inner.local_addr(), Arc::clone(&self.records));
         records.lock().push(address);
         let lookup = Arc::new(move |_: &str| Ok(records.lock().clone()));

@@ -1,6 +1,7 @@
 //! Tests of the event loop: the clock, timers, and the memory for history.
 
 mod scans;
+mod shares;
 
 use std::cell::Cell;
 use std::time::Duration;

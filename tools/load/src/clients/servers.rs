@@ -175,9 +175,6 @@ pub(crate) fn run_member(options: &LoadOptions) -> BoxResult<()> {
     let (_, address) = own.ok_or("the member is not a founder")?;
     let config = with_founders(member_config(options, &name).address(address), &founders);
     let tls = Tls::from_pem_files(authority, certificate, key)?;
-    // As in an application, the transport and the port for clients share a runtime.
-    let runtime = tokio::runtime::Runtime::new()?;
-    let _context = runtime.enter();
     let node = Node::open(config, TcpTransport::bind(address, tls.clone())?).wait()?;
     let mut listeners = Vec::new();
     for line in lines {

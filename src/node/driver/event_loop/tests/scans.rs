@@ -12,7 +12,7 @@ const MAX_KEYS: usize = MAX_CHANGES * KEYS_PER_CHANGE;
 
 impl SingleMember {
     /// Opens a member with `keys` keys, which have `value` and are attached to [`LEASE`].
-    fn filled(keys: usize, value: &[u8]) -> Self {
+    pub(super) fn filled(keys: usize, value: &[u8]) -> Self {
         let mut member = Self::new();
         member.write(&Command::Grant { lease: LEASE, ttl: 60_000, scope: Bytes::new() });
         let put = |key: usize| {
@@ -26,24 +26,24 @@ impl SingleMember {
         member
     }
 
-    fn start(&self, command: &Command) -> oneshot::Receiver<Result<Response>> {
+    pub(super) fn start(&self, command: &Command) -> oneshot::Receiver<Result<Response>> {
         self.submit(Request::Write(command.encode()))
     }
 
-    fn write(&mut self, command: &Command) -> CommandResponse {
+    pub(super) fn write(&mut self, command: &Command) -> CommandResponse {
         let receiver = self.start(command);
         self.iterations_until(|| receiver.has_message());
         let Ok(Ok(Response::Applied(response))) = receiver.recv() else { panic!("not applied") };
         response
     }
 
-    fn iterations_until(&mut self, is_done: impl Fn() -> bool) -> usize {
+    pub(super) fn iterations_until(&mut self, is_done: impl Fn() -> bool) -> usize {
         (0..).take_while(|_| !is_done()).map(|_| self.run_once(|_, _| ())).count()
     }
 }
 
 /// Returns a transaction with a put, and with `count` conditions that hold for all keys.
-fn compare_all(count: usize, target: CompareTarget) -> Command {
+pub(super) fn compare_all(count: usize, target: CompareTarget) -> Command {
     let compare =
         CompareCondition { range: KeyRange::all(), operator: CompareOperator::Equal, target };
     let put = OpCommand::Put(PutCommand::new("000000".into(), Bytes::new()));

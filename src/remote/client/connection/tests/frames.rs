@@ -142,6 +142,7 @@ fn errors() -> Vec<Error> {
         ErrorKind::Corrupt,
         ErrorKind::Undecodable,
         ErrorKind::Io,
+        ErrorKind::Refused,
     ];
     let unknown = Error::new(ErrorKind::Timeout, "text").with_unknown_outcome();
     kinds.into_iter().map(|kind| Error::new(kind, "text")).chain([unknown]).collect()

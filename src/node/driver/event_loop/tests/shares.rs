@@ -1,0 +1,112 @@
+//! The shares that callers get of the writes of a member.
+
+use super::scans::compare_all;
+use super::*;
+use crate::state_machine::STEP_COST;
+use crate::state_machine::txn::{CompareOperator, CompareTarget};
+
+type Receiver = oneshot::Receiver<Result<Response>>;
+
+impl SingleMember {
+    fn with_room(mut self) -> Self {
+        let (max_requests, max_request_bytes, max_envelope_bytes) = (100, 64 << 20, 0);
+        self.mailbox =
+            Mailbox::new(MailboxLimits { max_requests, max_request_bytes, max_envelope_bytes });
+        self
+    }
+
+    fn try_start_as(&self, client: &'static str, command: &Command) -> Result<Receiver> {
+        let request = Request::Write(command.encode());
+        let (submission, receiver) = Submission::new(request, Duration::from_secs(60));
+        let submission = Submission { client: Some(client.into()), ..submission };
+        self.mailbox.push_request(submission, self.now.get()).map(|()| receiver)
+    }
+
+    fn start_as(&self, client: &'static str, command: &Command) -> Receiver {
+        self.try_start_as(client, command).unwrap()
+    }
+}
+
+fn put(bytes: usize) -> Command {
+    Command::Put(PutCommand::new("k".into(), vec![7; bytes].into()))
+}
+
+fn renewal() -> Command {
+    Command::Renew { leases: vec![(LEASE, Index::default())], scope: Bytes::new() }
+}
+
+fn completed(receivers: &[Receiver]) -> usize {
+    receivers.iter().filter(|receiver| receiver.has_message()).count()
+}
+
+/// SEL-18
+#[test]
+fn other_names_and_small_writes_overtake_a_flood() {
+    let keep = PutCommand { ignore_value: true, ..PutCommand::new("k".into(), Bytes::new()) };
+    for flood in [put(900_000), Command::Put(keep)] {
+        let mut member = SingleMember::filled(0, b"").with_room();
+        member.write(&put(900_000));
+        let flood: Vec<_> = (0..50).map(|_| member.start_as("greedy", &flood)).collect();
+        let others = [("other", put(900_000)), ("greedy", renewal()), ("greedy", put(900_001))];
+        let others = others.map(|(client, command)| member.start_as(client, &command));
+        member.iterations_until(|| completed(&others[..2]) == 2);
+        assert!(completed(&flood) <= 2 * STEP_COST.div_ceil(900_000) && completed(&others) == 2);
+        member.iterations_until(|| completed(&flood) == flood.len() && completed(&others) == 3);
+    }
+}
+
+/// SEL-18
+#[test]
+fn large_commands_take_at_most_half_of_the_time() {
+    let mut member = SingleMember::filled(2_000, b"").with_room();
+    let large = compare_all(100, CompareTarget::CreateRevision(Revision::new(0)));
+    let Command::Txn(mut large) = large else { unreachable!() };
+    large.compares.iter_mut().for_each(|it| it.operator = CompareOperator::Greater);
+    let large = [(); 4].map(|()| member.start_as("greedy", &Command::Txn(large.clone())));
+    let (mut busy, mut idle) = (0, 0);
+    while completed(&large) < large.len() {
+        member.advance_clock(ms(1));
+        member.run_once(|_, _| ());
+        match member.driver.replica.machine().unfinished_since() {
+            Some(_) => busy += 1,
+            None => idle += 1,
+        }
+    }
+    assert!(busy >= 8 && idle >= busy * 3 / 4 + 4, "busy for {busy} ms, idle for {idle} ms");
+}
+
+/// SEL-18
+#[test]
+fn a_write_that_expires_in_the_queue_is_never_applied() {
+    let mut member = SingleMember::filled(0, b"").with_room();
+    let flood: Vec<_> = (0..6).map(|_| member.start_as("greedy", &put(1_000_000))).collect();
+    member.run_once(|_, _| ());
+    member.advance_clock(Duration::from_secs(61));
+    member.run_until_idle();
+    let error = flood.into_iter().next_back().unwrap().recv().unwrap().unwrap_err();
+    assert!(error.is_timeout() && !error.is_unknown(), "{error:?}");
+    assert_eq!(member.driver.replica.machine().mvcc().view().get(b"k").unwrap().version(), 4);
+}
+
+/// SEL-18
+#[test]
+fn a_full_mailbox_has_room_for_renewals() {
+    for bytes in [0, 1 << 20, 5_000] {
+        let member = SingleMember::new().with_room();
+        let _flood: Vec<_> =
+            std::iter::from_fn(|| member.try_start_as("greedy", &put(bytes)).ok()).collect();
+        member.try_start_as("other", &renewal()).unwrap();
+    }
+}
+
+/// The entries are short, so all of them are committed at once.
+#[test]
+fn an_iteration_copies_a_limited_amount_of_values() {
+    let mut member = SingleMember::filled(0, b"").with_room();
+    let keep = PutCommand { ignore_value: true, ..PutCommand::new("k".into(), Bytes::new()) };
+    // The value is not known to be large when the other writes are admitted.
+    let mut writes = vec![member.start(&put(900_000))];
+    writes.extend((0..45).map(|_| member.start(&Command::Put(keep.clone()))));
+    member.iterations_until(|| completed(&writes) > 0);
+    assert!(completed(&writes) < 25, "{}", completed(&writes));
+}

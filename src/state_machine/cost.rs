@@ -1,0 +1,76 @@
+//! The cost of a write: an estimate of the work that it causes on every member, in bytes.
+//!
+//! A short command can copy large values or examine many keys. The estimate uses the state of one
+//! member, so it decides only when a write is proposed, and never its result.
+
+use bytes::Bytes;
+
+use super::txn::{CompareCondition, CompareTarget, OpCommand, PutCommand, TxnCommand};
+use super::{COMMAND_HEADER_BYTES, Command, KEYS_PER_CHANGE, MAX_CHANGES, decode_request};
+use crate::mvcc::{KeyRange, Mvcc};
+
+/// The cost of examining one key. Changing it costs [`KEYS_PER_CHANGE`] times as much.
+const KEY_COST: usize = 50;
+
+/// The cost of the work of one log entry: about 4 MB. A command that costs more is *large*.
+pub const STEP_COST: usize = MAX_CHANGES * KEYS_PER_CHANGE * KEY_COST;
+
+/// The least cost of a value or a range that can grow before the write is applied.
+const UNKNOWN_COST: usize = 64 << 10;
+
+/// Comparing this many bytes costs as much as copying one.
+const COMPARED_BYTES_PER_COST: usize = 20;
+
+/// Returns the cost of a payload from [`Command::encode`], if it were applied to `mvcc` now.
+pub fn write_cost(payload: &[u8], mvcc: &Mvcc) -> usize {
+    if !Command::encoded_may_need_values(payload) && !Command::encoded_is_delete(payload) {
+        return payload.len();
+    }
+    let work = match decode_request(Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..])) {
+        Ok((Command::Put(put), _)) => put_cost(&put, mvcc),
+        Ok((Command::Delete(delete), _)) => range_cost(&delete.range, DELETED_KEY_COST, mvcc),
+        Ok((Command::Txn(txn), _)) => txn_cost(&txn, mvcc),
+        _ => 0,
+    };
+    work.saturating_add(payload.len())
+}
+
+const DELETED_KEY_COST: usize = KEY_COST * KEYS_PER_CHANGE;
+
+/// Returns the cost of the conditions, and of the more expensive branch.
+///
+/// Reads do not count: an entry leaves the large ones to the caller.
+fn txn_cost(txn: &TxnCommand, mvcc: &Mvcc) -> usize {
+    let op_cost = |op: &OpCommand| match op {
+        OpCommand::Put(put) => put_cost(put, mvcc),
+        OpCommand::Delete(delete) => range_cost(&delete.range, DELETED_KEY_COST, mvcc),
+        OpCommand::Txn(nested) => txn_cost(nested, mvcc),
+        OpCommand::Range(_) | OpCommand::Enqueue(_) => 0,
+    };
+    let branch_cost = |ops: &[OpCommand]| ops.iter().map(op_cost).fold(0, usize::saturating_add);
+    let branch = branch_cost(&txn.success).max(branch_cost(&txn.failure));
+    txn.compares.iter().map(|it| compare_cost(it, mvcc)).fold(branch, usize::saturating_add)
+}
+
+fn put_cost(put: &PutCommand, mvcc: &Mvcc) -> usize {
+    if put.ignore_value { value_len(&put.key, mvcc).max(UNKNOWN_COST) } else { 0 }
+}
+
+fn compare_cost(compare: &CompareCondition, mvcc: &Mvcc) -> usize {
+    match (&compare.target, compare.range.single()) {
+        (CompareTarget::Value(_), Some(key)) => value_len(key, mvcc) / COMPARED_BYTES_PER_COST,
+        (CompareTarget::Value(_), None) => range_cost(&compare.range, UNKNOWN_COST, mvcc),
+        _ => range_cost(&compare.range, KEY_COST, mvcc),
+    }
+}
+
+fn range_cost(range: &KeyRange, key_cost: usize, mvcc: &Mvcc) -> usize {
+    if range.single().is_some() {
+        return KEY_COST;
+    }
+    mvcc.count_newest(range).saturating_mul(key_cost).max(UNKNOWN_COST)
+}
+
+fn value_len(key: &[u8], mvcc: &Mvcc) -> usize {
+    mvcc.view().get(key).map_or(0, |kv| kv.value_len())
+}

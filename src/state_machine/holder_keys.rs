@@ -1,0 +1,74 @@
+//! The keys with which a lease holds something: entries of wait queues, and claims of items.
+//!
+//! They differ from other keys of a lease in two ways. They may use the reserve of the quota, and
+//! the owner of the lease may always delete them.
+
+use super::Command;
+use super::queue::ItemName;
+use super::txn::{
+    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, TxnCommand,
+};
+use crate::ids::LeaseId;
+
+/// Returns whether `name` is that of an entry of `lease` in the directory of a wait queue.
+///
+/// It begins with the hexadecimal id of the lease. For etcd clients, that is the whole name. This
+/// library appends a member or a client, a number and an optional suffix such as a priority,
+/// separated by "-".
+pub fn is_entry_name(name: &[u8], lease: LeaseId) -> bool {
+    let mut parts = name.split(|byte| *byte == b'-');
+    if lease == LeaseId::new(0) || parts.next() != Some(lease.to_string().as_bytes()) {
+        return false;
+    }
+    let is_hex = |part: &[u8]| {
+        !part.is_empty() && part.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
+    };
+    match (parts.next(), parts.next(), parts.next(), parts.next()) {
+        (None, ..) => true,
+        (Some(member), Some(number), suffix, None) => {
+            let is_plain = |part: &[u8]| part.iter().all(u8::is_ascii_alphanumeric);
+            is_hex(member) && is_hex(number) && suffix.is_none_or(is_plain)
+        }
+        _ => false,
+    }
+}
+
+/// Returns whether a key that is attached to `lease` is an entry or a claim.
+pub fn is_holder_key(key: &[u8], lease: LeaseId) -> bool {
+    let name = key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+    lease != LeaseId::new(0)
+        && (is_entry_name(name, lease) || ItemName::parse(b"~", name).is_some())
+}
+
+impl Command {
+    /// Returns the lease, if all that the command can do is to delete an entry or a claim of it.
+    ///
+    /// Such a command reveals nothing about a key that is not attached to the lease.
+    pub fn released_lease(&self) -> Option<LeaseId> {
+        match self {
+            Self::Unclaim(unclaim) => Some(unclaim.claim.lease),
+            Self::Txn(txn) => txn.released_lease(),
+            _ => None,
+        }
+    }
+}
+
+impl TxnCommand {
+    fn released_lease(&self) -> Option<LeaseId> {
+        use CompareTarget::{CreateRevision, Lease, ModRevision};
+
+        let (
+            [attached @ CompareCondition { target: Lease(lease), .. }, age],
+            [OpCommand::Delete(DeleteCommand { range, prev: false })],
+            [],
+        ) = (&self.compares[..], &self.success[..], &self.failure[..])
+        else {
+            return None;
+        };
+        let is_release = attached.operator == CompareOperator::Equal
+            && matches!(age.target, CreateRevision(_) | ModRevision(_))
+            && (&attached.range, &age.range) == (range, range)
+            && is_holder_key(range.single()?, *lease);
+        is_release.then_some(*lease)
+    }
+}

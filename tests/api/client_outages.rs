@@ -1,0 +1,87 @@
+//! Clients that no member serves: for a while, or because the members refuse them.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_executor::block_on;
+use parking_lot::Mutex;
+use quorate::client::{ClientServer, ConnectionState, Link, LocalConnector, connect};
+use quorate::{Access, Error, LocalCluster, Store};
+
+use super::closing::begin;
+use super::cluster::{ClusterChecks, TIMEOUT, assert_says, hasty, open_with, value};
+
+/// Returns the member's end of a new link.
+type Accept = Box<dyn Fn() -> Link + Send>;
+
+fn accept_at(cluster: &LocalCluster) -> Accept {
+    let server = cluster.at(0).client_server();
+    Box::new(move || server.accept("worker", Access::all()))
+}
+
+/// Connects a client, and returns it with a function that moves it to another server.
+fn switchable_client(cluster: &LocalCluster) -> (Store, impl Fn(Accept) + use<>) {
+    let current = Arc::new(Mutex::new(accept_at(cluster)));
+    let used = Arc::clone(&current);
+    let connector = LocalConnector::new(move || used.lock()());
+    let client = connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
+    (client, move |accept| {
+        *current.lock() = accept;
+        connector.cut();
+    })
+}
+
+/// ERR-35
+#[test]
+fn a_refused_client_fails_its_waiting_calls_and_works_again_later() {
+    let [cluster, other] = [(); 2].map(|()| open_with(1, |_, config| hasty(config)));
+    let unknown_name: Accept = Box::new(|| ClientServer::refuse("its name is unknown"));
+    for (refuse, reason) in [(unknown_name, "name is unknown"), (accept_at(&other), "replaced")] {
+        let (client, switch) = switchable_client(&cluster);
+        let cache = client.cache("k").wait().unwrap();
+        let mut watcher = client.watch("k").start().unwrap();
+        let dequeue = begin(client.queue("jobs").dequeue());
+        switch(refuse);
+        cluster.wait_until("the outage", || cache.stale_since().is_some());
+        let put = begin(client.put("lost", "").timeout(TIMEOUT * 10));
+        let errors = [
+            block_on(dequeue).map(drop).unwrap_err(),
+            block_on(put).map(drop).unwrap_err(),
+            Error::from(watcher.next().wait().unwrap().unwrap_err()),
+            client.get("k").wait().unwrap_err(),
+            client.watch("k").start().unwrap_err(),
+            cache.get("k").unwrap_err(),
+        ];
+        for error in errors {
+            assert!(error.is_refused() && !error.is_unknown(), "{error:?}");
+            assert_says(&error, reason);
+        }
+        assert!(matches!(client.connection_state(), ConnectionState::Refused { .. }));
+
+        let written = cluster.store_at(0).put("k", reason).wait().unwrap().header.revision;
+        switch(accept_at(&cluster));
+        cluster.wait_until("the return", || cache.stale_since().is_none());
+        cache.wait_for(written).wait_timeout(TIMEOUT).unwrap();
+        assert_eq!(cache.get("k").unwrap().unwrap().value(), reason.as_bytes());
+        assert_eq!(value(&client, "lost"), None);
+    }
+}
+
+#[test]
+fn a_cache_without_a_quorum_keeps_its_data_and_tells_since_when() {
+    let begun = Instant::now();
+    let cluster = open_with(2, |_, config| hasty(config));
+    let stores = [cluster.store_at(0), cluster.connect(&[0], "worker", Access::all())];
+    stores[1].put("k", "v").wait().unwrap();
+    let caches = stores.each_ref().map(|store| store.cache("k").wait().unwrap());
+    cluster.crash(1).wait().unwrap();
+    for (store, cache) in stores.iter().zip(&caches) {
+        cluster.wait_until("the outage", || cache.stale_since().is_some_and(|at| at > begun));
+        cluster.wait_until("the reason", || {
+            matches!(store.connection_state(), ConnectionState::Reconnecting { .. })
+        });
+        assert_eq!(cache.len().unwrap(), 1);
+    }
+    cluster.start(1).wait().unwrap();
+    cluster.wait_until("the return", || caches.iter().all(|it| it.stale_since().is_none()));
+}
